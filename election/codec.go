@@ -31,6 +31,7 @@ func (k keys) primary() string            { return k.prefix + "primary" }
 func (k keys) skipFence() string          { return k.prefix + "skipfence" }
 func (k keys) watermark() string          { return k.prefix + "watermark" }
 func (k keys) inSync(name string) string  { return k.prefix + "insync/" + name }
+func (k keys) address(name string) string { return k.prefix + "address/" + name }
 func (k keys) replica(name string) string { return k.prefix + "replicas/" + name }
 func (k keys) skip(entry string) string   { return k.prefix + "skip/" + entry }
 
@@ -87,6 +88,14 @@ func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedE
 	slices.SortFunc(s.InSync, func(a, b Member) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(s.Replicas, func(a, b Replica) int { return cmp.Compare(a.Name, b.Name) })
 	slices.Sort(s.Skipped)
+	for _, m := range s.InSync {
+		if live, _ := s.Replica(m.Name); live.Member == m {
+			continue
+		}
+		if last, err := decodeReplica(m.Name, all[k.address(m.Name)].value); err == nil && last.Member == m {
+			s.Unregistered = append(s.Unregistered, last)
+		}
+	}
 	return s, skipped, nil
 }
 

@@ -8,6 +8,7 @@
 //	id               the Group record                    Create, AddInSync, RemoveInSync, Handover
 //	primary          the primary; ModRevision = epoch    Create, Elect, Handover
 //	insync/<name>    a member eligible for election      all of the above
+//	address/<name>   that member's last registration     the same transactions
 //	replicas/<name>  a live replica's address (leased)   Register
 //	skip/<entry>     a poison entry to skip              Skip
 //	skipfence        empty; fences delayed writes        Skip
@@ -27,7 +28,7 @@
 //	epoch, err = e.Elect(ctx, self, state.Epoch, false) // ErrElectionLost: another replica won
 //
 // A registration lease is only a liveness hint. Safety depends on the epoch that every message
-// carries and on the primary periodically rereading `primary`.
+// carries and on the primary's lease, which its backups or a read of `primary` renew.
 //
 // [NewEtcd] is the production implementation, and package memory is for tests in virtual time.
 // Package electiontest checks both against the same contract.
@@ -233,6 +234,10 @@ type State struct {
 	InSync []Member
 	// Replicas lists the replicas with a live registration, sorted by name.
 	Replicas []Replica
+	// Unregistered lists the last registrations of the in-sync members that have no live one,
+	// sorted by name. Such a member may have stopped, or may be serving without access to the
+	// store.
+	Unregistered []Replica
 	// Skipped lists the IDs of the entries that replicas must not execute, sorted. See
 	// Election.Skip.
 	Skipped []string
@@ -247,6 +252,7 @@ type State struct {
 }
 
 // IsDown reports whether the group exists but no registered replica is eligible for election.
+// Members that cannot reach the store may still be serving; see Unregistered.
 func (s State) IsDown() bool {
 	return !s.Group.IsZero() && !slices.ContainsFunc(s.Replicas, s.Eligible)
 }
@@ -340,6 +346,27 @@ func (s State) IsInSync(m Member) bool {
 func (s State) Replica(name string) (Replica, bool) {
 	for _, r := range s.Replicas {
 		if r.Name == name {
+			return r, true
+		}
+	}
+	return Replica{}, false
+}
+
+// Addressable returns Replicas, followed by those of Unregistered whose name is not taken.
+func (s State) Addressable() []Replica {
+	all := slices.Clip(s.Replicas)
+	for _, r := range s.Unregistered {
+		if _, taken := s.Replica(r.Name); !taken {
+			all = append(all, r)
+		}
+	}
+	return all
+}
+
+// Locate returns the entry of Addressable for exactly the incarnation m.
+func (s State) Locate(m Member) (Replica, bool) {
+	for _, r := range s.Addressable() {
+		if r.Member == m {
 			return r, true
 		}
 	}

@@ -144,7 +144,7 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 		append(former,
 			clientv3.OpPut(e.keys.id(), encodeGroup(g)),
 			clientv3.OpPut(e.keys.primary(), encodePrimary(r.replica, 0, offset)),
-			clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m)),
+			e.addInSyncOp(r.replica),
 		),
 		[]clientv3.Op{
 			clientv3.OpGet(e.keys.id()),
@@ -185,7 +185,7 @@ func (e *etcd) planReplacement(
 	var absent []clientv3.Cmp // the former members must not register before the commit
 	for _, m := range s.InSync {
 		if m.Name != self { // a transaction cannot both put and delete a key
-			former = append(former, clientv3.OpDelete(e.keys.inSync(m.Name)))
+			former = append(former, e.removeInSyncOp(m))
 			key := e.keys.replica(m.Name)
 			absent = append(absent, unchanged(key, all[key].mod))
 		}
@@ -224,7 +224,7 @@ func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Membe
 	}
 	inSync := e.removeInSyncOp(former)
 	if keepFormer {
-		inSync = clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m))
+		inSync = e.addInSyncOp(r.replica)
 	}
 	resp, err := e.commit(ctx, "elect", clientv3.OpTxn(
 		[]clientv3.Cmp{
@@ -267,7 +267,7 @@ func (e *etcd) AddInSync(ctx context.Context, epoch uint64, m Member) error {
 		}
 		return change{
 			conditions: []clientv3.Cmp{unchanged(key, registered.mod)},
-			op:         clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m)),
+			op:         e.addInSyncOp(r),
 		}, nil
 	})
 }
@@ -329,12 +329,20 @@ func (e *etcd) Handover(
 	}
 }
 
+// addInSyncOp writes r to insync/, and keeps its registration under a key that does not expire.
+func (e *etcd) addInSyncOp(r Replica) clientv3.Op {
+	return clientv3.OpTxn(nil, []clientv3.Op{
+		clientv3.OpPut(e.keys.inSync(r.Name), encodeInSync(r.Member)),
+		clientv3.OpPut(e.keys.address(r.Name), encodeReplica(r)),
+	}, nil)
+}
+
 // removeInSyncOp deletes m from insync/, unless the key holds another incarnation.
 func (e *etcd) removeInSyncOp(m Member) clientv3.Op {
 	key := e.keys.inSync(m.Name)
 	return clientv3.OpTxn(
 		[]clientv3.Cmp{clientv3.Compare(clientv3.Value(key), "=", encodeInSync(m))},
-		[]clientv3.Op{clientv3.OpDelete(key)},
+		[]clientv3.Op{clientv3.OpDelete(key), clientv3.OpDelete(e.keys.address(m.Name))},
 		nil,
 	)
 }

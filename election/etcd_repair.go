@@ -22,10 +22,13 @@ func (e *etcd) Repair(ctx context.Context, seen, want State) error {
 	}
 	for _, m := range want.InSync {
 		ops = append(ops, clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m)))
+		if r, ok := want.Locate(m); ok {
+			ops = append(ops, clientv3.OpPut(e.keys.address(m.Name), encodeReplica(r)))
+		}
 	}
 	for _, m := range seen.InSync { // a transaction cannot both put and delete a key
 		if !slices.ContainsFunc(want.InSync, func(w Member) bool { return w.Name == m.Name }) {
-			ops = append(ops, clientv3.OpDelete(e.keys.inSync(m.Name)))
+			ops = append(ops, e.removeInSyncOp(m))
 		}
 	}
 	for _, entry := range want.Skipped {

@@ -152,3 +152,14 @@ func ExampleWithForceRecovery() {
 	disk.Crash()
 	// Output: primary
 }
+
+// The replica that creates the group sets its failure timeout. The others adopt it.
+func ExampleWithFailureTimeout() {
+	store := memory.NewStore()
+	a := startReplica(store, "a", replica.WithFailureTimeout(2*time.Second))
+	b := startReplica(store, "b", replica.WithoutBootstrap())
+	fmt.Println(b.Status().FailureTimeout)
+	_ = b.Stop(context.Background())
+	_ = a.Stop(context.Background())
+	// Output: 2s
+}

@@ -24,6 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -192,6 +193,29 @@ func WithMinInSync(n int) Option {
 	}
 }
 
+// WithFailureTimeout sets how long a replica may be silent before it counts as failed, from 100 ms
+// to 30 s. The default is 500 ms. The heartbeat interval, the primary lease and the other timeouts
+// of replicas and clients derive from it; see docs/reference/limits-and-timeouts.md. Choose at
+// least five round-trip times, and more than the longest pause of a process. A crash that closes
+// connections is detected at once, whatever the timeout.
+//
+// The timeout belongs to the group, and the replica that creates the group sets it. A replica with
+// another value logs a warning and uses the group's. Change it with understudyctl
+// set-failure-timeout.
+func WithFailureTimeout(d time.Duration) Option {
+	return func(c *config) {
+		err := timeouts.Check(d)
+		c.check("WithFailureTimeout", err == nil, fmt.Sprint(err))
+		c.FailureTimeout = d
+	}
+}
+
+// WithoutBootstrap makes Serve fail if the group does not exist in etcd, instead of creating it.
+// Use it in production once the group exists. A group keeps serving after etcd has lost its data,
+// and a replica that started then would create a second, empty group. [WithReplaceGroup] and
+// [WithRecoverFrom] override this option.
+func WithoutBootstrap() Option { return func(c *config) { c.NoBootstrap = true } }
+
 // WithMemoryLimit limits the bytes used for replication: requests that are not yet executed and
 // fully replicated, undelivered replies, timers and send queues. The minimum is 16 MiB.
 // [Status.Memory] reports the usage.
@@ -287,7 +311,10 @@ func WithSessionAuth(f func(context.Context) error) Option {
 // hexadecimal, as in errors and logs. Clients of the old group receive DataLoss once, and its
 // surviving replicas discard their state and join the new group.
 //
-// The option has no effect while an in-sync replica of the old group is registered or after the
+// Serve fails if an in-sync replica of the old group is registered or responds at its last address.
+// You must make sure that the unreachable ones have stopped: they can serve without etcd.
+//
+// The option has no effect after the
 // group was replaced, so all replicas may be started with it. If a journal of the group is left,
 // use [WithRecoverFrom] instead, which keeps the data.
 func WithReplaceGroup(id string) Option { return func(c *config) { c.replace = id } }
@@ -389,8 +416,10 @@ func WithPeerDialer(dial func(ctx context.Context, addr string) (net.Conn, error
 	}
 }
 
-// WithClock sets the clock for the primary lease: a primary withholds replies if etcd has not
-// confirmed its role for one second. The clock must be monotonic and keep running while the machine
+// WithClock sets the clock for the primary lease: a primary withholds replies if neither etcd nor
+// all backups have confirmed its role for two failure timeouts.
+//
+// The clock must be monotonic and keep running while the machine
 // is suspended. The default is CLOCK_BOOTTIME on Linux and time.Now elsewhere. Tests in fake time
 // need a clock based on time.Now.
 func WithClock(elapsed func() time.Duration) Option {

@@ -116,8 +116,8 @@ func TestNotReadyWhileDisconnected(t *testing.T) {
 		wantHealth(t, "the primary", ha, healthpb.HealthCheckResponse_SERVING)
 		wantHealth(t, "the backup", hb, healthpb.HealthCheckResponse_SERVING)
 		p.store.SetDown(true)
-		wantHealth(t, "a primary without etcd", ha, healthpb.HealthCheckResponse_NOT_SERVING)
-		wantErrorContains(t, "a primary without etcd", readyNow(a), "primary lease has expired")
+		time.Sleep(5 * time.Second)
+		wantHealth(t, "a primary without etcd", ha, healthpb.HealthCheckResponse_SERVING)
 		if err := readyNow(b); err != nil {
 			t.Errorf("connected backup without etcd: Ready = %v, want nil", err)
 		}
@@ -126,6 +126,8 @@ func TestNotReadyWhileDisconnected(t *testing.T) {
 		}
 		wantHealth(t, "isolated backup", hb, healthpb.HealthCheckResponse_NOT_SERVING)
 		wantErrorContains(t, "isolated backup", readyNow(b), "not connected to the primary")
+		wantHealth(t, "isolated primary", ha, healthpb.HealthCheckResponse_NOT_SERVING)
+		wantErrorContains(t, "isolated primary", readyNow(a), "primary lease has expired")
 		time.Sleep(time.Minute)
 		for _, l := range []simnet.Link{{From: "a", To: "b"}, {From: "b", To: "a"}} {
 			p.net.Heal(l)

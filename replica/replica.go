@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -119,8 +120,10 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 }
 
 // Ready blocks until the replica is an in-sync backup connected to the primary, or a serving
-// primary with a valid lease, and has not found etcd's data stale. In a rolling restart the next
-// replica may then be stopped. [WithMinInSync] is ignored, so the first replica of a new group
+// primary with a valid lease. An outage of etcd does not make it unready. In a rolling restart the
+// next replica may then be stopped, unless [Status.UnsafeToRestart] is set.
+//
+// [WithMinInSync] is ignored, so the first replica of a new group
 // becomes ready on its own.
 //
 // A backup must also be able to take over promptly: it is not ready while a backlog, Snapshot or
@@ -229,7 +232,8 @@ func (c *config) complete(target string) error {
 		if c.EtcdClient, err = election.DialAs(t.Endpoints, creds.TLS, creds.Username, creds.Password); err != nil {
 			return err
 		}
-		c.Store = election.NewEtcd(c.EtcdClient, t.Group, election.WithPrefix(t.Prefix), storeLog)
+		c.Store = election.NewEtcd(c.EtcdClient, t.Group, election.WithPrefix(t.Prefix), storeLog,
+			election.WithTTL(timeouts.From(c.FailureTimeout).Registration()))
 	}
 	if c.MemoryLimit == 0 {
 		c.MemoryLimit = defaultMemoryLimit(debug.SetMemoryLimit(-1), memlimit.FromCgroup)

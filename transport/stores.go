@@ -185,5 +185,6 @@ func (s *store) unwatch(out chan election.State) {
 // cloneState returns a copy that a watcher may modify.
 func cloneState(s election.State) election.State {
 	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas)
+	s.Unregistered = slices.Clone(s.Unregistered)
 	return s
 }

@@ -88,7 +88,7 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 		_, err = receive() // Recv returns the actual status
 		return false, err
 	}
-	hung := time.AfterFunc(client.AckTimeout, l.Reconnect)
+	hung := time.AfterFunc(l.AckTimeout(), l.Reconnect)
 	_, _ = stream.Header() // replicas send it immediately; Recv reports any error
 	hung.Stop()
 	for {

@@ -157,8 +157,9 @@ A journal belongs to one group. If the replicas have journals, first stop them a
 directories aside, and start them with empty ones.
 
 --replaces takes the old group's ID from status, which prevents discarding the wrong group. The
-command fails while an in-sync replica is registered. If one is only paused or disconnected, wait
-for it instead: it still has the state.
+command fails while an in-sync replica is registered or responds at its last address. You must make
+sure that the others have stopped: a paused or disconnected one still has the state, and can serve
+without etcd.
 
 This command requires a replica certificate: see --peers-cert.`,
 		Example: `  understudyctl status greeter

@@ -1,13 +1,16 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -40,6 +43,33 @@ This command requires a replica certificate: see --peers-cert.`,
 					return nil, fmt.Sprintf("level is already %v", level)
 				}
 				return &pb.HandoverRequest{Level: pb.Level(level + 1)}, fmt.Sprint("level is ", level)
+			})
+		},
+	}
+}
+
+func newSetFailureTimeout(flags *globalFlags) *cobra.Command {
+	return &cobra.Command{
+		Use:   "set-failure-timeout GROUP DURATION",
+		Short: "Change a group's failure timeout",
+		Long: `set-failure-timeout changes how long a replica may be silent before it counts as failed, from
+100ms to 30s. The change takes effect through a handover to another in-sync replica.
+
+Also set it with replica.WithFailureTimeout, so that it still applies if the group is ever re-created.
+
+This command requires a replica certificate: see --peers-cert.`,
+		Example: `  understudyctl set-failure-timeout greeter 2s`,
+		Args:    usage(cobra.ExactArgs(2)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			d, err := time.ParseDuration(args[1])
+			if err = cmp.Or(err, timeouts.Check(d)); err != nil {
+				return usageError{fmt.Errorf("failure timeout: %w", err)}
+			}
+			return flags.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
+				if timeouts.From(st.Group.FailureTimeout).Failure() == d {
+					return nil, fmt.Sprint("failure timeout is already ", d)
+				}
+				return &pb.HandoverRequest{FailureTimeoutNs: int64(d)}, fmt.Sprint("failure timeout is ", d)
 			})
 		},
 	}

@@ -61,7 +61,7 @@ type groupStatus struct {
 	Epoch          uint64
 	Primary        string // the primary's name as recorded in etcd
 	HasPrimary     bool   // a primary is serving or, if it could not be queried, is registered
-	Down           bool   // no in-sync replica is registered
+	Down           bool   // no in-sync replica is registered or responds
 	Replicas       []replicaStatus
 	Skipped        []string // the poison entries that an operator has skipped
 }
@@ -93,13 +93,15 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, Epoch: view.Epoch,
 		Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped,
 	}
-	for _, r := range view.Replicas {
-		s.Replicas = append(s.Replicas, replicaStatus{Name: r.Name, Registered: true, InSync: view.IsInSync(r.Member),
-			Addr: r.Addr, PeerAddr: r.PeerAddr, Version: versionOf(r.Versions),
+	replicas := view.Addressable()
+	for _, r := range replicas {
+		_, registered := view.Replica(r.Name)
+		s.Replicas = append(s.Replicas, replicaStatus{Name: r.Name, Registered: registered,
+			InSync: view.IsInSync(r.Member), Addr: r.Addr, PeerAddr: r.PeerAddr, Version: versionOf(r.Versions),
 			Protocol: r.Protocol})
 	}
 	var wg sync.WaitGroup
-	for i, r := range view.Replicas {
+	for i, r := range replicas {
 		wg.Go(func() {
 			status, err := g.statusOf(ctx, r)
 			if err != nil {
@@ -113,7 +115,7 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 	var ordered uint64
 	for _, r := range s.Replicas {
 		if r.Status == nil {
-			s.HasPrimary = s.HasPrimary || r.InSync && r.Name == view.Primary.Name
+			s.HasPrimary = s.HasPrimary || r.InSync && r.Registered && r.Name == view.Primary.Name
 			continue
 		}
 		s.HasPrimary = s.HasPrimary || r.Status.Role == replica.RolePrimary && r.Status.Poison.ID == ""
@@ -125,13 +127,19 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 		}
 	}
 	for _, m := range view.InSync {
-		i := slices.IndexFunc(view.Replicas, func(r election.Replica) bool { return r.Name == m.Name })
+		i := slices.IndexFunc(replicas, func(r election.Replica) bool { return r.Name == m.Name })
+		gone := replicaStatus{Name: m.Name, InSync: true, Gone: true,
+			StatusError: m.Name + " is not registered: it has stopped or cannot reach etcd"}
 		switch {
 		case i < 0:
-			s.Replicas = append(s.Replicas, replicaStatus{Name: m.Name, InSync: true, Gone: true,
-				StatusError: m.Name + " is not registered: it has stopped or cannot reach etcd"})
-		case view.Replicas[i].Member != m:
+			s.Replicas = append(s.Replicas, gone)
+		case replicas[i].Member != m:
 			s.Replicas[i].InSync, s.Replicas[i].Gone = true, true
+		case s.Replicas[i].Registered:
+		case s.Replicas[i].Status == nil || s.Replicas[i].Status.Role == replica.RoleJoining:
+			s.Replicas[i] = gone
+		default: // it runs without access to etcd
+			s.Down = false
 		}
 	}
 	slices.SortFunc(s.Replicas, func(a, b replicaStatus) int { return cmp.Compare(a.Name, b.Name) })

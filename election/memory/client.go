@@ -159,7 +159,7 @@ func (c *Client) Create(ctx context.Context, record election.Group, self electio
 		}
 		clear(g.inSync)
 		g.record = record
-		g.inSync[r.replica.Name] = r.replica.Member
+		g.addInSync(r.replica)
 		c.newEpoch(g, r.replica, 0)
 		g.inSyncRevision = g.epoch
 		epoch = uint64(g.epoch)
@@ -204,7 +204,7 @@ func (c *Client) Elect(ctx context.Context, self election.Registration, seen uin
 		case g.inSync[me.Name] != me && !r.replica.Is(g.inSync[me.Name]):
 			return election.ErrNotInSync
 		case g.inSync[me.Name] != me: // a recovered replica replaces its earlier incarnation only
-			g.inSync[me.Name] = me
+			g.addInSync(r.replica)
 		case !keepFormer:
 			g.removeInSync(g.primary)
 		}
@@ -224,6 +224,8 @@ func (c *Client) newEpoch(g *group, primary election.Replica, first uint64) {
 	c.store.commit(g)
 }
 
+func (g *group) addInSync(r election.Replica) { g.inSync[r.Name], g.addresses[r.Name] = r.Member, r }
+
 // removeInSync removes m from the in-sync set, but no other incarnation of its name.
 func (g *group) removeInSync(m election.Member) {
 	if g.inSync[m.Name] == m {
@@ -242,7 +244,7 @@ func (g *group) checkRegistered(m election.Member) error {
 func (c *Client) AddInSync(ctx context.Context, epoch uint64, m election.Member) error {
 	return c.changeInSync(ctx, "add in sync", epoch, m,
 		func(g *group) error { return g.checkRegistered(m) },
-		func(g *group) { g.inSync[m.Name] = m },
+		func(g *group) { g.addInSync(g.registrations[m.Name].replica) },
 	)
 }
 
@@ -337,6 +339,9 @@ func (c *Client) Repair(ctx context.Context, seen, want election.State) error {
 		clear(g.inSync)
 		for _, m := range want.InSync {
 			g.inSync[m.Name] = m
+			if r, ok := want.Locate(m); ok {
+				g.addresses[m.Name] = r
+			}
 		}
 		clear(g.skipped)
 		for _, entry := range want.Skipped {
@@ -469,8 +474,8 @@ func (c *Client) do(ctx context.Context, op string, transaction bool, f func(*gr
 // transmit waits for the one-way latency and for the store to be reachable, then calls deliver with
 // store.mu held. It fails only if ctx is done.
 func (c *Client) transmit(ctx context.Context, deliver func()) error {
-	if c.store.latency > 0 {
-		timer := time.NewTimer(c.store.latency)
+	if latency := time.Duration(c.store.latency.Load()); latency > 0 {
+		timer := time.NewTimer(latency)
 		defer timer.Stop()
 		select {
 		case <-timer.C:

@@ -19,6 +19,7 @@ import (
 	"reflect"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -33,12 +34,12 @@ func TTL(ttl time.Duration) Option { return func(s *Store) { s.ttl = ttl } }
 
 // Latency sets the one-way delay between a client and the store. An operation takes at least two
 // delays and a watch notification takes one. The default is 0.
-func Latency(oneWay time.Duration) Option { return func(s *Store) { s.latency = oneWay } }
+func Latency(oneWay time.Duration) Option { return func(s *Store) { s.SetLatency(oneWay) } }
 
 // A Store simulates one etcd cluster. Its methods are safe for concurrent use.
 type Store struct {
 	ttl     time.Duration
-	latency time.Duration
+	latency atomic.Int64 // nanoseconds
 
 	mu         sync.Mutex // guards the fields below and those of group, registration, watcher and Client
 	rev        int64      // incremented by every write
@@ -81,6 +82,9 @@ func (s *Store) SetDown(down bool) {
 	s.down = down
 	s.handleLinkChange()
 }
+
+// SetLatency changes the one-way delay of later messages; see [Latency].
+func (s *Store) SetLatency(oneWay time.Duration) { s.latency.Store(int64(oneWay)) }
 
 // Revision returns the newest revision.
 func (s *Store) Revision() int64 {
@@ -175,6 +179,7 @@ func cloneGroups(groups map[string]*group) map[string]*group {
 		for _, m := range g.inSync {
 			clone.inSync[m.Name] = m
 		}
+		clone.addresses = maps.Clone(g.addresses)
 		clones[name] = clone
 	}
 	return clones
@@ -190,6 +195,7 @@ type group struct {
 	versions       string
 	skipped        map[string]bool
 	inSync         map[string]election.Member
+	addresses      map[string]election.Replica // the registration with which each name last became in sync
 	// registrations holds the live registrations by name.
 	registrations map[string]*registration
 	watchers      []*watcher
@@ -198,7 +204,7 @@ type group struct {
 
 func newGroup() *group {
 	return &group{inSync: map[string]election.Member{}, registrations: map[string]*registration{},
-		skipped: map[string]bool{}}
+		skipped: map[string]bool{}, addresses: map[string]election.Replica{}}
 }
 
 // group returns the named group's data, creating an empty entry if needed.
@@ -223,6 +229,11 @@ func (s *Store) state(g *group) election.State {
 	}
 	slices.SortFunc(state.InSync, func(a, b election.Member) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(state.Replicas, func(a, b election.Replica) int { return cmp.Compare(a.Name, b.Name) })
+	for _, m := range state.InSync {
+		if last := g.addresses[m.Name]; last.Member == m && g.checkRegistered(m) != nil {
+			state.Unregistered = append(state.Unregistered, last)
+		}
+	}
 	return state
 }
 
@@ -277,11 +288,12 @@ type watcher struct {
 func (s *Store) notifyWatcher(w *watcher, g *group) {
 	w.seq++
 	seq, state := w.seq, s.state(g)
-	if s.latency == 0 {
+	latency := time.Duration(s.latency.Load())
+	if latency == 0 {
 		w.deliver(seq, state)
 		return
 	}
-	time.AfterFunc(s.latency, func() {
+	time.AfterFunc(latency, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		w.deliver(seq, state)
@@ -306,7 +318,7 @@ func (w *watcher) deliver(seq uint64, state election.State) {
 	}
 	w.sent = &state
 	state.InSync, state.Replicas = slices.Clone(state.InSync), slices.Clone(state.Replicas) // the receiver owns them
-	state.Skipped = slices.Clone(state.Skipped)
+	state.Skipped, state.Unregistered = slices.Clone(state.Skipped), slices.Clone(state.Unregistered)
 	w.out <- state
 }
 

@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -70,7 +71,12 @@ type group struct {
 	// because a store restored from a backup can renew a deposed primary's lease.
 	epoch, minEpoch uint64
 
-	primary election.Member // in the latest view of the store
+	primary      election.Member // in the latest view of the store
+	unregistered []string        // in-sync replicas that may be serving without access to the store
+
+	timeouts       timeouts.Set
+	timeoutsEpoch  uint64    // the epoch in which timeouts applied
+	leaseExpiredAt time.Time // when a primary last answered a ping without a lease
 }
 
 // keepalive is the state of the periodic check for half-open connections.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -65,6 +66,14 @@ func (cl *Client) applyView(view election.State) error {
 	default:
 		cl.handleReplacement(current.ID)
 	}
+	if view.Epoch < g.epoch { // a new group in a new store
+		g.timeoutsEpoch = 0
+	}
+	g.observeTimeout(view.Epoch, view.Group.FailureTimeout)
+	g.unregistered = nil
+	for _, r := range view.Addressable()[len(view.Replicas):] {
+		g.unregistered = append(g.unregistered, r.Name)
+	}
 	g.inSync, g.epoch, g.primary = view.InSync, view.Epoch, view.Primary
 	switch {
 	case !view.IsDown():
@@ -117,8 +126,22 @@ func (cl *Client) checkAvailable() error {
 		return g.replacedErr
 	case g.storeErr != nil || g.downSince.IsZero() || slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up }):
 		return nil
+	case slices.ContainsFunc(g.unregistered, cl.mayBeReachable):
+		return nil
 	}
 	return errDown(g.downSince, g.inSync)
+}
+
+// mayBeReachable reports whether the named replica has not failed the latest attempt to connect.
+func (cl *Client) mayBeReachable(name string) bool {
+	return !slices.ContainsFunc(cl.links, func(l *Link) bool { return l.Name == name && l.dialErr != nil })
+}
+
+// observeTimeout adopts the failure timeout of an epoch, unless that of a later one is known.
+func (g *group) observeTimeout(epoch uint64, failure time.Duration) {
+	if epoch >= g.timeoutsEpoch {
+		g.timeouts, g.timeoutsEpoch = timeouts.From(failure), epoch
+	}
 }
 
 // checkRejected returns an error if every replica rejects this client.
@@ -152,6 +175,9 @@ func (cl *Client) diagnoseLocked() string {
 	default:
 		fmt.Fprintf(&b, "the primary is %v, in epoch %d", cl.primary, cl.session.order.Epoch())
 	}
+	if time.Since(cl.group.leaseExpiredAt) < cl.group.timeouts.ClientAck() {
+		b.WriteString("; the primary's lease has expired: it needs either etcd or all in-sync backups")
+	}
 	for _, l := range cl.links {
 		if !l.up {
 			fmt.Fprintf(&b, "; no stream to %s at %s", l.Name, l.Addr)
@@ -179,7 +205,7 @@ func (cl *Client) Addresses(view election.State) map[string]Address {
 	if cl.group.replacedErr != nil {
 		return addrs
 	}
-	for _, r := range view.Replicas {
+	for _, r := range view.Addressable() {
 		addrs[r.Name] = Address{Name: r.Name, Addr: r.Addr}
 	}
 	for _, l := range cl.links {
@@ -232,6 +258,9 @@ func (cl *Client) RecordDial(name, addr string, err error) {
 		}
 	}
 	cl.refreshHellos()
+	if err != nil && slices.Contains(cl.group.unregistered, name) { // the group may count as down now
+		cl.broadcast()
+	}
 }
 
 // HandleReconnect restarts the stream to a replica whose connection was replaced. If that replica

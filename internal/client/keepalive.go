@@ -1,13 +1,11 @@
 package client
 
-import (
-	"time"
-)
+import "time"
 
 // keepaliveInterval is the period of the check for half-open connections, which silently drop every
 // stream and RPC after a NAT timeout or a host failure. If a call stays in flight for two checks,
 // the client pings the primary. After two more without a message, it reconnects and retries.
-const keepaliveInterval = 250 * time.Millisecond
+func (cl *Client) keepaliveInterval() time.Duration { return cl.group.timeouts.Keepalive() }
 
 // startKeepalive records the start of an attempt and makes sure that the timer is running.
 func (c *call) startKeepalive() {
@@ -19,9 +17,9 @@ func (c *call) startKeepalive() {
 	}
 	keepalive.running = true
 	if keepalive.timer == nil {
-		keepalive.timer = time.AfterFunc(keepaliveInterval, cl.checkKeepalive)
+		keepalive.timer = time.AfterFunc(cl.keepaliveInterval(), cl.checkKeepalive)
 	} else {
-		keepalive.timer.Reset(keepaliveInterval)
+		keepalive.timer.Reset(cl.keepaliveInterval())
 	}
 }
 
@@ -40,7 +38,7 @@ func (cl *Client) checkKeepalive() {
 	if !cl.keepalive.running {
 		return
 	}
-	cl.keepalive.timer.Reset(keepaliveInterval)
+	cl.keepalive.timer.Reset(cl.keepaliveInterval())
 	if active {
 		cl.session.refreshTick()
 	}

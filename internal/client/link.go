@@ -8,9 +8,12 @@ import (
 )
 
 // AckTimeout limits the wait for a replica to acknowledge a frame (normally within 250 ms) or a new
-// stream (normally at once). On expiry the client replaces the connection and the stream, which
-// also lets the replica notice that the session is disconnected.
-const AckTimeout = time.Second
+// stream. The client then reconnects.
+func (l *Link) AckTimeout() time.Duration {
+	l.client.mu.Lock()
+	defer l.client.mu.Unlock()
+	return l.client.group.timeouts.ClientAck()
+}
 
 // notifyFrame signals a backup's sender that a frame was queued.
 func (l *Link) notifyFrame(urgent bool) {
@@ -105,7 +108,7 @@ func (l *Link) ExtendAckTimeout() {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
 	if l.cursor.awaitingAck {
-		l.cursor.ackTimer.Reset(AckTimeout)
+		l.cursor.ackTimer.Reset(l.client.group.timeouts.ClientAck())
 	}
 }
 
@@ -115,9 +118,9 @@ func (l *Link) startAckTimer() {
 	case c.awaitingAck || c.sent <= c.acked || l.restart == nil:
 		return
 	case c.ackTimer == nil:
-		c.ackTimer = time.AfterFunc(AckTimeout, l.handleAckTimeout)
+		c.ackTimer = time.AfterFunc(l.client.group.timeouts.ClientAck(), l.handleAckTimeout)
 	default:
-		c.ackTimer.Reset(AckTimeout)
+		c.ackTimer.Reset(l.client.group.timeouts.ClientAck())
 	}
 	c.awaitingAck = true
 }

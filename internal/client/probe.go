@@ -7,10 +7,6 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// probeTimeout is how long the primary has to answer the ping that a probe triggers. A backup waits
-// equally long for its own ping, concurrently, so the probe does not delay a failover.
-const probeTimeout = 100 * time.Millisecond
-
 // probe is a backup's latest request that this client check the primary. The client replies only if
 // it cannot reach the primary either. The backup counts that as support for starting an election.
 type probe struct {
@@ -44,12 +40,12 @@ func (l *Link) startProbe(req *pb.Probe) {
 }
 
 // pingPrimary pings the primary, and reports it as unavailable to the backup at the other end of l
-// unless a message arrives within probeTimeout.
+// unless a message arrives in time. The backup pings concurrently, so this delays no failover.
 func (l *Link) pingPrimary(primary *Link) {
 	l.probe.pinging, primary.sender.ping = true, true
 	primary.sender.flush()
 	received := primary.received
-	time.AfterFunc(probeTimeout, func() {
+	time.AfterFunc(l.client.group.timeouts.PreVote(0), func() {
 		l.client.mu.Lock()
 		defer l.client.mu.Unlock()
 		l.probe.pinging = false

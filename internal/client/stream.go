@@ -1,10 +1,12 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
@@ -151,7 +153,11 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	if msg.Probe != nil {
 		l.startProbe(msg.Probe)
 	}
+	if start := cmp.Or(msg.EpochStart, msg.Welcome.GetEpochStart()); start != nil {
+		l.client.group.observeTimeout(start.Epoch, time.Duration(start.FailureTimeoutNs))
+	}
 	if msg.LeaseExpired {
+		l.client.group.leaseExpiredAt = time.Now()
 		l.client.confirmProbes(l)
 	}
 	if n.start != nil && s.number == 0 {

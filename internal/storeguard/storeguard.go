@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 )
 
 // A Version identifies the latest record of a group that a process has seen. Processes exchange
@@ -40,7 +41,7 @@ func (e *StaleError) Error() string {
 	if e.Group == 0 {
 		return text
 	}
-	return text + fmt.Sprintf("; group %x keeps its state and blocks calls until the store is repaired"+
+	return text + fmt.Sprintf("; group %x keeps its state and cannot fail over until the store is repaired"+
 		" (to keep the data, restore etcd's latest data, run understudyctl reattach,"+
 		" or use replica.WithRecoverFrom with a journal;"+
 		" to discard it: replica.WithReplaceGroup(%q))", e.Group,
@@ -149,6 +150,20 @@ func (g *Store) Read(ctx context.Context) (election.State, error) {
 	return s, nil
 }
 
+// ReadOnce is like Read, but has its own deadline instead of waiting for an outage to end.
+func (g *Store) ReadOnce(ctx context.Context) (election.State, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeouts.StoreRequest)
+	defer cancel()
+	return g.Read(ctx)
+}
+
+// Elect implements election.Election. Like the changes of the in-sync set, it has its own deadline.
+func (g *Store) Elect(ctx context.Context, self election.Registration, seen uint64, keepFormer bool) (uint64, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeouts.StoreRequest)
+	defer cancel()
+	return g.Election.Elect(ctx, self, seen, keepFormer)
+}
+
 // CheckElection returns an error if v's epoch was started from stale data. A valid election is
 // based on a record that includes every earlier change of the in-sync set.
 func (g *Store) CheckElection(v Version) error {
@@ -193,12 +208,14 @@ func (g *Store) Primary(ctx context.Context) (election.Member, uint64, error) {
 
 // AddInSync implements election.Election.
 func (g *Store) AddInSync(ctx context.Context, epoch uint64, m election.Member) error {
-	return g.change(ctx, "add in sync", func() error { return g.Election.AddInSync(ctx, epoch, m) })
+	return g.change(ctx, "add in sync", func(ctx context.Context) error { return g.Election.AddInSync(ctx, epoch, m) })
 }
 
 // RemoveInSync implements election.Election.
 func (g *Store) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
-	return g.change(ctx, "remove in sync", func() error { return g.Election.RemoveInSync(ctx, epoch, m) })
+	return g.change(ctx, "remove in sync", func(ctx context.Context) error {
+		return g.Election.RemoveInSync(ctx, epoch, m)
+	})
 }
 
 // Handover implements election.Election. It checks that seen is not stale, without a prior read.
@@ -208,18 +225,24 @@ func (g *Store) Handover(
 	if err := g.Check(seen); err != nil {
 		return 0, err // nothing was sent
 	}
-	epoch, err = g.Election.Handover(ctx, seen, to, first, removeFormer, raise)
+	request, cancel := context.WithTimeout(ctx, timeouts.StoreRequest)
+	defer cancel()
+	epoch, err = g.Election.Handover(request, seen, to, first, removeFormer, raise)
 	return epoch, g.confirm(ctx, "handover", err)
 }
 
 // change runs the write f and validates the store before and after. If the store is stale
 // afterwards, the outcome is unknown, because the repaired store may or may not contain the write.
-func (g *Store) change(ctx context.Context, op string, f func() error) error {
-	before, err := g.Read(ctx)
+func (g *Store) change(ctx context.Context, op string, f func(context.Context) error) error {
+	before, err := g.ReadOnce(ctx)
 	if err != nil {
 		return err // nothing was sent
 	}
-	return g.write(ctx, op, before, f)
+	return g.write(ctx, op, before, func() error {
+		ctx, cancel := context.WithTimeout(ctx, timeouts.StoreRequest)
+		defer cancel()
+		return f(ctx)
+	})
 }
 
 // confirm rereads the store after a write that returned err, and reports an unknown outcome if the
@@ -228,7 +251,7 @@ func (g *Store) confirm(ctx context.Context, op string, err error) error {
 	if election.IsUnknown(err) {
 		return err
 	}
-	if _, staleErr := g.Read(ctx); staleErr != nil && IsStale(staleErr) {
+	if _, staleErr := g.ReadOnce(ctx); staleErr != nil && IsStale(staleErr) {
 		return &election.UnknownOutcomeError{Op: op, Err: staleErr}
 	} else if staleErr != nil && err == nil {
 		return nil // the write succeeded; only the reread failed
@@ -311,9 +334,7 @@ func (w *guardedWatch) handle(ctx context.Context, s election.State) {
 
 // confirm reads the store and sends the result.
 func (w *guardedWatch) confirm(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, 4*recheckInterval)
-	defer cancel()
-	s, err := w.guard.Read(ctx)
+	s, err := w.guard.ReadOnce(ctx)
 	switch {
 	case err == nil:
 		w.staleErr = nil
@@ -343,6 +364,7 @@ var errUnconfirmed = errors.New("election: store unavailable")
 // send replaces the buffered State with a copy of s, which the receiver owns.
 func (w *guardedWatch) send(s election.State) {
 	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas)
+	s.Unregistered = slices.Clone(s.Unregistered)
 	s.Skipped = slices.Clone(s.Skipped)
 	select {
 	case <-w.out:

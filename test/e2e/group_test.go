@@ -140,8 +140,8 @@ func TestPrimaryStopped(t *testing.T) {
 	})
 }
 
-// Calls block during an etcd outage and complete afterwards, without a failover.
-func TestEtcdOutageDelaysCalls(t *testing.T) {
+// Calls continue during an etcd outage, without a failover.
+func TestCallsContinueDuringEtcdOutage(t *testing.T) {
 	t.Parallel()
 	for _, fault := range []struct {
 		name         string
@@ -159,6 +159,7 @@ func TestEtcdOutageDelaysCalls(t *testing.T) {
 			from := c.Now()
 			fault.fail(c.Etcd)
 			c.Sleep(outage)
+			x.Await(20)
 			fault.repair(c.Etcd)
 			to := c.Now()
 			x.Await(20)
@@ -167,7 +168,7 @@ func TestEtcdOutageDelaysCalls(t *testing.T) {
 			if now := c.Primary().Epoch(); now != epoch {
 				t.Errorf("epoch changed from %d to %d", epoch, now)
 			}
-			if latency := r.MaxLatency("etcd outage", from, to); latency > to-from+primaryLease+slack {
+			if latency := r.MaxLatency("etcd outage", from, to); latency > primaryLease+slack {
 				t.Errorf("a call took %v for an etcd outage of %v", latency, to-from)
 			}
 		})

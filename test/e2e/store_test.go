@@ -26,9 +26,9 @@ func wantGroupUnchanged(t *testing.T, c *cluster.Cluster, initial election.State
 	}
 }
 
-// While etcd's data is stale, calls block and every replica reports the error and keeps its state.
+// While etcd's data is stale, calls continue and every replica reports the error.
 // After the repair, no call has failed or been lost.
-func TestStaleEtcdBlocksCallsUntilRepaired(t *testing.T) {
+func TestCallsContinueWhileEtcdIsStale(t *testing.T) {
 	t.Parallel()
 	for _, fault := range []struct {
 		name string
@@ -79,11 +79,7 @@ func TestStaleEtcdBlocksCallsUntilRepaired(t *testing.T) {
 				c.Replica(name).AwaitStoreError()
 			}
 			c.Sleep(outage - (c.Now() - at))
-			before := len(x.Calls())
-			c.Sleep(200 * time.Millisecond)
-			if n := len(x.Calls()) - before; n > 0 {
-				t.Errorf("%d calls completed while etcd was stale", n)
-			}
+			x.Await(20)
 			repair()
 			x.Await(20)
 			y.Await(20)
@@ -113,7 +109,7 @@ func TestPrimaryRepairsRestoredEtcd(t *testing.T) {
 	epoch := c.Group().Epoch
 	c.ReplaceEtcdData(earlier)
 	c.Primary().AwaitStoreError()
-	c.Sleep(2 * time.Second) // the primary's lease expires
+	c.Primary().AwaitLog("repaired the group's record")
 	x.Await(20)
 	if got := c.Group().Epoch; got != epoch {
 		t.Fatalf("etcd has epoch %d, want %d", got, epoch)

@@ -133,9 +133,14 @@ var detected = [][2]string{
 	{"R12.4 sync-before-serve: nested calls may run before serving", "nested"},
 }
 
-// Tested pairs the streaming rules that are not modelled with the test in replica/internal/executor
-// that fails without them.
+// Tested pairs the rules that are not modelled with the test in package executor or member that
+// fails without them.
 var Tested = [][2]string{
+	{"R10 primary lease: every member must echo", "TestLeaseNeedsEchoOfEveryMember"},
+	{"R10 primary lease: an echo counts from its stamp", "TestLeaseCountsFromStamp"},
+	{"R10 primary lease: a joiner being added must echo", "TestLeaseNeedsEchoOfPossibleMembers"},
+	{"R10 primary lease: a member being evicted must echo", "TestLeaseNeedsEchoOfPossibleMembers"},
+	{"R10 primary lease: a successor waits for the group's lease", "TestSuccessorUsesGroupTimeout"},
 	{"S2 input queue", "TestInputsAreQueuedUntilReceived"},
 	{"S5 output retention", "TestOutputsAreRetainedUntilAcknowledged"},
 	{"S8 stream flow control", "TestSlowReaderBlocksOnlyItsOwnStream"},

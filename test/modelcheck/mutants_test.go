@@ -17,7 +17,8 @@ func TestEveryRuleHasMutant(t *testing.T) {
 		rows[m[1]] = true
 	}
 	rules := map[string]bool{}
-	for _, dir := range []string{".", "../../orderstate", "../../replica/internal/executor"} {
+	for _, dir := range []string{".", "../../orderstate", "../../replica/internal/executor",
+		"../../replica/internal/member"} {
 		source := readAll(t, dir+"/*.go")
 		if found := regexp.MustCompile(`(without|disabled)\("[A-Z][^"]*"\)`).FindString(source); found != "" {
 			t.Errorf("%s: %s uses a literal instead of a constant from rules.go", dir, found)

@@ -217,8 +217,8 @@ func TestClientsWitnessExpiredPrimaryLease(t *testing.T) {
 		l := startLoad(t, c, 2, 50*time.Millisecond)
 		time.Sleep(150 * time.Millisecond)
 		c.Store().SetDown(true)
-		time.Sleep(1100 * time.Millisecond)
 		refuseBoth(c, "replica1", "replica0")
+		time.Sleep(1100 * time.Millisecond)
 		c.Store().SetDown(false)
 		if took := timeToElection(c); took > time.Second {
 			t.Errorf("the election took %v, want at most 1s", took)

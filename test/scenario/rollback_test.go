@@ -169,9 +169,10 @@ func TestPrimaryRepairsRolledBackStore(t *testing.T) {
 					c.wantAdd(conn, 2)
 
 					c.Store().Restore(original)
-					time.Sleep(2 * time.Second) // the primary's lease expires
+					time.Sleep(2 * time.Second)
 					after()
 					c.wantAdd(conn, 3)
+					time.Sleep(repairTimeout)
 					c.wantLog("repaired the group's record")
 
 					time.Sleep(3 * time.Second)

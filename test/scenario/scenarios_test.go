@@ -174,8 +174,8 @@ func TestPartitionsLoseNothing(t *testing.T) {
 	}
 }
 
-// During a 5 s store outage calls wait and none fails, even if the primary crashes meanwhile.
-func TestCallsWaitDuringStoreOutage(t *testing.T) {
+// During a 5 s store outage no call fails, even if the primary crashes meanwhile.
+func TestNoCallFailsDuringStoreOutage(t *testing.T) {
 	for _, crash := range []time.Duration{-1, 100 * time.Microsecond, 2 * time.Second} {
 		t.Run(fmt.Sprint(crash), func(t *testing.T) {
 			forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
@@ -184,6 +184,7 @@ func TestCallsWaitDuringStoreOutage(t *testing.T) {
 				l := startLoad(t, c, 2, 10*time.Millisecond)
 				time.Sleep(20*time.Millisecond + time.Duration(k)*97*time.Microsecond)
 				c.Store().SetDown(true)
+				l.setPause(100 * time.Millisecond)
 				if crash >= 0 {
 					time.Sleep(crash)
 					c.Crash(0)

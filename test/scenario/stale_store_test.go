@@ -36,8 +36,7 @@ func tamper(change func(*election.State)) func(*memory.Store, *memory.Backup) {
 	return func(s *memory.Store, _ *memory.Backup) { s.Tamper("test", change) }
 }
 
-// While the store is damaged, replicas keep their roles and epoch, and calls wait. Calls continue
-// when the store is restored.
+// While the store is damaged, replicas keep their roles and epoch, and serve their clients.
 func TestGroupKeepsStateWhileStoreIsDamaged(t *testing.T) {
 	for _, level := range levels {
 		for name, damage := range damages {
@@ -51,6 +50,7 @@ func TestGroupKeepsStateWhileStoreIsDamaged(t *testing.T) {
 					c.AwaitInSync(3)
 					l := startLoad(t, c, 2, 10*time.Millisecond)
 					time.Sleep(50 * time.Millisecond)
+					l.setPause(time.Second)
 					before := c.View()
 					good := c.Store().Backup()
 					damage(c.Store(), old)
@@ -64,10 +64,11 @@ func TestGroupKeepsStateWhileStoreIsDamaged(t *testing.T) {
 					}
 					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 					defer cancel()
-					if _, err := add(ctx, c.Dial("late"), "late"); err == nil {
-						t.Error("a call succeeded while the store was damaged")
+					if _, err := get(ctx, l.conns[0]); err != nil {
+						t.Errorf("a call failed while the store was damaged: %v", err)
 					}
 					c.Store().Restore(good)
+					time.Sleep(time.Second) // the replicas reread the store
 					l.settle(allExcept(3))
 					for i := range 3 {
 						if s := c.Replica(i).Status(); s.StoreError != "" || s.Epoch != before.Epoch {
@@ -248,7 +249,7 @@ func TestDeposedPrimaryDetectsStaleStore(t *testing.T) {
 }
 
 // A new process bootstraps a group in an emptied store, but does not replace the old group, whose
-// replicas and clients wait and report the problem. They continue when the store is restored.
+// replicas report the problem and keep serving its clients.
 func TestNewProcessInAnEmptiedStore(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -256,6 +257,7 @@ func TestNewProcessInAnEmptiedStore(t *testing.T) {
 		l := startLoad(t, c, 1, 10*time.Millisecond)
 		time.Sleep(50 * time.Millisecond)
 		good := c.Store().Backup()
+		l.setPause(time.Second)
 		c.Store().Restore(nil)
 		c.Start(c.AddReplica())
 		time.Sleep(5 * time.Second)
@@ -269,9 +271,8 @@ func TestNewProcessInAnEmptiedStore(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err := add(ctx, l.conns[0], "late")
-		if status.Code(err) != codes.DeadlineExceeded {
-			t.Errorf("call returned %v, want DeadlineExceeded", err)
+		if n, err := get(ctx, l.conns[0]); n == 0 || err != nil {
+			t.Errorf("read returned %d, %v, want the old group's entries", n, err)
 		}
 		c.Kill(2)
 		c.Store().Restore(good)

@@ -59,6 +59,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 		v.failf("stream expiry: %d handlers are still running after their callers left", n)
 	}
 	v.checkHealthyPrimary()
+	v.checkOutage()
 	v.checkEpochs()
 	v.checkCopies()
 	v.checkStaleStore()
@@ -318,8 +319,8 @@ func (v *verifier) checkStaleStore() {
 			}
 		}
 		for _, c := range v.rec.Calls {
-			if c.Outcome == Accepted && c.Began > s.from && c.Began < s.to && c.Ended > s.to {
-				v.rec.Coverage.add("a call waited until a stale store was restored", 1)
+			if c.Outcome == Accepted && c.Began > s.from && c.Began < s.to {
+				v.rec.Coverage.add("a call made while the store was stale succeeded", 1)
 			}
 		}
 	}

@@ -53,6 +53,8 @@ type Plan struct {
 	Second *Plan `json:",omitempty"`
 	// Upgrade is a deployment that follows the faults, or nil.
 	Upgrade *Upgrade `json:",omitempty"`
+	// OutageOnly means that the only fault is an outage of the store, so no call may fail.
+	OutageOnly bool `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -173,6 +175,7 @@ func Draw(seed uint64, live bool) Plan {
 	if d := newRNG(seed, 28); p.Scope != Backup && !p.Hostile && p.Second == nil && d.percent(30) {
 		p.drawUpgrade(d)
 	}
+	p.drawOutage(newRNG(seed, 301))
 	return p
 }
 

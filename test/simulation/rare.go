@@ -98,7 +98,7 @@ var Rare = []string{
 	"a read was accepted",
 	storeStale,
 	"etcd data is no longer stale",
-	"a call waited until a stale store was restored",
+	"a call made while the store was stale succeeded",
 	"a wall clock jumped",
 	"the store was slow",
 	"the store hung",
@@ -262,7 +262,7 @@ const retriedOrdered = "a detached session's read was retried as an ordered call
 
 const relayed = "a primary relayed a request"
 
-const storeStale = "etcd data is stale; keeping state and log, and blocking calls"
+const storeStale = "etcd data is stale; keeping state and log, and suspending failover"
 
 // Events of streaming calls.
 const (

@@ -96,6 +96,8 @@ spec:
             - --name=$(POD_NAME)
             - --group=greeter
             - --level=stable
+            # Set this to true once the group exists, so that an emptied etcd gets no second group.
+            - --no-bootstrap=false
             - --etcd=$(ETCD)
             - --etcd-tls=/etc/greeter/etcd-tls
             - --listen=0.0.0.0:8443

@@ -25,6 +25,7 @@ type (
 		advertise, health string
 		metrics           string
 		replace           string // ID of the group to replace
+		noBootstrap       bool
 		journal           string // empty: the state is in memory only
 		recover           string // directory of an old journal to recover from
 		async             bool
@@ -70,6 +71,7 @@ func parseReplica(args []string, errOut io.Writer) (cfg replicaConfig, err error
 		f.StringVar(&cfg.advertise, "advertise", "", "`host:port` that clients dial (default: the --listen address)")
 		f.StringVar(&cfg.health, "health", "", "`host:port` for probes (grpc.health.v1, in plaintext); none by default")
 		metricsVar(f, &cfg.metrics)
+		f.BoolVar(&cfg.noBootstrap, "no-bootstrap", false, "fail if the group does not exist, instead of creating it")
 		f.StringVar(&cfg.replace, "replace-group", "", "replace the group with this `id` after its state was lost")
 		f.StringVar(&cfg.journal, "journal", "", "journal `directory` (default: state is in memory only)")
 		f.StringVar(&cfg.recover, "recover", "", "`directory` of an old journal from which to re-create the group")

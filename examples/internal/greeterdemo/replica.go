@@ -65,6 +65,9 @@ func (s *replicaServer) serve(
 	if cfg.advertise != "" {
 		options = append(options, replica.WithAdvertiseAddr(cfg.advertise))
 	}
+	if cfg.noBootstrap {
+		options = append(options, replica.WithoutBootstrap())
+	}
 	if cfg.replace != "" {
 		options = append(options, replica.WithReplaceGroup(cfg.replace))
 	}

@@ -237,6 +237,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	if bk.catchingUp {
 		req.CatchingUp, req.Received, req.ReceivedBytes = true, uint64(u.spooled.received), u.spooled.receivedBytes
 	}
+	req.Echo, req.EchoDelayNs = int64(u.stamp), int64(bk.m.Clock()-u.stampedAt)
 	u.drainSessionChanges(req)
 	if e, k, ok := bk.state.Acknowledgement(); ok {
 		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}
@@ -258,10 +259,13 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	bk.m.mu.Lock()
 	defer bk.m.mu.Unlock()
 	u.recordRecv(bk.m.Clock())
-	bk.m.suspicion = nil
 	if resp.TurnTimeUs != nil { // set only in the last part of a split message
 		bk.primaryClients = int(min(resp.GetClients(), maxSessions))
 		u.mayPause, u.lag.head = resp.GetMayPause(), max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
+		u.receiveStamp(resp)
+	}
+	if !bk.m.shouldReplacePrimary() {
+		bk.m.suspicion = nil
 	}
 	var ch changes
 	defer func() { bk.m.notify(ch) }() // also after an error, for the changes already made

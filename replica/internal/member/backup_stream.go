@@ -29,6 +29,7 @@ type BackupStream struct {
 	relayed       []orderstate.MessageID
 	streamReports map[orderstate.Session]struct{} // sessions whose open streams must be forwarded
 	lastRecv      time.Duration
+	stamp         time.Duration // the newest stamp sent
 
 	lapsed     time.Duration // when the peer last resumed after a heartbeat timeout
 	snapshotAt time.Duration // when it requested this replica's snapshot; 0 if it has not
@@ -212,6 +213,7 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 		return false, errEvicted // it cannot catch up from the log
 	}
 	p.inEpoch = true
+	bs.receiveEcho(req, now)
 	if p.stage < stageRequired {
 		if bs.catchingUp || k < bs.keptAbove || k > pr.state.Last() || pr.Tracker.onProbation(bs) {
 			return false, nil
@@ -249,6 +251,7 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 	if bs.Primary.served { // send no digests before serving: the primary's own state may still prove wrong
 		bs.sendDigests(bs.Primary.m.Executor.Digests, last)
 	}
+	bs.sendStamp(last)
 	bs.sendChecksums(last)
 	bs.sendOpenStreams(bs.Primary.m.clients.openStreams, last)
 	if bs.Primary.m.signals.ackWaiters > 0 || len(bs.Primary.stableWaiters) > 0 || !bs.Primary.serving {
@@ -275,7 +278,7 @@ func (bs *BackupStream) AwaitCaughtUp(ctx context.Context) bool {
 	err := pr.m.awaitProgress(ctx, func() bool {
 		held, _ := pr.state.Acknowledged(p.id)
 		return p.stream != bs ||
-			held >= target && pr.Tracker.mayAdmit(target) && pr.m.Clock() < pr.leaseExpiry
+			held >= target && pr.Tracker.mayAdmit(target) && pr.isConfirmed(pr.m.Clock())
 	})
 	if err != nil || p.stream != bs {
 		return false
@@ -287,11 +290,12 @@ func (bs *BackupStream) AwaitCaughtUp(ctx context.Context) bool {
 }
 
 // FinishAdd applies the result of adding a joiner to the in-sync set. It returns false if the
-// outcome is unknown and the joiner is still connected; the caller must then retry.
+// store did not answer and the joiner is still connected; the caller must then retry.
 func (bs *BackupStream) FinishAdd(err error) (settled bool) {
 	pr, m, p := bs.Primary, bs.Primary.m, bs.peer
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	timedOut := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
 	switch {
 	case err == nil && p.stream != nil:
 		p.stage = stageInSync
@@ -300,7 +304,7 @@ func (bs *BackupStream) FinishAdd(err error) (settled bool) {
 		signal(pr.Tracker.Departures) // failed members that were kept for MinInSync may be evicted now
 		m.Log.Info("added joiner to the in-sync set", "joiner", p.member.String())
 		m.notify(changes{compactable: true, state: true})
-	case err != nil && election.IsUnknown(err) && p.stream == bs:
+	case (timedOut || election.IsUnknown(err)) && p.stream == bs:
 		return false
 	case err == nil || election.IsUnknown(err):
 		p.stage = stageInSync // etcd may list the joiner, so treat it as in-sync until it is evicted

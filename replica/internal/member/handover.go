@@ -30,7 +30,7 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 	}()
 	// Wait for a joiner that is being added: the caller may already see it as in-sync in etcd.
 	isAdding := func(p *peer) bool { return p.stage == stageAdding && (name == "" || p.member.Name == name) }
-	for pr.Tracker.successor(name) == nil && pr.Tracker.peers.contains(isAdding) && m.Clock() < pr.leaseExpiry &&
+	for pr.Tracker.successor(name) == nil && pr.Tracker.peers.contains(isAdding) && pr.isConfirmed(m.Clock()) &&
 		ctx.Err() == nil && m.ctx.Err() == nil {
 		_ = m.awaitChange(ctx, PollInterval/4)
 	}
@@ -149,7 +149,7 @@ func (tr *Tracker) countDetached(bs *BackupStream) (n int) {
 }
 
 func (tr *Tracker) isPassive(bs *BackupStream) bool {
-	r, _ := registered(tr.m.view, bs.peer.member)
+	r, _ := tr.m.view.Locate(bs.peer.member)
 	return r.Passive
 }
 
@@ -175,7 +175,7 @@ func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.O
 		first, ok = pr.state.HandoverPoint()
 		// A running handler may still start a side effect, which a backup could not complete.
 		over := stopping || pr.effectWithheld || m.Executor.Executed() == pr.state.Last() && !m.settling
-		return pr.isOver() || ok && over && !m.inEffect && m.Clock() < pr.leaseExpiry
+		return pr.isOver() || ok && over && !m.inEffect && pr.isConfirmed(m.Clock())
 	})
 	switch {
 	case pr.isOver():
@@ -230,7 +230,7 @@ func (h *Handover) stepDown() {
 	if m.standby.reset(b.Last(), nil); m.standby != nil {
 		m.standby.executing = m.awaitsEffect
 	}
-	m.role, pr.serving, pr.leaseExpiry = f, false, 0
+	m.role, pr.serving, pr.leaseExpiry, pr.confirmedUntil = f, false, 0, 0
 	for _, p := range pr.Tracker.peers {
 		if f := p.stream; f != nil {
 			p.stream = nil

@@ -227,11 +227,11 @@ func (w *journalWriter) markDurable(upTo uint64) (before progress, advanced bool
 	return before, true
 }
 
-// isSlow reports whether a write has been in flight for longer than a heartbeat interval.
+// isSlow reports whether a write has been in flight for longer than PollInterval.
 func (w *journalWriter) isSlow() bool { return w.since != 0 && w.Clock()-w.since > PollInterval }
 
-func (w *journalWriter) isStalled() bool {
-	return w.since != 0 && w.Clock()-w.since > w.Timeouts().Stall()
+func (w *journalWriter) isStalled(now time.Duration) bool {
+	return w.since != 0 && now-w.since > w.Timeouts().Stall()
 }
 
 // SetDurable records that the journal is durable up to record upTo, and acknowledges its entries.
@@ -276,7 +276,7 @@ var errDiskStalled = errors.New("replica: journal write timed out: the disk is s
 func (m *Member) CheckDiskStall() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if pr := m.primary(); m.writer.isStalled() && (pr == nil || !pr.Tracker.isLast()) {
+	if pr := m.primary(); m.writer.isStalled(m.detectorTime()) && (pr == nil || !pr.Tracker.isLast()) {
 		m.end(errDiskStalled)
 	}
 }

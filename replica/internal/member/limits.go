@@ -4,12 +4,13 @@ import "time"
 
 // Intervals that do not depend on the failure timeout. Package timeouts has the others.
 const (
-	PollInterval    = 100 * time.Millisecond // between checks of a condition that has no signal
-	RetryInterval   = 50 * time.Millisecond  // pause before a failed operation is retried
-	FetchDelay      = 20 * time.Millisecond  // wait for a missing request before fetching it
-	maxFetchDelay   = 10 * FetchDelay        // the same wait if the request is in transit
-	relayTimeout    = 15 * time.Second       // exceeds the 10 s between a low-rate client's direct sends
-	idleStableDelay = 5 * time.Second        // an idle low-rate client then receives the stable point
+	PollInterval       = 100 * time.Millisecond // between checks of a condition that has no signal
+	RetryInterval      = 50 * time.Millisecond  // pause before a failed operation is retried
+	storeCheckInterval = 5 * time.Second        // between a backup's reads of a healthy store
+	FetchDelay         = 20 * time.Millisecond  // wait for a missing request before fetching it
+	maxFetchDelay      = 10 * FetchDelay        // the same wait if the request is in transit
+	relayTimeout       = 15 * time.Second       // exceeds the 10 s between a low-rate client's direct sends
+	idleStableDelay    = 5 * time.Second        // an idle low-rate client then receives the stable point
 	// completedInterval limits how often a client's reports of finished calls free logged replies.
 	completedInterval   = 20 * time.Millisecond
 	streamDrainTimeout  = 10 * time.Second // non-resumable streams that block a join this long are aborted

@@ -20,6 +20,11 @@ type Member struct {
 
 	view     election.State // newest accepted view of the store; may be out of date
 	storeErr error          // non-nil while the store is stale
+	contact  storeContact
+
+	lastTick time.Duration // 0 until Tick is first called
+	paused   time.Duration // total duration of the detected pauses of this process
+	rtt      time.Duration // round-trip time to the primary
 
 	knownPrimary election.Member // of the acknowledged epoch
 	fence        int64           // in-sync revision that the primary read after its election

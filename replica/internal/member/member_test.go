@@ -177,7 +177,7 @@ func (g *scriptedGroup) do(command []string) error {
 		}
 		return err
 	case "check":
-		for _, failed := range pr.Tracker.CheckMembers(0) {
+		for _, failed := range pr.Tracker.CheckMembers() {
 			g.printf("%s has failed: %v", failed.Member.Name, failed.Cause)
 		}
 		pr.Tracker.DropFailedJoiners()
@@ -379,7 +379,7 @@ func (g *scriptedGroup) elect(b *scriptedReplica) error {
 	slices.SortFunc(view.InSync, func(x, y election.Member) int { return strings.Compare(x.Name, y.Name) })
 	b.m.upstream = nil
 	_, _, err := b.m.BeginTakeover(Election{
-		Epoch: former.Epoch + 1, View: view, Former: former.m.Self, LeaseExpiry: g.now + defaults.Lease(),
+		Epoch: former.Epoch + 1, View: view, Former: former.m.Self, ReadAt: g.now,
 	})
 	g.primary = b
 	g.printTakeover()

@@ -53,7 +53,7 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 				slow.lastRecv, dead.lastRecv = m.Clock(), m.Clock()
 				slow.executed, dead.executed = m.Executor.Executed(), m.Executor.Executed() // not stalled
 				m.mu.Unlock()
-				failed = append(failed, pr.Tracker.CheckMembers(0)...)
+				failed = append(failed, pr.Tracker.CheckMembers()...)
 			}
 			m.mu.Lock()
 			defer m.mu.Unlock()

@@ -137,8 +137,8 @@ func (m *Member) beginRoutineRefresh() bool {
 func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 	best := 0
 	for _, other := range m.view.InSync {
-		r, isRegistered := registered(m.view, other)
-		if !isRegistered || other == m.Self || r.Passive && other != m.knownPrimary {
+		r, hasAddress := m.view.Locate(other)
+		if !hasAddress || other == m.Self || r.Passive && other != m.knownPrimary {
 			continue
 		}
 		rank := 1

@@ -27,7 +27,8 @@ func (m *Member) CheckGroup(group uint64) error {
 func (m *Member) PreVoteRequest(epoch uint64) *pb.PreVoteRequest {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return &pb.PreVoteRequest{Group: m.group, Epoch: epoch, StoreVersion: m.storeVersion()}
+	return &pb.PreVoteRequest{Group: m.group, Epoch: epoch, StoreVersion: m.storeVersion(),
+		Incarnation: m.Self.Incarnation}
 }
 
 // PreVote reports whether this replica is, or is connected to, the primary of the requested epoch.
@@ -57,8 +58,9 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	switch m.role.(type) {
 	case *Primary, *Takeover:
 		resp.PrimaryConnected = true
+		m.role.peerSet().extendReconnect(req.GetIncarnation(), m.Clock())
 	case *backup:
-		resp.PrimaryConnected = m.upstream.isConnected(m.Clock())
+		resp.PrimaryConnected = m.upstream.isConnected(m.detectorTime()) && !m.shouldReplacePrimary()
 	}
 	return resp
 }
@@ -93,6 +95,7 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
 	m.knownPrimary = election.Member{Name: elected.GetPrimary(), Incarnation: elected.GetIncarnation()}
+	m.contact.observePrimary(false, false)
 	m.fence, bk.start = elected.GetInSyncRevision(), nil
 	starts := wire.StartsToProto(bk.state.History().Starts())
 	runs, err := bk.m.sealRuns(bk.state.History(), known)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -28,6 +29,9 @@ type Primary struct {
 	state *orderstate.Primary
 	tail  *orderstate.Tail // unexecuted entries inherited from the takeover; may be nil
 	start *pb.EpochStart   // of its epoch
+
+	timeouts       timeouts.Set  // of its epoch
+	confirmedUntil time.Duration // clock reading until which it may change the group's record
 
 	serving     bool                   // calls may be ordered
 	served      bool                   // it has started serving in this epoch
@@ -65,7 +69,7 @@ type CatchUp struct {
 // newPrimary switches the member to the primary role.
 func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers peerSet) *Primary {
 	pr := &Primary{
-		Epoch: p.Epoch(), m: m, state: p, tail: tail,
+		Epoch: p.Epoch(), m: m, state: p, tail: tail, timeouts: m.Timeouts(),
 		wall: clock.NewSteady(m.Wall, m.Clock), push: make(chan struct{}, 1),
 		start: &pb.EpochStart{
 			Epoch: uint64(p.Epoch()), FirstOrderNum: uint64(p.First()), Stable: uint64(p.Stable()),
@@ -80,7 +84,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers p
 	pr.Ctx, pr.Handover.end = context.WithCancelCause(m.ctx)
 	pr.Reaper = &StreamReaper{pr: pr, began: m.Clock()}
 	pr.Tracker = &Tracker{m: m, pr: pr, peers: peers, Departures: make(chan struct{}, 1),
-		RelayDue: make(chan struct{}, 1), evictions: evictions{}}
+		RelayDue: make(chan struct{}, 1), evictions: evictions{}, began: m.Clock()}
 	m.role, m.knownPrimary = pr, m.Self
 	m.dropSuperseded(p.History())
 	m.replay.addRelease(&pb.Release{First: uint64(p.First()), Build: m.Build, Version: m.version()})
@@ -318,27 +322,6 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	return pr.state.First(), pr.caughtUp, nil
 }
 
-// ExtendLease renews the primary lease from start, the beginning of an etcd read that confirmed
-// this primary. It returns false if the lease has expired and peersConfirmed is not set.
-func (pr *Primary) ExtendLease(start time.Duration, peersConfirmed bool) bool {
-	pr.m.mu.Lock()
-	defer pr.m.mu.Unlock()
-	lapsed := pr.leaseExpiry <= pr.m.Clock()
-	if lapsed && !peersConfirmed {
-		return false
-	}
-	pr.leaseExpiry = max(pr.leaseExpiry, start+pr.m.Timeouts().Lease())
-	pr.m.notify(changes{state: lapsed})
-	return true
-}
-
-// LeaseRemaining returns how long this primary may still send replies and change the in-sync set.
-func (pr *Primary) LeaseRemaining() time.Duration {
-	pr.m.mu.Lock()
-	defer pr.m.mu.Unlock()
-	return pr.leaseExpiry - pr.m.Clock()
-}
-
 // NullDue returns a channel that is signalled when SendNull should be called.
 func (pr *Primary) NullDue() <-chan struct{} { return pr.push }
 
@@ -394,7 +377,7 @@ func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 	if !pr.serving {
 		return nil
 	}
-	now, limit := pr.m.Clock(), pr.m.Timeouts().Session()
+	now, limit := pr.m.detectorTime(), pr.m.Timeouts().Session()
 	if pr.slotWaiters > 0 {
 		limit = pr.m.Timeouts().ClientAck()
 	}
@@ -442,7 +425,7 @@ func (pr *Primary) StepDownIfStalled() bool {
 			ahead = ahead || !pr.Tracker.isPassive(p.stream) // a passive backup would have to restore first
 		}
 	}
-	now := pr.m.Clock()
+	now := pr.m.detectorTime()
 	paused := pr.m.isPaused()
 	if !ahead || pr.m.Executor.Executed() != pr.stalledAt || pr.paused && !paused {
 		pr.stalledAt, pr.stalledSince = pr.m.Executor.Executed(), now

@@ -108,13 +108,14 @@ func (bs *BackupStream) isWorking(now time.Duration) bool {
 }
 
 // CheckMembers returns the unreachable or stalled members to evict. Those needed for MinInSync are
-// retained instead. Backups have the failure timeout from began, the start of the epoch, to connect.
-func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
+// retained instead. Backups have the failure timeout from the start of the epoch to connect.
+func (tr *Tracker) CheckMembers() []FailedMember {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
 	var failed []FailedMember
-	now := tr.m.Clock()
+	now := tr.m.detectorTime()
 	for _, p := range tr.peers {
+		p.trackRegistration(tr.m.view, now)
 		bs := p.stream
 		switch {
 		case p.stage != stageInSync: // an eviction must not overtake the write that adds the member
@@ -122,8 +123,8 @@ func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
 			failed = append(failed, FailedMember{p.member, errDeregistered})
 		case bs != nil && now-bs.lastRecv > tr.m.Timeouts().Failure(),
 			bs == nil && p.retained,
-			bs == nil && p.lost != 0 && now-p.lost > tr.m.Timeouts().Reconnect(0),
-			bs == nil && p.lost == 0 && now-began > tr.m.Timeouts().Failure():
+			bs == nil && p.lost != 0 && now-p.lost > tr.m.Timeouts().Reconnect(p.rtt),
+			bs == nil && p.lost == 0 && now-tr.began > tr.m.Timeouts().Failure():
 			failed = append(failed, FailedMember{p.member, errHeartbeatTimeout})
 		case bs != nil:
 			if err := tr.checkProgress(bs, now); err != nil {
@@ -143,7 +144,7 @@ func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
 func (tr *Tracker) DropFailedJoiners() {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
-	now := tr.m.Clock()
+	now := tr.m.detectorTime()
 	for _, p := range tr.peers {
 		bs := p.stream
 		if bs == nil || !bs.isJoining() {

@@ -27,7 +27,7 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	m := r.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now := m.Clock()
+	now := m.detectorTime()
 	if !r.pr.serving || now-r.lastCheck < PollInterval { // there may be thousands of sessions
 		return due
 	}

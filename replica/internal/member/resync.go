@@ -47,7 +47,7 @@ func (m *Member) needsResync() bool {
 func (m *Member) BeginResync() (*Resync, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	primary, ok := registered(m.view, m.knownPrimary)
+	primary, ok := m.view.Locate(m.knownPrimary)
 	if !ok || !m.needsResync() {
 		return nil, errResyncInterrupted
 	}

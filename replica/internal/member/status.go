@@ -31,6 +31,9 @@ type Status struct {
 	Behind    time.Duration
 	BlockedBy string
 
+	Degraded     string        // why the store cannot be used, or ""
+	StoreReadAge time.Duration // since the start of the last successful read
+
 	Transfer    *Transfer // nil unless the member is a joiner that is connected to the primary
 	ThrottledBy string    // at the primary: the replica for which new calls are delayed
 }
@@ -82,6 +85,7 @@ func (m *Member) Status() Status {
 		Role: m.role.public(), Level: m.level(), Protocol: m.protocol(), Primary: m.knownPrimary.Name,
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
 		Transfer: m.transferStatus(),
+		Degraded: m.degradedReason(), StoreReadAge: m.contact.age(m.Clock()),
 	}
 	if h := m.role.history(); h != nil {
 		s.Sessions, s.Ordered = h.OpenSessions(), h.Last()
@@ -128,13 +132,13 @@ func (m *Member) AwaitState(ctx context.Context) error {
 	})
 }
 
-// NotReadyReason returns why it is not yet safe to restart another replica, or "" if this replica
+// NotReadyReason returns why this replica can neither serve nor take over, or "" if this replica
 // is ready. joins reports that it has no state, or is restarting without having been in-sync.
 func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
-	case m.storeErr != nil: // a replica restarted now could not rejoin
+	case m.storeErr != nil && !m.isServing():
 		return m.storeErr.Error(), false
 	case m.ctx.Err() != nil:
 		return "it is rejoining the group or stopping", !m.role.wasInSync()
@@ -169,7 +173,7 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 		case !role.serving:
 			return "it is the primary but is not serving", false
 		case role.leaseExpiry <= m.Clock():
-			return "its primary lease has expired; check the connection to etcd", false
+			return "its primary lease has expired; check the connections to etcd and the backups", false
 		}
 	}
 	return "", false

@@ -33,11 +33,11 @@ type Takeover struct {
 
 // Election describes the election that this replica has won.
 type Election struct {
-	Epoch       orderstate.Epoch
-	View        election.State // after the election
-	Former      election.Member
-	LeaseExpiry time.Duration // initial primary lease, on the member's clock
-	ObservedAt  time.Duration // when this replica learned the result, on the member's clock
+	Epoch      orderstate.Epoch
+	View       election.State // after the election
+	Former     election.Member
+	ReadAt     time.Duration // when the read of View started, on the member's clock
+	ObservedAt time.Duration // when this replica learned the result, on the member's clock
 }
 
 // takeover returns the takeover in progress, or nil.
@@ -101,6 +101,7 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 	}
 	m.role, m.knownPrimary, m.fence = t, m.Self, e.View.InSyncRevision
 	m.suspicion = nil
+	m.contact.observePrimary(false, false)
 	for cs := range m.clients.attached {
 		cs.sendNewEpoch()
 	}
@@ -253,7 +254,7 @@ func (t *Takeover) Peers() (peers []election.Replica) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	for _, p := range t.peers {
-		if r, ok := registered(t.m.view, p.member); ok && !p.retained {
+		if r, ok := t.m.view.Locate(p.member); ok && !p.retained {
 			peers = append(peers, r)
 		}
 	}
@@ -269,7 +270,7 @@ func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration 
 	for _, s := range sessions {
 		limit, hasStream := t.m.Timeouts().Reconcile(), t.m.clients.bySession[s] != nil
 		if !hasStream {
-			limit = t.m.Timeouts().Lease() + t.m.Timeouts().LeaseMargin()
+			limit = t.formerLease()
 		}
 		if passed > limit {
 			t.m.logThrottled(slog.LevelInfo, "takeover timed out waiting for session",
@@ -307,7 +308,7 @@ func (t *Takeover) complete() (*Primary, error) {
 	t.PeersAnswered = t.peers.count((*peer).isAvailable)
 	pr := newPrimary(t.m, primary, tail, t.peers)
 	pr.Tracker.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
-	pr.leaseExpiry = t.election.LeaseExpiry // saves the first replies an etcd read
+	pr.confirm(t.election.ReadAt) // saves the first replies an etcd read
 	for _, p := range t.peers {
 		if p.retained {
 			pr.Tracker.retain(p, errHeartbeatTimeout)

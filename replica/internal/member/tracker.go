@@ -41,6 +41,11 @@ type peer struct {
 	lost            time.Duration // when its stream ended; 0 if it has had none in this epoch
 	stream          *BackupStream // nil while disconnected
 
+	echo      time.Duration // the newest stamp that it has echoed; 0 if none
+	rtt       time.Duration // estimated round-trip time
+	pinged    bool          // it has pinged the primary since its stream ended
+	expiredAt time.Duration // since when it has been connected without a registration, or 0
+
 	quarantined bool // as it last reported
 	inEpoch     bool // it has sent an acknowledgement in this epoch
 	retained    bool // it has failed, but evicting it would violate MinInSync
@@ -66,10 +71,23 @@ func (ps peerSet) members() int {
 }
 
 // hasLeft reports whether an in-sync peer has disconnected and deregistered, usually after a
-// graceful stop. That incarnation never returns.
+// graceful stop. That incarnation never returns. A peer that kept replicating without a
+// registration has only lost access to the store.
 func (p *peer) hasLeft(view election.State) bool {
+	if p.expiredAt != 0 && p.lost-p.expiredAt > PollInterval {
+		return false
+	}
 	r, _ := view.Replica(p.member.Name)
 	return p.stage == stageInSync && p.stream == nil && p.lost != 0 && r.Member != p.member && view.IsInSync(p.member)
+}
+
+// trackRegistration maintains expiredAt.
+func (p *peer) trackRegistration(view election.State, now time.Duration) {
+	if _, ok := registered(view, p.member); ok {
+		p.expiredAt = 0
+	} else if p.expiredAt == 0 && p.stream != nil {
+		p.expiredAt = now
+	}
 }
 
 // wake makes every backup stream send its next message immediately.
@@ -108,6 +126,7 @@ type Tracker struct {
 	m     *Member
 	pr    *Primary
 	peers peerSet
+	began time.Duration // start of the epoch
 
 	evictions     evictions
 	effectWaiting bool // a handler waits for mayRunEffect
@@ -284,7 +303,7 @@ func (tr *Tracker) removeStream(bs *BackupStream) {
 	tr.stopThrottle(bs)
 	switch {
 	case p.stage.isMember():
-		p.lost = tr.m.Clock()
+		p.lost, p.pinged = tr.m.Clock(), false
 	case p.stage == stageRequired:
 		tr.remove(p) // safe without an eviction, because it was never in-sync
 	default:
@@ -339,7 +358,7 @@ func (tr *Tracker) donor(hello *pb.ReplicateHello) (name, addr string) {
 			hello.GetDigestMismatch() {
 			continue
 		}
-		if r, ok := registered(tr.m.view, m); ok && !r.Passive {
+		if r, ok := tr.m.view.Locate(m); ok && !r.Passive {
 			return r.Name, r.PeerAddr
 		}
 	}
@@ -355,11 +374,11 @@ func (tr *Tracker) isLast() bool {
 		})
 }
 
-// hasJoiner reports whether a joiner is connected and the primary holds the lease needed to add it.
+// hasJoiner reports whether a joiner is connected and the primary can use the store to add it.
 // A member whose eviction may still be canceled counts as a joiner.
 func (tr *Tracker) hasJoiner() bool {
 	now := tr.m.Clock()
-	return now < tr.pr.leaseExpiry &&
+	return tr.pr.isConfirmed(now) &&
 		tr.peers.contains(func(p *peer) bool {
 			return p.isConnected(now) && (p.stream.isJoining() || p.mayBeEvicted())
 		})

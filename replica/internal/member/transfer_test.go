@@ -103,7 +103,7 @@ func TestPrimaryIsLastDuringEviction(t *testing.T) {
 		bs := addBackupStream(m, tr.peers.add(memberOf("backup"), stageInSync), func(error) {})
 		if unknown {
 			m.MarkEvictionUnknown(bs.Member)
-		} else if failed := tr.CheckMembers(0); len(failed) != 1 {
+		} else if failed := tr.CheckMembers(); len(failed) != 1 {
 			t.Fatalf("CheckMembers = %v, want the silent backup", failed)
 		}
 		bs.lastRecv = m.Clock()
@@ -111,7 +111,7 @@ func TestPrimaryIsLastDuringEviction(t *testing.T) {
 			t.Errorf("unknown outcome %v: AwaitSuccessor = false, want true", unknown)
 		}
 		tr.CancelEviction(bs.Member)
-		if tr.CheckMembers(0); m.AwaitSuccessor(t.Context()) {
+		if tr.CheckMembers(); m.AwaitSuccessor(t.Context()) {
 			t.Errorf("unknown outcome %v: AwaitSuccessor = true after the eviction was canceled", unknown)
 		}
 	}

@@ -27,6 +27,8 @@ type Upstream struct {
 	serving   bool          // the primary has sent digests, so it has started serving
 	incoming  messageAssembler
 	turnTime  time.Duration // the primary's cumulative execution time
+	stamp     time.Duration // the primary's newest stamp
+	stampedAt time.Duration // when that arrived
 
 	lag             lagMeter
 	spooled         spoolProgress
@@ -61,7 +63,7 @@ func newUpstream(m *Member, cancelStream context.CancelCauseFunc) *Upstream {
 func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r, ok := registered(m.view, m.knownPrimary)
+	r, ok := m.view.Locate(m.knownPrimary)
 	if m.knownPrimary == m.Self {
 		return nil, ErrHandedOver
 	}
@@ -116,7 +118,8 @@ func (u *Upstream) TimedOut() bool {
 	if bk := u.m.backup(); (bk == nil || !bk.inSync) && u.m.view.Primary == u.m.knownPrimary {
 		limit = u.m.Timeouts().Stall()
 	}
-	return u.m.Clock()-u.lastRecv > limit
+	now := u.m.detectorTime()
+	return now-u.lastRecv > limit
 }
 
 // Receive processes a message from the primary. A joiner spools it until it has caught up.

@@ -31,7 +31,7 @@ func (m *Member) ObserveView(view election.State) {
 	m.mu.Unlock()
 	switch {
 	case view.StoreError != nil && (before == nil || before.Error() != view.StoreError.Error()):
-		m.Log.Error("etcd data is stale; keeping state and log, and blocking calls", "err", view.StoreError)
+		m.Log.Error("etcd data is stale; keeping state and log, and suspending failover", "err", view.StoreError)
 	case view.StoreError == nil && before != nil:
 		m.Log.Info("etcd data is no longer stale")
 	}
@@ -168,6 +168,7 @@ func (m *Member) AwaitPrimary(ctx context.Context, view election.State) {
 	e := orderstate.Epoch(view.Epoch)
 	_ = m.await(ctx, func() bool { return m.role.epoch() >= e })
 	if m.ctx.Err() == nil && m.role.epoch() < e {
+		m.contact.observePrimary(false, false)
 		m.knownPrimary, m.fence = view.Primary, view.InSyncRevision
 	}
 }

@@ -142,7 +142,7 @@ func (s *Suspicion) hasNewClientWitness() bool {
 func (s *Suspicion) ContinueWait() time.Duration {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
-	now := s.m.Clock()
+	now := s.m.detectorTime()
 	if !s.waiting {
 		s.waiting, s.waitingSince = true, now
 	}

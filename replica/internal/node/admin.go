@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -41,7 +42,7 @@ func (a *adminServer) Handover(ctx context.Context, req *pb.HandoverRequest) (*p
 	if err := a.checkGroup(req.GetGroup()); err != nil {
 		return nil, err
 	}
-	raise := election.Group{Protocol: req.GetProtocol()}
+	raise := election.Group{Protocol: req.GetProtocol(), FailureTimeout: time.Duration(req.GetFailureTimeoutNs())}
 	if in := a.n.current(); in != nil && raise.Protocol != 0 && raise.Protocol != in.m.Status().Protocol+1 {
 		return nil, status.Errorf(codes.FailedPrecondition,
 			"understudy: cannot upgrade to protocol %d from protocol %d", raise.Protocol, in.m.Status().Protocol)
@@ -93,6 +94,9 @@ func (a *adminServer) ReplaceGroup(
 		return nil, errNotRunning
 	}
 	if err := in.checkCanBootstrap(); err != nil { // check now: failing later would end Serve
+		return nil, adminError(ctx, err)
+	}
+	if err := in.checkStopped(in.m.View()); err != nil {
 		return nil, adminError(ctx, err)
 	}
 	if err := in.m.ReplaceGroup(req.GetReplaces()); err != nil {

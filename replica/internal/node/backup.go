@@ -13,7 +13,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/method"
-	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -81,9 +80,7 @@ func (in *incarnation) wasAdmitted(now member.Status) bool {
 		return false
 	}
 	for {
-		ctx, cancel := context.WithTimeout(in.ctx, timeouts.StoreRequest)
-		view, err := in.n.store.Read(ctx)
-		cancel()
+		view, err := in.n.store.ReadOnce(in.ctx)
 		if err == nil {
 			return in.m.UpdateInSync(view)
 		}
@@ -155,13 +152,19 @@ func receiveFrom(stream upstream, protocol uint32, methods method.Manifest) (*pb
 
 var errHeartbeatTimeout = errors.New("replica: primary heartbeat timed out")
 
-// watchHeartbeats closes the stream when the primary's heartbeat times out.
+var errPrimaryStranded = errors.New("replica: the primary has lost both etcd and a backup")
+
+// watchHeartbeats closes the stream when the primary's heartbeat times out or it cannot serve.
 func (in *incarnation) watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u *member.Upstream) {
-	t := time.NewTicker(in.m.Timeouts().Heartbeat() / 2)
+	t := time.NewTicker(min(in.m.Timeouts().Heartbeat(), member.PollInterval) / 2)
 	defer t.Stop()
 	for {
 		select {
 		case <-t.C:
+			if in.m.ShouldReplacePrimary() {
+				closeStream(errPrimaryStranded)
+				return
+			}
 			if u.TimedOut() {
 				closeStream(errHeartbeatTimeout)
 				return
@@ -266,9 +269,14 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 // concurrent Send would block on a mutex regardless of ctx.
 func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member.Upstream) {
 	in.spawn(func() {
-		t := time.NewTicker(in.m.Timeouts().Heartbeat())
+		interval := in.m.Timeouts().Heartbeat()
+		t := time.NewTicker(interval)
 		defer t.Stop()
 		for {
+			if current := in.m.Timeouts().Heartbeat(); current != interval { // the epoch started after the stream
+				interval = current
+				t.Reset(interval)
+			}
 			req := u.Next()
 			if req == nil || stream.Send(req) != nil {
 				return // Recv returns the stream's error

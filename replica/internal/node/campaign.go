@@ -10,7 +10,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
-	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -20,8 +19,12 @@ import (
 // shows no newer epoch. cause is the error that ended replication. It returns nil, nil if the
 // replica should try to replicate again.
 func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionResult, error) {
-	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
+	ctx, cancel := context.WithCancel(in.ctx)
 	defer cancel()
+	go func() { // a new primary would evict a backup that keeps waiting for the store
+		in.m.AwaitEpoch(ctx, epoch+1)
+		cancel()
+	}()
 	known, err := in.m.AcknowledgedView()
 	if err != nil {
 		return nil, err
@@ -35,7 +38,7 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 		vote.suspicion.ResetWait()
 		return nil, nil
 	}
-	view, err := in.n.store.Read(ctx)
+	view, err := in.readWhilePrimaryIsDown(ctx, known)
 	if storeguard.IsStale(err) {
 		view.StoreError = err
 		in.m.ObserveView(view)
@@ -94,6 +97,7 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 	keep := in.m.IsRecovering() || in.mustRetainPrimary(view, append(peers, in.self.Name))
 	_, err = in.n.store.Elect(ctx, in.reg, view.Epoch, keep)
 	switch {
+	case err != nil && uint64(in.m.Status().Epoch) > view.Epoch: // another replica has won
 	case err == nil || election.IsUnknown(err):
 		return in.electionOutcome(epoch, e)
 	case in.ctx.Err() != nil:
@@ -101,12 +105,27 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 	// This replica lost the race, was evicted, or is renewing its registration. The retry finds out
 	// which.
 	case errors.Is(err, election.ErrElectionLost), errors.Is(err, election.ErrNotInSync),
-		errors.Is(err, election.ErrNotRegistered), errors.Is(err, election.ErrPrimary):
+		errors.Is(err, election.ErrNotRegistered), errors.Is(err, election.ErrPrimary), ctx.Err() != nil:
 	default:
 		in.log.RateLimited(in.n.clock(), slog.LevelWarn, "campaign failed; the group has no primary",
 			"err", err)
 	}
 	return nil, in.pauseBeforeRetry(epoch, nil)
+}
+
+// readWhilePrimaryIsDown reads the store, but gives up if the primary of view responds again.
+// During an outage of the store, the primary's lease depends on this backup reconnecting.
+func (in *incarnation) readWhilePrimaryIsDown(ctx context.Context, view election.State) (election.State, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	in.spawn(func() {
+		for !closedWithin(in.m.Timeouts().Heartbeat(), ctx.Done()) {
+			if in.pingPrimary(ctx, view) {
+				cancel()
+			}
+		}
+	})
+	return in.n.store.ReadOnce(ctx)
 }
 
 // yieldToActiveBackup delays the campaign of a passive or lagging backup if another, semi-active
@@ -132,16 +151,14 @@ func (in *incarnation) yieldToActiveBackup(view election.State) bool {
 func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e electionResult) (*electionResult, error) {
 	for {
 		began := in.n.clock()
-		ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
-		view, err := in.n.store.Read(ctx)
-		cancel()
+		view, err := in.n.store.ReadOnce(in.ctx)
 		if err == nil {
 			if view.Primary != in.self {
 				return nil, in.pauseBeforeRetry(epoch, nil)
 			}
-			e.Epoch, e.View, e.LeaseExpiry, e.ObservedAt, e.at = orderstate.Epoch(view.Epoch), view,
-				began+timeouts.From(view.Group.FailureTimeout).Lease(),
-				in.n.clock(), time.Now()
+			in.m.RecordStoreRead(began, nil)
+			e.Epoch, e.View = orderstate.Epoch(view.Epoch), view
+			e.ReadAt, e.ObservedAt, e.at = began, in.n.clock(), time.Now()
 			return &e, nil
 		}
 		if err := in.pauseBeforeRetry(epoch, err); err != nil {
@@ -159,8 +176,8 @@ type electionResult struct {
 
 // pingPrimary reports whether the primary of view responds and still acts as primary.
 func (in *incarnation) pingPrimary(ctx context.Context, view election.State) bool {
-	r, ok := view.Replica(view.Primary.Name)
-	if !ok || r.Member != view.Primary || r.Member == in.self {
+	r, ok := view.Locate(view.Primary)
+	if !ok || r.Member == in.self || in.m.ShouldReplacePrimary() {
 		return false
 	}
 	resp, _ := in.requestPreVote(ctx, r, view.Epoch)
@@ -175,7 +192,7 @@ func (in *incarnation) requestPreVote(
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, preVoteTimeout)
+	ctx, cancel := context.WithTimeout(ctx, in.m.PreVoteTimeout())
 	defer cancel()
 	resp, err := peer.PreVote(ctx, in.m.PreVoteRequest(epoch))
 	in.m.ObserveStoreVersion(resp.GetStoreVersion())

@@ -40,6 +40,8 @@ type Config struct {
 	SpoolDir        string // empty means os.TempDir
 	Standby         member.Standby
 	Level           understudy.Level
+	FailureTimeout  time.Duration // for a new group; 0 means the default
+	NoBootstrap     bool
 	MinInSync       int
 	MemoryLimit     int // bytes
 	PeerListener    net.Listener
@@ -104,7 +106,6 @@ func (v *Versions) String() string {
 
 // Timeouts and intervals; see docs/reference/limits-and-timeouts.md. Package member has the others.
 const (
-	preVoteTimeout      = 100 * time.Millisecond // a slower peer counts as unreachable
 	idleInterval        = 50 * time.Millisecond  // longest delay before order entries are sent to backups
 	relayDelay          = 3 * time.Millisecond   // batching delay for relayed requests
 	lazyUpdateInterval  = 250 * time.Millisecond // between progress updates to each client

@@ -51,7 +51,7 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 	if err != nil {
 		return err
 	}
-	seen, err := p.in.n.store.Read(ctx) // read before Offer blocks calls
+	seen, err := p.in.n.store.ReadOnce(ctx) // read before Offer blocks calls
 	if err == nil {
 		err = seen.CheckHandover(to, 1, raise)
 	}
@@ -76,19 +76,19 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 
 var errHandoverTimeout = errors.New("replica: timed out waiting for a running handler or for backups to catch up")
 
-// commitHandover records the successor as primary in the store, while the lease is valid.
+// commitHandover records the successor as primary in the store.
 func (p *primaryLoop) commitHandover(
 	ctx context.Context, seen election.State, to election.Member, first orderstate.OrderNum, leaveInSync bool,
 	raise election.Group,
 ) error {
-	ctx, cancel := p.withLease(ctx)
+	ctx, cancel := p.whileConfirmed(ctx)
 	defer cancel()
 	for {
 		_, err := p.in.n.store.Handover(ctx, seen, to, uint64(first), leaveInSync, raise)
 		if !errors.Is(err, election.ErrStaleView) {
 			return err
 		}
-		if seen, err = p.in.n.store.Read(ctx); err != nil {
+		if seen, err = p.in.n.store.ReadOnce(ctx); err != nil {
 			return err
 		}
 	}

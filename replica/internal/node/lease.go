@@ -9,14 +9,15 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// maxPendingRenewals limits concurrent renewals. Each times out after one lease duration.
+// maxPendingRenewals limits concurrent renewals. Each times out after one confirmation.
 const maxPendingRenewals = 4
 
-// leaseLoop implements the primary lease rule: the primary may reply for LeaseDuration after the
-// start of each linearizable read that still names it. Reads may overlap, so that a slow store does
-// not cause the lease to expire. A failed read is retried sooner.
+// leaseLoop confirms the primary with linearizable reads of the store. It is independent of the
+// backups' echoes, so that each renews the lease when the other stalls. Reads may overlap, so that
+// a slow store causes no lapse. A failed read is retried sooner.
 func (p *primaryLoop) leaseLoop() {
 	outstanding := make(chan struct{}, maxPendingRenewals)
 	failed := make(chan struct{}, 1)
@@ -54,14 +55,12 @@ func (p *primaryLoop) leaseLoop() {
 // returns false if the attempt should be retried. Of overlapping reads, the one that started last
 // determines the lease.
 //
-// After its lease has expired, the primary may have been deposed, and a rolled-back store could
+// After a lapse of these reads, the primary may have been deposed, and a rolled-back store could
 // still name it. Any successor is an in-sync replica, so the lease is renewed only after each of
 // those has reported its store version or is no longer registered.
 func (p *primaryLoop) renewLease() bool {
 	start, known := p.in.n.clock(), p.in.n.store.Known()
-	ctx, cancel := context.WithTimeout(p.primary.Ctx, p.in.m.Timeouts().Lease())
-	defer cancel()
-	current, e, err := p.in.n.store.Primary(ctx)
+	current, e, err := p.in.readPrimaryKey(p.primary.Ctx)
 	if err != nil {
 		return false
 	}
@@ -70,7 +69,7 @@ func (p *primaryLoop) renewLease() bool {
 		p.primary.Handover.StepDown()
 		return true
 	}
-	if p.primary.ExtendLease(start, false) {
+	if p.primary.Confirm(start, false) {
 		return true
 	}
 	if !p.in.pollStoreVersions() {
@@ -79,16 +78,48 @@ func (p *primaryLoop) renewLease() bool {
 	if now := p.in.n.store.Known(); now.Epoch != known.Epoch || now.InSyncRevision != known.InSyncRevision {
 		return false // a peer knows a newer version; check the store against it
 	}
-	return p.primary.ExtendLease(start, true)
+	return p.primary.Confirm(start, true)
 }
 
-// withLease returns a context for a membership change. It is canceled when the lease expires, or
-// after LeaseDuration. A request delayed beyond that could reach a rolled-back store that still
-// names this replica as primary.
-func (p *primaryLoop) withLease(ctx context.Context) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithTimeout(ctx, p.in.m.Timeouts().Lease())
+// readPrimaryKey reads the primary and its epoch from the store, and records whether that worked.
+// It times out when the result would be too old to confirm a primary.
+func (in *incarnation) readPrimaryKey(ctx context.Context) (election.Member, uint64, error) {
+	start := in.n.clock()
+	request, cancel := context.WithTimeout(ctx, in.m.Timeouts().Confirmation())
+	defer cancel()
+	primary, epoch, err := in.n.store.Primary(request)
+	if ctx.Err() == nil {
+		in.m.RecordStoreRead(start, err)
+	}
+	return primary, epoch, err
+}
+
+// storeCheckLoop checks a backup's access to the store. A watch would not report an outage.
+func (in *incarnation) storeCheckLoop() {
+	for in.pause(in.m.Timeouts().StorePoll()) == nil {
+		if in.m.StoreCheckDue() {
+			_, _, _ = in.readPrimaryKey(in.ctx)
+		}
+	}
+}
+
+// tickLoop calls Member.Tick. It does no I/O, so it is late only if the process is not running.
+func (in *incarnation) tickLoop() {
+	for in.pause(min(in.m.Timeouts().Heartbeat(), member.PollInterval)) == nil {
+		in.m.Tick()
+	}
+}
+
+// whileConfirmed returns a context for a change of the group's record. It is canceled when the
+// store's confirmation of this primary lapses. A request delayed beyond that could reach a
+// rolled-back store that still names this replica as primary.
+func (p *primaryLoop) whileConfirmed(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	if p.primary.ConfirmedFor() <= 0 {
+		cancel()
+	}
 	go func() {
-		for left := p.primary.LeaseRemaining(); left > 0; left = p.primary.LeaseRemaining() {
+		for left := p.primary.ConfirmedFor(); left > 0; left = p.primary.ConfirmedFor() {
 			if closedWithin(left, ctx.Done()) {
 				return
 			}
@@ -98,24 +129,25 @@ func (p *primaryLoop) withLease(ctx context.Context) (context.Context, context.C
 	return ctx, cancel
 }
 
-// pollStoreVersions asks all registered replicas for the newest store version they have seen, and
-// reports whether every in-sync one responded. The timeout allows for a new connection.
+// pollStoreVersions asks all known replicas for the newest store version they have seen, and
+// reports whether every registered in-sync one responded.
 func (in *incarnation) pollStoreVersions() bool {
 	view := in.m.View()
 	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 	defer cancel()
 	var wg sync.WaitGroup
 	var unanswered atomic.Bool
-	for _, r := range view.Replicas {
+	for _, r := range view.Addressable() {
+		_, registered := view.Replica(r.Name)
 		switch {
 		case r.Member == in.self:
-		case view.IsInSync(r.Member):
+		case registered && view.IsInSync(r.Member):
 			wg.Go(func() {
 				if !in.pollStoreVersion(ctx, r) {
 					unanswered.Store(true)
 				}
 			})
-		default: // poll a replica that is not in-sync too, but do not wait for its response
+		default: // poll the others too, but do not wait for their responses
 			in.spawn(func() {
 				ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 				defer cancel()

@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -48,7 +49,11 @@ func (in *incarnation) run() error {
 	}
 	in.m.ObserveView(view)
 	in.startJournal()
+	in.m.RecordStoreRead(in.n.clock(), nil) // registering has read the store
+	in.warnIfTimeoutDiffers(view.Group)
 	in.spawn(in.watchStore)
+	in.spawn(in.storeCheckLoop)
+	in.spawn(in.tickLoop)
 	in.spawn(in.executeLoop)
 	in.spawn(in.watchdog)
 	in.spawn(in.lazyUpdateLoop)
@@ -196,7 +201,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	}
 	secret, id := newSecret(), randomID()
 	group := election.Group{ID: id, Protocol: in.n.config.Protocol, Level: in.n.config.Level.String(),
-		Durability: durabilityOf(in.n.config.Journal), Recovered: in.n.recovered != nil}
+		Durability: durabilityOf(in.n.config.Journal), Recovered: in.n.recovered != nil,
+		FailureTimeout: in.n.config.FailureTimeout}
 	if old != 0 {
 		replaced := view.Group
 		if origin := in.n.config.RecoverGroupID; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
@@ -280,6 +286,8 @@ func (in *incarnation) firstView() (election.State, error) {
 func (in *incarnation) shouldBootstrap(view election.State) (bool, error) {
 	old := in.n.config.Replaces
 	switch {
+	case view.Group.IsZero() && in.n.config.NoBootstrap && old == 0:
+		return false, startError{errNoGroup}
 	case view.Group.IsZero():
 		return true, nil
 	case old == 0 || view.Group.HasReplaced(old):
@@ -293,7 +301,34 @@ func (in *incarnation) shouldBootstrap(view election.State) (bool, error) {
 	case !view.IsDown():
 		return false, startError{member.GroupNotDownError(old, view.InSync)}
 	default:
-		return true, nil
+		return true, in.checkStopped(view)
+	}
+}
+
+var errNoGroup = errors.New("replica: the group does not exist in etcd, and WithoutBootstrap forbids creating it")
+
+// checkStopped returns an error if an in-sync replica responds at its last address. A group can
+// serve although all of its registrations have expired.
+func (in *incarnation) checkStopped(view election.State) error {
+	for _, r := range view.Unregistered {
+		alive, err := in.probeNameHolder(r)
+		if alive {
+			return startError{member.GroupNotDownError(view.Group.ID, []election.Member{r.Member})}
+		}
+		if err != nil {
+			in.log.Warn("in-sync replica does not respond; replacing its group assumes that it has stopped",
+				"member", r.Member.String(), "err", err)
+		}
+	}
+	return nil
+}
+
+// warnIfTimeoutDiffers reports a WithFailureTimeout option that an existing group overrides.
+func (in *incarnation) warnIfTimeoutDiffers(g election.Group) {
+	own, group := in.n.config.FailureTimeout, timeouts.From(g.FailureTimeout).Failure()
+	if !g.IsZero() && own != 0 && own != group {
+		in.log.Warn("using the group's failure timeout; change it with understudyctl set-failure-timeout",
+			"group_timeout", group, "configured", own)
 	}
 }
 

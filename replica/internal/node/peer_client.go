@@ -110,7 +110,7 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 // indefinitely. It keeps those that are connected or were recently used.
 func (p *peers) prune(view election.State) {
 	listed := map[string]bool{}
-	for _, r := range view.Replicas {
+	for _, r := range view.Addressable() {
 		listed[r.PeerAddr] = true
 	}
 	p.mu.Lock()
@@ -154,14 +154,14 @@ func (t trackedConn) Read(b []byte) (int, error) {
 }
 
 // closeIfUnresponsive is called when an RPC fails. If ctx is done, it closes the socket if no data
-// has arrived for a heartbeat timeout, or during an RPC that lasted at least preVoteTimeout.
+// has arrived for a heartbeat timeout, or during an RPC that lasted as long as a pre-vote.
 func (c *peerConn) closeIfUnresponsive(ctx context.Context, began time.Duration) {
 	if ctx.Err() == nil {
 		return
 	}
 	lastRead, now := time.Duration(c.lastRead.Load()), c.n.clock()
 	if conn := c.conn.Load(); conn != nil &&
-		(lastRead < now-c.n.Timeouts().Failure() || lastRead < began && now-began >= preVoteTimeout) {
+		(lastRead < now-c.n.Timeouts().Failure() || lastRead < began && now-began >= c.n.Timeouts().PreVote(0)) {
 		_ = (*conn).Close()
 	}
 }

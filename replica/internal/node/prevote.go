@@ -78,9 +78,10 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 // awaitClients reports whether n clients confirm that the primary is down. The wait is short after
 // a connection reset, so the backup can reconnect before it is evicted, and longer after a timeout.
 func (v preVote) awaitClients(ctx context.Context, n int) bool {
-	timeout := member.RetryInterval / 2
-	if v.hung || v.in.n.clock()-v.began >= member.RetryInterval {
-		timeout = 2 * preVoteTimeout
+	reconnect := min(member.RetryInterval, v.in.m.Timeouts().Reconnect(0))
+	timeout := reconnect / 2
+	if v.hung || v.in.n.clock()-v.began >= reconnect {
+		timeout = 2 * v.in.m.PreVoteTimeout()
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -98,8 +99,11 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 	var polls sync.WaitGroup
 	var mu sync.Mutex
 	for _, m := range view.InSync {
-		r, ok := view.Replica(m.Name)
-		if !ok || m.Name == v.in.self.Name || r.Member == view.Primary || !r.Is(m) && m != view.Primary {
+		r, registered := view.Replica(m.Name)
+		if !registered {
+			r, _ = view.Locate(m)
+		}
+		if r.IsZero() || m.Name == v.in.self.Name || r.Member == view.Primary || !r.Is(m) && m != view.Primary {
 			continue
 		}
 		polls.Go(func() {
@@ -109,8 +113,8 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 			if resp.GetIncarnation() == r.Incarnation {
 				witnesses = append(witnesses, r.Name)
 			}
-			if r.Member == m && (resp.GetPrimaryConnected() || incomplete && !resp.GetLogIncomplete() &&
-				!resp.GetQuarantined()) {
+			preferred := incomplete && registered && !resp.GetLogIncomplete() && !resp.GetQuarantined()
+			if r.Member == m && (resp.GetPrimaryConnected() || preferred) {
 				vetoed = true
 			}
 		})

@@ -22,6 +22,7 @@ type primaryLoop struct {
 func (p *primaryLoop) run(began time.Duration, report Failover) error {
 	p.in.storeReads.reset(p.in.n.clock(), p.in.m.Timeouts())
 	p.in.spawn(p.leaseLoop)
+	p.in.spawn(p.membershipLoop)
 	p.in.spawn(p.nullMessageLoop)
 	p.in.spawn(func() { p.in.machine.AnnouncePrimary(p.primary.Ctx) })
 	p.in.spawn(func() { p.maintenanceLoop(began) })
@@ -98,7 +99,7 @@ func (p *primaryLoop) admitJoiner(bs *member.BackupStream) {
 }
 
 func (p *primaryLoop) addInSync(m election.Member) error {
-	ctx, cancel := p.withLease(p.primary.Ctx)
+	ctx, cancel := p.whileConfirmed(p.primary.Ctx)
 	defer cancel()
 	err := p.in.n.store.AddInSync(ctx, uint64(p.primary.Epoch), m)
 	if errors.Is(err, election.ErrDeposed) {
@@ -107,12 +108,10 @@ func (p *primaryLoop) addInSync(m election.Member) error {
 	return err
 }
 
-// maintenanceLoop evicts failed backups, aborts abandoned streams, fires timers and expires
-// sessions. began is the start time of the epoch.
-func (p *primaryLoop) maintenanceLoop(began time.Duration) {
-	t := time.NewTicker(member.RetryInterval / 2)
+// membershipLoop evicts failed backups and repairs the store. It may block on the store.
+func (p *primaryLoop) membershipLoop() {
+	t := time.NewTicker(min(member.RetryInterval, p.in.m.Timeouts().Heartbeat()) / 2)
 	defer t.Stop()
-	timers := p.primary.NewTimers()
 	repairer := storeRepairer{in: p.in, primary: p.primary}
 	for {
 		select {
@@ -121,24 +120,49 @@ func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 		case <-p.primary.Ctx.Done():
 			return
 		}
+		repairer.poll()
+		switch {
+		case p.primary.ConfirmedFor() > 0:
+			p.evictFailed()
+		case p.primary.HasLease(): // evictions must wait, but a retained member may have resumed
+			p.primary.Tracker.CheckMembers()
+		}
+	}
+}
+
+// evictFailed evicts the failed backups, and cancels the pending evictions of the others.
+func (p *primaryLoop) evictFailed() {
+	for _, failed := range p.primary.Tracker.CheckMembers() {
+		if p.in.storeReads.isInGap(p.in.n.clock()) { // evict only after contact with the store has resumed
+			break
+		}
+		if err := p.evict(failed); err != nil {
+			p.in.log.Warn("cannot evict backup", "member", failed.Member.String(), "err", err)
+		}
+	}
+	for _, m := range p.primary.Tracker.UnresolvedEvictions() {
+		p.reaffirmInSync(m)
+	}
+}
+
+// maintenanceLoop aborts abandoned streams, fires timers and expires sessions, none of which needs
+// the store. began is the start time of the epoch.
+func (p *primaryLoop) maintenanceLoop(began time.Duration) {
+	t := time.NewTicker(member.RetryInterval / 2)
+	defer t.Stop()
+	timers := p.primary.NewTimers()
+	for {
+		select {
+		case <-t.C:
+		case <-p.primary.Ctx.Done():
+			return
+		}
 		p.primary.Tracker.WarnIfUnprotected(began)
 		if p.primary.StepDownIfStalled() {
 			return
 		}
-		repairer.poll()
-		if p.primary.LeaseRemaining() <= 0 { // possibly deposed, and the store may have been rolled back
+		if !p.primary.HasLease() && p.primary.ConfirmedFor() <= 0 { // possibly deposed
 			continue
-		}
-		for _, failed := range p.primary.Tracker.CheckMembers(began) {
-			if p.in.storeReads.isInGap(p.in.n.clock()) { // evict only after contact with the store has resumed
-				break
-			}
-			if err := p.evict(failed); err != nil {
-				p.in.log.Warn("cannot evict backup", "member", failed.Member.String(), "err", err)
-			}
-		}
-		for _, m := range p.primary.Tracker.UnresolvedEvictions() {
-			p.reaffirmInSync(m)
 		}
 		p.primary.Tracker.DropFailedJoiners()
 		if due := p.primary.Reaper.Due(); !due.IsEmpty() {
@@ -169,7 +193,7 @@ func (p *primaryLoop) evict(failed member.FailedMember) error {
 	if err := p.in.checkEpoch(p.primary.Ctx, uint64(p.primary.Epoch)); err != nil {
 		return err
 	}
-	ctx, cancel := p.withLease(p.primary.Ctx)
+	ctx, cancel := p.whileConfirmed(p.primary.Ctx)
 	defer cancel()
 	err = p.in.removeInSync(ctx, p.primary.Epoch, failed.Member)
 	if err == nil { // contact with the store may have been interrupted during the request
@@ -196,13 +220,13 @@ func (in *incarnation) removeInSync(ctx context.Context, e orderstate.Epoch, m e
 // reaffirmInSync rewrites m to the in-sync set, so that an earlier removal with an unknown outcome
 // cannot commit. This is safe because the primary never stopped waiting for m's acknowledgements.
 func (p *primaryLoop) reaffirmInSync(m election.Member) {
-	ctx, cancel := p.withLease(p.primary.Ctx)
+	ctx, cancel := p.whileConfirmed(p.primary.Ctx)
 	defer cancel()
 	err := p.in.n.store.AddInSync(ctx, uint64(p.primary.Epoch), m)
 	switch {
 	case errors.Is(err, election.ErrDeposed):
 		p.primary.Handover.StepDown()
-	case err != nil: // maintenanceLoop retries
+	case err != nil: // membershipLoop retries
 		p.in.log.Info("cannot cancel pending eviction", "member", m.String(), "err", err)
 	default:
 		p.primary.Tracker.CancelEviction(m)

@@ -93,7 +93,8 @@ func (in *incarnation) findEligiblePeer(ctx context.Context, view election.State
 // requestHandover asks the primary, if another replica is registered as such, to hand over to this
 // one.
 func (in *incarnation) requestHandover(ctx context.Context) error {
-	primary, ok := in.m.Registered(in.m.View().Primary)
+	view := in.m.View()
+	primary, ok := view.Locate(view.Primary)
 	if !ok || primary.Member == in.self {
 		return nil
 	}

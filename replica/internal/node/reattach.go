@@ -103,7 +103,7 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	previous = in.n.store.Fence(generation)
 	view, req := in.m.View(), in.m.PreVoteRequest(0)
 	req.FenceGeneration = generation
-	replicas := slices.Concat(r.stale.Replicas, view.Replicas)
+	replicas := slices.Concat(r.stale.Replicas, view.Addressable())
 	responses := in.pollReplicas(ctx, req, replicas, in.m.Timeouts().Step())
 	members, err := r.updateClaim()
 	if err != nil {

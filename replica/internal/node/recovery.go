@@ -86,8 +86,8 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 // hasLivePrimary reports whether the primary of view responds and has completed its takeover. A
 // takeover in progress may be waiting for this replica's journal.
 func (in *incarnation) hasLivePrimary(view election.State) bool {
-	r, ok := view.Replica(view.Primary.Name)
-	if !ok || r.Member != view.Primary {
+	r, ok := view.Locate(view.Primary)
+	if !ok {
 		return false
 	}
 	peer, err := in.peers.client(r.PeerAddr)

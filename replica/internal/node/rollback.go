@@ -66,7 +66,7 @@ func (s *storeRepairer) repair() error {
 		return storeguard.ErrDiverged // do not contact the peers: this replica's store version would stop their primary
 	}
 	claim, members := s.primary.Claim()
-	replicas := slices.Concat(stale.Replicas, view.Replicas)
+	replicas := slices.Concat(stale.Replicas, view.Addressable())
 	responses := s.in.exchangeStoreVersions(ctx, replicas, s.in.m.Timeouts().Step())
 	for _, resp := range responses {
 		claim.Revision = max(claim.Revision, resp.GetStoreVersion().GetRevision())
@@ -147,7 +147,7 @@ func (in *incarnation) pollReplicas(
 // into the gap leave no trace in the store. Without a gap it does not wait.
 func (in *incarnation) checkEpoch(ctx context.Context, e uint64) error {
 	if in.storeReads.hasRecentGap(in.n.clock()) {
-		in.exchangeStoreVersions(ctx, in.m.View().Replicas, preVoteTimeout)
+		in.exchangeStoreVersions(ctx, in.m.View().Addressable(), in.m.PreVoteTimeout())
 	}
 	if latest := in.n.store.Known().Epoch; latest > e {
 		return fmt.Errorf("replica: epoch %d was superseded by epoch %d", e, latest)

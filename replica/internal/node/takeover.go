@@ -1,12 +1,10 @@
 package node
 
 import (
-	"context"
 	"errors"
 	"io"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -46,7 +44,7 @@ func (in *incarnation) takeOver(e electionResult) error {
 // prepareOrEvict retries Prepare on an in-sync peer until it responds or must be evicted.
 func (to *takeover) prepareOrEvict(m election.Member) {
 	warned := false
-	for began := to.in.n.clock(); to.in.ctx.Err() == nil; {
+	for began := to.in.m.RunTime(); to.in.ctx.Err() == nil; {
 		err := to.prepare(m)
 		if err == nil {
 			return
@@ -55,10 +53,10 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 			return // this replica has handed over, or is deposed
 		}
 		if restarted, ok := to.t.RecoveredIncarnation(m); ok && to.adopt(m, restarted) == nil {
-			m, began = restarted, to.in.n.clock()
+			m, began = restarted, to.in.m.RunTime()
 			continue
 		}
-		waited, timeout := to.in.n.clock()-began, to.t.PeerTimeout(m)
+		waited, timeout := to.in.m.RunTime()-began, to.t.PeerTimeout(m)
 		if waited > to.in.m.Timeouts().Recovery() && timeout > waited && !warned {
 			warned = true
 			to.in.log.Warn("waiting for an in-sync replica whose journal may be newer", "peer", m.String(),
@@ -79,9 +77,7 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 			} else {
 				to.in.log.Info("evicting an unresponsive in-sync peer", "peer", m.String(), "err", err)
 			}
-			ctx, cancel := context.WithTimeout(to.in.ctx, timeouts.StoreRequest)
-			err = to.in.removeInSync(ctx, to.epoch, m)
-			cancel()
+			err = to.in.removeInSync(to.in.ctx, to.epoch, m)
 			switch {
 			case err == nil:
 				to.t.FinishEviction(m)
@@ -98,9 +94,7 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 
 // adopt replaces m in the in-sync set with the incarnation that recovered m's journal.
 func (to *takeover) adopt(m, restarted election.Member) error {
-	ctx, cancel := context.WithTimeout(to.in.ctx, timeouts.StoreRequest)
-	defer cancel()
-	err := to.in.n.store.AddInSync(ctx, uint64(to.epoch), restarted)
+	err := to.in.n.store.AddInSync(to.in.ctx, uint64(to.epoch), restarted)
 	switch {
 	case errors.Is(err, election.ErrDeposed):
 		to.in.end(member.ErrDeposed)
@@ -115,7 +109,7 @@ var errPeerStalled = errors.New("replica: Prepare response stalled")
 
 // prepare sends one Prepare request. The response may be large, so only a stall times out.
 func (to *takeover) prepare(m election.Member) error {
-	r, ok := to.in.m.Registered(m)
+	r, ok := to.in.m.View().Locate(m)
 	if !ok {
 		return errors.New("replica: peer is not registered")
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -73,7 +74,7 @@ func (in *incarnation) recordWatermark(ctx context.Context, view election.State)
 			return err
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, in.m.Timeouts().Step())
+	ctx, cancel := context.WithTimeout(ctx, timeouts.StoreRequest)
 	defer cancel()
 	return in.n.store.SetWatermark(ctx, w)
 }

@@ -45,7 +45,7 @@ func BenchmarkUnaryProcess(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	l.ExtendLease(now()+time.Hour, true)
+	l.Confirm(now()+time.Hour, true)
 	if _, _, err := l.StartServing(b.Context()); err != nil {
 		b.Fatal(err)
 	}

@@ -46,10 +46,11 @@ func main() {
 	}
 }
 
-// failsWithout reports whether the executor test fails when the rule is disabled.
+// failsWithout reports whether the unit test fails when the rule is disabled.
 func failsWithout(rule, test string) bool {
 	c := exec.Command("go", "test", "-tags", "mutants", "-run", "^"+test+"$",
-		"github.com/understudy-rpc/understudy/replica/internal/executor")
+		"github.com/understudy-rpc/understudy/replica/internal/executor",
+		"github.com/understudy-rpc/understudy/replica/internal/member")
 	c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
 	out, _ := c.CombinedOutput()
 	failed, what := strings.Contains(string(out), "--- FAIL: "+test), "NOT CAUGHT: "+string(out)
