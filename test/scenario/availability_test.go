@@ -273,3 +273,22 @@ func TestWithoutBootstrapCreatesNoSecondGroup(t *testing.T) {
 		return []replica.Option{replica.WithoutBootstrap()}
 	}))
 }
+
+func TestTimersFireDuringStoreOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			a := &alarm{&ledger{}}
+			r.RegisterService(&counterDesc, a)
+			return a
+		}, understudytest.Logger(verbose))
+		if _, err := add(t.Context(), c.Dial("client"), "a in 3s"); err != nil {
+			t.Fatal(err)
+		}
+		c.Store().SetDown(true)
+		before := len(c.State(0).(*alarm).all())
+		time.Sleep(4 * time.Second)
+		if got := c.State(0).(*alarm).all(); len(got) <= before {
+			t.Errorf("the timer has not fired: %v", got)
+		}
+	})
+}

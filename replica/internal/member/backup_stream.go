@@ -331,7 +331,7 @@ func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
 	m.awaitSuccessorReplay(ctx)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.stopping = true
+	m.markStopping()
 	pr := m.primary()
 	if pr == nil {
 		return false

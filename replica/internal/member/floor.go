@@ -32,6 +32,19 @@ func (m *Member) floor() int {
 	return m.MinInSync
 }
 
+func (m *Member) markStopping() {
+	m.stopping = true
+	m.notify(changes{state: true})
+}
+
+// AwaitHigherFloor waits until a graceful stop has raised the floor above the one that the latest
+// CheckMembers applied, or until ctx ends. Its evictions must then be reconsidered.
+func (tr *Tracker) AwaitHigherFloor(ctx context.Context) {
+	tr.m.mu.Lock()
+	defer tr.m.mu.Unlock()
+	_ = tr.m.await(ctx, func() bool { return tr.m.floor() > tr.appliedFloor })
+}
+
 func (p *peer) isRetained() bool  { return p.retained }
 func (p *peer) isAvailable() bool { return p.stage == stageInSync && !p.retained }
 
@@ -128,7 +141,7 @@ func (tr *Tracker) applyFloor(failed []FailedMember, now time.Duration) (evict [
 			responsive++
 		}
 	}
-	if responsive >= tr.m.floor() {
+	if tr.appliedFloor = tr.m.floor(); responsive >= tr.appliedFloor {
 		return failed
 	}
 	blocked := tr.effectWaiting && tr.snapshotOverdue()

@@ -78,7 +78,7 @@ func (h *Handover) Successor() (election.Member, error) {
 func (h *Handover) MarkStopping() {
 	h.pr.m.mu.Lock()
 	defer h.pr.m.mu.Unlock()
-	h.pr.m.stopping = true
+	h.pr.m.markStopping()
 }
 
 // CheckProtocolUpgrade returns an error if a connected client does not support the protocol

@@ -129,6 +129,7 @@ type Tracker struct {
 	began time.Duration // start of the epoch
 
 	evictions     evictions
+	appliedFloor  int  // the floor at the latest CheckMembers
 	effectWaiting bool // a handler waits for mayRunEffect
 
 	throttle throttle

@@ -195,6 +195,10 @@ func (p *primaryLoop) evict(failed member.FailedMember) error {
 	}
 	ctx, cancel := p.whileConfirmed(p.primary.Ctx)
 	defer cancel()
+	go func() { // the store may be slow, and a stopping primary must keep its last backup
+		p.primary.Tracker.AwaitHigherFloor(ctx)
+		cancel()
+	}()
 	err = p.in.removeInSync(ctx, p.primary.Epoch, failed.Member)
 	if err == nil { // contact with the store may have been interrupted during the request
 		err = p.in.checkEpoch(p.primary.Ctx, uint64(p.primary.Epoch))
