@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -24,6 +25,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/store"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
@@ -47,16 +49,46 @@ type Snapshotter interface {
 	Restore(io.Reader) error
 }
 
-// Kind specifies whether a service has state. Create one with [State] or [Stateless].
-type Kind struct{ state Snapshotter }
+// Kind specifies how a service keeps its state. Create one with [Tables], [State] or [Stateless].
+type Kind struct {
+	state  Snapshotter
+	tables []understudy.AnyTable // not nil if the library manages the state
+}
+
+// Tables declares a service that keeps all its state in the given tables. The library takes the
+// snapshots, and rolls back the writes and timers of a call that fails or panics. Calls with
+// different keys run concurrently (see [WithKey]); a writing call without a key runs alone.
+//
+// [New] fails if a table is nil or its name is invalid or repeated.
+func Tables(tables ...understudy.AnyTable) Kind {
+	return Kind{tables: append([]understudy.AnyTable{}, tables...)}
+}
+
+// newState returns the state of one replica.
+func (k Kind) newState() (Snapshotter, error) {
+	if k.state != nil {
+		return k.state, nil
+	}
+	if k.tables == nil {
+		return nil, errors.New("kind must be Tables, State or Stateless")
+	}
+	names := make([]string, len(k.tables))
+	for i, t := range k.tables {
+		if t == nil {
+			return nil, fmt.Errorf("table %d is nil", i)
+		}
+		names[i] = t.Name()
+	}
+	return store.New(names...)
+}
 
 // State declares a stateful service. A joining replica receives the state as a snapshot, which may
 // have any size (see [WithSpoolDir]).
-func State(s Snapshotter) Kind { return Kind{s} }
+func State(s Snapshotter) Kind { return Kind{state: s} }
 
 // Stateless declares a service that keeps no state between calls. Callers still receive one reply
 // per call across failovers.
-func Stateless() Kind { return Kind{stateless{}} }
+func Stateless() Kind { return Kind{state: stateless{}} }
 
 type stateless struct{}
 

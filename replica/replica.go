@@ -46,8 +46,9 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	if ctx.Err() != nil {
 		return nil, fmt.Errorf("replica: New: %w", context.Cause(ctx))
 	}
-	if kind.state == nil {
-		return nil, errors.New("replica: New: kind must be State or Stateless")
+	state, err := kind.newState()
+	if err != nil {
+		return nil, fmt.Errorf("replica: New: %w", err)
 	}
 	r := new(Replica)
 	c := &r.config
@@ -69,7 +70,7 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	if err := c.complete(target); err != nil {
 		return nil, err
 	}
-	c.State, c.Status = kind.state, func() any { return r.Status() }
+	c.State, c.Status = state, func() any { return r.Status() }
 	_, c.Stateless = kind.state.(stateless)
 	r.node = node.New(ctx, c.Config)
 	return r, nil

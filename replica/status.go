@@ -56,6 +56,7 @@ type MemoryStatus struct {
 	Streams  int // stream messages not yet consumed by handlers or clients
 	Queues   int // send queues to clients and other replicas
 	Transfer int // data buffered while this replica joins
+	Parked   int // calls that wait for side effects, with their requests and earlier results
 	Timers   int // timers set with understudy.Schedule
 }
 
@@ -63,13 +64,13 @@ func memoryStatus(b *budget.Budget) MemoryStatus {
 	return MemoryStatus{
 		Limit: b.Limit(), Waiting: b.Waiting.Bytes(), Log: b.Log.Bytes(), Replies: b.Replies.Bytes(),
 		Streams: b.Streams.Bytes(), Queues: b.Queues.Bytes(), Transfer: b.Transfer.Bytes(),
-		Timers: b.Timers.Bytes(),
+		Parked: b.Parked.Bytes(), Timers: b.Timers.Bytes(),
 	}
 }
 
 // Used returns the total number of bytes in use.
 func (m MemoryStatus) Used() int {
-	return m.Waiting + m.Log + m.Replies + m.Streams + m.Queues + m.Transfer + m.Timers
+	return m.Waiting + m.Log + m.Replies + m.Streams + m.Queues + m.Transfer + m.Parked + m.Timers
 }
 
 // Warning is a message logged at level Warn or above. See docs/reference/log-messages.md.

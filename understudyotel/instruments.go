@@ -74,6 +74,7 @@ var replicaMetrics = []metricDef[replica.Status]{
 			emit(int64(m.Streams), Use.String("streams"))
 			emit(int64(m.Queues), Use.String("queues"))
 			emit(int64(m.Transfer), Use.String("transfer"))
+			emit(int64(m.Parked), Use.String("parked"))
 			emit(int64(m.Timers), Use.String("timers"))
 		}},
 	{"understudy.replica.memory.limit", upDownCounter, "By", "Limit on the memory used for replication.",

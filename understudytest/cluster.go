@@ -58,6 +58,7 @@ type Cluster struct {
 	net          *simnet.Network
 	store        *memory.Store
 	register     Register
+	tables       *replica.Kind // nil unless the library manages the state
 	level        understudy.Level
 	server       []grpc.ServerOption
 	replica      []replica.Option
@@ -88,6 +89,13 @@ type Option func(*Cluster)
 
 // Level sets the group's level. The default is understudy.Reflected.
 func Level(l understudy.Level) Option { return func(c *Cluster) { c.level = l } }
+
+// Tables makes each replica keep its state in the given tables; see [replica.Tables]. The
+// [Register] function then returns nil.
+func Tables(tables ...understudy.AnyTable) Option {
+	kind := replica.Tables(tables...)
+	return func(c *Cluster) { c.tables = &kind }
+}
 
 // ServerOptions passes opts to each replica's grpc.NewServer, after interceptor.ServerOptions.
 func ServerOptions(opts ...grpc.ServerOption) Option { return func(c *Cluster) { c.server = opts } }
@@ -171,6 +179,10 @@ func (c *Cluster) Start(i int) {
 		c.t.Fatal(err)
 	}
 	late := &lateState{}
+	kind := replica.State(late)
+	if c.tables != nil {
+		kind = *c.tables
+	}
 	var muxOpts []replica.Option
 	if replay.Multiplexed {
 		muxOpts = append(muxOpts, replica.WithMultiplexing())
@@ -190,7 +202,7 @@ func (c *Cluster) Start(i int) {
 	if n.disk != nil {
 		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
-	n.r, err = replica.New(ctx, "etcd:///"+group, replica.State(late), append([]replica.Option{
+	n.r, err = replica.New(ctx, "etcd:///"+group, kind, append([]replica.Option{
 		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithElection(store),
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // independent of the test machine

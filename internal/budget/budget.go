@@ -47,6 +47,7 @@ type Budget struct {
 
 	Waiting  Account // requests that are not ordered yet
 	Log      Account // ordered requests, until they are executed and fully replicated
+	Parked   Account // calls that wait for side effects, with their requests and earlier results
 	Replies  Account // replies, until clients acknowledge them
 	Streams  Account // stream messages that handlers have not received or clients have not acknowledged
 	Queues   Account // send queues to clients and peers
@@ -75,7 +76,8 @@ func (b *Budget) ClientBytes() int { return b.Replies.Bytes() + b.Streams.Bytes(
 
 // Used returns the total of all accounts.
 func (b *Budget) Used() int {
-	return b.Waiting.Bytes() + b.Log.Bytes() + b.Transfer.Bytes() + b.Timers.Bytes() + b.ClientBytes()
+	return b.Waiting.Bytes() + b.Log.Bytes() + b.Parked.Bytes() + b.Transfer.Bytes() + b.Timers.Bytes() +
+		b.ClientBytes()
 }
 
 // timerBytes returns how much of the pending timers' memory counts against the limit: at most half

@@ -30,6 +30,8 @@ type Effect struct {
 	Name     string // identifies the effect in logs
 	Digest   uint32 // of the request; equal on all replicas if the handler is deterministic
 	MaxBytes int    // a larger result is replaced by an error
+	// Speculative is set if Do may run for a request that a failover can still lose.
+	Speculative bool
 	// Do performs the effect. Successive primaries may call it with the same ID. When the replica
 	// stops being primary, ctx is canceled and the result is ignored.
 	Do func(ctx context.Context, d EffectInfo) EffectResult

@@ -44,9 +44,15 @@ type Turn struct {
 
 // New returns the turn for an ordered unary request. secret is the group secret.
 func New(method string, order orderstate.OrderInfo, secret []byte) *Turn {
-	t := &Turn{method: method, position: Position{secret: secret, order: order}}
-	t.Position = &t.position
+	t := new(Turn)
+	t.Init(method, order, secret)
 	return t
+}
+
+// Init is like New for a zero Turn.
+func (t *Turn) Init(method string, order orderstate.OrderInfo, secret []byte) {
+	t.method, t.Position = method, &t.position
+	t.position.secret, t.position.order = secret, order
 }
 
 // Streaming implements the streaming functions of package understudy, which documents them.
@@ -94,8 +100,8 @@ func (t *Turn) Context() context.Context {
 	return grpc.NewContextWithServerTransportStream(turnContext{t}, t)
 }
 
-// ReadContext returns a read-only handler's context. It inherits the values, deadline and
-// cancellation of rpc, which is safe because reads do not change the state.
+// ReadContext returns the context of a read-only or primary-only handler. It inherits the values,
+// deadline and cancellation of rpc, which is safe because no backup runs the handler.
 func (t *Turn) ReadContext(rpc context.Context) context.Context {
 	return grpc.NewContextWithServerTransportStream(context.WithValue(rpc, key{}, t), t)
 }

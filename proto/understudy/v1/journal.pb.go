@@ -124,7 +124,7 @@ func (x *JournalRecord) GetRecoveryResult() *RecoveryResult {
 // RecoveryResult is the result of a side effect that RecoverFrom performed. A repeated recovery reuses it.
 type RecoveryResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The order number of the turn that waited for it.
+	// The last entry of the recovered log, or the abort of the stream whose handler waited for it.
 	Turn uint64 `protobuf:"varint,1,opt,name=turn,proto3" json:"turn,omitempty"`
 	// An encoded EffectResult.
 	EffectResult  []byte `protobuf:"bytes,2,opt,name=effect_result,json=effectResult,proto3" json:"effect_result,omitempty"`

@@ -1066,8 +1066,10 @@ type EffectResult struct {
 	EffectIndex uint64 `protobuf:"varint,8,opt,name=effect_index,json=effectIndex,proto3" json:"effect_index,omitempty"`
 	// The session with the called group has ended. If not_executed is set, the call did not run and
 	// never will.
-	SessionEnded  bool `protobuf:"varint,6,opt,name=session_ended,json=sessionEnded,proto3" json:"session_ended,omitempty"`
-	NotExecuted   bool `protobuf:"varint,7,opt,name=not_executed,json=notExecuted,proto3" json:"not_executed,omitempty"`
+	SessionEnded bool `protobuf:"varint,6,opt,name=session_ended,json=sessionEnded,proto3" json:"session_ended,omitempty"`
+	NotExecuted  bool `protobuf:"varint,7,opt,name=not_executed,json=notExecuted,proto3" json:"not_executed,omitempty"`
+	// The order number of the turn that waits for the result.
+	Turn          uint64 `protobuf:"varint,9,opt,name=turn,proto3" json:"turn,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1158,6 +1160,206 @@ func (x *EffectResult) GetNotExecuted() bool {
 	return false
 }
 
+func (x *EffectResult) GetTurn() uint64 {
+	if x != nil {
+		return x.Turn
+	}
+	return 0
+}
+
+// HandlerResult is the output of a primary-only handler. It is the message of an EffectResult.
+type HandlerResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only the contents are set.
+	Reply *LoggedReply `protobuf:"bytes,1,opt,name=reply,proto3" json:"reply,omitempty"`
+	// The changes to the tables.
+	Writes []byte `protobuf:"bytes,2,opt,name=writes,proto3" json:"writes,omitempty"`
+	// They are numbered when they commit.
+	Timers        []*Timer `protobuf:"bytes,3,rep,name=timers,proto3" json:"timers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HandlerResult) Reset() {
+	*x = HandlerResult{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HandlerResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HandlerResult) ProtoMessage() {}
+
+func (x *HandlerResult) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HandlerResult.ProtoReflect.Descriptor instead.
+func (*HandlerResult) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *HandlerResult) GetReply() *LoggedReply {
+	if x != nil {
+		return x.Reply
+	}
+	return nil
+}
+
+func (x *HandlerResult) GetWrites() []byte {
+	if x != nil {
+		return x.Writes
+	}
+	return nil
+}
+
+func (x *HandlerResult) GetTimers() []*Timer {
+	if x != nil {
+		return x.Timers
+	}
+	return nil
+}
+
+// ParkedTurn is a call that waits for a side effect. A replica restores it by running its handler again.
+type ParkedTurn struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The log entry that started the turn.
+	OrderNum   uint64 `protobuf:"varint,1,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
+	FirstEpoch uint64 `protobuf:"varint,2,opt,name=first_epoch,json=firstEpoch,proto3" json:"first_epoch,omitempty"`
+	Session    uint64 `protobuf:"varint,3,opt,name=session,proto3" json:"session,omitempty"`
+	SeqNum     uint64 `protobuf:"varint,4,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
+	Time       int64  `protobuf:"varint,5,opt,name=time,proto3" json:"time,omitempty"`
+	Digest     uint64 `protobuf:"fixed64,6,opt,name=digest,proto3" json:"digest,omitempty"`
+	// Either a request with its metadata, or a timer.
+	Method  string `protobuf:"bytes,7,opt,name=method,proto3" json:"method,omitempty"`
+	Request []byte `protobuf:"bytes,8,opt,name=request,proto3" json:"request,omitempty"`
+	Timer   *Timer `protobuf:"bytes,9,opt,name=timer,proto3" json:"timer,omitempty"`
+	// The order number of the last entry that ran the handler.
+	Step uint64 `protobuf:"varint,10,opt,name=step,proto3" json:"step,omitempty"`
+	// A digest of the side effects that the handler has started.
+	EffectsDigest uint32 `protobuf:"fixed32,11,opt,name=effects_digest,json=effectsDigest,proto3" json:"effects_digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ParkedTurn) Reset() {
+	*x = ParkedTurn{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ParkedTurn) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ParkedTurn) ProtoMessage() {}
+
+func (x *ParkedTurn) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ParkedTurn.ProtoReflect.Descriptor instead.
+func (*ParkedTurn) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ParkedTurn) GetOrderNum() uint64 {
+	if x != nil {
+		return x.OrderNum
+	}
+	return 0
+}
+
+func (x *ParkedTurn) GetFirstEpoch() uint64 {
+	if x != nil {
+		return x.FirstEpoch
+	}
+	return 0
+}
+
+func (x *ParkedTurn) GetSession() uint64 {
+	if x != nil {
+		return x.Session
+	}
+	return 0
+}
+
+func (x *ParkedTurn) GetSeqNum() uint64 {
+	if x != nil {
+		return x.SeqNum
+	}
+	return 0
+}
+
+func (x *ParkedTurn) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
+}
+
+func (x *ParkedTurn) GetDigest() uint64 {
+	if x != nil {
+		return x.Digest
+	}
+	return 0
+}
+
+func (x *ParkedTurn) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *ParkedTurn) GetRequest() []byte {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+func (x *ParkedTurn) GetTimer() *Timer {
+	if x != nil {
+		return x.Timer
+	}
+	return nil
+}
+
+func (x *ParkedTurn) GetStep() uint64 {
+	if x != nil {
+		return x.Step
+	}
+	return 0
+}
+
+func (x *ParkedTurn) GetEffectsDigest() uint32 {
+	if x != nil {
+		return x.EffectsDigest
+	}
+	return 0
+}
+
 // GroupSession is the session that a group uses for nested calls to another group.
 type GroupSession struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1175,7 +1377,7 @@ type GroupSession struct {
 
 func (x *GroupSession) Reset() {
 	*x = GroupSession{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1187,7 +1389,7 @@ func (x *GroupSession) String() string {
 func (*GroupSession) ProtoMessage() {}
 
 func (x *GroupSession) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1200,7 +1402,7 @@ func (x *GroupSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupSession.ProtoReflect.Descriptor instead.
 func (*GroupSession) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GroupSession) GetName() string {
@@ -1258,7 +1460,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1270,7 +1472,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1283,7 +1485,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PrepareRequest) GetGroup() uint64 {
@@ -1327,7 +1529,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1339,7 +1541,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1352,7 +1554,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PrepareResponse) GetStarts() []*Start {
@@ -1407,7 +1609,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1419,7 +1621,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1432,7 +1634,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FetchRequest) GetGroup() uint64 {
@@ -1459,7 +1661,7 @@ type MessageID struct {
 
 func (x *MessageID) Reset() {
 	*x = MessageID{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1471,7 +1673,7 @@ func (x *MessageID) String() string {
 func (*MessageID) ProtoMessage() {}
 
 func (x *MessageID) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1484,7 +1686,7 @@ func (x *MessageID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageID.ProtoReflect.Descriptor instead.
 func (*MessageID) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MessageID) GetSession() uint64 {
@@ -1510,7 +1712,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1522,7 +1724,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1535,7 +1737,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FetchResponse) GetMessages() []*LoggedMessage {
@@ -1561,7 +1763,7 @@ type PreVoteRequest struct {
 
 func (x *PreVoteRequest) Reset() {
 	*x = PreVoteRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1573,7 +1775,7 @@ func (x *PreVoteRequest) String() string {
 func (*PreVoteRequest) ProtoMessage() {}
 
 func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1586,7 +1788,7 @@ func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteRequest.ProtoReflect.Descriptor instead.
 func (*PreVoteRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PreVoteRequest) GetGroup() uint64 {
@@ -1649,7 +1851,7 @@ type PreVoteResponse struct {
 
 func (x *PreVoteResponse) Reset() {
 	*x = PreVoteResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1661,7 +1863,7 @@ func (x *PreVoteResponse) String() string {
 func (*PreVoteResponse) ProtoMessage() {}
 
 func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1674,7 +1876,7 @@ func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteResponse.ProtoReflect.Descriptor instead.
 func (*PreVoteResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PreVoteResponse) GetPrimaryConnected() bool {
@@ -1764,7 +1966,7 @@ type FetchCheckpointRequest struct {
 
 func (x *FetchCheckpointRequest) Reset() {
 	*x = FetchCheckpointRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1776,7 +1978,7 @@ func (x *FetchCheckpointRequest) String() string {
 func (*FetchCheckpointRequest) ProtoMessage() {}
 
 func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1789,7 +1991,7 @@ func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointRequest.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FetchCheckpointRequest) GetGroup() uint64 {
@@ -1844,7 +2046,7 @@ type FingerprintRequest struct {
 
 func (x *FingerprintRequest) Reset() {
 	*x = FingerprintRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1856,7 +2058,7 @@ func (x *FingerprintRequest) String() string {
 func (*FingerprintRequest) ProtoMessage() {}
 
 func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1869,7 +2071,7 @@ func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FingerprintRequest.ProtoReflect.Descriptor instead.
 func (*FingerprintRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FingerprintRequest) GetCheckpoint() *FetchCheckpointRequest {
@@ -1893,7 +2095,7 @@ type FingerprintResponse struct {
 
 func (x *FingerprintResponse) Reset() {
 	*x = FingerprintResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1905,7 +2107,7 @@ func (x *FingerprintResponse) String() string {
 func (*FingerprintResponse) ProtoMessage() {}
 
 func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1918,7 +2120,7 @@ func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FingerprintResponse.ProtoReflect.Descriptor instead.
 func (*FingerprintResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FingerprintResponse) GetExecuted() uint64 {
@@ -1954,7 +2156,7 @@ type FetchLogRequest struct {
 
 func (x *FetchLogRequest) Reset() {
 	*x = FetchLogRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1966,7 +2168,7 @@ func (x *FetchLogRequest) String() string {
 func (*FetchLogRequest) ProtoMessage() {}
 
 func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1979,7 +2181,7 @@ func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogRequest.ProtoReflect.Descriptor instead.
 func (*FetchLogRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FetchLogRequest) GetGroup() uint64 {
@@ -2006,7 +2208,7 @@ type FetchLogResponse struct {
 
 func (x *FetchLogResponse) Reset() {
 	*x = FetchLogResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2018,7 +2220,7 @@ func (x *FetchLogResponse) String() string {
 func (*FetchLogResponse) ProtoMessage() {}
 
 func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2031,7 +2233,7 @@ func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogResponse.ProtoReflect.Descriptor instead.
 func (*FetchLogResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FetchLogResponse) GetRecord() []byte {
@@ -2055,7 +2257,7 @@ type FetchCheckpointResponse struct {
 
 func (x *FetchCheckpointResponse) Reset() {
 	*x = FetchCheckpointResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2067,7 +2269,7 @@ func (x *FetchCheckpointResponse) String() string {
 func (*FetchCheckpointResponse) ProtoMessage() {}
 
 func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2080,7 +2282,7 @@ func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointResponse.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FetchCheckpointResponse) GetChunk() []byte {
@@ -2114,14 +2316,17 @@ type History struct {
 	GroupSessions []*GroupSession `protobuf:"bytes,8,rep,name=group_sessions,json=groupSessions,proto3" json:"group_sessions,omitempty"`
 	Timers        []*Timer        `protobuf:"bytes,9,rep,name=timers,proto3" json:"timers,omitempty"`
 	// The newest store version that the replica had seen. The records that a checkpoint replaces also carry it.
-	StoreVersion  *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	ParkedTurns  []*ParkedTurn `protobuf:"bytes,11,rep,name=parked_turns,json=parkedTurns,proto3" json:"parked_turns,omitempty"`
+	// The encoded EffectResults that those turns have received, in log order for each turn.
+	ParkedResults [][]byte `protobuf:"bytes,12,rep,name=parked_results,json=parkedResults,proto3" json:"parked_results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *History) Reset() {
 	*x = History{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2133,7 +2338,7 @@ func (x *History) String() string {
 func (*History) ProtoMessage() {}
 
 func (x *History) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2146,7 +2351,7 @@ func (x *History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use History.ProtoReflect.Descriptor instead.
 func (*History) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *History) GetExecuted() uint64 {
@@ -2219,6 +2424,20 @@ func (x *History) GetStoreVersion() *StoreVersion {
 	return nil
 }
 
+func (x *History) GetParkedTurns() []*ParkedTurn {
+	if x != nil {
+		return x.ParkedTurns
+	}
+	return nil
+}
+
+func (x *History) GetParkedResults() [][]byte {
+	if x != nil {
+		return x.ParkedResults
+	}
+	return nil
+}
+
 // Timer is a scheduled call to one of the group's own methods.
 type Timer struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -2229,7 +2448,7 @@ type Timer struct {
 	Message []byte `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	// The session that scheduled the timer, directly or through other timers. It uses that quota.
 	Session uint64 `protobuf:"varint,5,opt,name=session,proto3" json:"session,omitempty"`
-	// The order number of the turn that scheduled it. It identifies the timer together with `number`, which is reused.
+	// The order number of the turn that scheduled it.
 	ScheduledBy   uint64 `protobuf:"varint,6,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2237,7 +2456,7 @@ type Timer struct {
 
 func (x *Timer) Reset() {
 	*x = Timer{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2249,7 +2468,7 @@ func (x *Timer) String() string {
 func (*Timer) ProtoMessage() {}
 
 func (x *Timer) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2262,7 +2481,7 @@ func (x *Timer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timer.ProtoReflect.Descriptor instead.
 func (*Timer) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Timer) GetNumber() uint64 {
@@ -2351,7 +2570,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2363,7 +2582,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2376,7 +2595,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -2552,7 +2771,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2564,7 +2783,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2577,7 +2796,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Output) GetType() StreamMessageType {
@@ -2639,7 +2858,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2651,7 +2870,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2664,7 +2883,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -2688,7 +2907,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2700,7 +2919,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2713,7 +2932,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -2764,7 +2983,7 @@ type LoggedReply struct {
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2776,7 +2995,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2789,7 +3008,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -2953,7 +3172,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
 	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
-	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xd0\x02\n" +
+	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xe4\x02\n" +
 	"\fEffectResult\x12\x16\n" +
 	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
@@ -2962,7 +3181,27 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x05 \x01(\v2\x1b.understudy.v1.GroupSessionR\asession\x12!\n" +
 	"\feffect_index\x18\b \x01(\x04R\veffectIndex\x12#\n" +
 	"\rsession_ended\x18\x06 \x01(\bR\fsessionEnded\x12!\n" +
-	"\fnot_executed\x18\a \x01(\bR\vnotExecuted\"\x94\x01\n" +
+	"\fnot_executed\x18\a \x01(\bR\vnotExecuted\x12\x12\n" +
+	"\x04turn\x18\t \x01(\x04R\x04turn\"\x87\x01\n" +
+	"\rHandlerResult\x120\n" +
+	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
+	"\x06writes\x18\x02 \x01(\fR\x06writes\x12,\n" +
+	"\x06timers\x18\x03 \x03(\v2\x14.understudy.v1.TimerR\x06timers\"\xc2\x02\n" +
+	"\n" +
+	"ParkedTurn\x12\x1b\n" +
+	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
+	"\vfirst_epoch\x18\x02 \x01(\x04R\n" +
+	"firstEpoch\x12\x18\n" +
+	"\asession\x18\x03 \x01(\x04R\asession\x12\x17\n" +
+	"\aseq_num\x18\x04 \x01(\x04R\x06seqNum\x12\x12\n" +
+	"\x04time\x18\x05 \x01(\x03R\x04time\x12\x16\n" +
+	"\x06digest\x18\x06 \x01(\x06R\x06digest\x12\x16\n" +
+	"\x06method\x18\a \x01(\tR\x06method\x12\x18\n" +
+	"\arequest\x18\b \x01(\fR\arequest\x12*\n" +
+	"\x05timer\x18\t \x01(\v2\x14.understudy.v1.TimerR\x05timer\x12\x12\n" +
+	"\x04step\x18\n" +
+	" \x01(\x04R\x04step\x12%\n" +
+	"\x0eeffects_digest\x18\v \x01(\aR\reffectsDigest\"\x94\x01\n" +
 	"\fGroupSession\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -3031,7 +3270,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xe1\x03\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xc6\x04\n" +
 	"\aHistory\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -3043,7 +3282,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0egroup_sessions\x18\b \x03(\v2\x1b.understudy.v1.GroupSessionR\rgroupSessions\x12,\n" +
 	"\x06timers\x18\t \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12@\n" +
 	"\rstore_version\x18\n" +
-	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\x9e\x01\n" +
+	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12<\n" +
+	"\fparked_turns\x18\v \x03(\v2\x19.understudy.v1.ParkedTurnR\vparkedTurns\x12%\n" +
+	"\x0eparked_results\x18\f \x03(\fR\rparkedResults\"\x9e\x01\n" +
 	"\x05Timer\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x03R\x02at\x12\x16\n" +
@@ -3123,7 +3364,7 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_understudy_v1_peer_proto_goTypes = []any{
 	(*ReplicateRequest)(nil),        // 0: understudy.v1.ReplicateRequest
 	(*DetachRequest)(nil),           // 1: understudy.v1.DetachRequest
@@ -3135,104 +3376,110 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*ReplicateWelcome)(nil),        // 7: understudy.v1.ReplicateWelcome
 	(*LoggedMessage)(nil),           // 8: understudy.v1.LoggedMessage
 	(*EffectResult)(nil),            // 9: understudy.v1.EffectResult
-	(*GroupSession)(nil),            // 10: understudy.v1.GroupSession
-	(*PrepareRequest)(nil),          // 11: understudy.v1.PrepareRequest
-	(*PrepareResponse)(nil),         // 12: understudy.v1.PrepareResponse
-	(*FetchRequest)(nil),            // 13: understudy.v1.FetchRequest
-	(*MessageID)(nil),               // 14: understudy.v1.MessageID
-	(*FetchResponse)(nil),           // 15: understudy.v1.FetchResponse
-	(*PreVoteRequest)(nil),          // 16: understudy.v1.PreVoteRequest
-	(*PreVoteResponse)(nil),         // 17: understudy.v1.PreVoteResponse
-	(*FetchCheckpointRequest)(nil),  // 18: understudy.v1.FetchCheckpointRequest
-	(*FingerprintRequest)(nil),      // 19: understudy.v1.FingerprintRequest
-	(*FingerprintResponse)(nil),     // 20: understudy.v1.FingerprintResponse
-	(*FetchLogRequest)(nil),         // 21: understudy.v1.FetchLogRequest
-	(*FetchLogResponse)(nil),        // 22: understudy.v1.FetchLogResponse
-	(*FetchCheckpointResponse)(nil), // 23: understudy.v1.FetchCheckpointResponse
-	(*History)(nil),                 // 24: understudy.v1.History
-	(*Timer)(nil),                   // 25: understudy.v1.Timer
-	(*StreamState)(nil),             // 26: understudy.v1.StreamState
-	(*Output)(nil),                  // 27: understudy.v1.Output
-	(*Metadata)(nil),                // 28: understudy.v1.Metadata
-	(*SessionState)(nil),            // 29: understudy.v1.SessionState
-	(*LoggedReply)(nil),             // 30: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),         // 31: understudy.v1.Acknowledgement
-	(Level)(0),                      // 32: understudy.v1.Level
-	(*StoreVersion)(nil),            // 33: understudy.v1.StoreVersion
-	(*MethodOptions)(nil),           // 34: understudy.v1.MethodOptions
-	(*EpochStart)(nil),              // 35: understudy.v1.EpochStart
-	(*Run)(nil),                     // 36: understudy.v1.Run
-	(*OpenStreams)(nil),             // 37: understudy.v1.OpenStreams
-	(*MetadataEntry)(nil),           // 38: understudy.v1.MetadataEntry
-	(*NewEpoch)(nil),                // 39: understudy.v1.NewEpoch
-	(*Start)(nil),                   // 40: understudy.v1.Start
-	(StreamMessageType)(0),          // 41: understudy.v1.StreamMessageType
+	(*HandlerResult)(nil),           // 10: understudy.v1.HandlerResult
+	(*ParkedTurn)(nil),              // 11: understudy.v1.ParkedTurn
+	(*GroupSession)(nil),            // 12: understudy.v1.GroupSession
+	(*PrepareRequest)(nil),          // 13: understudy.v1.PrepareRequest
+	(*PrepareResponse)(nil),         // 14: understudy.v1.PrepareResponse
+	(*FetchRequest)(nil),            // 15: understudy.v1.FetchRequest
+	(*MessageID)(nil),               // 16: understudy.v1.MessageID
+	(*FetchResponse)(nil),           // 17: understudy.v1.FetchResponse
+	(*PreVoteRequest)(nil),          // 18: understudy.v1.PreVoteRequest
+	(*PreVoteResponse)(nil),         // 19: understudy.v1.PreVoteResponse
+	(*FetchCheckpointRequest)(nil),  // 20: understudy.v1.FetchCheckpointRequest
+	(*FingerprintRequest)(nil),      // 21: understudy.v1.FingerprintRequest
+	(*FingerprintResponse)(nil),     // 22: understudy.v1.FingerprintResponse
+	(*FetchLogRequest)(nil),         // 23: understudy.v1.FetchLogRequest
+	(*FetchLogResponse)(nil),        // 24: understudy.v1.FetchLogResponse
+	(*FetchCheckpointResponse)(nil), // 25: understudy.v1.FetchCheckpointResponse
+	(*History)(nil),                 // 26: understudy.v1.History
+	(*Timer)(nil),                   // 27: understudy.v1.Timer
+	(*StreamState)(nil),             // 28: understudy.v1.StreamState
+	(*Output)(nil),                  // 29: understudy.v1.Output
+	(*Metadata)(nil),                // 30: understudy.v1.Metadata
+	(*SessionState)(nil),            // 31: understudy.v1.SessionState
+	(*LoggedReply)(nil),             // 32: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),         // 33: understudy.v1.Acknowledgement
+	(Level)(0),                      // 34: understudy.v1.Level
+	(*StoreVersion)(nil),            // 35: understudy.v1.StoreVersion
+	(*MethodOptions)(nil),           // 36: understudy.v1.MethodOptions
+	(*EpochStart)(nil),              // 37: understudy.v1.EpochStart
+	(*Run)(nil),                     // 38: understudy.v1.Run
+	(*OpenStreams)(nil),             // 39: understudy.v1.OpenStreams
+	(*MetadataEntry)(nil),           // 40: understudy.v1.MetadataEntry
+	(*NewEpoch)(nil),                // 41: understudy.v1.NewEpoch
+	(*Start)(nil),                   // 42: understudy.v1.Start
+	(StreamMessageType)(0),          // 43: understudy.v1.StreamMessageType
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
-	31, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	33, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
-	32, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
-	33, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	34, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
+	34, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
+	35, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
 	7,  // 6: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	35, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	36, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	37, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	38, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
 	8,  // 9: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
 	6,  // 10: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	37, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	39, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
 	4,  // 12: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
 	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	33, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	34, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
-	38, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	38, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	10, // 18: understudy.v1.EffectResult.session:type_name -> understudy.v1.GroupSession
-	39, // 19: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	33, // 20: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	40, // 21: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	36, // 22: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	33, // 23: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	14, // 24: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	8,  // 25: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	33, // 26: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	33, // 27: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	18, // 28: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
-	40, // 29: understudy.v1.History.starts:type_name -> understudy.v1.Start
-	29, // 30: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
-	30, // 31: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
-	26, // 32: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	10, // 33: understudy.v1.History.group_sessions:type_name -> understudy.v1.GroupSession
-	25, // 34: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	33, // 35: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
-	27, // 36: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	38, // 37: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	38, // 38: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	38, // 39: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	30, // 40: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	41, // 41: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	38, // 42: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	38, // 43: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	38, // 44: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 45: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	11, // 46: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	13, // 47: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	16, // 48: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	18, // 49: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	21, // 50: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	19, // 51: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	3,  // 52: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	12, // 53: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	15, // 54: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	17, // 55: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	23, // 56: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	22, // 57: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	20, // 58: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	52, // [52:59] is the sub-list for method output_type
-	45, // [45:52] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	35, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	40, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	40, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	12, // 18: understudy.v1.EffectResult.session:type_name -> understudy.v1.GroupSession
+	32, // 19: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	27, // 20: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
+	27, // 21: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
+	41, // 22: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	35, // 23: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	42, // 24: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	38, // 25: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	35, // 26: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	16, // 27: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	8,  // 28: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	35, // 29: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 30: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	20, // 31: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
+	42, // 32: understudy.v1.History.starts:type_name -> understudy.v1.Start
+	31, // 33: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
+	32, // 34: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
+	28, // 35: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
+	12, // 36: understudy.v1.History.group_sessions:type_name -> understudy.v1.GroupSession
+	27, // 37: understudy.v1.History.timers:type_name -> understudy.v1.Timer
+	35, // 38: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
+	11, // 39: understudy.v1.History.parked_turns:type_name -> understudy.v1.ParkedTurn
+	29, // 40: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	40, // 41: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	40, // 42: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	40, // 43: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	32, // 44: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	43, // 45: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	40, // 46: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	40, // 47: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	40, // 48: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 49: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	13, // 50: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	15, // 51: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	18, // 52: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	20, // 53: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	23, // 54: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	21, // 55: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	3,  // 56: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	14, // 57: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	17, // 58: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	19, // 59: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	25, // 60: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	24, // 61: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	22, // 62: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	56, // [56:63] is the sub-list for method output_type
+	49, // [49:56] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -3249,7 +3496,7 @@ func file_understudy_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,9 +1,11 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"slices"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -16,10 +18,12 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	options "github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/store"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
 )
 
-// App is the user's service: its methods, its state and the sequencer that serializes access to it.
+// App is the user's service: its methods, its state and the locks that control access to it.
 // All incarnations of a replica share one App, so a stuck handler also blocks the next incarnation.
 type App struct {
 	state            State
@@ -27,8 +31,10 @@ type App struct {
 	clock            clock.Clock
 	methods          map[string]*Method
 	hasReadOnly      bool
-	sessionsPerEpoch bool // see UseSessionsPerEpoch
-	turns            sequencer
+	sessionsPerEpoch bool         // see UseSessionsPerEpoch
+	tables           *store.Store // the state, if the library manages it
+	locks            *locks.Table // see the package documentation for the three locks
+	turns, steps     sequencer
 	hooks            replay.Hooks // zero outside tests
 }
 
@@ -40,7 +46,40 @@ type State interface {
 
 // NewApp returns an application without methods.
 func NewApp(state State, log *logs.Logger, clock clock.Clock) *App {
-	return &App{state: state, log: log, clock: clock, methods: map[string]*Method{}}
+	tables, _ := state.(*store.Store)
+	return &App{state: state, tables: tables, log: log, clock: clock, methods: map[string]*Method{},
+		locks: locks.New(locks.Config{})}
+}
+
+// SetScheduling sets the policy for calls that wait. It must be called before the first turn.
+func (a *App) SetScheduling(c locks.Config) { a.locks = locks.New(c) }
+
+// HasTables reports whether the library manages the state.
+func (a *App) HasTables() bool { return a.tables != nil }
+
+// BeginRead returns a view of the committed rows with the given keys, or of all rows if keys is
+// nil. It returns nil if the service has no tables.
+func (a *App) BeginRead(keys []string) *store.Tx {
+	if a.tables == nil {
+		return nil
+	}
+	return a.tables.BeginRead(keys)
+}
+
+// KeylessWrites returns the writing methods without a key, if any other method has one. While such
+// a call waits for one key, later calls wait for it whatever their keys.
+func (a *App) KeylessWrites() (methods []string) {
+	keyed := false
+	for name, m := range a.methods {
+		if keyed = keyed || m.IsKeyed(); !m.IsKeyed() && !m.ReadOnly {
+			methods = append(methods, name)
+		}
+	}
+	if !keyed {
+		return nil
+	}
+	slices.Sort(methods)
+	return methods
 }
 
 // Register adds a method. It must be called before the first turn.
@@ -56,7 +95,7 @@ func (a *App) HasReadOnly() bool { return a.hasReadOnly }
 func (a *App) Method(name string) *Method { return a.methods[name] }
 
 // Executing returns the name of the running method, "Snapshot" or "Restore", or "" if idle.
-func (a *App) Executing() string { return a.turns.executing() }
+func (a *App) Executing() string { return cmp.Or(a.turns.executing(), a.steps.anyReader()) }
 
 // WatchTurns returns a polling function that reports a method that has been running since the
 // previous poll.
@@ -64,7 +103,11 @@ func (a *App) WatchTurns() (slow func() (method string, ok bool)) { return a.tur
 
 // SlowReads returns the read-only methods that have been running since the previous call, and the
 // number of queued turns and reads.
-func (a *App) SlowReads() (methods []string, waiting int) { return a.turns.slowReads() }
+func (a *App) SlowReads() (methods []string, waiting int) {
+	methods, waiting = a.turns.slowReads()
+	_, queued := a.locks.Len()
+	return methods, waiting + queued
+}
 
 // Method is a method of a replicated service.
 type Method struct {
@@ -80,6 +123,10 @@ type Method struct {
 	serve       grpc.StreamHandler   // nil for unary methods
 
 	request, reply protoreflect.MessageType // set for streaming methods with a registered descriptor
+
+	// Hints from earlier calls on this replica.
+	slow      atomic.Bool // the last turn parked or ran for longer than slowStep
+	schedules atomic.Bool // a turn has set a timer
 }
 
 // IsStreaming reports whether m is a streaming method.

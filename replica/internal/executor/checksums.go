@@ -11,13 +11,13 @@ import (
 // high 32 bits cover messages and status codes. The low 32 bits cover the same, but ignore the
 // order of the bytes in a message. Error text and metadata are excluded because they vary between
 // compatible builds. Journals store checksums: changing their definition changes the disk format.
-const (
-	// NoChecksum marks an entry whose checksum is unknown.
-	NoChecksum uint64 = 0
-	// deferredChecksum marks an entry whose handler ran side effects. Its real checksum is stored
-	// at the entry of the last effect result, so a failover cannot keep it and lose that result.
-	deferredChecksum uint64 = 2
-)
+
+// NoChecksum marks an entry whose checksum is unknown.
+const NoChecksum uint64 = 0
+
+// isFinal and isParked report how the step with a checksum ended. Both are false for NoChecksum.
+func isFinal(checksum uint64) bool  { return checksum&1 != 0 }
+func isParked(checksum uint64) bool { return checksum != NoChecksum && !isFinal(checksum) }
 
 // Reordered reports whether the outputs behind two checksums differ only in the order of their
 // bytes, as two listings of the same map do.
@@ -32,8 +32,11 @@ type Result struct {
 	Defect   string // if not empty, why the replay cannot match, whatever the checksum
 }
 
-// output accumulates the checksum of the current turn.
-type output struct {
+// stepOutput accumulates the digest and the checksum of a step.
+type stepOutput struct {
+	digest           Digest
+	method           *string // if not nil, the streaming method that ran
+	scratch          []byte
 	exact, unordered uint32
 	aborted          bool // the library or an operator ended the call, so an error is expected
 	failed           bool
@@ -41,10 +44,10 @@ type output struct {
 }
 
 // add adds a message, given its CRC, and the status code that accompanies it.
-func (o *output) add(crc uint32, message []byte, code uint32) {
+func (d *stepOutput) add(crc uint32, message []byte, code uint32) {
 	const spread = 0x9e3779b1 // scales the status code, so that a change in message length cannot cancel it out
-	o.failed = o.failed || code != 0
-	o.exact += crc + code*spread
+	d.failed = d.failed || code != 0
+	d.exact += crc + code*spread
 	sum := uint32(len(message)) + code*spread
 	t, m := castagnoli, message
 	for ; len(m) >= 8; m = m[8:] { // unrolled, because every reply passes through here
@@ -53,53 +56,18 @@ func (o *output) add(crc uint32, message []byte, code uint32) {
 	for _, b := range m {
 		sum += t[b]
 	}
-	o.unordered += sum
+	d.unordered += sum
 }
 
-// checksum is always odd, which distinguishes it from NoChecksum and deferredChecksum.
-func (o *output) checksum() uint64 { return uint64(o.exact)<<32 | uint64(o.unordered<<1|1) }
-
-// endTurn completes the digest and the checksum of entry k. The checksum is recorded if this
-// replica accepted the entry as primary, and verified otherwise. Verification precedes any change
-// of Executed, so a mismatch is known before the state can be served or copied.
-func (m *Machine) endTurn(k orderstate.OrderNum, method *string) {
-	out := m.Digests.output
-	m.Digests.output = output{}
-	r := Result{OrderNum: k, Checksum: out.checksum(), Failed: out.failed && !out.aborted, Defect: out.defect}
-	if method != nil {
-		r.Method = *method
+// checksum is odd if the step ended its turn, and never NoChecksum.
+func (d *stepOutput) checksum(parked bool) uint64 {
+	if parked {
+		return uint64(d.exact)<<32 | uint64(d.unordered<<2|2)
 	}
-	if last := m.effects.last; last > k {
-		m.report(Result{OrderNum: k, Method: r.Method, Checksum: deferredChecksum})
-		r.OrderNum = last
-	}
-	if r.OrderNum > m.reported { // report each entry once, even if several stream aborts share an effect result
-		m.reported = r.OrderNum
-		m.report(r)
-	}
-	m.Digests.endTurn(k, method)
+	return uint64(d.exact)<<32 | uint64(d.unordered<<1|1)
 }
 
-// endedWithoutEffect reports whether the primary finished the entry being replayed without another
-// side effect. If so, the replay must neither wait for an effect's result nor perform the effect.
-func (er *effectRunner) endedWithoutEffect(r *replayState) bool {
-	e := &(*r.turns)[r.current]
-	if n := len(e.results); n > 0 {
-		e = &e.results[n-1]
-	}
-	sum := er.checksums.Get(e.OrderNum)
-	return sum != NoChecksum && sum != deferredChecksum
-}
-
-func (m *Machine) report(r Result) {
-	switch {
-	case m.effects.interrupted: // ignore the checksum: the handler's side effect was interrupted only on this replica
-	case m.effects.replay == nil:
-		m.Checksums.Put(r.OrderNum, r.Checksum)
-	case m.Verify != nil:
-		m.Verify(r)
-	}
-}
+func (d *stepOutput) reset() { *d = stepOutput{scratch: d.scratch} }
 
 // ChecksumLog holds the checksums that primaries computed for a range of entries. It is safe for
 // concurrent use.

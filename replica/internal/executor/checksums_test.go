@@ -11,9 +11,9 @@ import (
 
 func TestChecksumOfReply(t *testing.T) {
 	of := func(payload string) uint64 {
-		var d Digests
+		var d stepOutput
 		d.addReply(&Reply{Payload: []byte(payload)})
-		return d.output.checksum()
+		return d.checksum(false)
 	}
 	if got, want := of("ann bob"), uint64(0x36d4440a2370dc81); got != want {
 		t.Errorf("checksum = %#x, want %#x: existing journals would fail verification", got, want)

@@ -46,11 +46,6 @@ const MaxDigests = 4096
 // Digests holds the running sum of the output digests at each recent entry. Replicas compare the
 // sums to enforce the determinism rule. Read-only calls are not included.
 type Digests struct {
-	// These accumulate the current entry, and are guarded by the turn.
-	turn    Digest
-	output  output
-	scratch []byte
-
 	mu    sync.Mutex          // guards the fields below
 	first orderstate.OrderNum // the oldest retained entry
 	last  orderstate.OrderNum // the newest completed entry
@@ -66,7 +61,7 @@ type prefixSum struct {
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // addReply adds a unary reply, which may be nil, to the current digest.
-func (d *Digests) addReply(r *Reply) {
+func (d *stepOutput) addReply(r *Reply) {
 	if r == nil {
 		return
 	}
@@ -75,18 +70,25 @@ func (d *Digests) addReply(r *Reply) {
 		payload, r.canonical = r.canonical, nil
 	}
 	sum := crc32.Checksum(payload, castagnoli)
-	d.output.add(sum, payload, r.code())
-	d.turn = d.turn.plus(Digest{sum, d.hashStatus(0, r)<<codeBits + r.code()})
+	d.add(sum, payload, r.code())
+	d.digest = d.digest.plus(Digest{sum, d.hashStatus(0, r)<<codeBits + r.code()})
 }
 
 // addEffect adds the digest of a side effect's request to the current digest.
-func (d *Digests) addEffect(sum uint32) {
-	d.turn.messages += sum
-	d.output.add(sum, nil, 0)
+func (d *stepOutput) addEffect(sum uint32) {
+	d.digest.messages += sum
+	d.add(sum, nil, 0)
+}
+
+// addWrites adds committed writes to the current digest. Their bytes must match in order too.
+func (d *stepOutput) addWrites(writes []byte) {
+	sum := crc32.Checksum(writes, castagnoli)
+	d.addEffect(sum)
+	d.unordered += sum
 }
 
 // hashStatus extends the CRC sum with the status and metadata of r.
-func (d *Digests) hashStatus(sum uint32, r *Reply) uint32 {
+func (d *stepOutput) hashStatus(sum uint32, r *Reply) uint32 {
 	if r.st != nil {
 		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(r.st) // validated by sanitize
 		sum = crc32.Update(sum, castagnoli, wire.Canonical(r.st, b))
@@ -102,7 +104,7 @@ func (d *Digests) hashStatus(sum uint32, r *Reply) uint32 {
 
 // addOutput adds a stream output to the current digest. The result depends on the output's position
 // in its stream, but not on the interleaving of streams, which no client can observe.
-func (d *Digests) addOutput(
+func (d *stepOutput) addOutput(
 	openedAt orderstate.OrderNum, number uint64, part pb.StreamMessageType, message []byte, end *Reply,
 ) {
 	d.scratch = binary.AppendUvarint(d.scratch[:0], uint64(openedAt))
@@ -110,39 +112,36 @@ func (d *Digests) addOutput(
 	d.scratch = binary.AppendUvarint(d.scratch, uint64(part))
 	sum := crc32.Update(crc32.Checksum(d.scratch, castagnoli), castagnoli, message)
 	if end != nil {
-		d.output.add(uint32(openedAt), nil, end.code())
+		d.add(uint32(openedAt), nil, end.code())
 		sum = d.hashStatus(sum, end)
-		d.turn.rest += (end.code() + 1) * (2*uint32(openedAt) + 1)
+		d.digest.rest += (end.code() + 1) * (2*uint32(openedAt) + 1)
 	}
 	if part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
-		d.turn.messages += sum
-		d.output.add(sum, message, 0)
+		d.digest.messages += sum
+		d.add(sum, message, 0)
 	} else {
-		d.turn.rest += sum << codeBits
+		d.digest.rest += sum << codeBits
 	}
 }
 
-// endTurn records the current digest for entry k, unless k is already recorded. method may be nil.
-func (d *Digests) endTurn(k orderstate.OrderNum, method *string) {
+// record stores the digest of entry k, unless k is already recorded. method may be nil.
+func (d *Digests) record(k orderstate.OrderNum, digest Digest, method *string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if k <= d.last {
 		return
 	}
-	weighted := d.turn.weighted(k)
-	d.turn = Digest{}
 	for d.last < k { // skipped entries had no output
 		sum := d.ring[d.last%MaxDigests].sum
 		d.last++
 		d.ring[d.last%MaxDigests] = prefixSum{sum: sum}
 	}
-	d.ring[k%MaxDigests] = prefixSum{d.ring[k%MaxDigests].sum.plus(weighted), method}
+	d.ring[k%MaxDigests] = prefixSum{d.ring[k%MaxDigests].sum.plus(digest.weighted(k)), method}
 	d.first = max(d.first, d.last-min(d.last, MaxDigests-1))
 }
 
 // reset discards all digests and continues from sum at entry k.
 func (d *Digests) reset(k orderstate.OrderNum, sum Digest) {
-	d.turn, d.output = Digest{}, output{}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.first, d.last = k, k

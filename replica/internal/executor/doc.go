@@ -1,20 +1,30 @@
-// Package executor runs the user's service on one replica. It executes log entries in order,
-// retains their output for retries, and takes and restores snapshots between entries. It does not
-// decide the order and does not communicate with other replicas.
+// Package executor runs the user's service on one replica. It executes log entries, retains their
+// output for retries, and takes and restores snapshots. It does not decide the order and does not
+// communicate with other replicas.
 //
 // An [App] holds the service's methods and state for the lifetime of the process. A [Machine] holds
-// the execution state of one incarnation: replies, streams, timers and the last executed entry.
+// the execution state of one incarnation: open turns, replies, streams and timers.
 //
-// A turn is a period of exclusive access to the service's state. Between [Machine.AcquireTurn] and
-// [Machine.ReleaseTurn], the caller does one of the following:
+// # Turns and steps
 //
-//	Execute       runs a request that this replica has just ordered (FIG. 7)
-//	ApplyControl  applies a control entry, such as the opening of a session
-//	Snapshot      captures the state
-//	Restore       replaces the state
+// A [Turn] executes one request, timer or control entry, and holds its keys throughout. The primary
+// locks the keys before it orders the entry (FIG. 7), so the outcome equals serial execution in log
+// order. A backup runs the same Turn from [Machine.Replay]. In a service without tables every call
+// locks the whole state.
 //
-// [Machine.Replay] acquires the turn itself for a batch of entries. [Machine.Read] runs between
-// turns.
+// A turn is parked while it waits for a side effect or a nested call, whose result is another log
+// entry. A step is the work that one entry causes: the handler runs until it parks or returns.
+// Steps begin in log order and run in parallel. [Machine.Executed] is the prefix of the log whose
+// steps have ended, so a parked turn delays neither a failover nor log compaction.
 //
-// A Machine's mutexes are leaves in the lock order.
+// # Locks
+//
+// In lock order:
+//
+//	App.locks  the keys, for a whole turn
+//	App.turns  a state that the service manages itself: exclusive for a turn, shared for a read
+//	App.steps  shared for a step
+//
+// [Machine.AcquireTurn] takes the last two exclusively, to capture or replace the state. A Machine
+// calls no other package while it holds a mutex.
 package executor

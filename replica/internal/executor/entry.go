@@ -19,14 +19,11 @@ func (b *Body) streamReply(k orderstate.OrderNum) *Reply {
 // Entry is an executable log entry (the patent's messageOrder) with its message, if any.
 type Entry struct {
 	orderstate.Ordered
-	Logged   orderstate.Message
-	reply    *Reply
-	results  []Entry // the effect results that this entry's handler consumed
-	consumed bool    // this entry is an effect result that a handler has consumed
+	Logged orderstate.Message
 }
 
-// recordedTurn is a replay.Turn: an entry, its effect results, and the secret that seeds Rand.
+// recordedTurn is a replay.Turn: an entry and the secret that seeds Rand.
 type recordedTurn struct {
-	entries []Entry
-	secret  []byte
+	entry  Entry
+	secret []byte
 }

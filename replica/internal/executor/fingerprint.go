@@ -30,9 +30,16 @@ type Fingerprint struct {
 // Fingerprint captures the current state. The caller must hold the turn.
 func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 	_, sums := m.Digests.Newest(false, nil)
-	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app, timers: slices.Clone(m.effects.timers.all)}
-	for _, name := range slices.Sorted(maps.Keys(m.effects.sessions)) {
-		f.library = fmt.Appendln(f.library, name, m.effects.sessions[name].Number, m.effects.sessions[name].Calls)
+	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app, timers: m.timers.list()}
+	for _, name := range slices.Sorted(maps.Keys(m.nested.sessions)) {
+		f.library = fmt.Appendln(f.library, name, m.nested.sessions[name].Number, m.nested.sessions[name].Calls)
+	}
+	var parked pb.History
+	if err := m.saveParked(&parked); err != nil {
+		return nil, err
+	}
+	for _, t := range parked.GetParkedTurns() {
+		f.library = fmt.Appendln(f.library, t.GetOrderNum(), t.GetStep(), t.GetEffectsDigest())
 	}
 	for _, st := range m.streams.all() {
 		if st.out.hasEnded() {

@@ -25,7 +25,7 @@ type handler struct{ st *Stream }
 
 func newStream(rt *streamRuntime, method *Method, caller metadata.MD, o orderstate.OrderInfo) *Stream {
 	st := &Stream{ID: o.Message(), Method: method, runtime: rt, openedAt: o.OrderNum, caller: caller}
-	st.out.openedAt, st.out.digests = o.OrderNum, rt.digests
+	st.out.openedAt, st.out.digests = o.OrderNum, &rt.out
 	st.turn = turn.NewStreaming(method.Name, &rt.position, handler{st})
 	st.turn.Effects = handler{st}
 	st.ctx, st.cancel = context.WithCancelCause(WithCaller(st.turn.Context(), caller))
@@ -268,15 +268,17 @@ func (h handler) InCoroutine() bool { return h.current() != nil }
 func (h handler) Spawn(_ *turn.Turn, f func()) (wait func()) { return h.Go(f) }
 
 // Schedule implements turn.Effects.
-func (h handler) Schedule(t *turn.Turn, at int64, method string, message []byte) error {
+func (h handler) Schedule(_ *turn.Turn, at int64, method string, message []byte) error {
 	switch c := h.current(); {
 	case c == nil:
 		return errNoTurn
 	case c.owner.(*Stream).resume.active: // a resuming handler must not set the timer twice
 		c.owner.(*Stream).resume.deviated = true
 		return errStreamEnded
+	case h.st.runtime.isIdle():
+		return errNoTurn
 	}
-	return h.st.runtime.effects.Schedule(t, at, method, message)
+	return h.st.runtime.current.schedule(at, method, message)
 }
 
 // Perform implements turn.Effects.
@@ -291,8 +293,10 @@ func (h handler) Perform(ctx context.Context, t *turn.Turn, a *turn.Effect) (tur
 	case owner.resume.active: // a resuming handler must not repeat the effect
 		owner.resume.deviated = true
 		return turn.EffectResult{}, errStreamEnded
+	case owner.runtime.isIdle():
+		return turn.EffectResult{}, errNoTurn
 	}
-	return h.st.runtime.effects.Perform(ctx, t, a)
+	return h.st.runtime.current.performEffect(ctx, t, a)
 }
 
 // LastDelivered implements turn.Streaming. It applies only to read-only streams.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math"
 	"runtime"
 	"slices"
 	"strings"
@@ -24,6 +25,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 const method = "/a.B/C"
@@ -71,8 +73,46 @@ func newMachineWithBudget(store *lineStore, memory *budget.Budget) *Machine {
 		}, nil))
 	m := New(app, memory)
 	m.Bootstrap([]byte("secret"))
-	m.ApplyControl(orderstate.OrderInfo{OrderNum: 1, Session: 1, Kind: orderstate.Open})
+	m.runControl(orderstate.OrderInfo{OrderNum: 1, Session: 1, Kind: orderstate.Open})
 	return m
+}
+
+// run executes a turn as the primary does. i and reply are nil unless it is a unary request.
+func run(t *Turn, o orderstate.OrderInfo, i *Invocation, reply *Reply) any {
+	defer t.Unlock()
+	ctx := context.Background()
+	if err := errors.Join(t.Lock(ctx, ctx), t.Enter(ctx)); err != nil {
+		panic(err)
+	}
+	t.Begin(o)
+	return t.Invoke(ctx, i, reply)
+}
+
+func (m *Machine) runControl(o orderstate.OrderInfo) { run(m.NewControlTurn(o.Kind), o, nil, nil) }
+
+func (m *Machine) runInput(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, body *Body) {
+	run(m.NewTurn(&orderstate.Message{AnsweredUpTo: answeredUpTo, Body: body}), o, nil, nil)
+}
+
+func (m *Machine) runCall(i *Invocation, o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, reply *Reply) any {
+	m.app.Register(i.Method)
+	return run(m.NewTurn(&orderstate.Message{AnsweredUpTo: answeredUpTo, Body: &Body{Method: i.Method.Name}}), o, i,
+		reply)
+}
+
+// fireTimer executes the earliest timer as the next entry.
+func (m *Machine) fireTimer() {
+	timer := m.ClaimTimer(math.MaxInt64)
+	run(m.NewTimerTurn(timer),
+		orderstate.OrderInfo{OrderNum: m.Executed() + 1, SeqNum: m.TimerSeqNum(timer), Kind: orderstate.Timer}, nil, nil)
+}
+
+// result returns entry k, which is the result of side effect index of the turn at entry of.
+func result(k, of orderstate.OrderNum, index uint64, value string) Entry {
+	payload := encodeResult(&pb.EffectResult{Turn: uint64(of), EffectIndex: index, Message: []byte(value)}, 100)
+	e := Entry{Logged: orderstate.Message{Body: &Body{Payload: payload}}}
+	e.OrderInfo = orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.EffectResult}
+	return e
 }
 
 // request returns the log entry for request n of session 1.
@@ -127,15 +167,11 @@ func TestReplyIsLoggedHoweverHandlerExits(t *testing.T) {
 		{"another type", codes.Internal}, {"again", codes.OK},
 	} {
 		n := i + 1
-		if m.AcquireTurn(t.Context()) != nil {
-			t.Fatal("AcquireTurn failed")
-		}
 		var reply Reply
 		var value any
 		returned, finished := false, make(chan struct{})
 		go func() {
 			defer close(finished)
-			defer m.ReleaseTurn()
 			method := m.app.Method(method)
 			i := &Invocation{Method: &Method{Name: method.Name,
 				interceptor: func(
@@ -146,7 +182,7 @@ func TestReplyIsLoggedHoweverHandlerExits(t *testing.T) {
 				Req: tt.line, Handler: func(ctx context.Context, req any) (any, error) {
 					return store.write(ctx, req.(string))
 				}}
-			value = m.Execute(i, request(t, n, "").OrderInfo, 0, &reply)
+			value = m.runCall(i, request(t, n, "").OrderInfo, 0, &reply)
 			returned = true
 		}()
 		<-finished
@@ -198,7 +234,7 @@ func TestReplayExecutesEntriesInOrder(t *testing.T) {
 	}
 }
 
-// Replay releases the turn after maxBatchTime. If canceled, it stops after the running handler.
+// Replay reports progress after maxBatchTime. If canceled, it stops after the running handler.
 func TestReplayBatchesEntries(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -224,50 +260,37 @@ func TestReplayBatchesEntries(t *testing.T) {
 	})
 }
 
-// A batch must not end between an entry and its effect results, even after maxBatchTime. A snapshot
-// taken there would contain changes beyond Executed.
-func TestReplayBatchIncludesEffectResults(t *testing.T) {
+// Without tables, a snapshot between an entry and its effect results would contain half a turn.
+func TestParkedTurnBlocksSnapshotOfOwnState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMachine(&lineStore{handle: func(ctx context.Context, _ string) (any, error) {
-			time.Sleep(maxBatchTime)
 			price, err := understudy.SideEffect(ctx, nil)
 			return wrapperspb.String(string(price)), err
 		}})
-		price := encodeResult(&pendingEffect{number: 1, result: turn.EffectResult{Message: []byte("5")}}, 1)
-		result := Entry{Logged: orderstate.Message{Body: &Body{Payload: price}}}
-		result.OrderInfo = orderstate.OrderInfo{OrderNum: 3, Session: 3, Kind: orderstate.EffectResult}
-		next := request(t, 2, "two")
-		next.OrderNum = 4
-		turns := []Entry{request(t, 1, "one"), result, next}
-		m.Replay(t.Context(), &turns, func([]Entry) {})
-		if r := loggedReply(m, 1); m.Executed() != 3 || r.OrderNum != 3 || text(t, r) != "5" || len(turns) != 1 {
-			t.Errorf("got Executed %d, reply %q at entry %d, %d entries left; want 3, 5, 3, 1",
-				m.Executed(), text(t, r), r.OrderNum,
-				len(turns))
+		_ = m.Step(t.Context(), request(t, 1, "one"))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		if m.AcquireTurn(ctx) == nil {
+			t.Fatal("AcquireTurn succeeded while a turn was parked")
+		}
+		_ = m.Step(t.Context(), result(3, 2, 1, "5"))
+		if r := loggedReply(m, 1); m.Executed() != 3 || r.OrderNum != 3 || text(t, r) != "5" {
+			t.Errorf("got Executed %d, reply %q at entry %d; want 3, 5, 3", m.Executed(), text(t, r), r.OrderNum)
 		}
 	})
 }
 
 // soloEffectLog is the EffectLog of a single-replica group. It orders results immediately.
-type soloEffectLog struct {
-	ctx  context.Context
-	last orderstate.OrderNum
-}
+type soloEffectLog struct{ last orderstate.OrderNum }
 
-func (*soloEffectLog) AwaitEffect(_ context.Context, turns []Entry, _ bool) ([]Entry, error) {
-	return turns, nil
-}
-func (l *soloEffectLog) OrderEffect(payload []byte) (Entry, error) {
+func (*soloEffectLog) AwaitEffect(context.Context, orderstate.OrderNum) error { return nil }
+func (l *soloEffectLog) OrderEffect(_ context.Context, _ []byte, apply func(orderstate.OrderNum)) error {
 	l.last++
-	e := Entry{Logged: orderstate.Message{Body: &Body{Payload: payload}}}
-	e.OrderInfo = orderstate.OrderInfo{OrderNum: l.last, Session: orderstate.Session(l.last),
-		Kind: orderstate.EffectResult}
-	return e, nil
+	apply(l.last)
+	return nil
 }
-func (*soloEffectLog) AbandonEffect()                            {}
-func (*soloEffectLog) EffectQuota() int                          { return 1 << 30 }
-func (*soloEffectLog) Group() uint64                             { return 1 }
-func (l *soloEffectLog) EpochContext() (context.Context, uint64) { return l.ctx, 1 }
+func (*soloEffectLog) EffectQuota() int { return 1 << 30 }
+func (*soloEffectLog) Group() uint64    { return 1 }
 
 // A timer's wait for a side effect is deducted from its own execution time, not from later turns.
 func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
@@ -280,16 +303,12 @@ func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
 			})
 			return new(wrapperspb.StringValue), err
 		}})
-		m.FinishControl(false)
-		m.SetEffectLog(&soloEffectLog{t.Context(), 2})
-		if err := m.effects.timers.add(1, 2, 1, method, nil); err != nil {
-			t.Fatal(err)
-		}
-		m.ApplyControl(orderstate.OrderInfo{OrderNum: 2, SeqNum: m.FirstTimer(), Kind: orderstate.Timer})
-		m.FinishControl(false)
-		if m.Executed() != 3 || m.TurnTime() != time.Second || m.effects.waited != 0 {
-			t.Errorf("got Executed %d, TurnTime %v, undeducted wait %v; want 3, 1s, 0s",
-				m.Executed(), m.TurnTime(), m.effects.waited)
+		m.SetEffectLog(&soloEffectLog{2})
+		m.Lead(t.Context(), 1)
+		m.timers.add(&pb.Timer{Number: 2, Method: method})
+		m.fireTimer()
+		if m.Executed() != 3 || m.TurnTime() != time.Second {
+			t.Errorf("got Executed %d, TurnTime %v; want 3, 1s", m.Executed(), m.TurnTime())
 		}
 	})
 }
@@ -303,8 +322,12 @@ func TestTimerQuotaPerSession(t *testing.T) {
 			t.Parallel()
 			memory := budget.Unbounded()
 			m, joiner := newMachineWithBudget(new(lineStore), memory), newMachine(new(lineStore))
+			k := orderstate.OrderNum(0)
 			fill := func(m *Machine, session orderstate.Session) (taken int) {
-				for status.Code(m.effects.timers.add(session, 2, 1, method, message)) == codes.OK {
+				k++
+				by := m.newTurn(scopeState)
+				by.entry.Session, by.step.orderNum, by.timer = session, k, &pb.Timer{Session: 1}
+				for status.Code(by.schedule(1, method, message)) == codes.OK {
 					taken++
 				}
 				return taken
@@ -318,13 +341,12 @@ func TestTimerQuotaPerSession(t *testing.T) {
 			if kept := (greedy + second) * (timerOverhead + len(message)); memory.Used() != kept {
 				t.Errorf("memory usage = %d bytes, want %d", memory.Used(), kept)
 			}
-			joiner.effects.timers.restore(slices.Clone(m.effects.timers.all))
+			joiner.timers.restore(m.timers.list())
 			for _, m := range []*Machine{m, joiner} {
 				if n := fill(m, 1); n > 0 {
 					t.Errorf("session at its quota added %d timers, want 0", n)
 				}
-				m.ApplyControl(orderstate.OrderInfo{OrderNum: 2, SeqNum: m.FirstTimer(), Kind: orderstate.Timer})
-				m.FinishControl(false)
+				m.fireTimer()
 				if n := fill(m, 0); n > 0 { // as if called by a timer of session 1
 					t.Errorf("timer of a session at its quota added %d timers, want 0", n)
 				}
@@ -339,7 +361,7 @@ func TestTimerQuotaPerSession(t *testing.T) {
 // Dropping the old sessions with group "bank" must keep those with "bank@eu", despite the prefix.
 func TestNewEpochDropsOnlyTargetGroupSessions(t *testing.T) {
 	t.Parallel()
-	out := newMachine(new(lineStore)).effects
+	out := newMachine(new(lineStore)).nested
 	for _, group := range []string{"bank", "bank@eu"} {
 		out.sessions[out.epochSessionName(group, 5)] = turn.Session{Number: 1}
 		out.sessions[out.epochSessionName(group, 5)+"#1"] = turn.Session{Number: 2}

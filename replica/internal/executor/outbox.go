@@ -40,7 +40,7 @@ type Sender interface{ Wake() }
 // resend them (the output retention rule). Handlers write to it while the Sender reads.
 type outbox struct {
 	openedAt orderstate.OrderNum // constant
-	digests  *Digests            // constant; its contents are guarded by the turn
+	digests  *stepOutput         // constant; its contents are guarded by the turn
 
 	mu sync.Mutex // guards the fields below
 	Progress

@@ -10,7 +10,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/orderstate"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // TaskKind is the origin of a Task.
@@ -46,78 +45,107 @@ func (t Task) ID() string {
 	return fmt.Sprintf("%s-%d-%x", t.Kind, t.OrderNum, mac.Sum(nil)[:4])
 }
 
-// Guard supervises tasks. The holder of the turn calls its methods.
+// Guard supervises tasks. It must be safe for concurrent use.
 type Guard interface {
-	// Enter is called before a task, and returns false to skip it. It may block. A cleanup can
-	// start within another task, and replaces it as the current one.
-	Enter(Task) bool
-	// Leave is called when no task is running any more. It may be called without Enter.
-	Leave()
+	// Enter is called before a task, and may block. The task is skipped unless run is set. If id is
+	// not empty, it is passed to Resume and Leave.
+	Enter(Task) (id string, run bool)
+	// Resume is called when a task continues after other tasks may have run.
+	Resume(id string)
+	// Leave is called when a task has ended or was skipped.
+	Leave(id string)
+	// Isolates reports whether an entry ordered at the given time, in microseconds since 1970, must
+	// not run concurrently with earlier ones, so that a crash can be attributed.
+	Isolates(time int64) bool
 }
 
 // SetGuard installs g before the first turn. By default every task runs.
-func (m *Machine) SetGuard(g Guard) { m.streams.guard = g }
+func (m *Machine) SetGuard(g Guard) { m.guard = g }
 
 type noGuard struct{}
 
-func (noGuard) Enter(Task) bool { return true }
-func (noGuard) Leave()          {}
+func (noGuard) Enter(Task) (string, bool) { return "", true }
+func (noGuard) Resume(string)             {}
+func (noGuard) Leave(string)              {}
+func (noGuard) Isolates(int64) bool       { return false }
 
 var errSkipped = status.Error(codes.Aborted,
 	"understudy: an operator skipped this call because it crashed the replicas; its side effects may have happened")
 
 // admit asks the guard whether to run a task. If not, it skips the sequence numbers that the task
 // may have used in calls to other groups, so that later calls are not mistaken for duplicates.
-func (m *Machine) admit(t Task) bool {
-	if t.secret = m.secret; m.streams.guard.Enter(t) {
+func (t *Turn) admit(task Task) bool {
+	m := t.m
+	task.secret = m.secret
+	id, run := m.guard.Enter(task)
+	if id != "" {
+		t.tasks = append(t.tasks, id)
+	}
+	if run {
 		return true
 	}
-	for name, session := range m.effects.sessions {
+	for name, session := range m.nested.sessions {
 		session.Calls += turn.MaxEffects
-		m.effects.sessions[name] = session
+		m.nested.sessions[name] = session
 	}
-	m.effects.resultBytes = 0
-	m.Digests.addEffect(1) // a replica that ran the task reports a mismatch
+	t.skipped = true
+	t.out.addEffect(1) // a replica that ran the task reports a mismatch
 	return false
 }
 
-func (m *Machine) admitCall(o orderstate.OrderInfo, method string) bool {
-	return m.admit(Task{Kind: CallTask, Method: method, OrderNum: o.OrderNum, Time: o.Time,
+// currentTask returns the ID of the turn's newest task, or "" if the Guard does not track it.
+func (t *Turn) currentTask() string {
+	if len(t.tasks) == 0 {
+		return ""
+	}
+	return t.tasks[len(t.tasks)-1]
+}
+
+func (t *Turn) resumeTask() {
+	if id := t.currentTask(); id != "" {
+		t.m.guard.Resume(id)
+	}
+}
+
+func (t *Turn) leaveTasks() {
+	for _, id := range t.tasks {
+		t.m.guard.Leave(id)
+	}
+	t.tasks = nil
+}
+
+func (t *Turn) admitCall(method string) bool {
+	o := &t.entry
+	return t.admit(Task{Kind: CallTask, Method: method, OrderNum: o.OrderNum, Time: o.Time,
 		details: [2]uint64{uint64(o.First), o.Digest}})
 }
 
-func (m *Machine) admitTimer(t *pb.Timer) bool {
-	return m.admit(Task{Kind: TimerTask, Method: t.GetMethod(), OrderNum: orderstate.OrderNum(t.GetScheduledBy()),
-		details: [2]uint64{t.GetNumber(), uint64(t.GetAt())}})
+func (t *Turn) admitTimer() bool {
+	return t.admit(Task{Kind: TimerTask, Method: *t.name, OrderNum: orderstate.OrderNum(t.timer.GetScheduledBy()),
+		details: [2]uint64{t.timer.GetNumber(), uint64(t.timer.GetAt())}})
 }
 
-// replayInput delivers a logged stream message. If the Guard skips the message, its streaming call
-// is aborted and the handler cleans up as usual, or never starts if the message opened the call.
-func (m *Machine) replayInput(method *Method, o orderstate.OrderInfo, payload []byte) *Stream {
-	st := m.streams.deliver(method, o, payload) // runs no user code yet
-	if st == nil || m.admitCall(o, st.Method.Name) {
-		return st
-	}
-	m.streams.position.SkipEffects()
-	m.Digests.output.aborted = true
-	if st.abort(errSkipped); st.openedAt == o.OrderNum {
+// skipInput aborts the streaming call whose message the Guard has skipped. The handler cleans up as
+// usual, or never starts if the message opened the call.
+func (t *Turn) skipInput(st *Stream) {
+	st.runtime.position.SkipEffects()
+	t.out.aborted = true
+	if st.abort(errSkipped); st.openedAt == t.entry.OrderNum {
 		st.abandon()
 	}
-	return st
 }
 
 // admitCleanup asks the Guard, once per aborted streaming call, whether the handler may resume to
 // clean up. If not, the call ends without running the handler again.
-func (m *Machine) admitCleanup(c *coroutine) {
+func (t *Turn) admitCleanup(c *coroutine) {
 	st, ok := c.owner.(*Stream)
 	if !ok || st.abortErr == nil || st.cleaning || st.out.hasEnded() {
 		return
 	}
 	st.cleaning = true
-	if !m.admit(Task{Kind: CleanupTask, Method: st.Method.Name, OrderNum: st.openedAt,
+	if !t.admit(Task{Kind: CleanupTask, Method: st.Method.Name, OrderNum: st.openedAt,
 		details: [2]uint64{uint64(st.ID.Session), uint64(st.ID.SeqNum)}}) {
-		m.streams.position.SkipEffects()
-		m.streams.skippedAt = m.streams.position.Now().UnixMicro()
+		st.runtime.position.SkipEffects()
 		st.abandon()
 	}
 }

@@ -13,8 +13,10 @@ import (
 // skipGuard skips the task of each kind that has the given order number.
 type skipGuard map[TaskKind]orderstate.OrderNum
 
-func (g skipGuard) Enter(t Task) bool { return g[t.Kind] != t.OrderNum }
-func (skipGuard) Leave()              {}
+func (g skipGuard) Enter(t Task) (string, bool) { return "", g[t.Kind] != t.OrderNum }
+func (skipGuard) Resume(string)                 {}
+func (skipGuard) Leave(string)                  {}
+func (skipGuard) Isolates(int64) bool           { return false }
 
 func TestSkippingPoisonEntryEndsStreamingCall(t *testing.T) {
 	handler := func(r *chatState, stream grpc.ServerStream) error {

@@ -2,7 +2,6 @@ package executor
 
 import (
 	"context"
-	"slices"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -10,36 +9,42 @@ import (
 
 // AbortStreams cancels every open streaming call, each in a turn of its own that is recorded with
 // the given epoch and time. Unlike in DrainStreams, the handlers' cleanup may schedule timers and
-// perform side effects.
+// perform side effects. It calls settle to complete each turn after its first step.
 //
 // It first forgets the sessions at other groups. They may have expired, and entries that this
 // machine has not seen may have used their next sequence numbers.
-func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now int64) error {
+func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now int64, settle func() error) error {
 	if err := m.AcquireTurn(ctx); err != nil {
 		return err
 	}
-	clear(m.effects.sessions)
+	clear(m.nested.sessions)
 	m.ReleaseTurn()
 	for _, st := range m.streams.all() {
 		if st.out.hasEnded() {
 			continue
 		}
-		turns := []Entry{{Ordered: orderstate.Ordered{Epoch: epoch, OrderInfo: orderstate.OrderInfo{
+		err := m.Step(ctx, Entry{Ordered: orderstate.Ordered{Epoch: epoch, OrderInfo: orderstate.OrderInfo{
 			OrderNum: m.Executed() + 1, Kind: orderstate.Abort, Session: st.ID.Session, SeqNum: st.ID.SeqNum,
 			First: epoch, Time: now,
-		}}}}
-		done := make(chan struct{})
-		go func() { // user code may call runtime.Goexit
-			defer close(done)
-			m.Replay(ctx, &turns, func([]Entry) {})
-		}()
-		select {
-		case <-done:
-		case <-ctx.Done():
-			return context.Cause(ctx)
+		}}})
+		if err == nil {
+			err = settle()
+		}
+		if err != nil {
+			return err
 		}
 	}
 	return context.Cause(ctx)
+}
+
+// CompleteTurns performs side effects, as after Lead, until no turn is open.
+func (m *Machine) CompleteTurns(ctx context.Context, epoch orderstate.Epoch) error {
+	m.Lead(ctx, epoch)
+	err := m.awaitTurns()
+	m.steps.mu.Lock()
+	defer m.steps.mu.Unlock()
+	m.steps.leader = nil
+	return err
 }
 
 // Export returns the library state that a recovered group starts with: the order number, the time
@@ -49,7 +54,7 @@ func (m *Machine) Export(protocol ProtocolState) (*pb.History, error) {
 	if err != nil {
 		return nil, err
 	}
-	h.Timers = slices.Clone(m.effects.timers.all)
+	h.Timers = m.timers.list()
 	return h, nil
 }
 
@@ -65,9 +70,9 @@ func (m *Machine) Import(ctx context.Context, h *pb.History) error {
 	}
 	defer m.ReleaseTurn()
 	m.origin = protocol
-	m.effects.timers.restore(slices.Clone(saved.timers))
+	m.timers.restore(saved.timers)
 	m.replies.restore(saved.log)
-	m.executed.Store(uint64(protocol.Executed))
+	m.steps.executed.Store(uint64(protocol.Executed))
 	m.Checksums.Reset(protocol.Executed)
 	m.Digests.reset(protocol.Executed, Digest{})
 	return nil

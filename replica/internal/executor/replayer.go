@@ -3,7 +3,6 @@ package executor
 import (
 	"bytes"
 	"context"
-	"slices"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
@@ -22,14 +21,11 @@ type replayer struct{ m *Machine }
 // Execute implements replay.Replayer.
 func (r *replayer) Execute(turn replay.Turn) replay.Output {
 	rec := turn.(recordedTurn)
-	r.m.secret = rec.secret
-	first := rec.entries[0]
-	turns, done := slices.Clone(rec.entries), make(chan struct{})
-	go func() { // the handler may call runtime.Goexit
-		defer close(done)
-		r.m.Replay(context.Background(), &turns, func([]Entry) {})
-	}()
-	<-done
+	if r.m.secret == nil {
+		r.m.secret = rec.secret
+	}
+	first := rec.entry
+	_ = r.m.Step(context.Background(), first) // fails only after Close
 	before, _ := r.m.Digests.sum(first.OrderNum - 1)
 	after, _ := r.m.Digests.sum(first.OrderNum)
 	out := replay.Output{OrderNum: uint64(first.OrderNum), Digest: after.minus(before).encode()}
@@ -42,6 +38,9 @@ func (r *replayer) Execute(turn replay.Turn) replay.Output {
 // RestoreFrom implements replay.Replayer.
 func (r *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	from := other.(*replayer).m
+	if from.IsStateLocked() {
+		return false, nil
+	}
 	if method, _ := from.NonResumableStreams(); method != "" {
 		return false, nil
 	}
@@ -77,4 +76,7 @@ func (r *replayer) State() ([]byte, error) {
 }
 
 // Close implements replay.Replayer.
-func (r *replayer) Close() { r.m.DrainStreams() }
+func (r *replayer) Close() {
+	r.m.Stop()
+	r.m.DrainStreams()
+}

@@ -20,8 +20,9 @@ type Reply struct {
 	Header, Trailer metadata.MD
 	Discarded       bool // the contents were dropped; only OrderNum is valid
 
-	st   *spb.Status // nil on success
-	size int         // bytes charged to the reply log
+	parked bool        // see placeholder
+	st     *spb.Status // nil on success
+	size   int         // bytes charged to the reply log
 
 	canonical []byte // canonical encoding of Payload, which the digest hashes; freed at the end of the turn
 }
@@ -29,6 +30,11 @@ type Reply struct {
 // tombstone returns a Reply that records only an order number. It stands for a discarded reply or
 // for a stream's opening, so that a retry can see that the message was executed.
 func tombstone(k orderstate.OrderNum) *Reply { return &Reply{OrderNum: k, Discarded: true} }
+
+// placeholder returns the Reply of a parked turn, which is executed but has no result yet.
+func placeholder(k orderstate.OrderNum) *Reply {
+	return &Reply{OrderNum: k, Discarded: true, parked: true}
+}
 
 // replyOverhead is the memory charged for a logged reply in addition to its contents.
 const replyOverhead = 128
@@ -99,27 +105,10 @@ func newReplyLog(memory *budget.Budget) *replyLog {
 		waiting: map[orderstate.MessageID]chan struct{}{}}
 }
 
-// apply records the replies and session changes of replayed entries.
-func (l *replyLog) apply(turns []Entry) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for _, t := range turns {
-		if t.Kind == orderstate.Request {
-			l.put(t.Message(), t.Logged.AnsweredUpTo, t.reply)
-		} else {
-			l.applyControlLocked(t.OrderInfo)
-		}
-	}
-}
-
 // applyControl opens or expires a session, according to the kind of o.
 func (l *replyLog) applyControl(o orderstate.OrderInfo) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.applyControlLocked(o)
-}
-
-func (l *replyLog) applyControlLocked(o orderstate.OrderInfo) {
 	switch o.Kind {
 	case orderstate.Open:
 		l.open(o.Session)
@@ -241,7 +230,7 @@ func (l *replyLog) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, 
 	if s := l.sessions[id.Session]; s != nil {
 		if r == nil {
 			s.hasStreams = true
-		} else {
+		} else if id.SeqNum > s.compactedTo { // the client may have abandoned the call while it ran
 			l.store(s, id.SeqNum, r)
 		}
 		if answeredUpTo > s.compactedTo {
@@ -249,7 +238,7 @@ func (l *replyLog) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, 
 			s.notifyFreed()
 		}
 	}
-	if w, ok := l.waiting[id]; ok {
+	if w, ok := l.waiting[id]; ok && (r == nil || !r.parked) {
 		close(w)
 		delete(l.waiting, id)
 	}
@@ -273,8 +262,8 @@ func (l *replyLog) compact(s *sessionReplies, upTo orderstate.SeqNum) {
 }
 
 // await waits for the reply to id. It returns nil if ctx is done or the log is closed first.
-func (l *replyLog) await(ctx context.Context, id orderstate.MessageID) *Reply {
-	reply, logged := l.get(id, false)
+func (l *replyLog) await(ctx context.Context, id orderstate.MessageID, executed bool) *Reply {
+	reply, logged := l.get(id, executed)
 	if logged != nil {
 		select {
 		case <-logged:
@@ -294,7 +283,9 @@ func (l *replyLog) get(id orderstate.MessageID, executed bool) (*Reply, <-chan s
 		return nil, nil
 	}
 	if s := l.sessions[id.Session]; s != nil {
-		if r, ok := s.replies[id.SeqNum]; ok {
+		if r, ok := s.replies[id.SeqNum]; ok && r.parked {
+			executed = false
+		} else if ok {
 			return r, nil
 		}
 	}

@@ -8,8 +8,7 @@ import (
 	"sync/atomic"
 )
 
-// sequencer is a cancelable FIFO readers-writer lock on the service's state. It grants exclusive
-// turns in order of arrival (¶42), and lets read-only methods run concurrently between them.
+// sequencer is a cancelable FIFO readers-writer lock that records its holders for the watchdog.
 type sequencer struct {
 	mu    sync.Mutex // guards queue
 	queue queue
@@ -196,6 +195,18 @@ func (s *sequencer) setExecuting(method *string) {
 func (s *sequencer) executing() string {
 	if m := s.method.Load(); m != nil {
 		return *m
+	}
+	return ""
+}
+
+// anyReader returns the method of an active reader, or "".
+func (s *sequencer) anyReader() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, slot := range s.queue.slots {
+		if slot.method != nil && *slot.method != "" {
+			return *slot.method
+		}
 	}
 	return ""
 }

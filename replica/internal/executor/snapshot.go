@@ -37,9 +37,6 @@ type Snapshot struct {
 	app     *App
 	history *pb.History
 	write   func(io.Writer) error
-
-	// LastTurn is the last entry with a digest. Only effect results follow it, up to Executed.
-	LastTurn orderstate.OrderNum
 }
 
 // Names under which the watchdog reports the service's Restore and Snapshot methods.
@@ -60,20 +57,23 @@ func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: encode reply log: %v", err)
 	}
-	if h.Streams, err = m.streams.states(); err != nil {
+	if err = m.saveParked(h); err == nil {
+		h.Streams, err = m.streams.states()
+	}
+	if err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
 	}
 	_, sums := m.Digests.Newest(false, nil)
 	h.Digest, h.StoreVersion = sums[0], protocol.Store
-	for _, name := range slices.Sorted(maps.Keys(m.effects.sessions)) {
-		h.GroupSessions = append(h.GroupSessions, sessionToProto(name, m.effects.sessions[name]))
+	for _, name := range slices.Sorted(maps.Keys(m.nested.sessions)) {
+		h.GroupSessions = append(h.GroupSessions, sessionToProto(name, m.nested.sessions[name]))
 	}
-	h.Timers = slices.Clone(m.effects.timers.all)
+	h.Timers = m.timers.list()
 	write, err := m.app.snapshot()
 	if err != nil {
 		return nil, err
 	}
-	return &Snapshot{app: m.app, history: h, write: write, LastTurn: m.Digests.Last()}, nil
+	return &Snapshot{app: m.app, history: h, write: write}, nil
 }
 
 // snapshot calls the service's Snapshot. The caller must hold the turn.
@@ -111,6 +111,8 @@ type SavedState struct {
 	digest   Digest
 	sessions map[string]turn.Session
 	timers   []*pb.Timer
+	parked   []*pb.ParkedTurn
+	results  [][]byte // of the parked turns
 }
 
 // ReadHistory decodes the history of a checkpoint. orderstate.NewHistory checks its consistency.
@@ -134,7 +136,7 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 			Ordered: map[orderstate.SeqNum]orderstate.OrderNum{},
 		})
 		protocol.Absent[n] = time.Duration(min(p.GetAbsentUs(), maxAbsentUs)) * time.Microsecond
-		log.open(n)
+		log.open(n).compactedTo = orderstate.SeqNum(p.GetAnsweredUpTo())
 	}
 	for _, p := range h.GetReplies() {
 		n, q := orderstate.Session(p.GetSession()), orderstate.SeqNum(p.GetSeqNum())
@@ -153,7 +155,8 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 	for _, p := range h.GetGroupSessions() {
 		sessions[p.GetName()] = sessionFromProto(p)
 	}
-	return protocol, SavedState{log, h.GetStreams(), decodeDigest(h.GetDigest()), sessions, h.GetTimers()}, nil
+	return protocol, SavedState{log, h.GetStreams(), decodeDigest(h.GetDigest()), sessions, h.GetTimers(),
+		h.GetParkedTurns(), h.GetParkedResults()}, nil
 }
 
 // maxAbsentUs clamps decoded durations. It exceeds the session timeout.
@@ -162,6 +165,9 @@ const maxAbsentUs = uint64(24 * time.Hour / time.Microsecond)
 // Restore replaces the state of the service and of the machine with a checkpoint. After an error,
 // nothing may be executed until a later Restore succeeds. The caller must hold the turn.
 func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved SavedState, state io.Reader) error {
+	if err := m.discardParked(); err != nil {
+		return err
+	}
 	m.streams.drain() // the drain-before-restore rule: old handlers must not modify the new state
 	m.streams.reset()
 	m.app.turns.setExecuting(&restoring)
@@ -171,12 +177,17 @@ func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved Sav
 	if err != nil {
 		return fmt.Errorf("replica: Restore: %w", err)
 	}
-	m.secret, m.reported = secret, executed
-	m.effects.sessions = saved.sessions
-	m.effects.timers.restore(saved.timers)
+	m.secret = secret
+	m.nested.sessions = saved.sessions
+	m.timers.restore(saved.timers)
 	m.replies.restore(saved.log)
-	m.executed.Store(uint64(executed))
-	defer m.Digests.reset(executed, saved.digest) // the saved sum already includes restored outputs
+	m.steps.executed.Store(uint64(executed))
+	m.visible.Store(0)
+	m.Digests.reset(executed, saved.digest)
+	defer m.streams.out.reset() // the saved sum already includes restored outputs
+	if err := m.restoreParked(saved.parked, saved.results); err != nil {
+		return err
+	}
 	return m.streams.restore(saved.streams)
 }
 
@@ -238,6 +249,14 @@ func split(h *pb.History) []*pb.History {
 	for _, t := range h.GetTimers() {
 		p := part(proto.Size(t) + 8)
 		p.Timers = append(p.Timers, t)
+	}
+	for _, t := range h.GetParkedTurns() {
+		p := part(proto.Size(t) + 8)
+		p.ParkedTurns = append(p.ParkedTurns, t)
+	}
+	for _, r := range h.GetParkedResults() {
+		p := part(len(r) + 8)
+		p.ParkedResults = append(p.ParkedResults, r)
 	}
 	return parts
 }

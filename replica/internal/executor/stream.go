@@ -56,28 +56,30 @@ type resumeState struct {
 type streamRuntime struct {
 	scheduler
 	app      *App
-	digests  *Digests
-	effects  *effectRunner
+	current  *Turn         // the turn that runs the handlers, or idle
+	idle     *Turn         // stands in while handlers run without a log entry, as during a restore
+	out      stepOutput    // of the current step
 	position turn.Position // of the current turn
 	dirty    []*Stream     // streams with new output or progress
 	draining bool          // the state is being discarded, so side effects are rejected
-
-	guard     Guard
-	skippedAt int64 // timestamp of the last entry at which the Guard skipped an aborted handler's cleanup, or 0
 }
 
-func newStreamRuntime(app *App, d *Digests, effects *effectRunner) *streamRuntime {
-	rt := &streamRuntime{app: app, digests: d, effects: effects, guard: noGuard{}, scheduler: scheduler{
-		turns: &app.turns, trackIDs: app.hooks.OnUnmanagedGoroutine != nil,
+func newStreamRuntime(m *Machine) *streamRuntime {
+	rt := &streamRuntime{app: m.app, idle: m.newTurn(scopeNone), scheduler: scheduler{
+		turns: &m.app.turns, trackIDs: m.app.hooks.OnUnmanagedGoroutine != nil,
 	}}
-	rt.afterLateExit, effects.scheduler, rt.afterRun = rt.runHandlers, &rt.scheduler, effects.finishPending
+	rt.current, rt.afterLateExit = rt.idle, rt.runHandlers
+	rt.beforeRun = func(c *coroutine) { rt.current.admitCleanup(c) }
+	rt.afterRun = func() { rt.current.finishPending() }
 	return rt
 }
+
+func (rt *streamRuntime) isIdle() bool { return rt.current == rt.idle }
 
 // runHandlers runs all runnable handlers, then wakes the Sender of each stream that has changed.
 func (rt *streamRuntime) runHandlers() {
 	rt.runAll()
-	rt.guard.Leave()
+	rt.current.leaveTasks()
 	for i, st := range rt.dirty {
 		st.dirty, rt.dirty[i] = false, nil
 		if s := st.out.currentSender(); s != nil {
@@ -160,7 +162,8 @@ func (st *Stream) abort(cause error) {
 // newOutput returns an empty Output attributed to the current entry.
 func (st *Stream) newOutput() Output {
 	pos := &st.runtime.position
-	return Output{OrderNum: max(pos.OrderNum(), st.runtime.effects.last), OtherSession: pos.Session() != st.ID.Session}
+	return Output{OrderNum: max(pos.OrderNum(), st.runtime.current.step.orderNum),
+		OtherSession: pos.Session() != st.ID.Session}
 }
 
 // flushHeader emits the header, at most once. An empty header is omitted unless force is set.

@@ -82,7 +82,7 @@ func newScript(t *testing.T, clientStreams bool, handle func(*chatState, grpc.Se
 	s.Bootstrap([]byte("secret"))
 	for n := range orderstate.Session(2) {
 		s.orderNum++
-		s.ApplyControl(orderstate.OrderInfo{OrderNum: s.orderNum, Session: n + 1, Kind: orderstate.Open})
+		s.runControl(orderstate.OrderInfo{OrderNum: s.orderNum, Session: n + 1, Kind: orderstate.Open})
 	}
 	t.Cleanup(s.DrainStreams)
 	return s
@@ -106,17 +106,13 @@ func (s *script) input(id orderstate.MessageID, part pb.StreamMessageType, text 
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	if s.AcquireTurn(s.t.Context()) != nil {
-		s.t.Fatal("AcquireTurn failed")
-	}
-	defer s.ReleaseTurn()
 	body := &Body{Payload: in.Wrap(message)}
 	if part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
 		body.Method = chatMethod
 	}
 	s.ordered = append(s.ordered, Entry{Ordered: orderstate.Ordered{OrderInfo: o},
 		Logged: orderstate.Message{MessageID: o.Message(), Body: body}})
-	s.Deliver(s.app.Method(chatMethod), o, 0, body)
+	s.runInput(o, 0, body)
 	return id
 }
 
@@ -134,14 +130,9 @@ func (s *script) send(id orderstate.MessageID, text string) {
 func (s *script) control(id orderstate.MessageID, kind orderstate.Kind) {
 	s.t.Helper()
 	s.orderNum++
-	if s.AcquireTurn(s.t.Context()) != nil {
-		s.t.Fatal("AcquireTurn failed")
-	}
-	defer s.ReleaseTurn()
 	o := orderstate.OrderInfo{OrderNum: s.orderNum, Session: id.Session, SeqNum: id.SeqNum, Kind: kind}
 	s.ordered = append(s.ordered, Entry{Ordered: orderstate.Ordered{OrderInfo: o}})
-	s.ApplyControl(o)
-	s.FinishControl(kind == orderstate.Barrier)
+	s.runControl(o)
 }
 
 type fakeSender struct{ woken int }
@@ -510,10 +501,9 @@ func TestBatchedAbortsHaveSeparateOrderNumbers(t *testing.T) {
 	a, b := s.open(1, ""), s.open(2, "")
 	for _, id := range []orderstate.MessageID{a, b} {
 		s.orderNum++
-		s.ApplyControl(orderstate.OrderInfo{OrderNum: s.orderNum, Session: id.Session, SeqNum: id.SeqNum,
+		s.runControl(orderstate.OrderInfo{OrderNum: s.orderNum, Session: id.Session, SeqNum: id.SeqNum,
 			Kind: orderstate.Abort})
 	}
-	s.FinishControl(false)
 	if got := strings.Join(s.state.lines, " "); got != "5 6" {
 		t.Errorf("handlers saw order numbers %s, want 5 6", got)
 	}
@@ -534,7 +524,7 @@ func TestUnaryCallsWakeWaiters(t *testing.T) {
 	})
 	s.open(1, "")
 	s.orderNum++
-	s.Execute(&Invocation{Method: &Method{Name: "/a.B/Say",
+	s.runCall(&Invocation{Method: &Method{Name: "/a.B/Say",
 		interceptor: func(ctx context.Context, _ any, _ *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
 			s.state.lines = append(s.state.lines, draw(ctx))
 			return nil, nil
@@ -619,7 +609,7 @@ func TestUnaryHandlerCannotSendOnStream(t *testing.T) {
 		reply := new(Reply)
 		s.orderNum++
 		s.seqNum[2]++
-		s.Execute(&Invocation{Method: &Method{Name: "/a.B/Say",
+		s.runCall(&Invocation{Method: &Method{Name: "/a.B/Say",
 			interceptor: func(ctx context.Context, _ any, _ *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
 				if useGo {
 					understudy.Go(ctx, trySend)()
@@ -774,18 +764,17 @@ func BenchmarkStreamTurn(b *testing.B) {
 			return srv.(*chatState).handle(srv.(*chatState), stream)
 		}}, nil))
 	m := New(app, budget.New(256<<20))
-	m.ApplyControl(orderstate.OrderInfo{OrderNum: 1, Session: 1, Kind: orderstate.Open})
+	m.runControl(orderstate.OrderInfo{OrderNum: 1, Session: 1, Kind: orderstate.Open})
 	message, _ := proto.Marshal(wrapperspb.String(strings.Repeat("x", 100)))
-	method := app.Method(chatMethod)
 	open := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
-	m.Deliver(method, orderstate.OrderInfo{OrderNum: 2, Session: 1, SeqNum: 1}, 0,
+	m.runInput(orderstate.OrderInfo{OrderNum: 2, Session: 1, SeqNum: 1}, 0,
 		&Body{Method: chatMethod, Payload: open.Wrap(nil)})
 	b.ReportAllocs()
 	var buf []byte
 	for i := range uint64(b.N) {
 		in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: i + 2, Accepted: i}
 		buf = in.Wrap(message)
-		m.Deliver(method, orderstate.OrderInfo{OrderNum: orderstate.OrderNum(i + 3), Session: 1,
+		m.runInput(orderstate.OrderInfo{OrderNum: orderstate.OrderNum(i + 3), Session: 1,
 			SeqNum: orderstate.SeqNum(i + 2)}, orderstate.SeqNum(i+1), &Body{Payload: buf})
 	}
 	b.StopTimer()

@@ -23,7 +23,6 @@ import (
 // log.
 type streams struct {
 	*streamRuntime
-	controls []orderstate.OrderInfo // entries awaiting FinishControl; guarded by the turn
 
 	mu        sync.Mutex // guards the fields below
 	calls     map[orderstate.Session]*sessionStreams
@@ -41,8 +40,8 @@ type sessionStreams struct {
 // Load is a number of streams and the bytes buffered for them.
 type Load struct{ Calls, Bytes int }
 
-func newStreams(app *App, d *Digests, effects *effectRunner, account *budget.Account) *streams {
-	return &streams{streamRuntime: newStreamRuntime(app, d, effects), account: account,
+func newStreams(m *Machine) *streams {
+	return &streams{streamRuntime: newStreamRuntime(m), account: &m.memory.Streams,
 		calls:     map[orderstate.Session]*sessionStreams{},
 		onBarrier: map[*func()]struct{}{}}
 }
@@ -72,41 +71,6 @@ func (ss *streams) put(st *Stream) {
 	st.in.account = &calls.account
 	calls.account.Add(st.in.size)
 	st.out.setAccount(&calls.account)
-}
-
-// Deliver passes a newly ordered message to its stream, and runs the handlers until they block. The
-// caller must hold the turn.
-func (m *Machine) Deliver(method *Method, o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, body *Body) {
-	defer m.finishRequest(method, o, answeredUpTo, body.streamReply(o.OrderNum), m.app.clock())
-	m.streams.position.Reset(o, m.secret)
-	m.streams.deliver(method, o, body.Payload)
-	m.streams.runHandlers()
-}
-
-// FinishControl runs the user code that the entries passed to ApplyControl trigger. barrier is set
-// if the last of them was a checkpoint barrier. User code runs in a separate goroutine because it
-// may call runtime.Goexit. The caller must hold the turn.
-func (m *Machine) FinishControl(barrier bool) {
-	settled := make(chan struct{})
-	go func() {
-		defer close(settled)
-		m.finishControl(barrier)
-	}()
-	<-settled
-}
-
-func (m *Machine) finishControl(barrier bool) {
-	began := m.app.clock()
-	defer func() { m.turnTime.Add(m.effects.excludeWait(m.app.clock() - began)) }()
-	defer func() { m.streams.controls = m.streams.controls[:0] }()
-	for _, o := range m.streams.controls { // one at a time, as a backup replays them
-		m.executeControl(o)
-		m.endTurn(o.OrderNum, m.app.turns.method.Load())
-	}
-	m.executed.Store(uint64(max(m.Executed(), m.effects.last)))
-	if barrier {
-		m.streams.notifyBarrier()
-	}
 }
 
 // runWaiters resumes, within unary turn t, the handlers whose conditions have become true.
@@ -159,11 +123,6 @@ func (ss *streams) applyControl(o orderstate.OrderInfo, secret []byte) {
 	}
 	ss.position.Reset(o, secret)
 	if o.Kind == orderstate.Abort {
-		// Aborts with the same timestamp are logged before all their side effect results. If one
-		// handler's cleanup was skipped, keep the others from taking its results as their own.
-		if ss.skippedAt != 0 && ss.skippedAt == o.Time {
-			ss.position.SkipEffects()
-		}
 		if st := ss.get(o.Message()); st != nil {
 			st.abort(abortError(o))
 		}
@@ -282,7 +241,7 @@ func (ss *streams) drain() {
 		st.abort(errIncarnationEnded)
 	}
 	ss.runAll()
-	ss.guard.Leave()
+	ss.current.leaveTasks()
 }
 
 // reset removes all streams. Their handlers must have returned.

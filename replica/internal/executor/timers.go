@@ -3,9 +3,8 @@ package executor
 import (
 	"cmp"
 	"container/heap"
-	"math"
 	"slices"
-	"sync/atomic"
+	"sync"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -21,65 +20,136 @@ const (
 	maxTimerMessage = 64 << 10
 	maxTimerBytes   = 64 << 20 // total size of all messages
 	timerOverhead   = 128      // bytes charged per timer in addition to its message
+
+	// Concurrent turns see different totals on each replica. So with tables the primary checks the
+	// totals before it orders a call, and Schedule checks only these.
+	maxTurnTimers     = 256
+	maxTurnTimerBytes = 256 << 10
 )
 
-// timers is a min-heap of the calls scheduled with understudy.Schedule. It is part of the
-// replicated state. All fields except next are guarded by the turn.
+// timerID names a timer independently of the order in which concurrent steps end. From the highest
+// bit down it holds the entry whose step committed the timer, the timer's index in that turn, and
+// overQuota.
+type timerID uint64
+
+const (
+	// overQuota is set in a log entry if the timer's session had exceeded its quota. The handler may
+	// then only replace the timer, so that timers cannot multiply without limit.
+	overQuota      timerID = 1
+	timerStepShift         = 17 // leaves 16 bits for the index; one session gets a third of maxTimers
+)
+
+func (id timerID) committedAt() orderstate.OrderNum { return orderstate.OrderNum(id >> timerStepShift) }
+
+// schedule implements understudy.Schedule. A service without tables cannot roll back, so its timers
+// take effect at once.
+func (t *Turn) schedule(at int64, method string, message []byte) error {
+	timer, err := t.newTimer(t.scheduled, at, method, message)
+	switch {
+	case err != nil: // add the failure to the digest, so that replicas detect it even if the handler ignores the error
+		t.out.addEffect(1)
+		t.out.unordered++
+	case t.locksState():
+		t.commitTimer(timer)
+	default:
+		t.scheduled = append(t.scheduled, timer)
+	}
+	return err
+}
+
+// newTimer validates a timer that follows the turn's earlier, uncommitted ones.
+func (t *Turn) newTimer(earlier []*pb.Timer, at int64, method string, message []byte) (*pb.Timer, error) {
+	m := t.m.app.methods[method]
+	switch {
+	case m == nil || m.IsStreaming() || m.ReadOnly:
+		return nil, status.Errorf(codes.InvalidArgument,
+			"understudy: Schedule: method %q is unknown, streaming or read-only", method)
+	case len(message) > maxTimerMessage:
+		return nil, status.Errorf(codes.ResourceExhausted,
+			"understudy: Schedule: message exceeds the limit of %d bytes (got %d)", maxTimerMessage, len(message))
+	}
+	if _, err := m.Keys(message); err != nil {
+		return nil, err
+	}
+	timer := &pb.Timer{At: at, Method: method, Message: message, ScheduledBy: uint64(t.entry.OrderNum),
+		Session: cmp.Or(uint64(t.entry.Session), t.timer.GetSession())}
+	if t.locksState() {
+		return timer, t.m.timers.checkQuota(timer.Session, len(message))
+	}
+	return timer, t.checkTimerLimit(earlier, len(message))
+}
+
+func (t *Turn) checkTimerLimit(earlier []*pb.Timer, size int) error {
+	count, bytes := maxTurnTimers, maxTurnTimerBytes
+	if t.timer != nil && timerID(t.entry.SeqNum)&overQuota != 0 {
+		count, bytes = 1, len(t.timer.GetMessage())
+	}
+	for _, timer := range earlier {
+		size += len(timer.GetMessage())
+	}
+	if len(earlier) >= count || size > bytes {
+		return status.Errorf(codes.ResourceExhausted,
+			"understudy: Schedule: this call may set at most %d timers with %d bytes in total", count, bytes)
+	}
+	return nil
+}
+
+func (t *Turn) commitTimer(timer *pb.Timer) {
+	timer.Number = uint64(t.step.orderNum)<<timerStepShift | uint64(t.timersSet)<<1
+	t.timersSet++
+	t.m.timers.add(timer)
+	if t.scope == scopeKeys {
+		t.method.schedules.Store(true)
+	}
+}
+
+// timers holds the calls scheduled with understudy.Schedule. It is safe for concurrent use.
 type timers struct {
-	app  *App
-	all  []*pb.Timer
-	last uint64       // the highest timer number in all, or 0
-	size int          // total size of the messages
-	next atomic.Int64 // the earliest due time, in Unix microseconds
+	app    *App
+	memory *budget.Account
 
-	usage         map[uint64]timerUsage // by session
-	firingSession uint64                // the session of the running timer, or 0
-	memory        *budget.Account
+	mu    sync.Mutex                // guards the fields below
+	all   map[timerID]*pendingTimer // part of the replicated state
+	queue timerQueue                // those that this replica can fire and has not claimed
+	size  int                       // total size of the messages
+	usage map[uint64]timerUsage     // by session
+}
 
-	// missing holds the methods of restored timers that this release cannot call. Such timers stay
-	// pending until a release that has the method is the primary.
-	missing map[string]bool
+type pendingTimer struct {
+	*pb.Timer
+	index int // in timers.queue, or -1
 }
 
 // timerUsage counts the timers that a session has scheduled, directly or through other timers.
 type timerUsage struct{ count, size int }
 
-func (ts *timers) Len() int { return len(ts.all) }
-func (ts *timers) Less(i, j int) bool {
-	a, b := ts.all[i], ts.all[j]
-	return cmp.Or(cmp.Compare(ts.dueAt(a), ts.dueAt(b)), cmp.Compare(a.Number, b.Number)) < 0
+// timerQueue is a min-heap by due time.
+type timerQueue []*pendingTimer
+
+func (q timerQueue) Len() int { return len(q) }
+func (q timerQueue) Less(i, j int) bool {
+	return cmp.Or(cmp.Compare(q[i].At, q[j].At), cmp.Compare(q[i].Number, q[j].Number)) < 0
 }
-func (ts *timers) Swap(i, j int) { ts.all[i], ts.all[j] = ts.all[j], ts.all[i] }
-func (ts *timers) Push(t any)    { ts.all = append(ts.all, t.(*pb.Timer)) }
-func (ts *timers) Pop() any {
-	t := ts.all[len(ts.all)-1]
-	ts.all[len(ts.all)-1] = nil
-	ts.all = ts.all[:len(ts.all)-1]
+func (q timerQueue) Swap(i, j int) {
+	q[i], q[j] = q[j], q[i]
+	q[i].index, q[j].index = i, j
+}
+func (q *timerQueue) Push(t any) {
+	t.(*pendingTimer).index = len(*q)
+	*q = append(*q, t.(*pendingTimer))
+}
+func (q *timerQueue) Pop() any {
+	last := len(*q) - 1
+	t := (*q)[last]
+	t.index, *q = -1, slices.Delete(*q, last, last+1)
 	return t
 }
 
-// dueAt returns when t is due, or math.MaxInt64 if this release lacks its method.
-func (ts *timers) dueAt(t *pb.Timer) int64 {
-	if ts.missing[t.GetMethod()] {
-		return math.MaxInt64
-	}
-	return t.GetAt()
-}
-
-// publish updates the earliest due time and the memory account.
-func (ts *timers) publish() {
-	next := int64(math.MaxInt64)
-	if len(ts.all) > 0 {
-		next = ts.dueAt(ts.all[0])
-	}
-	ts.next.Store(next)
-	ts.memory.Set(ts.size + timerOverhead*len(ts.all))
-}
-
-// charge adds t to the usage if sign is 1, and subtracts it if sign is -1.
+// charge adds t to the usage if sign is 1, and subtracts it if sign is -1. It requires ts.mu.
 func (ts *timers) charge(t *pb.Timer, sign int) {
 	size := sign * len(t.GetMessage())
 	ts.size += size
+	ts.memory.Set(ts.size + timerOverhead*len(ts.all))
 	usage := ts.usage[t.GetSession()]
 	if usage = (timerUsage{usage.count + sign, usage.size + size}); usage.count == 0 {
 		delete(ts.usage, t.GetSession())
@@ -88,86 +158,109 @@ func (ts *timers) charge(t *pb.Timer, sign int) {
 	ts.usage[t.GetSession()] = usage
 }
 
-// recomputeLast sets ts.last to the highest number of a pending timer. A checkpoint contains only
-// pending timers, and a restored replica must number new timers as the others do.
-func (ts *timers) recomputeLast() {
-	ts.last = 0
-	for _, t := range ts.all {
-		ts.last = max(ts.last, t.GetNumber())
-	}
-}
-
-// restore replaces the timers with those of a checkpoint.
-func (ts *timers) restore(all []*pb.Timer) {
-	ts.all, ts.size, ts.usage = all, 0, map[uint64]timerUsage{}
-	ts.missing = map[string]bool{}
-	for _, t := range all {
-		ts.charge(t, 1)
-		if m := ts.app.methods[t.GetMethod()]; (m == nil || m.IsStreaming()) && !ts.missing[t.GetMethod()] {
-			ts.missing[t.GetMethod()] = true
-			ts.app.log.Error("this release lacks the method of a pending timer; keeping the timer",
-				"method", t.GetMethod(), "order_num", t.GetScheduledBy())
-		}
-	}
-	ts.recomputeLast()
-	heap.Init(ts)
-	ts.publish()
-}
-
-// add schedules a timer for entry k of session s. If s is 0, the running timer's session is
-// charged.
-func (ts *timers) add(s orderstate.Session, k orderstate.OrderNum, at int64, method string, message []byte) error {
-	m, session := ts.app.methods[method], cmp.Or(uint64(s), ts.firingSession)
+// checkQuota returns an error unless the session may add a timer with a message of size bytes.
+func (ts *timers) checkQuota(session uint64, size int) error {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
 	usage := ts.usage[session]
-	switch {
-	case m == nil || m.IsStreaming() || m.ReadOnly:
-		return status.Errorf(codes.InvalidArgument,
-			"understudy: Schedule: method %q is unknown, streaming or read-only", method)
-	case len(message) > maxTimerMessage:
-		return status.Errorf(codes.ResourceExhausted,
-			"understudy: Schedule: message exceeds the limit of %d bytes (got %d)", maxTimerMessage, len(message))
-	case usage.count+1 > (maxTimers-len(ts.all))/2 || usage.size+len(message) > (maxTimerBytes-ts.size)/2:
+	if usage.count+1 > (maxTimers-len(ts.all))/2 || usage.size+size > (maxTimerBytes-ts.size)/2 {
 		return status.Errorf(codes.ResourceExhausted,
 			"understudy: Schedule: timer quota exceeded: the group has %d timers (%d bytes), this session %d "+
 				"(%d bytes); a session may use half as much as remains of %d timers and %d bytes",
 			len(ts.all), ts.size, usage.count, usage.size, maxTimers, maxTimerBytes)
 	}
-	ts.last++
-	t := &pb.Timer{Number: ts.last, At: at, Method: method, Message: message, Session: session, ScheduledBy: uint64(k)}
-	ts.charge(t, 1)
-	heap.Push(ts, t)
-	ts.publish()
 	return nil
 }
 
-// fire removes and runs the timer that entry o names. It returns false if this replica lacks the
-// timer or its method.
-func (ts *timers) fire(o orderstate.OrderInfo, call func(*Method, *pb.Timer) error) bool {
-	// The timer is at index 0, unless the primary's release has different methods.
-	i := slices.IndexFunc(ts.all, func(t *pb.Timer) bool { return t.GetNumber() == uint64(o.SeqNum) })
-	if i < 0 {
-		return false
+// add stores a timer, and reports whether this release has its method. If not, the timer stays
+// pending until a release that has the method is the primary.
+func (ts *timers) add(t *pb.Timer) (callable bool) {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	p, m := &pendingTimer{t, -1}, ts.app.methods[t.GetMethod()]
+	ts.all[timerID(t.GetNumber())] = p
+	ts.charge(t, 1)
+	if callable = m != nil && !m.IsStreaming(); callable {
+		heap.Push(&ts.queue, p)
 	}
-	t := heap.Remove(ts, i).(*pb.Timer)
-	ts.charge(t, -1)
-	if t.GetNumber() == ts.last {
-		ts.recomputeLast()
+	return callable
+}
+
+// get returns the timer that a log entry names, or nil.
+func (ts *timers) get(id timerID) *pb.Timer {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	if p := ts.all[id&^overQuota]; p != nil {
+		return p.Timer
 	}
-	ts.publish()
-	m := ts.app.methods[t.GetMethod()]
-	if ts.missing[t.GetMethod()] {
-		ts.app.log.Error("timer calls an unknown method; check the service version", "method",
-			t.GetMethod(), "order_num", o.OrderNum)
-		return false
-	}
-	ts.firingSession = t.GetSession()
-	done := make(chan struct{})
-	go func() { // the handler may call runtime.Goexit
-		defer close(done)
-		if err := call(m, t); err != nil {
-			ts.app.log.Warn("timer call failed", "method", m.Name, "err", err)
+	return nil
+}
+
+func (ts *timers) remove(t *pb.Timer) {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	if p := ts.all[timerID(t.GetNumber())]; p != nil {
+		delete(ts.all, timerID(t.GetNumber()))
+		if ts.charge(t, -1); p.index >= 0 {
+			heap.Remove(&ts.queue, p.index)
 		}
-	}()
-	<-done
-	return true
+	}
+}
+
+// list returns the pending timers in no particular order.
+func (ts *timers) list() []*pb.Timer {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	all := make([]*pb.Timer, 0, len(ts.all))
+	for _, p := range ts.all {
+		all = append(all, p.Timer)
+	}
+	return all
+}
+
+// restore replaces the timers with those of a checkpoint.
+func (ts *timers) restore(all []*pb.Timer) {
+	ts.mu.Lock()
+	ts.all, ts.queue, ts.size, ts.usage = map[timerID]*pendingTimer{}, nil, 0, map[uint64]timerUsage{}
+	ts.memory.Set(0)
+	ts.mu.Unlock()
+	missing := map[string]bool{}
+	for _, t := range all {
+		if !ts.add(t) && !missing[t.GetMethod()] {
+			missing[t.GetMethod()] = true
+			ts.app.log.Error("this release lacks the method of a pending timer; keeping the timer",
+				"method", t.GetMethod(), "order_num", t.GetScheduledBy())
+		}
+	}
+}
+
+// ClaimTimer returns the earliest unclaimed timer that is due at now, or nil. The caller must fire
+// it or call ReleaseTimer.
+func (m *Machine) ClaimTimer(now int64) *pb.Timer {
+	ts := &m.timers
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	if len(ts.queue) == 0 || ts.queue[0].GetAt() > now {
+		return nil
+	}
+	return heap.Pop(&ts.queue).(*pendingTimer).Timer
+}
+
+// ReleaseTimer undoes ClaimTimer, unless the timer has fired or a checkpoint has replaced it.
+func (m *Machine) ReleaseTimer(t *pb.Timer) {
+	ts := &m.timers
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	if p := ts.all[timerID(t.GetNumber())]; p != nil && p.Timer == t && p.index < 0 {
+		heap.Push(&ts.queue, p)
+	}
+}
+
+// TimerSeqNum returns the sequence number for the log entry that fires t now.
+func (m *Machine) TimerSeqNum(t *pb.Timer) orderstate.SeqNum {
+	id := timerID(t.GetNumber())
+	if m.timers.checkQuota(t.GetSession(), 0) != nil {
+		id |= overQuota
+	}
+	return orderstate.SeqNum(id)
 }

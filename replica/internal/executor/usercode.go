@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -89,9 +90,15 @@ func HeaderBytes(header metadata.MD) []byte {
 // The returned channel receives the handler's result.
 func (a *App) ServeReadStream(m *Method, t *turn.Turn, stream grpc.ServerStream) (ended <-chan error) {
 	result := make(chan error, 1)
+	t.Tx = a.BeginRead(nil)
 	go func() {
 		var err error
-		defer func() { result <- err }()
+		defer func() {
+			if t.Tx != nil {
+				err = cmp.Or(t.Tx.Err(), err)
+			}
+			result <- err
+		}()
 		a.protect(t, &err, func() { err = m.serve(m.service, stream) })
 	}()
 	return result

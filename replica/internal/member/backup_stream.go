@@ -26,6 +26,7 @@ type BackupStream struct {
 	maxQueued int                 // limit of out in bytes; constant
 	sent      orderstate.OrderNum // last order entry queued on this stream
 	// relayed lists the requests of low-rate clients to send with the next order entries.
+	expedited     orderstate.OrderNum // the last entry that sendExpedited has covered
 	relayed       []orderstate.MessageID
 	streamReports map[orderstate.Session]struct{} // sessions whose open streams must be forwarded
 	lastRecv      time.Duration
@@ -254,7 +255,8 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 	bs.sendStamp(last)
 	bs.sendChecksums(last)
 	bs.sendOpenStreams(bs.Primary.m.clients.openStreams, last)
-	if bs.Primary.m.signals.ackWaiters > 0 || len(bs.Primary.stableWaiters) > 0 || !bs.Primary.serving {
+	if bs.Primary.m.signals.ackWaiters > 0 || len(bs.Primary.stableWaiters) > 0 || !bs.Primary.serving ||
+		bs.expedited > bs.Primary.state.Stable() {
 		last.Acknowledge = uint64(bs.Primary.state.Last())
 	}
 	bs.Primary.m.mu.Unlock()

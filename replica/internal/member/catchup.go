@@ -108,7 +108,7 @@ func (u *Upstream) advanceCatchUp() bool {
 // further messages from the primary.
 func (bk *backup) hasLogSpace() bool {
 	h := bk.history()
-	return !bk.m.logExceeds(h, 2) || h.CompactedTo() >= bk.stable() || bk.m.awaitsEffect
+	return !bk.m.logExceeds(h, 2) || h.CompactedTo() >= bk.stable()
 }
 
 // logExceeds reports whether the log has reached 1/divisor of its limit in entries or in bytes.

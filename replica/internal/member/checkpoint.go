@@ -78,7 +78,7 @@ func (m *Member) awaitConfirmed(ctx context.Context, state *executor.Snapshot, s
 		switch {
 		case m.Quarantine.evidence().state != nil:
 			return ErrQuarantined
-		case role.stable() >= stable && (!isBackup || bk.compared.covers(state.LastTurn)):
+		case role.stable() >= stable && (!isBackup || bk.compared.covers(state.Executed())):
 			return nil
 		case ctx.Err() != nil || m.ctx.Err() != nil:
 			return errUnconfirmed
@@ -113,7 +113,7 @@ func (m *Member) capture(ctx context.Context, at JournalPosition) (*executor.Sna
 		return nil, fmt.Errorf("replica: an open stream of %s cannot be resumed from a checkpoint", method)
 	}
 	m.mu.Lock()
-	past, usable := m.executedProtocolState(), m.ctx.Err() == nil && !m.effectAbandoned && !m.standby.needsRestore()
+	past, usable := m.executedProtocolState(), m.ctx.Err() == nil && !m.Executor.Abandoned() && !m.standby.needsRestore()
 	m.mu.Unlock()
 	if !usable {
 		return nil, errUnconfirmed

@@ -10,60 +10,25 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// errHandoverDuringEffect ends an incarnation whose handler starts a side effect after a handover.
-var errHandoverDuringEffect = status.Error(codes.Canceled,
-	"understudy: replica handed over while a handler was waiting to run a side effect")
-
 // AwaitEffect implements executor.EffectLog.
-func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replaying bool) ([]executor.Entry, error) {
+func (m *Member) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	defer func() {
-		if pr := m.primary(); pr != nil {
-			pr.effectWithheld = false
-		}
-	}()
-	for sent := false; ; {
-		if replaying {
-			if more := m.takeEntries(turns, len(turns)+1, true); len(more) > len(turns) {
-				return more, nil
-			}
-		}
-		pr, quarantined := m.primary(), m.Quarantined()
-		if withheld := replaying && quarantined; pr != nil && pr.effectWithheld != withheld {
-			pr.effectWithheld = withheld
-			m.notify(changes{state: true})
-		}
-		switch {
-		case m.ctx.Err() != nil: // run no effect after shutdown: only this replica's handler may have requested it
-			return turns, m.effectWaitError(ctx)
-		case pr == nil && !replaying:
-			m.end(errHandoverDuringEffect)
-			return turns, errHandoverDuringEffect
-		case pr == nil || pr.Handover.offered || !pr.state.ReadyToServe() || quarantined:
-			m.awaitsEffect = true
-			err := m.awaitSignal(ctx, m.signals.changed, m.signals.work)
-			if m.awaitsEffect = false; err != nil {
-				return turns, m.effectWaitError(ctx)
-			}
-			continue
-		case pr.Tracker.mayRunEffect():
-			m.inEffect = true
-			return turns, nil
-		case !sent: // send the entry to the backups now instead of batching it
-			sent = true
-			pr.Tracker.sendNewest()
-		}
-		pr.Tracker.effectWaiting = true
-		m.notify(changes{acked: !pr.serving}) // a joiner may be admitted now
-		err := m.awaitProgress(ctx, func() bool {
-			return pr.isOver() || pr.Handover.offered || pr.Tracker.mayRunEffect()
-		})
-		pr.Tracker.effectWaiting = false
-		if err != nil {
-			return turns, m.effectWaitError(ctx)
-		}
+	pr := m.primary()
+	if pr == nil {
+		return ErrNotPrimary
 	}
+	tr := pr.Tracker
+	tr.expedite(k)
+	tr.waitingEffects++
+	defer func() { tr.waitingEffects-- }()
+	err := m.awaitReplication(ctx, func() bool {
+		return pr.isOver() || tr.mayRunEffect(k) && !pr.Handover.paused && !m.Quarantined()
+	})
+	if err != nil || ctx.Err() != nil || pr.Ctx.Err() != nil {
+		return m.effectWaitError(ctx)
+	}
+	return nil
 }
 
 // effectWaitError returns the error for an interrupted wait for a side effect's result.
@@ -75,26 +40,22 @@ func (cm *common) effectWaitError(ctx context.Context) error {
 }
 
 // OrderEffect implements executor.EffectLog.
-func (m *Member) OrderEffect(payload []byte) (executor.Entry, error) {
+func (m *Member) OrderEffect(ctx context.Context, payload []byte, apply func(orderstate.OrderNum)) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
-	if pr == nil {
-		return executor.Entry{}, ErrNotPrimary
+	switch {
+	case pr == nil || pr.Ctx.Err() != nil || ctx.Err() != nil:
+		return ErrNotPrimary
+	case pr.Handover.paused:
+		return executor.ErrPaused
 	}
 	logged := m.Message(orderstate.MessageID{Session: orderstate.Session(pr.state.Last() + 1)}, 0, "", payload)
-	info, ch := pr.state.OrderEffect(logged.Digest, logged.Body, logged.Size, pr.now())
-	pr.Tracker.sendControl(info)
-	m.notify(changes{Changes: ch})
-	return executor.Entry{Ordered: orderstate.Ordered{OrderInfo: info, Epoch: pr.Epoch}, Logged: logged}, nil
-}
-
-// AbandonEffect implements executor.EffectLog. It permanently stops m from sending replies and
-// taking checkpoints, because its state may differ from that of the other replicas.
-func (m *Member) AbandonEffect() {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.effectAbandoned = true
+	o, ch := pr.state.OrderEffect(logged.Digest, logged.Body, logged.Size, pr.now())
+	apply(o.OrderNum)
+	pr.Tracker.expedite(o.OrderNum)
+	m.notify(changes{Changes: ch, executed: true})
+	return nil
 }
 
 // EffectQuota implements executor.EffectLog.
@@ -107,19 +68,28 @@ func (m *Member) EffectQuota() int {
 // Group implements executor.EffectLog.
 func (m *Member) Group() uint64 { return m.group }
 
-// EpochContext implements executor.EffectLog.
-func (m *Member) EpochContext() (context.Context, uint64) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if pr := m.primary(); pr != nil {
-		return pr.Ctx, uint64(pr.Epoch)
+// expedite makes the entries up to k stable as soon as possible: the next SendNull sends their
+// messages too. Backups would otherwise wait for the clients, which batch their copies.
+func (tr *Tracker) expedite(k orderstate.OrderNum) {
+	if k > tr.expedited {
+		tr.expedited = k
+		signal(tr.pr.push)
 	}
-	return m.ctx, 0 // m.ctx is already cancelled
 }
 
-// InSideEffect reports whether the current turn has started a side effect or a nested call here.
-func (m *Member) InSideEffect() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.inEffect
+// sendExpedited queues the messages of the expedited entries whose order the backup was sent.
+func (tr *Tracker) sendExpedited(bs *BackupStream) {
+	p := tr.pr.state
+	after, upTo := max(bs.expedited, p.Stable()), min(tr.expedited, bs.sent)
+	if after >= upTo || bs.isJoining() { // a joiner receives all messages anyway
+		return
+	}
+	bs.expedited = upTo
+	for _, o := range p.History().Above(after)[:upTo-after] {
+		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.id, o.Session) &&
+			!tr.m.clients.known[o.Session].shouldRelay(o.SeqNum)
+		if o.Kind == orderstate.EffectResult || fromClient && bs.out.size < bs.maxQueued/2 {
+			tr.sendMessage(bs, o.Message())
+		}
+	}
 }

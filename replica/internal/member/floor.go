@@ -144,7 +144,7 @@ func (tr *Tracker) applyFloor(failed []FailedMember, now time.Duration) (evict [
 	if tr.appliedFloor = tr.m.floor(); responsive >= tr.appliedFloor {
 		return failed
 	}
-	blocked := tr.effectWaiting && tr.snapshotOverdue()
+	blocked := tr.waitingEffects > 0 && tr.snapshotOverdue()
 	for _, f := range failed {
 		p := tr.peers[replicaID(f.Member)]
 		if !p.retained {
@@ -206,23 +206,22 @@ func (tr *Tracker) stableWithout(match func(*peer) bool, k orderstate.OrderNum) 
 // To avoid deadlock it ignores failed members kept for MinInSync, and does not require the primary
 // to be serving while a side effect is waiting for more replicas.
 func (tr *Tracker) mayAdmit(k orderstate.OrderNum) bool {
-	return tr.stableWithout((*peer).isRetained, k) && (tr.pr.serving || tr.effectWaiting && tr.belowFloor())
+	return tr.stableWithout((*peer).isRetained, k) && (tr.pr.serving || tr.waitingEffects > 0 && tr.belowFloor())
 }
 
-// mayRunEffect reports whether the current handler may run a side effect. Every eligible replica
-// must have its request, and MinInSync replicas must have it unless that would deadlock.
-func (tr *Tracker) mayRunEffect() bool {
-	last := tr.pr.state.Last()
+// mayRunEffect reports whether the step of entry k may run a side effect. Every eligible replica
+// must have the entry, and MinInSync replicas must have it unless that would deadlock.
+func (tr *Tracker) mayRunEffect(k orderstate.OrderNum) bool {
 	if tr.snapshotOverdue() {
-		return tr.stableWithout(func(p *peer) bool { return p.revoked }, last)
+		return tr.stableWithout(func(p *peer) bool { return p.revoked }, k)
 	}
-	return tr.pr.state.Stable() == last && 1+tr.peers.members() >= tr.m.MinInSync
+	return tr.pr.state.Stable() >= k && 1+tr.peers.members() >= tr.m.MinInSync
 }
 
 // snapshotOverdue reports whether a joiner needed for MinInSync has waited too long for a snapshot.
-// A snapshot needs the current handler to return, so the handler must not wait for the joiner.
+// Without tables a snapshot needs the handler to return, so the handler must not wait for it.
 func (tr *Tracker) snapshotOverdue() bool {
-	return !tr.m.stopping && tr.belowFloor() && tr.peers.count(func(p *peer) bool {
+	return !tr.m.Executor.HasTables() && !tr.m.stopping && tr.belowFloor() && tr.peers.count(func(p *peer) bool {
 		bs := p.stream
 		return p.stage == stageEmpty && bs != nil && bs.snapshotAt != 0 &&
 			tr.m.Clock()-bs.snapshotAt > blockedSnapshotTimeout

@@ -171,7 +171,7 @@ func BenchmarkClientStreamReceive(b *testing.B) {
 				m.mu.Lock()
 				turns := m.takeEntries(nil, 32, false)
 				for len(turns) > 0 {
-					m.Executor.ApplyControl(turns[len(turns)-1].OrderInfo)
+					m.skip(turns[len(turns)-1].OrderInfo)
 					m.Stats.Turns.Add(uint64(len(turns)))
 					m.notify(changes{executed: true})
 					turns = m.takeEntries(turns[:0], 32, false)

@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -12,6 +13,7 @@ import (
 type Handover struct {
 	pr      *Primary
 	end     context.CancelCauseFunc // cancels Primary.Ctx
+	paused  bool                    // side effects neither start nor have their results ordered
 	offered bool                    // the handover transaction may have been committed
 	to      *BackupStream           // the chosen successor; a passive one starts executing
 }
@@ -170,12 +172,11 @@ func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.O
 			pr.Tracker.sendMessages(bs, func(orderstate.Session) bool { return true })
 		}
 	}
+	h.drain(ctx)
 	err = m.awaitProgress(ctx, func() bool {
 		var ok bool
 		first, ok = pr.state.HandoverPoint()
-		// A running handler may still start a side effect, which a backup could not complete.
-		over := stopping || pr.effectWithheld || m.Executor.Executed() == pr.state.Last() && !m.settling
-		return pr.isOver() || ok && over && !m.inEffect && pr.isConfirmed(m.Clock())
+		return pr.isOver() || ok && h.mayLeaveTurns(stopping) && pr.isConfirmed(m.Clock())
 	})
 	switch {
 	case pr.isOver():
@@ -183,8 +184,35 @@ func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.O
 	case err != nil && !stopping:
 		h.abort()
 	}
-	h.offered = err == nil
+	h.offered, h.paused = err == nil, err == nil
 	return first, err
+}
+
+// drain gives the open turns of a service with tables a short time to end, and leaves the rest to
+// the successor, which repeats their side effects. All keys are blocked in the meantime.
+func (h *Handover) drain(ctx context.Context) {
+	m := h.pr.m
+	if !m.Executor.HasTables() || h.pr.withheld {
+		return
+	}
+	limit := m.Timeouts().Step() / 2 // a stopping replica has one step for the whole handover
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = min(time.Until(deadline)/2, m.Timeouts().Handover())
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	_ = m.awaitProgress(ctx, func() bool { return h.pr.isOver() || !m.Executor.HasOpenTurns() })
+	h.paused = true
+}
+
+// mayLeaveTurns reports whether the successor can take over the open turns. It could serve no call
+// before a running step has ended, nor before a turn that locks the whole state has.
+func (h *Handover) mayLeaveTurns(stopping bool) bool {
+	ex := h.pr.m.Executor
+	if stopping {
+		return !ex.InSideEffect()
+	}
+	return h.pr.withheld || ex.Executed() == h.pr.state.Last() && !ex.IsStateLocked()
 }
 
 // Abort resumes serving. The caller must ensure that the handover transaction can no longer commit.
@@ -197,7 +225,7 @@ func (h *Handover) Abort() {
 }
 
 func (h *Handover) abort() {
-	h.pr.serving, h.offered, h.to = h.pr.served, false, nil
+	h.pr.serving, h.offered, h.paused, h.to = h.pr.served, false, false, nil
 	h.pr.m.notify(changes{state: true})
 }
 
@@ -228,7 +256,7 @@ func (h *Handover) stepDown() {
 	f.inSync = true
 	f.compared.reset(pr.Epoch)
 	if m.standby.reset(b.Last(), nil); m.standby != nil {
-		m.standby.executing = m.awaitsEffect
+		m.standby.executing = m.Executor.IsStateLocked()
 	}
 	m.role, pr.serving, pr.leaseExpiry, pr.confirmedUntil = f, false, 0, 0
 	for _, p := range pr.Tracker.peers {

@@ -110,3 +110,26 @@ func wantCode(t *testing.T, err error, code codes.Code) {
 
 // defaults holds the timeouts of a group with the default failure timeout.
 var defaults timeouts.Set
+
+// run executes t as entry o.
+func run(t *executor.Turn, o orderstate.OrderInfo) {
+	defer t.Unlock()
+	ctx := context.Background()
+	if err := errors.Join(t.Lock(ctx, ctx), t.Enter(ctx)); err != nil {
+		panic(err)
+	}
+	t.Begin(o)
+	t.Run()
+}
+
+// skip executes o like a control entry, so a request runs no handler.
+func (m *Member) skip(o orderstate.OrderInfo) { run(m.Executor.NewControlTurn(o.Kind), o) }
+
+// executeControl is like skip at the primary. The caller must hold mu.
+func (m *Member) executeControl(o orderstate.OrderInfo) {
+	if o.Kind == orderstate.Expire {
+		m.forgetSession(o.Session)
+	}
+	m.skip(o)
+	m.finishTurn()
+}

@@ -37,12 +37,7 @@ type Member struct {
 	clients          clients
 	replaceGroup     uint64           // ID of the group that an operator asked to replace, or 0
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
-	inEffect         bool             // the current handler has started a side effect
-	settling         bool             // handlers woken by a control entry are still running
-	effectAbandoned  bool             // a handler continued without an effect's result; blocks all replies
 	taken            []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine
-
-	awaitsEffect bool // the executor waits for the primary to order the result of a side effect
 }
 
 // New returns a member without a state. ctx spans the incarnation, and end must cancel it.
@@ -87,6 +82,7 @@ type changes struct {
 type signals struct {
 	changed    chan struct{} // closed and replaced when changes.state is set
 	progress   chan struct{} // closed and replaced when execution or replication advances
+	replicated chan struct{} // like progress, but ignores execution; nil unless a goroutine waits
 	waiting    int           // goroutines waiting on progress
 	ackWaiters int           // those of them that need acknowledgements from backups
 	work       chan struct{} // capacity 1; signalled when there may be entries to execute
@@ -129,6 +125,10 @@ func (m *Member) notify(ch changes) {
 	if m.signals.waiting > 0 && (ch.executed || ch.Stable || ch.Ready || ch.Replies || ch.acked) {
 		close(m.signals.progress)
 		m.signals.progress = make(chan struct{})
+	}
+	if m.signals.replicated != nil && (ch.Stable || ch.Ready || ch.Replies || ch.acked) {
+		close(m.signals.replicated)
+		m.signals.replicated = nil
 	}
 	if ch.state {
 		close(m.signals.changed)
@@ -178,6 +178,33 @@ func (m *Member) awaitProgress(ctx context.Context, cond func() bool) error {
 	defer func() { m.signals.ackWaiters-- }()
 	m.role.peerSet().wake()
 	return m.awaitDisk(ctx, cond)
+}
+
+// awaitReplication is like awaitProgress for a condition that does not depend on execution. Many
+// calls can wait at once, and every step would otherwise wake them all.
+func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
+	if cond() {
+		return nil
+	}
+	m.signals.ackWaiters++
+	m.signals.waiting++
+	defer func() { m.signals.ackWaiters, m.signals.waiting = m.signals.ackWaiters-1, m.signals.waiting-1 }()
+	pr := m.primary()
+	if pr == nil || pr.Tracker.expedited < pr.state.Last() { // otherwise SendNull requests the acknowledgements
+		m.role.peerSet().wake()
+	}
+	if pr == nil || !pr.Tracker.flushPending {
+		m.writer.flush(m.role.history())
+	}
+	for !cond() {
+		if m.signals.replicated == nil {
+			m.signals.replicated = make(chan struct{})
+		}
+		if err := m.awaitSignal(ctx, m.signals.changed, m.signals.replicated); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // awaitDisk is like awaitProgress, but only flushes the journal and requests no acknowledgements.
@@ -288,20 +315,24 @@ func (m *Member) backup() *backup {
 	return bk
 }
 
-// executeControl executes a control entry, such as a session expiry. The caller must hold the turn.
-func (m *Member) executeControl(o orderstate.OrderInfo) {
-	if o.Kind == orderstate.Expire {
-		m.clients.expired.record(m.role.history(), o.Session)
-		delete(m.clients.known, o.Session)
-		delete(m.clients.openStreams, o.Session)
-	}
-	m.Executor.ApplyControl(o)
-	m.finishTurn()
+// NotifyExecuted wakes the goroutines that wait for entries to be executed.
+func (m *Member) NotifyExecuted() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.notifyExecuted()
 }
 
-// finishTurn records that the primary has executed an entry.
+func (m *Member) notifyExecuted() {
+	bk := m.backup()
+	if bk != nil {
+		bk.compareDigests()
+	}
+	pr := m.primary()
+	m.notify(changes{executed: true, state: pr != nil && pr.tail != nil && !pr.served}) // StartServing may be waiting
+}
+
+// finishTurn records that a turn that this replica ordered has ended.
 func (m *Member) finishTurn() {
 	m.Stats.Turns.Add(1)
-	m.inEffect = false
-	m.notify(changes{executed: true})
+	m.notifyExecuted()
 }

@@ -247,7 +247,7 @@ func (g *scriptedGroup) restore(b *scriptedReplica) error {
 	if err != nil {
 		return err
 	}
-	b.m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: past.Executed})
+	b.m.skip(orderstate.OrderInfo{OrderNum: past.Executed})
 	if err := b.up.Join(backup, nil, past.Absent, first.GetWelcome(), first.GetEpochStart()); err != nil {
 		return err
 	}
@@ -261,9 +261,9 @@ func (g *scriptedGroup) restore(b *scriptedReplica) error {
 
 func (g *scriptedGroup) open(pr *Primary) error {
 	nonce := orderstate.Nonce{byte(pr.state.Last() + 1)}
-	o, err := pr.controlTurn(g.t.Context(), func(at int64) (orderstate.OrderInfo, bool) {
-		o, _, _ := pr.state.Open(nonce, pr.m.seal.DigestOpening(nonce), nil, at)
-		pr.m.executeControl(o)
+	var o orderstate.OrderInfo
+	err := pr.controlTurn(g.t.Context(), orderstate.Open, func(at int64) (orderstate.OrderInfo, bool) {
+		o, _, _ = pr.state.Open(nonce, pr.m.seal.DigestOpening(nonce), nil, at)
 		pr.Tracker.sendControl(o)
 		return o, false
 	})
@@ -280,10 +280,13 @@ func (g *scriptedGroup) order(pr *Primary, s orderstate.Session) error {
 			cs.logFrame(m)
 		}
 	}
-	o, err := (&Request{Message: m, primary: pr}).order()
+	turn := pr.m.Executor.NewControlTurn(orderstate.Open) // runs no handler
+	defer turn.Unlock()
+	err := errors.Join(turn.Enter(g.t.Context()), (&Request{Message: m, primary: pr}).order(turn))
 	if err == nil {
-		pr.m.executeControl(o)
-		g.printf("request %v is entry %d", id, o.OrderNum)
+		turn.Run()
+		pr.m.finishTurn()
+		g.printf("request %v is entry %d", id, pr.state.Last())
 	}
 	return err
 }
@@ -322,7 +325,7 @@ func (g *scriptedGroup) deliverToBackup(b *scriptedReplica, resp *pb.ReplicateRe
 	}
 	turns := b.m.takeEntries(nil, 32, false)
 	for _, turn := range turns {
-		b.m.Executor.ApplyControl(turn.OrderInfo)
+		b.m.skip(turn.OrderInfo)
 	}
 	if len(turns) > 0 {
 		b.m.finishReplay(turns)

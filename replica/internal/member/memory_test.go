@@ -164,7 +164,7 @@ func TestBackupWithFullLogFetchesOnlyWhenIdle(t *testing.T) {
 	if n := countFetches(); n != 0 {
 		t.Errorf("full log with unexecuted entries: fetched %d requests, want 0", n)
 	}
-	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 2})
+	m.skip(orderstate.OrderInfo{OrderNum: 2})
 	if n := countFetches(); n != 1 {
 		t.Errorf("full log, all executed: fetched %d requests, want 1", n)
 	}
@@ -207,10 +207,10 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	wantUsage("ordered:", 0, empty+size+entryOverhead)
-	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: entry.OrderNum})
-	r.EndTurn()
+	entry.Run()
+	r.EndTurn(entry)
 	m.mu.Lock()
-	_, err = pr.state.Acknowledge("backup", 1, entry.OrderNum)
+	_, err = pr.state.Acknowledge("backup", 1, pr.state.Last())
 	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
 	m.mu.Unlock()
 	if wantUsage("stable:", 0, 0); err != nil {

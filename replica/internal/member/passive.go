@@ -202,7 +202,7 @@ func (m *Member) BeginRestore() (state State, secret []byte) {
 	s := m.standby
 	bk := m.backup()
 	if !s.needsRestore() || m.Standby == Cold && !s.restoring && !s.awake && bk != nil && !bk.resync.paused() ||
-		len(m.taken) > 0 { // left over from a handler that called runtime.Goexit
+		len(m.taken) > 0 { // left over from an interrupted batch
 		return nil, nil
 	}
 	s.closeSuperseded() // after a failed attempt

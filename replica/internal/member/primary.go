@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -15,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Primary is the primary role for one epoch (FIG. 7, 8 and 9). Its exported fields are constant.
@@ -53,10 +55,6 @@ type Primary struct {
 
 	// successors holds the one-way calls that wait for a predecessor, by its ID.
 	successors map[orderstate.MessageID]chan struct{}
-
-	// effectWithheld is set while the last replayed handler waits for a side effect that this
-	// quarantined primary must not run. It may still hand over, and finish the handler as a backup.
-	effectWithheld bool
 }
 
 // CatchUp describes the work that a new primary did before it started serving.
@@ -163,8 +161,7 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 	}
 }
 
-// checkReplyQuota returns an error if the session has too many unacknowledged replies. The caller
-// must hold the turn, so that no reply is added before the request is ordered.
+// checkReplyQuota returns an error if the session has too many unacknowledged replies.
 func (pr *Primary) checkReplyQuota(m orderstate.Message) error {
 	usage := pr.state.History().Usage(m.Session)
 	// A client that limits its window of seqNums never exceeds this limit, in any arrival order.
@@ -192,37 +189,57 @@ func (pr *Primary) checkReplyQuota(m orderstate.Message) error {
 // now returns the timestamp for the next entry, in microseconds since 1970.
 func (pr *Primary) now() int64 { return pr.wall.Next(pr.state.History().LastTime()) }
 
-// controlTurn acquires the turn and mu, and calls order to append a control entry, such as the
-// opening or expiry of a session. order also reports whether to send the entry immediately.
-func (pr *Primary) controlTurn(
-	ctx context.Context, order func(now int64) (orderstate.OrderInfo, bool),
-) (o orderstate.OrderInfo, err error) {
-	if err := pr.m.Executor.AcquireTurn(ctx); err != nil {
-		return o, err
+// orderFunc appends an entry to the log while mu is held, and reports whether to send it
+// immediately. It returns a zero entry if it has appended none.
+type orderFunc func(now int64) (o orderstate.OrderInfo, push bool)
+
+// controlTurn orders and executes a control entry of the given kind, such as a session's expiry.
+func (pr *Primary) controlTurn(ctx context.Context, kind orderstate.Kind, order orderFunc) error {
+	t := pr.m.Executor.NewControlTurn(kind)
+	defer t.Unlock()
+	if err := t.Lock(ctx, pr.Ctx); err != nil {
+		return err
 	}
-	defer pr.m.Executor.ReleaseTurn()
-	defer func() { // runs user code, so it must follow the release of mu
-		pr.m.Executor.FinishControl(o.Kind == orderstate.Barrier)
-		pr.m.mu.Lock()
-		defer pr.m.mu.Unlock()
-		pr.m.settling = false
-		if pr.m.writer.hasChecksums() {
-			signal(pr.m.writer.due)
-		}
-		if pr.m.inEffect || !pr.serving { // wake goroutines that wait for effect results or for a handover
-			pr.m.inEffect = false
-			pr.m.notify(changes{executed: true})
-		}
-	}()
-	pr.m.mu.Lock()
-	defer pr.m.mu.Unlock()
+	return pr.runTurn(ctx, t, order)
+}
+
+// runTurn orders and executes a locked turn that has no request, and unlocks it.
+func (pr *Primary) runTurn(ctx context.Context, t *executor.Turn, order orderFunc) error {
+	defer t.Unlock()
+	if err := t.Enter(ctx); err != nil {
+		return err
+	}
+	if ordered, err := pr.orderTurn(t, order); !ordered {
+		return err
+	}
+	var running sync.WaitGroup
+	running.Go(t.Run) // user code may call runtime.Goexit
+	running.Wait()
+	m := pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.finishTurn(); m.writer.hasChecksums() {
+		signal(m.writer.due)
+	}
+	return nil
+}
+
+func (pr *Primary) orderTurn(t *executor.Turn, order orderFunc) (ordered bool, err error) {
+	m := pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	if pr.isOver() || !pr.serving {
-		return o, ErrNotPrimary
+		return false, ErrNotPrimary
 	}
 	o, push := order(pr.now())
-	pr.m.settling = true
-	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})
-	return o, nil
+	if ordered = o.OrderNum != 0; ordered {
+		t.Begin(o)
+	}
+	if ordered && o.Kind == orderstate.Expire {
+		m.forgetSession(o.Session)
+	}
+	m.notify(changes{Changes: orderstate.Changes{Push: push}})
+	return ordered, nil
 }
 
 // signalDepartures signals Tracker.Departures if a member has deregistered.
@@ -295,13 +312,13 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	err = pr.m.await(ctx, func() bool {
-		replayed := pr.m.Executor.Executed() >= pr.state.First()-1
-		return pr.state.ReadyToServe() && (replayed || pr.effectWithheld && pr.m.Quarantined())
+		return pr.state.ReadyToServe() && pr.m.Executor.Executed() >= pr.state.First()-1 &&
+			!pr.m.standby.needsRestore()
 	})
 	if err != nil {
 		return 0, before, err
 	}
-	if pr.withheld = pr.effectWithheld || pr.m.Quarantined(); pr.withheld {
+	if pr.withheld = pr.m.Quarantined(); pr.withheld {
 		return 0, before, ErrQuarantined
 	}
 	pr.served = true
@@ -312,6 +329,7 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 		pr.caughtUp.Restore = s.restoreTime
 	}
 	pr.serving = true
+	pr.m.Executor.Lead(pr.Ctx, pr.Epoch)
 	pr.start = proto.CloneOf(pr.start) // the backup streams may be marshalling the original
 	pr.start.Stable = uint64(pr.state.Stable())
 	pr.m.notify(changes{state: true}) // wake pending requests before notifying all clients
@@ -342,6 +360,7 @@ func (pr *Primary) SendNull() {
 		bs := p.stream
 		switch {
 		case bs == nil:
+			continue
 		case bs.sent+1 == r.First && sealed != nil && !bs.isJoining():
 			bs.sendRelayed(pr.Tracker)
 			bs.sent = r.Last()
@@ -349,6 +368,7 @@ func (pr *Primary) SendNull() {
 		default:
 			pr.Tracker.catchUp(bs)
 		}
+		pr.Tracker.sendExpedited(bs)
 	}
 	if pr.Tracker.flushPending {
 		pr.Tracker.flushPending = false
@@ -401,14 +421,11 @@ func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 
 // Expire waits for the turn and ends a session, unless its client has reconnected.
 func (pr *Primary) Expire(s orderstate.Session) {
-	_, _ = pr.controlTurn(pr.m.ctx, func(at int64) (orderstate.OrderInfo, bool) {
+	_ = pr.controlTurn(pr.m.ctx, orderstate.Expire, func(at int64) (orderstate.OrderInfo, bool) {
 		if pr.m.clients.bySession[s] != nil {
 			return orderstate.OrderInfo{}, false
 		}
-		o, v, moved := pr.state.Expire(s, at)
-		if v == orderstate.Fresh {
-			pr.m.executeControl(o)
-		}
+		o, _, moved := pr.state.Expire(s, at)
 		return o, moved.Push
 	})
 }

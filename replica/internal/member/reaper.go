@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // StreamReaper aborts streaming calls whose client has disappeared or that block a snapshot.
@@ -66,31 +67,38 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 // IsEmpty reports whether there is nothing to abort.
 func (d StreamAborts) IsEmpty() bool { return len(d.Calls) == 0 && !d.Join }
 
-// Abort waits for the turn and orders the aborts, followed by a checkpoint barrier if due.Join.
+// Abort orders the aborts, followed by a checkpoint barrier if due.Join. Each handler finishes its
+// cleanup before the next abort is ordered, because a backup executes the entries in that order.
 func (r *StreamReaper) Abort(due StreamAborts) {
 	pr := r.pr
-	_, _ = pr.controlTurn(pr.m.ctx, func(at int64) (o orderstate.OrderInfo, push bool) {
-		abort := func(calls []orderstate.MessageID, cause orderstate.Cause) {
-			for _, id := range calls {
-				ordered, v, moved := pr.state.OrderAbort(id.Session, id.SeqNum, cause, at)
-				if v == orderstate.Fresh {
-					pr.m.executeControl(ordered)
-					o, push = ordered, push || moved.Push
-				}
-			}
-		}
-		abort(due.Calls, orderstate.CallerGone)
-		if !due.Join {
-			return o, push
-		}
-		method, calls := pr.m.Executor.NonResumableStreams()
-		pr.m.Log.Warn("aborted non-resumable streaming calls so that a replica can join",
-			"method", method, "calls", len(calls))
-		abort(calls, orderstate.ReplicaJoins)
-		o, _, _ = pr.state.OrderBarrier(at)
-		pr.m.executeControl(o)
+	all := pr.m.Executor.NewControlTurn(orderstate.Abort) // keeps new streams from opening before the barrier
+	defer all.Unlock()
+	if all.Lock(pr.Ctx, pr.Ctx) != nil || r.abortEach(all, due.Calls, orderstate.CallerGone) != nil || !due.Join {
+		return
+	}
+	method, calls := pr.m.Executor.NonResumableStreams()
+	if r.abortEach(all, calls, orderstate.ReplicaJoins) != nil {
+		return
+	}
+	pr.m.Log.Warn("aborted non-resumable streaming calls so that a replica can join",
+		"method", method, "calls", len(calls))
+	_ = pr.runTurn(pr.Ctx, all, func(at int64) (orderstate.OrderInfo, bool) {
+		o, _, _ := pr.state.OrderBarrier(at)
 		return o, true
 	})
+}
+
+func (r *StreamReaper) abortEach(locked *executor.Turn, calls []orderstate.MessageID, cause orderstate.Cause) error {
+	for _, id := range calls {
+		err := r.pr.runTurn(r.pr.Ctx, locked.Inner(), func(at int64) (orderstate.OrderInfo, bool) {
+			o, _, ch := r.pr.state.OrderAbort(id.Session, id.SeqNum, cause, at)
+			return o, ch.Push
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // ticks tracks the numbered heartbeats that a client sends while it has streaming calls. The lease

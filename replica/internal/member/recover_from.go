@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"slices"
+	"sync"
 
 	"google.golang.org/protobuf/proto"
 
@@ -30,20 +30,19 @@ type GroupRecovery struct {
 	log     *Recovery
 	journal journal.Journal
 
-	// The holder of the turn owns the remaining fields.
-	phase context.Context     // scopes the connections to other groups
-	turn  orderstate.OrderNum // the entry that waits for a result
-	last  orderstate.OrderNum // the newest entry, including results
+	mu      sync.Mutex          // held while a result is ordered; guards the fields below
+	settled orderstate.OrderNum // the last entry before the results that are being ordered
+	last    orderstate.OrderNum // the newest entry, including results
 }
 
 // NewGroupRecovery prepares to recover log, which was read from old. Call it before log.ExecuteAll.
 func NewGroupRecovery(log *Recovery, old journal.Journal) *GroupRecovery {
-	r := &GroupRecovery{EffectLog: log.m, m: log.m, log: log, journal: old, phase: log.m.ctx}
+	r := &GroupRecovery{EffectLog: log.m, m: log.m, log: log, journal: old}
 	log.m.Executor.SetEffectLog(r)
 	return r
 }
 
-// Finish ends the streaming calls of the old group's clients and returns the library state for
+// Finish completes the parked turns, ends the streaming calls, and returns the library state for
 // executor.Machine.Import. Call it after the log has been executed.
 func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 	m := r.m
@@ -52,14 +51,14 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 	past := executor.ProtocolState{LastTime: h.LastTime(), Sessions: h.SessionStates(h.Last())}
 	m.mu.Unlock()
 
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	if err := m.Executor.AcquireTurn(ctx); err != nil {
+	if err := r.settle(m.ctx); err != nil {
 		return nil, err
 	}
-	r.phase = ctx // a new context makes the aborted handlers' nested calls open new sessions instead of cached ones
-	m.Executor.ReleaseTurn()
-	if err := m.Executor.AbortStreams(ctx, recoveryEpoch, past.LastTime); err != nil {
+	// A new context makes the aborted handlers' nested calls open new sessions instead of cached ones.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	settle := func() error { return r.settle(ctx) }
+	if err := m.Executor.AbortStreams(ctx, recoveryEpoch, past.LastTime, settle); err != nil {
 		return nil, err
 	}
 
@@ -71,32 +70,44 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 	return m.Executor.Export(past)
 }
 
-// AwaitEffect implements executor.EffectLog. It blocks only while the state is quarantined.
-func (r *GroupRecovery) AwaitEffect(ctx context.Context, turns []executor.Entry, _ bool) ([]executor.Entry, error) {
-	r.m.mu.Lock()
-	defer r.m.mu.Unlock()
-	if more := r.m.takeEntries(turns, len(turns)+1, true); len(more) > len(turns) {
-		return more, nil
-	}
-	if r.m.await(ctx, func() bool { return !r.m.Quarantined() }) != nil || r.m.ctx.Err() != nil {
-		return turns, r.m.effectWaitError(ctx)
-	}
-	for _, e := range turns {
-		if r.last = e.OrderNum; e.Kind != orderstate.EffectResult {
-			r.turn = e.OrderNum
+// settle completes the open turns: first with the results that an interrupted recovery has saved,
+// and then by performing their side effects.
+func (r *GroupRecovery) settle(ctx context.Context) error {
+	ex := r.m.Executor
+	at := ex.Executed()
+	for ; len(r.log.results) > 0 && r.log.results[0].GetTurn() <= uint64(at); r.log.results = r.log.results[1:] {
+		k := ex.Executed() + 1
+		o := orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.EffectResult}
+		err := ex.Step(ctx, executor.Entry{Ordered: orderstate.Ordered{OrderInfo: o, Epoch: recoveryEpoch},
+			Logged: r.m.Message(o.Message(), 0, "", r.log.results[0].GetEffectResult())})
+		if err != nil {
+			return err
 		}
 	}
-	saved := r.log.results
-	if i := slices.IndexFunc(saved, func(s *pb.RecoveryResult) bool { return s.GetTurn() == uint64(r.turn) }); i >= 0 {
-		turns = append(turns, r.nextEntry(saved[i].GetEffectResult()))
-		r.log.results = saved[i+1:]
-	}
-	return turns, nil
+	r.mu.Lock()
+	r.settled, r.last = at, ex.Executed()
+	r.mu.Unlock()
+	return ex.CompleteTurns(ctx, recoveryEpoch)
 }
 
-// OrderEffect implements executor.EffectLog. It returns when the result is durable.
-func (r *GroupRecovery) OrderEffect(outcome []byte) (executor.Entry, error) {
-	record, err := proto.Marshal(&pb.JournalRecord{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.turn),
+// AwaitEffect implements executor.EffectLog. It blocks only while the state is quarantined.
+func (r *GroupRecovery) AwaitEffect(ctx context.Context, _ orderstate.OrderNum) error {
+	r.m.mu.Lock()
+	defer r.m.mu.Unlock()
+	if r.m.await(ctx, func() bool { return !r.m.Quarantined() }) != nil || r.m.ctx.Err() != nil {
+		return r.m.effectWaitError(ctx)
+	}
+	return nil
+}
+
+// OrderEffect implements executor.EffectLog. It applies the result once it is durable.
+func (r *GroupRecovery) OrderEffect(ctx context.Context, outcome []byte, apply func(orderstate.OrderNum)) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if ctx.Err() != nil || r.m.ctx.Err() != nil {
+		return ErrNotPrimary
+	}
+	record, err := proto.Marshal(&pb.JournalRecord{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.settled),
 		EffectResult: outcome}})
 	if err == nil {
 		n := r.journal.Append(record)
@@ -105,20 +116,9 @@ func (r *GroupRecovery) OrderEffect(outcome []byte) (executor.Entry, error) {
 	}
 	if err != nil {
 		r.m.end(fmt.Errorf("replica: WithRecoverFrom: %w", err))
-		return executor.Entry{}, ErrNotPrimary
+		return ErrNotPrimary
 	}
-	return r.nextEntry(outcome), nil
-}
-
-// nextEntry assigns the next order number to a result.
-func (r *GroupRecovery) nextEntry(outcome []byte) executor.Entry {
 	r.last++
-	o := orderstate.OrderInfo{OrderNum: r.last, Session: orderstate.Session(r.last), Kind: orderstate.EffectResult}
-	return executor.Entry{
-		Ordered: orderstate.Ordered{OrderInfo: o, Epoch: recoveryEpoch},
-		Logged:  r.m.Message(o.Message(), 0, "", outcome),
-	}
+	apply(r.last)
+	return nil
 }
-
-// EpochContext implements executor.EffectLog.
-func (r *GroupRecovery) EpochContext() (context.Context, uint64) { return r.phase, recoveryEpoch }

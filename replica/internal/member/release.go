@@ -70,7 +70,7 @@ func (o pendingOutput) isSafe() bool {
 // from a backup where it is detached, so those outputs wait here until entry k is stable.
 func (o pendingOutput) isReplicated() bool {
 	p := o.state
-	return !o.m.effectAbandoned && p.CanReply(o.session, o.k) && o.Tracker.floorAllows(o.k, o.stable) &&
+	return !o.m.Executor.Abandoned() && p.CanReply(o.session, o.k) && o.Tracker.floorAllows(o.k, o.stable) &&
 		(!o.stable || p.Stable() >= o.k || !o.needsStable && p.Attached(o.session))
 }
 
@@ -91,7 +91,7 @@ func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *
 			return WaitError(ctx)
 		}
 	}
-	if o.m.awaitProgress(ctx, decided) != nil {
+	if o.m.awaitReplication(ctx, decided) != nil {
 		return WaitError(ctx)
 	}
 	return decision

@@ -6,28 +6,29 @@ import (
 )
 
 // Replay executes a batch of entries that another primary has ordered, or waits until there is work
-// or the incarnation ends. A single goroutine calls it in a loop. If a handler exits that
-// goroutine, a new one continues the batch.
-func (m *Member) Replay() {
+// or the incarnation ends. A single goroutine calls it in a loop. If Replay returns false, or a
+// handler exits the goroutine, the executor has started another goroutine to continue the loop.
+func (m *Member) Replay() bool {
 	m.mu.Lock()
-	m.taken = m.takeEntries(m.taken, executor.MaxBatch, false)
+	begun := m.standby != nil && m.Executor.IsStateLocked()
+	m.taken = m.takeEntries(m.taken, executor.MaxBatch, begun)
 	if m.standby != nil {
-		m.standby.executing = len(m.taken) > 0
+		m.standby.executing = len(m.taken) > 0 || begun
 	}
 	m.mu.Unlock()
 	if len(m.taken) > 0 {
-		m.Executor.Replay(m.ctx, &m.taken, m.finishReplay)
-		return
+		return m.Executor.Replay(m.ctx, &m.taken, m.finishReplay)
 	}
 	select {
 	case <-m.signals.work:
 	case <-m.ctx.Done():
 	}
+	return true
 }
 
 // takeEntries appends executable entries to turns, up to a length of capacity. A primary takes only
 // entries of earlier epochs. An idle passive backup takes entries only if begun is set, which means
-// that a running handler is waiting for them.
+// that a parked turn needs them before a checkpoint can be restored.
 func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) []executor.Entry {
 	var next func() (orderstate.Ordered, orderstate.Message, bool)
 	switch role := m.role.(type) {
@@ -35,9 +36,11 @@ func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) [
 		if m.standby.isIdle() && !begun && !role.resync.paused() || m.standby.needsRestore() {
 			return turns
 		}
-		if role.resync.paused() && !begun {
+		if role.resync.paused() {
 			allowed := role.resync.limit - min(role.resync.limit, role.state.Dispatched())
 			capacity = min(capacity, len(turns)+int(min(allowed, executor.MaxBatch)))
+		} else if m.standby.isIdle() {
+			capacity = 1
 		}
 		next = role.state.Next
 		if role.replaysEarly {
@@ -61,7 +64,7 @@ func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) [
 	return turns
 }
 
-// finishReplay updates the member after a batch. The caller must hold the turn. It acquires mu.
+// finishReplay updates the member after the steps of a batch have started. It acquires mu.
 func (m *Member) finishReplay(turns []executor.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -72,9 +75,7 @@ func (m *Member) finishReplay(turns []executor.Entry) {
 				m.clients.absent[t.Session] = m.Clock()
 			}
 		case orderstate.Expire:
-			m.clients.expired.record(m.role.history(), t.Session)
-			delete(m.clients.known, t.Session)
-			delete(m.clients.openStreams, t.Session)
+			m.forgetSession(t.Session)
 			if bk := m.role.asBackup(); bk != nil {
 				delete(bk.penalties, t.Session)
 			}
@@ -82,9 +83,12 @@ func (m *Member) finishReplay(turns []executor.Entry) {
 		}
 	}
 	m.Stats.Turns.Add(uint64(len(turns)))
-	m.inEffect = false
-	if bk := m.backup(); bk != nil {
-		bk.compareDigests()
-	}
-	m.notify(changes{executed: true, state: m.backup() == nil}) // StartServing waits for the last entry
+	m.notifyExecuted()
+}
+
+// forgetSession drops what the member keeps for a session that has expired.
+func (m *Member) forgetSession(s orderstate.Session) {
+	m.clients.expired.record(m.role.history(), s)
+	delete(m.clients.known, s)
+	delete(m.clients.openStreams, s)
 }

@@ -28,7 +28,7 @@ func newReplayBackup(t *testing.T, handler func(m *Member)) *Member {
 		}, nil))
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 1, Session: 1, Kind: orderstate.Open})
+	m.skip(orderstate.OrderInfo{OrderNum: 1, Session: 1, Kind: orderstate.Open})
 	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: executor.MaxBatch}}
 	for i := range executor.MaxBatch {
 		q := orderstate.SeqNum(i + 1)
@@ -121,11 +121,14 @@ func TestReplayYieldsDuringLongBatch(t *testing.T) {
 				t.Fatal(err)
 			}
 			waited := time.Since(began)
+			executed := m.Executor.Executed()
 			m.Executor.ReleaseTurn()
 			if waited > 10*time.Millisecond+each {
 				t.Errorf("waited %v for the turn, want at most 10ms plus one handler (%v)", waited, each)
 			}
-			checkExecuted(t, m, int(waited/each))
+			if want := orderstate.OrderNum(waited/each) + 1; executed != want {
+				t.Errorf("executed up to %d, want %d", executed, want)
+			}
 			time.Sleep(executor.MaxBatch * each) // the duration of the batch, in fake time
 			synctest.Wait()
 			checkExecuted(t, m, executor.MaxBatch)

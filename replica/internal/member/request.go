@@ -15,7 +15,7 @@ import (
 )
 
 // Request tracks a call or a stream message at the primary, from admission until its reply is
-// released. The steps are Admit, TakeTurn, Execute, EndTurn and Reply.
+// released. The steps are Admit, TakeTurn, EndTurn and Reply.
 type Request struct {
 	// Admit sets the ID of Message. The caller sets the rest with Member.Message before TakeTurn. A
 	// seqNum of 0 marks a read-only request.
@@ -180,37 +180,47 @@ func (pr *Primary) finishArrival(id orderstate.MessageID) {
 // Admitted reports whether Admit has succeeded.
 func (r *Request) Admitted() bool { return r.primary != nil }
 
-// TakeTurn acquires the executor's turn and orders the request (FIG. 7). On success the caller must
-// execute the request and call EndTurn, even if ctx ends, because the backups execute it too.
-func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
-	m := r.primary.m
+// TakeTurn locks the request's keys and orders it (FIG. 7). On success the caller must run the turn
+// and call EndTurn, even if ctx ends, because the backups execute it too.
+func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
+	t := r.primary.m.Executor.NewTurn(&r.Message)
 	var waiting context.Context
 	for {
-		if err := m.Executor.AcquireTurn(ctx); err != nil {
-			return orderstate.OrderInfo{}, status.FromContextError(err).Err()
-		}
-		err := ctx.Err() // AcquireTurn can succeed after ctx has ended
-		if err != nil {
-			m.Executor.ReleaseTurn()
-			return orderstate.OrderInfo{}, status.FromContextError(err).Err()
-		}
-		o, err := r.order()
+		err := r.lock(ctx, t)
 		if err == nil {
-			return o, nil
+			err = r.order(t)
 		}
-		m.Executor.ReleaseTurn()
+		if err == nil {
+			return t, nil
+		}
+		t.Unlock()
 		if !errors.Is(err, errReplyQuota) {
-			return o, err
+			return nil, err
 		}
 		if waiting == nil { // one timeout covers all iterations
 			var cancel context.CancelFunc
-			waiting, cancel = withQuotaTimeout(ctx, m.Timeouts().Reconcile())
+			waiting, cancel = withQuotaTimeout(ctx, r.primary.m.Timeouts().Reconcile())
 			defer cancel()
 		}
 		if err := r.awaitReplyQuota(ctx, waiting); err != nil {
-			return o, err
+			return nil, err
 		}
 	}
+}
+
+// lock waits until t can begin.
+func (r *Request) lock(ctx context.Context, t *executor.Turn) error {
+	err := t.Lock(ctx, r.primary.Ctx)
+	if err == nil {
+		err = t.Enter(ctx)
+	}
+	switch {
+	case ctx.Err() != nil: // locking can succeed after ctx has ended
+		return status.FromContextError(ctx.Err()).Err()
+	case err != nil:
+		return ErrNotPrimary
+	}
+	return nil
 }
 
 // awaitReplyQuota waits until the client has acknowledged enough replies or waiting ends. It does
@@ -232,24 +242,30 @@ func (r *Request) awaitReplyQuota(ctx, waiting context.Context) error {
 	}
 }
 
-// order assigns the request its order number (FIG. 7). The caller holds the turn. It acquires mu.
-func (r *Request) order() (orderstate.OrderInfo, error) {
+// order assigns the request its order number (FIG. 7) and begins t. It acquires mu.
+func (r *Request) order(t *executor.Turn) error {
 	pr := r.primary
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	if pr.isOver() || !pr.serving || r.stage == requestDropped {
-		return orderstate.OrderInfo{}, ErrNotPrimary
+		return ErrNotPrimary
+	}
+	if err := t.Check(); err != nil && r.stage == requestPending {
+		return err
 	}
 	if err := pr.checkReplyQuota(r.Message); err != nil {
-		return orderstate.OrderInfo{}, err
+		return err
 	}
 	o, v, ch := pr.state.Order(r.Message, pr.now())
 	push := ch.Push || r.stable
 	switch v {
 	case orderstate.Fresh:
 		r.stage = requestOrdered
-		pr.m.clients.releaseQuota(r) // now charged to the log
-		if ch.Push {                 // always set if the session is detached at a backup
+		t.Begin(o)
+		if !pr.m.Executor.HasTables() { // with tables a session can have many open turns, which outlast the log
+			pr.m.clients.releaseQuota(r) // now charged to the log
+		}
+		if ch.Push { // always set if the session is detached at a backup
 			pr.Tracker.sendToDetached(r.MessageID)
 		}
 		pr.Tracker.relay(r, !push)
@@ -262,27 +278,23 @@ func (r *Request) order() (orderstate.OrderInfo, error) {
 	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})
 	pr.Tracker.flushPending = pr.Tracker.flushPending || r.stable
 	if v != orderstate.Fresh {
-		return o, verdictError(v)
+		return verdictError(v)
 	}
-	return o, nil
-}
-
-// Execute runs the handler. It must follow a successful TakeTurn.
-func (r *Request) Execute(i *executor.Invocation, o orderstate.OrderInfo, reply *executor.Reply) (value any) {
-	return r.primary.m.Executor.Execute(i, o, r.AnsweredUpTo, reply)
+	return nil
 }
 
 // EndTurn releases the turn. It must be called however the handler ends.
-func (r *Request) EndTurn() {
+func (r *Request) EndTurn(t *executor.Turn) {
 	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
+	m.clients.releaseQuota(r)
 	m.finishTurn()
 	pr.finishArrival(r.MessageID)
 	m.mu.Unlock()
-	m.Executor.ReleaseTurn()
+	t.Unlock()
 }
 
-// Read executes a read-only method between turns. The reply depends on all entries executed so far.
+// Read executes a read-only method on the committed state.
 func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *executor.Reply) (value any, err error) {
 	pr, m := r.primary, r.primary.m
 	slot, err := m.Executor.AcquireRead(ctx, i.Method)
@@ -292,15 +304,15 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *execu
 	defer m.Executor.ReleaseRead(slot)
 	m.mu.Lock()
 	serving := !pr.isOver() && pr.serving
-	seen := orderstate.OrderInfo{OrderNum: m.Executor.Executed()}
+	var now int64
 	if serving {
-		seen.Time = pr.now()
+		now = pr.now()
 	}
 	m.mu.Unlock()
 	if !serving {
 		return nil, ErrNotPrimary
 	}
-	return m.Executor.Read(ctx, i, seen, reply), nil
+	return m.Executor.Read(ctx, i, now, reply), nil
 }
 
 // Drop abandons the request. If it is not ordered yet, it never will be, and Drop returns true.

@@ -90,11 +90,15 @@ func (r *Resync) AtEntry(ctx context.Context, k orderstate.OrderNum, adopt func(
 	if err != nil {
 		return err
 	}
+	if !sameEpoch || m.Executor.Executed() != k {
+		return errResyncInterrupted
+	}
+	m.Executor.UnlockState()
 	if err := m.Executor.AcquireTurn(m.ctx); err != nil {
 		return err
 	}
 	defer m.Executor.ReleaseTurn()
-	if !sameEpoch || m.Executor.Executed() != k {
+	if m.Executor.Executed() != k {
 		return errResyncInterrupted
 	}
 	adopt()

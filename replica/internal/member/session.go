@@ -89,15 +89,14 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 				return err
 			}
 			m.mu.Unlock()
-			_, err := pr.controlTurn(ctx, func(at int64) (orderstate.OrderInfo, bool) {
+			err := pr.controlTurn(ctx, orderstate.Open, func(at int64) (orderstate.OrderInfo, bool) {
 				if pr.state.History().OpenSessions() >= maxSessions {
 					return orderstate.OrderInfo{}, false
 				}
 				o, v, _ := pr.state.Open(cs.nonce, m.seal.DigestOpening(cs.nonce), nil, at)
 				if v != orderstate.Fresh {
-					return o, false
+					return orderstate.OrderInfo{}, false
 				}
-				m.executeControl(o)
 				cl.notifyOpened(cs.nonce)
 				cl.absent[o.Session] = m.Clock() // expires if the client has already disconnected
 				pr.Tracker.sendControl(o)
@@ -279,12 +278,11 @@ func (cs *ClientStream) CloseSession(ctx context.Context) {
 		return
 	}
 	var last orderstate.OrderNum
-	_, _ = pr.controlTurn(ctx, func(at int64) (orderstate.OrderInfo, bool) {
+	_ = pr.controlTurn(ctx, orderstate.Expire, func(at int64) (orderstate.OrderInfo, bool) {
 		pr.Tracker.pushSession(cs.session) // the client will not resend its requests
 		o, v, _ := pr.state.Expire(cs.session, at)
 		if v == orderstate.Fresh {
 			delete(cl.bySession, cs.session)
-			m.executeControl(o)
 		}
 		last = pr.state.Last()
 		return o, true

@@ -24,11 +24,11 @@ func TestBackupStatusReportsLag(t *testing.T) {
 	}
 	m.notify(changes{Changes: ch})
 	m.mu.Unlock()
-	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 1})
+	m.skip(orderstate.OrderInfo{OrderNum: 1})
 	if s := m.Status(); s.Ordered != 4 || s.Lag != 4*time.Millisecond || s.Sessions != 1 {
 		t.Errorf("three unexecuted entries: got %+v, want Ordered 4, Lag 4ms, Sessions 1", s)
 	}
-	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 3})
+	m.skip(orderstate.OrderInfo{OrderNum: 3})
 	if s := m.Status(); s.Lag != 0 {
 		t.Errorf("one unexecuted entry: got %+v, want Lag 0", s)
 	}

@@ -12,7 +12,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // StreamingCall is the primary's state for one RPC that carries a streaming call. Each message from
@@ -91,20 +90,6 @@ func (s *StreamingCall) CheckQuota(bytes int) error {
 	}
 	return errQuota("stream quota exceeded: the session buffers %d bytes and all sessions %d; a session may use half "+
 		"of the unused part of %d bytes (a quarter of replica.WithMemoryLimit)", own.Bytes, all.Bytes, memory.Limit()/4)
-}
-
-// Deliver passes a stream message to its handler and releases the turn. It must follow TakeTurn.
-func (r *Request) Deliver(method *executor.Method, o orderstate.OrderInfo) {
-	pr, m := r.primary, r.primary.m
-	defer func() { // even if the handler panics or exits the goroutine
-		m.mu.Lock()
-		m.clients.releaseQuota(r)
-		m.finishTurn()
-		pr.finishArrival(r.MessageID)
-		m.mu.Unlock()
-		m.Executor.ReleaseTurn()
-	}()
-	m.Executor.Deliver(method, o, r.AnsweredUpTo, r.Body.(*executor.Body))
 }
 
 // SetHeldUpTo records that the client has the order entries up to upTo.

@@ -29,8 +29,9 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	var k orderstate.OrderNum
 	order := func(s orderstate.Session, q orderstate.SeqNum, in wire.Input, message []byte) {
 		k++
-		m.Executor.Deliver(method, orderstate.OrderInfo{OrderNum: k, Session: s, SeqNum: q}, 0,
-			&executor.Body{Method: name, Payload: in.Wrap(message)})
+		body := &executor.Body{Method: name, Payload: in.Wrap(message)}
+		run(m.Executor.NewTurn(&orderstate.Message{Body: body}),
+			orderstate.OrderInfo{OrderNum: k, Session: s, SeqNum: q})
 	}
 	checkQuota := func(s orderstate.Session, want codes.Code) {
 		t.Helper()
@@ -43,7 +44,7 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	}
 	for s := orderstate.Session(1); s <= 3; s++ {
 		k++
-		m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: k, Session: s, Kind: orderstate.Open})
+		m.skip(orderstate.OrderInfo{OrderNum: k, Session: s, Kind: orderstate.Open})
 	}
 	checkQuota(1, codes.OK)
 	order(1, 1, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, nil)
@@ -55,10 +56,8 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	checkQuota(2, codes.ResourceExhausted)
 	checkQuota(3, codes.OK)
 	k++
-	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: k, Session: 1, Kind: orderstate.Expire})
-	m.Executor.FinishControl(false)
-	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: k, Session: 2, SeqNum: 1, Kind: orderstate.Abort})
-	m.Executor.FinishControl(false)
+	m.skip(orderstate.OrderInfo{OrderNum: k, Session: 1, Kind: orderstate.Expire})
+	m.skip(orderstate.OrderInfo{OrderNum: k, Session: 2, SeqNum: 1, Kind: orderstate.Abort})
 	m.Executor.PruneStreams(2, 1, nil)
 	if own, all := m.Executor.StreamLoad(2); own != (executor.Load{}) || all != (executor.Load{}) {
 		t.Errorf("after all calls ended: session load %+v, total %+v; want zero", own, all)

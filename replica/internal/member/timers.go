@@ -1,47 +1,97 @@
 package member
 
 import (
-	"sync/atomic"
+	"strings"
+	"sync"
 
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// Timers fires the group's replicated timers at the primary.
+// Timers fires the group's replicated timers at the primary. Timers with the same keys form a lane
+// and fire in order. Each lane has a goroutine, so a timer that waits delays no other key.
 type Timers struct {
-	pr     *Primary
-	firing atomic.Bool
+	pr    *Primary
+	spawn func(func())
+
+	mu    sync.Mutex             // guards lanes
+	lanes map[string][]*pb.Timer // the claimed timers that have not started, by their keys
 }
 
-// NewTimers returns the Timers for this epoch.
-func (pr *Primary) NewTimers() *Timers { return &Timers{pr: pr} }
+// maxLanes bounds the goroutines. It leaves room beside the lanes that wait for parked turns.
+const maxLanes = 2 * executor.MaxOpenTurns
 
-// Due reports whether a timer has expired and Fire is not running. If so, the caller must call
-// Fire.
-func (t *Timers) Due() bool {
-	return t.pr.m.Executor.NextTimer() <= t.now() && t.firing.CompareAndSwap(false, true)
+// NewTimers returns the Timers for this epoch. spawn runs a function in a new goroutine.
+func (pr *Primary) NewTimers(spawn func(func())) *Timers {
+	return &Timers{pr: pr, spawn: spawn, lanes: map[string][]*pb.Timer{}}
 }
 
-func (t *Timers) now() int64 {
-	t.pr.m.mu.Lock()
-	defer t.pr.m.mu.Unlock()
-	return t.pr.now()
-}
-
-// Fire orders and executes the expired timers, one at a time.
+// Fire starts the expired timers. It does not wait for them.
 func (t *Timers) Fire() {
-	defer t.firing.Store(false)
 	m := t.pr.m
-	for more := true; more && t.mayOrder(); {
-		_, err := t.pr.controlTurn(m.ctx, func(at int64) (o orderstate.OrderInfo, push bool) {
-			if more = m.Executor.NextTimer() <= at; !more {
-				return o, false
-			}
-			o, ch := t.pr.state.OrderTimer(m.Executor.FirstTimer(), at)
-			m.executeControl(o)
-			return o, ch.Push
-		})
-		more = more && err == nil
+	m.mu.Lock()
+	now, ready := t.pr.now(), t.pr.serving && !t.pr.Tracker.belowFloor()
+	m.mu.Unlock()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for n := 0; ready && n < maxLanes && len(t.lanes) < maxLanes; n++ { // the lanes claim the rest
+		timer := m.Executor.ClaimTimer(now)
+		if timer == nil {
+			return
+		}
+		key := strings.Join(m.Executor.NewTimerTurn(timer).Keys(), "\x00")
+		lane, running := t.lanes[key]
+		if t.lanes[key] = append(lane, timer); !running {
+			t.spawn(func() { t.runLane(key) })
+		}
 	}
+}
+
+func (t *Timers) runLane(key string) {
+	for timer := t.next(key); timer != nil; timer = t.next(key) {
+		if !t.mayOrder() || t.fire(timer) != nil {
+			t.release(key, timer)
+			return
+		}
+	}
+	t.Fire() // the handlers may have set timers that are already due
+}
+
+// next dequeues the first timer of a lane, or removes the lane and returns nil.
+func (t *Timers) next(key string) *pb.Timer {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	lane := t.lanes[key]
+	if len(lane) == 0 {
+		delete(t.lanes, key)
+		return nil
+	}
+	t.lanes[key] = lane[1:]
+	return lane[0]
+}
+
+// release removes a lane whose current timer could not be ordered. A later Fire retries its timers.
+func (t *Timers) release(key string, current *pb.Timer) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, timer := range append(t.lanes[key], current) {
+		t.pr.m.Executor.ReleaseTimer(timer)
+	}
+	delete(t.lanes, key)
+}
+
+func (t *Timers) fire(timer *pb.Timer) error {
+	pr := t.pr
+	turn := pr.m.Executor.NewTimerTurn(timer)
+	defer turn.Unlock()
+	if err := turn.Lock(pr.Ctx, pr.Ctx); err != nil {
+		return err
+	}
+	return pr.runTurn(pr.Ctx, turn, func(at int64) (orderstate.OrderInfo, bool) {
+		o, ch := pr.state.OrderTimer(pr.m.Executor.TimerSeqNum(timer), at)
+		return o, ch.Push
+	})
 }
 
 // mayOrder waits for log space and reports whether the group accepts writes, as for a call.

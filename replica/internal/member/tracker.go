@@ -128,9 +128,10 @@ type Tracker struct {
 	peers peerSet
 	began time.Duration // start of the epoch
 
-	evictions     evictions
-	appliedFloor  int  // the floor at the latest CheckMembers
-	effectWaiting bool // a handler waits for mayRunEffect
+	evictions      evictions
+	appliedFloor   int // the floor at the latest CheckMembers
+	waitingEffects int                 // side effects that wait for mayRunEffect
+	expedited      orderstate.OrderNum // see expedite
 
 	throttle throttle
 	draining *BackupStream // the last backup, while new calls wait for space in its log
@@ -159,20 +160,6 @@ func (tr *Tracker) sendControl(o orderstate.OrderInfo) {
 		if bs := p.stream; bs != nil {
 			if tr.catchUp(bs); !bs.catchingUp {
 				tr.sendMessage(bs, o.Message())
-			}
-		}
-	}
-}
-
-// sendNewest sends the backups the newest entry now, because a handler waits for it to be stable.
-// It includes the request, because the client may be delaying its own copy to batch it.
-func (tr *Tracker) sendNewest() {
-	p := tr.pr.state
-	for _, other := range tr.peers {
-		if bs := other.stream; bs != nil {
-			tr.catchUp(bs)
-			if o := p.History().Newest(1); len(o) > 0 && !bs.isJoining() && p.AttachedAt(other.id, o[0].Session) {
-				tr.sendMessage(bs, o[0].Message())
 			}
 		}
 	}

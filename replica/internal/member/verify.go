@@ -142,7 +142,7 @@ func (cm *common) shouldVerify(k orderstate.OrderNum) bool {
 }
 
 // Verify compares a replayed entry with the primary's execution, and quarantines the state if they
-// differ. The executor calls it at the end of the entry's turn, without the mutex.
+// differ. The executor calls it at the end of the entry's step, without the mutex.
 func (m *Member) Verify(r executor.Result) {
 	if !m.shouldVerify(r.OrderNum) && r.Defect == "" {
 		return
@@ -226,7 +226,7 @@ func (m *Member) ReplayBeforeCampaign() (pending bool) {
 		m.standby.awake = true
 	}
 	m.notify(changes{runnable: true})
-	return !m.awaitsEffect // only a primary can complete an unfinished side effect
+	return true
 }
 
 // awaitSuccessorReplay lets a passive successor replay its log before this primary stops. After a

@@ -133,7 +133,7 @@ func (in *incarnation) resign(mayWait func() bool) {
 	}
 	primary.Handover.MarkStopping()
 	ctx, cancel := withIdleTimeout(in.ctx, in.m.Timeouts().Step(), func() bool {
-		return mayWait() && in.m.InSideEffect()
+		return mayWait() && in.machine.InSideEffect()
 	})
 	defer cancel()
 	readCtx, stop := context.WithTimeout(ctx, in.m.Timeouts().Step()/2)

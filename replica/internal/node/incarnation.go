@@ -67,7 +67,9 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	})
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)
-	in.machine.Verify = in.m.Verify
+	in.machine.Verify, in.machine.OnExecuted = in.m.Verify, in.m.NotifyExecuted
+	in.machine.Respawn = func() { in.spawn(in.executeLoop) }
+	context.AfterFunc(in.ctx, in.machine.Stop)
 	in.machine.SetEffectLog(in.m)
 	return in
 }

@@ -79,16 +79,23 @@ func (in *incarnation) watchStore() {
 	}
 }
 
-// watchdog logs slow handlers, which block all other calls.
+// watchdog logs slow handlers, which block other calls.
 func (in *incarnation) watchdog() {
 	t := time.NewTicker(slowTurnThreshold)
 	defer t.Stop()
+	if methods := in.n.app.KeylessWrites(); len(methods) > 0 {
+		in.log.Info("methods without a key wait for all other calls and block them", "methods", methods)
+	}
 	slow := in.n.app.WatchTurns()
 	for {
 		select {
 		case <-t.C:
 			if m, ok := slow(); ok {
 				in.log.Warn("slow handler is blocking other calls", "method", m, "threshold", slowTurnThreshold)
+			}
+			if turns := in.machine.SlowTurns(); len(turns) > 0 {
+				in.log.Warn("slow handler is blocking its keys", "method", turns[0].Method, "keys", turns[0].Keys,
+					"in_side_effect", turns[0].Parked, "slow_handlers", len(turns))
 			}
 			if methods, waiting := in.n.app.SlowReads(); len(methods) > 0 {
 				in.log.Warn("slow read-only handler is blocking writes", "methods", methods,
@@ -118,22 +125,16 @@ func (in *incarnation) lazyUpdateLoop() {
 	}
 }
 
-// executeLoop executes log entries in order. It restarts itself if a handler calls runtime.Goexit.
+// executeLoop executes the entries of other primaries. If a handler keeps the goroutine, the
+// executor continues the loop in another one.
 func (in *incarnation) executeLoop() {
-	returned := false
-	defer func() {
-		if !returned {
-			in.spawn(in.executeLoop)
-		}
-	}()
 	for in.ctx.Err() == nil {
 		if state, secret := in.m.BeginRestore(); state != nil {
 			in.restoreDeferred(state, secret)
-			continue
+		} else if !in.m.Replay() {
+			return
 		}
-		in.m.Replay()
 	}
-	returned = true
 }
 
 // register publishes this incarnation in the store. It displaces an unexpired registration of the

@@ -82,6 +82,7 @@ func New(ctx context.Context, c Config) *Node {
 	}
 	n.crashes = loadCrashHistory(n.config.Journal, n.wall())
 	n.app = executor.NewApp(c.State, n.log, n.clock)
+	n.app.SetScheduling(c.Scheduling)
 	if n.config.Journal.Durability() == journal.Async {
 		n.app.UseSessionsPerEpoch()
 	}

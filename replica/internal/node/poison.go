@@ -3,6 +3,7 @@ package node
 import (
 	"fmt"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -26,6 +27,7 @@ const (
 // crashHistory is a process's access to the crash record of one journal.
 type crashHistory struct {
 	recorder journal.CrashRecorder       // nil if the journal has none
+	crashed  bool                        // the previous process died during a task
 	previous atomic.Pointer[PoisonEntry] // the task in which the previous process died, until it completes
 
 	// horizon is the time, in microseconds since 1970, after which calls get no crash record. Later
@@ -42,6 +44,7 @@ func loadCrashHistory(j journal.Journal, now time.Time) *crashHistory {
 	var e PoisonEntry
 	if _, err := fmt.Sscan(string(h.recorder.CrashRecord()), &e.ID, &e.Crashes); err == nil {
 		h.previous.Store(&e)
+		h.crashed = true
 	}
 	return h
 }
@@ -72,7 +75,9 @@ type poisonGuard struct {
 	history *crashHistory
 	skipped atomic.Pointer[skipList]
 	delayed atomic.Pointer[PoisonEntry] // nil unless Enter is waiting
-	current string                      // the recorded task; owned by the holder of the turn
+
+	mu      sync.Mutex    // guards running and the crash record
+	running []PoisonEntry // the recorded tasks; the crash record names the last
 }
 
 // skipList holds the IDs of tasks to skip, by order number, which is cheaper to check than an ID.
@@ -99,39 +104,79 @@ func (g *poisonGuard) isSkipped(t executor.Task) bool {
 }
 
 // Enter implements executor.Guard.
-func (g *poisonGuard) Enter(t executor.Task) bool {
+func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 	if h := g.history; h.recorder != nil && (t.Kind != executor.CallTask || t.Time <= h.horizon.Load()) {
 		e := PoisonEntry{ID: t.ID(), Method: t.Method}
 		if previous := h.previous.Load(); previous != nil && previous.ID == e.ID {
 			e.Crashes = previous.Crashes
 		}
 		if e.Crashes >= poisonCrashes && !g.isSkipped(t) && g.delay(t, e) != nil {
-			// The incarnation has ended. Its state lacks the task and must not be used.
-			g.in.m.AbandonEffect()
-			g.current = ""
-			return false
+			g.in.machine.Abandon() // the incarnation has ended, and its state lacks the task
+			return "", false
 		}
-		g.current = e.ID
-		h.record(e.ID, e.Crashes+1)
+		id = e.ID
+		e.Crashes++
+		g.push(e)
 	}
 	if g.isSkipped(t) {
 		g.in.log.Warn("skipped an entry at an operator's request", "entry", t.ID(), "method", t.Method)
-		return false
+		return id, false
 	}
-	return true
+	return id, true
+}
+
+// push makes e the task that a crash is attributed to.
+func (g *poisonGuard) push(e PoisonEntry) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.remove(e.ID)
+	g.running = append(g.running, e)
+	g.publish()
+}
+
+// remove and publish require g.mu.
+func (g *poisonGuard) remove(id string) (e PoisonEntry, ok bool) {
+	i := slices.IndexFunc(g.running, func(e PoisonEntry) bool { return e.ID == id })
+	if i >= 0 {
+		e = g.running[i]
+		g.running = slices.Delete(g.running, i, i+1)
+	}
+	return e, i >= 0
+}
+
+func (g *poisonGuard) publish() {
+	if n := len(g.running); n > 0 {
+		g.history.record(g.running[n-1].ID, g.running[n-1].Crashes)
+	} else {
+		g.history.clearRecord()
+	}
+}
+
+// Resume implements executor.Guard.
+func (g *poisonGuard) Resume(id string) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if e, ok := g.remove(id); ok {
+		g.running = append(g.running, e)
+		g.publish()
+	}
 }
 
 // Leave implements executor.Guard.
-func (g *poisonGuard) Leave() {
-	id, h := g.current, g.history
-	if id == "" {
-		return
-	}
-	g.current = ""
-	h.clearRecord()
+func (g *poisonGuard) Leave(id string) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.remove(id)
+	g.publish()
+	h := g.history
 	if previous := h.previous.Load(); previous != nil && previous.ID == id && g.in.ctx.Err() == nil {
 		h.previous.Store(nil)
 	}
+}
+
+// Isolates implements executor.Guard.
+func (g *poisonGuard) Isolates(time int64) bool {
+	return g.history.crashed && time <= g.history.horizon.Load()
 }
 
 // delay reports a poison entry and waits until an operator skips it or the next attempt is due. It
@@ -141,7 +186,7 @@ func (g *poisonGuard) delay(t executor.Task, e PoisonEntry) error {
 	for n := poisonCrashes; n < e.Crashes && wait < maxPoisonDelay; n++ {
 		wait = min(4*wait, maxPoisonDelay)
 	}
-	g.history.record(e.ID, e.Crashes) // a restart while waiting neither counts nor resets the count
+	g.push(e) // a restart while waiting neither counts nor resets the count
 	g.in.log.Error("crash loop: the process died repeatedly while executing one entry", "entry", e.ID,
 		"method", e.Method, "crashes", e.Crashes, "retry_in", wait, "remedy", g.remedy(e))
 	g.delayed.Store(&e)

@@ -24,7 +24,7 @@ func (p *primaryLoop) run(began time.Duration, report Failover) error {
 	p.in.spawn(p.leaseLoop)
 	p.in.spawn(p.membershipLoop)
 	p.in.spawn(p.nullMessageLoop)
-	p.in.spawn(func() { p.in.machine.AnnouncePrimary(p.primary.Ctx) })
+	p.in.spawn(func() { p.in.machine.AnnouncePrimary(p.primary.Ctx, p.primary.Epoch) })
 	p.in.spawn(func() { p.maintenanceLoop(began) })
 	first, before, err := p.startServing()
 	if err != nil {
@@ -150,7 +150,7 @@ func (p *primaryLoop) evictFailed() {
 func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 	t := time.NewTicker(member.RetryInterval / 2)
 	defer t.Stop()
-	timers := p.primary.NewTimers()
+	timers := p.primary.NewTimers(p.in.spawn)
 	for {
 		select {
 		case <-t.C:
@@ -168,9 +168,7 @@ func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 		if due := p.primary.Reaper.Due(); !due.IsEmpty() {
 			p.in.spawn(func() { p.primary.Reaper.Abort(due) })
 		}
-		if timers.Due() {
-			p.in.spawn(timers.Fire)
-		}
+		timers.Fire()
 		if overdue := p.primary.TakeExpiredSessions(); len(overdue) > 0 {
 			p.in.spawn(func() {
 				for _, s := range overdue {

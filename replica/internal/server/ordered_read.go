@@ -4,10 +4,7 @@ import (
 	"context"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -15,21 +12,6 @@ import (
 // A client that is detached from a backup sends its read-only calls as ordered requests. The log
 // entry only confirms that the primary was current after the call began. The handler runs at the
 // primary like any other read, because it may depend on context values that no backup has.
-
-// errReadNotLogged is the logged reply of an ordered read. A caller receives it only if an
-// interceptor returns while the handler is still running.
-var errReadNotLogged = status.Error(codes.Unavailable, "understudy: the read-only call was interrupted; retry it")
-
-// skipOrderedReads wraps the replicated interceptors, so that the log entry of a read-only method
-// runs no user code.
-func (s *Server) skipOrderedReads(next grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
-	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-		if s.app.Method(info.FullMethod).ReadOnly && turn.FromContext(ctx).Effects != nil {
-			return nil, errReadNotLogged
-		}
-		return next(ctx, req, info, handler)
-	}
-}
 
 // readOrdered runs a read-only handler, and makes its reply depend on the request's log entry.
 func (c *call) readOrdered(ctx context.Context) (any, error) {

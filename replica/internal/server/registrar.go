@@ -42,7 +42,7 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 	d := *desc
 	d.Methods = slices.Clone(desc.Methods)
-	inTurn := g.server.skipOrderedReads(executor.ChainInterceptors(g.server.config.ReplicatedUnary))
+	inTurn := executor.ChainInterceptors(g.server.config.ReplicatedUnary)
 	for i := range d.Methods {
 		name := "/" + desc.ServiceName + "/" + desc.Methods[i].MethodName
 		m := executor.NewMethod(name, impl, desc.Methods[i].Handler, inTurn)
@@ -131,7 +131,10 @@ func (s *Server) checkSupported(m *executor.Method) error {
 	if (m.ClientStreams || m.ServerStreams) && !m.Ordered && !m.ReadOnly {
 		return errUndeclaredStream
 	}
-	if m.IsKeyed() || m.PrimaryOnly {
+	if s.app.HasTables() && m.IsStreaming() && !m.ReadOnly {
+		return errors.New("a service with tables can have only read-only streaming methods")
+	}
+	if (m.IsKeyed() || m.PrimaryOnly) && !s.app.HasTables() {
 		return errors.New("options understudy.v1.key and understudy.v1.primary_only require tables")
 	}
 	return nil

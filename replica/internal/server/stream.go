@@ -475,13 +475,14 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 
 // deliver acquires the turn and runs the handler.
 func (c *serverStream) deliver(ctx context.Context, r *member.Request) error {
-	o, err := r.TakeTurn(ctx)
+	t, err := r.TakeTurn(ctx)
 	if err != nil {
 		return err
 	}
 	c.inTurn.Store(true)
 	defer c.inTurn.Store(false)
-	r.Deliver(c.method, o)
+	defer r.EndTurn(t) // even if the handler exits the goroutine
+	t.Run()
 	return nil
 }
 

@@ -78,7 +78,7 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if err := s.config.checkCaller(ctx, caller); err != nil {
 		return nil, err
 	}
-	c.invocation.Caller = caller
+	c.invocation.Caller, c.invocation.Message = caller, message
 	return c.invocation.Method.Invoke(ctx, message, runChain)
 }
 
@@ -194,7 +194,7 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 
 // order orders the request (FIG. 7) and runs the handler.
 func (c *call) order(ctx context.Context) (any, error) {
-	o, err := c.req.TakeTurn(ctx)
+	t, err := c.req.TakeTurn(ctx)
 	if err != nil {
 		if first := c.result.Load(); first != nil { // an interceptor invoked the handler twice
 			return first.value, first.reply.Err()
@@ -204,9 +204,9 @@ func (c *call) order(ctx context.Context) (any, error) {
 	c.turnResult.reply = new(executor.Reply)
 	defer func() { // even if the handler panics or exits the goroutine
 		c.result.Store(&c.turnResult)
-		c.req.EndTurn()
+		c.req.EndTurn(t)
 	}()
-	c.turnResult.value = c.req.Execute(&c.invocation, o, c.turnResult.reply)
+	c.turnResult.value = t.Invoke(ctx, &c.invocation, c.turnResult.reply)
 	return c.turnResult.value, c.turnResult.reply.Err()
 }
 

@@ -1,0 +1,198 @@
+package executor
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// MaxBatch and maxBatchTime limit how many entries a backup starts, and for how long, before it
+// reports its progress.
+const (
+	MaxBatch     = 32
+	maxBatchTime = 10 * time.Millisecond
+)
+
+// maxInlineTime limits how long a handler that was expected to be fast delays other keys on a
+// backup.
+const maxInlineTime = 5 * time.Millisecond
+
+// dispatcher starts the steps of entries that another primary has ordered. It waits at the head of
+// the log until a request's keys are free, or until a result's turn has parked. That cannot
+// deadlock: the primary locked the keys before it ordered the request, so everything that their
+// holders need is earlier in the log.
+//
+// A goroutine costs more than a small handler, so turns run on the dispatching goroutine. If one
+// parks, is slow or exits that goroutine, a new goroutine takes over the log.
+type dispatcher struct {
+	m      *Machine
+	inline atomic.Pointer[Turn] // the turn on the dispatching goroutine
+	armed  atomic.Bool          // a timer will detach that turn
+
+	// The batch belongs to the dispatching goroutine, or to the one that clears inline.
+	entries *[]Entry
+	started int
+	report  func([]Entry)
+}
+
+// Replay starts the steps of a batch of log entries, on a backup or during a takeover. It removes
+// the started entries from *entries and passes them to report. It may stop early.
+//
+// If Replay returns false or exits the goroutine, it has called Respawn, and the caller must
+// neither use *entries nor call Replay again.
+func (m *Machine) Replay(ctx context.Context, entries *[]Entry, report func([]Entry)) bool {
+	d := &m.dispatcher
+	d.entries, d.report = entries, report
+	for began := m.app.clock(); d.started < len(*entries) && ctx.Err() == nil; {
+		e := (*entries)[d.started]
+		t, err := m.dispatch(ctx, &e, d.flush)
+		if err != nil {
+			break
+		}
+		if d.started++; t != nil && !d.run(t) {
+			return false
+		}
+		// Report an expiry at once, before the log drops the session.
+		if e.Kind == orderstate.Expire || m.app.clock()-began >= maxBatchTime {
+			break
+		}
+	}
+	d.flush()
+	return true
+}
+
+// Step executes one entry, and returns when its step has ended. It must not run concurrently with
+// the dispatch of another entry.
+func (m *Machine) Step(ctx context.Context, e Entry) error {
+	t, err := m.dispatch(ctx, &e, func() {})
+	if err != nil {
+		return err
+	}
+	if t != nil {
+		go t.runDetached()
+	}
+	return m.steps.awaitSteps(e.OrderNum)
+}
+
+// flush reports the entries that have been started.
+func (d *dispatcher) flush() {
+	if d.started == 0 {
+		return
+	}
+	started := (*d.entries)[:d.started]
+	d.report(started)
+	if onTurn := d.m.app.hooks.OnTurn; onTurn != nil {
+		for _, e := range started {
+			onTurn(recordedTurn{e, d.m.secret})
+		}
+	}
+	*d.entries, d.started = slices.Delete(*d.entries, 0, d.started), 0
+}
+
+// dispatch begins the step of e. It returns the turn to run, or nil if e is the result of a side
+// effect. It calls beforeWait if it may have to wait for user code.
+func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*Turn, error) {
+	if k := m.prerequisite(e); k > m.Executed() {
+		beforeWait()
+		if err := m.steps.awaitSteps(k); err != nil {
+			return nil, err
+		}
+	}
+	var t *Turn
+	switch e.Kind {
+	case orderstate.EffectResult:
+		return nil, m.dispatchResult(ctx, e)
+	case orderstate.Request:
+		t = m.NewTurn(&e.Logged)
+	case orderstate.Timer:
+		t = m.NewTimerTurn(m.timers.get(timerID(e.SeqNum)))
+	default:
+		t = m.NewControlTurn(e.Kind)
+	}
+	if t.fromLog, t.lock.Ordered = true, true; t.scope != scopeNone && !t.tryLock() {
+		beforeWait()
+		m.steps.interrupt(errUnexpectedEffect, t.conflicts) // those turns had ended at the primary
+	}
+	err := t.Lock(ctx, context.Background())
+	if err == nil {
+		err = t.Enter(ctx)
+	}
+	if err != nil {
+		t.Unlock()
+		return nil, err
+	}
+	t.Begin(e.OrderInfo)
+	return t, nil
+}
+
+// prerequisite returns the entry up to which all steps must have ended before e starts.
+func (m *Machine) prerequisite(e *Entry) orderstate.OrderNum {
+	switch {
+	case m.guard.Isolates(e.Time):
+		return e.OrderNum - 1
+	case e.Kind == orderstate.Timer:
+		return timerID(e.SeqNum).committedAt()
+	}
+	return 0
+}
+
+func (m *Machine) dispatchResult(ctx context.Context, e *Entry) error {
+	s, err := m.enterStep(ctx, &resuming)
+	if err != nil {
+		return err
+	}
+	s.orderNum, s.replayed = e.OrderNum, true
+	r := decodeResult(e.Logged.Body.(*Body).Payload)
+	t := m.steps.claim(r.turn())
+	if t == nil && isFinal(m.Checksums.Get(e.OrderNum)) {
+		m.Verify(Result{OrderNum: e.OrderNum, Defect: "a side effect that this replica did not request"})
+	}
+	if m.applyResult(t, s, r); t != nil && t.locksState() { // so that IsStateLocked is current when Replay returns
+		_ = m.steps.awaitSteps(e.OrderNum) // the entry has started even if the incarnation ends
+	}
+	return nil
+}
+
+// run runs or starts a turn, and reports whether the calling goroutine still dispatches.
+func (d *dispatcher) run(t *Turn) (dispatching bool) {
+	keyed := t.lock.Keys != nil
+	if keyed && t.method.slow.Load() {
+		go t.runDetached()
+		return true
+	}
+	d.inline.Store(t)
+	if keyed && d.armed.CompareAndSwap(false, true) { // a timer per turn would cost too much
+		time.AfterFunc(maxInlineTime, func() {
+			d.armed.Store(false)
+			d.detach(d.inline.Load())
+		})
+	}
+	defer func() {
+		if t.Unlock(); !dispatching && !d.detach(t) {
+			d.m.OnExecuted()
+		}
+	}()
+	t.Run()
+	return d.inline.CompareAndSwap(t, nil)
+}
+
+// detach leaves the dispatching goroutine to t, reports progress and starts another dispatcher. It
+// returns false if t does not run on that goroutine.
+func (d *dispatcher) detach(t *Turn) bool {
+	if t == nil || !d.inline.CompareAndSwap(t, nil) {
+		return false
+	}
+	d.flush()
+	d.m.Respawn()
+	return true
+}
+
+// runDetached runs a replayed turn on a goroutine of its own.
+func (t *Turn) runDetached() {
+	defer t.m.OnExecuted()
+	defer t.Unlock()
+	t.Run()
+}

@@ -1,0 +1,228 @@
+package executor
+
+import (
+	"context"
+	"errors"
+
+	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// EffectLog stores the results of side effects in the replicated log. It must be safe for
+// concurrent use. Its errors, except ErrPaused, mean that ctx or the primary's epoch has ended.
+type EffectLog interface {
+	// AwaitEffect waits until no failover can lose entry k and results can be ordered.
+	AwaitEffect(ctx context.Context, k orderstate.OrderNum) error
+	// OrderEffect appends a result to the log, unless ctx is done. It calls apply before it orders
+	// any other entry.
+	OrderEffect(ctx context.Context, result []byte, apply func(orderstate.OrderNum)) error
+	// EffectQuota returns the limit in bytes on the side effect results of the open turns.
+	EffectQuota() int
+	// Group returns the group's ID.
+	Group() uint64
+}
+
+// ErrPaused is returned by EffectLog.OrderEffect during a handover, which may still be aborted.
+var ErrPaused = errors.New("replica: ordering is paused for a handover")
+
+// SetEffectLog sets the log for side effect results. It must be called before the first turn.
+func (m *Machine) SetEffectLog(log EffectLog) { m.log = log }
+
+func (m *Machine) group() uint64 {
+	if m.log == nil {
+		return 0
+	}
+	return m.log.Group()
+}
+
+// leader is a period in which this replica performs the group's side effects.
+type leader struct {
+	ctx   context.Context
+	epoch uint64
+}
+
+// Lead makes the machine perform side effects until ctx is done, starting with those of the parked
+// turns. The machine must have executed all entries of earlier epochs. Lead does not block.
+func (m *Machine) Lead(ctx context.Context, epoch orderstate.Epoch) {
+	st := &m.steps
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	st.leader = &leader{ctx, uint64(epoch)}
+	for _, t := range st.sorted() {
+		if t.parking.parked {
+			t.startEffects(st.leader)
+		}
+	}
+}
+
+// startEffects performs each pending effect of a parked turn in a new goroutine, once per leader. l
+// may be nil. The caller must hold stepTable.mu.
+func (t *Turn) startEffects(l *leader) {
+	if l == nil || l.ctx.Err() != nil {
+		return
+	}
+	for _, p := range t.effects.pending {
+		if p.leader == l {
+			continue
+		}
+		a := attempt{t: t, p: p, info: p.info, first: t.effects.resultBytes == 0, task: t.currentTask()}
+		a.info.EpochCtx, a.info.Epoch = l.ctx, l.epoch
+		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch
+		ctx, cancel := context.WithCancel(l.ctx)
+		p.leader, p.cancel = l, cancel
+		go a.run(ctx)
+	}
+}
+
+// attempt is one primary's execution of a side effect.
+type attempt struct {
+	t     *Turn
+	p     *pendingEffect
+	info  turn.EffectInfo
+	first bool   // the turn has no result yet
+	task  string // the turn's task at the Guard
+}
+
+// run performs the effect and logs its result. If ctx ends first, the next primary repeats it.
+func (a attempt) run(ctx context.Context) {
+	m, p := a.t.m, a.p
+	if !p.Speculative && m.log.AwaitEffect(ctx, p.step) != nil {
+		return
+	}
+	m.steps.mu.Lock()
+	a.t.parking.performed = true
+	m.steps.mu.Unlock()
+	if a.task != "" {
+		m.guard.Resume(a.task)
+	}
+	quota := m.log.EffectQuota()
+	free := func() int { return quota - int(m.resultBytes.Load()) }
+	var result *pb.EffectResult
+	if free() <= 0 && !a.first && !a.info.Retry { // retries are exempt: they may have run already
+		result = failedResult(status.Error(codes.ResourceExhausted,
+			"understudy: side effect not performed: the results of this turn exceed the memory quota"))
+	} else {
+		result = a.perform(ctx)
+	}
+	result.Turn, result.EffectIndex = uint64(a.t.entry.OrderNum), uint64(p.number)
+	_, _ = m.orderResult(ctx, encodeResult(result, min(p.MaxBytes, max(free(), 64<<10))))
+}
+
+// perform calls the effect's function.
+func (a attempt) perform(ctx context.Context) *pb.EffectResult {
+	var result *pb.EffectResult
+	err := a.t.m.app.RunIsolated(ctx, a.p.Name, func() error {
+		if a.p.Do != nil {
+			result = resultToProto(a.p.Do(ctx, a.info))
+		} else {
+			result = openSession(ctx, a.p.Effect, a.info)
+		}
+		return nil
+	})
+	if err != nil { // the effect's goroutine may still write to result
+		return failedResult(status.Errorf(codes.Internal,
+			"understudy: function passed to %s panicked or called runtime.Goexit", a.p.Name))
+	}
+	return result
+}
+
+// orderResult appends an encoded EffectResult to the log and applies it. If the result names a
+// turn, it first waits until that turn is parked, because a backup must do the same.
+func (m *Machine) orderResult(ctx context.Context, encoded []byte) (orderstate.OrderNum, error) {
+	r := decodeResult(encoded) // so that the handler sees the same value as on the backups
+	for {
+		s, err := m.enterStep(ctx, &resuming)
+		if err != nil {
+			return 0, err
+		}
+		t := m.steps.claim(r.turn())
+		if err = errHandlerReturned; t != nil || r.turn() == 0 {
+			err = m.log.OrderEffect(ctx, encoded, func(k orderstate.OrderNum) {
+				s.orderNum = k
+				m.applyResult(t, s, r)
+			})
+		}
+		if err == nil {
+			return s.orderNum, nil
+		}
+		m.steps.unclaim(t)
+		m.leaveStep(&s)
+		if !errors.Is(err, ErrPaused) || m.log.AwaitEffect(ctx, 0) != nil {
+			return 0, err
+		}
+	}
+}
+
+// resuming is the name under which App.Executing reports a step that a result started.
+var resuming = "a handler after a side effect"
+
+func failedResult(err error) *pb.EffectResult { return resultToProto(turn.EffectResult{Err: err}) }
+
+func resultToProto(res turn.EffectResult) *pb.EffectResult {
+	p := &pb.EffectResult{Message: res.Message, Header: wire.MetadataToProto(res.Header),
+		Trailer: wire.MetadataToProto(res.Trailer), SessionEnded: res.SessionEnded, NotExecuted: res.NotExecuted}
+	if res.Err != nil {
+		var reply Reply
+		reply.setError(res.Err)
+		reply.sanitize("")
+		p.Message = nil
+		p.Status, _ = Marshal(reply.st) // validated by sanitize
+	}
+	return p
+}
+
+// encodeResult encodes a result for the log, or an error in its place if it exceeds maxBytes.
+func encodeResult(p *pb.EffectResult, maxBytes int) []byte {
+	b, err := Marshal(p)
+	switch size := len(p.Message) + len(p.Status); {
+	case err != nil:
+		err = status.Errorf(codes.Internal, "understudy: marshal side effect response metadata: %v", err)
+	case size > maxBytes:
+		err = status.Errorf(codes.ResourceExhausted,
+			"understudy: side effect result has %d bytes (limit %d)", size, maxBytes)
+	default:
+		return b
+	}
+	failed := failedResult(err)
+	failed.Turn, failed.EffectIndex, failed.SessionEnded = p.Turn, p.EffectIndex, p.SessionEnded
+	b, _ = Marshal(failed) // contains no strings
+	return b
+}
+
+// loggedResult is the message of an EffectResult entry.
+type loggedResult struct {
+	*pb.EffectResult
+	encoded []byte
+}
+
+// decodeResult is the inverse of encodeResult. A malformed result names no turn.
+func decodeResult(b []byte) loggedResult {
+	p := new(pb.EffectResult)
+	if proto.Unmarshal(b, p) != nil {
+		p.Reset()
+	}
+	return loggedResult{p, b}
+}
+
+func (r loggedResult) turn() orderstate.OrderNum { return orderstate.OrderNum(r.GetTurn()) }
+
+// value returns the result as the handler receives it.
+func (r loggedResult) value() turn.EffectResult {
+	res := turn.EffectResult{Message: r.GetMessage(), Header: wire.MetadataFromProto(r.GetHeader()),
+		Trailer: wire.MetadataFromProto(r.GetTrailer()), SessionEnded: r.GetSessionEnded(),
+		NotExecuted: r.GetNotExecuted()}
+	if len(r.GetStatus()) > 0 {
+		st := new(spb.Status)
+		if res.Err = proto.Unmarshal(r.GetStatus(), st); res.Err == nil {
+			res.Err = status.ErrorProto(st)
+		}
+	}
+	return res
+}

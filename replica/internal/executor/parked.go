@@ -1,0 +1,99 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+var errInterrupted = errors.New("a handler has continued without the result of a side effect")
+
+// saveParked adds the parked turns to h. No step may be running.
+func (m *Machine) saveParked(h *pb.History) error {
+	m.steps.mu.Lock()
+	defer m.steps.mu.Unlock()
+	if m.abandoned.Load() {
+		return errInterrupted
+	}
+	for _, t := range m.steps.sorted() {
+		if !t.parking.parked || t.scope != scopeKeys {
+			return errInterrupted
+		}
+		o := t.entry
+		p := &pb.ParkedTurn{OrderNum: uint64(o.OrderNum), FirstEpoch: uint64(o.First), Session: uint64(o.Session),
+			SeqNum: uint64(o.SeqNum), Time: o.Time, Digest: o.Digest, Timer: t.timer,
+			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests}
+		if t.body != nil {
+			p.Method, p.Request = t.body.Method, t.body.Payload
+		}
+		h.ParkedTurns, h.ParkedResults = append(h.ParkedTurns, p), append(h.ParkedResults, t.effects.results...)
+	}
+	return nil
+}
+
+// discardParked rolls back the parked turns. No step may be running.
+func (m *Machine) discardParked() error {
+	m.steps.interrupt(errStateReplaced, anyTurn)
+	return m.awaitTurns()
+}
+
+// restoreParked recreates the parked turns of a checkpoint. A stack cannot be transferred, so it
+// runs each handler again with the results that it had received. The handler reads the same rows as
+// before, because it has held their keys ever since.
+func (m *Machine) restoreParked(turns []*pb.ParkedTurn, results [][]byte) error {
+	byTurn := map[uint64][]loggedResult{}
+	for _, b := range results {
+		r := decodeResult(b)
+		byTurn[r.GetTurn()] = append(byTurn[r.GetTurn()], r)
+	}
+	for _, p := range turns {
+		t := m.turnFromProto(p)
+		t.useEffects().restored = byTurn[p.GetOrderNum()]
+		if err := t.rerun(p.GetEffectsDigest()); err != nil {
+			return fmt.Errorf("replica: resume %s at entry %d: %w", *t.name, p.GetOrderNum(), err)
+		}
+	}
+	return nil
+}
+
+func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
+	o := orderstate.OrderInfo{OrderNum: orderstate.OrderNum(p.GetOrderNum()), Time: p.GetTime(), Digest: p.GetDigest(),
+		First: orderstate.Epoch(p.GetFirstEpoch()), Session: orderstate.Session(p.GetSession()),
+		SeqNum: orderstate.SeqNum(p.GetSeqNum())}
+	if p.GetTimer() != nil {
+		t, o.Kind = m.NewTimerTurn(p.GetTimer()), orderstate.Timer
+	} else {
+		t = m.NewTurn(&orderstate.Message{MessageID: o.Message(), Body: &Body{p.GetMethod(), p.GetRequest()}})
+	}
+	t.entry, t.step.orderNum, t.fromLog, t.lock.Ordered = o, orderstate.OrderNum(p.GetStep()), true, true
+	return t
+}
+
+// rerun runs a turn from a checkpoint until it parks. It runs outside any step, so it commits
+// nothing and adds nothing to the digests.
+func (t *Turn) rerun(requests uint32) error {
+	st, k := &t.m.steps, t.entry.OrderNum
+	if t.scope != scopeKeys || t.step.orderNum > t.m.Executed() || k > t.step.orderNum ||
+		st.contains(func(other *Turn) bool { return other.entry.OrderNum == k || t.conflicts(other) }) {
+		return errors.New("the method or its keys do not match the checkpoint; check the service version")
+	}
+	if err := t.Lock(context.Background(), context.Background()); err != nil {
+		return err
+	}
+	st.begin(t)
+	go t.runDetached()
+	matches := false
+	err := st.await(func() bool {
+		settled := t.parking.parked || st.open[k] == nil
+		matches = settled && (t.skipped || t.parking.parked && t.effects.requests == requests)
+		return settled
+	})
+	if err == nil && !matches {
+		err = errors.New("the handler does not repeat the side effects that it had started; " +
+			"check that it is deterministic, and the service version")
+	}
+	return err
+}

@@ -1,0 +1,181 @@
+package executor
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// primaryOnlyTimeout limits a primary-only handler whose caller's deadline is absent or unknown.
+const primaryOnlyTimeout = 10 * time.Second
+
+// runPrimaryOnly treats the whole handler as one side effect, whose result holds the writes, the
+// timers and the reply. Every replica commits that result. A new primary that finds none runs the
+// handler again.
+func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
+	var response atomic.Pointer[any] // for the server's interceptors
+	effect := &turn.Effect{Name: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true,
+		Do: func(ctx context.Context, info turn.EffectInfo) (res turn.EffectResult) {
+			run := &primaryRun{t: t, info: info, caller: caller, call: call}
+			if res.Message, res.Err = run.execute(ctx); res.Err == nil {
+				response.Store(&run.value)
+			}
+			return res
+		}}
+	logged, err := t.perform(context.Background(), &t.env, effect, turn.EffectInfo{})
+	if v := response.Load(); v != nil {
+		t.value = *v
+	}
+	if err == nil {
+		err = t.applyHandlerResult(logged.value())
+	}
+	t.fail(err)
+}
+
+func (t *Turn) applyHandlerResult(res turn.EffectResult) error {
+	if res.Err != nil {
+		return res.Err
+	}
+	var result pb.HandlerResult
+	if err := proto.Unmarshal(res.Message, &result); err != nil {
+		return status.Errorf(codes.Internal, "understudy: malformed result of %s: %v", *t.name, err)
+	}
+	reply, err := replyFromProto(result.GetReply())
+	if err != nil {
+		return err
+	}
+	*t.reply, t.scheduled = *reply, result.GetTimers()
+	t.commit(result.GetWrites())
+	return nil
+}
+
+// primaryRun is one execution of a primary-only handler. It implements turn.Effects for any number
+// of goroutines. It can outlive its turn, of which it therefore reads only constant fields.
+type primaryRun struct {
+	t      *Turn
+	info   turn.EffectInfo
+	caller metadata.MD
+	call   handlerCall
+
+	ctx     context.Context
+	env     turn.Turn
+	reply   Reply
+	value   any
+	spawned sync.WaitGroup
+
+	mu       sync.Mutex // guards the fields below
+	timers   []*pb.Timer
+	panicked error // in a function passed to understudy.Go
+}
+
+// execute runs the handler and returns the encoded HandlerResult. At the deadline it abandons the
+// handler, so that the keys become free.
+func (r *primaryRun) execute(ctx context.Context) ([]byte, error) {
+	t, app := r.t, r.t.m.app
+	deadline := time.Now().Add(primaryOnlyTimeout)
+	if t.live != nil && r.info.Retry { // the first run may have modified the decoded request
+		r.call = &replayedCall{t.method, t.live.Message}
+	} else if t.live != nil {
+		if d, ok := t.rpc.Deadline(); ok {
+			deadline = d
+		}
+	}
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+	r.env.Init(t.method.Name, t.entry, t.m.secret)
+	r.ctx, r.env.Effects, r.env.Tx = ctx, r, app.tables.Begin(t.lock.Keys)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		defer r.spawned.Wait()
+		r.value = app.call(WithCaller(r.env.ReadContext(ctx), r.caller), &r.env, &r.reply, r.call)
+	}()
+	select {
+	case <-done:
+		return r.encode()
+	case <-ctx.Done():
+		return nil, status.Errorf(codes.DeadlineExceeded,
+			"understudy: %s exceeded its deadline; its writes were discarded", t.method.Name)
+	}
+}
+
+func (r *primaryRun) encode() (_ []byte, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.panicked != nil {
+		return nil, r.panicked
+	}
+	result := new(pb.HandlerResult)
+	if r.reply.st == nil {
+		result.Writes, result.Timers = r.env.Tx.TakeWrites(), r.timers
+	}
+	if err := r.env.Tx.Err(); err != nil {
+		return nil, err
+	}
+	if result.Reply, err = replyToProto(orderstate.MessageID{}, &r.reply); err != nil {
+		return nil, err
+	}
+	return Marshal(result)
+}
+
+// Perform implements turn.Effects. It does not log the result. It waits until the request is
+// stable, because the idempotency key would change if a failover lost the entry.
+func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) (res turn.EffectResult, err error) {
+	if e.Target != "" { // a second run could send another request and get the first run's reply
+		return res, status.Errorf(codes.FailedPrecondition,
+			"understudy: primary-only method %s cannot make a writing call to group %s; "+
+				"use understudy.Schedule to make it from another method", env.Method(), e.Target)
+	}
+	if err := env.Tx.Err(); err != nil {
+		return res, err
+	}
+	if err := r.t.m.log.AwaitEffect(r.ctx, r.t.entry.OrderNum); err != nil {
+		return res, err
+	}
+	info := r.info
+	info.ID, _ = env.NextEffect(r.t.m.group())
+	return e.Do(r.ctx, info), nil
+}
+
+// InCoroutine implements turn.Effects. Every goroutine may perform side effects.
+func (*primaryRun) InCoroutine() bool { return true }
+
+// Spawn implements turn.Effects with an ordinary goroutine.
+func (r *primaryRun) Spawn(env *turn.Turn, f func()) (wait func()) {
+	done := make(chan struct{})
+	r.spawned.Go(func() {
+		var err error
+		defer close(done)
+		defer func() {
+			r.mu.Lock()
+			defer r.mu.Unlock()
+			if err != nil {
+				r.panicked = err
+			}
+		}()
+		r.t.m.app.protect(env, &err, f)
+	})
+	return func() { <-done }
+}
+
+// Schedule implements turn.Effects.
+func (r *primaryRun) Schedule(_ *turn.Turn, at int64, method string, message []byte) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	timer, err := r.t.newTimer(r.timers, at, method, message)
+	if err == nil {
+		r.timers = append(r.timers, timer)
+	}
+	return err
+}

@@ -1,0 +1,366 @@
+package executor
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
+)
+
+// Turn is the execution of a request, a timer or a control entry. Its owner calls Lock, Enter,
+// Begin, Run and Unlock in that order, and may skip to Unlock before Begin. A Turn is not safe for
+// concurrent use.
+type Turn struct {
+	m            *Machine
+	entry        orderstate.OrderInfo
+	answeredUpTo orderstate.SeqNum
+	body         *Body     // nil unless the entry is a request
+	timer        *pb.Timer // nil unless the entry fires a timer that this replica has
+	method       *Method   // nil for control entries, later stream messages and unknown methods
+	name         *string   // of the method, for diagnostics; never nil
+	invalid      error     // why the request has no valid keys
+	fromLog      bool      // another primary ordered the entry
+
+	scope scope
+	lock  locks.Request
+	held  heldLocks
+
+	env       turn.Turn       // what a unary handler sees
+	live      *Invocation     // the decoded request, at the primary that received it
+	rpc       context.Context // of live; supplies the deadline of a primary-only handler
+	reply     *Reply
+	value     any         // the response message
+	scheduled []*pb.Timer // timers that will commit with the writes
+	timersSet int         // number of timers committed
+	tasks     []string    // recorded by the Guard
+	skipped   bool        // the Guard skipped a task
+
+	step    step          // the running step, or the last one while the turn is parked
+	began   time.Duration // when the step began to run
+	out     *stepOutput   // accumulates the step's digest
+	ownOut  stepOutput    // storage for out, unless the turn uses that of the streams
+	effects *turnEffects  // nil until the turn starts a side effect
+	parking parking
+
+	scheduler atomic.Pointer[scheduler] // nil in a keyed turn without coroutines
+	spawned   []*coroutine              // started by a unary handler
+	panicked  error                     // set if one of them panicked
+}
+
+// scope is what a turn locks.
+type scope uint8
+
+const (
+	scopeNone  scope = iota // the turn runs no user code
+	scopeKeys               // rows of the tables; all rows if there are no keys
+	scopeState              // a state that the service manages itself, and the streams
+)
+
+// heldLocks records what Unlock must release.
+type heldLocks struct{ keys, slot, state bool }
+
+// MaxOpenTurns limits the turns that a primary lets run or wait for side effects at the same time.
+const MaxOpenTurns = 1000
+
+var noMethod string
+
+func (m *Machine) newTurn(s scope) *Turn {
+	t := &Turn{m: m, scope: s, name: &noMethod}
+	t.out = &t.ownOut
+	return t
+}
+
+// NewTurn returns the turn for a request or a stream message.
+func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
+	t := m.newTurn(scopeState)
+	t.body, t.answeredUpTo, t.lock.Session = request.Body.(*Body), request.AnsweredUpTo, uint64(request.Session)
+	if t.name = &t.body.Method; t.body.Method != "" {
+		t.bind(m.app.methods[t.body.Method], t.body.Payload)
+	}
+	return t
+}
+
+// NewTimerTurn returns the turn that fires a timer.
+func (m *Machine) NewTimerTurn(timer *pb.Timer) *Turn {
+	t := m.newTurn(scopeNone)
+	if t.timer = timer; timer != nil {
+		t.scope, t.name, t.lock.Session = scopeState, &timer.Method, timer.GetSession()
+		t.bind(m.app.methods[timer.GetMethod()], timer.GetMessage())
+	}
+	return t
+}
+
+// NewControlTurn returns the turn for an entry that opens or expires a session, aborts a stream or
+// is a checkpoint barrier. It locks nothing unless the entry can resume streaming handlers.
+func (m *Machine) NewControlTurn(kind orderstate.Kind) *Turn {
+	if kind == orderstate.Open || kind == orderstate.Expire && m.app.HasTables() {
+		return m.newTurn(scopeNone)
+	}
+	return m.newTurn(scopeState)
+}
+
+// bind sets the turn's method, and takes its keys from the request.
+func (t *Turn) bind(method *Method, payload []byte) {
+	if t.method = method; method == nil || method.ReadOnly && !method.IsStreaming() {
+		t.scope = scopeNone
+		return
+	}
+	t.name, t.lock.Method = &method.Name, method.Name
+	if !t.m.app.HasTables() || method.IsStreaming() {
+		return
+	}
+	if _, message, err := wire.SplitMetadata(payload); err == nil {
+		payload = message
+	}
+	t.scope = scopeKeys
+	if t.lock.Keys, t.invalid = method.Keys(payload); t.invalid != nil {
+		t.scope = scopeNone
+	}
+}
+
+// Keys returns the turn's sorted keys, or nil if it has none.
+func (t *Turn) Keys() []string { return t.lock.Keys }
+
+// Check returns the status with which the primary must reject the request instead of ordering it.
+func (t *Turn) Check() error {
+	if t.scope == scopeKeys && t.method.schedules.Load() {
+		return t.m.timers.checkQuota(t.lock.Session, 0)
+	}
+	return t.invalid
+}
+
+// conflicts reports whether the two turns cannot be open at the same time.
+func (t *Turn) conflicts(other *Turn) bool {
+	a, b := t.lock.Keys, other.lock.Keys
+	return t.scope != scopeNone && other.scope != scopeNone &&
+		(a == nil || b == nil || slices.ContainsFunc(a, func(key string) bool { return slices.Contains(b, key) }))
+}
+
+// Lock waits for all of the turn's keys, or until ctx or epoch is done. A primary must pass the
+// context of its epoch: after a handover, its waiters would block the entries of the successor.
+func (t *Turn) Lock(ctx, epoch context.Context) error {
+	if t.scope == scopeNone {
+		return nil
+	}
+	if !t.tryLock() {
+		if err := t.awaitLock(ctx, epoch); err != nil {
+			return err
+		}
+	}
+	if t.scope != scopeState {
+		return nil
+	}
+	err := t.m.app.turns.acquire(ctx) // waits for readers and checkpoints
+	t.held.state = err == nil
+	return err
+}
+
+// tryLock takes the keys and one of the MaxOpenTurns slots, as far as they are free. An entry that
+// is already in the log proceeds without a slot.
+func (t *Turn) tryLock() bool {
+	t.held.keys = t.held.keys || t.m.app.locks.TryAcquire(&t.lock)
+	if t.held.keys && t.scope == scopeKeys && !t.held.slot {
+		select {
+		case t.m.slots <- struct{}{}:
+			t.held.slot = true
+		default:
+			return t.fromLog
+		}
+	}
+	return t.held.keys
+}
+
+func (t *Turn) awaitLock(ctx, epoch context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(epoch, cancel)()
+	if !t.held.keys {
+		if err := t.m.app.locks.Acquire(ctx, &t.lock); err != nil {
+			return err
+		}
+		t.held.keys = true
+	}
+	if t.tryLock() {
+		return nil
+	}
+	select {
+	case t.m.slots <- struct{}{}:
+		t.held.slot = true
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// Inner returns a control turn that runs under the locks of t. Its owner must not call Lock.
+func (t *Turn) Inner() *Turn { return t.m.newTurn(t.scope) }
+
+// Enter waits until no checkpoint is being captured, and prevents one until the first step ends.
+func (t *Turn) Enter(ctx context.Context) (err error) {
+	t.step, err = t.m.enterStep(ctx, t.name)
+	return err
+}
+
+// Begin assigns the turn its log entry. Calls must be made in log order. It runs no user code and
+// does not block.
+func (t *Turn) Begin(o orderstate.OrderInfo) {
+	t.entry, t.step.orderNum, t.step.replayed = o, o.OrderNum, t.fromLog
+	t.m.steps.begin(t)
+	if o.Kind != orderstate.Request {
+		t.m.replies.applyControl(o)
+	}
+	if t.timer != nil {
+		t.m.timers.remove(t.timer)
+	}
+}
+
+// Unlock releases whatever the turn holds.
+func (t *Turn) Unlock() {
+	t.m.leaveStep(&t.step)
+	if t.held.state {
+		t.m.app.turns.release()
+	}
+	if t.held.slot {
+		<-t.m.slots
+	}
+	if t.held.keys {
+		t.m.app.locks.Release(&t.lock)
+	}
+	t.held = heldLocks{}
+}
+
+// Invoke is like Run for a unary request that is already decoded. It fills in reply, and returns
+// the handler's response, or nil on error.
+func (t *Turn) Invoke(rpc context.Context, i *Invocation, reply *Reply) (value any) {
+	t.rpc, t.live, t.reply = rpc, i, reply
+	t.Run()
+	return t.value
+}
+
+// Run executes the turn to its end and logs the reply. If user code calls runtime.Goexit, the turn
+// still ends but Run does not return.
+func (t *Turn) Run() {
+	t.began = t.m.app.clock()
+	if ss := t.m.streams; t.scope == scopeState {
+		ss.current, t.out = t, &ss.out
+		t.scheduler.Store(&ss.scheduler)
+	}
+	defer t.finish()
+	switch {
+	case t.entry.Kind == orderstate.Timer:
+		t.runTimer()
+	case t.body == nil:
+		t.runControl()
+	case t.body.Method == "" || t.method != nil && t.method.IsStreaming():
+		t.runInput()
+	default:
+		t.runRequest()
+	}
+}
+
+// errReadNotLogged is the logged reply of an ordered read. A caller receives it only if an
+// interceptor returns while the handler is still running.
+var errReadNotLogged = status.Error(codes.Unavailable, "understudy: the read-only call was interrupted; retry it")
+
+func (t *Turn) runRequest() {
+	if t.reply == nil {
+		t.reply = new(Reply)
+	}
+	switch {
+	case t.fromLog && !t.admitCall(t.body.Method):
+		t.reply.setError(errSkipped)
+		t.out.aborted = true
+	case t.method == nil: // the primary runs a different version of the service
+		t.m.app.log.Error("log entry calls an unknown method; check the service version", "method",
+			t.body.Method, "order_num", t.entry.OrderNum)
+		t.out.defect = "this release does not have the method"
+		t.reply.setError(status.Error(codes.Unimplemented, "unknown method "+t.body.Method))
+	case t.invalid != nil:
+		t.reply.setError(t.invalid)
+	case t.method.ReadOnly: // the primary runs the handler separately, as for any other read
+		t.reply.setError(errReadNotLogged)
+		t.out.aborted = true
+	case t.live != nil:
+		t.runUnary(t.live.Caller, t.live)
+	default:
+		caller, message, err := wire.SplitMetadata(t.body.Payload)
+		if err != nil { // the primary rejects such requests
+			message = t.body.Payload
+		}
+		t.runUnary(caller, &replayedCall{t.method, message})
+	}
+}
+
+func (t *Turn) runTimer() {
+	if t.scope == scopeNone || t.method.IsStreaming() {
+		t.m.app.log.Error("timer calls an unknown method; check the service version", "method", *t.name,
+			"order_num", t.entry.OrderNum)
+		t.out.addEffect(1) // force a digest mismatch
+		t.out.defect = "this replica does not have the timer or its method"
+		return
+	}
+	if !t.admitTimer() {
+		return
+	}
+	t.reply = new(Reply)
+	t.runUnary(nil, &replayedCall{t.method, t.timer.GetMessage()})
+	if err := t.reply.Err(); err != nil {
+		t.m.app.log.Warn("timer call failed", "method", t.method.Name, "err", err)
+	}
+}
+
+// runInput passes a message to its stream, and runs the handlers until they block.
+func (t *Turn) runInput() {
+	ss := t.m.streams
+	t.reply = t.body.streamReply(t.entry.OrderNum)
+	ss.position.Reset(t.entry, t.m.secret)
+	if st := ss.deliver(t.method, t.entry, t.body.Payload); st != nil { // runs no user code yet
+		t.out.method = st.method()
+		if t.fromLog && !t.admitCall(st.Method.Name) {
+			t.skipInput(st)
+		}
+	}
+	ss.runHandlers()
+}
+
+// runControl runs the streaming handlers that a control entry aborts.
+func (t *Turn) runControl() {
+	if t.scope == scopeState {
+		t.out.aborted = true
+		t.m.streams.applyControl(t.entry, t.m.secret)
+		t.m.streams.runHandlers()
+		t.out.method = t.m.app.turns.method.Load()
+	}
+}
+
+// finish logs the reply and ends the turn's last step.
+func (t *Turn) finish() {
+	m := t.m
+	t.leaveTasks()
+	if t.reply != nil && t.reply.OrderNum == 0 {
+		t.reply.OrderNum = t.step.orderNum
+	}
+	if t.out.addReply(t.reply); t.body != nil {
+		m.replies.log(t.entry.Message(), t.answeredUpTo, t.reply)
+	}
+	if t.scope == scopeState {
+		m.streams.current = m.streams.idle
+		m.markVisible(t.step.orderNum)
+	}
+	t.releaseResults()
+	m.steps.finish(t, t.summarize(false))
+	m.leaveStep(&t.step)
+	if t.entry.Kind == orderstate.Barrier && m.app.steps.acquire(context.Background()) == nil {
+		defer m.app.steps.release()
+		m.streams.notifyBarrier()
+	}
+}

@@ -1,0 +1,175 @@
+package executor
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+)
+
+// Invocation is a unary call as it leaves the server's interceptor chain.
+type Invocation struct {
+	Method  *Method
+	Caller  metadata.MD // the incoming metadata that is visible to the handler
+	Req     any
+	Handler grpc.UnaryHandler
+	Message []byte // the encoded request
+}
+
+func (i *Invocation) run(ctx context.Context) (any, error) {
+	return i.Method.interceptor(ctx, i.Req, &i.Method.info, i.Handler)
+}
+
+// replayedCall invokes a handler with a request from the log.
+type replayedCall struct {
+	method  *Method
+	payload []byte
+}
+
+func (r *replayedCall) run(ctx context.Context) (any, error) {
+	return r.method.Invoke(ctx, r.payload, r.method.interceptor)
+}
+
+// WithCaller attaches caller to ctx as incoming metadata.
+func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
+	if len(caller) == 0 {
+		return ctx
+	}
+	if md, ok := metadata.FromIncomingContext(ctx); ok { // a read-only handler also sees the RPC's
+		maps.Copy(md, caller)
+		caller = md
+	}
+	return metadata.NewIncomingContext(ctx, caller)
+}
+
+// runUnary runs a unary handler, its coroutines, and the streaming handlers that it unblocks.
+func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
+	app, env := t.m.app, &t.env
+	env.Init(t.method.Name, t.entry, t.m.secret)
+	env.Effects = unaryEffects{t}
+	switch {
+	case t.method.PrimaryOnly:
+		t.runPrimaryOnly(caller, call)
+		return
+	case t.scope == scopeState:
+		app.turns.setExecuting(t.name)
+		defer t.m.streams.runWaiters(env)
+	default:
+		env.Tx = app.tables.Begin(t.lock.Keys)
+	}
+	defer t.endHandler()
+	t.value = app.call(WithCaller(env.Context(), caller), env, t.reply, call)
+	if msg, ok := t.value.(proto.Message); ok {
+		t.reply.canonical = wire.Canonical(msg, t.reply.Payload)
+	}
+}
+
+// endHandler waits for the coroutines of a handler that has returned, and commits its writes.
+func (t *Turn) endHandler() {
+	t.fail(t.awaitSpawned())
+	t.env.End()
+	t.reply.OrderNum = t.step.orderNum // the reply also depends on the effect results
+	if tx := t.env.Tx; tx != nil {
+		t.fail(tx.Err())
+		t.commit(tx.TakeWrites())
+	}
+}
+
+// fail replaces the reply with err, unless err is nil.
+func (t *Turn) fail(err error) {
+	if err != nil {
+		t.reply.setError(err)
+		t.value = nil
+	}
+}
+
+// commit applies the turn's writes and timers, or drops them if the call has failed.
+func (t *Turn) commit(writes store.Writes) {
+	if t.effects != nil {
+		t.fail(t.effects.interrupted) // even if the handler ignored the error
+	}
+	if t.reply.st != nil || !t.step.running {
+		return
+	}
+	if len(writes) > 0 {
+		t.m.markVisible(t.step.orderNum) // first, so that a read that sees the writes depends on the step
+		if err := t.m.app.tables.Apply(writes); err != nil {
+			t.out.defect = "this replica cannot apply the writes"
+			t.fail(status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err))
+			return
+		}
+		t.out.addWrites(writes)
+	}
+	for _, timer := range t.scheduled {
+		t.commitTimer(timer)
+	}
+}
+
+// unaryEffects is the turn.Effects of a unary handler, and the owner of its coroutines.
+type unaryEffects struct{ t *Turn }
+
+func (u unaryEffects) method() *string { return u.t.name }
+func (unaryEffects) isAborted() bool   { return false }
+
+// Perform implements turn.Effects.
+func (u unaryEffects) Perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (turn.EffectResult, error) {
+	if env.Tx != nil && env.Tx.Err() != nil { // the call will be rolled back
+		return turn.EffectResult{}, env.Tx.Err()
+	}
+	return u.t.performEffect(ctx, env, e)
+}
+
+// Schedule implements turn.Effects.
+func (u unaryEffects) Schedule(_ *turn.Turn, at int64, method string, message []byte) error {
+	return u.t.schedule(at, method, message)
+}
+
+// InCoroutine implements turn.Effects.
+func (u unaryEffects) InCoroutine() bool {
+	s := u.t.scheduler.Load()
+	return s != nil && s.running.Load() != nil
+}
+
+// Spawn implements turn.Effects.
+func (u unaryEffects) Spawn(env *turn.Turn, f func()) (wait func()) {
+	t, s := u.t, u.t.coroutines()
+	c := s.spawn(u, func() { t.m.app.protect(env, &t.panicked, f) }, func(bool) {})
+	t.spawned = append(t.spawned, c)
+	isDone := func() bool { return c.done }
+	return func() {
+		if by := s.running.Load(); by != nil {
+			s.await(by, isDone, true)
+			return
+		}
+		t.runUntil(context.Background(), u, isDone)
+	}
+}
+
+// coroutines returns the turn's scheduler. Turns that can overlap each have their own.
+func (t *Turn) coroutines() *scheduler {
+	s := t.scheduler.Load()
+	if s == nil {
+		s = &scheduler{turns: new(sequencer), afterLateExit: func() {}}
+		t.scheduler.Store(s)
+	}
+	return s
+}
+
+// awaitSpawned runs a unary handler's coroutines to completion, and fails if one panicked.
+func (t *Turn) awaitSpawned() error {
+	if len(t.spawned) > 0 {
+		t.runUntil(context.Background(), unaryEffects{t}, func() bool {
+			return !slices.ContainsFunc(t.spawned, func(c *coroutine) bool { return !c.done })
+		})
+	}
+	return t.panicked
+}
