@@ -4,7 +4,7 @@ SHELL := bash
 MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
-export PUBLIC_MODULES := . journal/disk understudyotel cmd/understudyctl
+export PUBLIC_MODULES := . journal/disk understudyotel cmd/understudyctl cmd/understudyvet
 # test/conformance is omitted because it only builds during make conformance.
 MODULES := $(PUBLIC_MODULES) examples test bench tools
 
@@ -37,7 +37,7 @@ CHAOSFLAGS ?=
 LINTED     ?= $(MODULES)
 
 .PHONY: help test test-slow check race faults simulate explore mutants chaos soak monitoring flips conformance \
-	lint breaking generate check-generated api release check-install fuzz fuzz-keep \
+	lint vet-examples breaking generate check-generated api release check-install fuzz fuzz-keep \
 	bench bench-compare bench-quick bench-streams bench-revisions bench-peers bench-passive bench-nested \
 	bench-disks bench-scale bench-failover bench-joins
 
@@ -51,6 +51,7 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	@cd journal/disk && $(GOTEST) $(RACE) ./...
 	@cd understudyotel && $(GOTEST) $(RACE) -count=1 ./...
 	@cd cmd/understudyctl && $(GOTEST) $(RACE) ./...
+	@cd cmd/understudyvet && $(GOTEST) ./...
 	@cd test && $(GOTEST) $(RACE) -count=1 -run '$(FAILOVER_TEST)' ./e2e
 
 # e2e and chaos have real-time deadlines, so they do not run alongside the CPU-bound suites.
@@ -127,6 +128,11 @@ lint: ## run gofmt, go vet, staticcheck, buf lint and buf breaking; LINTED selec
 	done
 	@$(BUF) lint
 	@$(MAKE) breaking
+
+vet-examples: ## check that understudyvet reports nothing in the examples
+	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
+	go -C cmd/understudyvet build -o "$$dir/understudyvet" .; \
+	go -C examples vet -vettool="$$dir/understudyvet" ./...
 
 breaking: ## check proto/ for wire incompatibilities; BREAKING_AGAINST=<commit> sets the baseline
 	@tools/breaking.sh $(BUF)

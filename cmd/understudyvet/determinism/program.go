@@ -1,0 +1,174 @@
+package determinism
+
+import (
+	"encoding/json"
+	"go/types"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// program is the part of a package and its dependencies that matters to the analysis. It is a call
+// graph and not a summary per function, because the implementations of an interface are known only
+// in the package that links them.
+type program struct {
+	Nodes      map[string]node      // by nameOf
+	Types      map[string]methodSet // concrete types
+	Interfaces map[string][]string  // the signatures of each interface's methods
+	Services   map[string]service   // by server interface, and by descriptor variable
+	Exempt     map[string]bool      // read-only and primary-only methods, and primary-only services
+	Replicated bool                 // the program imports package replica
+}
+
+// methodSet maps signatures to the names of nodes.
+type methodSet map[string]string
+
+// node is a function, a variable that may hold one, or a method of an interface.
+type node struct {
+	Hazards              []hazard `json:",omitempty"`
+	Uses                 []string `json:",omitempty"`
+	Interface, Signature string   `json:",omitempty"`
+}
+
+// hazard is one nondeterministic operation.
+type hazard struct {
+	Kind           kind
+	What, Position string
+}
+
+func newProgram() *program {
+	return &program{Nodes: map[string]node{}, Types: map[string]methodSet{}, Interfaces: map[string][]string{},
+		Services: map[string]service{}, Exempt: map[string]bool{}}
+}
+
+// AFact implements analysis.Fact.
+func (*program) AFact() {}
+
+// GobEncode uses JSON, which sorts maps, because the encoding of a fact must be deterministic.
+func (p *program) GobEncode() ([]byte, error) { return json.Marshal(p) }
+
+// GobDecode implements gob.GobDecoder.
+func (p *program) GobDecode(b []byte) error { return json.Unmarshal(b, p) }
+
+func (p *program) merge(dep *program) {
+	for name, n := range dep.Nodes {
+		p.extend(name, n)
+	}
+	maps.Copy(p.Types, dep.Types)
+	maps.Copy(p.Interfaces, dep.Interfaces)
+	maps.Copy(p.Services, dep.Services)
+	maps.Copy(p.Exempt, dep.Exempt)
+	p.Replicated = p.Replicated || dep.Replicated
+}
+
+// extend adds to a node. Several packages may assign to the same variable.
+func (p *program) extend(name string, more node) {
+	if n, ok := p.Nodes[name]; ok {
+		more.Hazards, more.Uses = union(n.Hazards, more.Hazards), union(n.Uses, more.Uses)
+	}
+	p.Nodes[name] = more
+}
+
+func union[T comparable](a, b []T) []T {
+	for _, v := range b {
+		if !slices.Contains(a, v) {
+			a = append(slices.Clip(a), v)
+		}
+	}
+	return a
+}
+
+// addType records the methods of a named type.
+func (p *program) addType(t *types.Named) {
+	name := t.String()
+	if i, ok := t.Underlying().(*types.Interface); ok {
+		for m := range i.Methods() {
+			p.Interfaces[name] = append(p.Interfaces[name], signatureOf(m))
+		}
+		for m := range i.ExplicitMethods() {
+			p.Nodes[nameOf(m)] = node{Interface: name, Signature: signatureOf(m)}
+		}
+		return
+	}
+	p.Types[name] = methodSet{}
+	for m := range types.NewMethodSet(types.NewPointer(t)).Methods() {
+		p.Types[name][signatureOf(m.Obj().(*types.Func))] = nameOf(m.Obj())
+	}
+}
+
+// signatureOf approximates a method's signature by its name and arity. Type names would differ
+// between an interface and an implementation that uses aliases or type parameters.
+func signatureOf(m *types.Func) string {
+	s := m.Signature()
+	return m.Name() + strings.Repeat("<", s.Params().Len()) + strings.Repeat(">", s.Results().Len())
+}
+
+// prune removes the functions and types that cannot lead to a hazard, to keep facts small.
+func (p *program) prune() {
+	users, keep := map[string][]string{}, map[string]bool{}
+	var queue []string
+	for name, n := range p.Nodes {
+		for _, used := range n.Uses {
+			users[used] = append(users[used], name)
+		}
+		if len(n.Hazards) > 0 || n.Interface != "" || strings.HasPrefix(name, "field ") {
+			queue = append(queue, name)
+		}
+	}
+	for ; len(queue) > 0; queue = queue[1:] {
+		if name := queue[0]; !keep[name] {
+			keep[name], queue = true, append(queue, users[name]...)
+		}
+	}
+	isDropped := func(name string) bool { return !keep[name] }
+	for name, n := range p.Nodes {
+		n.Uses = slices.DeleteFunc(slices.Clone(n.Uses), isDropped)
+		if p.Nodes[name] = n; !keep[name] {
+			delete(p.Nodes, name)
+		}
+	}
+	maps.DeleteFunc(p.Types, func(_ string, methods methodSet) bool {
+		return len(slices.DeleteFunc(slices.Collect(maps.Values(methods)), isDropped)) == 0
+	})
+}
+
+// successors returns the nodes that n uses, or the implementations of an interface's method.
+func (p *program) successors(n node) []string {
+	if n.Interface == "" {
+		return n.Uses
+	}
+	var found []string
+	for _, methods := range p.Types {
+		if !slices.ContainsFunc(p.Interfaces[n.Interface], func(s string) bool { return methods[s] == "" }) {
+			found = append(found, methods[n.Signature])
+		}
+	}
+	slices.Sort(found)
+	return found
+}
+
+// directories matches the part of an import path that precedes the package's name.
+var directories = regexp.MustCompile(`[\w.~-]+/`)
+
+// walk visits the hazards that root reaches through nodes not yet visited, by their shortest paths.
+func (p *program) walk(root string, visited map[string]bool, visit func(h hazard, path []string)) {
+	type step struct {
+		name string
+		from []string
+	}
+	for queue := []step{{name: root}}; len(queue) > 0; queue = queue[1:] {
+		at := queue[0]
+		if visited[at.name] {
+			continue
+		}
+		visited[at.name] = true
+		path := append(slices.Clip(at.from), directories.ReplaceAllString(at.name, ""))
+		for _, h := range p.Nodes[at.name].Hazards {
+			visit(h, path)
+		}
+		for _, next := range p.successors(p.Nodes[at.name]) {
+			queue = append(queue, step{next, path})
+		}
+	}
+}

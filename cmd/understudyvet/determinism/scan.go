@@ -1,0 +1,269 @@
+package determinism
+
+import (
+	"go/ast"
+	"go/token"
+	"go/types"
+	"slices"
+	"strings"
+
+	"golang.org/x/tools/go/analysis"
+	"golang.org/x/tools/go/types/typeutil"
+)
+
+const ignoreDirective = "//understudy:ignore"
+
+// scanner adds one package to a program.
+type scanner struct {
+	*analysis.Pass
+	program       *program
+	local         map[string]token.Pos // the package's hazards, by hazard.Position
+	registrations []*ast.CallExpr
+	ignored       map[int]bool // lines of the current file
+	decl          ast.Decl     // the current declaration
+}
+
+func (s *scanner) scanPackage() {
+	for _, file := range s.Files {
+		if isTest(s.Pass, file) {
+			continue
+		}
+		s.readDirectives(file)
+		generated := ast.IsGenerated(file)
+		for _, s.decl = range file.Decls {
+			ast.Inspect(s.decl, func(n ast.Node) bool {
+				if n == nil || s.isIgnored(n) {
+					return false
+				}
+				if call, ok := n.(*ast.CallExpr); ok && !generated {
+					if registered, _ := s.program.registeredService(s.Pass, call); registered.Name != "" {
+						s.registrations = append(s.registrations, call)
+					}
+				}
+				s.define(n)
+				return true
+			})
+		}
+	}
+}
+
+// readDirectives finds the ignored lines. A directive without code before it covers the line that
+// follows its comment.
+func (s *scanner) readDirectives(file *ast.File) {
+	s.ignored = map[int]bool{}
+	for _, group := range file.Comments {
+		for _, c := range group.List {
+			precedes := func(n ast.Node) bool { return n.Pos() < c.Pos() && s.line(n.Pos()) == s.line(c.Pos()) }
+			switch reason, ok := strings.CutPrefix(c.Text, ignoreDirective); {
+			case !ok:
+			case strings.TrimSpace(reason) == "":
+				s.Reportf(c.Pos(), "%s needs a reason", ignoreDirective)
+			case contains(file, precedes):
+				s.ignored[s.line(c.Pos())] = true
+			default:
+				s.ignored[s.line(group.End())+1] = true
+			}
+		}
+	}
+}
+
+func (s *scanner) line(pos token.Pos) int    { return s.Fset.Position(pos).Line }
+func (s *scanner) isIgnored(n ast.Node) bool { return len(s.ignored) > 0 && s.ignored[s.line(n.Pos())] }
+
+// define records the function, type or variable that n declares or assigns.
+func (s *scanner) define(n ast.Node) {
+	switch n := n.(type) {
+	case *ast.FuncDecl:
+		if n.Body != nil {
+			s.scan(nameOf(s.TypesInfo.Defs[n.Name]), n.Body)
+		}
+	case *ast.TypeSpec:
+		if t, ok := s.TypesInfo.TypeOf(n.Name).(*types.Named); ok {
+			s.program.addType(t)
+		}
+	case *ast.Field:
+		for _, name := range n.Names { // another package may assign a hook
+			if obj := s.TypesInfo.Defs[name]; isHook(obj) {
+				s.program.extend(nameOf(obj), node{})
+			}
+		}
+	case *ast.ValueSpec:
+		for i, value := range n.Values {
+			if name := nameOf(s.TypesInfo.Defs[n.Names[i]]); name != "" {
+				s.scan(name, value)
+			}
+		}
+	case *ast.KeyValueExpr:
+		s.assign(n.Key, n.Value)
+	case *ast.AssignStmt:
+		for i, value := range n.Rhs {
+			s.assign(n.Lhs[i], value)
+		}
+	}
+}
+
+func (s *scanner) assign(to, value ast.Expr) {
+	if obj := objectOf(s.Pass, to); isHook(obj) {
+		s.scan(nameOf(obj), value)
+	}
+}
+
+// isHook reports whether obj is a field or global variable that can hold a clock or random source.
+func isHook(obj types.Object) bool {
+	if _, isVar := obj.(*types.Var); !isVar || nameOf(obj) == "" {
+		return false
+	}
+	_, isFunc := obj.Type().Underlying().(*types.Signature)
+	return isFunc ||
+		slices.Contains([]string{"io.Reader", "*math/rand.Rand", "*math/rand/v2.Rand"}, obj.Type().String())
+}
+
+// scan adds the hazards and references in code to the named node. A function literal or a reference
+// to a function counts as a call.
+func (s *scanner) scan(name string, code ast.Node) {
+	var found node
+	add := func(at ast.Node, k kind, what string) {
+		position := s.Fset.Position(at.Pos()).String()
+		s.local[position] = at.Pos()
+		found.Hazards = append(found.Hazards, hazard{k, what, position})
+	}
+	ast.PreorderStack(code, nil, func(n ast.Node, stack []ast.Node) bool {
+		if s.isIgnored(n) || calleeName(s.Pass, n) == rootPackage+".SideEffect" {
+			return false
+		}
+		if k, what := s.classify(n, stack); k != "" {
+			add(n, k, what)
+			return k != goroutine // one report is enough for whatever the goroutine does
+		}
+		if id, ok := n.(*ast.Ident); ok {
+			if obj := s.TypesInfo.Uses[id]; obj == nil || obj.Pkg() == nil || nameOf(obj) == "" {
+				return true
+			} else if k := sourceKind(obj); k == "" {
+				found.Uses = union(found.Uses, []string{nameOf(obj)})
+			} else if !s.isHarmless(k, stack) {
+				add(n, k, directories.ReplaceAllString(nameOf(obj), ""))
+			}
+		}
+		return true
+	})
+	s.program.extend(name, found)
+}
+
+// classify returns the hazard that a statement or operator is, if any.
+func (s *scanner) classify(n ast.Node, stack []ast.Node) (k kind, what string) {
+	inSelect := func() bool {
+		return slices.ContainsFunc(stack, func(outer ast.Node) bool {
+			clause, ok := outer.(*ast.CommClause)
+			return ok && n.Pos() < clause.Colon
+		})
+	}
+	switch n := n.(type) {
+	case *ast.GoStmt:
+		return goroutine, "go statement"
+	case *ast.SelectStmt:
+		isDefault := func(c ast.Stmt) bool { return c.(*ast.CommClause).Comm == nil }
+		if !slices.ContainsFunc(n.Body.List, isDefault) {
+			return wait, "select"
+		} else if len(n.Body.List) > 2 {
+			return randomness, "select among several ready channels"
+		}
+	case *ast.SendStmt:
+		if !inSelect() {
+			return wait, "channel send"
+		}
+	case *ast.UnaryExpr:
+		if n.Op == token.ARROW && !inSelect() {
+			return wait, "channel receive"
+		}
+	case *ast.RangeStmt:
+		t := s.TypesInfo.TypeOf(n.X).Underlying()
+		if _, ok := t.(*types.Chan); ok {
+			return wait, "range over a channel"
+		}
+		_, isMap := t.(*types.Map)
+		if (isMap || sources[calleeName(s.Pass, n.X)] == mapOrder) && (mapLoop{s, n}).dependsOnOrder() {
+			return mapOrder, "range over " + types.ExprString(n.X)
+		}
+	}
+	return "", ""
+}
+
+// isHarmless reports whether the value of a source, whose enclosing nodes are stack, is only logged
+// or is sorted.
+func (s *scanner) isHarmless(k kind, stack []ast.Node) bool {
+	if k != clock && k != randomness && k != mapOrder {
+		return false
+	}
+	for i, n := range slices.Backward(stack) {
+		switch n := n.(type) {
+		case *ast.CallExpr:
+			if s.isTelemetry(n) || k == mapOrder && s.discardsOrder(n) {
+				return true
+			}
+		case *ast.RangeStmt: // classify has examined the loop
+			return k == mapOrder && sources[calleeName(s.Pass, stack[min(i+1, len(stack)-1)])] == mapOrder
+		case *ast.AssignStmt:
+			return len(n.Lhs) == 1 && (s.isOnlyLogged(n.Lhs[0], n) || k == mapOrder && s.isSortedAfter(n.Lhs[0], n))
+		case ast.Stmt:
+			return false
+		}
+	}
+	return false
+}
+
+// isOnlyLogged reports whether e is a local variable that only telemetry uses outside of writer.
+func (s *scanner) isOnlyLogged(e ast.Expr, writer ast.Node) bool {
+	v, ok := objectOf(s.Pass, e).(*types.Var)
+	if !ok || v.Kind() != types.LocalVar {
+		return false
+	}
+	used := false
+	ast.Inspect(s.decl, func(n ast.Node) bool {
+		id, _ := n.(*ast.Ident)
+		used = used || s.TypesInfo.Uses[id] == v
+		return n != writer && !s.isTelemetry(n)
+	})
+	return !used
+}
+
+func (s *scanner) isTelemetry(n ast.Node) bool {
+	f := callee(s.Pass, n)
+	return f != nil && f.Pkg() != nil &&
+		(within(f.Pkg().Path(), telemetry...) || strings.HasPrefix(nameOf(f), "fmt.Print"))
+}
+
+// callee returns the function or builtin that n calls, or nil.
+func callee(pass *analysis.Pass, n ast.Node) types.Object {
+	if call, ok := n.(*ast.CallExpr); ok {
+		return typeutil.Callee(pass.TypesInfo, call)
+	}
+	return nil
+}
+
+func calleeName(pass *analysis.Pass, n ast.Node) string { return nameOf(callee(pass, n)) }
+
+// objectOf returns the object x of the expressions x, y.x and &x, and otherwise nil.
+func objectOf(pass *analysis.Pass, e ast.Expr) types.Object {
+	switch e := e.(type) {
+	case *ast.Ident:
+		return pass.TypesInfo.ObjectOf(e)
+	case *ast.SelectorExpr:
+		return pass.TypesInfo.ObjectOf(e.Sel)
+	case *ast.UnaryExpr:
+		return objectOf(pass, e.X)
+	}
+	return nil
+}
+
+func contains(root ast.Node, match func(ast.Node) bool) bool {
+	for n := range ast.Preorder(root) {
+		if match(n) {
+			return true
+		}
+	}
+	return false
+}
+
+func isTest(pass *analysis.Pass, file *ast.File) bool {
+	return strings.HasSuffix(pass.Fset.File(file.FileStart).Name(), "_test.go")
+}

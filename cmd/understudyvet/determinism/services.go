@@ -1,0 +1,178 @@
+package determinism
+
+import (
+	"go/ast"
+	"go/constant"
+	"go/types"
+	"strings"
+
+	"golang.org/x/tools/go/analysis"
+	"golang.org/x/tools/go/types/typeutil"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/descriptorpb"
+)
+
+// service is a generated grpc.ServiceDesc.
+type service struct {
+	Name           string
+	Unary, Streams []string
+}
+
+// handler is a method that every replica executes, and the node that implements it.
+type handler struct{ method, function string }
+
+// addServices records the services and proto options in a package's generated code.
+func (p *program) addServices(pass *analysis.Pass) {
+	for _, file := range pass.Files {
+		ast.Inspect(file, func(n ast.Node) bool {
+			if spec, ok := n.(*ast.ValueSpec); ok && len(spec.Values) == 1 {
+				if strings.HasSuffix(spec.Names[0].Name, "_rawDesc") {
+					p.addOptions(constantBytes(pass, spec.Values[0]))
+				} else if pass.TypesInfo.TypeOf(spec.Values[0]).String() == grpcPackage+".ServiceDesc" {
+					p.addService(pass, spec)
+				}
+			}
+			_, isFunc := n.(*ast.FuncDecl)
+			return !isFunc
+		})
+	}
+}
+
+func (p *program) addService(pass *analysis.Pass, spec *ast.ValueSpec) {
+	var s service
+	names := []string{nameOf(pass.TypesInfo.Defs[spec.Names[0]])}
+	for n := range ast.Preorder(spec) {
+		field, ok := n.(*ast.KeyValueExpr)
+		if !ok {
+			continue
+		}
+		switch types.ExprString(field.Key) {
+		case "ServiceName":
+			s.Name = string(constantBytes(pass, field.Value))
+		case "MethodName":
+			s.Unary = append(s.Unary, string(constantBytes(pass, field.Value)))
+		case "StreamName":
+			s.Streams = append(s.Streams, string(constantBytes(pass, field.Value)))
+		case "HandlerType":
+			names = append(names, strings.TrimPrefix(pass.TypesInfo.TypeOf(field.Value).String(), "*"))
+		}
+	}
+	for _, name := range names {
+		p.Services[name] = s
+	}
+}
+
+// constantBytes evaluates a constant string, or a byte slice literal as older generators emit it.
+func constantBytes(pass *analysis.Pass, e ast.Expr) (b []byte) {
+	ast.Inspect(e, func(n ast.Node) bool {
+		e, _ := n.(ast.Expr)
+		v := pass.TypesInfo.Types[e].Value
+		switch value := constant.Val(v).(type) {
+		case string:
+			b = append(b, value...)
+		case int64:
+			b = append(b, byte(value))
+		}
+		return v == nil
+	})
+	return b
+}
+
+// addOptions records the exemptions in an encoded file descriptor.
+func (p *program) addOptions(encoded []byte) {
+	file := new(descriptorpb.FileDescriptorProto)
+	if proto.Unmarshal(encoded, file) != nil {
+		return
+	}
+	for _, s := range file.GetService() {
+		name := strings.TrimPrefix(file.GetPackage()+"."+s.GetName(), ".")
+		if isPrimaryOnly(s.GetOptions()) {
+			p.Exempt[name] = true
+		}
+		for _, m := range s.GetMethod() {
+			o := m.GetOptions()
+			if isPrimaryOnly(o) || o.GetIdempotencyLevel() == descriptorpb.MethodOptions_NO_SIDE_EFFECTS {
+				p.Exempt["/"+name+"/"+m.GetName()] = true
+			}
+		}
+	}
+}
+
+// primaryOnlyField is the number of both understudy.v1.primary_only and all_primary_only.
+const primaryOnlyField = 51873
+
+func isPrimaryOnly(options proto.Message) bool {
+	for b := options.ProtoReflect().GetUnknown(); len(b) > 0; {
+		number, _, size := protowire.ConsumeField(b) // Unmarshal has validated b
+		if number == primaryOnlyField {
+			return b[size-1] != 0
+		}
+		b = b[size:]
+	}
+	return false
+}
+
+// addDeclarations records the exemptions that a package declares with constant names in Go.
+func (p *program) addDeclarations(pass *analysis.Pass) {
+	for _, file := range pass.Files {
+		if isTest(pass, file) {
+			continue
+		}
+		for n := range ast.Preorder(file) {
+			switch calleeName(pass, n) {
+			case replicaPackage + ".WithReadOnly", replicaPackage + ".WithPrimaryOnly":
+				for _, arg := range n.(*ast.CallExpr).Args {
+					p.Exempt[p.declaredName(pass, arg)] = true
+				}
+			}
+		}
+	}
+}
+
+// declaredName evaluates a constant, or the ServiceName field of a service's descriptor.
+func (p *program) declaredName(pass *analysis.Pass, e ast.Expr) string {
+	if field, ok := e.(*ast.SelectorExpr); ok && field.Sel.Name == "ServiceName" {
+		if s, ok := p.Services[nameOf(objectOf(pass, field.X))]; ok {
+			return s.Name
+		}
+	}
+	return string(constantBytes(pass, e))
+}
+
+// registeredService returns the service that a call registers, and the registrar.
+func (p *program) registeredService(pass *analysis.Pass, call *ast.CallExpr) (s service, registrar ast.Expr) {
+	f, ok := typeutil.Callee(pass.TypesInfo, call).(*types.Func)
+	if !ok || !strings.HasPrefix(f.Name(), "Register") || len(call.Args) != 2 || f.Signature().Params().Len() != 2 {
+		return service{}, nil
+	}
+	if method, ok := call.Fun.(*ast.SelectorExpr); ok && f.Name() == "RegisterService" {
+		return p.Services[nameOf(objectOf(pass, call.Args[0]))], method.X
+	}
+	return p.Services[types.Unalias(f.Signature().Params().At(1).Type()).String()], call.Args[0]
+}
+
+// handlers returns the handlers that a registration makes every replica execute. A service on a
+// plain grpc.Server is checked only in a program that has not been migrated yet.
+func (p *program) handlers(pass *analysis.Pass, call *ast.CallExpr) (all []handler) {
+	s, registrar := p.registeredService(pass, call)
+	if t := pass.TypesInfo.TypeOf(registrar); p.Replicated && t.String() == "*"+grpcPackage+".Server" {
+		return nil
+	}
+	if p.Exempt[s.Name] {
+		s.Unary = nil
+	}
+	methods := types.NewMethodSet(pass.TypesInfo.TypeOf(call.Args[1]))
+	for _, name := range union(s.Unary, s.Streams) {
+		full := "/" + s.Name + "/" + name
+		for m := range methods.Methods() {
+			if !p.Exempt[full] && m.Obj().Exported() && foldName(m.Obj().Name()) == foldName(name) {
+				all = append(all, handler{full, nameOf(m.Obj())})
+			}
+		}
+	}
+	return all
+}
+
+// foldName removes the differences between a method's names in protobuf and in Go.
+func foldName(name string) string { return strings.ToLower(strings.ReplaceAll(name, "_", "")) }

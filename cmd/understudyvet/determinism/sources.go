@@ -1,0 +1,108 @@
+package determinism
+
+import (
+	"go/types"
+	"slices"
+	"strings"
+
+	"golang.org/x/tools/go/analysis"
+)
+
+const (
+	rootPackage    = "github.com/understudy-rpc/understudy"
+	replicaPackage = rootPackage + "/replica"
+	grpcPackage    = "google.golang.org/grpc"
+)
+
+// kind is a class of nondeterminism.
+type kind string
+
+const (
+	clock      kind = "clock"
+	timer      kind = "timer"
+	randomness kind = "randomness"
+	goroutine  kind = "goroutine"
+	wait       kind = "blocking wait"
+	mapOrder   kind = "map order"
+)
+
+var remedies = map[kind]string{
+	clock:      "use understudy.Now, or declare the method primary-only or read-only",
+	timer:      "use understudy.Schedule",
+	randomness: "use understudy.Rand, or declare the method primary-only or read-only",
+	goroutine:  "use understudy.Go, or understudy.Schedule for background work",
+	wait:       "use understudy.Wait in a streaming method or understudy.SideEffect, or declare the method read-only",
+	mapOrder:   "iterate over slices.Sorted(maps.Keys(m)), or sort the result",
+}
+
+// sources classifies functions of trusted packages by full name.
+var sources = map[string]kind{
+	"time.Now": clock, "time.Since": clock, "time.Until": clock,
+	"google.golang.org/protobuf/types/known/timestamppb.Now": clock,
+
+	"time.After": timer, "time.AfterFunc": timer, "time.NewTimer": timer, "time.NewTicker": timer,
+	"time.Tick": timer, "time.Sleep": timer,
+
+	"hash/maphash.MakeSeed": randomness,
+
+	"(*sync.WaitGroup).Go": goroutine, "context.AfterFunc": goroutine,
+
+	"(*sync.Cond).Wait": wait, "(*sync.WaitGroup).Wait": wait,
+
+	"maps.All": mapOrder, "maps.Keys": mapOrder, "maps.Values": mapOrder, "(*sync.Map).Range": mapOrder,
+	"(reflect.Value).MapKeys": mapOrder, "(reflect.Value).MapRange": mapOrder,
+}
+
+// sourceKind returns the kind of nondeterminism that obj introduces, or "".
+func sourceKind(obj types.Object) kind {
+	if _, isFunc := obj.(*types.Func); isFunc && obj.Parent() == obj.Pkg().Scope() &&
+		within(obj.Pkg().Path(), "math/rand") && !strings.HasPrefix(obj.Name(), "New") {
+		return randomness
+	}
+	switch name := nameOf(obj); name {
+	case "crypto/rand.Reader", "crypto/rand.Read", "crypto/rand.Text":
+		return randomness
+	default:
+		return sources[name]
+	}
+}
+
+// telemetry lists packages whose inputs reach neither a reply nor the state.
+var telemetry = []string{"log", "expvar", "go.uber.org/zap", "github.com/sirupsen/logrus", "github.com/rs/zerolog",
+	"github.com/go-logr/logr", "github.com/golang/glog", "k8s.io/klog", "go.opentelemetry.io", "go.opencensus.io",
+	"github.com/prometheus/client_golang", grpcPackage + "/grpclog"}
+
+// isTrusted reports whether the package's code is assumed to be deterministic, apart from sources.
+func isTrusted(pass *analysis.Pass) bool {
+	path := pass.Pkg.Path()
+	if pass.Module == nil || slices.Contains([]string{"", "std"}, pass.Module.Path) {
+		return path != "command-line-arguments"
+	}
+	if path == grpcPackage+"/health" { // a service, unlike the rest of gRPC
+		return false
+	}
+	return slices.Contains([]string{rootPackage, grpcPackage, "google.golang.org/protobuf",
+		"github.com/golang/protobuf"}, pass.Module.Path) || within(path, telemetry...)
+}
+
+// within reports whether a package is one of roots, or below one.
+func within(path string, roots ...string) bool {
+	return slices.ContainsFunc(roots, func(root string) bool { return strings.HasPrefix(path+"/", root+"/") })
+}
+
+// nameOf returns the name of a function, field or global variable in a program, and otherwise "".
+// Fields of one package that have the same name and type are not distinguished.
+func nameOf(obj types.Object) string {
+	switch obj := obj.(type) {
+	case *types.Func:
+		return obj.Origin().FullName()
+	case *types.Var:
+		switch obj.Kind() {
+		case types.PackageVar:
+			return obj.Pkg().Path() + "." + obj.Name()
+		case types.FieldVar:
+			return "field " + obj.Pkg().Path() + "." + obj.Name() + " " + obj.Origin().Type().String()
+		}
+	}
+	return ""
+}
