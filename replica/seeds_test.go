@@ -58,8 +58,11 @@ func TestSeededClientStartsWithoutStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerTurnstile)
 		conn := dialSeeds(t, c, "test", "replica1")
-		c.Link(1).Partition()
-		defer c.Link(1).Heal()
+		for i := range 3 {
+			c.Link(i).Partition()
+			defer c.Link(i).Heal()
+		}
+		time.Sleep(20 * time.Second)
 		wantTurnstile(t, conn, "Pass", "1")
 	})
 }
