@@ -100,7 +100,7 @@ func (s *seedStore) Watch(ctx context.Context) <-chan election.State {
 
 func (s *seedStore) candidates(view election.State) []string {
 	addrs := slices.Clone(s.c.cfg.seeds)
-	for _, r := range view.Replicas {
+	for _, r := range view.Addressable() {
 		if !slices.Contains(addrs, r.Addr) {
 			addrs = append(addrs, r.Addr)
 		}

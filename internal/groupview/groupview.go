@@ -23,11 +23,16 @@ const (
 // only when the record does.
 func Marshal(s election.State) ([]byte, error) {
 	s.Revision, s.Skipped, s.Watermark, s.StoreError = 0, nil, election.Watermark{}, nil
-	s.Replicas = slices.Clone(s.Replicas)
-	for i := range s.Replicas {
-		s.Replicas[i].PeerAddr, s.Replicas[i].Host = "", ""
-	}
+	s.Replicas, s.Unregistered = withoutPeerAddrs(s.Replicas), withoutPeerAddrs(s.Unregistered)
 	return json.Marshal(s)
+}
+
+func withoutPeerAddrs(all []election.Replica) []election.Replica {
+	all = slices.Clone(all)
+	for i := range all {
+		all[i].PeerAddr, all[i].Host = "", ""
+	}
+	return all
 }
 
 // Unmarshal decodes and validates the record at a revision.
@@ -36,7 +41,7 @@ func Unmarshal(b []byte, revision int64) (election.State, error) {
 	if err := json.Unmarshal(b, &s); err != nil {
 		return election.State{}, fmt.Errorf("malformed group record: %w", err)
 	}
-	for _, r := range s.Replicas {
+	for _, r := range s.Addressable() {
 		if err := r.Validate(); err != nil {
 			return election.State{}, fmt.Errorf("malformed group record: %w", err)
 		}

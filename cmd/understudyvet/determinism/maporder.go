@@ -81,7 +81,8 @@ func (l mapLoop) assignmentDepends(a *ast.AssignStmt, to, value ast.Expr) bool {
 		return false
 	case l.usesElement(to): // elements with the same value may share a destination
 		return l.usesCounter(value) || isIndex && !l.usesElement(index.X) && l.stmt.Key != nil &&
-			!mentions(to, l.stmt.Key) && l.stmt.Value != nil && mentions(to, l.stmt.Value) && mentions(value, l.stmt.Key)
+			!mentions(to, l.stmt.Key) && l.stmt.Value != nil && mentions(to, l.stmt.Value) &&
+			mentions(value, l.stmt.Key)
 	case !l.usesElement(value) || l.commutes(a.Tok, to, value):
 		return false
 	case isIndex:
