@@ -45,7 +45,7 @@ func TestInvalidTargetsAreRejected(t *testing.T) {
 		"etcd://127.0.0.1:2379":               "names no group",
 		"etcd://127.0.0.1:2379/":              "names no group",
 		"etcd://127.0.0.1:2379/a/b":           "names no group",
-		"etcd://127.0.0.1:2379/greeter?v=2":   "contains '?'",
+		"etcd://127.0.0.1:2379/greeter?v=2":   "the only parameter is ?prefix=",
 		"etcd://127.0.0.1:2379/greeter#blue":  "contains '#'",
 		"etcd://127.0.0.1:2379/a%20b":         "contains '%'",
 		"etcd:///greeter":                     "has no etcd endpoint",
@@ -67,7 +67,7 @@ func TestInvalidTargetsAreRejected(t *testing.T) {
 		"127.0.0.1:2379":                  "replicated://host:port[,host:port]/group",
 		"passthrough:///127.0.0.1:2379":   "replicated://host:port[,host:port]/group",
 		"replicated://127.0.0.1:2379/a/b": "names no group",
-		"replicated://127.0.0.1:1/g?v=2":  "contains '?'",
+		"replicated://127.0.0.1:1/g?v=2":  "the only parameter is ?prefix=",
 		"replicated://127.0.0.1:1/g#blue": "contains '#'",
 		"replicated://127.0.0.1:1/a%20b":  "contains '%'",
 	} {

@@ -9,6 +9,6 @@
 //   - a new primary holds every acknowledged write, and
 //   - no store renews a primary's lease after a successor has taken over.
 //
-// It does not model joins, restarts or stores that are restored from a snapshot. Each mutant
+// It does not model joins, restarts, lease renewal by backups or restored snapshots. Each mutant
 // removes one rule and must violate a property. The flag -full selects larger bounds.
 package reattach
