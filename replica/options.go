@@ -346,9 +346,8 @@ func WithSessionAuth(f func(context.Context) error) Option {
 // Serve fails if an in-sync replica of the old group is registered or responds at its last address.
 // You must make sure that the unreachable ones have stopped: they can serve without etcd.
 //
-// The option has no effect after the
-// group was replaced, so all replicas may be started with it. If a journal of the group is left,
-// use [WithRecoverFrom] instead, which keeps the data.
+// The option has no effect after the group was replaced, so all replicas may be started with it. If
+// a journal of the group is left, use [WithRecoverFrom] instead, which keeps the data.
 func WithReplaceGroup(id string) Option { return func(c *config) { c.replace = id } }
 
 // WithRecoverFrom re-creates the group from one of its journals, when etcd or all in-sync replicas

@@ -101,8 +101,8 @@ func TestReadyOnceInSync(t *testing.T) {
 	})
 }
 
-// A primary without etcd and a backup without its primary are not ready. They keep running, and
-// become ready when they reconnect.
+// Replicas stay ready without etcd. If they also lose each other, they are not ready until they
+// reconnect.
 func TestNotReadyWhileDisconnected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -142,10 +142,12 @@ func TestNotReadyWhileDisconnected(t *testing.T) {
 		wantHealth(t, "b", hb, healthpb.HealthCheckResponse_SERVING)
 		backup := p.store.Backup()
 		p.store.Restore(nil)
+		time.Sleep(3 * time.Second)
 		for name, h := range map[string]*health.Server{"a": ha, "b": hb} {
-			wantHealth(t, name+" with a store that was emptied", h, healthpb.HealthCheckResponse_NOT_SERVING)
+			wantHealth(t, name+" with a store that was emptied", h, healthpb.HealthCheckResponse_SERVING)
 		}
-		wantErrorContains(t, "a backup with a store that was emptied", readyNow(b), "the store is stale")
+		wantErrorContains(t, "a backup with a store that was emptied", errors.New(b.Status().Degraded),
+			"the store is stale")
 		p.store.Restore(backup)
 		for name, h := range map[string]*health.Server{"a": ha, "b": hb} {
 			wantHealth(t, name+" with its store again", h, healthpb.HealthCheckResponse_SERVING)

@@ -158,14 +158,14 @@ type Status struct {
 	Stable     uint64 // the last order number known to be held by all in-sync replicas (committed)
 	StoreError string // why etcd's data is considered stale, or empty
 	// Degraded explains why this replica or its primary cannot use etcd, or is empty. A degraded
-	// group serves while all in-sync replicas are connected, but may be unable to fail over, evict or
-	// admit a replica. It does not affect readiness.
+	// group serves while all in-sync replicas are connected, but may be unable to fail over, evict
+	// or admit a replica. It does not affect readiness.
 	Degraded string `json:",omitempty"`
 	// UnsafeToRestart is set while the replica is degraded: restarting any replica could then block
 	// calls until etcd is back. It does not take the number of remaining copies into account.
 	UnsafeToRestart bool
-	// StoreReadAge is the time since the last successful read of etcd started. By default the primary
-	// reads it every 250 ms, and a backup every 5 s.
+	// StoreReadAge is the time since the last successful read of etcd started. By default the
+	// primary reads it every 250 ms, and a backup every 5 s.
 	StoreReadAge   time.Duration
 	FailureTimeout time.Duration // the group's; see [WithFailureTimeout]
 	// Quarantine describes how this replica's output differed from the primary's, if it is

@@ -58,6 +58,7 @@ var contract = []testCase{
 	{"watch", watch},
 	{"watch is coalesced", watchCoalesced},
 	{"watch survives a partition", watchSurvivesPartition},
+	{"address outlives the registration", addressOutlivesRegistration},
 	{"store unavailable", storeUnavailable},
 	{"groups are isolated", groupsAreIsolated},
 	{"invalid arguments", invalidArguments},

@@ -54,7 +54,8 @@ func (d drill) wantUndisturbed(limit time.Duration) {
 func (d drill) wantDegraded(want bool) {
 	d.t.Helper()
 	for i := range d.before.InSync {
-		if s := d.Replica(i).Status(); s.NotReadyReason != "" || (s.Degraded != "") != want || s.UnsafeToRestart != want {
+		s := d.Replica(i).Status()
+		if s.NotReadyReason != "" || (s.Degraded != "") != want || s.UnsafeToRestart != want {
 			d.t.Errorf("status %+v, want ready and degraded=%v", s, want)
 		}
 	}
@@ -81,7 +82,8 @@ func TestGroupServesDuringStoreOutage(t *testing.T) {
 			d.Store().SetDown(true)
 			time.Sleep(time.Minute)
 			d.wantDegraded(true)
-			if s := d.Replica(0).Status(); s.StoreReadAge < time.Minute || !strings.Contains(s.LastWarning.Text, "etcd") {
+			s := d.Replica(0).Status()
+			if s.StoreReadAge < time.Minute || !strings.Contains(s.LastWarning.Text, "etcd") {
 				t.Errorf("last read %v ago, last warning %q; want the outage", s.StoreReadAge, s.LastWarning.Text)
 			}
 			d.Store().SetDown(false)
@@ -153,7 +155,8 @@ func TestServingGroupCannotBeReplaced(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		d.Start(d.AddReplica())
 		time.Sleep(time.Second)
-		_, err := d.admin(1).ReplaceGroup(t.Context(), &pb.ReplaceGroupRequest{Group: "test", Replaces: d.before.Group.ID})
+		_, err := d.admin(1).ReplaceGroup(t.Context(),
+			&pb.ReplaceGroupRequest{Group: "test", Replaces: d.before.Group.ID})
 		if err == nil || !strings.Contains(err.Error(), "still running") {
 			t.Errorf("ReplaceGroup returned %v, want a refusal", err)
 		}

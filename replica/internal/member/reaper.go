@@ -43,12 +43,13 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		if cs.ticks.isFresh(now) {
 			continue
 		}
-		if run := m.Executor.RunningStreams(cs.session); cs.ticks.checkTimeout(now, r.pr.m.Timeouts().OrphanStream(), len(run) > 0) {
+		run := m.Executor.RunningStreams(cs.session)
+		if cs.ticks.checkTimeout(now, m.Timeouts().OrphanStream(), len(run) > 0) {
 			add(cs.session, run)
 		}
 	}
 	for s, since := range m.clients.absent {
-		if now-max(since, r.began) > r.pr.m.Timeouts().OrphanStream() {
+		if now-max(since, r.began) > m.Timeouts().OrphanStream() {
 			add(s, m.Executor.RunningStreams(s))
 		}
 	}

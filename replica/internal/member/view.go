@@ -134,6 +134,8 @@ func (m *Member) ReplaceGroup(old uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
+	case m.view.Group.HasReplaced(old):
+		return fmt.Errorf("replica: the group was already replaced by %v", m.view.Primary)
 	case m.view.Group.ID != old:
 		return fmt.Errorf("replica: cannot replace group %x: the current group is %x", old, m.view.Group.ID)
 	case m.role != (joining{}):

@@ -98,7 +98,8 @@ func (s *Suspicion) addWitness(session orderstate.Session, stamp uint64) {
 		return
 	}
 	sent := time.Duration(stamp)
-	if last, ok := s.probed[session]; ok && s.began <= sent && sent <= last && s.m.Clock()-sent <= s.m.Timeouts().Lease() {
+	last, ok := s.probed[session]
+	if ok && s.began <= sent && sent <= last && s.m.Clock()-sent <= s.m.Timeouts().Lease() {
 		s.witnesses[session] = sent
 		signal(s.confirmed)
 	}

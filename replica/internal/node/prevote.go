@@ -56,7 +56,7 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 		v.suspicion.Probe(math.MaxInt)
 	}
 
-	// A live primary normally evicts the candidate within the witness timeout, but not if its writes to
+	// A live primary normally evicts the candidate during this wait, but not if its writes to
 	// etcd are slow or MinInSync forbids it. Its registration shows that it is still running.
 	timedOut := v.suspicion.ContinueWait() >= v.in.m.Timeouts().Witness()
 	hasFloor := v.in.n.config.MinInSync > 1
