@@ -303,3 +303,22 @@ func TestBackupWithLongHandlerIsNotEvicted(t *testing.T) {
 		log.wantNone(t, "evicted")
 	})
 }
+
+func TestStateComparisonWaitsForSlowSnapshot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		log := &logRecorder{}
+		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+			h.handle = func(context.Context, string) (int64, error) { return int64(h.host), nil }
+			h.snapshot = func() (func(io.Writer) error, error) {
+				time.Sleep(12 * time.Second)
+				return h.ledger.Snapshot()
+			}
+		}), log.option())
+		if _, err := add(t.Context(), c.Dial("client"), "x"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(30 * time.Second)
+		log.want(t, "the state is equal")
+		log.wantNone(t, "evicted", "cannot resynchronise")
+	})
+}

@@ -74,7 +74,8 @@ func (in *incarnation) resync() (replaced bool, err error) {
 
 // compareState reports whether the state equals the primary's at the same entry.
 func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
-	ctx, timer, stop := withStallTimer(r.Ctx, in.m.Timeouts().Transfer(), &errStalled)
+	// Both replicas call Snapshot, which may be slow. r.Ctx ends if the primary fails.
+	ctx, timer, stop := withStallTimer(r.Ctx, member.PauseTimeout, &errStalled)
 	defer stop()
 	peer, err := in.peers.client(r.Primary.PeerAddr)
 	if err != nil {
