@@ -9,6 +9,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/orderstate"
 )
 
 // Effects provides side effects, goroutines and timers to a running handler.
@@ -116,14 +118,19 @@ func (t *Turn) End() {
 // MaxEffects is the maximum number of side effects in one turn.
 const MaxEffects = 1 << 16
 
-// NextEffect returns the ID and the 1-based number of the turn's next side effect. The ID starts
-// with the group's ID, is the same on every replica and is never reused.
-func (p *Position) NextEffect(group uint64) (id string, number int) {
+// NextEffect returns the 1-based number of the turn's next side effect.
+func (p *Position) NextEffect() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.effects++
+	return p.effects
+}
+
+// EffectID returns the ID of a side effect of the turn at entry o. The ID starts with the group's
+// ID, is the same on every replica and is never reused.
+func EffectID(group uint64, o orderstate.OrderInfo, number int) string {
 	// The epoch is needed because a failover can reassign the order number of a lost entry.
-	return fmt.Sprintf("%x-%d-%d-%d", group, p.order.First, p.order.OrderNum, p.effects), p.effects
+	return fmt.Sprintf("%x-%d-%d-%d", group, o.First, o.OrderNum, number)
 }
 
 // SkippedEffects is how many side-effect numbers are reserved for a handler skipped after a crash.

@@ -26,5 +26,5 @@
 //	App.steps  shared for a step
 //
 // [Machine.AcquireTurn] takes the last two exclusively, to capture or replace the state. A Machine
-// calls no other package while it holds a mutex.
+// runs neither user code nor its callbacks while it holds a mutex.
 package executor

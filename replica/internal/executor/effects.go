@@ -62,7 +62,7 @@ func (t *Turn) useEffects() *turnEffects {
 // meantime.
 func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect, d turn.EffectInfo) (loggedResult, error) {
 	p := &pendingEffect{Effect: e, info: d, step: t.step.orderNum}
-	if p.info.ID, p.number = env.NextEffect(t.m.group()); p.number > turn.MaxEffects {
+	if p.number = env.NextEffect(); p.number > turn.MaxEffects {
 		return loggedResult{}, status.Errorf(codes.ResourceExhausted,
 			"understudy: more than %d side effects in one turn of %s", turn.MaxEffects, env.Method())
 	}

@@ -25,7 +25,7 @@ type EffectLog interface {
 	OrderEffect(ctx context.Context, result []byte, apply func(orderstate.OrderNum)) error
 	// EffectQuota returns the limit in bytes on the side effect results of the open turns.
 	EffectQuota() int
-	// Group returns the group's ID.
+	// Group returns the group's ID. It must not block.
 	Group() uint64
 }
 
@@ -73,6 +73,7 @@ func (t *Turn) startEffects(l *leader) {
 			continue
 		}
 		a := attempt{t: t, p: p, info: p.info, first: t.effects.resultBytes == 0, task: t.currentTask()}
+		a.info.ID = turn.EffectID(t.m.group(), t.entry, p.number) // the group is not known during a restore
 		a.info.EpochCtx, a.info.Epoch = l.ctx, l.epoch
 		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch
 		ctx, cancel := context.WithCancel(l.ctx)

@@ -144,7 +144,7 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 		return res, err
 	}
 	info := r.info
-	info.ID, _ = env.NextEffect(r.t.m.group())
+	info.ID = turn.EffectID(r.t.m.group(), r.t.entry, env.NextEffect())
 	return e.Do(r.ctx, info), nil
 }
 

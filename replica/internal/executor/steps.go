@@ -58,7 +58,7 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	r := Result{OrderNum: s.orderNum, Method: *s.method, Checksum: out.checksum(parked),
 		Failed: out.failed && !out.aborted, Defect: out.defect}
 	switch {
-	case r.Defect != "" && t.fromLog:
+	case r.Defect != "":
 		m.Verify(r)
 	case !s.ended || m.abandoned.Load(): // the output is not that of the entry
 	case !t.step.replayed:

@@ -180,7 +180,7 @@ func (ts *timers) add(t *pb.Timer) (callable bool) {
 	p, m := &pendingTimer{t, -1}, ts.app.methods[t.GetMethod()]
 	ts.all[timerID(t.GetNumber())] = p
 	ts.charge(t, 1)
-	if callable = m != nil && !m.IsStreaming(); callable {
+	if callable = m != nil && !m.IsStreaming() && !m.ReadOnly; callable {
 		heap.Push(&ts.queue, p)
 	}
 	return callable
