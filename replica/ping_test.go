@@ -137,7 +137,8 @@ func startPings(t *testing.T, w turnHook, opts ...understudytest.Option) *unders
 		testpb.RegisterTestServiceServer(s, p)
 		return p
 	}, append([]understudytest.Option{understudytest.Logger(verbose),
-		understudytest.EachReplica(func(string) []replica.Option { return []replica.Option{pingStreams} })}, opts...)...)
+		understudytest.EachReplica(func(string) []replica.Option { return []replica.Option{pingStreams} }),
+	}, opts...)...)
 }
 
 // agreedTurns waits for the replicas to catch up, checks that their histories match, and returns

@@ -40,8 +40,9 @@ func WithSeeds(addrs ...string) Option {
 	}
 }
 
-// seedTimeout is how long a seed may be silent before the client tries the next one.
-const seedTimeout = groupview.HeartbeatInterval + time.Second
+// seedTimeout is how long a seed may be silent before the client tries the next one. It must exceed
+// groupview.HeartbeatInterval.
+const seedTimeout = 3 * time.Second
 
 var (
 	errSeedSilent = errors.New("no response")

@@ -296,6 +296,8 @@ type Link struct {
 	generation     int    // incremented to request a new connection
 	pingedAt       uint64 // value of keepalive.checks when the pending ping was sent; 0 if none
 	received       uint64 // messages received on all streams
+
+	slowHandler string // the method that is blocking calls at the replica, or ""
 }
 
 // peer describes a link's replica, as of its last Welcome.

@@ -179,6 +179,9 @@ func (cl *Client) diagnoseLocked() string {
 		b.WriteString("; the primary's lease has expired: it needs either etcd or all in-sync backups")
 	}
 	for _, l := range cl.links {
+		if l.up && l.slowHandler != "" {
+			fmt.Fprintf(&b, "; %s is blocked by a slow handler: %.300s", l.Name, l.slowHandler)
+		}
 		if !l.up {
 			fmt.Fprintf(&b, "; no stream to %s at %s", l.Name, l.Addr)
 			if cause := cmp.Or(l.dialErr, l.streamErr); cause != nil {

@@ -156,6 +156,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	if start := cmp.Or(msg.EpochStart, msg.Welcome.GetEpochStart()); start != nil {
 		l.client.group.observeTimeout(start.Epoch, time.Duration(start.FailureTimeoutNs))
 	}
+	if msg.SlowHandler != nil || msg.Welcome != nil {
+		l.slowHandler = msg.GetSlowHandler()
+	}
 	if msg.LeaseExpired {
 		l.client.group.leaseExpiredAt = time.Now()
 		l.client.confirmProbes(l)

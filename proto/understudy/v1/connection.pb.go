@@ -894,7 +894,9 @@ type AttachResponse struct {
 	// From a backup that has lost the primary.
 	Probe *Probe `protobuf:"bytes,14,opt,name=probe,proto3" json:"probe,omitempty"`
 	// With the answer to a ping: this replica is the primary, but cannot serve because its lease has expired.
-	LeaseExpired  bool `protobuf:"varint,15,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
+	LeaseExpired bool `protobuf:"varint,15,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
+	// The method whose handler is blocking other calls, for error messages. Empty once none is.
+	SlowHandler   *string `protobuf:"bytes,16,opt,name=slow_handler,json=slowHandler,proto3,oneof" json:"slow_handler,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1032,6 +1034,13 @@ func (x *AttachResponse) GetLeaseExpired() bool {
 		return x.LeaseExpired
 	}
 	return false
+}
+
+func (x *AttachResponse) GetSlowHandler() string {
+	if x != nil && x.SlowHandler != nil {
+		return *x.SlowHandler
+	}
+	return ""
 }
 
 // Probe asks a client to check the primary for a backup's pre-vote. The client replies with AttachRequest.witness if it
@@ -1992,7 +2001,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
-	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xe8\x05\n" +
+	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xa1\x06\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -2011,7 +2020,9 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\areplies\x18\f \x01(\v2\x16.understudy.v1.RepliesR\areplies\x123\n" +
 	"\x15supports_multiplexing\x18\r \x01(\bR\x14supportsMultiplexing\x12*\n" +
 	"\x05probe\x18\x0e \x01(\v2\x14.understudy.v1.ProbeR\x05probe\x12#\n" +
-	"\rlease_expired\x18\x0f \x01(\bR\fleaseExpired\"Y\n" +
+	"\rlease_expired\x18\x0f \x01(\bR\fleaseExpired\x12&\n" +
+	"\fslow_handler\x18\x10 \x01(\tH\x00R\vslowHandler\x88\x01\x01B\x0f\n" +
+	"\r_slow_handler\"Y\n" +
 	"\x05Probe\x12\x14\n" +
 	"\x05stamp\x18\x01 \x01(\x04R\x05stamp\x12\x18\n" +
 	"\aprimary\x18\x02 \x01(\tR\aprimary\x12 \n" +
@@ -2182,6 +2193,7 @@ func file_understudy_v1_connection_proto_init() {
 		return
 	}
 	file_understudy_v1_header_proto_init()
+	file_understudy_v1_connection_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

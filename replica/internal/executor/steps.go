@@ -294,9 +294,10 @@ func (m *Machine) InSideEffect() bool {
 
 // SlowTurn describes a turn that has held rows of the tables for a long time.
 type SlowTurn struct {
-	Method string
-	Keys   []string // nil if it holds all keys
-	Parked bool     // it waits for a side effect or nested call
+	OrderNum orderstate.OrderNum // of the turn's first entry
+	Method   string
+	Keys     []string // nil if it holds all keys
+	Parked   bool     // it waits for a side effect or nested call
 }
 
 // SlowTurns returns the turns that already held their keys at the previous call, oldest first.
@@ -305,7 +306,7 @@ func (m *Machine) SlowTurns() (slow []SlowTurn) {
 	defer m.steps.mu.Unlock()
 	for _, t := range m.steps.sorted() {
 		if t.parking.polled && t.scope == scopeKeys {
-			slow = append(slow, SlowTurn{*t.name, t.lock.Keys, t.parking.parked})
+			slow = append(slow, SlowTurn{t.entry.OrderNum, *t.name, t.lock.Keys, t.parking.parked})
 		}
 		t.parking.polled = true
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -235,4 +236,15 @@ func (cl *clients) pruneAbandoned(s orderstate.Session) []orderstate.SeqNum {
 		return nil
 	}
 	return cl.m.Executor.PruneStreams(s, orderstate.SeqNum(t.GetUpTo()), t.GetOpen())
+}
+
+// AnnounceSlowHandler sends clients the name of the method that is blocking calls, or "" if none
+// is. A client enforces its own deadlines, so it needs the name before a call fails.
+func (m *Member) AnnounceSlowHandler(method string) {
+	method = strings.ToValidUTF8(method, "?")
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, cs := range m.clients.bySession {
+		cs.out.enqueue().SlowHandler = &method
+	}
 }

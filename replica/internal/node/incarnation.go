@@ -26,6 +26,7 @@ type incarnation struct {
 	memory  *budget.Budget
 	m       *member.Member
 	guard   *poisonGuard
+	stuck   atomic.Pointer[string] // why the watchdog fails readiness, or nil
 
 	ctx      context.Context // canceled when the incarnation ends
 	end      context.CancelCauseFunc

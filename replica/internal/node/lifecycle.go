@@ -79,34 +79,6 @@ func (in *incarnation) watchStore() {
 	}
 }
 
-// watchdog logs slow handlers, which block other calls.
-func (in *incarnation) watchdog() {
-	t := time.NewTicker(slowTurnThreshold)
-	defer t.Stop()
-	if methods := in.n.app.KeylessWrites(); len(methods) > 0 {
-		in.log.Info("methods without a key wait for all other calls and block them", "methods", methods)
-	}
-	slow := in.n.app.WatchTurns()
-	for {
-		select {
-		case <-t.C:
-			if m, ok := slow(); ok {
-				in.log.Warn("slow handler is blocking other calls", "method", m, "threshold", slowTurnThreshold)
-			}
-			if turns := in.machine.SlowTurns(); len(turns) > 0 {
-				in.log.Warn("slow handler is blocking its keys", "method", turns[0].Method, "keys", turns[0].Keys,
-					"in_side_effect", turns[0].Parked, "slow_handlers", len(turns))
-			}
-			if methods, waiting := in.n.app.SlowReads(); len(methods) > 0 {
-				in.log.Warn("slow read-only handler is blocking writes", "methods", methods,
-					"threshold", slowTurnThreshold, "waiting", waiting)
-			}
-		case <-in.ctx.Done():
-			return
-		}
-	}
-}
-
 // lazyUpdateLoop sends periodic updates to one shard of the sessions per tick, and prunes unused
 // peer connections.
 func (in *incarnation) lazyUpdateLoop() {

@@ -96,6 +96,9 @@ func (n *Node) notReadyReason() string {
 	if e := in.guard.delayed.Load(); e != nil {
 		return fmt.Sprintf("crash loop: the process died %d times in %s; %s", e.Crashes, e.Method, in.guard.remedy(*e))
 	}
+	if reason := in.stuck.Load(); reason != nil {
+		return *reason
+	}
 	notReady, joining := in.m.NotReadyReason()
 	if reason := n.joins.failure(); joining && reason != "" {
 		notReady += " (the last attempt to join failed: " + reason + ")"

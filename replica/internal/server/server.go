@@ -130,8 +130,8 @@ func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
 	return s.interceptStream
 }
 
-// Check verifies the limits, codec, services and interceptors of gs. It returns the maximum request size
-// in bytes, or 0 if that is unknown.
+// Check verifies the limits, codec, services and interceptors of gs. It returns the maximum
+// request size in bytes, or 0 if that is unknown.
 func (s *Server) Check(gs *grpc.Server) (int, error) {
 	prober := grpcprobe.Prober{Warn: s.log.Warn}
 	maxRequest, err := checkLimits(prober.ServerLimits(gs))

@@ -1,0 +1,76 @@
+package node
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+)
+
+// stuckTurnThreshold is how long a handler may block the replica before readiness fails.
+const stuckTurnThreshold = 5 * time.Second
+
+// slowHandler identifies a handler that blocks other calls. The zero value means that none does.
+type slowHandler struct {
+	method    string
+	orderNum  orderstate.OrderNum // distinguishes keyed turns
+	blocksAll bool                // the replica makes no progress until it continues
+}
+
+// watchdog reports slow handlers in the log and to clients, and fails readiness while one is stuck.
+func (in *incarnation) watchdog() {
+	t := time.NewTicker(slowTurnThreshold)
+	defer t.Stop()
+	if methods := in.n.app.KeylessWrites(); len(methods) > 0 {
+		in.log.Info("methods without a key wait for all other calls and block them", "methods", methods)
+	}
+	pollTurn := in.n.app.WatchTurns()
+	var previous slowHandler
+	var blocked time.Duration // counted in ticks, so that a pause of the process does not add to it
+	for {
+		select {
+		case <-t.C:
+		case <-in.ctx.Done():
+			return
+		}
+		slow := in.logSlowHandlers(pollTurn)
+		if slow.method != "" || previous.method != "" {
+			in.m.AnnounceSlowHandler(slow.method)
+		}
+		if slow != previous {
+			previous, blocked = slow, 0
+			in.stuck.Store(nil)
+		}
+		if blocked += slowTurnThreshold; slow.blocksAll && blocked == stuckTurnThreshold {
+			in.stuck.Store(new(fmt.Sprintf("a handler is stuck in %s; its stack is in the log", slow.method)))
+			in.log.Error("handler is stuck; failing readiness", "method", slow.method,
+				"stack", executor.HandlerStacks())
+		}
+	}
+}
+
+// logSlowHandlers logs the handlers that were already running at the previous call, and returns the
+// one that blocks the most.
+func (in *incarnation) logSlowHandlers(pollTurn func() (string, bool)) (worst slowHandler) {
+	if turns := in.machine.SlowTurns(); len(turns) > 0 {
+		in.log.Warn("slow handler is blocking its keys", "method", turns[0].Method, "keys", turns[0].Keys,
+			"in_side_effect", turns[0].Parked, "slow_handlers", len(turns))
+		for _, t := range turns {
+			// A step that does not end prevents checkpoints and log compaction, whatever its keys.
+			if all := !t.Parked || t.Keys == nil; worst.method == "" || all && !worst.blocksAll {
+				worst = slowHandler{t.Method, t.OrderNum, all}
+			}
+		}
+	}
+	if methods, waiting := in.n.app.SlowReads(); len(methods) > 0 {
+		in.log.Warn("slow read-only handler is blocking writes", "methods", methods,
+			"threshold", slowTurnThreshold, "waiting", waiting)
+		worst = slowHandler{method: methods[0], blocksAll: waiting > 0}
+	}
+	if method, ok := pollTurn(); ok {
+		in.log.Warn("slow handler is blocking other calls", "method", method, "threshold", slowTurnThreshold)
+		worst = slowHandler{method: method, blocksAll: !executor.IsStateTransfer(method)}
+	}
+	return worst
+}
