@@ -13,8 +13,11 @@ import (
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -39,6 +42,15 @@ func (s foreignService) Ping(ctx context.Context, r *testpb.PingRequest) (*testp
 
 func (s foreignService) PingError(ctx context.Context, r *testpb.PingErrorRequest) (*testpb.PingErrorResponse, error) {
 	return new(testpb.PingErrorResponse), s.handle(ctx, r.GetValue())
+}
+
+// PingEmpty takes its value from the metadata.
+func (s foreignService) PingEmpty(ctx context.Context, _ *testpb.PingEmptyRequest) (*testpb.PingEmptyResponse, error) {
+	values := metadata.ValueFromIncomingContext(ctx, "value")
+	if len(values) == 0 {
+		return nil, status.Error(codes.NotFound, "no value")
+	}
+	return new(testpb.PingEmptyResponse), s.handle(ctx, values[0])
 }
 
 func (s foreignService) PingList(r *testpb.PingListRequest, stream testpb.TestService_PingListServer) error {
@@ -88,8 +100,8 @@ func TestClientsLearnMethodOptions(t *testing.T) {
 				t.Errorf("one-way call waited for its result: %v", err)
 			}
 		}
-		if err := transport.Flush(t.Context(), conn); status.Code(err) != codes.Unimplemented || finished.Load() != 2 {
-			t.Errorf("Flush() = %v after %d results, want Unimplemented after 2", err, finished.Load())
+		if err := transport.Flush(t.Context(), conn); status.Code(err) != codes.NotFound || finished.Load() != 2 {
+			t.Errorf("Flush() = %v after %d results, want NotFound after 2", err, finished.Load())
 		}
 
 		time.Sleep(time.Second) // reads may be ordered until the client has connected to the backup
@@ -118,11 +130,17 @@ func checkMethodMismatch(t *testing.T, err error, method string) {
 func TestJoinerWithOtherMethodOptionsIsRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var opts []replica.Option
-		c := understudytest.New(t, 1, foreignService{}.register, foreignOptions(),
+		c := understudytest.New(t, 1, foreignService{}.register, foreignTables, foreignOptions(),
 			understudytest.EachReplica(func(string) []replica.Option { return opts }))
 		for _, o := range []replica.Option{replica.WithReadOnly(foreignEmpty), replica.WithOneWay(foreignEmpty)} {
 			opts = []replica.Option{o}
 			checkMethodMismatch(t, refusedStart(c, c.AddReplica()), foreignEmpty)
+		}
+		for _, o := range []replica.Option{
+			replica.WithKey(foreignPing, "value"), replica.WithPrimaryOnly(foreignPing),
+		} {
+			opts = []replica.Option{o}
+			checkMethodMismatch(t, refusedStart(c, c.AddReplica()), foreignPing)
 		}
 		opts = []replica.Option{replica.WithReadOnly("/no.Such/Method")}
 		if err := refusedStart(c, c.AddReplica()); err == nil || !strings.Contains(err.Error(), "/no.Such/Method") {
@@ -147,5 +165,41 @@ func TestBackupsMustAgreeOnMethodThatPrimaryLacks(t *testing.T) {
 		c.AwaitInSync(2)
 		opts = append(opts, replica.WithReadOnly(foreignPing))
 		checkMethodMismatch(t, refusedStart(c, c.AddReplica()), foreignPing)
+	})
+}
+
+func TestJournalIsNotReplayedWithOtherMethodOptions(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old := []replica.Option{replica.WithKey(foreignPing, "value")}
+		opts, changed := old, []replica.Option{replica.WithPrimaryOnly(foreignPing)}
+		s := foreignService{handle: func(context.Context, string) error { return nil }}
+		c := understudytest.New(t, 1, s.register, foreignTables, foreignOptions(),
+			understudytest.Journals(journal.Sync), understudytest.Level(understudy.Stable),
+			understudytest.EachReplica(func(string) []replica.Option { return opts }))
+		ping := func() {
+			t.Helper()
+			c.Primary()
+			conn := c.Dial("client")
+			defer conn.Close()
+			_, err := testpb.NewTestServiceClient(conn).Ping(t.Context(), &testpb.PingRequest{Value: "a"})
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		for range 2 { // the second time, the checkpoint has other options than the entries after it
+			ping()
+			c.Kill(0)
+			opts = changed
+			checkMethodMismatch(t, refusedStart(c, 0), foreignPing)
+			opts = old
+			c.Start(0)
+			ping()
+			if err := errors.Join(c.Replica(0).Stop(t.Context()), c.AwaitExit(0)); err != nil {
+				t.Fatal(err)
+			}
+			opts, old, changed = changed, changed, old
+			c.Start(0)
+		}
+		ping()
 	})
 }

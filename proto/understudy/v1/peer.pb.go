@@ -2320,6 +2320,8 @@ type History struct {
 	ParkedTurns  []*ParkedTurn `protobuf:"bytes,11,rep,name=parked_turns,json=parkedTurns,proto3" json:"parked_turns,omitempty"`
 	// The encoded EffectResults that those turns have received, in log order for each turn.
 	ParkedResults [][]byte `protobuf:"bytes,12,rep,name=parked_results,json=parkedResults,proto3" json:"parked_results,omitempty"`
+	// The options under which later entries were logged, until a journal record lists others.
+	Methods       []*MethodOptions `protobuf:"bytes,18,rep,name=methods,proto3" json:"methods,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2434,6 +2436,13 @@ func (x *History) GetParkedTurns() []*ParkedTurn {
 func (x *History) GetParkedResults() [][]byte {
 	if x != nil {
 		return x.ParkedResults
+	}
+	return nil
+}
+
+func (x *History) GetMethods() []*MethodOptions {
+	if x != nil {
+		return x.Methods
 	}
 	return nil
 }
@@ -3270,7 +3279,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xc6\x04\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xfe\x04\n" +
 	"\aHistory\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -3284,7 +3293,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\rstore_version\x18\n" +
 	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12<\n" +
 	"\fparked_turns\x18\v \x03(\v2\x19.understudy.v1.ParkedTurnR\vparkedTurns\x12%\n" +
-	"\x0eparked_results\x18\f \x03(\fR\rparkedResults\"\x9e\x01\n" +
+	"\x0eparked_results\x18\f \x03(\fR\rparkedResults\x126\n" +
+	"\amethods\x18\x12 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\x9e\x01\n" +
 	"\x05Timer\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x03R\x02at\x12\x16\n" +
@@ -3452,34 +3462,35 @@ var file_understudy_v1_peer_proto_depIdxs = []int32{
 	27, // 37: understudy.v1.History.timers:type_name -> understudy.v1.Timer
 	35, // 38: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
 	11, // 39: understudy.v1.History.parked_turns:type_name -> understudy.v1.ParkedTurn
-	29, // 40: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	40, // 41: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	40, // 42: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	40, // 43: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	32, // 44: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	43, // 45: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	40, // 46: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	40, // 47: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	40, // 48: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 49: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	13, // 50: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	15, // 51: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	18, // 52: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	20, // 53: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	23, // 54: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	21, // 55: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	3,  // 56: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	14, // 57: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	17, // 58: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	19, // 59: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	25, // 60: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	24, // 61: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	22, // 62: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	56, // [56:63] is the sub-list for method output_type
-	49, // [49:56] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	36, // 40: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
+	29, // 41: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	40, // 42: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	40, // 43: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	40, // 44: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	32, // 45: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	43, // 46: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	40, // 47: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	40, // 48: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	40, // 49: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 50: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	13, // 51: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	15, // 52: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	18, // 53: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	20, // 54: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	23, // 55: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	21, // 56: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	3,  // 57: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	14, // 58: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	17, // 59: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	19, // 60: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	25, // 61: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	24, // 62: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	22, // 63: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	57, // [57:64] is the sub-list for method output_type
+	50, // [50:57] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }

@@ -30,6 +30,7 @@ type ProtocolState struct {
 	Sessions []orderstate.SessionState
 	Absent   map[orderstate.Session]time.Duration // how long each client has been disconnected, or 0
 	Store    *pb.StoreVersion                     // the newest store version seen; may be nil
+	Methods  []*pb.MethodOptions                  // the options of the replica's methods
 }
 
 // Snapshot is a checkpoint that has been captured but not yet written.
@@ -64,7 +65,7 @@ func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
 	}
 	_, sums := m.Digests.Newest(false, nil)
-	h.Digest, h.StoreVersion = sums[0], protocol.Store
+	h.Digest, h.StoreVersion, h.Methods = sums[0], protocol.Store, protocol.Methods
 	for _, name := range slices.Sorted(maps.Keys(m.nested.sessions)) {
 		h.GroupSessions = append(h.GroupSessions, sessionToProto(name, m.nested.sessions[name]))
 	}
@@ -120,7 +121,7 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 	protocol := ProtocolState{
 		Executed: orderstate.OrderNum(h.GetExecuted()), LastTime: h.GetLastTime(),
 		Starts: wire.StartsFromProto(h.GetStarts()), Absent: map[orderstate.Session]time.Duration{},
-		Store: h.GetStoreVersion(),
+		Store: h.GetStoreVersion(), Methods: h.GetMethods(),
 	}
 	log := newReplyLog(budget.Unbounded())
 	index := make(map[orderstate.Session]int, len(h.GetSessions()))
@@ -224,7 +225,8 @@ func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
 // split divides h into messages of at most wire.ChunkSize. A larger item gets a message of its own.
 func split(h *pb.History) []*pb.History {
 	parts := []*pb.History{{Executed: h.GetExecuted(), LastTime: h.GetLastTime(), Starts: h.GetStarts(),
-		Digest: h.GetDigest(), GroupSessions: h.GetGroupSessions(), StoreVersion: h.GetStoreVersion()}}
+		Digest: h.GetDigest(), GroupSessions: h.GetGroupSessions(), StoreVersion: h.GetStoreVersion(),
+		Methods: h.GetMethods()}}
 	size := 0
 	part := func(bytes int) *pb.History {
 		if size+bytes > wire.ChunkSize && size > 0 {

@@ -41,6 +41,7 @@ type journalWriter struct {
 	starts      []orderstate.Start  // the known epoch starts at the last write
 	checksummed orderstate.OrderNum // the journal has the known checksums up to this entry
 
+	hasMethods bool     // the journal has this replica's method options
 	quarantine evidence // as last written
 	generation int      // incremented when the state is replaced, which invalidates checkpoints in progress
 }
@@ -81,7 +82,7 @@ func (w *journalWriter) initBackup(b *orderstate.Backup) {
 // startAt notes that the journal already holds all of h.
 func (w *journalWriter) startAt(h *orderstate.History) {
 	w.written.last, w.durable.last, w.checkpointAt, w.logged = h.Last(), h.Last(), h.CompactedTo(), h.Logged()
-	w.starts = slices.Clone(h.Starts())
+	w.starts, w.hasMethods = slices.Clone(h.Starts()), false
 }
 
 // hasUnwritten reports whether the journal is writable and h has data that is not in it.
@@ -149,6 +150,9 @@ func (w *journalWriter) writeRecord(h *orderstate.History) {
 	}
 	w.dropSuperseded(h)
 	record.Checksums = w.nextChecksums(&w.checksummed, w.written.last)
+	if !w.hasMethods {
+		record.Methods, w.hasMethods = w.Methods.List(), true
+	}
 	parts := encodeRecord(record, h, grown)
 	for _, part := range parts {
 		w.logged += len(part)

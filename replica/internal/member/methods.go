@@ -4,6 +4,7 @@ import (
 	"maps"
 
 	"github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -20,4 +21,14 @@ func (pr *Primary) methodsFor(bs *BackupStream) []*pb.MethodOptions {
 	}
 	maps.Copy(all, pr.m.Methods)
 	return all.List()
+}
+
+// checkMethods updates rec.Conflict for a journal record with the given options and entries.
+func (rec *Recovery) checkMethods(methods []*pb.MethodOptions, entries []orderstate.Ordered) {
+	if len(methods) > 0 {
+		rec.changed = rec.m.Methods.Compare(methods)
+	}
+	if rec.Conflict == nil && len(entries) > 0 && entries[len(entries)-1].OrderNum > rec.past.Executed {
+		rec.Conflict = rec.changed
+	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -23,12 +24,17 @@ import (
 // backup executes nothing until it learns where the current epoch starts or is elected itself.
 type Recovery struct {
 	Staleness Staleness // set before Start
+	// Conflict is set if entries after the checkpoint were logged under other method options. They
+	// must not be executed: with other keys, the logged order of results could deadlock.
+	Conflict *method.Conflict
 
 	m      *Member
 	group  uint64
 	backup *orderstate.Backup
 	past   executor.ProtocolState
 	view   election.State
+
+	changed *method.Conflict // between the options of the latest record and of this replica
 
 	localLast orderstate.OrderNum // last entry from this replica's own journal
 	overlaps  bool                // the peer's records include localLast
@@ -54,7 +60,8 @@ func NewRecovery(m *Member, of journal.Owner, past executor.ProtocolState, view 
 	if past.Store != nil && view.Group.ID == of.Group {
 		m.Store.Learn(storeVersionFromProto(of.Group, past.Store))
 	}
-	return &Recovery{m: m, group: of.Group, backup: b, past: past, view: view}, nil
+	return &Recovery{m: m, group: of.Group, backup: b, past: past, view: view,
+		changed: m.Methods.Compare(past.Methods)}, nil
 }
 
 var errJournalGap = errors.New("replica: the peer's journal does not continue the local journal")
@@ -106,6 +113,7 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 	if err := rec.backup.Replay(starts, order, messages); err != nil {
 		return err
 	}
+	rec.checkMethods(decoded.GetMethods(), order)
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()
 	rec.m.storeChecksums(decoded.GetChecksums(), rec.Last())

@@ -129,7 +129,7 @@ type Tracker struct {
 	began time.Duration // start of the epoch
 
 	evictions      evictions
-	appliedFloor   int // the floor at the latest CheckMembers
+	appliedFloor   int                 // the floor at the latest CheckMembers
 	waitingEffects int                 // side effects that wait for mayRunEffect
 	expedited      orderstate.OrderNum // see expedite
 

@@ -58,6 +58,8 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 	switch {
 	case in.ctx.Err() != nil:
 		return context.Cause(in.ctx)
+	case errors.As(err, new(*MismatchError)):
+		return err
 	case errors.Is(err, errBelowWatermark):
 		in.log.Error("journal of the only in-sync replica is stale; refusing to serve", "err", err,
 			"remedy", "to keep the data, restart with the current directory, or stop all replicas and use "+
@@ -140,6 +142,9 @@ func (in *incarnation) restoreJournal(
 	}
 	if err := extend(rec); err != nil {
 		return nil, nil, err
+	}
+	if rec.Conflict != nil {
+		return nil, nil, mismatchedMethod(rec.Conflict, "the journal")
 	}
 	in.guard.history.cover(rec.LastTime())
 	if in.n.config.Standby == member.Cold {
