@@ -23,9 +23,13 @@ type group struct {
 
 // join starts a replica and waits until it is ready.
 func (g group) join(name string) (stopReplica func()) {
+	return g.joinWith(name, replica.Stateless(), g.streams)
+}
+
+func (g group) joinWith(name string, kind replica.Kind, opts ...replica.Option) (stopReplica func()) {
 	ctx := context.Background()
-	r, err := replica.New(ctx, "etcd:///example", replica.Stateless(), replica.WithName(name), g.streams,
-		replica.WithElection(g.etcd.Client("example")))
+	r, err := replica.New(ctx, "etcd:///example", kind, append(opts, replica.WithName(name),
+		replica.WithElection(g.etcd.Client("example")))...)
 	must(err)
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	g.register(r.Registrar(s))

@@ -27,8 +27,8 @@ import (
 //   - ResourceExhausted if the call's writes exceed 16 MiB.
 //   - Internal if a stored value is not a valid V.
 //
-// The methods panic unless ctx derives from the context of a handler in a service with tables, or
-// from understudytest.Context.
+// The methods panic unless ctx derives from the context of a handler in a service with tables, from
+// Replica.ReadContext, or from understudytest.Context.
 type Table[V proto.Message] struct{ name string }
 
 // AnyTable is a [Table] with any value type.

@@ -179,10 +179,6 @@ func (c *Cluster) Start(i int) {
 		c.t.Fatal(err)
 	}
 	late := &lateState{}
-	kind := replica.State(late)
-	if c.tables != nil {
-		kind = *c.tables
-	}
 	var muxOpts []replica.Option
 	if replay.Multiplexed {
 		muxOpts = append(muxOpts, replica.WithMultiplexing())
@@ -202,7 +198,7 @@ func (c *Cluster) Start(i int) {
 	if n.disk != nil {
 		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
-	n.r, err = replica.New(ctx, "etcd:///"+group, kind, append([]replica.Option{
+	n.r, err = replica.New(ctx, "etcd:///"+group, c.kind(late), append([]replica.Option{
 		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithElection(store),
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // independent of the test machine
@@ -219,6 +215,14 @@ func (c *Cluster) Start(i int) {
 		ended <- r.Serve(context.Background(), s, lis)
 		close(ended) // Kill may be called after AwaitExit has consumed the result
 	}()
+}
+
+// kind returns the cluster's tables or, if it has none, state.
+func (c *Cluster) kind(state replica.Snapshotter) replica.Kind {
+	if c.tables != nil {
+		return *c.tables
+	}
+	return replica.State(state)
 }
 
 // lateState stands in for a service that is created only after replica.New has returned.

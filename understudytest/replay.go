@@ -101,7 +101,7 @@ func (r *replayer) newHooks() *replay.Hooks {
 // newExecutor returns an executor for a fresh service instance that is not connected to a group.
 func (r *replayer) newExecutor() replay.Replayer {
 	test, late := r.newHooks(), &lateState{}
-	joined, err := replica.New(replay.NewContext(context.Background(), test), "etcd:///"+group, replica.State(late),
+	joined, err := replica.New(replay.NewContext(context.Background(), test), "etcd:///"+group, r.c.kind(late),
 		append([]replica.Option{replica.WithName("replay"), replica.WithElection(memory.NewStore().Client(group)),
 			replica.WithLogger(r.c.log)}, r.c.replica...)...)
 	if err != nil {

@@ -1,0 +1,105 @@
+package understudy_test
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+var visits = understudy.NewTable[*wrapperspb.Int64Value]("visits")
+
+// An error rolls back the call's writes.
+func ExampleTable() {
+	call, stop := serveTable(func(ctx context.Context, name string) error {
+		count, _ := visits.Get(ctx, name)
+		count.Value++
+		visits.Put(ctx, name, count)
+		if count.Value > 1 {
+			return status.Errorf(codes.AlreadyExists, "visit %d", count.Value)
+		}
+		return nil
+	})
+	defer stop()
+	for range 3 {
+		fmt.Println(call("ada"))
+	}
+	// Output:
+	// <nil>
+	// rpc error: code = AlreadyExists desc = visit 2
+	// rpc error: code = AlreadyExists desc = visit 2
+}
+
+// Keys with the same prefix up to a slash are listed in order.
+func ExampleTable_All() {
+	call, stop := serveTable(func(ctx context.Context, pageToken string) error {
+		for _, key := range []string{"ada/3", "ada/1", "ada/2"} {
+			visits.Put(ctx, key, wrapperspb.Int64(1))
+		}
+		for key := range visits.All(ctx, pageToken) {
+			fmt.Println(key)
+		}
+		return nil
+	})
+	defer stop()
+	must(call("ada/1"))
+	// Output:
+	// ada/2
+	// ada/3
+}
+
+// With a key option, a handler that waits blocks only its own key.
+func ExampleTable_keys() {
+	waiting, proceed := make(chan struct{}), make(chan struct{})
+	call, stop := serveTable(func(ctx context.Context, name string) error {
+		visits.Put(ctx, name, wrapperspb.Int64(1))
+		_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+			if name == "slow" {
+				close(waiting)
+				<-proceed
+			}
+			return nil, nil
+		})
+		return err
+	}, replica.WithKey(testpb.TestService_Ping_FullMethodName, "value"))
+	defer stop()
+
+	var wg sync.WaitGroup
+	wg.Go(func() { fmt.Println("slow:", call("slow")) })
+	<-waiting
+	fmt.Println("fast:", call("fast"))
+	close(proceed)
+	wg.Wait()
+	// Output:
+	// fast: <nil>
+	// slow: <nil>
+}
+
+// serveTable runs one replica with the table visits, whose method Ping calls handle.
+func serveTable(handle func(context.Context, string) error, opts ...replica.Option) (func(string) error, func()) {
+	desc := testservice.Describe(testpb.TestService_ServiceDesc.ServiceName, testservice.Unary("Ping",
+		func(_ any, ctx context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
+			return new(testpb.PingResponse), handle(ctx, req.GetValue())
+		}))
+	g := group{etcd: memory.NewStore(),
+		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
+	stopReplica, conn := g.joinWith("alone", replica.Tables(visits), opts...), g.dial()
+	call := func(value string) error {
+		_, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), &testpb.PingRequest{Value: value})
+		return err
+	}
+	return call, func() {
+		must(conn.Close())
+		stopReplica()
+	}
+}
