@@ -27,7 +27,8 @@ func main() {
 	case len(args) == 2 && args[0] == "hello":
 		err = hello(context.Background(), localEtcd, args[1], os.Stdout)
 	default:
-		os.Exit(greeterdemo.Main(newGreeter(), args, os.Stdin, os.Stdout, os.Stderr))
+		service := greeterdemo.Service{Greeter: greeter{}, Counts: counts}
+		os.Exit(greeterdemo.Main(service, args, os.Stdin, os.Stdout, os.Stderr))
 	}
 	if err != nil {
 		log.Fatal(err)

@@ -20,12 +20,12 @@ func serve(ctx context.Context, etcd, name string) error {
 	}
 	defer lis.Close()
 
-	g := newGreeter()
-	r, err := replica.New(ctx, "etcd://"+etcd+"/greeter", replica.State(g), replica.WithName(name))
+	r, err := replica.New(ctx, "etcd://"+etcd+"/greeter", replica.Tables(counts), replica.WithName(name),
+		replica.WithKey(helloworld.Greeter_SayHello_FullMethodName, "name")) // different names run concurrently
 	if err != nil {
 		return err
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
-	helloworld.RegisterGreeterServer(r.Registrar(s), g)
+	helloworld.RegisterGreeterServer(r.Registrar(s), greeter{})
 	return r.Serve(ctx, s, lis)
 }

@@ -82,6 +82,9 @@ func (r *Replica) handle(ctx context.Context, c command) (event, error) {
 		now := r.Status()
 		return event{Status: &now}, nil
 	case doDump:
+		if r.replica.Load() == nil {
+			return event{}, fmt.Errorf("%v: the replica has not started", c.Do)
+		}
 		dump, err := json.Marshal(r.State())
 		return event{Dump: dump}, err
 	case doHandover:
@@ -120,4 +123,9 @@ func Logger(out io.Writer, verbose bool) *slog.Logger {
 		level = slog.LevelDebug
 	}
 	return slog.New(slog.NewTextHandler(out, &slog.HandlerOptions{Level: level}))
+}
+
+// ReadContext returns a context for reading the replica's tables. SetReplica must have been called.
+func (r *Replica) ReadContext() context.Context {
+	return r.replica.Load().ReadContext(context.Background())
 }

@@ -123,7 +123,7 @@ func TestUsageExitCodes(t *testing.T) {
 	t.Parallel()
 	for args, want := range map[string]int{"--help": 0, "replica -h": 0, "client --chaos": 2, "etcd x": 2,
 		"replicas": 2, "replica": 2} {
-		if got := Main(nil, strings.Fields(args), strings.NewReader(""), io.Discard, io.Discard); got != want {
+		if got := Main(testService, strings.Fields(args), strings.NewReader(""), io.Discard, io.Discard); got != want {
 			t.Errorf("%s: exit code %d, want %d", args, got, want)
 		}
 	}

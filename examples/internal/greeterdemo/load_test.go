@@ -16,7 +16,7 @@ import (
 // fakeClient calls the service directly. Its call function decides the outcome of the nth call,
 // counting from 1.
 type fakeClient struct {
-	server *lockedService
+	server *localGreeter
 	calls  atomic.Int64
 	call   func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error)
 }
@@ -86,7 +86,7 @@ func TestLoadRecordsEachOutcome(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			server, enough := newGreeter(), make(chan struct{})
+			server, enough := newGreeter(t), make(chan struct{})
 			l := newLoad(t.Context(),
 				&fakeClient{server: server,
 					call: func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
@@ -100,7 +100,7 @@ func TestLoadRecordsEachOutcome(t *testing.T) {
 			<-enough
 			l.Stop()
 			got := l.Tally()
-			v := verify(l.ledger.copy(), map[string]map[string]uint64{"a": readCounts(t, server)}, "a")
+			v := verify(l.ledger.copy(), map[string]map[string]uint64{"a": testService.readCounts(server.tables)}, "a")
 			if got.Calls < 100 || got.Failed != c.failed || v.Lost != c.lost || v.Duplicated != c.duplicated {
 				t.Errorf("%d calls, %d failed, %d lost, %d duplicated: %q", got.Calls, got.Failed, v.Lost, v.Duplicated,
 					v.Findings)
@@ -115,7 +115,7 @@ func TestLoadRecordsEachOutcome(t *testing.T) {
 // Callers greet both private and shared names.
 func TestLoadGreetsSharedAndPrivateNames(t *testing.T) {
 	t.Parallel()
-	server, enough := newGreeter(), make(chan struct{})
+	server, enough := newGreeter(t), make(chan struct{})
 	l := newLoad(t.Context(),
 		&fakeClient{server: server,
 			call: func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {

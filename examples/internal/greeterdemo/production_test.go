@@ -157,7 +157,7 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 	}
 	start := func(cfg replicaConfig) *running {
 		ctx, stop := context.WithCancel(ctx)
-		r := &running{cfg, newReplicaServer(newGreeter()), stop, make(chan error, 1)}
+		r := &running{cfg, newReplicaServer(testService), stop, make(chan error, 1)}
 		go func() { r.done <- r.s.serve(ctx, cfg, slog.New(slog.DiscardHandler), func(replica.Failover) {}) }()
 		awaitServing(ctx, t, cfg.health)
 		return r
@@ -248,7 +248,7 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 		for r.s.Status().Executed < group[0].s.Status().Executed && ctx.Err() == nil {
 			time.Sleep(time.Millisecond)
 		}
-		if got := readCounts(t, r.s.greeter); !maps.Equal(got, map[string]uint64{"Ada": want}) {
+		if got := testService.readCounts(r.s.ReadContext()); !maps.Equal(got, map[string]uint64{"Ada": want}) {
 			t.Errorf("%s: counts = %v, want %d for Ada", r.cfg.Name, got, want)
 		}
 	}

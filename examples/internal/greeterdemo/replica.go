@@ -28,12 +28,13 @@ func replicaMain(service Service, cfg replicaConfig, in io.Reader, out, errOut i
 // replicaServer is one greeter replica.
 type replicaServer struct {
 	demo.Replica
-	greeter *lockedService
+	service Service
 }
 
 func newReplicaServer(service Service) *replicaServer {
-	g := &lockedService{Service: service}
-	return &replicaServer{Replica: demo.Replica{State: func() any { return g }}, greeter: g}
+	s := &replicaServer{service: service}
+	s.State = func() any { return service.readCounts(s.ReadContext()) }
+	return s
 }
 
 // serve serves the greeter until ctx ends, with TLS, probes, metrics and a journal as configured.
@@ -61,6 +62,7 @@ func (s *replicaServer) serve(
 	defer stopMetrics()
 	statuses := health.NewServer()
 	options := append(cfg.Options(), peerOption, replica.WithHealthServer(statuses), replica.WithLogger(log),
+		replica.WithKey(helloworld.Greeter_SayHello_FullMethodName, "name"),
 		replica.WithFailoverHook(func(f replica.Failover) { onFailover(f); observer.Failover(f) }))
 	if cfg.advertise != "" {
 		options = append(options, replica.WithAdvertiseAddr(cfg.advertise))
@@ -96,7 +98,7 @@ func (s *replicaServer) serve(
 		defer j.Close()
 		options = append(options, spec.option(j))
 	}
-	r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(s.greeter), options...)
+	r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.Tables(s.service.Counts), options...)
 	if err != nil {
 		return err
 	}
@@ -110,6 +112,6 @@ func (s *replicaServer) serve(
 	}
 	defer stopProbes()
 	server := grpc.NewServer(append(interceptor.ServerOptions(r), creds)...)
-	helloworld.RegisterGreeterServer(r.Registrar(server), s.greeter)
+	helloworld.RegisterGreeterServer(r.Registrar(server), s.service.Greeter)
 	return r.Serve(ctx, server, lis)
 }

@@ -1,58 +1,30 @@
 package greeterdemo
 
 import (
-	"bytes"
 	"context"
 	"fmt"
-	"io"
 	"strconv"
 	"strings"
-	"sync"
 
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/replica"
 )
 
-// Service is the greeter that the demo replicates. It must reply "Hello NAME, greeting N", and its
-// snapshot must be a JSON object that maps names to counts.
-type Service interface {
-	helloworld.GreeterServer
-	replica.Snapshotter
+// Service is the greeter that the demo replicates.
+type Service struct {
+	Greeter helloworld.GreeterServer                   // must reply "Hello NAME, greeting N"
+	Counts  *understudy.Table[*wrapperspb.UInt64Value] // by name
 }
 
-// lockedService lets the demo read the state of a Service while the replica executes calls.
-type lockedService struct {
-	mu sync.Mutex // serializes all calls to Service
-	Service
-}
-
-func (s *lockedService) SayHello(ctx context.Context, req *helloworld.HelloRequest) (*helloworld.HelloReply, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.Service.SayHello(ctx, req)
-}
-
-func (s *lockedService) Snapshot() (func(io.Writer) error, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.Service.Snapshot()
-}
-
-func (s *lockedService) Restore(r io.Reader) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.Service.Restore(r)
-}
-
-// MarshalJSON returns a snapshot of the service.
-func (s *lockedService) MarshalJSON() ([]byte, error) {
-	write, err := s.Snapshot()
-	if err != nil {
-		return nil, err
+// readCounts returns all counts in the tables of ctx.
+func (s Service) readCounts(ctx context.Context) map[string]uint64 {
+	counts := map[string]uint64{}
+	for name, count := range s.Counts.All(ctx, "") {
+		counts[name] = count.Value
 	}
-	var b bytes.Buffer
-	err = write(&b)
-	return b.Bytes(), err
+	return counts
 }
 
 // greeting returns the expected text of the nth reply for name.

@@ -2,15 +2,15 @@ package greeterdemo
 
 import (
 	"context"
-	"encoding/json"
-	"errors"
-	"io"
-	"maps"
+	"sync"
 	"testing"
 
 	"go.uber.org/goleak"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
+	"github.com/understudy-rpc/understudy/understudytest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -18,35 +18,31 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // fakeGreeter replaces the real service, which is in a main package and cannot be imported.
 type fakeGreeter struct {
 	helloworld.UnimplementedGreeterServer
-	counts map[string]uint64
 }
 
-func newGreeter() *lockedService {
-	return &lockedService{Service: &fakeGreeter{counts: map[string]uint64{}}}
+var testService = Service{fakeGreeter{}, understudy.NewTable[*wrapperspb.UInt64Value]("counts")}
+
+func (fakeGreeter) SayHello(ctx context.Context, req *helloworld.HelloRequest) (*helloworld.HelloReply, error) {
+	count, _ := testService.Counts.Get(ctx, req.GetName())
+	count.Value++
+	testService.Counts.Put(ctx, req.GetName(), count)
+	return &helloworld.HelloReply{Message: greeting(req.GetName(), count.Value)}, nil
 }
 
-func (g *fakeGreeter) SayHello(_ context.Context, req *helloworld.HelloRequest) (*helloworld.HelloReply, error) {
-	g.counts[req.GetName()]++
-	return &helloworld.HelloReply{Message: greeting(req.GetName(), g.counts[req.GetName()])}, nil
+// localGreeter runs testService without a replica.
+type localGreeter struct {
+	mu     sync.Mutex // serializes the calls
+	tables context.Context
 }
 
-func (g *fakeGreeter) Snapshot() (func(io.Writer) error, error) {
-	counts := maps.Clone(g.counts)
-	return func(w io.Writer) error { return json.NewEncoder(w).Encode(counts) }, nil
+func newGreeter(t *testing.T) *localGreeter {
+	return &localGreeter{tables: understudytest.Context(t, testService.Counts)}
 }
 
-func (g *fakeGreeter) Restore(r io.Reader) error {
-	clear(g.counts)
-	return json.NewDecoder(r).Decode(&g.counts)
-}
-
-func readCounts(t *testing.T, s *lockedService) (counts map[string]uint64) {
-	t.Helper()
-	b, err := json.Marshal(s)
-	if err := errors.Join(err, json.Unmarshal(b, &counts)); err != nil {
-		t.Fatal(err)
-	}
-	return counts
+func (g *localGreeter) SayHello(_ context.Context, req *helloworld.HelloRequest) (*helloworld.HelloReply, error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return testService.Greeter.SayHello(g.tables, req)
 }
 
 func TestParseGreeting(t *testing.T) {
