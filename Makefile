@@ -38,7 +38,7 @@ LINTED     ?= $(MODULES)
 
 .PHONY: help test test-slow check race faults simulate explore mutants chaos soak monitoring flips conformance \
 	lint vet-examples breaking generate check-generated api release check-install fuzz fuzz-keep \
-	bench bench-compare bench-quick bench-streams bench-revisions bench-peers bench-passive bench-nested \
+	bench bench-compare bench-quick bench-keys bench-streams bench-revisions bench-peers bench-passive bench-nested \
 	bench-disks bench-scale bench-failover bench-joins
 
 help: ## list the targets
@@ -161,6 +161,9 @@ bench-compare: ## compare the Go benchmarks with BASE=<commit> (HEAD) using benc
 
 bench-quick: ## print ratios to plain gRPC and hashicorp/raft as name=value lines (2 minutes)
 	@go -C bench run . quick $(BENCHFLAGS)
+
+bench-keys: ## print the cost of tables, keys and primary-only handlers as name=value lines (2 minutes)
+	@go -C bench run . keys $(BENCHFLAGS)
 
 bench-streams: ## compare streaming calls with plain gRPC (4 minutes)
 	@go -C bench run . streams $(BENCHFLAGS)

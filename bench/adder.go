@@ -23,6 +23,7 @@ type adder struct {
 	counter.UnimplementedCounterServer
 	counter.UnimplementedStreamsServer
 
+	workload
 	cpuTime    time.Duration         // extra CPU time that each request burns
 	bulk       int                   // MiB of generated filler in each snapshot
 	downstream counter.CounterClient // if not nil, Add calls it first
@@ -53,7 +54,9 @@ func (a *adder) fill(keys int) {
 
 func (a *adder) register(s grpc.ServiceRegistrar) {
 	counter.RegisterCounterServer(s, a)
-	counter.RegisterStreamsServer(s, a)
+	if !a.tables {
+		counter.RegisterStreamsServer(s, a)
+	}
 }
 
 // Add implements counter.CounterServer.
@@ -62,6 +65,12 @@ func (a *adder) Add(ctx context.Context, r *counter.AddRequest) (*counter.AddRep
 		if _, err := a.downstream.Add(ctx, r); err != nil {
 			return nil, err
 		}
+	}
+	if err := a.wait(ctx, r.GetKey()); err != nil {
+		return nil, err
+	}
+	if a.tables {
+		return &counter.AddReply{Value: a.addToTable(ctx, r)}, nil
 	}
 	return &counter.AddReply{Value: a.add(r)}, nil
 }

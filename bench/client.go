@@ -55,7 +55,7 @@ func clientMain(cfg clientConfig, in io.Reader, out io.Writer) error {
 		clients = append(clients, stubs[0])
 	}
 	l := newLoad(clients, cfg)
-	l.streams = streams
+	l.streams, l.ownKeys = streams, s.workload.keyPerCaller
 	return serve(context.Background(), in, out, m, l.handle)
 }
 
@@ -67,12 +67,14 @@ type load struct {
 	slowReaders []context.CancelFunc    // cancel the streams opened by setSlowReaders
 	deadline    time.Duration
 	think       time.Duration // pause after each call
+	ownKeys     bool          // each caller always uses the key with its index
 	padding     []byte
 	callers     []*caller // kept across windows to reuse their latency buffers
 	gaps        gapTracker
 }
 
 type caller struct {
+	index     int
 	random    *rand.Rand
 	next      int     // index of the next client, modulo their number
 	stream    *stream // nil for unary load
@@ -147,8 +149,8 @@ func (l *load) run(ctx context.Context, callers int, d time.Duration) (loadRepor
 // grow ensures that at least the given number of callers exist.
 func (l *load) grow(callers int) {
 	for len(l.callers) < callers {
-		l.callers = append(l.callers,
-			&caller{random: rand.New(rand.NewPCG(1, uint64(len(l.callers)))), next: len(l.callers)})
+		i := len(l.callers)
+		l.callers = append(l.callers, &caller{index: i, random: rand.New(rand.NewPCG(1, uint64(i))), next: i})
 	}
 }
 
@@ -159,8 +161,11 @@ func (l *load) next(c *caller, callers int) (counter.CounterClient, *counter.Add
 		client = c.stream
 	}
 	c.next += callers
-	return client, &counter.AddRequest{Key: keyNames[c.random.IntN(keys)], Delta: 1 + c.random.Int64N(maxDelta),
-		Padding: l.padding}
+	k := c.random.IntN(keys)
+	if l.ownKeys {
+		k = c.index % keys
+	}
+	return client, &counter.AddRequest{Key: keyNames[k], Delta: 1 + c.random.Int64N(maxDelta), Padding: l.padding}
 }
 
 // call runs one caller's closed loop and makes at least one call. It continues past end until every

@@ -7,8 +7,8 @@
 // that changes in machine speed cancel out of the ratios.
 //
 // README.md describes the method and the subcommands: quick, streams, revisions, peers, passive,
-// nested, disks, scale, failover, joins, soak and breakdown. To add a system, extend the systems
-// table in system.go.
+// keys, nested, disks, scale, failover, joins, soak and breakdown. To add a system, extend the
+// systems table in system.go.
 package main
 
 import (
@@ -51,6 +51,8 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		}
 	case "quick":
 		err = quickMain(args[1:], out, errOut)
+	case "keys":
+		err = keysMain(args[1:], out, errOut)
 	case "streams":
 		err = streamsMain(args[1:], out, errOut)
 	case "scale":

@@ -93,10 +93,10 @@ var suites = []suite{
 	},
 }
 
-// inMemory returns all systems except plain gRPC and the passive, nested and on-disk variants.
+// inMemory returns all systems except plain gRPC and the passive, nested, keyed and on-disk ones.
 func inMemory() (names []string) {
 	for _, s := range systems[1:] {
-		if !s.passive && !s.disk && !s.nested {
+		if !s.passive && !s.disk && !s.nested && s.workload == (workload{}) {
 			names = append(names, s.name)
 		}
 	}

@@ -13,7 +13,6 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/bench/counter"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
@@ -32,6 +31,7 @@ type system struct {
 	passive    bool // backups do not execute calls
 	nested     bool // handlers call a second service
 	disk       bool // servers persist their logs
+	workload   workload
 	// server creates a server for app. It must route peer connections through m.
 	server func(cfg serverConfig, app *adder, m *meter) (server, error)
 	// dial creates a client connection through m.
@@ -87,6 +87,13 @@ var systems = []system{
 	nestedIn(understudyAt(understudy.Reflected, ""), "nested"),
 	nestedIn(understudyAt(understudy.Stable, ""), "nested-stable"),
 	nestedIn(raftSystem("", startHashicorp), "nested-hashicorp"),
+	keyedSystem("tables", workload{tables: true}),
+	keyedSystem("primary-only", workload{tables: true, keyPerCaller: true, primaryOnly: true}),
+	keyedSystem("waiting", workload{tables: true, keyPerCaller: true, waiters: 64}),
+	keyedSystem("waiting-plain", workload{keyPerCaller: true, waiters: 64}),
+	keyedSystem("mixed", workload{tables: true, keyPerCaller: true, waiters: 16}),
+	keyedSystem("mixed-plain", workload{keyPerCaller: true, waiters: 16}),
+	nestedIn(keyedSystem("", workload{tables: true, keyPerCaller: true}), "nested-keyed"),
 	onDisk(raftSystem("hashicorp-disk", startHashicorpOnDisk)),
 	onDisk(raftSystem("etcd-disk", startEtcdMemberOnDisk)),
 }
@@ -210,12 +217,12 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 		replica.WithLevel(replicaMode.level),
 		replica.WithPeerListener(m.listenPeers(peers), nil, nil), replica.WithPeerDialer(m.dialPeer),
 		replica.WithMultiplexing(),
-		replica.WithOrdered(counter.Streams_AddEach_FullMethodName, counter.Streams_Repeat_FullMethodName),
 		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(onFailover)}
 	if replicaMode.passive {
 		options = append(options, replica.WithPassive(replica.Warm))
 	}
-	r, err := replica.New(context.Background(), "etcd://"+cfg.etcd+"/"+cfg.group, replica.State(app), options...)
+	kind, methods := app.replication()
+	r, err := replica.New(context.Background(), "etcd://"+cfg.etcd+"/"+cfg.group, kind, append(options, methods...)...)
 	if err != nil {
 		return nil, errors.Join(err, j.Close())
 	}
