@@ -5,8 +5,9 @@
 //
 // # Determinism
 //
-// Every replica executes the same requests in the same order, one at a time. Each such step is
-// called a turn. To keep the replicas identical, a handler may depend only on the service's state,
+// Every replica executes the same requests in the same order. Each execution is called a turn.
+// Turns run one at a time, unless the state is in a [Table] and the requests have different keys.
+// To keep the replicas identical, a handler may depend only on the service's state,
 // its request and the functions of this package:
 //
 //	func (s *server) Draw(ctx context.Context, req *pb.DrawRequest) (*pb.DrawReply, error) {

@@ -4,16 +4,18 @@
 //
 // A server needs four lines:
 //
-//	r, err := replica.New(ctx, "etcd://127.0.0.1:2379/greeter", replica.State(greeter))
+//	r, err := replica.New(ctx, "etcd://127.0.0.1:2379/greeter", replica.Tables(counts))
 //	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 //	greeterpb.RegisterGreeterServer(r.Registrar(s), greeter)
 //	err = r.Serve(ctx, s, lis)
 //
-// The service must implement [Snapshotter], and its handlers must be deterministic, as described in
-// package understudy. See docs/concepts/guarantees.md for the guarantees and their limits.
+// The service keeps its state in [Tables] or implements [Snapshotter]. Its handlers must be
+// deterministic, as described in package understudy. See docs/concepts/guarantees.md for
+// the guarantees and their limits.
 //
-// Handlers run one at a time, in turns. A turn executes one log entry, such as a unary call or a
-// stream message. A replica is in-sync if it is up to date and therefore eligible for election.
+// Handlers run in turns, one at a time for each key (see [WithKey]). A turn executes one request,
+// such as a unary call or a stream message.
+// A replica is in-sync if it is up to date and therefore eligible for election.
 //
 // # Lifecycle
 //

@@ -49,7 +49,7 @@ func TestDocCheckDetectsBrokenReferences(t *testing.T) {
 }
 
 var (
-	link     = regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
+	link     = regexp.MustCompile(`\]\(([^)#:"]*)(?:#([^)]*))?\)`)
 	testName = regexp.MustCompile("`(Test[A-Z]\\w*|Example\\w*)`")
 	runFlag  = regexp.MustCompile(`-run '?\^?(\w+)`)
 	exported = regexp.MustCompile(`\b(replica|transport|interceptor|election|understudy|understudytest)\.([A-Z]\w*)`)
