@@ -56,9 +56,10 @@ func Rand(ctx context.Context) *rand.Rand {
 // result, the new primary calls f again with the same [IdempotencyKey].
 //
 // f is called only after every in-sync replica has the request, so a failover cannot lose a call
-// that has had a side effect. All other calls to the group wait for that round trip and for f. Set
-// a timeout in f, because its context has no deadline. The context is canceled when the replica
-// leaves the group, and SideEffect then returns without waiting for f.
+// that has had a side effect. Calls with the same keys, or all calls in a service without tables,
+// wait for that round trip and for f. A rollback of the call does not undo f. Set a timeout in f,
+// because its context has no deadline. The context is canceled when the replica stops being the
+// primary. In a primary-only handler f gets the handler's deadline, and its result is not logged.
 //
 // SideEffect returns ResourceExhausted if the result exceeds 64 KiB, and Internal if f panics.
 // Concurrent calls are allowed only from goroutines started with [Go]. Outside a turn and in a
@@ -112,6 +113,11 @@ func IdempotencyKey(ctx context.Context) string {
 //     100,000 timers and 64 MiB. A client's timers, including those that they schedule, may use
 //     half as much as remains free: a third of the total if no other client has any.
 //   - FailedPrecondition outside a turn and in a read-only method.
+//
+// With tables, the timer commits or rolls back with the call's writes, and locks the keys in m when
+// it fires. One call may set 256 timers with 256 KiB in total. The client's quota is checked before
+// its calls are ordered: above it, calls to methods that have set timers fail, and each of its
+// timers may set only one that is no larger.
 func Schedule(ctx context.Context, t time.Time, method string, m proto.Message) error {
 	current := turn.FromContext(ctx)
 	if current == nil || current.Effects == nil {

@@ -104,7 +104,8 @@ func (m *Machine) runCall(i *Invocation, o orderstate.OrderInfo, answeredUpTo or
 func (m *Machine) fireTimer() {
 	timer := m.ClaimTimer(math.MaxInt64)
 	run(m.NewTimerTurn(timer),
-		orderstate.OrderInfo{OrderNum: m.Executed() + 1, SeqNum: m.TimerSeqNum(timer), Kind: orderstate.Timer}, nil, nil)
+		orderstate.OrderInfo{OrderNum: m.Executed() + 1, SeqNum: m.TimerSeqNum(timer), Kind: orderstate.Timer},
+		nil, nil)
 }
 
 // result returns entry k, which is the result of side effect index of the turn at entry of.

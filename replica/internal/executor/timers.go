@@ -33,8 +33,8 @@ const (
 type timerID uint64
 
 const (
-	// overQuota is set in a log entry if the timer's session had exceeded its quota. The handler may
-	// then only replace the timer, so that timers cannot multiply without limit.
+	// overQuota is set in a log entry if the timer's session had exceeded its quota. The handler
+	// may then only replace the timer, so that timers cannot multiply without limit.
 	overQuota      timerID = 1
 	timerStepShift         = 17 // leaves 16 bits for the index; one session gets a third of maxTimers
 )

@@ -3,6 +3,7 @@ package executor
 import (
 	"context"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -244,6 +245,13 @@ func (t *Turn) Invoke(rpc context.Context, i *Invocation, reply *Reply) (value a
 	t.rpc, t.live, t.reply = rpc, i, reply
 	t.Run()
 	return t.value
+}
+
+// RunIsolated is like Run, but returns even if user code calls runtime.Goexit.
+func (t *Turn) RunIsolated() {
+	var running sync.WaitGroup
+	running.Go(t.Run)
+	running.Wait()
 }
 
 // Run executes the turn to its end and logs the reply. If user code calls runtime.Goexit, the turn

@@ -113,7 +113,8 @@ func (m *Member) capture(ctx context.Context, at JournalPosition) (*executor.Sna
 		return nil, fmt.Errorf("replica: an open stream of %s cannot be resumed from a checkpoint", method)
 	}
 	m.mu.Lock()
-	past, usable := m.executedProtocolState(), m.ctx.Err() == nil && !m.Executor.Abandoned() && !m.standby.needsRestore()
+	past := m.executedProtocolState()
+	usable := m.ctx.Err() == nil && !m.Executor.Abandoned() && !m.standby.needsRestore()
 	m.mu.Unlock()
 	if !usable {
 		return nil, errUnconfirmed

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -212,9 +211,7 @@ func (pr *Primary) runTurn(ctx context.Context, t *executor.Turn, order orderFun
 	if ordered, err := pr.orderTurn(t, order); !ordered {
 		return err
 	}
-	var running sync.WaitGroup
-	running.Go(t.Run) // user code may call runtime.Goexit
-	running.Wait()
+	t.RunIsolated()
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()

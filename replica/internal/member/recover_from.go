@@ -54,7 +54,7 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 	if err := r.settle(m.ctx); err != nil {
 		return nil, err
 	}
-	// A new context makes the aborted handlers' nested calls open new sessions instead of cached ones.
+	// A new context makes the aborted handlers' nested calls open new sessions.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	settle := func() error { return r.settle(ctx) }
