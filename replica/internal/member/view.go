@@ -135,7 +135,8 @@ func (m *Member) ReplaceGroup(old uint64) error {
 	defer m.mu.Unlock()
 	switch {
 	case m.view.Group.HasReplaced(old):
-		return fmt.Errorf("replica: the group was already replaced by %v", m.view.Primary)
+		return fmt.Errorf("replica: the group was already replaced by %v; the current group is %x",
+			m.view.Primary, m.view.Group.ID)
 	case m.view.Group.ID != old:
 		return fmt.Errorf("replica: cannot replace group %x: the current group is %x", old, m.view.Group.ID)
 	case m.role != (joining{}):
