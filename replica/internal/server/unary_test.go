@@ -35,10 +35,11 @@ func BenchmarkUnaryProcess(b *testing.B) {
 	ctx, end := context.WithCancelCause(b.Context())
 	defer end(nil)
 	now, log, limit := clock.System(), logs.Default(), budget.New(128<<20)
+	app := executor.NewApp(nil, log, now)
 	m := member.New(ctx, end, member.Config{
 		Self: election.Member{Name: "a", Incarnation: 1}, MinInSync: 1, Clock: now, Wall: time.Now, Log: log,
 		Store:    storeguard.New(memory.NewStore().Client("test")),
-		Executor: executor.New(executor.NewApp(nil, log, now), limit),
+		Executor: executor.New(app, limit),
 		Memory:   limit, Stats: new(member.Stats), Journal: new(journal.Memory), Quarantine: new(member.Quarantine),
 	})
 	l, err := m.Bootstrap(election.Group{ID: 7, Protocol: 1}, make([]byte, 32), 1)
@@ -64,6 +65,7 @@ func BenchmarkUnaryProcess(b *testing.B) {
 		Req:     reply,
 		Handler: func(context.Context, any) (any, error) { return reply, nil },
 	}
+	app.Register(invocation.Method)
 	payload := make([]byte, 100)
 	b.ReportAllocs()
 	for n := uint64(1); b.Loop(); n++ {
