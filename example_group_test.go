@@ -18,12 +18,12 @@ import (
 type group struct {
 	etcd     *memory.Store
 	register func(grpc.ServiceRegistrar)
-	streams  replica.Option
+	option   replica.Option
 }
 
 // join starts a replica and waits until it is ready.
 func (g group) join(name string) (stopReplica func()) {
-	return g.joinWith(name, replica.Stateless(), g.streams)
+	return g.joinWith(name, replica.Stateless(), g.option)
 }
 
 func (g group) joinWith(name string, kind replica.Kind, opts ...replica.Option) (stopReplica func()) {

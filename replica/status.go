@@ -56,7 +56,7 @@ type MemoryStatus struct {
 	Streams  int // stream messages not yet consumed by handlers or clients
 	Queues   int // send queues to clients and other replicas
 	Transfer int // data buffered while this replica joins
-	Parked   int // calls that wait for side effects, with their requests and earlier results
+	Parked   int // calls that wait for side effects, with their requests and results; and the outbox
 	Timers   int // timers set with understudy.Schedule
 }
 
@@ -148,10 +148,12 @@ type Status struct {
 	InSync         []string
 	// Retained lists the failed members that stay eligible for election because of [WithMinInSync].
 	// Only the primary reports them, and it omits them from InSync.
-	Retained []string `json:",omitempty"`
-	Sessions int      // open client sessions
-	Ordered  uint64   // the last order number up to which the log is complete
-	Executed uint64   // the last order number applied to the state
+	Retained    []string `json:",omitempty"`
+	OutboxCalls int      // one-way calls of handlers that wait for other groups
+
+	Sessions int    // open client sessions
+	Ordered  uint64 // the last order number up to which the log is complete
+	Executed uint64 // the last order number applied to the state
 	// Lag is the time between the oldest and the newest unexecuted log entry, or 0 if there are
 	// fewer than two.
 	Lag        time.Duration
@@ -209,7 +211,8 @@ func (r *Replica) Status() Status {
 	s := Status{
 		Group: r.config.Group, Name: r.config.Name, Role: roles[st.Role], NotReadyReason: st.NotReadyReason,
 		Primary: st.Primary, Epoch: uint64(st.Epoch), InSync: st.InSync, Retained: st.Retained,
-		Sessions: st.Sessions, Detached: st.Detached, Lag: st.Lag, Memory: memoryStatus(st.Memory),
+		OutboxCalls: st.OutboxCalls,
+		Sessions:    st.Sessions, Detached: st.Detached, Lag: st.Lag, Memory: memoryStatus(st.Memory),
 		Ordered: uint64(st.Ordered), Executed: uint64(st.Executed), Stable: uint64(st.Stable),
 		Quarantine: st.Quarantine, JoinFailure: st.JoinFailure, ThrottledBy: st.ThrottledBy,
 		LastFailover: Failover(st.LastFailover), Poison: PoisonEntry(st.Poison),

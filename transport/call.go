@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
@@ -29,14 +31,13 @@ func (c *groupConn) routeUnreplicated(ctx context.Context, conn *grpc.ClientConn
 // caller describes the origin of a call: the application, or a handler on behalf of its group.
 // client.Request documents the fields.
 type caller struct {
-	client        *client.Client
-	seqNum        uint64
-	session       client.Session
-	nested        bool
-	maybeExecuted bool
-	mayEnqueue    bool
-	oneWay        *client.OneWay
-	queued        func()
+	client     *client.Client
+	ticket     *turn.Ticket // nil unless the call is made in a calling group's session
+	nested     bool
+	readOnly   bool // even if the descriptor does not declare it
+	mayEnqueue bool
+	oneWay     *client.OneWay
+	queued     func()
 }
 
 // invoke makes a replicated unary call.
@@ -69,11 +70,17 @@ func (c *groupConn) invoke(
 		ctx, cancel = context.WithTimeout(callerCtx, *timeout)
 		defer cancel()
 	}
-	multiplex := c.cfg.multiplex && from.client == c.client && c.prober.IsFinalInvoker(invoker)
+	// Another connection's stream has other credentials.
+	ownStream := from.ticket == nil || from.ticket.Channel.(*channel).to.c == c
+	multiplex := c.cfg.multiplex && ownStream && c.prober.IsFinalInvoker(invoker)
 	r := newRequest(multiplex)
 	r.message, r.response, r.conn, r.invoker, r.opts = req, resp, conn, invoker, opts
-	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), wire.ReadOnly(method)
-	r.SeqNum, r.Session, r.MaybeExecuted, r.Queued = from.seqNum, from.session, from.maybeExecuted, from.queued
+	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), from.readOnly || wire.ReadOnly(method)
+	if t := from.ticket; t != nil {
+		r.ReadOnly = false
+		r.SeqNum, r.LowWater, r.Session, r.MaybeExecuted = t.SeqNum, t.LowWater, sessionOf(t.Session), t.MaybeExecuted
+	}
+	r.Queued = from.queued
 	r.OneWay, r.Nested, r.FanOut = from.oneWay, from.nested, c.cfg.fanOut
 	r.MayEnqueue = from.mayEnqueue
 	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
@@ -81,7 +88,7 @@ func (c *groupConn) invoke(
 		return err
 	}
 	if multiplex {
-		r.enableMux(ctx, c)
+		r.enableMux(ctx, c, from.client)
 	}
 	r.MayMove = from.client == c.client
 	if err = from.client.Call(ctx, &r.Request, r); err == client.ErrPinned {
@@ -135,7 +142,7 @@ func splitOnFinish(opts []grpc.CallOption) (others []grpc.CallOption, finish []f
 // statusOf converts a call's error to the status that the application receives.
 func (c *groupConn) statusOf(ctx context.Context, err error) error {
 	if err == client.ErrClosed {
-		return c.lifecycle.err()
+		return cmp.Or(c.lifecycle.err(), statusClosing()) // a channel can close before its connection
 	}
 	if e, ok := err.(*client.Error); ok {
 		return statusOf(ctx, e)

@@ -17,7 +17,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
-	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
@@ -33,21 +32,22 @@ type groupConn struct {
 	calls     atomic.Uint64 // calls started
 	lifecycle *lifecycle
 	client    *client.Client
+	callee    atomic.Pointer[callee] // nil until a replica uses the connection
 	prober    grpcprobe.Prober
 	seeds     seedStore // unused without WithSeeds
 	work      sync.WaitGroup
 
 	mu        sync.Mutex // guards the fields below
 	store     io.Closer
-	guard     *storeguard.Store                 // nil until opened
-	groups    map[groupClientKey]*client.Client // clients for nested calls by primaries in this process
-	overflows []*client.Client                  // for calls that avoid a slow one; see overflow
+	guard     *storeguard.Store           // nil until opened
+	groups    map[*client.Client]struct{} // clients for nested calls by primaries in this process
+	overflows []*client.Client            // for calls that avoid a slow one; see overflow
 	addresses addressPublisher
 	redials   *redials // shared by all connections that share the store
 }
 
 func newGroupConn(opts ...Option) *groupConn {
-	c := &groupConn{cfg: newConfig(opts), redials: new(redials)}
+	c := &groupConn{cfg: newConfig(opts), redials: new(redials), groups: map[*client.Client]struct{}{}}
 	c.prober.Warn = c.cfg.log.Warn
 	c.lifecycle = newLifecycle(c.cfg.log)
 	c.client = client.New(c.lifecycle.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
@@ -248,49 +248,12 @@ func (c *groupConn) closeSession() {
 	}
 }
 
-// groupClientKey identifies a calling group's session during one epoch of that group.
-type groupClientKey struct {
-	epochCtx context.Context
-	target   string
-}
-
-// groupClient returns the client for a calling group's nested calls, creating it if necessary. The
-// client is closed when this process stops being that group's primary.
-func (c *groupConn) groupClient(d turn.EffectInfo, at client.Session) *client.Client {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	key := groupClientKey{d.EpochCtx, d.SessionName}
-	if groupClient := c.groups[key]; groupClient != nil {
-		return groupClient
-	}
-	ctx, cancel := context.WithCancel(c.lifecycle.ctx)
-	groupClient := client.NewGroupClient(ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix, d.Epoch, at)
-	if ctx.Err() != nil || c.guard == nil { // closed, or not yet open
-		cancel()
-		return groupClient
-	}
-	groupClient.SetGuard(c.guard)
-	if c.groups == nil {
-		c.groups = map[groupClientKey]*client.Client{}
-	}
-	c.groups[key] = groupClient
-	context.AfterFunc(d.EpochCtx, func() {
-		cancel()
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		delete(c.groups, key)
-	})
-	trusted := c.guard
-	c.work.Go(func() { c.watchGroup(ctx, groupClient, trusted) })
-	return groupClient
-}
-
 // clients returns all clients that use the ClientConn.
 func (c *groupConn) clients() []*client.Client {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	all := append([]*client.Client{c.client}, c.overflows...)
-	for _, groupClient := range c.groups {
+	for groupClient := range c.groups {
 		all = append(all, groupClient)
 	}
 	return all

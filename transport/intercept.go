@@ -30,16 +30,25 @@ func (c *groupConn) unary(
 	if slices.Contains(opts, grpc.CallOption(attemptMarker{})) {
 		return errInstalledTwice
 	}
+	if found := turn.CalleeQuery(ctx); found != nil {
+		to, err := c.asCallee(conn, invoker)
+		if err == nil {
+			*found = to
+		}
+		return err
+	}
 	t := turn.FromContext(ctx)
 	if t != nil && t.Effects != nil {
 		return c.invokeNested(ctx, t, method, req, reply, conn, invoker, opts)
 	} else if t == nil && c.cfg.handlerCallsOnly {
 		return statusNoTurn(method)
 	} else if t != nil && t.Group != 0 {
-		var err error
-		if ctx, err = c.extendReadChain(ctx, t, method, conn); err != nil {
+		chained, done, err := c.beginReadCall(ctx, t, method, conn, invoker)
+		if err != nil {
 			return err
 		}
+		defer done()
+		ctx = chained
 	}
 	switch {
 	case c.cfg.isUnreplicated(method):

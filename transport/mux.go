@@ -39,7 +39,7 @@ func WithMultiplexing(handlers ...stats.Handler) Option {
 }
 
 // enableMux marks the call as eligible for multiplexing, unless it needs an RPC.
-func (r *request) enableMux(ctx context.Context, c *groupConn) {
+func (r *request) enableMux(ctx context.Context, c *groupConn, cl *client.Client) {
 	if r.ReadOnly || len(r.Message) > wire.MaxInMessage {
 		return
 	}
@@ -47,7 +47,7 @@ func (r *request) enableMux(ctx context.Context, c *groupConn) {
 	if !multiplex {
 		return
 	}
-	if len(c.cfg.statsHandlers) > 0 && c.client.CanMultiplex() {
+	if len(c.cfg.statsHandlers) > 0 && cl.CanMultiplex() {
 		ctx = r.stats.begin(ctx, c.cfg.statsHandlers, &stats.RPCTagInfo{FullMethodName: r.Method, FailFast: failFast},
 			r.message, len(r.Message))
 	}

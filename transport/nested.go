@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"hash/crc32"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -16,14 +15,13 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/client"
-	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/transport/internal/route"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // nestedCallTimeout limits a nested call without a deadline. It is shorter than defaultCallTimeout
-// because the call blocks all other handlers of its group.
+// because the call blocks the other calls to its handler's keys.
 const nestedCallTimeout = 10 * time.Second
 
 // invokeNested makes a call from a replicated handler (FIG. 1). The handler runs on every replica,
@@ -32,69 +30,113 @@ func (c *groupConn) invokeNested(
 	ctx context.Context, t *turn.Turn, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
 ) error {
-	if ready, err := c.lifecycle.bind(conn); err == nil && !ready {
-		conn.Connect() // connect early, because a backup may have to make the call after a takeover
+	to, err := c.asCallee(conn, invoker)
+	if err != nil {
+		return err
 	}
-	n := nestedCall{ctx: ctx, method: method, req: req, resp: resp, opts: opts}
-	effect := n.effect(func(
-		ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption,
-	) {
-		ctx, stop, err := c.connectNested(ctx, conn, method)
-		defer stop()
-		if o.Err = err; o.Err != nil {
-			return
-		}
-		ctx, ok := extendEffectChain(ctx, n.ctx, info, c.client.Group())
-		if !ok {
-			o.Err = statusCallCycle(method)
-			return
-		}
-		opts = append(opts, CallLevel(understudy.Stable)) // use Stable: a handler cannot recover from DataLoss
-		switch {
-		case c.cfg.isUnreplicated(method):
-			if ctx, o.Err = c.routeUnreplicated(ctx, conn); o.Err == nil {
-				o.Err = invoker(ctx, method, req, resp, conn, opts...)
-			}
-		case info.Session.Number == 0: // read-only calls need no deduplication; use this process's session
-			o.Err = c.invoke(ctx, method, req, resp, conn, invoker, opts, caller{client: c.client, nested: true})
-		default:
-			at := sessionOf(info.Session)
-			groupClient := c.groupClient(info, at)
-			o.Err = c.invoke(ctx, method, req, resp, conn, invoker, opts,
-				caller{client: groupClient, seqNum: info.Session.Calls, session: at, maybeExecuted: info.Retry})
-			o.SessionEnded, o.NotExecuted = !groupClient.HasSession(at), o.Err == errSessionExpired
-		}
-	})
-	if !c.cfg.isUnreplicated(method) && !wire.ReadOnly(method) {
-		target, err := locator.Parse(route.Scheme, conn.Target())
-		if err != nil {
-			return statusMisused(err)
-		}
-		effect.Target = target.Prefix + target.Group
-		effect.Open = func(ctx context.Context, info turn.EffectInfo) (at turn.Session, err error) {
-			ctx, cancel := n.withDeadline(ctx)
-			defer cancel()
-			ctx, stop, err := c.connectNested(ctx, conn, method)
-			defer stop()
-			if err != nil {
-				return at, err
-			}
-			if _, ok := extendEffectChain(ctx, n.ctx, info, c.client.Group()); !ok {
-				return at, statusCallCycle(method)
-			}
-			s, err := c.groupClient(info, client.Session{}).Open(ctx)
-			if err != nil {
-				return at, c.statusOf(ctx, err)
-			}
-			return turn.Session{Group: s.Group, Number: s.Number, Token: s.Token, Nonce: s.Nonce}, nil
-		}
-		effect.Announce = func(info turn.EffectInfo) { c.groupClient(info, sessionOf(info.Session)) }
-	}
-	return n.deliver(t.Perform(effect))
+	g := &groupCall{nestedCall{ctx: ctx, method: method, req: req, resp: resp, opts: opts}, to, invoker}
+	effect := g.effect(g.send)
+	effect.Call = g
+	return g.deliver(t.Perform(effect))
 }
 
-func sessionOf(at turn.Session) client.Session {
-	return client.Session{Group: at.Group, Number: at.Number, Token: at.Token, Nonce: at.Nonce}
+// groupCall is a handler's call to another group. It implements turn.NestedCall.
+type groupCall struct {
+	nestedCall
+	to      *callee
+	invoker grpc.UnaryInvoker
+}
+
+// Callee implements turn.NestedCall.
+func (g *groupCall) Callee() turn.Callee { return g.to }
+
+// Plan implements turn.NestedCall.
+func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan, err error) {
+	c := g.to.c
+	if g.ctx.Err() == context.Canceled {
+		return p, status.FromContextError(context.Canceled).Err()
+	}
+	if !c.lifecycle.isReady() || g.to.IsClosed() {
+		if err := g.whenConnected(ctx, func(context.Context) error { return nil }); err != nil {
+			return p, err
+		}
+	}
+	switch o, final := g.to.methodOptions(g.method); {
+	case c.cfg.isUnreplicated(g.method), o.ReadOnly:
+	case o.OneWay:
+		p.OneWay, err = g.toOneWay()
+		return p, err
+	case !final: // the method may be one-way, and then it cannot form a cycle
+		return turn.Plan{Tentative: true}, nil
+	default:
+		p.NeedsTicket = true
+	}
+	return p, newChain(g.ctx, info.ID, g.to).check(g.method, c.client.Group())
+}
+
+// Open implements turn.NestedCall.
+func (g *groupCall) Open(ctx context.Context, ch turn.Channel) (s turn.Session, err error) {
+	err = g.whenConnected(ctx, func(ctx context.Context) error {
+		s, err = ch.Open(ctx)
+		return err
+	})
+	return s, err
+}
+
+// whenConnected connects and runs f, within the call's timeout.
+func (g *groupCall) whenConnected(ctx context.Context, f func(context.Context) error) error {
+	ctx, cancel := g.withDeadline(ctx)
+	defer cancel()
+	ctx, stop, err := g.to.c.connectNested(ctx, g.to.conn, g.method)
+	defer stop()
+	if err != nil {
+		return err
+	}
+	return f(ctx)
+}
+
+// toOneWay validates the call and encodes it for the outbox.
+func (g *groupCall) toOneWay() (*pb.OneWayCall, error) {
+	r := request{Request: client.Request{Method: g.method}, message: g.req, opts: g.opts}
+	if err := r.encode(limitsOf(g.opts, g.to.conn.GetMethodConfig(g.method).MaxReqSize, nil)); err != nil {
+		return nil, err
+	}
+	md, _ := metadata.FromOutgoingContext(g.ctx)
+	delete(md, wire.ChainKey) // no handler waits for the call
+	if err := turn.CheckMetadata(md); err != nil {
+		return nil, err
+	}
+	return &pb.OneWayCall{Target: g.to.name, Method: g.method, Message: r.Message,
+		Metadata: wire.MetadataToProto(md)}, nil
+}
+
+// send is the call's invokeFunc.
+func (g *groupCall) send(
+	ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption,
+) {
+	c, conn := g.to.c, g.to.conn
+	ctx, stop, err := c.connectNested(ctx, conn, g.method)
+	defer stop()
+	if o.Err = err; err != nil {
+		return
+	}
+	calls := newChain(g.ctx, info.ID, g.to)
+	ctx = calls.attach(ctx)
+	opts = append(opts, CallLevel(understudy.Stable)) // a handler cannot recover from DataLoss
+	switch ch, _ := info.Ticket.Channel.(*channel); {
+	case ch != nil:
+		defer info.Track(calls.outgoing(g.to, ch.client))()
+		ch.setResult(o, info.Ticket, c.invoke(ctx, g.method, g.req, resp, conn, g.invoker, opts,
+			caller{client: ch.client, ticket: &info.Ticket}))
+	case c.cfg.isUnreplicated(g.method):
+		if ctx, o.Err = c.routeUnreplicated(ctx, conn); o.Err == nil {
+			o.Err = g.invoker(ctx, g.method, g.req, resp, conn, opts...)
+		}
+	default: // a read-only call needs no deduplication, so it uses this process's session
+		defer info.Track(calls.outgoing(g.to, c.client))()
+		o.Err = c.invoke(ctx, g.method, g.req, resp, conn, g.invoker, opts,
+			caller{client: c.client, nested: true, readOnly: true})
+	}
 }
 
 // idempotencyKeyHeader is the metadata key that sends understudy.IdempotencyKey to plain servers.
@@ -155,45 +197,6 @@ func (c *groupConn) withNestedTimeout(ctx context.Context) (context.Context, fun
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(nestedCallTimeout, func() { cancel(errDefaultTimeout) })
 	return ctx, func() { timer.Stop(); cancel(nil) }
-}
-
-// maxChain is the maximum depth of nested calls across groups.
-const maxChain = 16
-
-// extendEffectChain adds to the outgoing metadata the groups that are blocked on this call: the
-// handler's callers and its own group. It returns false if the called group is among them, which
-// would deadlock (the cycle detection rule), or if the chain is too long.
-func extendEffectChain(ctx, handler context.Context, info turn.EffectInfo, called uint64) (context.Context, bool) {
-	own, _, _ := strings.Cut(info.ID, "-")
-	return extendChain(ctx, handler, own, called)
-}
-
-// extendReadChain is like extendEffectChain, for a call made by a read-only handler. Such a handler
-// blocks its group's writes, so its calls can deadlock too.
-func (c *groupConn) extendReadChain(
-	ctx context.Context, t *turn.Turn, method string, conn *grpc.ClientConn,
-) (context.Context, error) {
-	connecting, stop := c.withDefaultTimeout(ctx)
-	defer stop()
-	if err := c.connect(connecting, conn); err != nil {
-		return ctx, err
-	}
-	ctx, ok := extendChain(ctx, ctx, fmt.Sprintf("%x", t.Group), c.client.Group())
-	if !ok {
-		return ctx, statusCallCycle(method)
-	}
-	return ctx, nil
-}
-
-func extendChain(ctx, handler context.Context, own string, called uint64) (context.Context, bool) {
-	chain := append(metadata.ValueFromIncomingContext(handler, wire.ChainKey), own)
-	if len(chain) > maxChain || slices.Contains(chain, fmt.Sprintf("%x", called)) {
-		return ctx, false
-	}
-	for _, group := range chain {
-		ctx = metadata.AppendToOutgoingContext(ctx, wire.ChainKey, group)
-	}
-	return ctx, true
 }
 
 // nestedCall is a call made by a replicated handler.

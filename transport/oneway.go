@@ -26,8 +26,8 @@ import (
 // Canceled; the calls stay queued, and a later Flush reports all failures. The status is DataLoss
 // if the group may have lost calls that it had executed, and Canceled if conn is closed.
 //
-// Do not call Flush in a replicated handler. A handler's one-way calls are not queued: they return
-// their own errors.
+// Do not call Flush in a replicated handler. A handler's one-way calls go through its group's
+// replicated outbox, not through this queue.
 func Flush(ctx context.Context, conn *grpc.ClientConn) error {
 	found, ok := oneWayClients.Load(conn)
 	if conn.GetState() == connectivity.Shutdown {

@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"errors"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -57,9 +58,9 @@ func statusStreamInTurn(method string) error {
 		"understudy: call %s: a replicated handler cannot call a streaming method", method)
 }
 
-func statusCallCycle(method string) error {
-	return status.Errorf(codes.FailedPrecondition, "understudy: call %s: nested calls form a cycle or are too deep",
-		method)
+func statusCallCycle(method string, groups []string) error {
+	return status.Errorf(codes.FailedPrecondition,
+		"understudy: call %s: nested calls form a cycle or are too deep: %s", method, strings.Join(groups, " -> "))
 }
 
 func statusCodec(method string) error {

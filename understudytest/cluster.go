@@ -55,6 +55,7 @@ type Register func(grpc.ServiceRegistrar) replica.Snapshotter
 // goroutine.
 type Cluster struct {
 	t            testing.TB
+	group        string
 	net          *simnet.Network
 	store        *memory.Store
 	register     Register
@@ -86,6 +87,10 @@ type node struct {
 
 // Option configures [New].
 type Option func(*Cluster)
+
+// Name sets the group's name. The default is "test". The groups that one service calls need
+// different names.
+func Name(name string) Option { return func(c *Cluster) { c.group = name } }
 
 // Level sets the group's level. The default is understudy.Reflected.
 func Level(l understudy.Level) Option { return func(c *Cluster) { c.level = l } }
@@ -137,7 +142,8 @@ func New(t testing.TB, n int, register Register, opts ...Option) *Cluster {
 	t.Helper()
 	elapsed := clock.Monotonic()
 	c := &Cluster{
-		t: t, net: simnet.New(), store: memory.NewStore(memory.Latency(100 * time.Microsecond)), register: register,
+		group: group,
+		t:     t, net: simnet.New(), store: memory.NewStore(memory.Latency(100 * time.Microsecond)), register: register,
 		each: func(string) []replica.Option {
 			return nil
 		}, log: slog.New(slog.DiscardHandler), clock: func(string) func() time.Duration {
@@ -169,7 +175,7 @@ func (c *Cluster) Start(i int) {
 		c.t.Fatalf("replica %d is already running", i)
 	}
 	c.net.Revive(n.host)
-	n.dead, n.link, n.ended = false, c.store.Client(group), make(chan error, 1)
+	n.dead, n.link, n.ended = false, c.store.Client(c.group), make(chan error, 1)
 	lis, err := c.net.Listen(n.host)
 	if err != nil {
 		c.t.Fatal(err)
@@ -198,7 +204,7 @@ func (c *Cluster) Start(i int) {
 	if n.disk != nil {
 		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
-	n.r, err = replica.New(ctx, "etcd:///"+group, c.kind(late), append([]replica.Option{
+	n.r, err = replica.New(ctx, "etcd:///"+c.group, c.kind(late), append([]replica.Option{
 		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithElection(store),
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // independent of the test machine
@@ -344,7 +350,7 @@ func (c *Cluster) Store() *memory.Store { return c.store }
 func (c *Cluster) Link(i int) *memory.Client { return c.nodes[i].link }
 
 // View returns the group's current state in the election store.
-func (c *Cluster) View() election.State { return c.store.State(group) }
+func (c *Cluster) View() election.State { return c.store.State(c.group) }
 
 // Monitor returns the monitor of the client most recently dialed from host.
 func (c *Cluster) Monitor(host string) *transport.Monitor { return c.monitors[host] }
@@ -364,7 +370,7 @@ func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 		muxOpts = append(muxOpts, transport.WithMultiplexing())
 	}
 	base := interceptor.DialOptions(append([]transport.Option{
-		transport.WithElection(c.store.Client(group)), transport.WithClock(c.clock(host)),
+		transport.WithElection(c.store.Client(c.group)), transport.WithClock(c.clock(host)),
 		transport.WithLogger(c.log.With("client", host)), transport.WithMonitor(c.monitors[host]),
 	}, append(muxOpts, c.client...)...)...)
 	base = append(base,
@@ -373,7 +379,7 @@ func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 			return c.net.Dialer(host)(ctx, addr)
 		}),
 	)
-	conn, err := grpc.NewClient("replicated://store:1/"+group, append(base, opts...)...)
+	conn, err := grpc.NewClient("replicated://store:1/"+c.group, append(base, opts...)...)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -402,7 +408,7 @@ func (c *Cluster) Primary() int {
 func (c *Cluster) AwaitInSync(n int) {
 	c.t.Helper()
 	c.await(fmt.Sprintf("%d in-sync replicas", n), func() bool {
-		view, err := c.store.Client(group).Read(context.Background())
+		view, err := c.store.Client(c.group).Read(context.Background())
 		for _, node := range c.nodes {
 			if !node.dead && node.host == view.Primary.Name {
 				retained := node.r.Status().Retained

@@ -88,6 +88,7 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 	c := &call{Request: r, ctx: ctx, session: s, maybeExecuted: r.MaybeExecuted}
 	if r.SeqNum > 0 {
 		s.frames.skipTo(r.SeqNum)
+		s.client.reserved.enter(s, r.SeqNum)
 	}
 	if r.Level > s.client.level {
 		c.level = r.Level
@@ -121,6 +122,9 @@ func (c *call) enqueue(method string, message []byte) *retained {
 	relayed := c.chooseRelay(len(message))
 	r := s.frames.add(&pb.Frame{Group: s.client.group.id, Session: s.number, Method: method, Message: message,
 		Level: c.level, Relay: relayed}, c)
+	if c.SeqNum != 0 {
+		r.lowWater, r.frame.Outstanding = c.LowWater, c.SeqNum-c.LowWater
+	}
 	if !relayed {
 		s.fanOut(r.frame.SeqNum, c.isStable())
 	}

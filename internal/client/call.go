@@ -29,7 +29,9 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	var first prepared
 	for mayRead := true; ; {
 		c, err := cl.begin(ctx, r, mayRead, &first)
-		if err != nil {
+		if err != nil && r.OneWay != nil && r.MaybeExecuted {
+			return cl.resolveInherited(r, err)
+		} else if err != nil {
 			return err
 		}
 		switch v, err := c.run(a, &first); v {
@@ -107,6 +109,9 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 	readOnly := mayRead && r.ReadOnly
 	if r.stream != nil && len(s.calls.open)+len(s.calls.reads) >= wire.MaxStreams {
 		return nil, until, errTooMany()
+	}
+	if wake := cl.reserved.blocked(s, r.SeqNum); wake != nil {
+		return nil, admissionWait{ready: wake, changed: s.ended, full: true}, nil
 	}
 	if r.MayMove && !readOnly && s.frames.isPinned() {
 		p.release()

@@ -53,6 +53,8 @@ type Client struct {
 	oneWay           oneWayQueue
 
 	callerEpoch uint64 // the calling group's epoch for nested calls; 0 for an ordinary client
+	reserved    reservations
+	lastExpired *session // the calling group's most recently expired session, or nil
 }
 
 // group is the client's view of the group's record in the store.
@@ -164,6 +166,7 @@ type Request struct {
 	Queued func()
 
 	SeqNum        uint64  // assigned by the calling group for a nested call; otherwise 0
+	LowWater      uint64  // logged with SeqNum; sent instead of the client's own low-water mark
 	Session       Session // the only session in which SeqNum is deduplicated
 	MaybeExecuted bool    // a former primary of the calling group may have sent the call
 

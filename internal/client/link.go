@@ -67,7 +67,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 	out.witness = 0
 	out.orderRequest, out.completed, out.ping, out.tick, out.streams, out.cancelled = nil, nil, false, false, false, nil
 	if len(msgs) == 0 && ackEpoch == 0 && orderReq == nil && completed == nil && !ping && !tick && !streams &&
-		len(cancelled) == 0 && witness == 0 {
+		len(cancelled) == 0 && witness == 0 && len(out.probes) == 0 {
 		return nil
 	}
 	if len(msgs) == 0 {
@@ -76,6 +76,8 @@ func (l *Link) Take() []*pb.AttachRequest {
 	multiplexed := msgs[0].CallEpoch != 0
 	if !multiplexed { // multiplexed calls go to the primary, which already has the order entries
 		msgs = l.cursor.takeRuns(s.order, msgs)
+	} else if l.client.callerEpoch != 0 { // the calling group's next primary may hold fewer entries
+		msgs[0].HeldUpTo = 0
 	}
 	last := msgs[len(msgs)-1]
 	if ackEpoch != 0 {
@@ -83,6 +85,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 	}
 	last.AcknowledgedEpoch, last.OrderRequest, last.Completed, last.Ping = uint64(ackEpoch), orderReq, completed, ping
 	last.Cancelled, last.Witness = cancelled, witness
+	last.DeadlockProbes, out.probes = out.probes, nil
 	// A tick is a numbered message from whose arrival the primary counts the lease that it reports.
 	// A new primary has none yet, so one accompanies each epoch acknowledgement.
 	if tick || ackEpoch != 0 || multiplexed && l.client.elapsed()-out.lastTick >= tickInterval {

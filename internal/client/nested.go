@@ -5,6 +5,8 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // NewGroupClient returns a Client with which a group's primary calls another group. epoch is the
@@ -44,4 +46,38 @@ func (cl *Client) HasSession(at Session) bool {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	return cl.session.nonce == at.Nonce && cl.group.replacedErr == nil
+}
+
+// IsReplaced reports whether the client rejects calls because an operator replaced the group.
+func (cl *Client) IsReplaced() bool {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	return cl.group.replacedErr != nil
+}
+
+// resolveInherited returns the result of a one-way call that a former primary may have sent, and
+// that has failed to begin with err. If its session expired, the callee reports whether it was
+// executed.
+func (cl *Client) resolveInherited(r *Request, err error) error {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	if s := cl.lastExpired; s != nil && s.nonce == r.Session.Nonce {
+		switch s.awaitOutcome(r.SeqNum) {
+		case verdictAccept:
+			return nil
+		case verdictNewSession:
+			return errGroupSessionExpired
+		}
+	}
+	return err
+}
+
+// SendDeadlockProbe queues p for the primary. It may drop p, because probes are repeated.
+func (cl *Client) SendDeadlockProbe(p *pb.DeadlockProbe) {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	if l := cl.primaryLink(); l != nil && len(l.sender.probes) < wire.MaxDeadlockProbes {
+		l.sender.probes = append(l.sender.probes, p)
+		l.sender.flush()
+	}
 }

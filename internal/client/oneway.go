@@ -306,23 +306,31 @@ func (c *call) awaitWindow() (v verdict, held bool) {
 // resolveExpired determines whether a one-way call was executed before its session expired. The
 // primary that opens the next session reports which calls of the expired one were ordered.
 func (c *call) resolveExpired() verdict {
-	s := c.session
+	c.session.client.mu.Lock()
+	defer c.session.client.mu.Unlock()
+	v := c.session.awaitOutcome(c.seqNum)
+	if v == verdictAccept {
+		c.reply = reply{}
+		c.endLocked(endAccepted)
+	}
+	return v
+}
+
+// awaitOutcome returns the verdict on a call of a session that has ended. It releases mu while it
+// waits for the next session.
+func (s *session) awaitOutcome(seqNum uint64) verdict {
 	cl := s.client
-	cl.mu.Lock()
-	defer cl.mu.Unlock()
 	for cl.oneWay.expired == s && cl.group.replacedErr == nil {
 		if !cl.awaitSignal(cl.changed) {
 			return verdictCanceled
 		}
 	}
 	switch {
-	case s.outcome == nil || c.seqNum <= s.outcome.GetAnsweredUpTo():
+	case s.outcome == nil || seqNum <= s.outcome.GetAnsweredUpTo():
 		return verdictUnknown
-	case !wasOrdered(s.outcome, c.seqNum):
+	case !wasOrdered(s.outcome, seqNum):
 		return verdictNewSession
 	}
-	c.reply = reply{}
-	c.endLocked(endAccepted)
 	return verdictAccept
 }
 

@@ -24,6 +24,7 @@ type sender struct {
 	lastTick     time.Duration      // when the last tick was sent
 	streams      bool               // send the list of open streaming calls
 	cancelled    []uint64           // seqNums of canceled multiplexed calls
+	probes       []*pb.DeadlockProbe
 }
 
 func (s *sender) notify() {

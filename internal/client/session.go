@@ -132,6 +132,8 @@ func (s *session) end(cause error) {
 	s.endErr = cause
 	if s.number == 0 {
 		close(s.begun)
+	} else if isUnknownSession(cause) && cl.callerEpoch != 0 {
+		cl.oneWay.expired, cl.lastExpired = s, s
 	} else if isUnknownSession(cause) && len(cl.oneWay.calls) > 0 {
 		cl.oneWay.expired = s
 	}

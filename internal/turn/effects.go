@@ -37,30 +37,16 @@ type Effect struct {
 	// Do performs the effect. Successive primaries may call it with the same ID. When the replica
 	// stops being primary, ctx is canceled and the result is ignored.
 	Do func(ctx context.Context, d EffectInfo) EffectResult
-	// Target is the called group, or empty if the callee is not replicated. If there is no session
-	// with Target yet, Open is called before Do, under the same rules.
-	Target string
-	Open   func(ctx context.Context, d EffectInfo) (Session, error)
-	// Announce notifies Target that this replica now owns the session. It must not block.
-	Announce func(d EffectInfo)
+	// Call is nil unless the effect is a call to another group.
+	Call NestedCall
 }
 
 // EffectInfo is passed to the function that performs a side effect.
 type EffectInfo struct {
-	ID          string          // the idempotency key
-	Retry       bool            // an earlier primary may already have performed the effect
-	EpochCtx    context.Context // canceled when the replica stops being primary
-	Epoch       uint64          // of the calling group
-	SessionName string          // distinguishes the sessions of concurrent calls to one group
-	Session     Session         // zero if there is none
-}
-
-// Session is a group's client session with another group. It is part of the caller's replicated
-// state, so that the callee can deduplicate a call that a new primary retries.
-type Session struct {
-	Group, Number, Token uint64
-	Nonce                [16]byte
-	Calls                uint64 // number of calls started, including by earlier primaries
+	ID     string  // the idempotency key
+	Retry  bool    // an earlier primary may already have performed the effect
+	Ticket Ticket  // zero unless the called group must deduplicate the call
+	Track  Tracker // set for a call to another group
 }
 
 // EffectResult is the result of an Effect: a message, or an error that is converted to a status.

@@ -37,6 +37,7 @@ type Turn struct {
 	// Group is this replica's group ID in a read-only unary call, and otherwise 0. Such a call
 	// blocks the group's writes, so its nested calls carry the ID to detect deadlocks.
 	Group uint64
+	Track Tracker // set together with Group
 
 	mu              sync.Mutex // guards the fields below, because a handler may start goroutines
 	header, trailer metadata.MD

@@ -133,7 +133,7 @@ var detected = [][2]string{
 	{"R12.4 sync-before-serve: nested calls may run before serving", "nested"},
 }
 
-// Tested pairs the rules that are not modelled with the test in package executor or member that
+// Tested pairs the rules that are not modelled with the unit test that
 // fails without them.
 var Tested = [][2]string{
 	{"R10 primary lease: every member must echo", "TestLeaseNeedsEchoOfEveryMember"},
@@ -141,6 +141,12 @@ var Tested = [][2]string{
 	{"R10 primary lease: a joiner being added must echo", "TestLeaseNeedsEchoOfPossibleMembers"},
 	{"R10 primary lease: a member being evicted must echo", "TestLeaseNeedsEchoOfPossibleMembers"},
 	{"R10 primary lease: a successor waits for the group's lease", "TestSuccessorUsesGroupTimeout"},
+	{"N3 stable ticket", "TestUnstableTicketIsNotSent"},
+	{"N3 inherited ticket", "TestSuccessorResendsTheSameTickets"},
+	{"N3 ticket order", "TestSuccessorResendsTheSameTickets"},
+	{"N3 tickets in checkpoints", "TestSuccessorResendsTheSameTickets"},
+	{"N4 mark below open tickets", "TestSuccessorResendsTheSameTickets"},
+	{"N4 mark fixed in the ticket", "TestSuccessorResendsTheSameTickets"},
 	{"S2 input queue", "TestInputsAreQueuedUntilReceived"},
 	{"S5 output retention", "TestOutputsAreRetainedUntilAcknowledged"},
 	{"S8 stream flow control", "TestSlowReaderBlocksOnlyItsOwnStream"},

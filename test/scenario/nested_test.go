@@ -351,9 +351,8 @@ func (c *crossCaller) add(ctx context.Context, name string) (int64, error) {
 	return c.ledger.add(ctx, name)
 }
 
-// Two groups that call each other simultaneously block until a nested call's deadline expires. Both
-// then continue.
-func TestDeadlockBetweenGroupsTimesOut(t *testing.T) {
+// If two groups without tables call each other simultaneously, neither waits for a timeout.
+func TestDeadlockBetweenGroupsIsBroken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		group := func() *understudytest.Cluster {
 			return understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
@@ -368,17 +367,19 @@ func TestDeadlockBetweenGroupsTimesOut(t *testing.T) {
 			other.State(i).(*crossCaller).other = one.Dial(fmt.Sprintf("other%d", i))
 		}
 		var wg sync.WaitGroup
-		for _, c := range []*understudytest.Cluster{one, other} {
-			conn := c.Dial("client")
+		conns := []*grpc.ClientConn{one.Dial("client"), other.Dial("client")}
+		for _, conn := range conns {
 			if _, err := add(t.Context(), conn, "over before"); err != nil { // opens the sessions
 				t.Fatal(err)
 			}
+		}
+		for _, conn := range conns {
 			wg.Go(func() {
 				began := time.Now()
 				_, err := add(t.Context(), conn, "over and out")
 				took, code := time.Since(began), status.Code(err)
-				if took > 3*time.Second || code != codes.OK && code != codes.DeadlineExceeded {
-					t.Errorf("call ended after %v with %v, want success or DeadlineExceeded within 3s", took, err)
+				if took > 200*time.Millisecond || code != codes.OK && code != codes.Aborted {
+					t.Errorf("call ended after %v with %v, want success or Aborted within 200ms", took, err)
 				}
 				if _, err := add(t.Context(), conn, "after"); err != nil {
 					t.Error(err)

@@ -164,9 +164,11 @@ type AttachRequest struct {
 	// The metadata of the multiplexed calls that have any, in frame order.
 	Metadata []*CallMetadata `protobuf:"bytes,14,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	// The stamp of this replica's latest Probe, if the primary is unavailable to the client too.
-	Witness       uint64 `protobuf:"varint,15,opt,name=witness,proto3" json:"witness,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Witness uint64 `protobuf:"varint,15,opt,name=witness,proto3" json:"witness,omitempty"`
+	// From a calling group to the primary; at most 128.
+	DeadlockProbes []*DeadlockProbe `protobuf:"bytes,16,rep,name=deadlock_probes,json=deadlockProbes,proto3" json:"deadlock_probes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *AttachRequest) Reset() {
@@ -302,6 +304,13 @@ func (x *AttachRequest) GetWitness() uint64 {
 		return x.Witness
 	}
 	return 0
+}
+
+func (x *AttachRequest) GetDeadlockProbes() []*DeadlockProbe {
+	if x != nil {
+		return x.DeadlockProbes
+	}
+	return nil
 }
 
 // CallMetadata is the gRPC metadata of a multiplexed call, for the server's interceptors.
@@ -1930,13 +1939,13 @@ var File_understudy_v1_connection_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
-	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"#\n" +
+	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\"#\n" +
 	"\vViewRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\"Z\n" +
 	"\fViewResponse\x12\x16\n" +
 	"\x06record\x18\x01 \x01(\fR\x06record\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x16\n" +
-	"\x06cached\x18\x03 \x01(\bR\x06cached\"\x89\x05\n" +
+	"\x06cached\x18\x03 \x01(\bR\x06cached\"\xd0\x05\n" +
 	"\rAttachRequest\x12*\n" +
 	"\x05hello\x18\x01 \x01(\v2\x14.understudy.v1.HelloR\x05hello\x12,\n" +
 	"\x06frames\x18\x02 \x03(\v2\x14.understudy.v1.FrameR\x06frames\x12:\n" +
@@ -1956,7 +1965,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"held_up_to\x18\f \x01(\x04R\bheldUpTo\x12\x1c\n" +
 	"\tcancelled\x18\r \x03(\x04R\tcancelled\x127\n" +
 	"\bmetadata\x18\x0e \x03(\v2\x1b.understudy.v1.CallMetadataR\bmetadata\x12\x18\n" +
-	"\awitness\x18\x0f \x01(\x04R\awitness\"_\n" +
+	"\awitness\x18\x0f \x01(\x04R\awitness\x12E\n" +
+	"\x0fdeadlock_probes\x18\x10 \x03(\v2\x1c.understudy.v1.DeadlockProbeR\x0edeadlockProbes\"_\n" +
 	"\fCallMetadata\x12\x17\n" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x126\n" +
 	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"P\n" +
@@ -2138,10 +2148,11 @@ var file_understudy_v1_connection_proto_goTypes = []any{
 	(*Start)(nil),           // 20: understudy.v1.Start
 	(*RequiredSet)(nil),     // 21: understudy.v1.RequiredSet
 	(*Run)(nil),             // 22: understudy.v1.Run
-	(*MetadataEntry)(nil),   // 23: understudy.v1.MetadataEntry
-	(Level)(0),              // 24: understudy.v1.Level
-	(*Header)(nil),          // 25: understudy.v1.Header
-	(RejectReason)(0),       // 26: understudy.v1.RejectReason
+	(*DeadlockProbe)(nil),   // 23: understudy.v1.DeadlockProbe
+	(*MetadataEntry)(nil),   // 24: understudy.v1.MetadataEntry
+	(Level)(0),              // 25: understudy.v1.Level
+	(*Header)(nil),          // 26: understudy.v1.Header
+	(RejectReason)(0),       // 27: understudy.v1.RejectReason
 }
 var file_understudy_v1_connection_proto_depIdxs = []int32{
 	6,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
@@ -2151,40 +2162,41 @@ var file_understudy_v1_connection_proto_depIdxs = []int32{
 	5,  // 4: understudy.v1.AttachRequest.completed:type_name -> understudy.v1.CompletedCalls
 	4,  // 5: understudy.v1.AttachRequest.open_streams:type_name -> understudy.v1.OpenStreams
 	3,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
-	23, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
-	7,  // 8: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
-	24, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
-	14, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
-	17, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	18, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
-	19, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	21, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
-	22, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
-	7,  // 16: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
-	12, // 17: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
-	11, // 18: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
-	25, // 19: understudy.v1.Replies.common:type_name -> understudy.v1.Header
-	13, // 20: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
-	26, // 21: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
-	23, // 22: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
-	23, // 23: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
-	24, // 24: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
-	18, // 25: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
-	19, // 26: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
-	21, // 27: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
-	16, // 28: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
-	15, // 29: understudy.v1.Welcome.methods:type_name -> understudy.v1.MethodOptions
-	20, // 30: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
-	24, // 31: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
-	2,  // 32: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
-	0,  // 33: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
-	10, // 34: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
-	1,  // 35: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
-	34, // [34:36] is the sub-list for method output_type
-	32, // [32:34] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	23, // 7: understudy.v1.AttachRequest.deadlock_probes:type_name -> understudy.v1.DeadlockProbe
+	24, // 8: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
+	7,  // 9: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
+	25, // 10: understudy.v1.Frame.level:type_name -> understudy.v1.Level
+	14, // 11: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
+	17, // 12: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	18, // 13: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
+	19, // 14: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	21, // 15: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
+	22, // 16: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
+	7,  // 17: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
+	12, // 18: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
+	11, // 19: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
+	26, // 20: understudy.v1.Replies.common:type_name -> understudy.v1.Header
+	13, // 21: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
+	27, // 22: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
+	24, // 23: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
+	24, // 24: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
+	25, // 25: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
+	18, // 26: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
+	19, // 27: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
+	21, // 28: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
+	16, // 29: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
+	15, // 30: understudy.v1.Welcome.methods:type_name -> understudy.v1.MethodOptions
+	20, // 31: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
+	25, // 32: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
+	2,  // 33: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
+	0,  // 34: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
+	10, // 35: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
+	1,  // 36: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
+	35, // [35:37] is the sub-list for method output_type
+	33, // [33:35] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_connection_proto_init() }
@@ -2193,6 +2205,7 @@ func file_understudy_v1_connection_proto_init() {
 		return
 	}
 	file_understudy_v1_header_proto_init()
+	file_understudy_v1_nested_proto_init()
 	file_understudy_v1_connection_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

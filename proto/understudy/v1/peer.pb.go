@@ -1060,16 +1060,12 @@ type EffectResult struct {
 	Message []byte           `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
 	Header  []*MetadataEntry `protobuf:"bytes,3,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,4,rep,name=trailer,proto3" json:"trailer,omitempty"`
-	// Set if the effect opened a session with another group.
-	Session *GroupSession `protobuf:"bytes,5,opt,name=session,proto3" json:"session,omitempty"`
 	// The position of the effect within its turn, from 1.
 	EffectIndex uint64 `protobuf:"varint,8,opt,name=effect_index,json=effectIndex,proto3" json:"effect_index,omitempty"`
-	// The session with the called group has ended. If not_executed is set, the call did not run and
-	// never will.
-	SessionEnded bool `protobuf:"varint,6,opt,name=session_ended,json=sessionEnded,proto3" json:"session_ended,omitempty"`
-	NotExecuted  bool `protobuf:"varint,7,opt,name=not_executed,json=notExecuted,proto3" json:"not_executed,omitempty"`
 	// The order number of the turn that waits for the result.
-	Turn          uint64 `protobuf:"varint,9,opt,name=turn,proto3" json:"turn,omitempty"`
+	Turn uint64 `protobuf:"varint,9,opt,name=turn,proto3" json:"turn,omitempty"`
+	// If set, the entry names no turn and has no other field.
+	Caller        *CallerUpdate `protobuf:"bytes,12,opt,name=caller,proto3" json:"caller,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1132,13 +1128,6 @@ func (x *EffectResult) GetTrailer() []*MetadataEntry {
 	return nil
 }
 
-func (x *EffectResult) GetSession() *GroupSession {
-	if x != nil {
-		return x.Session
-	}
-	return nil
-}
-
 func (x *EffectResult) GetEffectIndex() uint64 {
 	if x != nil {
 		return x.EffectIndex
@@ -1146,25 +1135,18 @@ func (x *EffectResult) GetEffectIndex() uint64 {
 	return 0
 }
 
-func (x *EffectResult) GetSessionEnded() bool {
-	if x != nil {
-		return x.SessionEnded
-	}
-	return false
-}
-
-func (x *EffectResult) GetNotExecuted() bool {
-	if x != nil {
-		return x.NotExecuted
-	}
-	return false
-}
-
 func (x *EffectResult) GetTurn() uint64 {
 	if x != nil {
 		return x.Turn
 	}
 	return 0
+}
+
+func (x *EffectResult) GetCaller() *CallerUpdate {
+	if x != nil {
+		return x.Caller
+	}
+	return nil
 }
 
 // HandlerResult is the output of a primary-only handler. It is the message of an EffectResult.
@@ -1360,93 +1342,6 @@ func (x *ParkedTurn) GetEffectsDigest() uint32 {
 	return 0
 }
 
-// GroupSession is the session that a group uses for nested calls to another group.
-type GroupSession struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name by which handlers address the called group.
-	Name    string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Group   uint64 `protobuf:"fixed64,2,opt,name=group,proto3" json:"group,omitempty"`
-	Session uint64 `protobuf:"varint,3,opt,name=session,proto3" json:"session,omitempty"`
-	Token   uint64 `protobuf:"fixed64,4,opt,name=token,proto3" json:"token,omitempty"`
-	Nonce   []byte `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	// The number of calls started in the session.
-	Calls         uint64 `protobuf:"varint,6,opt,name=calls,proto3" json:"calls,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GroupSession) Reset() {
-	*x = GroupSession{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GroupSession) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GroupSession) ProtoMessage() {}
-
-func (x *GroupSession) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GroupSession.ProtoReflect.Descriptor instead.
-func (*GroupSession) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *GroupSession) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *GroupSession) GetGroup() uint64 {
-	if x != nil {
-		return x.Group
-	}
-	return 0
-}
-
-func (x *GroupSession) GetSession() uint64 {
-	if x != nil {
-		return x.Session
-	}
-	return 0
-}
-
-func (x *GroupSession) GetToken() uint64 {
-	if x != nil {
-		return x.Token
-	}
-	return 0
-}
-
-func (x *GroupSession) GetNonce() []byte {
-	if x != nil {
-		return x.Nonce
-	}
-	return nil
-}
-
-func (x *GroupSession) GetCalls() uint64 {
-	if x != nil {
-		return x.Calls
-	}
-	return 0
-}
-
 type PrepareRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Group    uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -1460,7 +1355,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1472,7 +1367,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1485,7 +1380,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PrepareRequest) GetGroup() uint64 {
@@ -1529,7 +1424,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1541,7 +1436,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1554,7 +1449,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PrepareResponse) GetStarts() []*Start {
@@ -1609,7 +1504,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1621,7 +1516,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1634,7 +1529,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FetchRequest) GetGroup() uint64 {
@@ -1661,7 +1556,7 @@ type MessageID struct {
 
 func (x *MessageID) Reset() {
 	*x = MessageID{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1673,7 +1568,7 @@ func (x *MessageID) String() string {
 func (*MessageID) ProtoMessage() {}
 
 func (x *MessageID) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1686,7 +1581,7 @@ func (x *MessageID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageID.ProtoReflect.Descriptor instead.
 func (*MessageID) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *MessageID) GetSession() uint64 {
@@ -1712,7 +1607,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1724,7 +1619,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1737,7 +1632,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FetchResponse) GetMessages() []*LoggedMessage {
@@ -1763,7 +1658,7 @@ type PreVoteRequest struct {
 
 func (x *PreVoteRequest) Reset() {
 	*x = PreVoteRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1775,7 +1670,7 @@ func (x *PreVoteRequest) String() string {
 func (*PreVoteRequest) ProtoMessage() {}
 
 func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1788,7 +1683,7 @@ func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteRequest.ProtoReflect.Descriptor instead.
 func (*PreVoteRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PreVoteRequest) GetGroup() uint64 {
@@ -1851,7 +1746,7 @@ type PreVoteResponse struct {
 
 func (x *PreVoteResponse) Reset() {
 	*x = PreVoteResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1863,7 +1758,7 @@ func (x *PreVoteResponse) String() string {
 func (*PreVoteResponse) ProtoMessage() {}
 
 func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1876,7 +1771,7 @@ func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteResponse.ProtoReflect.Descriptor instead.
 func (*PreVoteResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PreVoteResponse) GetPrimaryConnected() bool {
@@ -1966,7 +1861,7 @@ type FetchCheckpointRequest struct {
 
 func (x *FetchCheckpointRequest) Reset() {
 	*x = FetchCheckpointRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1978,7 +1873,7 @@ func (x *FetchCheckpointRequest) String() string {
 func (*FetchCheckpointRequest) ProtoMessage() {}
 
 func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1991,7 +1886,7 @@ func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointRequest.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FetchCheckpointRequest) GetGroup() uint64 {
@@ -2046,7 +1941,7 @@ type FingerprintRequest struct {
 
 func (x *FingerprintRequest) Reset() {
 	*x = FingerprintRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2058,7 +1953,7 @@ func (x *FingerprintRequest) String() string {
 func (*FingerprintRequest) ProtoMessage() {}
 
 func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2071,7 +1966,7 @@ func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FingerprintRequest.ProtoReflect.Descriptor instead.
 func (*FingerprintRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FingerprintRequest) GetCheckpoint() *FetchCheckpointRequest {
@@ -2095,7 +1990,7 @@ type FingerprintResponse struct {
 
 func (x *FingerprintResponse) Reset() {
 	*x = FingerprintResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2107,7 +2002,7 @@ func (x *FingerprintResponse) String() string {
 func (*FingerprintResponse) ProtoMessage() {}
 
 func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2120,7 +2015,7 @@ func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FingerprintResponse.ProtoReflect.Descriptor instead.
 func (*FingerprintResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FingerprintResponse) GetExecuted() uint64 {
@@ -2156,7 +2051,7 @@ type FetchLogRequest struct {
 
 func (x *FetchLogRequest) Reset() {
 	*x = FetchLogRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2168,7 +2063,7 @@ func (x *FetchLogRequest) String() string {
 func (*FetchLogRequest) ProtoMessage() {}
 
 func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2181,7 +2076,7 @@ func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogRequest.ProtoReflect.Descriptor instead.
 func (*FetchLogRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FetchLogRequest) GetGroup() uint64 {
@@ -2208,7 +2103,7 @@ type FetchLogResponse struct {
 
 func (x *FetchLogResponse) Reset() {
 	*x = FetchLogResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2220,7 +2115,7 @@ func (x *FetchLogResponse) String() string {
 func (*FetchLogResponse) ProtoMessage() {}
 
 func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2233,7 +2128,7 @@ func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogResponse.ProtoReflect.Descriptor instead.
 func (*FetchLogResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FetchLogResponse) GetRecord() []byte {
@@ -2257,7 +2152,7 @@ type FetchCheckpointResponse struct {
 
 func (x *FetchCheckpointResponse) Reset() {
 	*x = FetchCheckpointResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2269,7 +2164,7 @@ func (x *FetchCheckpointResponse) String() string {
 func (*FetchCheckpointResponse) ProtoMessage() {}
 
 func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2282,7 +2177,7 @@ func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointResponse.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FetchCheckpointResponse) GetChunk() []byte {
@@ -2312,9 +2207,9 @@ type History struct {
 	Streams  []*StreamState `protobuf:"bytes,6,rep,name=streams,proto3" json:"streams,omitempty"`
 	// The cumulative digest of the output of all turns.
 	Digest uint64 `protobuf:"fixed64,7,opt,name=digest,proto3" json:"digest,omitempty"`
-	// The group's sessions with other groups.
-	GroupSessions []*GroupSession `protobuf:"bytes,8,rep,name=group_sessions,json=groupSessions,proto3" json:"group_sessions,omitempty"`
-	Timers        []*Timer        `protobuf:"bytes,9,rep,name=timers,proto3" json:"timers,omitempty"`
+	// The sessions, tickets and outbox for calls to other groups.
+	Caller *CallerUpdate `protobuf:"bytes,8,opt,name=caller,proto3" json:"caller,omitempty"`
+	Timers []*Timer      `protobuf:"bytes,9,rep,name=timers,proto3" json:"timers,omitempty"`
 	// The newest store version that the replica had seen. The records that a checkpoint replaces also carry it.
 	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	ParkedTurns  []*ParkedTurn `protobuf:"bytes,11,rep,name=parked_turns,json=parkedTurns,proto3" json:"parked_turns,omitempty"`
@@ -2328,7 +2223,7 @@ type History struct {
 
 func (x *History) Reset() {
 	*x = History{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2340,7 +2235,7 @@ func (x *History) String() string {
 func (*History) ProtoMessage() {}
 
 func (x *History) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2353,7 +2248,7 @@ func (x *History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use History.ProtoReflect.Descriptor instead.
 func (*History) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *History) GetExecuted() uint64 {
@@ -2405,9 +2300,9 @@ func (x *History) GetDigest() uint64 {
 	return 0
 }
 
-func (x *History) GetGroupSessions() []*GroupSession {
+func (x *History) GetCaller() *CallerUpdate {
 	if x != nil {
-		return x.GroupSessions
+		return x.Caller
 	}
 	return nil
 }
@@ -2465,7 +2360,7 @@ type Timer struct {
 
 func (x *Timer) Reset() {
 	*x = Timer{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2477,7 +2372,7 @@ func (x *Timer) String() string {
 func (*Timer) ProtoMessage() {}
 
 func (x *Timer) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2490,7 +2385,7 @@ func (x *Timer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timer.ProtoReflect.Descriptor instead.
 func (*Timer) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Timer) GetNumber() uint64 {
@@ -2579,7 +2474,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2591,7 +2486,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2604,7 +2499,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -2780,7 +2675,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2792,7 +2687,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2805,7 +2700,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Output) GetType() StreamMessageType {
@@ -2867,7 +2762,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +2774,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +2787,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -2916,7 +2811,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2928,7 +2823,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2941,7 +2836,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -2992,7 +2887,7 @@ type LoggedReply struct {
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3004,7 +2899,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3017,7 +2912,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -3080,7 +2975,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\"\x91\x05\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\"\x91\x05\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3181,17 +3076,15 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
 	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
-	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xe4\x02\n" +
+	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\x9a\x02\n" +
 	"\fEffectResult\x12\x16\n" +
 	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
 	"\x06header\x18\x03 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
-	"\atrailer\x18\x04 \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x125\n" +
-	"\asession\x18\x05 \x01(\v2\x1b.understudy.v1.GroupSessionR\asession\x12!\n" +
-	"\feffect_index\x18\b \x01(\x04R\veffectIndex\x12#\n" +
-	"\rsession_ended\x18\x06 \x01(\bR\fsessionEnded\x12!\n" +
-	"\fnot_executed\x18\a \x01(\bR\vnotExecuted\x12\x12\n" +
-	"\x04turn\x18\t \x01(\x04R\x04turn\"\x87\x01\n" +
+	"\atrailer\x18\x04 \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12!\n" +
+	"\feffect_index\x18\b \x01(\x04R\veffectIndex\x12\x12\n" +
+	"\x04turn\x18\t \x01(\x04R\x04turn\x123\n" +
+	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\"\x87\x01\n" +
 	"\rHandlerResult\x120\n" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\fR\x06writes\x12,\n" +
@@ -3210,14 +3103,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05timer\x18\t \x01(\v2\x14.understudy.v1.TimerR\x05timer\x12\x12\n" +
 	"\x04step\x18\n" +
 	" \x01(\x04R\x04step\x12%\n" +
-	"\x0eeffects_digest\x18\v \x01(\aR\reffectsDigest\"\x94\x01\n" +
-	"\fGroupSession\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
-	"\asession\x18\x03 \x01(\x04R\asession\x12\x14\n" +
-	"\x05token\x18\x04 \x01(\x06R\x05token\x12\x14\n" +
-	"\x05nonce\x18\x05 \x01(\fR\x05nonce\x12\x14\n" +
-	"\x05calls\x18\x06 \x01(\x04R\x05calls\"\x9e\x01\n" +
+	"\x0eeffects_digest\x18\v \x01(\aR\reffectsDigest\"\x9e\x01\n" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +
@@ -3279,7 +3165,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xfe\x04\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xef\x04\n" +
 	"\aHistory\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -3287,8 +3173,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\areplies\x18\x04 \x03(\v2\x1a.understudy.v1.LoggedReplyR\areplies\x12\x1b\n" +
 	"\tlast_time\x18\x05 \x01(\x03R\blastTime\x124\n" +
 	"\astreams\x18\x06 \x03(\v2\x1a.understudy.v1.StreamStateR\astreams\x12\x16\n" +
-	"\x06digest\x18\a \x01(\x06R\x06digest\x12B\n" +
-	"\x0egroup_sessions\x18\b \x03(\v2\x1b.understudy.v1.GroupSessionR\rgroupSessions\x12,\n" +
+	"\x06digest\x18\a \x01(\x06R\x06digest\x123\n" +
+	"\x06caller\x18\b \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\x12,\n" +
 	"\x06timers\x18\t \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12@\n" +
 	"\rstore_version\x18\n" +
 	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12<\n" +
@@ -3374,7 +3260,7 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_understudy_v1_peer_proto_goTypes = []any{
 	(*ReplicateRequest)(nil),        // 0: understudy.v1.ReplicateRequest
 	(*DetachRequest)(nil),           // 1: understudy.v1.DetachRequest
@@ -3388,104 +3274,104 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*EffectResult)(nil),            // 9: understudy.v1.EffectResult
 	(*HandlerResult)(nil),           // 10: understudy.v1.HandlerResult
 	(*ParkedTurn)(nil),              // 11: understudy.v1.ParkedTurn
-	(*GroupSession)(nil),            // 12: understudy.v1.GroupSession
-	(*PrepareRequest)(nil),          // 13: understudy.v1.PrepareRequest
-	(*PrepareResponse)(nil),         // 14: understudy.v1.PrepareResponse
-	(*FetchRequest)(nil),            // 15: understudy.v1.FetchRequest
-	(*MessageID)(nil),               // 16: understudy.v1.MessageID
-	(*FetchResponse)(nil),           // 17: understudy.v1.FetchResponse
-	(*PreVoteRequest)(nil),          // 18: understudy.v1.PreVoteRequest
-	(*PreVoteResponse)(nil),         // 19: understudy.v1.PreVoteResponse
-	(*FetchCheckpointRequest)(nil),  // 20: understudy.v1.FetchCheckpointRequest
-	(*FingerprintRequest)(nil),      // 21: understudy.v1.FingerprintRequest
-	(*FingerprintResponse)(nil),     // 22: understudy.v1.FingerprintResponse
-	(*FetchLogRequest)(nil),         // 23: understudy.v1.FetchLogRequest
-	(*FetchLogResponse)(nil),        // 24: understudy.v1.FetchLogResponse
-	(*FetchCheckpointResponse)(nil), // 25: understudy.v1.FetchCheckpointResponse
-	(*History)(nil),                 // 26: understudy.v1.History
-	(*Timer)(nil),                   // 27: understudy.v1.Timer
-	(*StreamState)(nil),             // 28: understudy.v1.StreamState
-	(*Output)(nil),                  // 29: understudy.v1.Output
-	(*Metadata)(nil),                // 30: understudy.v1.Metadata
-	(*SessionState)(nil),            // 31: understudy.v1.SessionState
-	(*LoggedReply)(nil),             // 32: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),         // 33: understudy.v1.Acknowledgement
-	(Level)(0),                      // 34: understudy.v1.Level
-	(*StoreVersion)(nil),            // 35: understudy.v1.StoreVersion
-	(*MethodOptions)(nil),           // 36: understudy.v1.MethodOptions
-	(*EpochStart)(nil),              // 37: understudy.v1.EpochStart
-	(*Run)(nil),                     // 38: understudy.v1.Run
-	(*OpenStreams)(nil),             // 39: understudy.v1.OpenStreams
-	(*MetadataEntry)(nil),           // 40: understudy.v1.MetadataEntry
+	(*PrepareRequest)(nil),          // 12: understudy.v1.PrepareRequest
+	(*PrepareResponse)(nil),         // 13: understudy.v1.PrepareResponse
+	(*FetchRequest)(nil),            // 14: understudy.v1.FetchRequest
+	(*MessageID)(nil),               // 15: understudy.v1.MessageID
+	(*FetchResponse)(nil),           // 16: understudy.v1.FetchResponse
+	(*PreVoteRequest)(nil),          // 17: understudy.v1.PreVoteRequest
+	(*PreVoteResponse)(nil),         // 18: understudy.v1.PreVoteResponse
+	(*FetchCheckpointRequest)(nil),  // 19: understudy.v1.FetchCheckpointRequest
+	(*FingerprintRequest)(nil),      // 20: understudy.v1.FingerprintRequest
+	(*FingerprintResponse)(nil),     // 21: understudy.v1.FingerprintResponse
+	(*FetchLogRequest)(nil),         // 22: understudy.v1.FetchLogRequest
+	(*FetchLogResponse)(nil),        // 23: understudy.v1.FetchLogResponse
+	(*FetchCheckpointResponse)(nil), // 24: understudy.v1.FetchCheckpointResponse
+	(*History)(nil),                 // 25: understudy.v1.History
+	(*Timer)(nil),                   // 26: understudy.v1.Timer
+	(*StreamState)(nil),             // 27: understudy.v1.StreamState
+	(*Output)(nil),                  // 28: understudy.v1.Output
+	(*Metadata)(nil),                // 29: understudy.v1.Metadata
+	(*SessionState)(nil),            // 30: understudy.v1.SessionState
+	(*LoggedReply)(nil),             // 31: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),         // 32: understudy.v1.Acknowledgement
+	(Level)(0),                      // 33: understudy.v1.Level
+	(*StoreVersion)(nil),            // 34: understudy.v1.StoreVersion
+	(*MethodOptions)(nil),           // 35: understudy.v1.MethodOptions
+	(*EpochStart)(nil),              // 36: understudy.v1.EpochStart
+	(*Run)(nil),                     // 37: understudy.v1.Run
+	(*OpenStreams)(nil),             // 38: understudy.v1.OpenStreams
+	(*MetadataEntry)(nil),           // 39: understudy.v1.MetadataEntry
+	(*CallerUpdate)(nil),            // 40: understudy.v1.CallerUpdate
 	(*NewEpoch)(nil),                // 41: understudy.v1.NewEpoch
 	(*Start)(nil),                   // 42: understudy.v1.Start
 	(StreamMessageType)(0),          // 43: understudy.v1.StreamMessageType
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
-	33, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	32, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
-	34, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
-	35, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	36, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
+	33, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
+	34, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
 	7,  // 6: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	37, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	38, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	36, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	37, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
 	8,  // 9: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
 	6,  // 10: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	39, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	38, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
 	4,  // 12: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
 	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	35, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	36, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
-	40, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	40, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	12, // 18: understudy.v1.EffectResult.session:type_name -> understudy.v1.GroupSession
-	32, // 19: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	27, // 20: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
-	27, // 21: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
+	34, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	39, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	39, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	40, // 18: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
+	31, // 19: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	26, // 20: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
+	26, // 21: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
 	41, // 22: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	35, // 23: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	34, // 23: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
 	42, // 24: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	38, // 25: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	35, // 26: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	16, // 27: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	37, // 25: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	34, // 26: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	15, // 27: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
 	8,  // 28: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	35, // 29: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 30: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	20, // 31: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
+	34, // 29: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	34, // 30: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	19, // 31: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
 	42, // 32: understudy.v1.History.starts:type_name -> understudy.v1.Start
-	31, // 33: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
-	32, // 34: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
-	28, // 35: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	12, // 36: understudy.v1.History.group_sessions:type_name -> understudy.v1.GroupSession
-	27, // 37: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	35, // 38: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
+	30, // 33: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
+	31, // 34: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
+	27, // 35: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
+	40, // 36: understudy.v1.History.caller:type_name -> understudy.v1.CallerUpdate
+	26, // 37: understudy.v1.History.timers:type_name -> understudy.v1.Timer
+	34, // 38: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
 	11, // 39: understudy.v1.History.parked_turns:type_name -> understudy.v1.ParkedTurn
-	36, // 40: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
-	29, // 41: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	40, // 42: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	40, // 43: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	40, // 44: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	32, // 45: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	35, // 40: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
+	28, // 41: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	39, // 42: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	39, // 43: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	39, // 44: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	31, // 45: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
 	43, // 46: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	40, // 47: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	40, // 48: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	40, // 49: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	39, // 47: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	39, // 48: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	39, // 49: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
 	0,  // 50: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	13, // 51: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	15, // 52: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	18, // 53: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	20, // 54: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	23, // 55: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	21, // 56: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	12, // 51: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	14, // 52: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	17, // 53: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	19, // 54: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	22, // 55: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	20, // 56: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
 	3,  // 57: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	14, // 58: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	17, // 59: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	19, // 60: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	25, // 61: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	24, // 62: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	22, // 63: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	13, // 58: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	16, // 59: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	18, // 60: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	24, // 61: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	23, // 62: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	21, // 63: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
 	57, // [57:64] is the sub-list for method output_type
 	50, // [50:57] is the sub-list for method input_type
 	50, // [50:50] is the sub-list for extension type_name
@@ -3500,6 +3386,7 @@ func file_understudy_v1_peer_proto_init() {
 	}
 	file_understudy_v1_connection_proto_init()
 	file_understudy_v1_header_proto_init()
+	file_understudy_v1_nested_proto_init()
 	file_understudy_v1_peer_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -3507,7 +3394,7 @@ func file_understudy_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,11 +21,14 @@ import (
 	"github.com/understudy-rpc/understudy/internal/store"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
 // App is the user's service: its methods, its state and the locks that control access to it.
 // All incarnations of a replica share one App, so a stuck handler also blocks the next incarnation.
 type App struct {
+	Callees nested.Callees // the connections to other groups
+
 	state            State
 	log              *logs.Logger
 	clock            clock.Clock

@@ -147,7 +147,7 @@ func (m *Machine) dispatchResult(ctx context.Context, e *Entry) error {
 	s.orderNum, s.replayed = e.OrderNum, true
 	r := decodeResult(e.Logged.Body.(*Body).Payload)
 	t := m.steps.claim(r.turn())
-	if t == nil && isFinal(m.Checksums.Get(e.OrderNum)) {
+	if t == nil && r.GetCaller() == nil && isFinal(m.Checksums.Get(e.OrderNum)) {
 		m.Verify(Result{OrderNum: e.OrderNum, Defect: "a side effect that this replica did not request"})
 	}
 	if m.applyResult(t, s, r); t != nil && t.locksState() { // so that IsStateLocked is current when Replay returns

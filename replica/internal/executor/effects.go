@@ -31,7 +31,6 @@ type turnEffects struct {
 // pendingEffect is a side effect whose result the handler has not received yet.
 type pendingEffect struct {
 	*turn.Effect
-	info   turn.EffectInfo
 	number int                 // 1-based index within the turn
 	step   orderstate.OrderNum // the entry whose step started it
 	waiter *coroutine          // nil if a unary handler itself is waiting
@@ -60,10 +59,13 @@ func (t *Turn) useEffects() *turnEffects {
 
 // perform waits for the logged result of one effect. The handler's other coroutines may run in the
 // meantime.
-func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect, d turn.EffectInfo) (loggedResult, error) {
-	p := &pendingEffect{Effect: e, info: d, step: t.step.orderNum}
+func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (turn.EffectResult, error) {
+	if e.Call != nil {
+		t.m.app.Callees.Add(e.Call.Callee())
+	}
+	p := &pendingEffect{Effect: e, step: t.step.orderNum}
 	if p.number = env.NextEffect(); p.number > turn.MaxEffects {
-		return loggedResult{}, status.Errorf(codes.ResourceExhausted,
+		return turn.EffectResult{}, status.Errorf(codes.ResourceExhausted,
 			"understudy: more than %d side effects in one turn of %s", turn.MaxEffects, env.Method())
 	}
 	fx, s := t.useEffects(), t.scheduler.Load()
@@ -80,9 +82,9 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect, d tu
 			t.m.app.turns.setExecuting(t.name)
 		}
 	} else if !s.park(p.waiter, e.Name, enqueue) {
-		return loggedResult{}, errNoTurn
+		return turn.EffectResult{}, errNoTurn
 	}
-	return p.result, p.err
+	return p.result.value(), p.err
 }
 
 func (t *Turn) hasPending() bool { return t.effects != nil && len(t.effects.pending) > 0 }
@@ -230,6 +232,7 @@ func (t *Turn) releaseResults() {
 // applyResult executes an EffectResult entry in step s. Every replica calls it in log order, the
 // primary while it appends the entry, so it must not block. t is the claimed turn, or nil.
 func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
+	m.caller.Apply(r.EffectResult)
 	if !m.steps.resume(t, wakeup{step: s, result: r}) {
 		m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})
 		m.leaveStep(&s)

@@ -6,7 +6,6 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"io"
-	"maps"
 	"slices"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -31,8 +30,8 @@ type Fingerprint struct {
 func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 	_, sums := m.Digests.Newest(false, nil)
 	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app, timers: m.timers.list()}
-	for _, name := range slices.Sorted(maps.Keys(m.nested.sessions)) {
-		f.library = fmt.Appendln(f.library, name, m.nested.sessions[name].Number, m.nested.sessions[name].Calls)
+	if f.library, err = Marshal(m.caller.Snapshot()); err != nil {
+		return nil, err
 	}
 	var parked pb.History
 	if err := m.saveParked(&parked); err != nil {

@@ -296,7 +296,7 @@ func (h handler) Perform(ctx context.Context, t *turn.Turn, a *turn.Effect) (tur
 	case owner.runtime.isIdle():
 		return turn.EffectResult{}, errNoTurn
 	}
-	return h.st.runtime.current.performEffect(ctx, t, a)
+	return h.st.runtime.current.perform(ctx, t, a)
 }
 
 // LastDelivered implements turn.Streaming. It applies only to read-only streams.

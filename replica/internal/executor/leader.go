@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
 // EffectLog stores the results of side effects in the replicated log. It must be safe for
@@ -44,17 +45,24 @@ func (m *Machine) group() uint64 {
 
 // leader is a period in which this replica performs the group's side effects.
 type leader struct {
-	ctx   context.Context
-	epoch uint64
+	ctx        context.Context
+	epoch      uint64
+	recovering bool // the group is lost, and this replica only completes its turns
+	sender     *nested.Sender
 }
 
 // Lead makes the machine perform side effects until ctx is done, starting with those of the parked
 // turns. The machine must have executed all entries of earlier epochs. Lead does not block.
 func (m *Machine) Lead(ctx context.Context, epoch orderstate.Epoch) {
+	m.lead(&leader{ctx: ctx, epoch: uint64(epoch)})
+}
+
+func (m *Machine) lead(l *leader) {
+	l.sender = m.newSender(l)
 	st := &m.steps
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	st.leader = &leader{ctx, uint64(epoch)}
+	st.leader = l
 	for _, t := range st.sorted() {
 		if t.parking.parked {
 			t.startEffects(st.leader)
@@ -72,9 +80,8 @@ func (t *Turn) startEffects(l *leader) {
 		if p.leader == l {
 			continue
 		}
-		a := attempt{t: t, p: p, info: p.info, first: t.effects.resultBytes == 0, task: t.currentTask()}
+		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, task: t.currentTask()}
 		a.info.ID = turn.EffectID(t.m.group(), t.entry, p.number) // the group is not known during a restore
-		a.info.EpochCtx, a.info.Epoch = l.ctx, l.epoch
 		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch
 		ctx, cancel := context.WithCancel(l.ctx)
 		p.leader, p.cancel = l, cancel
@@ -84,17 +91,19 @@ func (t *Turn) startEffects(l *leader) {
 
 // attempt is one primary's execution of a side effect.
 type attempt struct {
-	t     *Turn
-	p     *pendingEffect
-	info  turn.EffectInfo
-	first bool   // the turn has no result yet
-	task  string // the turn's task at the Guard
+	t      *Turn
+	p      *pendingEffect
+	leader *leader
+	info   turn.EffectInfo
+	first  bool   // the turn has no result yet
+	task   string // the turn's task at the Guard
 }
 
 // run performs the effect and logs its result. If ctx ends first, the next primary repeats it.
 func (a attempt) run(ctx context.Context) {
 	m, p := a.t.m, a.p
-	if !p.Speculative && m.log.AwaitEffect(ctx, p.step) != nil {
+	waitsItself := p.Speculative || p.Call != nil && !a.leader.recovering
+	if !waitsItself && m.log.AwaitEffect(ctx, p.step) != nil {
 		return
 	}
 	m.steps.mu.Lock()
@@ -109,21 +118,25 @@ func (a attempt) run(ctx context.Context) {
 	if free() <= 0 && !a.first && !a.info.Retry { // retries are exempt: they may have run already
 		result = failedResult(status.Error(codes.ResourceExhausted,
 			"understudy: side effect not performed: the results of this turn exceed the memory quota"))
-	} else {
-		result = a.perform(ctx)
+	} else if result = a.perform(ctx); result == nil {
+		return
 	}
 	result.Turn, result.EffectIndex = uint64(a.t.entry.OrderNum), uint64(p.number)
 	_, _ = m.orderResult(ctx, encodeResult(result, min(p.MaxBytes, max(free(), 64<<10))))
 }
 
-// perform calls the effect's function.
+// perform calls the effect's function. It returns nil if the next primary must continue.
 func (a attempt) perform(ctx context.Context) *pb.EffectResult {
 	var result *pb.EffectResult
 	err := a.t.m.app.RunIsolated(ctx, a.p.Name, func() error {
-		if a.p.Do != nil {
+		if a.p.Call == nil {
 			result = resultToProto(a.p.Do(ctx, a.info))
-		} else {
-			result = openSession(ctx, a.p.Effect, a.info)
+			return nil
+		}
+		id, info := nested.CallID{Turn: uint64(a.t.entry.OrderNum), Effect: uint64(a.p.number)}, a.info
+		info.Track = a.t.m.tracker(&a.t.lock)
+		if res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, info); err == nil {
+			result = resultToProto(res)
 		}
 		return nil
 	})
@@ -168,7 +181,7 @@ func failedResult(err error) *pb.EffectResult { return resultToProto(turn.Effect
 
 func resultToProto(res turn.EffectResult) *pb.EffectResult {
 	p := &pb.EffectResult{Message: res.Message, Header: wire.MetadataToProto(res.Header),
-		Trailer: wire.MetadataToProto(res.Trailer), SessionEnded: res.SessionEnded, NotExecuted: res.NotExecuted}
+		Trailer: wire.MetadataToProto(res.Trailer)}
 	if res.Err != nil {
 		var reply Reply
 		reply.setError(res.Err)
@@ -192,7 +205,7 @@ func encodeResult(p *pb.EffectResult, maxBytes int) []byte {
 		return b
 	}
 	failed := failedResult(err)
-	failed.Turn, failed.EffectIndex, failed.SessionEnded = p.Turn, p.EffectIndex, p.SessionEnded
+	failed.Turn, failed.EffectIndex = p.Turn, p.EffectIndex
 	b, _ = Marshal(failed) // contains no strings
 	return b
 }
@@ -217,8 +230,7 @@ func (r loggedResult) turn() orderstate.OrderNum { return orderstate.OrderNum(r.
 // value returns the result as the handler receives it.
 func (r loggedResult) value() turn.EffectResult {
 	res := turn.EffectResult{Message: r.GetMessage(), Header: wire.MetadataFromProto(r.GetHeader()),
-		Trailer: wire.MetadataFromProto(r.GetTrailer()), SessionEnded: r.GetSessionEnded(),
-		NotExecuted: r.GetNotExecuted()}
+		Trailer: wire.MetadataFromProto(r.GetTrailer())}
 	if len(r.GetStatus()) > 0 {
 		st := new(spb.Status)
 		if res.Err = proto.Unmarshal(r.GetStatus(), st); res.Err == nil {

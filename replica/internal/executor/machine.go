@@ -7,7 +7,9 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
 // Machine is the replicated state machine of one incarnation. It is safe for concurrent use.
@@ -15,6 +17,7 @@ import (
 type Machine struct {
 	Digests   *Digests     // constant
 	Checksums *ChecksumLog // constant
+	Deadlocks nested.Detector
 
 	// The callbacks are set before the first turn. They may be called concurrently.
 	Verify     func(Result) // called before a replayed step ends
@@ -34,7 +37,7 @@ type Machine struct {
 	replies    *replyLog
 	streams    *streams
 	timers     timers
-	nested     groupSessions
+	caller     nested.Caller
 
 	visible     atomic.Uint64 // the highest step that has changed the state
 	turnTime    atomic.Int64  // total execution time in nanoseconds
@@ -50,11 +53,11 @@ func New(app *App, memory *budget.Budget) *Machine {
 		Verify: func(Result) {}, OnExecuted: func() {}, Respawn: func() {},
 		app: app, memory: memory, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
 		replies: newReplyLog(memory), timers: timers{app: app, memory: &memory.Timers},
-		nested: groupSessions{map[string]turn.Session{}, map[string]func(turn.EffectInfo){}, map[string]bool{}},
 	}
 	m.dispatcher.m, m.streams = m, newStreams(m)
 	m.steps.init(m.Digests, m.Checksums)
 	m.timers.restore(nil)
+	m.caller.ChargeTo(&memory.Parked)
 	return m
 }
 
@@ -113,12 +116,16 @@ func (m *Machine) markVisible(k orderstate.OrderNum) {
 }
 
 // AcquireRead waits for shared access to the state, or until ctx is done. A read of tables never
-// waits. The caller must pass slot to ReleaseRead.
-func (m *Machine) AcquireRead(ctx context.Context, method *Method) (slot int, err error) {
+// waits. The caller must pass slot to ReleaseRead. The error may be a DeadlockError.
+func (m *Machine) AcquireRead(ctx context.Context, i *Invocation) (slot int, err error) {
 	if m.HasTables() {
 		return 0, nil
 	}
-	return m.app.turns.acquireRead(ctx, &method.Name)
+	err = m.awaitUnlessDeadlocked(ctx, i.Method.Name, i.Caller, nil, func(ctx context.Context) error {
+		slot, err = m.app.turns.acquireRead(ctx, &i.Method.Name)
+		return err
+	})
+	return slot, err
 }
 
 // ReleaseRead ends the access granted by AcquireRead.
@@ -140,8 +147,8 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *Rep
 	tx := m.app.BeginRead(keys)
 	reply.OrderNum = max(reply.OrderNum, orderstate.OrderNum(m.visible.Load()))
 	t := turn.NewRead(i.Method.Name, orderstate.OrderInfo{OrderNum: reply.OrderNum, Time: now})
-	if t.Tx = tx; tx == nil {
-		t.Group = m.group()
+	if t.Tx = tx; tx == nil || len(i.Caller[wire.ChainKey]) > 0 {
+		t.Group, t.Track = m.group(), m.tracker(nil)
 	}
 	value = m.app.call(WithCaller(t.ReadContext(rpc), i.Caller), t, reply, i)
 	if tx != nil && tx.Err() != nil {

@@ -359,22 +359,6 @@ func TestTimerQuotaPerSession(t *testing.T) {
 	}
 }
 
-// Dropping the old sessions with group "bank" must keep those with "bank@eu", despite the prefix.
-func TestNewEpochDropsOnlyTargetGroupSessions(t *testing.T) {
-	t.Parallel()
-	out := newMachine(new(lineStore)).nested
-	for _, group := range []string{"bank", "bank@eu"} {
-		out.sessions[out.epochSessionName(group, 5)] = turn.Session{Number: 1}
-		out.sessions[out.epochSessionName(group, 5)+"#1"] = turn.Session{Number: 2}
-	}
-	if out.epochSessionName("bank", 5); len(out.sessions) != 4 {
-		t.Errorf("sessions in the same epoch = %v, want 4", out.sessions)
-	}
-	if out.epochSessionName("bank", 6); len(out.sessions) != 2 {
-		t.Errorf("sessions in the next epoch = %v, want 2", out.sessions)
-	}
-}
-
 // A restored machine has the state and the replies as of the snapshot, and no later changes.
 func TestSnapshotIsRestored(t *testing.T) {
 	t.Parallel()

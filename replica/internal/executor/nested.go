@@ -2,125 +2,113 @@ package executor
 
 import (
 	"context"
-	"fmt"
-	"strings"
+	"slices"
 
-	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
-// groupSessions holds this group's client sessions with other groups. It is guarded by App.turns.
-type groupSessions struct {
-	sessions   map[string]turn.Session
-	announcers map[string]func(turn.EffectInfo) // by session used here: notifies the called group of a new primary
-	busy       map[string]bool                  // sessions with a call in progress
-}
-
-const (
-	maxConcurrentCalls = 16 // to one group in one turn
-	maxSessionAttempts = 3  // per call, in case the called group keeps expiring sessions
-)
-
-// AnnouncePrimary notifies the groups that this one has called of the new primary, so that their
-// own takeovers do not wait for the old one. ctx spans the epoch.
-func (m *Machine) AnnouncePrimary(ctx context.Context, epoch orderstate.Epoch) {
-	if m.app.turns.acquire(ctx) != nil {
-		return
-	}
-	defer m.app.turns.release()
-	d := turn.EffectInfo{EpochCtx: ctx, Epoch: uint64(epoch)}
-	for d.SessionName, d.Session = range m.nested.sessions {
-		if announce := m.nested.announcers[d.SessionName]; announce != nil && ctx.Err() == nil {
-			announce(d)
-		}
-	}
-}
-
-func openSession(ctx context.Context, e *turn.Effect, info turn.EffectInfo) *pb.EffectResult {
-	session, err := e.Open(ctx, info)
-	if err != nil {
-		return failedResult(err)
-	}
-	return &pb.EffectResult{Session: sessionToProto("", session)}
-}
-
-// performEffect runs an effect. Opening a session with another group is a separate logged
-// effect, so that any later primary knows the session before a call uses it (the group session
-// rule). A session carries one call at a time.
-func (t *Turn) performEffect(ctx context.Context, env *turn.Turn, a *turn.Effect) (res turn.EffectResult, err error) {
-	var logged loggedResult
-	if a.Target == "" {
-		logged, err = t.perform(ctx, env, a, turn.EffectInfo{})
-		return logged.value(), err
-	}
-	if !t.locksState() {
-		return res, status.Error(codes.Unimplemented, "understudy: a service with tables cannot call other groups")
-	}
-	er := &t.m.nested
-	name := a.Target
-	if t.m.app.sessionsPerEpoch {
-		name = er.epochSessionName(a.Target, env.Epoch())
-	}
-	key := name
-	for n := 1; er.busy[key]; n++ {
-		if key = fmt.Sprintf("%s#%d", name, n); n == maxConcurrentCalls {
-			return res, status.Errorf(codes.ResourceExhausted,
-				"understudy: %s: too many concurrent calls to %s (limit %d)", env.Method(), a.Target, n)
-		}
-	}
-	er.busy[key], er.announcers[key] = true, a.Announce
-	defer delete(er.busy, key)
-	for range maxSessionAttempts {
-		session, ok := er.sessions[key]
-		if !ok {
-			open := *a
-			open.Do = nil
-			logged, err = t.perform(ctx, env, &open, turn.EffectInfo{SessionName: key})
-			if res, session = logged.value(), sessionFromProto(logged.GetSession()); err != nil || res.Err != nil {
-				return res, err
-			}
-		}
-		session.Calls++
-		er.sessions[key] = session
-		logged, err = t.perform(ctx, env, a, turn.EffectInfo{SessionName: key, Session: session})
-		if res = logged.value(); res.SessionEnded {
-			delete(er.sessions, key)
-		}
-		if err != nil || !res.NotExecuted {
-			break
-		}
-	}
-	return res, err
-}
-
-// UseSessionsPerEpoch makes each epoch open new sessions with other groups. It is required if a
-// power failure can lose stable entries on all replicas. A new call could otherwise reuse the
-// sequence number of a lost call, and receive that call's reply.
+// UseSessionsPerEpoch makes each epoch open new sessions with other groups; see
+// nested.Config.NewSessions.
 func (a *App) UseSessionsPerEpoch() { a.sessionsPerEpoch = true }
 
-// epochSessionName returns the name of the epoch's session with group, and drops older sessions.
-func (er *groupSessions) epochSessionName(group string, epoch orderstate.Epoch) string {
-	name := fmt.Sprintf("%s%%%d", group, epoch) // group names cannot contain %
-	for key := range er.sessions {
-		if strings.HasPrefix(key, group+"%") && !strings.HasPrefix(key, name) {
-			delete(er.sessions, key)
-			delete(er.announcers, key)
-		}
+// OutboxCalls returns the number of one-way calls that wait for other groups.
+func (m *Machine) OutboxCalls() int { return m.caller.Queued() }
+
+func (m *Machine) newSender(l *leader) *nested.Sender {
+	return m.caller.Lead(l.ctx, nested.Config{Log: callerLog{m}, Epoch: l.epoch, Last: m.Executed(),
+		Callees: &m.app.Callees, Logger: m.app.log, Clock: m.app.clock,
+		NewSessions: m.app.sessionsPerEpoch || l.recovering, TurnsOnly: l.recovering})
+}
+
+// callerLog implements nested.Log.
+type callerLog struct{ m *Machine }
+
+// Append implements nested.Log.
+func (l callerLog) Append(ctx context.Context, r *pb.EffectResult) (orderstate.OrderNum, error) {
+	encoded, err := Marshal(r)
+	if err != nil {
+		return 0, err
 	}
-	return name
+	return l.m.orderResult(ctx, encoded)
 }
 
-func sessionToProto(name string, s turn.Session) *pb.GroupSession {
-	return &pb.GroupSession{Name: name, Group: s.Group, Session: s.Number, Token: s.Token, Nonce: s.Nonce[:],
-		Calls: s.Calls}
+// AwaitStable implements nested.Log.
+func (l callerLog) AwaitStable(ctx context.Context, k orderstate.OrderNum) error {
+	return l.m.log.AwaitEffect(ctx, k)
 }
 
-func sessionFromProto(p *pb.GroupSession) turn.Session {
-	s := turn.Session{Group: p.GetGroup(), Number: p.GetSession(), Token: p.GetToken(), Calls: p.GetCalls()}
-	copy(s.Nonce[:], p.GetNonce())
-	return s
+// IsOpen implements nested.Log. A turn that this replica has abandoned is open on the others.
+func (l callerLog) IsOpen(turn uint64) bool {
+	l.m.steps.mu.Lock()
+	defer l.m.steps.mu.Unlock()
+	return l.m.steps.open[orderstate.OrderNum(turn)] != nil || l.m.Abandoned()
+}
+
+// endCalls commits or discards the turn's one-way calls. Only tables are rolled back by an error.
+func (t *Turn) endCalls() {
+	if t.effects != nil {
+		committed := t.effects.interrupted == nil && (t.scope == scopeState || t.reply.Err() == nil)
+		t.m.caller.EndTurn(uint64(t.entry.OrderNum), committed)
+	}
+}
+
+// tracker returns the turn.Tracker of a handler that holds lock, which is nil for a read.
+func (m *Machine) tracker(lock *locks.Request) turn.Tracker {
+	return func(call turn.Outgoing) func() { return m.Deadlocks.Track(lock, call) }
+}
+
+// A DeadlockError ends a nested call's wait for a lock that it could never get.
+type DeadlockError struct{ error }
+
+// GRPCStatus returns the status for the caller.
+func (e DeadlockError) GRPCStatus() *status.Status { return status.Convert(e.error) }
+
+// awaitUnlessDeadlocked calls wait, which acquires lock or, if lock is nil, access to the state for
+// a read. If the request is a nested call, a deadlock cancels the wait with a DeadlockError.
+func (m *Machine) awaitUnlessDeadlocked(
+	ctx context.Context, method string, caller metadata.MD, lock *locks.Request, wait func(context.Context) error,
+) error {
+	chain := caller[wire.ChainKey]
+	if len(chain) == 0 {
+		return wait(ctx)
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer m.Deadlocks.Watch(nested.Wait{Call: chain[len(chain)-1], Method: method,
+		Blockers: func() func(any) bool { return m.blockers(lock) },
+		Abort:    func(err error) { cancel(DeadlockError{err}) },
+	})()
+	err := wait(ctx)
+	if deadlock, ok := context.Cause(ctx).(DeadlockError); ok && err != nil {
+		return deadlock
+	}
+	return err
+}
+
+// blockers implements nested.Wait.Blockers. Without tables, every running handler is a blocker.
+func (m *Machine) blockers(lock *locks.Request) func(holder any) bool {
+	if !m.HasTables() {
+		return func(any) bool { return true }
+	}
+	holders := m.app.locks.Blockers(lock)
+	return func(holder any) bool { return slices.Contains(holders, holder.(*locks.Request)) }
+}
+
+// LockRequest is like Lock for a request that is not ordered yet. It may return a DeadlockError.
+func (t *Turn) LockRequest(ctx, epoch context.Context) error {
+	if t.scope == scopeKeys && t.tryLock() {
+		return nil
+	}
+	caller, _, _ := wire.SplitMetadata(t.body.Payload) // the server has validated a unary request
+	return t.m.awaitUnlessDeadlocked(ctx, *t.name, caller, &t.lock, func(ctx context.Context) error {
+		return t.Lock(ctx, epoch)
+	})
 }

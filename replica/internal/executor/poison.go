@@ -8,7 +8,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -72,8 +71,7 @@ func (noGuard) Isolates(int64) bool       { return false }
 var errSkipped = status.Error(codes.Aborted,
 	"understudy: an operator skipped this call because it crashed the replicas; its side effects may have happened")
 
-// admit asks the guard whether to run a task. If not, it skips the sequence numbers that the task
-// may have used in calls to other groups, so that later calls are not mistaken for duplicates.
+// admit asks the guard whether to run a task.
 func (t *Turn) admit(task Task) bool {
 	m := t.m
 	task.secret = m.secret
@@ -83,10 +81,6 @@ func (t *Turn) admit(task Task) bool {
 	}
 	if run {
 		return true
-	}
-	for name, session := range m.nested.sessions {
-		session.Calls += turn.MaxEffects
-		m.nested.sessions[name] = session
 	}
 	t.skipped = true
 	t.out.addEffect(1) // a replica that ran the task reports a mismatch

@@ -33,12 +33,12 @@ func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 			}
 			return res
 		}}
-	logged, err := t.perform(context.Background(), &t.env, effect, turn.EffectInfo{})
+	logged, err := t.perform(context.Background(), &t.env, effect)
 	if v := response.Load(); v != nil {
 		t.value = *v
 	}
 	if err == nil {
-		err = t.applyHandlerResult(logged.value())
+		err = t.applyHandlerResult(logged)
 	}
 	t.fail(err)
 }
@@ -132,11 +132,6 @@ func (r *primaryRun) encode() (_ []byte, err error) {
 // Perform implements turn.Effects. It does not log the result. It waits until the request is
 // stable, because the idempotency key would change if a failover lost the entry.
 func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) (res turn.EffectResult, err error) {
-	if e.Target != "" { // a second run could send another request and get the first run's reply
-		return res, status.Errorf(codes.FailedPrecondition,
-			"understudy: primary-only method %s cannot make a writing call to group %s; "+
-				"use understudy.Schedule to make it from another method", env.Method(), e.Target)
-	}
 	if err := env.Tx.Err(); err != nil {
 		return res, err
 	}
@@ -145,7 +140,29 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 	}
 	info := r.info
 	info.ID = turn.EffectID(r.t.m.group(), r.t.entry, env.NextEffect())
+	if e.Call != nil {
+		if err := r.checkCall(e.Call, info); err != nil {
+			return res, err
+		}
+		info.Track = r.t.m.tracker(&r.t.lock)
+	}
 	return e.Do(r.ctx, info), nil
+}
+
+// checkCall rejects a writing call to another group. A second run of the handler could send another
+// request and get the first run's reply.
+func (r *primaryRun) checkCall(call turn.NestedCall, info turn.EffectInfo) error {
+	st := &r.t.m.steps
+	st.mu.Lock()
+	l := st.leader
+	st.mu.Unlock()
+	plan, err := l.sender.Plan(r.ctx, call, info)
+	if err != nil || plan == (turn.Plan{}) {
+		return err
+	}
+	return status.Errorf(codes.FailedPrecondition,
+		"understudy: primary-only method %s cannot make a writing call to group %s; "+
+			"use understudy.Schedule to make it from another method", r.env.Method(), call.Callee().Name())
 }
 
 // InCoroutine implements turn.Effects. Every goroutine may perform side effects.

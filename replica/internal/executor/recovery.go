@@ -10,15 +10,7 @@ import (
 // AbortStreams cancels every open streaming call, each in a turn of its own that is recorded with
 // the given epoch and time. Unlike in DrainStreams, the handlers' cleanup may schedule timers and
 // perform side effects. It calls settle to complete each turn after its first step.
-//
-// It first forgets the sessions at other groups. They may have expired, and entries that this
-// machine has not seen may have used their next sequence numbers.
 func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now int64, settle func() error) error {
-	if err := m.AcquireTurn(ctx); err != nil {
-		return err
-	}
-	clear(m.nested.sessions)
-	m.ReleaseTurn()
 	for _, st := range m.streams.all() {
 		if st.out.hasEnded() {
 			continue
@@ -39,22 +31,29 @@ func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now 
 
 // CompleteTurns performs side effects, as after Lead, until no turn is open.
 func (m *Machine) CompleteTurns(ctx context.Context, epoch orderstate.Epoch) error {
-	m.Lead(ctx, epoch)
+	leading, stop := context.WithCancel(ctx)
+	m.lead(&leader{ctx: leading, epoch: uint64(epoch), recovering: true})
 	err := m.awaitTurns()
-	m.steps.mu.Lock()
-	defer m.steps.mu.Unlock()
-	m.steps.leader = nil
-	return err
+	if stop(); err != nil {
+		return err
+	}
+	if err := m.AcquireTurn(ctx); err != nil { // waits for an entry that is still being ordered
+		return err
+	}
+	m.ReleaseTurn()
+	return nil
 }
 
 // Export returns the library state that a recovered group starts with: the order number, the time
-// and the sessions of protocol, their replies, and the timers. The caller must hold the turn.
+// and the sessions of protocol, their replies, the timers and the outbox. The caller must hold the
+// turn.
 func (m *Machine) Export(protocol ProtocolState) (*pb.History, error) {
 	h, err := m.replies.history(protocol)
 	if err != nil {
 		return nil, err
 	}
-	h.Timers = m.timers.list()
+	m.caller.RetireSessions()
+	h.Timers, h.Caller = m.timers.list(), m.caller.Snapshot()
 	return h, nil
 }
 
@@ -70,6 +69,7 @@ func (m *Machine) Import(ctx context.Context, h *pb.History) error {
 	}
 	defer m.ReleaseTurn()
 	m.origin = protocol
+	m.caller.Restore(saved.caller)
 	m.timers.restore(saved.timers)
 	m.replies.restore(saved.log)
 	m.steps.executed.Store(uint64(protocol.Executed))

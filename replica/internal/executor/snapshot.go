@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
-	"slices"
 	"time"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
@@ -16,7 +14,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
-	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -66,9 +63,7 @@ func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 	}
 	_, sums := m.Digests.Newest(false, nil)
 	h.Digest, h.StoreVersion, h.Methods = sums[0], protocol.Store, protocol.Methods
-	for _, name := range slices.Sorted(maps.Keys(m.nested.sessions)) {
-		h.GroupSessions = append(h.GroupSessions, sessionToProto(name, m.nested.sessions[name]))
-	}
+	h.Caller = m.caller.Snapshot()
 	h.Timers = m.timers.list()
 	write, err := m.app.snapshot()
 	if err != nil {
@@ -107,13 +102,13 @@ func (s *Snapshot) Write(w io.Writer) error {
 
 // SavedState is the executor's part of a decoded checkpoint.
 type SavedState struct {
-	log      *replyLog
-	streams  []*pb.StreamState
-	digest   Digest
-	sessions map[string]turn.Session
-	timers   []*pb.Timer
-	parked   []*pb.ParkedTurn
-	results  [][]byte // of the parked turns
+	log     *replyLog
+	streams []*pb.StreamState
+	digest  Digest
+	caller  *pb.CallerUpdate
+	timers  []*pb.Timer
+	parked  []*pb.ParkedTurn
+	results [][]byte // of the parked turns
 }
 
 // ReadHistory decodes the history of a checkpoint. orderstate.NewHistory checks its consistency.
@@ -152,11 +147,7 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 		protocol.Sessions[i].Ordered[q] = r.OrderNum
 		log.store(log.sessions[n], q, r)
 	}
-	sessions := map[string]turn.Session{}
-	for _, p := range h.GetGroupSessions() {
-		sessions[p.GetName()] = sessionFromProto(p)
-	}
-	return protocol, SavedState{log, h.GetStreams(), decodeDigest(h.GetDigest()), sessions, h.GetTimers(),
+	return protocol, SavedState{log, h.GetStreams(), decodeDigest(h.GetDigest()), h.GetCaller(), h.GetTimers(),
 		h.GetParkedTurns(), h.GetParkedResults()}, nil
 }
 
@@ -179,7 +170,7 @@ func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved Sav
 		return fmt.Errorf("replica: Restore: %w", err)
 	}
 	m.secret = secret
-	m.nested.sessions = saved.sessions
+	m.caller.Restore(saved.caller)
 	m.timers.restore(saved.timers)
 	m.replies.restore(saved.log)
 	m.steps.executed.Store(uint64(executed))
@@ -225,8 +216,7 @@ func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
 // split divides h into messages of at most wire.ChunkSize. A larger item gets a message of its own.
 func split(h *pb.History) []*pb.History {
 	parts := []*pb.History{{Executed: h.GetExecuted(), LastTime: h.GetLastTime(), Starts: h.GetStarts(),
-		Digest: h.GetDigest(), GroupSessions: h.GetGroupSessions(), StoreVersion: h.GetStoreVersion(),
-		Methods: h.GetMethods()}}
+		Digest: h.GetDigest(), StoreVersion: h.GetStoreVersion(), Methods: h.GetMethods()}}
 	size := 0
 	part := func(bytes int) *pb.History {
 		if size+bytes > wire.ChunkSize && size > 0 {
@@ -252,6 +242,13 @@ func split(h *pb.History) []*pb.History {
 		p := part(proto.Size(t) + 8)
 		p.Timers = append(p.Timers, t)
 	}
+	splitCaller(h.GetCaller(), func(item proto.Message) *pb.CallerUpdate {
+		p := part(proto.Size(item) + 8)
+		if p.Caller == nil {
+			p.Caller = new(pb.CallerUpdate)
+		}
+		return p.Caller
+	})
 	for _, t := range h.GetParkedTurns() {
 		p := part(proto.Size(t) + 8)
 		p.ParkedTurns = append(p.ParkedTurns, t)
@@ -288,4 +285,20 @@ func replyFromProto(p *pb.LoggedReply) (*Reply, error) {
 		}
 	}
 	return r, nil
+}
+
+// splitCaller adds each item of a checkpoint's u to the message that part returns for it.
+func splitCaller(u *pb.CallerUpdate, part func(item proto.Message) *pb.CallerUpdate) {
+	if len(u.GetOpened()) > 0 {
+		sessions := &pb.CallerUpdate{Opened: u.GetOpened(), Retired: u.GetRetired()}
+		proto.Merge(part(sessions), sessions)
+	}
+	for _, t := range u.GetIssued() {
+		p := part(t)
+		p.Issued = append(p.Issued, t)
+	}
+	for _, call := range u.GetPosted() {
+		p := part(call)
+		p.Posted = append(p.Posted, call)
+	}
 }

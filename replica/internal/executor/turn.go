@@ -364,6 +364,7 @@ func (t *Turn) finish() {
 		m.streams.current = m.streams.idle
 		m.markVisible(t.step.orderNum)
 	}
+	t.endCalls()
 	t.releaseResults()
 	m.steps.finish(t, t.summarize(false))
 	m.leaveStep(&t.step)

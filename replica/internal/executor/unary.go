@@ -125,7 +125,7 @@ func (u unaryEffects) Perform(ctx context.Context, env *turn.Turn, e *turn.Effec
 	if env.Tx != nil && env.Tx.Err() != nil { // the call will be rolled back
 		return turn.EffectResult{}, env.Tx.Err()
 	}
-	return u.t.performEffect(ctx, env, e)
+	return u.t.perform(ctx, env, e)
 }
 
 // Schedule implements turn.Effects.

@@ -53,6 +53,9 @@ func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assem
 	if n := len(req.GetCompleted().GetAbove()); n > maxOutstanding/8 {
 		return b, fmt.Errorf("completed-calls bitmap has %d bytes; the limit is %d", n, maxOutstanding/8)
 	}
+	if n := len(req.GetDeadlockProbes()); n > wire.MaxDeadlockProbes {
+		return b, fmt.Errorf("message has %d deadlock probes; the limit is %d", n, wire.MaxDeadlockProbes)
+	}
 	b.runs = cm.verifyRuns(announced)
 	// A correct client forwards only order entries that a replica has authenticated.
 	if forged := len(announced) - len(b.runs); forged > 0 {
@@ -70,6 +73,9 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 	b, err := m.decodeClientBatch(req, assembler)
 	if err != nil {
 		return err
+	}
+	for _, p := range req.GetDeadlockProbes() {
+		m.Executor.Deadlocks.Receive(p)
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()

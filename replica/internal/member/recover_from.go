@@ -54,9 +54,6 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 	if err := r.settle(m.ctx); err != nil {
 		return nil, err
 	}
-	// A new context makes the aborted handlers' nested calls open new sessions.
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
 	settle := func() error { return r.settle(ctx) }
 	if err := m.Executor.AbortStreams(ctx, recoveryEpoch, past.LastTime, settle); err != nil {
 		return nil, err

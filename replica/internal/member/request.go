@@ -210,17 +210,22 @@ func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
 
 // lock waits until t can begin.
 func (r *Request) lock(ctx context.Context, t *executor.Turn) error {
-	err := t.Lock(ctx, r.primary.Ctx)
+	err := t.LockRequest(ctx, r.primary.Ctx)
 	if err == nil {
 		err = t.Enter(ctx)
 	}
 	switch {
 	case ctx.Err() != nil: // locking can succeed after ctx has ended
 		return status.FromContextError(ctx.Err()).Err()
-	case err != nil:
+	case err != nil && !isDeadlock(err):
 		return ErrNotPrimary
 	}
-	return nil
+	return err
+}
+
+func isDeadlock(err error) bool {
+	_, ok := err.(executor.DeadlockError)
+	return ok
 }
 
 // awaitReplyQuota waits until the client has acknowledged enough replies or waiting ends. It does
@@ -297,8 +302,10 @@ func (r *Request) EndTurn(t *executor.Turn) {
 // Read executes a read-only method on the committed state.
 func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *executor.Reply) (value any, err error) {
 	pr, m := r.primary, r.primary.m
-	slot, err := m.Executor.AcquireRead(ctx, i.Method)
-	if err != nil {
+	slot, err := m.Executor.AcquireRead(ctx, i)
+	if isDeadlock(err) {
+		return nil, err
+	} else if err != nil {
 		return nil, status.FromContextError(err).Err()
 	}
 	defer m.Executor.ReleaseRead(slot)

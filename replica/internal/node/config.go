@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
@@ -25,6 +26,7 @@ import (
 // Config is the validated result of package replica's options, which document the fields.
 type Config struct {
 	Scheduling locks.Config
+	Callees    []turn.Callee
 
 	Group      string
 	State      executor.State

@@ -83,6 +83,9 @@ func New(ctx context.Context, c Config) *Node {
 	n.crashes = loadCrashHistory(n.config.Journal, n.wall())
 	n.app = executor.NewApp(c.State, n.log, n.clock)
 	n.app.SetScheduling(c.Scheduling)
+	for _, callee := range c.Callees {
+		n.app.Callees.Add(callee)
+	}
 	if n.config.Journal.Durability() == journal.Async {
 		n.app.UseSessionsPerEpoch()
 	}

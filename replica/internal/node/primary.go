@@ -24,7 +24,6 @@ func (p *primaryLoop) run(began time.Duration, report Failover) error {
 	p.in.spawn(p.leaseLoop)
 	p.in.spawn(p.membershipLoop)
 	p.in.spawn(p.nullMessageLoop)
-	p.in.spawn(func() { p.in.machine.AnnouncePrimary(p.primary.Ctx, p.primary.Epoch) })
 	p.in.spawn(func() { p.maintenanceLoop(began) })
 	first, before, err := p.startServing()
 	if err != nil {

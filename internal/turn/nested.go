@@ -1,0 +1,96 @@
+package turn
+
+import (
+	"context"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// The types in this file connect the two halves of a call from one group to another. The replica
+// keeps the sessions, tickets and outbox in its log, and package transport sends the calls.
+
+// NestedCall is the part of an Effect that is specific to a call to another group.
+type NestedCall interface {
+	// Callee returns the connection that the handler used.
+	Callee() Callee
+	// Plan decides at the primary how to make the call. After an error nothing is sent.
+	Plan(ctx context.Context, info EffectInfo) (Plan, error)
+	// Open is Channel.Open, limited by the call's timeout.
+	Open(ctx context.Context, ch Channel) (Session, error)
+}
+
+// Plan describes how to make a nested call. The zero value is a call that is safe to repeat.
+type Plan struct {
+	Tentative   bool           // the callee's method options are unknown; plan again once a channel is open
+	NeedsTicket bool           // the callee must deduplicate the call
+	OneWay      *pb.OneWayCall // if set, add this call to the outbox instead of sending it
+}
+
+// A Callee is one ClientConn to a group. Callees are comparable, and their methods do not block.
+type Callee interface {
+	// Name returns the group's name.
+	Name() string
+	// Group returns the group's ID, or 0 if it is unknown or the group was replaced.
+	Group() uint64
+	// IsClosed reports whether the connection is closed.
+	IsClosed() bool
+	// NewChannel resumes session s, or opens a session if s is zero. epoch is the calling group's.
+	// The channel is closed when ctx ends.
+	NewChannel(ctx context.Context, epoch uint64, s Session) Channel
+}
+
+// A Channel carries one session of the calling group's primary. When the session ends, the channel
+// opens another.
+type Channel interface {
+	// Open waits until a session is open and returns it.
+	Open(ctx context.Context) (Session, error)
+	// HasSession reports whether s is still the channel's session.
+	HasSession(s Session) bool
+	// Reserve makes calls with later reservations wait until this one was sent or released.
+	Reserve(s Session, seqNum uint64)
+	// Release cancels a reservation, if it exists.
+	Release(s Session, seqNum uint64)
+	// Deliver sends calls[i] with tickets[i], to be executed in that order, and waits for all
+	// results. The results are meaningless if the channel or its connection was closed meanwhile.
+	Deliver(calls []*pb.OneWayCall, tickets []Ticket) []EffectResult
+}
+
+// Session is a group's client session with another group. It is part of the caller's replicated
+// state, so that the callee can deduplicate a call that a new primary retries.
+type Session struct {
+	Group, Number, Token uint64
+	Nonce                [16]byte
+}
+
+// Ticket is the logged identity of a nested call, with the channel on which to send it.
+type Ticket struct {
+	Channel          Channel
+	Session          Session
+	SeqNum, LowWater uint64
+	MaybeExecuted    bool // the call may have been sent on another channel
+}
+
+// Outgoing describes a nested call in flight, for deadlock detection.
+type Outgoing struct {
+	ID     string                  // of this call
+	Parent string                  // of the nested call that the calling handler serves, or empty
+	Target string                  // the called group's name
+	Probe  func(*pb.DeadlockProbe) // sends a probe to the called group without blocking
+}
+
+// A Tracker records that a handler waits for a call, until done is called.
+type Tracker func(call Outgoing) (done func())
+
+type calleeKey struct{}
+
+// WithCalleeQuery returns a context that makes the client interceptor store its Callee in *found
+// instead of sending the call. gRPC offers no other path from a ClientConn to its interceptors.
+func WithCalleeQuery(ctx context.Context, found *Callee) context.Context {
+	return context.WithValue(ctx, calleeKey{}, found)
+}
+
+// CalleeQuery returns the argument of WithCalleeQuery, or nil.
+func CalleeQuery(ctx context.Context) *Callee {
+	found, _ := ctx.Value(calleeKey{}).(*Callee)
+	return found
+}

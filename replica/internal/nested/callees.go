@@ -1,0 +1,69 @@
+package nested
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Callees is the set of a replica's connections to other groups. The zero value is empty, and it is
+// safe for concurrent use.
+type Callees struct {
+	mu  sync.Mutex
+	all []turn.Callee // oldest first
+}
+
+// CalleeOf returns the Callee of a connection that has Understudy's interceptors.
+func CalleeOf(conn grpc.ClientConnInterface) (turn.Callee, error) {
+	var found turn.Callee
+	ctx, cancel := context.WithCancel(turn.WithCalleeQuery(context.Background(), &found))
+	cancel() // any other connection must not send the call
+	err := conn.Invoke(ctx, pb.Connection_Attach_FullMethodName, new(pb.AttachRequest), new(pb.AttachResponse))
+	if found == nil {
+		return nil, fmt.Errorf("not an open connection with interceptor.DialOptions: %w", err)
+	}
+	return found, nil
+}
+
+// Add adds a connection, unless it is already in the set.
+func (cs *Callees) Add(c turn.Callee) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	if !slices.Contains(cs.all, c) {
+		cs.all = append(slices.DeleteFunc(cs.all, turn.Callee.IsClosed), c)
+	}
+}
+
+// find returns the oldest open connection to a group, or nil.
+func (cs *Callees) find(name string) turn.Callee {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	for _, c := range cs.all {
+		if c.Name() == name && !c.IsClosed() {
+			return c
+		}
+	}
+	return nil
+}
+
+// checkUnique fails if an older connection leads to another group with c's name. The log refers to
+// groups by name, because their IDs change in a recovery and their store addresses vary by replica.
+func (cs *Callees) checkUnique(c turn.Callee) error {
+	first := cs.find(c.Name())
+	if first == nil || first == c {
+		return nil
+	}
+	if a, b := first.Group(), c.Group(); a != b && a != 0 && b != 0 {
+		return status.Errorf(codes.FailedPrecondition,
+			"understudy: handlers call two different groups named %q (%x and %x); rename one", c.Name(), a, b)
+	}
+	return nil
+}

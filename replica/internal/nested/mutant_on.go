@@ -1,0 +1,7 @@
+//go:build mutants
+
+package nested
+
+import "github.com/understudy-rpc/understudy/orderstate"
+
+func disabled(r rule) bool { return string(r) == orderstate.Without }

@@ -1,0 +1,11 @@
+//go:build mutants
+
+package nested
+
+import (
+	"os"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+func init() { orderstate.Without = os.Getenv("UNDERSTUDY_WITHOUT") }

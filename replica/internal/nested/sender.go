@@ -1,0 +1,253 @@
+package nested
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// maxSessionAttempts limits a call's tickets, in case the called group keeps expiring sessions.
+const maxSessionAttempts = 3
+
+// Log is the primary's access to its group's log. Its methods fail only if ctx or the epoch ends.
+type Log interface {
+	// Append orders an entry, and passes it to Caller.Apply before it returns.
+	Append(ctx context.Context, r *pb.EffectResult) (orderstate.OrderNum, error)
+	// AwaitStable waits until no failover can lose entry k.
+	AwaitStable(ctx context.Context, k orderstate.OrderNum) error
+	// IsOpen reports whether a turn that has started has yet to end.
+	IsOpen(turn uint64) bool
+}
+
+// Config configures a Sender.
+type Config struct {
+	Log     Log
+	Epoch   uint64
+	Last    orderstate.OrderNum // the last entry that the Caller has applied
+	Callees *Callees
+	Logger  *logs.Logger
+	Clock   clock.Clock
+	// NewSessions keeps new calls out of the sessions of earlier epochs. It is required if a power
+	// failure can lose stable entries on all replicas. A new call could otherwise reuse the seqNum
+	// of a lost ticket, and receive that call's reply.
+	NewSessions bool
+	// TurnsOnly leaves the outbox and the idle sessions to a later primary.
+	TurnsOnly bool
+}
+
+// A Sender makes the nested calls of one primary. It is safe for concurrent use.
+type Sender struct {
+	cfg    Config
+	ctx    context.Context // ends with the epoch
+	caller *Caller
+	// updating is a semaphore, held from computing an update until it is applied. Results are
+	// applied concurrently, but they only remove tickets.
+	updating chan struct{}
+
+	// These fields are guarded by caller.mu.
+	spare      map[route][]*link // channels whose session is not in the log yet
+	delivering map[string]bool   // the targets for which deliver is running
+}
+
+// Lead returns the Sender for an epoch that lasts until ctx ends. The replica must have executed
+// all entries of earlier epochs. The Sender starts to deliver the outbox, and resumes the sessions
+// so that a takeover in a called group does not wait for the previous primary.
+func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
+	s := &Sender{cfg: cfg, ctx: ctx, caller: c, updating: make(chan struct{}, 1), spare: map[route][]*link{},
+		delivering: map[string]bool{}}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.sender = s
+	for _, t := range c.tickets {
+		t.sent = false
+	}
+	for _, sess := range c.sessions {
+		sess.link = nil
+		if callee := cfg.Callees.find(sess.target); callee != nil && !cfg.TurnsOnly {
+			s.resume(sess, callee)
+		}
+	}
+	for target := range c.outbox.queues {
+		s.startDelivery(target)
+	}
+	if len(c.tickets)+len(c.outbox.byID) > 0 {
+		go s.dropOrphans()
+	}
+	return s
+}
+
+// interruptedError wraps an error of the Log. It must not become a call's result, because the next
+// primary continues the call.
+type interruptedError struct{ error }
+
+// Call makes the nested call e, which a handler started while executing entry step. The caller must
+// log the result, unless there is an error, which means that ctx or the epoch has ended.
+func (s *Sender) Call(
+	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
+) (turn.EffectResult, error) {
+	res, err := s.call(ctx, id, step, e, info)
+	if interrupted, ok := err.(interruptedError); ok {
+		return res, interrupted.error
+	} else if err != nil {
+		res.Err = err
+	}
+	return res, nil
+}
+
+func (s *Sender) call(
+	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
+) (res turn.EffectResult, err error) {
+	callee := e.Call.Callee()
+	if s.isPosted(id) {
+		return res, nil
+	}
+	if g := s.inherit(callee, id); len(g.tickets) > 0 && !disabled(ruleInherit) {
+		return s.sendTicketed(ctx, id, e, info, g)
+	}
+	plan, err := s.Plan(ctx, e.Call, info)
+	if err != nil {
+		return res, err
+	}
+	if plan == (turn.Plan{}) {
+		if err := s.awaitStable(ctx, step); err != nil {
+			return res, err
+		}
+		return e.Do(ctx, info), nil
+	}
+	if plan.OneWay != nil {
+		return res, s.post(id, plan.OneWay)
+	}
+	return s.sendTicketed(ctx, id, e, info, grant{})
+}
+
+// Plan decides how to make a call. If necessary, it connects to learn the callee's method options.
+func (s *Sender) Plan(ctx context.Context, call turn.NestedCall, info turn.EffectInfo) (turn.Plan, error) {
+	plan, err := call.Plan(ctx, info)
+	if err != nil || plan == (turn.Plan{}) {
+		return plan, err
+	}
+	if err := s.cfg.Callees.checkUnique(call.Callee()); err != nil || !plan.Tentative {
+		return plan, err
+	}
+	open := func(ch turn.Channel) (turn.Session, error) { return call.Open(ctx, ch) }
+	if err := s.connect(route{callee: call.Callee()}, open); err != nil {
+		return plan, err
+	}
+	return call.Plan(ctx, info)
+}
+
+// sendTicketed sends a call with the ticket in g, or with a new one if g is empty. It repeats the
+// call in another session only if the callee is certain never to execute it in this one.
+func (s *Sender) sendTicketed(
+	ctx context.Context, id CallID, e *turn.Effect, info turn.EffectInfo, g grant,
+) (res turn.EffectResult, err error) {
+	open := func(ch turn.Channel) (turn.Session, error) { return e.Call.Open(ctx, ch) }
+	for range maxSessionAttempts {
+		if len(g.tickets) == 0 {
+			if g, err = s.issue(route{callee: e.Call.Callee()}, open, id); err != nil {
+				break
+			}
+		}
+		if res, err = s.send(ctx, e, info, g); err == nil && res.SessionEnded {
+			err = s.retire(g.tickets[0].Session, new(pb.CallerUpdate))
+		}
+		if g = (grant{}); err != nil || !res.NotExecuted {
+			break
+		}
+	}
+	return res, err
+}
+
+// send waits until the ticket is stable, because a successor that lacked it would give the seqNum
+// to another call. However the call ends, it stops delaying those with later tickets.
+func (s *Sender) send(
+	ctx context.Context, e *turn.Effect, info turn.EffectInfo, g grant,
+) (turn.EffectResult, error) {
+	t := g.tickets[0]
+	defer t.Channel.Release(t.Session, t.SeqNum)
+	if disabled(ruleStable) {
+		g.loggedBy = 0
+	}
+	if err := s.awaitStable(ctx, g.loggedBy); err != nil {
+		return turn.EffectResult{}, err
+	}
+	info.Ticket = t
+	return e.Do(ctx, info), nil
+}
+
+func (s *Sender) awaitStable(ctx context.Context, k orderstate.OrderNum) error {
+	if err := s.cfg.Log.AwaitStable(ctx, k); err != nil {
+		return interruptedError{err}
+	}
+	return nil
+}
+
+// update runs f, which may call append, with caller.mu held and no other update in progress.
+func (s *Sender) update(f func() error) error {
+	s.updating <- struct{}{}
+	defer func() { <-s.updating }()
+	s.caller.mu.Lock()
+	defer s.caller.mu.Unlock()
+	if err := s.ctx.Err(); err != nil {
+		return interruptedError{err}
+	}
+	return f()
+}
+
+// append logs and applies u. It must be called within update, and releases caller.mu meanwhile.
+func (s *Sender) append(u *pb.CallerUpdate) (orderstate.OrderNum, error) {
+	s.caller.mu.Unlock()
+	k, err := s.cfg.Log.Append(s.ctx, &pb.EffectResult{Caller: u})
+	s.caller.mu.Lock()
+	if err = cmp.Or(err, s.ctx.Err()); err != nil {
+		return 0, interruptedError{err}
+	}
+	return k, nil
+}
+
+// log logs and applies an update that does not depend on the current state.
+func (s *Sender) log(u *pb.CallerUpdate) error {
+	return s.update(func() error {
+		_, err := s.append(u)
+		return err
+	})
+}
+
+// dropOrphans removes the calls that no handler waits for, such as those of a request that an
+// operator has skipped. Their tickets would block later ones forever.
+func (s *Sender) dropOrphans() {
+	ended := slices.DeleteFunc(s.awaited(), func(id CallID) bool { return s.cfg.Log.IsOpen(id.Turn) })
+	u := new(pb.CallerUpdate)
+	for _, id := range s.awaited() { // list them again, because a turn may just have committed
+		if slices.Contains(ended, id) {
+			u.Finished = append(u.Finished, id.toProto())
+		}
+	}
+	if len(u.Finished) > 0 {
+		_ = s.log(u) // if the epoch has ended, the next primary removes them
+	}
+}
+
+// awaited returns the calls that should belong to an open turn.
+func (s *Sender) awaited() (ids []CallID) {
+	c := s.caller
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for id, t := range c.tickets {
+		if !t.session.oneWay {
+			ids = append(ids, id)
+		}
+	}
+	for id, e := range c.outbox.byID {
+		if !e.Value.(*message).committed {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}

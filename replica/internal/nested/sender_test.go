@@ -1,0 +1,244 @@
+package nested
+
+import (
+	"context"
+	"math"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// fakePrimary is a Sender with a fake log, and a fake connection that records what is sent.
+type fakePrimary struct {
+	t      *testing.T
+	caller Caller
+	sender *Sender
+	ended  []uint64 // turns that are not open
+
+	mu        sync.Mutex
+	last      orderstate.OrderNum
+	stable    orderstate.OrderNum
+	sessions  byte
+	reserved  []uint64
+	delivered []string
+}
+
+func lead(t *testing.T, state *pb.CallerUpdate, ended ...uint64) *fakePrimary {
+	p := &fakePrimary{t: t, stable: math.MaxInt64, sessions: byte(len(state.GetOpened())), ended: ended}
+	callees := new(Callees)
+	callees.Add(p)
+	p.caller.Restore(state)
+	p.sender = p.caller.Lead(t.Context(),
+		Config{Log: p, Epoch: 1, Callees: callees, Logger: logs.New(nil), Clock: clock.Monotonic()})
+	return p
+}
+
+func (p *fakePrimary) Append(_ context.Context, r *pb.EffectResult) (orderstate.OrderNum, error) {
+	p.caller.Apply(r)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.last++
+	return p.last, nil
+}
+
+func (p *fakePrimary) AwaitStable(_ context.Context, k orderstate.OrderNum) error {
+	if k > p.stable {
+		return context.Canceled
+	}
+	return nil
+}
+
+func (p *fakePrimary) IsOpen(turn uint64) bool    { return !slices.Contains(p.ended, turn) }
+func (*fakePrimary) Name() string                 { return "callee" }
+func (*fakePrimary) Group() uint64                { return 1 }
+func (*fakePrimary) IsClosed() bool               { return false }
+func (*fakePrimary) HasSession(turn.Session) bool { return true }
+
+func (p *fakePrimary) NewChannel(context.Context, uint64, turn.Session) turn.Channel { return p }
+
+func (p *fakePrimary) Open(context.Context) (turn.Session, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.sessions++
+	return turn.Session{Number: uint64(p.sessions), Nonce: [16]byte{p.sessions}}, nil
+}
+
+func (p *fakePrimary) Reserve(_ turn.Session, seqNum uint64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.reserved = append(p.reserved, seqNum)
+}
+
+func (p *fakePrimary) Release(_ turn.Session, seqNum uint64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.reserved = slices.DeleteFunc(p.reserved, func(n uint64) bool { return n == seqNum })
+}
+
+func (p *fakePrimary) Deliver(calls []*pb.OneWayCall, _ []turn.Ticket) []turn.EffectResult {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, call := range calls {
+		p.delivered = append(p.delivered, call.GetMethod())
+	}
+	return make([]turn.EffectResult, len(calls))
+}
+
+type fakeCall struct {
+	callee turn.Callee
+	plan   turn.Plan
+}
+
+func (c fakeCall) Callee() turn.Callee                                           { return c.callee }
+func (c fakeCall) Plan(context.Context, turn.EffectInfo) (turn.Plan, error)      { return c.plan, nil }
+func (fakeCall) Open(ctx context.Context, ch turn.Channel) (turn.Session, error) { return ch.Open(ctx) }
+
+// sentAs is the identity under which a call was sent.
+type sentAs struct{ session, seqNum, lowWater uint64 }
+
+// call makes a turn's call and receives the reply, but does not log it.
+func (p *fakePrimary) call(turnNum uint64) (sent sentAs) {
+	_, _ = p.sender.Call(p.t.Context(), CallID{turnNum, 1}, 0, &turn.Effect{
+		Call: fakeCall{p, turn.Plan{NeedsTicket: true}},
+		Do: func(_ context.Context, info turn.EffectInfo) (res turn.EffectResult) {
+			sent = sentAs{info.Ticket.Session.Number, info.Ticket.SeqNum, info.Ticket.LowWater}
+			return res
+		}}, turn.EffectInfo{})
+	return sent
+}
+
+func (p *fakePrimary) wantSent(turnNum uint64, want sentAs) {
+	p.t.Helper()
+	if got := p.call(turnNum); got != want {
+		p.t.Errorf("the call of turn %d was sent as %+v, want %+v", turnNum, got, want)
+	}
+}
+
+func (p *fakePrimary) logResult(turnNum uint64) {
+	p.caller.Apply(&pb.EffectResult{Turn: turnNum, EffectIndex: 1})
+}
+
+func (p *fakePrimary) post(turnNum uint64, method string, size int) error {
+	call := &pb.OneWayCall{Target: p.Name(), Method: method, Message: make([]byte, size)}
+	res, _ := p.sender.Call(p.t.Context(), CallID{turnNum, 1}, 0,
+		&turn.Effect{Call: fakeCall{p, turn.Plan{OneWay: call}}}, turn.EffectInfo{})
+	return res.Err
+}
+
+func TestSuccessorResendsTheSameTickets(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := lead(t, nil)
+		p.wantSent(10, sentAs{1, 1, 0})
+		p.wantSent(20, sentAs{1, 2, 0})
+		p.logResult(10)
+		p.wantSent(30, sentAs{1, 3, 1})
+
+		next := lead(t, p.caller.Snapshot())
+		if synctest.Wait(); !slices.Equal(next.reserved, []uint64{2, 3}) {
+			t.Errorf("reserved seqNums are %v, want [2 3]", next.reserved)
+		}
+		next.wantSent(30, sentAs{1, 3, 1})
+		next.wantSent(20, sentAs{1, 2, 0})
+		next.wantSent(40, sentAs{1, 4, 1})
+	})
+}
+
+func TestUnstableTicketIsNotSent(t *testing.T) {
+	p := lead(t, nil)
+	p.stable = 1 // only the session's opening
+	if p.wantSent(10, sentAs{}); len(p.reserved) > 0 {
+		t.Errorf("the canceled call still reserves %v", p.reserved)
+	}
+}
+
+func TestSlowCallMovesTicketsToAnotherSession(t *testing.T) {
+	p := lead(t, nil)
+	p.call(1)
+	for k := uint64(2); k <= maxWindow; k++ {
+		p.call(k)
+		p.logResult(k)
+	}
+	p.wantSent(maxWindow+1, sentAs{2, 1, 0})
+	p.logResult(1)
+	p.wantSent(maxWindow+2, sentAs{1, maxWindow + 1, maxWindow})
+}
+
+func TestOpenTicketsAreLimitedPerSession(t *testing.T) {
+	p := lead(t, nil)
+	for k := range uint64(maxTickets) {
+		p.call(k + 1)
+	}
+	p.wantSent(maxTickets+1, sentAs{2, 1, 0})
+}
+
+func TestNewSessionsKeepInheritedTickets(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := lead(t, nil)
+		p.call(10)
+		next := lead(t, p.caller.Snapshot())
+		next.sender.cfg.NewSessions = true
+		next.wantSent(20, sentAs{2, 1, 0})
+		next.wantSent(10, sentAs{1, 1, 0})
+		if next.logResult(10); len(next.caller.Snapshot().GetOpened()) != 1 {
+			t.Errorf("the old session remains in %v", next.caller.Snapshot())
+		}
+	})
+}
+
+func TestTicketOfSkippedTurnIsDropped(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := lead(t, nil)
+		p.call(10)
+		next := lead(t, p.caller.Snapshot(), 10)
+		if synctest.Wait(); len(next.reserved) > 0 {
+			t.Errorf("the skipped turn still reserves %v", next.reserved)
+		}
+		next.wantSent(20, sentAs{1, 2, 1})
+	})
+}
+
+func TestOutboxDeliversOnlyCommittedCalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := lead(t, nil)
+		for k, method := range []string{"open", "rolled back", "committed"} {
+			if err := p.post(uint64(k+1), method, 1); err != nil {
+				t.Fatal(err)
+			}
+		}
+		next := lead(t, p.caller.Snapshot())
+		if err := next.post(1, "open", 1); err != nil || !proto.Equal(next.caller.Snapshot(), p.caller.Snapshot()) {
+			t.Errorf("repeating a call returned %v and left %v", err, next.caller.Snapshot())
+		}
+		next.caller.EndTurn(2, false)
+		next.caller.EndTurn(3, true)
+		synctest.Wait()
+		next.caller.EndTurn(1, true)
+		if synctest.Wait(); !slices.Equal(next.delivered, []string{"committed", "open"}) || next.caller.Queued() > 0 {
+			t.Errorf("delivered %q, and %d calls remain", next.delivered, next.caller.Queued())
+		}
+	})
+}
+
+func TestOutboxIsBounded(t *testing.T) {
+	for size, want := range map[int]int{0: maxQueueCalls, maxOneWayBytes - 100: 16, maxOneWayBytes: 0} {
+		p := lead(t, nil)
+		var err error
+		for k := uint64(1); err == nil; k++ {
+			err = p.post(k, "m", size)
+		}
+		if got := p.caller.Queued(); got != want || status.Code(err) != codes.ResourceExhausted {
+			t.Errorf("accepted %d calls of %d bytes, then %v; want %d", got, size, err, want)
+		}
+	}
+}

@@ -1,0 +1,164 @@
+package transport
+
+import (
+	"cmp"
+	"context"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/locator"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/transport/internal/route"
+)
+
+// callee is a connection on which replicated handlers call a group. It implements turn.Callee.
+type callee struct {
+	c       *groupConn
+	name    string
+	conn    *grpc.ClientConn
+	invoker grpc.UnaryInvoker // the rest of the interceptor chain, for calls from the outbox
+
+	// informed is the client that most recently reached the group, and so has its method options.
+	informed atomic.Pointer[client.Client]
+}
+
+// asCallee returns the connection's callee. It connects early, because a backup may have to make
+// calls after a takeover.
+func (c *groupConn) asCallee(conn *grpc.ClientConn, invoker grpc.UnaryInvoker) (*callee, error) {
+	if to := c.callee.Load(); to != nil {
+		return to, nil
+	}
+	target, err := locator.Parse(route.Scheme, conn.Target())
+	if err != nil {
+		return nil, statusMisused(err)
+	}
+	if _, err := c.lifecycle.bind(conn); err == nil { // otherwise the primary logs the error as the result
+		conn.Connect()
+	}
+	c.callee.CompareAndSwap(nil, &callee{c: c, name: target.Prefix + target.Group, conn: conn, invoker: invoker})
+	return c.callee.Load(), nil
+}
+
+// methodOptions returns the group's options for a method. Until the group has sent any, it returns
+// those in this program's descriptor, and false.
+func (to *callee) methodOptions(method string) (_ client.MethodOptions, final bool) {
+	own := client.MethodOptions{ReadOnly: wire.ReadOnly(method), OneWay: wire.OneWay(method)}
+	cl := to.informed.Load()
+	o, known := cmp.Or(cl, to.c.client).MethodOptions(method)
+	if !known {
+		return own, cl != nil
+	}
+	o.OneWay = o.OneWay || own.OneWay
+	return o, true
+}
+
+// Name implements turn.Callee.
+func (to *callee) Name() string { return to.name }
+
+// Group implements turn.Callee.
+func (to *callee) Group() uint64 {
+	if to.c.client.IsReplaced() {
+		return 0
+	}
+	return to.c.client.Group()
+}
+
+// IsClosed implements turn.Callee.
+func (to *callee) IsClosed() bool {
+	return to.c.lifecycle.ctx.Err() != nil || to.conn.GetState() == connectivity.Shutdown
+}
+
+// NewChannel implements turn.Callee.
+func (to *callee) NewChannel(epochCtx context.Context, epoch uint64, s turn.Session) turn.Channel {
+	c := to.c
+	ctx, cancel := context.WithCancel(c.lifecycle.ctx)
+	stop := context.AfterFunc(epochCtx, cancel)
+	cl := client.NewGroupClient(ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix, epoch, sessionOf(s))
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.groups[cl] = struct{}{}
+	context.AfterFunc(ctx, func() {
+		stop()
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		delete(c.groups, cl)
+	})
+	c.startClient(ctx, cl)
+	return &channel{to, ctx, cl}
+}
+
+func sessionOf(s turn.Session) client.Session {
+	return client.Session{Group: s.Group, Number: s.Number, Token: s.Token, Nonce: s.Nonce}
+}
+
+// channel implements turn.Channel.
+type channel struct {
+	to     *callee
+	ctx    context.Context
+	client *client.Client
+}
+
+// Open implements turn.Channel.
+func (ch *channel) Open(ctx context.Context) (turn.Session, error) {
+	s, err := ch.client.Open(ctx)
+	if err == nil {
+		ch.to.informed.Store(ch.client)
+	}
+	return turn.Session{Group: s.Group, Number: s.Number, Token: s.Token, Nonce: s.Nonce}, ch.to.c.statusOf(ctx, err)
+}
+
+// HasSession implements turn.Channel.
+func (ch *channel) HasSession(s turn.Session) bool { return ch.client.HasSession(sessionOf(s)) }
+
+// Reserve implements turn.Channel.
+func (ch *channel) Reserve(s turn.Session, seqNum uint64) { ch.client.Reserve(s.Nonce, seqNum) }
+
+// Release implements turn.Channel.
+func (ch *channel) Release(s turn.Session, seqNum uint64) { ch.client.Release(s.Nonce, seqNum) }
+
+// Deliver implements turn.Channel. The client's queue of one-way calls pipelines and retries them.
+func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket) []turn.EffectResult {
+	results := make([]turn.EffectResult, len(calls))
+	var sending sync.WaitGroup
+	for i, call := range calls {
+		res, entry := &results[i], &client.OneWay{Size: len(call.GetMessage())}
+		entry.Send = func() {
+			defer sending.Done()
+			defer ch.client.Finish(entry, nil)
+			res.Err = statusExited(call.GetMethod()) // remains only if an interceptor calls runtime.Goexit
+			ch.setResult(res, tickets[i], ch.send(call, caller{client: ch.client, ticket: &tickets[i], oneWay: entry}))
+		}
+		sending.Add(1)
+		if _, err := ch.client.Enqueue(ch.ctx, entry); err != nil { // closed, or the group was replaced
+			ch.setResult(res, tickets[i], errSessionExpired)
+			sending.Done()
+		}
+	}
+	sending.Wait()
+	return results
+}
+
+func (ch *channel) send(call *pb.OneWayCall, from caller) error {
+	req := new(emptypb.Empty)
+	req.ProtoReflect().SetUnknown(call.GetMessage()) // marshals to the same bytes in every release
+	ctx := metadata.NewOutgoingContext(ch.ctx, wire.MetadataFromProto(call.GetMetadata()))
+	return ch.to.c.invoke(ctx, call.GetMethod(), req, new(emptypb.Empty), ch.to.conn, ch.to.invoker,
+		[]grpc.CallOption{CallLevel(understudy.Stable)}, from)
+}
+
+// setResult records the error of the call with ticket t, and whether its session has ended.
+func (ch *channel) setResult(res *turn.EffectResult, t turn.Ticket, err error) {
+	res.Err, res.NotExecuted = err, err == errSessionExpired
+	if res.SessionEnded = !ch.HasSession(t.Session); err == nil {
+		ch.to.informed.Store(ch.client)
+	}
+}

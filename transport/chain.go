@@ -1,0 +1,87 @@
+package transport
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+)
+
+// maxChain is the maximum depth of nested calls across groups.
+const maxChain = 16
+
+// chain lists nested calls, each made by the handler of the one before; see wire.ChainKey.
+type chain []string
+
+// newChain returns the chain that ends with a handler's call to a group.
+func newChain(handler context.Context, id string, to *callee) chain {
+	return append(metadata.ValueFromIncomingContext(handler, wire.ChainKey), id+" "+to.name)
+}
+
+// check fails if the chain is too long or returns to a group that waits for it (the cycle detection
+// rule). called is the ID of the last call's target.
+func (ch chain) check(method string, called uint64) error {
+	prefix := strconv.FormatUint(called, 16) + "-"
+	first := slices.IndexFunc(ch, func(call string) bool { return strings.HasPrefix(call, prefix) })
+	if first < 0 && len(ch) <= maxChain {
+		return nil
+	}
+	var groups []string
+	for _, call := range ch[max(first, len(ch)-maxChain):] {
+		_, name, _ := strings.Cut(call, " ")
+		groups = append(groups, name)
+	}
+	if first >= 0 {
+		groups = slices.Insert(groups, 0, groups[len(groups)-1])
+	}
+	return statusCallCycle(method, groups)
+}
+
+// attach puts the chain into the outgoing metadata, replacing one that the handler has forwarded.
+func (ch chain) attach(ctx context.Context) context.Context {
+	md, _ := metadata.FromOutgoingContext(ctx)
+	if md == nil {
+		md = metadata.MD{}
+	}
+	md[wire.ChainKey] = ch
+	return metadata.NewOutgoingContext(ctx, md)
+}
+
+// outgoing describes the chain's last call, which cl sends.
+func (ch chain) outgoing(to *callee, cl *client.Client) turn.Outgoing {
+	o := turn.Outgoing{ID: ch[len(ch)-1], Target: to.name, Probe: cl.SendDeadlockProbe}
+	if len(ch) > 1 {
+		o.Parent = ch[len(ch)-2]
+	}
+	return o
+}
+
+// beginReadCall returns the context for a call made by a read-only handler. Such a handler can
+// block its group's writes, so its calls can deadlock too. Call done when the call has ended.
+func (c *groupConn) beginReadCall(
+	ctx context.Context, t *turn.Turn, method string, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
+) (_ context.Context, done func(), err error) {
+	to, err := c.asCallee(conn, invoker)
+	if err != nil {
+		return nil, nil, err
+	}
+	connecting, stop := c.withDefaultTimeout(ctx)
+	defer stop()
+	if err := c.connect(connecting, conn); err != nil {
+		return nil, nil, err
+	}
+	calls := newChain(ctx, fmt.Sprintf("%x-read-%x", t.Group, rand.Uint64()), to)
+	if err := calls.check(method, c.client.Group()); err != nil {
+		return nil, nil, err
+	}
+	return calls.attach(ctx), t.Track(calls.outgoing(to, c.client)), nil
+}
