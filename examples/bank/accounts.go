@@ -1,23 +1,19 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"fmt"
-	"io"
-	"maps"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 // accounts is the replicated service that holds the balances. Its handlers use generated gRPC
@@ -26,39 +22,54 @@ type accounts struct {
 	bankpb.UnimplementedAccountsServer
 	ledger   bankpb.LedgerClient
 	notifier bankpb.NotifierClient
+}
 
-	mu    sync.Mutex // guards books, because read-only methods run concurrently with other handlers
-	books *bankpb.Books
+var (
+	accountTable = understudy.NewTable[*bankpb.Account]("accounts")     // by owner
+	orderTable   = understudy.NewTable[*bankpb.StandingOrder]("orders") // by memo
+)
+
+// accountKeys lets calls for different accounts run concurrently.
+var accountKeys = []replica.Option{
+	replica.WithKey(bankpb.Accounts_Transfer_FullMethodName, "from", "to"),
+	replica.WithKey(bankpb.Accounts_Order_FullMethodName, "transfer.memo"),
+	replica.WithKey(bankpb.Accounts_Pay_FullMethodName, "memo", "from", "to"),
+	replica.WithKey(bankpb.Accounts_Statement_FullMethodName, "account"),
 }
 
 var owners = []string{"ada", "ben", "cleo", "dan", "eve", "finn", "gail", "hugo"}
 
 const (
 	openingBalance  = 1_000_000
-	minRetained     = 1000 // each account retains up to twice this many entries
-	statementLength = 100  // number of recent entries in a statement
+	maxMemo         = 140 // bytes
+	maxEntries      = 200 // per account; every transfer decodes and encodes them
+	statementLength = 20  // number of recent entries in a statement
 )
 
 func newAccounts(ledger, notifier grpc.ClientConnInterface) *accounts {
-	a := &accounts{ledger: bankpb.NewLedgerClient(ledger), notifier: bankpb.NewNotifierClient(notifier),
-		books: &bankpb.Books{Accounts: map[string]*bankpb.Account{}, Orders: map[string]*bankpb.StandingOrder{}}}
-	for _, owner := range owners {
-		a.books.Accounts[owner] = &bankpb.Account{Balance: openingBalance}
+	return &accounts{ledger: bankpb.NewLedgerClient(ledger), notifier: bankpb.NewNotifierClient(notifier)}
+}
+
+func getAccount(ctx context.Context, owner string) *bankpb.Account {
+	account, found := accountTable.Get(ctx, owner)
+	if !found {
+		account.Balance = openingBalance
 	}
-	return a
+	return account
 }
 
 // Transfer runs on every replica. Only the primary sends the nested calls; the backups receive the
-// recorded results.
+// recorded results. While it waits for them, it blocks only its two accounts.
 func (a *accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, error) {
-	p, unposted, err := a.move(understudy.Now(ctx), req)
+	p, payer, err := move(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 	// The ledger executes this call once, even across a failover in either group. If the ledger is
-	// unreachable and the call fails, the next transfer resends the postings.
-	if _, err := a.ledger.Post(ctx, &bankpb.PostRequest{Postings: unposted}); err == nil {
-		a.clearUnposted()
+	// unreachable and the call fails, the payer's next transfer resends the postings.
+	if _, err := a.ledger.Post(ctx, &bankpb.PostRequest{Postings: payer.Unposted}); err == nil {
+		payer.Unposted = nil
+		accountTable.Put(ctx, req.GetFrom(), payer)
 	}
 	// The notifier may receive this call more than once. Notification is best effort, so an error
 	// does not fail the transfer.
@@ -66,47 +77,47 @@ func (a *accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*
 	return p, nil
 }
 
-// move updates both accounts. It returns the new posting and all postings that the ledger has not
-// acknowledged.
-func (a *accounts) move(
-	now time.Time, req *bankpb.TransferRequest,
-) (p *bankpb.Posting, unposted []*bankpb.Posting, err error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	from, to, amount := a.books.Accounts[req.GetFrom()], a.books.Accounts[req.GetTo()], req.GetAmount()
+func checkTransfer(req *bankpb.TransferRequest) error {
+	from, to, amount := req.GetFrom(), req.GetTo(), req.GetAmount()
 	switch {
-	case from == nil || to == nil || from == to || amount <= 0:
-		return nil, nil, status.Errorf(codes.InvalidArgument, "%q cannot pay %q %d", req.GetFrom(), req.GetTo(), amount)
-	case from.Balance < amount:
+	case !slices.Contains(owners, from) || !slices.Contains(owners, to) || from == to || amount <= 0:
+		return status.Errorf(codes.InvalidArgument, "%q cannot pay %q %d", from, to, amount)
+	case len(req.GetMemo()) > maxMemo:
+		return status.Errorf(codes.InvalidArgument, "the memo exceeds %d bytes", maxMemo)
+	}
+	return nil
+}
+
+// move updates both accounts, and returns the new posting and the payer's account.
+func move(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, *bankpb.Account, error) {
+	if err := checkTransfer(req); err != nil {
+		return nil, nil, err
+	}
+	from, to, amount := getAccount(ctx, req.GetFrom()), getAccount(ctx, req.GetTo()), req.GetAmount()
+	if from.Balance < amount {
 		return nil, nil, status.Errorf(codes.FailedPrecondition, "%s has %d and cannot pay %d", req.GetFrom(),
 			from.Balance, amount)
 	}
-	a.books.Last++
-	p = &bankpb.Posting{Number: a.books.Last, At: timestamppb.New(now), From: req.GetFrom(), To: req.GetTo(),
-		Amount: amount, Memo: req.GetMemo()}
+	from.LastPosting++ // a counter for the whole bank would be a key that every transfer needs
+	p := &bankpb.Posting{Number: from.LastPosting, At: timestamppb.New(understudy.Now(ctx)), From: req.GetFrom(),
+		To: req.GetTo(), Amount: amount, Memo: req.GetMemo()}
+	from.Unposted = append(from.Unposted, p)
 	addEntry(from, p, -amount)
 	addEntry(to, p, amount)
-	a.books.Unposted = append(a.books.Unposted, p)
-	return p, a.books.Unposted, nil
+	accountTable.Put(ctx, req.GetFrom(), from)
+	accountTable.Put(ctx, req.GetTo(), to)
+	return p, from, nil
 }
 
 // addEntry records one side of a posting in an account.
 func addEntry(account *bankpb.Account, p *bankpb.Posting, amount int64) {
 	account.Balance += amount
 	e := &bankpb.Entry{Number: 1, Posting: p, Balance: account.Balance}
-	if n := len(account.Entries); n > 0 {
+	n := len(account.Entries)
+	if n > 0 {
 		e.Number = account.Entries[n-1].Number + 1
 	}
-	if len(account.Entries) == 2*minRetained {
-		account.Entries = slices.Clone(account.Entries[minRetained:])
-	}
-	account.Entries = append(account.Entries, e)
-}
-
-func (a *accounts) clearUnposted() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.books.Unposted = nil
+	account.Entries = append(account.Entries[max(0, n+1-maxEntries):], e)
 }
 
 // describe formats a posting for display.
@@ -115,95 +126,25 @@ func describe(p *bankpb.Posting) string {
 		p.GetFrom(), p.GetTo(), p.GetAmount(), p.GetMemo())
 }
 
-// Statement is read-only, so it runs only on the primary, concurrently with other handlers. After a
+// Statement is read-only, so it runs only on the primary and does not wait for transfers. After a
 // failover, the new primary resumes after the last entry that the client received.
 func (a *accounts) Statement(req *bankpb.StatementRequest, stream grpc.ServerStreamingServer[bankpb.Entry]) error {
-	last := new(bankpb.Entry)
-	understudy.LastDelivered(stream.Context(), last)
-	entries, err := a.after(req.GetAccount(), last.Number)
-	if err != nil {
-		return err
+	ctx, owner := stream.Context(), req.GetAccount()
+	if !slices.Contains(owners, owner) {
+		return status.Errorf(codes.NotFound, "account %q not found", owner)
 	}
-	for _, e := range entries {
+	entries := getAccount(ctx, owner).Entries
+	next := max(0, len(entries)-statementLength)
+	if last := new(bankpb.Entry); understudy.LastDelivered(ctx, last) {
+		next = 1 + slices.IndexFunc(entries, func(e *bankpb.Entry) bool { return e.Number == last.Number })
+		if next == 0 {
+			return status.Errorf(codes.Aborted, "account %s no longer retains entry %d", owner, last.Number)
+		}
+	}
+	for _, e := range entries[next:] {
 		if err := stream.Send(e); err != nil {
 			return err
 		}
 	}
 	return nil
-}
-
-// after returns the account's entries after the given number, or the most recent entries if number
-// is 0. Entries are immutable.
-func (a *accounts) after(account string, number uint64) ([]*bankpb.Entry, error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	acct := a.books.Accounts[account]
-	if acct == nil {
-		return nil, status.Errorf(codes.NotFound, "account %q not found", account)
-	}
-	if number == 0 {
-		return slices.Clone(acct.Entries[max(0, len(acct.Entries)-statementLength):]), nil
-	}
-	i, found := slices.BinarySearchFunc(acct.Entries, number, func(e *bankpb.Entry, number uint64) int {
-		return cmp.Compare(e.Number, number)
-	})
-	if !found {
-		return nil, status.Errorf(codes.Aborted, "account %s no longer retains entry %d", account, number)
-	}
-	return slices.Clone(acct.Entries[i+1:]), nil
-}
-
-// Snapshot captures the state between calls. The returned function may run concurrently with later
-// calls, so it writes a copy.
-func (a *accounts) Snapshot() (func(io.Writer) error, error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	copied := &bankpb.Books{Accounts: map[string]*bankpb.Account{}, Last: a.books.Last, Unposted: a.books.Unposted,
-		Orders: maps.Clone(a.books.Orders)}
-	for owner, account := range a.books.Accounts {
-		copied.Accounts[owner] = &bankpb.Account{Balance: account.Balance, Entries: slices.Clone(account.Entries)}
-	}
-	return func(w io.Writer) error { return write(w, copied) }, nil
-}
-
-// Restore replaces the state with a snapshot.
-func (a *accounts) Restore(r io.Reader) error {
-	books := new(bankpb.Books)
-	if err := read(r, books); err != nil {
-		return err
-	}
-	if books.Orders == nil {
-		books.Orders = map[string]*bankpb.StandingOrder{}
-	}
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.books = books
-	return nil
-}
-
-// balances returns the balance of each account.
-func (a *accounts) balances() map[string]int64 {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	balances := map[string]int64{}
-	for owner, account := range a.books.Accounts {
-		balances[owner] = account.Balance
-	}
-	return balances
-}
-
-func write(w io.Writer, state proto.Message) error {
-	b, err := proto.Marshal(state)
-	if err == nil {
-		_, err = w.Write(b)
-	}
-	return err
-}
-
-func read(r io.Reader, state proto.Message) error {
-	b, err := io.ReadAll(r)
-	if err != nil {
-		return err
-	}
-	return proto.Unmarshal(b, state)
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"maps"
 	"slices"
 
@@ -10,8 +11,32 @@ import (
 
 // state is a replica's final state. Accounts replicas set Balances; ledger replicas set Ledger.
 type state struct {
-	Balances map[string]int64    `json:"balances,omitempty"`
-	Ledger   *bankpb.LedgerState `json:"ledger,omitempty"`
+	Balances map[string]int64 `json:"balances,omitempty"`
+	Ledger   *ledgerDump      `json:"ledger,omitempty"`
+}
+
+type ledgerDump struct {
+	Postings   []*bankpb.Posting // ascending for each payer
+	Duplicates uint64
+}
+
+func dumpAccounts(ctx context.Context) state {
+	balances := map[string]int64{}
+	for _, owner := range owners {
+		balances[owner] = getAccount(ctx, owner).Balance
+	}
+	return state{Balances: balances}
+}
+
+func dumpLedger(ctx context.Context) state {
+	l := new(ledgerDump)
+	for _, p := range postingTable.All(ctx, "") {
+		l.Postings = append(l.Postings, p)
+	}
+	for _, payer := range payerTable.All(ctx, "") {
+		l.Duplicates += payer.Duplicates
+	}
+	return state{Ledger: l}
 }
 
 // audit checks the callers' receipts against the accounts, the ledger and the notifier.
@@ -19,7 +44,7 @@ func (n *notifier) audit(callers receipts, replicas map[string]state, _ string) 
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	a := auditor{Verdict: n.verdict}
-	var ledger *bankpb.LedgerState
+	var ledger *ledgerDump
 	for _, name := range slices.Sorted(maps.Keys(replicas)) {
 		switch written := replicas[name].Ledger; {
 		case written == nil:
@@ -80,18 +105,19 @@ func (a *auditor) checkBalances(replicas map[string]state, postings []*bankpb.Po
 }
 
 // checkPostings checks that every acknowledged transfer is in the ledger exactly once.
-func (a *auditor) checkPostings(callers receipts, ledger *bankpb.LedgerState) {
+func (a *auditor) checkPostings(callers receipts, ledger *ledgerDump) {
 	if ledger.Duplicates > 0 {
 		a.Duplicated += int(ledger.Duplicates)
 		a.Addf("the ledger received %d duplicate postings", ledger.Duplicates)
 	}
-	memos := map[string]uint64{}
-	for i, p := range ledger.Postings {
+	memos, paid := map[string]uint64{}, map[string]uint64{}
+	for _, p := range ledger.Postings {
 		if first := memos[p.Memo]; first != 0 {
 			a.reportDuplicate("%s was transferred twice, as postings %d and %d", p.Memo, first, p.Number)
 		}
-		if memos[p.Memo] = p.Number; p.Number != uint64(i+1) {
-			a.reportLost("posting %d is at ledger position %d", p.Number, i+1)
+		paid[p.From]++
+		if memos[p.Memo] = p.Number; p.Number != paid[p.From] {
+			a.reportLost("posting %d of %s is at position %d", p.Number, p.From, paid[p.From])
 		}
 	}
 	written := map[string]bool{}

@@ -56,10 +56,9 @@ type bank struct {
 func newBank(t *testing.T) *bank {
 	b := &bank{notifier: newNotifier()}
 	b.ledger = understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-		l := newLedger()
-		bankpb.RegisterLedgerServer(s, l)
-		return l
-	})
+		bankpb.RegisterLedgerServer(s, ledger{})
+		return nil
+	}, understudytest.Tables(postingTable, payerTable))
 	net := simnet.New()
 	lis, err := net.Listen("notifier")
 	if err != nil {
@@ -81,8 +80,8 @@ func newBank(t *testing.T) *bank {
 		t.Cleanup(func() { _ = notifier.Close() })
 		a := newAccounts(b.ledger.Dial(host), notifier)
 		bankpb.RegisterAccountsServer(s, a)
-		return a
-	})
+		return nil
+	}, understudytest.Tables(accountTable, orderTable), understudytest.ReplicaOptions(accountKeys...))
 	b.client = bankpb.NewAccountsClient(b.accounts.Dial("client"))
 	return b
 }
@@ -98,10 +97,10 @@ func (b *bank) audit(t *testing.T, callers receipts, live ...int) {
 	b.ledger.AwaitExecuted()
 	states := map[string]state{}
 	for _, i := range live {
-		states[fmt.Sprint("a", i)] = state{Balances: b.accounts.State(i).(*accounts).balances()}
+		states[fmt.Sprint("a", i)] = dumpAccounts(b.accounts.Replica(i).ReadContext(t.Context()))
 	}
 	for i := range 3 {
-		states[fmt.Sprint("l", i)] = state{Ledger: b.ledger.State(i).(*ledger).copyState()}
+		states[fmt.Sprint("l", i)] = dumpLedger(b.ledger.Replica(i).ReadContext(t.Context()))
 	}
 	if v := b.notifier.audit(callers, states, ""); v.Lost+v.Duplicated > 0 {
 		t.Errorf("audit found lost or duplicated transfers: %+v", v)
@@ -216,21 +215,19 @@ func TestAuditDetectsInconsistencies(t *testing.T) {
 
 // consistentInput returns the audit input after three successful transfers.
 func consistentInput(t *testing.T) *auditInput {
-	n, a, l := newNotifier(), newAccounts(nil, nil), newLedger()
+	n, ctx := newNotifier(), understudytest.Context(t, accountTable, postingTable, payerTable)
 	var callers receipts
 	for i := range 3 {
-		p, unposted, err := a.move(time.Unix(int64(i), 0), &bankpb.TransferRequest{
+		p, payer, err := move(ctx, &bankpb.TransferRequest{
 			From: owners[i], To: owners[i+1], Amount: 5, Memo: fmt.Sprint("invoice ", i)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := l.Post(t.Context(), &bankpb.PostRequest{Postings: unposted}); err != nil {
+		if _, err := (ledger{}).Post(ctx, &bankpb.PostRequest{Postings: payer.Unposted}); err != nil {
 			t.Fatal(err)
 		}
-		a.clearUnposted()
 		n.notices[fmt.Sprint("id", i)] = describe(p)
 		callers.Transfers = append(callers.Transfers, proto.CloneOf(p))
 	}
-	return &auditInput{receipts: callers, accounts: state{Balances: a.balances()},
-		ledger: state{Ledger: l.copyState()}, notifier: n}
+	return &auditInput{receipts: callers, accounts: dumpAccounts(ctx), ledger: dumpLedger(ctx), notifier: n}
 }

@@ -34,23 +34,23 @@ func accountsMain(cfg accountsConfig, in io.Reader, out, errOut io.Writer) int {
 	}
 	defer notifier.Close()
 	a := newAccounts(ledger, notifier)
-	return serve(cfg.replicaConfig, in, out, errOut, a, func() any { return state{Balances: a.balances()} },
-		func(s grpc.ServiceRegistrar) { bankpb.RegisterAccountsServer(s, a) })
+	return serve(cfg.replicaConfig, in, out, errOut, replica.Tables(accountTable, orderTable), dumpAccounts,
+		func(s grpc.ServiceRegistrar) { bankpb.RegisterAccountsServer(s, a) }, accountKeys...)
 }
 
 // ledgerMain runs the ledger subcommand: one replica of the ledger service.
 func ledgerMain(cfg replicaConfig, in io.Reader, out, errOut io.Writer) int {
-	l := newLedger()
-	return serve(cfg, in, out, errOut, l, func() any { return state{Ledger: l.copyState()} },
-		func(s grpc.ServiceRegistrar) { bankpb.RegisterLedgerServer(s, l) })
+	return serve(cfg, in, out, errOut, replica.Tables(postingTable, payerTable), dumpLedger,
+		func(s grpc.ServiceRegistrar) { bankpb.RegisterLedgerServer(s, ledger{}) })
 }
 
 // serve runs one replica of either service and returns the exit code.
 func serve(
-	cfg replicaConfig, in io.Reader, out, errOut io.Writer, service replica.Snapshotter, state func() any,
-	register func(grpc.ServiceRegistrar),
+	cfg replicaConfig, in io.Reader, out, errOut io.Writer, tables replica.Kind, dump func(context.Context) state,
+	register func(grpc.ServiceRegistrar), keys ...replica.Option,
 ) int {
-	process := &demo.Replica{State: state}
+	process := new(demo.Replica)
+	process.State = func() any { return dump(process.ReadContext()) }
 	run := func(ctx context.Context, onFailover func(replica.Failover)) error {
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -72,7 +72,7 @@ func serve(
 			defer j.Close()
 			options = append(options, replica.WithJournal(j))
 		}
-		r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(service), options...)
+		r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, tables, append(options, keys...)...)
 		if err != nil {
 			return err
 		}

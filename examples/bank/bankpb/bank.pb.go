@@ -202,7 +202,10 @@ func (x *StandingOrders) GetOrders() []*StandingOrder {
 type PayRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The order's memo.
-	Memo          string `protobuf:"bytes,1,opt,name=memo,proto3" json:"memo,omitempty"`
+	Memo string `protobuf:"bytes,1,opt,name=memo,proto3" json:"memo,omitempty"`
+	// The order's accounts. A call's keys must be in its request.
+	From          string `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`
+	To            string `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -244,10 +247,24 @@ func (x *PayRequest) GetMemo() string {
 	return ""
 }
 
+func (x *PayRequest) GetFrom() string {
+	if x != nil {
+		return x.From
+	}
+	return ""
+}
+
+func (x *PayRequest) GetTo() string {
+	if x != nil {
+		return x.To
+	}
+	return ""
+}
+
 // Posting is a completed transfer.
 type Posting struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Consecutive, starting at 1.
+	// Consecutive for each payer, starting at 1.
 	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	At            *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
 	From          string                 `protobuf:"bytes,3,opt,name=from,proto3" json:"from,omitempty"`
@@ -525,9 +542,14 @@ func (x *Notice) GetText() string {
 }
 
 type Account struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Balance       int64                  `protobuf:"varint,1,opt,name=balance,proto3" json:"balance,omitempty"`
-	Entries       []*Entry               `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Balance int64                  `protobuf:"varint,1,opt,name=balance,proto3" json:"balance,omitempty"`
+	// The most recent entries.
+	Entries []*Entry `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
+	// The number of the newest posting that this account paid.
+	LastPosting uint64 `protobuf:"varint,3,opt,name=last_posting,json=lastPosting,proto3" json:"last_posting,omitempty"`
+	// Postings paid by this account that the ledger has not acknowledged.
+	Unposted      []*Posting `protobuf:"bytes,4,rep,name=unposted,proto3" json:"unposted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -576,131 +598,72 @@ func (x *Account) GetEntries() []*Entry {
 	return nil
 }
 
-// LedgerState is the state of the Ledger service.
-type LedgerState struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Sorted by number.
-	Postings []*Posting `protobuf:"bytes,1,rep,name=postings,proto3" json:"postings,omitempty"`
-	// The number of duplicate postings received.
-	Duplicates    uint64 `protobuf:"varint,2,opt,name=duplicates,proto3" json:"duplicates,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *LedgerState) Reset() {
-	*x = LedgerState{}
-	mi := &file_bankpb_bank_proto_msgTypes[10]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *LedgerState) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*LedgerState) ProtoMessage() {}
-
-func (x *LedgerState) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[10]
+func (x *Account) GetLastPosting() uint64 {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use LedgerState.ProtoReflect.Descriptor instead.
-func (*LedgerState) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{10}
-}
-
-func (x *LedgerState) GetPostings() []*Posting {
-	if x != nil {
-		return x.Postings
-	}
-	return nil
-}
-
-func (x *LedgerState) GetDuplicates() uint64 {
-	if x != nil {
-		return x.Duplicates
+		return x.LastPosting
 	}
 	return 0
 }
 
-// Books is the state of the Accounts service.
-type Books struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Accounts map[string]*Account    `protobuf:"bytes,1,rep,name=accounts,proto3" json:"accounts,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The newest posting's number.
-	Last uint64 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
-	// Postings that the ledger has not acknowledged.
-	Unposted []*Posting `protobuf:"bytes,3,rep,name=unposted,proto3" json:"unposted,omitempty"`
-	// Active standing orders, by memo.
-	Orders        map[string]*StandingOrder `protobuf:"bytes,4,rep,name=orders,proto3" json:"orders,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Books) Reset() {
-	*x = Books{}
-	mi := &file_bankpb_bank_proto_msgTypes[11]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Books) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Books) ProtoMessage() {}
-
-func (x *Books) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[11]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Books.ProtoReflect.Descriptor instead.
-func (*Books) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{11}
-}
-
-func (x *Books) GetAccounts() map[string]*Account {
-	if x != nil {
-		return x.Accounts
-	}
-	return nil
-}
-
-func (x *Books) GetLast() uint64 {
-	if x != nil {
-		return x.Last
-	}
-	return 0
-}
-
-func (x *Books) GetUnposted() []*Posting {
+func (x *Account) GetUnposted() []*Posting {
 	if x != nil {
 		return x.Unposted
 	}
 	return nil
 }
 
-func (x *Books) GetOrders() map[string]*StandingOrder {
+// Payer is the ledger's record of the postings that one account paid.
+type Payer struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	LastPosting uint64                 `protobuf:"varint,1,opt,name=last_posting,json=lastPosting,proto3" json:"last_posting,omitempty"`
+	// The number of duplicate postings received.
+	Duplicates    uint64 `protobuf:"varint,2,opt,name=duplicates,proto3" json:"duplicates,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Payer) Reset() {
+	*x = Payer{}
+	mi := &file_bankpb_bank_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Payer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Payer) ProtoMessage() {}
+
+func (x *Payer) ProtoReflect() protoreflect.Message {
+	mi := &file_bankpb_bank_proto_msgTypes[10]
 	if x != nil {
-		return x.Orders
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
 	}
-	return nil
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Payer.ProtoReflect.Descriptor instead.
+func (*Payer) Descriptor() ([]byte, []int) {
+	return file_bankpb_bank_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Payer) GetLastPosting() uint64 {
+	if x != nil {
+		return x.LastPosting
+	}
+	return 0
+}
+
+func (x *Payer) GetDuplicates() uint64 {
+	if x != nil {
+		return x.Duplicates
+	}
+	return 0
 }
 
 var File_bankpb_bank_proto protoreflect.FileDescriptor
@@ -718,10 +681,12 @@ const file_bankpb_bank_proto_rawDesc = "" +
 	"\x05every\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05every\x12\x14\n" +
 	"\x05times\x18\x03 \x01(\rR\x05times\"=\n" +
 	"\x0eStandingOrders\x12+\n" +
-	"\x06orders\x18\x01 \x03(\v2\x13.bank.StandingOrderR\x06orders\" \n" +
+	"\x06orders\x18\x01 \x03(\v2\x13.bank.StandingOrderR\x06orders\"D\n" +
 	"\n" +
 	"PayRequest\x12\x12\n" +
-	"\x04memo\x18\x01 \x01(\tR\x04memo\"\x9d\x01\n" +
+	"\x04memo\x18\x01 \x01(\tR\x04memo\x12\x12\n" +
+	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
+	"\x02to\x18\x03 \x01(\tR\x02to\"\x9d\x01\n" +
 	"\aPosting\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12*\n" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x12\n" +
@@ -738,30 +703,21 @@ const file_bankpb_bank_proto_rawDesc = "" +
 	"\aposting\x18\x02 \x01(\v2\r.bank.PostingR\aposting\x12\x18\n" +
 	"\abalance\x18\x03 \x01(\x03R\abalance\"\x1c\n" +
 	"\x06Notice\x12\x12\n" +
-	"\x04text\x18\x01 \x01(\tR\x04text\"J\n" +
+	"\x04text\x18\x01 \x01(\tR\x04text\"\x98\x01\n" +
 	"\aAccount\x12\x18\n" +
 	"\abalance\x18\x01 \x01(\x03R\abalance\x12%\n" +
-	"\aentries\x18\x02 \x03(\v2\v.bank.EntryR\aentries\"X\n" +
-	"\vLedgerState\x12)\n" +
-	"\bpostings\x18\x01 \x03(\v2\r.bank.PostingR\bpostings\x12\x1e\n" +
+	"\aentries\x18\x02 \x03(\v2\v.bank.EntryR\aentries\x12!\n" +
+	"\flast_posting\x18\x03 \x01(\x04R\vlastPosting\x12)\n" +
+	"\bunposted\x18\x04 \x03(\v2\r.bank.PostingR\bunposted\"J\n" +
+	"\x05Payer\x12!\n" +
+	"\flast_posting\x18\x01 \x01(\x04R\vlastPosting\x12\x1e\n" +
 	"\n" +
 	"duplicates\x18\x02 \x01(\x04R\n" +
-	"duplicates\"\xca\x02\n" +
-	"\x05Books\x125\n" +
-	"\baccounts\x18\x01 \x03(\v2\x19.bank.Books.AccountsEntryR\baccounts\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\x04R\x04last\x12)\n" +
-	"\bunposted\x18\x03 \x03(\v2\r.bank.PostingR\bunposted\x12/\n" +
-	"\x06orders\x18\x04 \x03(\v2\x17.bank.Books.OrdersEntryR\x06orders\x1aJ\n" +
-	"\rAccountsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12#\n" +
-	"\x05value\x18\x02 \x01(\v2\r.bank.AccountR\x05value:\x028\x01\x1aN\n" +
-	"\vOrdersEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
-	"\x05value\x18\x02 \x01(\v2\x13.bank.StandingOrderR\x05value:\x028\x012\x90\x02\n" +
+	"duplicates2\x99\x02\n" +
 	"\bAccounts\x120\n" +
 	"\bTransfer\x12\x15.bank.TransferRequest\x1a\r.bank.Posting\x124\n" +
-	"\x05Order\x12\x13.bank.StandingOrder\x1a\x16.google.protobuf.Empty\x12&\n" +
-	"\x03Pay\x12\x10.bank.PayRequest\x1a\r.bank.Posting\x12;\n" +
+	"\x05Order\x12\x13.bank.StandingOrder\x1a\x16.google.protobuf.Empty\x12/\n" +
+	"\x03Pay\x12\x10.bank.PayRequest\x1a\x16.google.protobuf.Empty\x12;\n" +
 	"\x06Orders\x12\x16.google.protobuf.Empty\x1a\x14.bank.StandingOrders\"\x03\x90\x02\x01\x127\n" +
 	"\tStatement\x12\x16.bank.StatementRequest\x1a\v.bank.Entry\"\x03\x90\x02\x010\x012;\n" +
 	"\x06Ledger\x121\n" +
@@ -781,7 +737,7 @@ func file_bankpb_bank_proto_rawDescGZIP() []byte {
 	return file_bankpb_bank_proto_rawDescData
 }
 
-var file_bankpb_bank_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_bankpb_bank_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_bankpb_bank_proto_goTypes = []any{
 	(*TransferRequest)(nil),       // 0: bank.TransferRequest
 	(*StandingOrder)(nil),         // 1: bank.StandingOrder
@@ -793,47 +749,39 @@ var file_bankpb_bank_proto_goTypes = []any{
 	(*Entry)(nil),                 // 7: bank.Entry
 	(*Notice)(nil),                // 8: bank.Notice
 	(*Account)(nil),               // 9: bank.Account
-	(*LedgerState)(nil),           // 10: bank.LedgerState
-	(*Books)(nil),                 // 11: bank.Books
-	nil,                           // 12: bank.Books.AccountsEntry
-	nil,                           // 13: bank.Books.OrdersEntry
-	(*durationpb.Duration)(nil),   // 14: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
-	(*emptypb.Empty)(nil),         // 16: google.protobuf.Empty
+	(*Payer)(nil),                 // 10: bank.Payer
+	(*durationpb.Duration)(nil),   // 11: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
+	(*emptypb.Empty)(nil),         // 13: google.protobuf.Empty
 }
 var file_bankpb_bank_proto_depIdxs = []int32{
 	0,  // 0: bank.StandingOrder.transfer:type_name -> bank.TransferRequest
-	14, // 1: bank.StandingOrder.every:type_name -> google.protobuf.Duration
+	11, // 1: bank.StandingOrder.every:type_name -> google.protobuf.Duration
 	1,  // 2: bank.StandingOrders.orders:type_name -> bank.StandingOrder
-	15, // 3: bank.Posting.at:type_name -> google.protobuf.Timestamp
+	12, // 3: bank.Posting.at:type_name -> google.protobuf.Timestamp
 	4,  // 4: bank.PostRequest.postings:type_name -> bank.Posting
 	4,  // 5: bank.Entry.posting:type_name -> bank.Posting
 	7,  // 6: bank.Account.entries:type_name -> bank.Entry
-	4,  // 7: bank.LedgerState.postings:type_name -> bank.Posting
-	12, // 8: bank.Books.accounts:type_name -> bank.Books.AccountsEntry
-	4,  // 9: bank.Books.unposted:type_name -> bank.Posting
-	13, // 10: bank.Books.orders:type_name -> bank.Books.OrdersEntry
-	9,  // 11: bank.Books.AccountsEntry.value:type_name -> bank.Account
-	1,  // 12: bank.Books.OrdersEntry.value:type_name -> bank.StandingOrder
-	0,  // 13: bank.Accounts.Transfer:input_type -> bank.TransferRequest
-	1,  // 14: bank.Accounts.Order:input_type -> bank.StandingOrder
-	3,  // 15: bank.Accounts.Pay:input_type -> bank.PayRequest
-	16, // 16: bank.Accounts.Orders:input_type -> google.protobuf.Empty
-	6,  // 17: bank.Accounts.Statement:input_type -> bank.StatementRequest
-	5,  // 18: bank.Ledger.Post:input_type -> bank.PostRequest
-	8,  // 19: bank.Notifier.Notify:input_type -> bank.Notice
-	4,  // 20: bank.Accounts.Transfer:output_type -> bank.Posting
-	16, // 21: bank.Accounts.Order:output_type -> google.protobuf.Empty
-	4,  // 22: bank.Accounts.Pay:output_type -> bank.Posting
-	2,  // 23: bank.Accounts.Orders:output_type -> bank.StandingOrders
-	7,  // 24: bank.Accounts.Statement:output_type -> bank.Entry
-	16, // 25: bank.Ledger.Post:output_type -> google.protobuf.Empty
-	16, // 26: bank.Notifier.Notify:output_type -> google.protobuf.Empty
-	20, // [20:27] is the sub-list for method output_type
-	13, // [13:20] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	4,  // 7: bank.Account.unposted:type_name -> bank.Posting
+	0,  // 8: bank.Accounts.Transfer:input_type -> bank.TransferRequest
+	1,  // 9: bank.Accounts.Order:input_type -> bank.StandingOrder
+	3,  // 10: bank.Accounts.Pay:input_type -> bank.PayRequest
+	13, // 11: bank.Accounts.Orders:input_type -> google.protobuf.Empty
+	6,  // 12: bank.Accounts.Statement:input_type -> bank.StatementRequest
+	5,  // 13: bank.Ledger.Post:input_type -> bank.PostRequest
+	8,  // 14: bank.Notifier.Notify:input_type -> bank.Notice
+	4,  // 15: bank.Accounts.Transfer:output_type -> bank.Posting
+	13, // 16: bank.Accounts.Order:output_type -> google.protobuf.Empty
+	13, // 17: bank.Accounts.Pay:output_type -> google.protobuf.Empty
+	2,  // 18: bank.Accounts.Orders:output_type -> bank.StandingOrders
+	7,  // 19: bank.Accounts.Statement:output_type -> bank.Entry
+	13, // 20: bank.Ledger.Post:output_type -> google.protobuf.Empty
+	13, // 21: bank.Notifier.Notify:output_type -> google.protobuf.Empty
+	15, // [15:22] is the sub-list for method output_type
+	8,  // [8:15] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_bankpb_bank_proto_init() }
@@ -847,7 +795,7 @@ func file_bankpb_bank_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bankpb_bank_proto_rawDesc), len(file_bankpb_bank_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   3,
 		},

@@ -38,7 +38,7 @@ type AccountsClient interface {
 	// Order creates a standing order, which repeats a transfer at a fixed interval.
 	Order(ctx context.Context, in *StandingOrder, opts ...grpc.CallOption) (*emptypb.Empty, error)
 	// Pay makes the next transfer of a standing order. The service schedules these calls itself.
-	Pay(ctx context.Context, in *PayRequest, opts ...grpc.CallOption) (*Posting, error)
+	Pay(ctx context.Context, in *PayRequest, opts ...grpc.CallOption) (*emptypb.Empty, error)
 	// Orders lists the active standing orders.
 	Orders(ctx context.Context, in *emptypb.Empty, opts ...grpc.CallOption) (*StandingOrders, error)
 	// Statement streams the recent entries of an account.
@@ -73,9 +73,9 @@ func (c *accountsClient) Order(ctx context.Context, in *StandingOrder, opts ...g
 	return out, nil
 }
 
-func (c *accountsClient) Pay(ctx context.Context, in *PayRequest, opts ...grpc.CallOption) (*Posting, error) {
+func (c *accountsClient) Pay(ctx context.Context, in *PayRequest, opts ...grpc.CallOption) (*emptypb.Empty, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(Posting)
+	out := new(emptypb.Empty)
 	err := c.cc.Invoke(ctx, Accounts_Pay_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -123,7 +123,7 @@ type AccountsServer interface {
 	// Order creates a standing order, which repeats a transfer at a fixed interval.
 	Order(context.Context, *StandingOrder) (*emptypb.Empty, error)
 	// Pay makes the next transfer of a standing order. The service schedules these calls itself.
-	Pay(context.Context, *PayRequest) (*Posting, error)
+	Pay(context.Context, *PayRequest) (*emptypb.Empty, error)
 	// Orders lists the active standing orders.
 	Orders(context.Context, *emptypb.Empty) (*StandingOrders, error)
 	// Statement streams the recent entries of an account.
@@ -144,7 +144,7 @@ func (UnimplementedAccountsServer) Transfer(context.Context, *TransferRequest) (
 func (UnimplementedAccountsServer) Order(context.Context, *StandingOrder) (*emptypb.Empty, error) {
 	return nil, status.Error(codes.Unimplemented, "method Order not implemented")
 }
-func (UnimplementedAccountsServer) Pay(context.Context, *PayRequest) (*Posting, error) {
+func (UnimplementedAccountsServer) Pay(context.Context, *PayRequest) (*emptypb.Empty, error) {
 	return nil, status.Error(codes.Unimplemented, "method Pay not implemented")
 }
 func (UnimplementedAccountsServer) Orders(context.Context, *emptypb.Empty) (*StandingOrders, error) {
