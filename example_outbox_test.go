@@ -22,10 +22,10 @@ func Example_outbox() {
 		func(_ any, _ context.Context, text *wrapperspb.StringValue) (*emptypb.Empty, error) {
 			mail <- text.Value
 			return new(emptypb.Empty), nil
-		}))
-	mailers := group{memory.NewStore(), func(r grpc.ServiceRegistrar) { r.RegisterService(&mailer, struct{}{}) },
-		replica.WithOneWay("/example.Mailer/Send")}
-	defer mailers.join("mailer")()
+		}).OneWay())
+	mailers := group{etcd: memory.NewStore(),
+		register: func(r grpc.ServiceRegistrar) { r.RegisterService(&mailer, struct{}{}) }}
+	defer mailers.joinWith("mailer", replica.Stateless())()
 	toMailer := mailers.dial()
 	defer func() { must(toMailer.Close()) }()
 
@@ -33,9 +33,8 @@ func Example_outbox() {
 		receipt := wrapperspb.String("receipt for " + req.Value)
 		must(toMailer.Invoke(ctx, "/example.Mailer/Send", receipt, new(emptypb.Empty)))
 	}}
-	shops := group{memory.NewStore(), func(r grpc.ServiceRegistrar) { shop.register(testservice.UnaryOnly(r)) },
-		replica.WithCallees(toMailer)}
-	defer shops.join("shop")()
+	shops := group{etcd: memory.NewStore(), register: shop.register}
+	defer shops.joinWith("shop", replica.Stateless(), pingStreams, replica.WithCallees(toMailer))()
 	toShop := shops.dial()
 	defer func() { must(toShop.Close()) }()
 

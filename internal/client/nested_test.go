@@ -62,3 +62,34 @@ func TestNestedCallOmitsHeldUpTo(t *testing.T) {
 			return AttemptResult{Err: errors.New("broken"), Sent: true}
 		}))
 }
+
+// Calls enter the session in the order of their reservations, with the low-water marks of their
+// tickets. A call that is released unsent does not block them.
+func TestNestedCallsEnterInTicketOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cl, _ := newOpenClient(t)
+		cl.callerEpoch, cl.level = 2, pb.Level_LEVEL_STABLE
+		at, sent := Session{Nonce: cl.session.nonce}, make(chan wire.Header, 2)
+		for _, seqNum := range []uint64{5, 6, 7} {
+			cl.Reserve(at.Nonce, seqNum)
+		}
+		for _, seqNum := range []uint64{7, 6} {
+			go func() {
+				_ = cl.Call(t.Context(), &Request{Method: "/a/b", SeqNum: seqNum, LowWater: 3, Session: at},
+					attemptFunc(func(_ string, h wire.Header) AttemptResult {
+						sent <- h
+						return AttemptResult{Err: errors.New("broken"), Sent: true}
+					}))
+			}()
+			if synctest.Wait(); len(sent) > 0 {
+				t.Fatalf("call %d overtook call 5", seqNum)
+			}
+		}
+		cl.Release(at.Nonce, 5)
+		for range 2 {
+			if h := <-sent; h.SeqNum-h.Outstanding != 3 {
+				t.Errorf("call %d has the low-water mark %d, want 3", h.SeqNum, h.SeqNum-h.Outstanding)
+			}
+		}
+	})
+}
