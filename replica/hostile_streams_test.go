@@ -499,7 +499,7 @@ func TestStreamHandlerPanicFailsOnlyItsCall(t *testing.T) {
 	})
 }
 
-// Another client opens a session, which re-evaluates a handler's understudy.Wait condition. The
+// Another client makes a call, which re-evaluates a handler's understudy.Wait condition. The
 // condition calls runtime.Goexit. Only the waiting call may fail.
 func TestGoexitInWaitConditionFailsItsCall(t *testing.T) {
 	t.Parallel()

@@ -211,7 +211,7 @@ func (c *coroutine) poll() (runnable bool) {
 	defer func() {
 		if p := recover(); p != nil {
 			c.condPanic, runnable = p, true
-		} else if !returned { // cond called Goexit in the turn holder's goroutine; the next turn ends c
+		} else if !returned { // cond called Goexit in the turn holder's goroutine; the next poll ends c
 			c.condPanic = errGoexit
 		}
 	}()

@@ -78,7 +78,14 @@ func (rt *streamRuntime) isIdle() bool { return rt.current == rt.idle }
 
 // runHandlers runs all runnable handlers, then wakes the Sender of each stream that has changed.
 func (rt *streamRuntime) runHandlers() {
+	returned := false
+	defer func() {
+		if !returned { // a condition called runtime.Goexit, which fails only its own call
+			rt.runHandlers()
+		}
+	}()
 	rt.runAll()
+	returned = true
 	rt.current.leaveTasks()
 	for i, st := range rt.dirty {
 		st.dirty, rt.dirty[i] = false, nil
