@@ -43,9 +43,10 @@ const unknownBase = lastOrderNum + 1
 
 // Attach records that session n is connected and has resent its retained messages, so a takeover
 // must wait for it. If it returns true, the caller notifies the primary, and does so again on each
-// new stream. It returns false if the session is not open or the epoch has not started.
+// new stream. It returns false if the session is not open or the epoch has not started, and for a
+// forwarding session.
 func (b *Backup) Attach(n Session) bool {
-	if b.h.sessions.open(n) == nil || !b.started {
+	if b.h.sessions.open(n) == nil || !b.started || b.h.IsForwarding(n) {
 		return false
 	}
 	if !without(r11Attached) {
@@ -101,7 +102,7 @@ func (b *Backup) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
 // Detached reports whether a takeover can skip session n, because this backup holds every entry
 // that the session has observed.
 func (b *Backup) Detached(n Session) bool {
-	if b.Last() < b.base && !without(r11BelowEpoch) {
+	if b.Last() < b.base && !b.h.IsForwarding(n) && !without(r11BelowEpoch) {
 		return false
 	}
 	a, ok := b.attached[n]
@@ -187,7 +188,8 @@ func (p *Primary) DetachedAt(n Session) []Replica {
 
 // CanReply reports whether a reply that depends on the entries up to k may be sent to session n.
 // Every required backup must have the session attached or hold those entries, and all effect
-// results among them must be stable. Check again after Acknowledge, Release and Attach.
+// results and forwarded requests among them must be stable. Check again after Acknowledge, Release
+// and Attach.
 func (p *Primary) CanReply(n Session, k OrderNum) bool {
 	if len(p.effects) > 0 && p.effects[0] <= k && !without(n2Replies) {
 		return false

@@ -313,10 +313,10 @@ func (h *History) clone() *History {
 	return &c
 }
 
-// unstableEffects returns the order numbers of the effect results above stable.
+// unstableEffects returns the effect results and forwarded requests above stable.
 func (h *History) unstableEffects(stable OrderNum) (effects []OrderNum) {
 	for _, o := range h.Above(stable) {
-		if o.Kind == EffectResult {
+		if h.holdsReplies(o.OrderInfo) {
 			effects = append(effects, o.OrderNum)
 		}
 	}

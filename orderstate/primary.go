@@ -30,7 +30,8 @@ type Primary struct {
 	// declared holds each session's highest AnsweredUpTo from requests that were not ordered.
 	declared map[Session]SeqNum
 	attached attachments
-	// effects lists the uncommitted side-effect results. A reply waits until earlier ones commit.
+	// effects lists the uncommitted side-effect results and forwarded requests. A reply waits until
+	// earlier ones commit.
 	effects []OrderNum
 }
 
@@ -202,7 +203,7 @@ func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	o.First = p.epoch
 	o.Time = max(now, p.h.lastTime)
 	p.h.append(Ordered{o, p.epoch})
-	if o.Kind == EffectResult {
+	if p.h.holdsReplies(o) {
 		p.effects = append(p.effects, o.OrderNum)
 	}
 	if len(p.members) == 0 {

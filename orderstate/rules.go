@@ -44,5 +44,6 @@ const (
 	r14Stable        rule = "R14 atomic handover: all entries are stable first"
 	r15Stable        rule = "R15 stable passive checkpoint: unstable checkpoints are rejected"
 	r15Superseded    rule = "R15 stable passive checkpoint: superseded checkpoints are rejected"
+	r11Forwarded     rule = "R11 session tracking: replies wait for stable forwarded requests"
 	n2Replies        rule = "N2 output commit: replies wait for stable effect results"
 )

@@ -229,7 +229,7 @@ func (w *world) receiveReply(j int8, i int) {
 		return
 	}
 	c.waiting = orderstate.Reply{Epoch: p.epoch, OrderNum: p.k, Number: p.number,
-		Stable: w.stableIn(p.epoch) || w.isGroupClient(j) && !without(n2Stable)}
+		Stable: w.stableIn(p.epoch) || w.isForwarding(j) || w.isGroupClient(j) && !without(n2Stable)}
 	c.effect = p.turn
 	w.acceptReplies(j)
 }
@@ -434,3 +434,6 @@ func (w *world) advance(i int8) {
 	w.startServing(i)
 	w.releaseReplies(i)
 }
+
+// isForwarding reports whether client j is a replica's session for stock clients.
+func (w *world) isForwarding(j int8) bool { return w.scope.Forwarding && j == 0 }

@@ -172,7 +172,7 @@ func (w *world) checkNoLoss(i int8, held *orderstate.History) {
 // checkLossAllowed reports a violation if the loss of accepted entry k was avoidable.
 func (w *world) checkLossAllowed(i, j int8, held *orderstate.History, accepted string, in epoch, k orderNum) {
 	p := w.replicas[i].primary
-	if w.stableIn(w.record.epoch) || w.isGroupClient(j) {
+	if w.stableIn(w.record.epoch) || w.isGroupClient(j) || w.isForwarding(j) {
 		w.fail("C%d accepted %s at entry %d, but epoch %d starts at %d", j+1, accepted, k, p.Epoch(), p.First())
 	} else if by := w.survivor(w.sources[j], held, in, p.First()); by != "" {
 		w.fail("C%d accepted %s at entry %d in epoch %d; epoch %d starts at %d, although %s", j+1, accepted, k, in,
@@ -205,6 +205,9 @@ func (w *world) survivor(s *source, held *orderstate.History, e epoch, k orderNu
 			if d := w.replicas[n].disk.durable; w.record.awaited&(1<<n) != 0 && !w.alive(n) && d.has(id) {
 				return fmt.Sprintf("S%d has %s on its disk", n+1, formatID(id))
 			}
+		}
+		if w.isForwarding(sourceOf(id.Session)) {
+			return "the reply should have waited for the forwarded request " + formatID(id)
 		}
 		if owner := sourceOf(id.Session); id.SeqNum > 0 && w.alive(node(owner)) && !w.isReplaced(owner) &&
 			w.record.skipped&(1<<owner) == 0 {

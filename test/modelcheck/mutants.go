@@ -87,6 +87,7 @@ var detected = [][2]string{
 	{"R11 session tracking: detaching requires all earlier epochs", "detached5"},
 	{"R12.1 takeover prepare: no execution before the epoch starts", "clientcrash"},
 	{"R12.1 takeover prepare: no acks before the epoch starts", "again"},
+	{"R11 session tracking: replies wait for stable forwarded requests", "forward"},
 	{"R12.2 takeover wait: all in-sync peers must respond", "again"},
 	{"R12.2 takeover wait: all attached sessions must respond", "takeover3"},
 	{"R12.2 takeover wait: senders of missing messages must respond", "detached2"},

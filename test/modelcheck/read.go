@@ -51,7 +51,7 @@ func (w *world) undisputed(i int8) bool {
 		return true
 	}
 	for j := range int8(w.scope.Sources) {
-		if w.alive(node(j)) && r.epochAcks&(1<<j) == 0 {
+		if w.alive(node(j)) && !w.isForwarding(j) && r.epochAcks&(1<<j) == 0 {
 			return false
 		}
 	}

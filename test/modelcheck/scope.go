@@ -35,6 +35,8 @@ type Scope struct {
 	Attaching bool
 	// Relayed is the number of clients, from the first, that send requests only to the primary.
 	Relayed int
+	// Forwarding gives the first client a forwarding session, which never attaches.
+	Forwarding bool
 	// Passive is the number of replicas, from the last, that do not execute as backups.
 	Passive int
 	// Chat makes each client's calls the inputs of one streaming call.

@@ -99,6 +99,30 @@ var Scopes = []Scope{
 		Faults: Faults{Depositions: 1},
 	},
 	{
+		Name: "forward", Description: "a forwarding session fails with the primary, beside a client at Reflected",
+		Level: Reflected, Sources: 2, Outstanding: 1, Forwarding: true, Relayed: 1,
+		Replicas: 2, Calls: [2]int{1, 1}, Max: 8, Epochs: 2,
+		Faults: Faults{Crashes: 1, ClientCrashes: 1},
+	},
+	{
+		Name: "forwardagain", Description: "two takeovers skip a forwarding session",
+		Level: Reflected, Sources: 1, Outstanding: 1, Forwarding: true, Relayed: 1,
+		Replicas: 3, Calls: [2]int{1}, Max: 8, Epochs: 3,
+		Faults: Faults{Crashes: 2},
+	},
+	{
+		Name: "forwardreads", Description: "a forwarding session reads from a live deposed primary",
+		Level: Reflected, Sources: 2, Outstanding: 1, Forwarding: true, Relayed: 1,
+		Replicas: 2, Calls: [2]int{0, 1}, Reads: 1, Max: 8, Epochs: 2,
+		Faults: Faults{Depositions: 1},
+	},
+	{
+		Name: "forwardstable", Description: "reads at Stable, where calls do not wait for a forwarding session",
+		Level: Stable, Sources: 2, Outstanding: 1, Forwarding: true, Relayed: 1,
+		Replicas: 2, Calls: [2]int{0, 1}, Reads: 1, Epochs: 2,
+		Faults: Faults{Depositions: 1},
+	},
+	{
 		Name: "readsdetached", Description: "reads by a client that is partitioned from the new primary",
 		Level: Reflected, Replicas: 2, Sources: 2, Calls: [2]int{0, 1}, Outstanding: 1, Reads: 1, Max: 8, Epochs: 2,
 		Attaching: true,

@@ -270,7 +270,11 @@ func (u *universe) bootstrap() *world {
 	p, err := orderstate.NewPrimary(newHistory(), 1, 0, members[1:], scope.Max)
 	must(err)
 	for j := range int8(scope.sessions()) {
-		p.Open(orderstate.Nonce{byte(j + 1)}, uint64(j)+1, nil, 1)
+		nonce := orderstate.Nonce{byte(j + 1)}
+		if w.isForwarding(int8(j)) {
+			nonce = nonce.Forwarding()
+		}
+		p.Open(nonce, uint64(j)+1, nil, 1)
 	}
 	for i := range int8(scope.Replicas) {
 		w.replicas[i] = &replica{status: absent}
