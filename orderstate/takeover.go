@@ -51,7 +51,9 @@ func (b *Backup) BeginTakeover(e Epoch, peers []Replica, waitForSessions bool) (
 	}
 	if waitForSessions && !without(r122Sessions) {
 		for _, n := range b.h.Sessions() {
-			t.sessions[n] = !b.Detached(n)
+			if !b.h.IsForwarding(n) { // no reply depends on its unstable requests
+				t.sessions[n] = !b.Detached(n)
+			}
 		}
 	}
 	return t, nil

@@ -475,10 +475,12 @@ func WithHealthServer(h *health.Server) Option {
 }
 
 // WithIncomingMetadata makes these keys of the caller's metadata available to handlers through
-// metadata.FromIncomingContext. The default is none. All replicas need the same keys; authorization
-// and grpc-* are not allowed. Callers must set the values on the call's context. Values added
-// later, by per-RPC credentials or an interceptor after interceptor.DialOptions, are not
-// replicated, and the call is rejected. Read-only handlers see all metadata without this option.
+// metadata.FromIncomingContext. By default they see only idempotency-key.
+//
+// All replicas need the same keys; authorization and grpc-* are not allowed. Callers must set the
+// values on the call's context. Values added later, by per-RPC credentials or an interceptor after
+// interceptor.DialOptions, are not replicated, and the call is rejected. Read-only handlers see all
+// metadata without this option.
 //
 // The values are not authenticated. Before basing authorization on them, verify them in a server
 // interceptor. It sees the same values, and no replica executes a call that it rejects.
@@ -486,7 +488,7 @@ func WithIncomingMetadata(keys ...string) Option {
 	return func(c *config) {
 		for _, k := range keys {
 			if k = strings.ToLower(k); k == "" || k == "authorization" || strings.HasPrefix(k, "grpc-") ||
-				k == wire.HeaderKey {
+				k == wire.HeaderKey || k == wire.PrincipalKey || k == wire.FingerprintKey {
 				c.errs = append(c.errs, fmt.Errorf("replica: WithIncomingMetadata: key %q is not allowed", k))
 			}
 			c.Server.Metadata = append(c.Server.Metadata, k)

@@ -54,6 +54,7 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	c := &r.config
 	c.MinInSync, c.Build, c.Journal = 1, buildID(), new(journal.Memory)
 	c.Protocol = wire.Protocol
+	c.Server.Metadata = []string{wire.IdempotencyKey}
 	c.Server.Unreplicated = map[string]bool{
 		pb.Connection_ServiceDesc.ServiceName: true, "grpc.health.v1.Health": true,
 		"grpc.reflection.v1.ServerReflection": true, "grpc.reflection.v1alpha.ServerReflection": true,

@@ -25,7 +25,7 @@ type Policy func(WaitingCall) (penalty time.Duration)
 // WaitingCall describes a call that waits for its keys or for its method's concurrency limit.
 type WaitingCall struct {
 	Method   string      // "/package.Service/Method"
-	Keys     []string    // empty if the call needs all keys
+	Keys     []string    // empty if the call needs all keys; may end with a lock for its idempotency key
 	Deadline time.Time   // zero if the call has none
 	Metadata metadata.MD // from the caller, and not authenticated; nil for a timer
 	Queued   int         // the number of other waiting calls from the same client connection

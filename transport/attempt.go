@@ -32,6 +32,7 @@ type request struct {
 	conn              *grpc.ClientConn
 	invoker           grpc.UnaryInvoker
 	opts              []grpc.CallOption
+	canonical         bool      // a retry by another process must have the same bytes
 	muxReply          *pb.Reply // reply to a multiplexed attempt, or nil
 	stats             muxStats  // active during a multiplexed attempt
 	first             *attempt  // preallocated for the first RPC; nil if absent or used
@@ -60,7 +61,10 @@ func (r *request) marshal() (err error) {
 		return fmt.Errorf("the request is a %T, not a protobuf message", r.message)
 	}
 	// Marshal nested calls deterministically, so that a retry by another replica is identical.
-	r.Message, err = proto.MarshalOptions{Deterministic: r.SeqNum != 0}.Marshal(m)
+	r.Message, err = proto.MarshalOptions{Deterministic: r.SeqNum != 0 || r.canonical}.Marshal(m)
+	if err == nil && r.canonical {
+		r.Message = wire.Canonical(m, r.Message)
+	}
 	return err
 }
 

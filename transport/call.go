@@ -83,6 +83,7 @@ func (c *groupConn) invoke(
 	r.Queued = from.queued
 	r.OneWay, r.Nested, r.FanOut = from.oneWay, from.nested, c.cfg.fanOut
 	r.MayEnqueue = from.mayEnqueue
+	r.canonical = !c.cfg.forwarding && hasIdempotencyKey(ctx)
 	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	if err := r.encode(limits); err != nil {
 		return err
@@ -141,6 +142,9 @@ func splitOnFinish(opts []grpc.CallOption) (others []grpc.CallOption, finish []f
 
 // statusOf converts a call's error to the status that the application receives.
 func (c *groupConn) statusOf(ctx context.Context, err error) error {
+	if c.cfg.forwarding { // the replica chooses the status for its stock client
+		return err
+	}
 	if err == client.ErrClosed {
 		return cmp.Or(c.lifecycle.err(), statusClosing()) // a channel can close before its connection
 	}

@@ -50,6 +50,9 @@ func newGroupConn(opts ...Option) *groupConn {
 	c := &groupConn{cfg: newConfig(opts), redials: new(redials), groups: map[*client.Client]struct{}{}}
 	c.prober.Warn = c.cfg.log.Warn
 	c.lifecycle = newLifecycle(c.cfg.log)
+	if c.cfg.forwarding {
+		c.lifecycle.ctx = client.WithForwarding(c.lifecycle.ctx)
+	}
 	c.client = client.New(c.lifecycle.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
 	if err := errors.Join(c.cfg.errs...); err != nil {
 		c.lifecycle.fail(err)

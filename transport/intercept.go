@@ -37,6 +37,7 @@ func (c *groupConn) unary(
 		}
 		return err
 	}
+	ctx = c.cfg.declarePrincipal(ctx)
 	t := turn.FromContext(ctx)
 	if t != nil && t.Effects != nil {
 		return c.invokeNested(ctx, t, method, req, reply, conn, invoker, opts)
@@ -52,6 +53,8 @@ func (c *groupConn) unary(
 	}
 	switch {
 	case c.cfg.isUnreplicated(method):
+	case c.cfg.forwarding: // a stock client waits for one-way methods too
+		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{client: c.client})
 	case c.isOneWay(method):
 		return c.invokeOneWay(ctx, method, req, conn, invoker, opts)
 	default:
@@ -93,7 +96,7 @@ func (c *groupConn) stream(
 		return nil, statusNoTurn(method)
 	}
 	if !c.cfg.isUnreplicated(method) {
-		return c.newStream(ctx, desc, conn, method, streamer, opts)
+		return c.newStream(c.cfg.declarePrincipal(ctx), desc, conn, method, streamer, opts)
 	}
 	ctx, err := c.routeUnreplicated(ctx, conn)
 	if err != nil {

@@ -139,9 +139,6 @@ func (g *groupCall) send(
 	}
 }
 
-// idempotencyKeyHeader is the metadata key that sends understudy.IdempotencyKey to plain servers.
-const idempotencyKeyHeader = "understudy-call-id"
-
 // ExternalDialOptions returns the options for a connection on which replicated handlers call an
 // ordinary gRPC server. See interceptor.ExternalDialOptions, which is the same.
 func ExternalDialOptions() []grpc.DialOption {
@@ -161,7 +158,7 @@ func ExternalDialOptions() []grpc.DialOption {
 					ctx, cancel = context.WithTimeout(ctx, nestedCallTimeout)
 					defer cancel()
 				}
-				ctx = metadata.AppendToOutgoingContext(ctx, idempotencyKeyHeader, info.ID)
+				ctx = metadata.AppendToOutgoingContext(ctx, wire.CallIDKey, info.ID)
 				o.Err = invoker(ctx, method, req, resp, conn, opts...)
 			})))
 		}),

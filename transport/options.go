@@ -2,6 +2,7 @@ package transport
 
 import (
 	"cmp"
+	"context"
 	"crypto/tls"
 	"fmt"
 	"io"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
@@ -37,6 +39,8 @@ type config struct {
 	log              *logs.Logger
 	elapsed          clock.Clock
 	monitor          *Monitor
+	principal        func(context.Context) string
+	forwarding       bool // the connection forwards stock clients' calls for a replica
 	fanOut           bool
 	handlerCallsOnly bool
 	multiplex        bool
@@ -105,6 +109,7 @@ func WithEtcd(tls *tls.Config, username, password string) Option {
 func WithElection(e election.Election) Option {
 	return func(c *config) {
 		c.check("WithElection", e != nil, nilArgument)
+		_, c.forwarding = e.(client.ForwardingStore)
 		c.openElection = func(locator.Target) (election.Election, io.Closer, error) { return e, nil, nil }
 	}
 }

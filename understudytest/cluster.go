@@ -27,6 +27,7 @@ import (
 	"log/slog"
 	"net"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -68,6 +69,7 @@ type Cluster struct {
 	log          *slog.Logger
 	wrapElection func(host string, e election.Election) election.Election
 	nodes        []*node
+	addrs        sync.Map // each replica's latest client address, by host
 	clock        func(host string) func() time.Duration
 	wall         func(host string) func() time.Time
 	monitors     map[string]*transport.Monitor
@@ -180,6 +182,7 @@ func (c *Cluster) Start(i int) {
 	if err != nil {
 		c.t.Fatal(err)
 	}
+	c.addrs.Store(n.host, lis.Addr().String())
 	peers, err := c.net.Listen(n.host)
 	if err != nil {
 		c.t.Fatal(err)

@@ -29,7 +29,7 @@ type admissionWait struct {
 // failing, because a Down error promises the caller that the call was not executed.
 func (cl *Client) admit(size int, maybeExecuted bool) (until admissionWait, err error) {
 	s := cl.session
-	if err, cl.loss = cl.loss, nil; err != nil {
+	if err, cl.loss = cl.loss, nil; err != nil && !cl.forwarding { // a forwarded call has another caller
 		return until, err
 	}
 	if err = cl.checkAvailable(); err != nil && (!maybeExecuted || cl.group.replacedErr != nil) {

@@ -33,6 +33,7 @@ type Client struct {
 	log          *logs.Logger
 	elapsed      clock.Clock // measures the primary lease
 	prefix       Prefix
+	forwarding   bool   // see WithForwarding
 	protocol     uint32 // newest supported version; see wire.Protocol
 	Counts       Counters
 	addrsChanged chan struct{}
@@ -141,6 +142,9 @@ func newSession(cl *Client) *session {
 		frames: newFrames(), reads: map[*call]struct{}{}, openRejected: make(chan struct{}),
 		calls: streamingCalls{open: map[uint64]*call{}, reads: map[*call]struct{}{}}}
 	_, _ = rand.Read(s.nonce[:]) // documented never to fail
+	if cl.forwarding {
+		s.nonce = s.nonce.Forwarding()
+	}
 	return s
 }
 
@@ -323,6 +327,9 @@ func New(ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Pref
 	cl := &Client{ctx: ctx, log: log, elapsed: elapsed, prefix: prefix, protocol: wire.Protocol,
 		addrsChanged: make(chan struct{}, 1), changed: make(chan struct{}),
 		closedGracefully: map[election.Member]bool{}}
+	if ctx.Value(forwardingKey{}) != nil {
+		cl.forwarding, cl.prefix = true, forwardedPrefix
+	}
 	cl.session = newSession(cl)
 	cl.oneWay = oneWayQueue{admission: make(chan struct{}, 1), window: maxOneWayWindow}
 	return cl

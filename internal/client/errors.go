@@ -46,7 +46,7 @@ const (
 type Error struct {
 	Kind  Kind
 	Sent  bool  // for Canceled: an attempt may have been executed
-	Cause error // for Rejected and External
+	Cause error // for Rejected and External, or ErrPoison
 	text  string
 }
 
@@ -57,6 +57,9 @@ func (e *Error) Unwrap() error { return e.Cause }
 
 // errGroupSessionExpired fails a nested call. The calling group must open a new session.
 var errGroupSessionExpired = errorf(SessionExpired, "understudy: nested call: session expired at the called group")
+
+// ErrPoison is the cause of the error for a call that is suspected of crashing primaries.
+var ErrPoison = errors.New("the call may crash primaries")
 
 // ErrClosed is returned for calls on a Client whose context has ended.
 var ErrClosed = errors.New("client is closed")
@@ -139,9 +142,11 @@ func errTooMany() error {
 // errPoison is the error for a call suspected of crashing primaries: two crashed while it was in
 // flight, and a third when it was retried alone.
 func errPoison(method string, crashed []string) error {
-	return errorf(Unknown,
+	err := errorf(Unknown,
 		"understudy: %s is not retried: primaries %s crashed in succession while executing "+
 			"it; its outcome is unknown", method, strings.Join(crashed, ", "))
+	err.Cause = ErrPoison
+	return err
 }
 
 func errSessionExpired(number uint64) error {

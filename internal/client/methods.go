@@ -54,6 +54,8 @@ func (cl *Client) applyMethodOptions(r *Request) error {
 	switch {
 	case o.OneWay && r.MayEnqueue:
 		return ErrOneWay
+	case r.Method == wire.ReadIndexMethod:
+		r.ReadOnly = true
 	case known && !r.Nested && r.SeqNum == 0 && r.OneWay == nil:
 		r.ReadOnly = o.ReadOnly
 	}

@@ -26,6 +26,9 @@ func (r *relay) isRelayed(seqNum uint64) bool { return seqNum > r.fanOutUpTo }
 // backups would not learn that they must acknowledge them at once.
 func (c *call) chooseRelay(size int) bool {
 	s, cl := c.session, c.session.client
+	if cl.forwarding { // the primary sends the backups every request of a session that is not attached
+		return true
+	}
 	lowRate := s.frames.rate.record(cl.elapsed(), c.isStable())
 	if !lowRate || c.FanOut || cl.callerEpoch != 0 || c.level != 0 || size > wire.MaxInMessage {
 		return false

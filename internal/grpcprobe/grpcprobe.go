@@ -96,3 +96,10 @@ func (p *Prober) warn(name, effect string) {
 			"grpc_version", grpc.Version, "name", name, "effect", effect)
 	})
 }
+
+// IsWrapped reports whether an interceptor has wrapped a server stream, which it must do to change
+// the stream's context.
+func IsWrapped(stream grpc.ServerStream) bool {
+	t := reflect.TypeOf(stream)
+	return t.Kind() != reflect.Pointer || t.Elem().PkgPath() != reflect.TypeFor[grpc.Server]().PkgPath()
+}

@@ -20,7 +20,7 @@ const logPage, errorPage = "docs/reference/log-messages.md", "docs/reference/err
 var messageDirs = []string{"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
 	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
 	"replica/internal/node", "replica/internal/server", "internal/store", "internal/method",
-	"replica/internal/nested", "interceptor"}
+	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor"}
 
 func TestErrorsAndWarningsAreDocumented(t *testing.T) {
 	t.Parallel()

@@ -2216,9 +2216,11 @@ type History struct {
 	// The encoded EffectResults that those turns have received, in log order for each turn.
 	ParkedResults [][]byte `protobuf:"bytes,12,rep,name=parked_results,json=parkedResults,proto3" json:"parked_results,omitempty"`
 	// The options under which later entries were logged, until a journal record lists others.
-	Methods       []*MethodOptions `protobuf:"bytes,18,rep,name=methods,proto3" json:"methods,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Methods []*MethodOptions `protobuf:"bytes,18,rep,name=methods,proto3" json:"methods,omitempty"`
+	// Oldest first.
+	IdempotentCalls []*IdempotentCall `protobuf:"bytes,15,rep,name=idempotent_calls,json=idempotentCalls,proto3" json:"idempotent_calls,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *History) Reset() {
@@ -2342,6 +2344,120 @@ func (x *History) GetMethods() []*MethodOptions {
 	return nil
 }
 
+func (x *History) GetIdempotentCalls() []*IdempotentCall {
+	if x != nil {
+		return x.IdempotentCalls
+	}
+	return nil
+}
+
+// IdempotentCall is an executed call that had an idempotency key.
+type IdempotentCall struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A 16-byte hash of the principal and the key.
+	Id []byte `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// A hash of the principal, for quotas; 0 if the caller was anonymous.
+	Principal uint64 `protobuf:"fixed64,2,opt,name=principal,proto3" json:"principal,omitempty"`
+	// 16-byte hashes of the method and the request, as received and in its canonical encoding.
+	Raw       []byte `protobuf:"bytes,3,opt,name=raw,proto3" json:"raw,omitempty"`
+	Canonical []byte `protobuf:"bytes,4,opt,name=canonical,proto3" json:"canonical,omitempty"`
+	// The entry that completed the call, and the time of its request in Unix microseconds.
+	OrderNum uint64 `protobuf:"varint,5,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
+	Time     int64  `protobuf:"varint,6,opt,name=time,proto3" json:"time,omitempty"`
+	// An encoded LoggedReply; empty for a streaming call.
+	Reply []byte `protobuf:"bytes,7,opt,name=reply,proto3" json:"reply,omitempty"`
+	// The reply was too large to keep.
+	Dropped       bool `protobuf:"varint,8,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IdempotentCall) Reset() {
+	*x = IdempotentCall{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IdempotentCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IdempotentCall) ProtoMessage() {}
+
+func (x *IdempotentCall) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IdempotentCall.ProtoReflect.Descriptor instead.
+func (*IdempotentCall) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *IdempotentCall) GetId() []byte {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *IdempotentCall) GetPrincipal() uint64 {
+	if x != nil {
+		return x.Principal
+	}
+	return 0
+}
+
+func (x *IdempotentCall) GetRaw() []byte {
+	if x != nil {
+		return x.Raw
+	}
+	return nil
+}
+
+func (x *IdempotentCall) GetCanonical() []byte {
+	if x != nil {
+		return x.Canonical
+	}
+	return nil
+}
+
+func (x *IdempotentCall) GetOrderNum() uint64 {
+	if x != nil {
+		return x.OrderNum
+	}
+	return 0
+}
+
+func (x *IdempotentCall) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
+}
+
+func (x *IdempotentCall) GetReply() []byte {
+	if x != nil {
+		return x.Reply
+	}
+	return nil
+}
+
+func (x *IdempotentCall) GetDropped() bool {
+	if x != nil {
+		return x.Dropped
+	}
+	return false
+}
+
 // Timer is a scheduled call to one of the group's own methods.
 type Timer struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -2360,7 +2476,7 @@ type Timer struct {
 
 func (x *Timer) Reset() {
 	*x = Timer{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2372,7 +2488,7 @@ func (x *Timer) String() string {
 func (*Timer) ProtoMessage() {}
 
 func (x *Timer) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2385,7 +2501,7 @@ func (x *Timer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timer.ProtoReflect.Descriptor instead.
 func (*Timer) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Timer) GetNumber() uint64 {
@@ -2474,7 +2590,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2486,7 +2602,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2499,7 +2615,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -2675,7 +2791,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +2803,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2700,7 +2816,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Output) GetType() StreamMessageType {
@@ -2762,7 +2878,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2774,7 +2890,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2787,7 +2903,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -2811,7 +2927,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2823,7 +2939,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2836,7 +2952,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -2887,7 +3003,7 @@ type LoggedReply struct {
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2899,7 +3015,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2912,7 +3028,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -3165,7 +3281,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xef\x04\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xb9\x05\n" +
 	"\aHistory\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -3180,7 +3296,17 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12<\n" +
 	"\fparked_turns\x18\v \x03(\v2\x19.understudy.v1.ParkedTurnR\vparkedTurns\x12%\n" +
 	"\x0eparked_results\x18\f \x03(\fR\rparkedResults\x126\n" +
-	"\amethods\x18\x12 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\x9e\x01\n" +
+	"\amethods\x18\x12 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12H\n" +
+	"\x10idempotent_calls\x18\x0f \x03(\v2\x1d.understudy.v1.IdempotentCallR\x0fidempotentCalls\"\xcf\x01\n" +
+	"\x0eIdempotentCall\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1c\n" +
+	"\tprincipal\x18\x02 \x01(\x06R\tprincipal\x12\x10\n" +
+	"\x03raw\x18\x03 \x01(\fR\x03raw\x12\x1c\n" +
+	"\tcanonical\x18\x04 \x01(\fR\tcanonical\x12\x1b\n" +
+	"\torder_num\x18\x05 \x01(\x04R\borderNum\x12\x12\n" +
+	"\x04time\x18\x06 \x01(\x03R\x04time\x12\x14\n" +
+	"\x05reply\x18\a \x01(\fR\x05reply\x12\x18\n" +
+	"\adropped\x18\b \x01(\bR\adropped\"\x9e\x01\n" +
 	"\x05Timer\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x03R\x02at\x12\x16\n" +
@@ -3260,7 +3386,7 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_understudy_v1_peer_proto_goTypes = []any{
 	(*ReplicateRequest)(nil),        // 0: understudy.v1.ReplicateRequest
 	(*DetachRequest)(nil),           // 1: understudy.v1.DetachRequest
@@ -3288,95 +3414,97 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*FetchLogResponse)(nil),        // 23: understudy.v1.FetchLogResponse
 	(*FetchCheckpointResponse)(nil), // 24: understudy.v1.FetchCheckpointResponse
 	(*History)(nil),                 // 25: understudy.v1.History
-	(*Timer)(nil),                   // 26: understudy.v1.Timer
-	(*StreamState)(nil),             // 27: understudy.v1.StreamState
-	(*Output)(nil),                  // 28: understudy.v1.Output
-	(*Metadata)(nil),                // 29: understudy.v1.Metadata
-	(*SessionState)(nil),            // 30: understudy.v1.SessionState
-	(*LoggedReply)(nil),             // 31: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),         // 32: understudy.v1.Acknowledgement
-	(Level)(0),                      // 33: understudy.v1.Level
-	(*StoreVersion)(nil),            // 34: understudy.v1.StoreVersion
-	(*MethodOptions)(nil),           // 35: understudy.v1.MethodOptions
-	(*EpochStart)(nil),              // 36: understudy.v1.EpochStart
-	(*Run)(nil),                     // 37: understudy.v1.Run
-	(*OpenStreams)(nil),             // 38: understudy.v1.OpenStreams
-	(*MetadataEntry)(nil),           // 39: understudy.v1.MetadataEntry
-	(*CallerUpdate)(nil),            // 40: understudy.v1.CallerUpdate
-	(*NewEpoch)(nil),                // 41: understudy.v1.NewEpoch
-	(*Start)(nil),                   // 42: understudy.v1.Start
-	(StreamMessageType)(0),          // 43: understudy.v1.StreamMessageType
+	(*IdempotentCall)(nil),          // 26: understudy.v1.IdempotentCall
+	(*Timer)(nil),                   // 27: understudy.v1.Timer
+	(*StreamState)(nil),             // 28: understudy.v1.StreamState
+	(*Output)(nil),                  // 29: understudy.v1.Output
+	(*Metadata)(nil),                // 30: understudy.v1.Metadata
+	(*SessionState)(nil),            // 31: understudy.v1.SessionState
+	(*LoggedReply)(nil),             // 32: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),         // 33: understudy.v1.Acknowledgement
+	(Level)(0),                      // 34: understudy.v1.Level
+	(*StoreVersion)(nil),            // 35: understudy.v1.StoreVersion
+	(*MethodOptions)(nil),           // 36: understudy.v1.MethodOptions
+	(*EpochStart)(nil),              // 37: understudy.v1.EpochStart
+	(*Run)(nil),                     // 38: understudy.v1.Run
+	(*OpenStreams)(nil),             // 39: understudy.v1.OpenStreams
+	(*MetadataEntry)(nil),           // 40: understudy.v1.MetadataEntry
+	(*CallerUpdate)(nil),            // 41: understudy.v1.CallerUpdate
+	(*NewEpoch)(nil),                // 42: understudy.v1.NewEpoch
+	(*Start)(nil),                   // 43: understudy.v1.Start
+	(StreamMessageType)(0),          // 44: understudy.v1.StreamMessageType
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
-	32, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	33, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
-	33, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
-	34, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
+	34, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
+	35, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
 	7,  // 6: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	36, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	37, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	37, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	38, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
 	8,  // 9: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
 	6,  // 10: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	38, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	39, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
 	4,  // 12: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
 	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	34, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
-	39, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	39, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	40, // 18: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
-	31, // 19: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	26, // 20: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
-	26, // 21: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
-	41, // 22: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	34, // 23: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	42, // 24: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	37, // 25: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	34, // 26: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	40, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	40, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	41, // 18: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
+	32, // 19: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	27, // 20: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
+	27, // 21: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
+	42, // 22: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	35, // 23: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	43, // 24: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	38, // 25: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	35, // 26: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
 	15, // 27: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
 	8,  // 28: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	34, // 29: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	34, // 30: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 29: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 30: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
 	19, // 31: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
-	42, // 32: understudy.v1.History.starts:type_name -> understudy.v1.Start
-	30, // 33: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
-	31, // 34: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
-	27, // 35: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	40, // 36: understudy.v1.History.caller:type_name -> understudy.v1.CallerUpdate
-	26, // 37: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	34, // 38: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
+	43, // 32: understudy.v1.History.starts:type_name -> understudy.v1.Start
+	31, // 33: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
+	32, // 34: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
+	28, // 35: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
+	41, // 36: understudy.v1.History.caller:type_name -> understudy.v1.CallerUpdate
+	27, // 37: understudy.v1.History.timers:type_name -> understudy.v1.Timer
+	35, // 38: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
 	11, // 39: understudy.v1.History.parked_turns:type_name -> understudy.v1.ParkedTurn
-	35, // 40: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
-	28, // 41: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	39, // 42: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	39, // 43: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	39, // 44: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	31, // 45: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	43, // 46: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	39, // 47: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	39, // 48: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	39, // 49: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 50: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	12, // 51: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	14, // 52: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	17, // 53: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	19, // 54: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	22, // 55: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	20, // 56: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	3,  // 57: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	13, // 58: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	16, // 59: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	18, // 60: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	24, // 61: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	23, // 62: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	21, // 63: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	57, // [57:64] is the sub-list for method output_type
-	50, // [50:57] is the sub-list for method input_type
-	50, // [50:50] is the sub-list for extension type_name
-	50, // [50:50] is the sub-list for extension extendee
-	0,  // [0:50] is the sub-list for field type_name
+	36, // 40: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
+	26, // 41: understudy.v1.History.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	29, // 42: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	40, // 43: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	40, // 44: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	40, // 45: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	32, // 46: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	44, // 47: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	40, // 48: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	40, // 49: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	40, // 50: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 51: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	12, // 52: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	14, // 53: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	17, // 54: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	19, // 55: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	22, // 56: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	20, // 57: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	3,  // 58: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	13, // 59: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	16, // 60: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	18, // 61: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	24, // 62: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	23, // 63: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	21, // 64: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	58, // [58:65] is the sub-list for method output_type
+	51, // [51:58] is the sub-list for method input_type
+	51, // [51:51] is the sub-list for extension type_name
+	51, // [51:51] is the sub-list for extension extendee
+	0,  // [0:51] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -3394,7 +3522,7 @@ func file_understudy_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

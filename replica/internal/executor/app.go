@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"io"
+	"iter"
+	"maps"
 	"slices"
 	"sync/atomic"
 
@@ -97,6 +99,9 @@ func (a *App) HasReadOnly() bool { return a.hasReadOnly }
 // Method returns the method with the given full name, or nil.
 func (a *App) Method(name string) *Method { return a.methods[name] }
 
+// AllMethods returns the registered methods in no particular order.
+func (a *App) AllMethods() iter.Seq[*Method] { return maps.Values(a.methods) }
+
 // Executing returns the name of the running method, "Snapshot" or "Restore", or "" if idle.
 func (a *App) Executing() string { return cmp.Or(a.turns.executing(), a.steps.anyReader()) }
 
@@ -125,7 +130,7 @@ type Method struct {
 	info        grpc.UnaryServerInfo // passed to interceptor
 	serve       grpc.StreamHandler   // nil for unary methods
 
-	request, reply protoreflect.MessageType // set for streaming methods with a registered descriptor
+	request, reply protoreflect.MessageType // set for methods with a registered descriptor
 
 	// Hints from earlier calls on this replica.
 	slow      atomic.Bool // the last turn parked or ran for longer than slowStep
@@ -137,7 +142,8 @@ func (m *Method) IsStreaming() bool { return m.serve != nil }
 
 // NewMethod returns a unary method. interceptor wraps the handler on every replica.
 func NewMethod(name string, service any, handle grpc.MethodHandler, interceptor grpc.UnaryServerInterceptor) *Method {
-	return &Method{Name: name, service: service, handle: handle,
+	request, reply := wire.Messages(name)
+	return &Method{Name: name, service: service, handle: handle, request: request, reply: reply,
 		interceptor: interceptor,
 		info:        grpc.UnaryServerInfo{Server: service, FullMethod: name}}
 }
@@ -159,7 +165,7 @@ func NewStreaming(
 	return m
 }
 
-// NewRequest returns an empty request of a streaming method. If the type is not registered, the
+// NewRequest returns an empty request of the method. If the type is not registered, the
 // message preserves its contents as unknown fields.
 func (m *Method) NewRequest() proto.Message { return newMessage(m.request) }
 

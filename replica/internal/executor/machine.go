@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
@@ -35,6 +36,7 @@ type Machine struct {
 	dispatcher dispatcher
 	slots      chan struct{} // a semaphore for MaxOpenTurns
 	replies    *replyLog
+	idempotent *idempotency.Table
 	streams    *streams
 	timers     timers
 	caller     nested.Caller
@@ -58,6 +60,7 @@ func New(app *App, memory *budget.Budget) *Machine {
 	m.steps.init(m.Digests, m.Checksums)
 	m.timers.restore(nil)
 	m.caller.ChargeTo(&memory.Parked)
+	m.idempotent = idempotency.NewTable(executionLog{m})
 	return m
 }
 
@@ -177,4 +180,10 @@ func (m *Machine) OverQuota(s orderstate.Session) bool { return m.replies.overQu
 // first, it returns the session's usage in bytes and false.
 func (m *Machine) AwaitQuota(ctx context.Context, s orderstate.Session) (used int, within bool) {
 	return m.replies.awaitQuota(ctx, s)
+}
+
+// OrderNoop makes the primary order an entry that takes no lock and changes nothing.
+func (m *Machine) OrderNoop(ctx context.Context) error {
+	_, err := m.orderResult(ctx, nil)
+	return err
 }

@@ -94,7 +94,7 @@ func (r *primaryRun) execute(ctx context.Context) ([]byte, error) {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
-	r.ctx, r.env.Effects, r.env.Tx = ctx, r, app.tables.Begin(t.lock.Keys)
+	r.ctx, r.env.Effects, r.env.Tx = ctx, r, app.tables.Begin(t.keys)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

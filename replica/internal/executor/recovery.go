@@ -5,6 +5,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
 // AbortStreams cancels every open streaming call, each in a turn of its own that is recorded with
@@ -45,8 +46,8 @@ func (m *Machine) CompleteTurns(ctx context.Context, epoch orderstate.Epoch) err
 }
 
 // Export returns the library state that a recovered group starts with: the order number, the time
-// and the sessions of protocol, their replies, the timers and the outbox. The caller must hold the
-// turn.
+// and the sessions of protocol, their replies, the timers, the outbox and the idempotency keys. The
+// caller must hold the turn.
 func (m *Machine) Export(protocol ProtocolState) (*pb.History, error) {
 	h, err := m.replies.history(protocol)
 	if err != nil {
@@ -54,6 +55,7 @@ func (m *Machine) Export(protocol ProtocolState) (*pb.History, error) {
 	}
 	m.caller.RetireSessions()
 	h.Timers, h.Caller = m.timers.list(), m.caller.Snapshot()
+	h.IdempotentCalls = idempotency.ToProto(m.idempotent.Rows())
 	return h, nil
 }
 
@@ -71,6 +73,7 @@ func (m *Machine) Import(ctx context.Context, h *pb.History) error {
 	m.origin = protocol
 	m.caller.Restore(saved.caller)
 	m.timers.restore(saved.timers)
+	m.idempotent.Restore(saved.idempotent)
 	m.replies.restore(saved.log)
 	m.steps.executed.Store(uint64(protocol.Executed))
 	m.Checksums.Reset(protocol.Executed)

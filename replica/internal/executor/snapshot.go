@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
 // ProtocolState is the replication protocol's state as of an executed entry.
@@ -32,9 +33,10 @@ type ProtocolState struct {
 
 // Snapshot is a checkpoint that has been captured but not yet written.
 type Snapshot struct {
-	app     *App
-	history *pb.History
-	write   func(io.Writer) error
+	app        *App
+	history    *pb.History
+	idempotent []*idempotency.Row // encoded by Write, because there may be many
+	write      func(io.Writer) error
 }
 
 // Names under which the watchdog reports the service's Restore and Snapshot methods.
@@ -69,7 +71,7 @@ func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Snapshot{app: m.app, history: h, write: write}, nil
+	return &Snapshot{app: m.app, history: h, idempotent: m.idempotent.Rows(), write: write}, nil
 }
 
 // snapshot calls the service's Snapshot. The caller must hold the turn.
@@ -95,6 +97,7 @@ func (s *Snapshot) Executed() orderstate.OrderNum {
 
 // Write writes the snapshot in checkpoint format. It may run concurrently with later turns.
 func (s *Snapshot) Write(w io.Writer) error {
+	s.history.IdempotentCalls = idempotency.ToProto(s.idempotent)
 	return checkpoint.Write(w, split(s.history), func(w io.Writer) error {
 		return s.app.RunIsolated(context.Background(), "writing a snapshot", func() error { return s.write(w) })
 	})
@@ -102,13 +105,14 @@ func (s *Snapshot) Write(w io.Writer) error {
 
 // SavedState is the executor's part of a decoded checkpoint.
 type SavedState struct {
-	log     *replyLog
-	streams []*pb.StreamState
-	digest  Digest
-	caller  *pb.CallerUpdate
-	timers  []*pb.Timer
-	parked  []*pb.ParkedTurn
-	results [][]byte // of the parked turns
+	log        *replyLog
+	idempotent []*idempotency.Row
+	streams    []*pb.StreamState
+	digest     Digest
+	caller     *pb.CallerUpdate
+	timers     []*pb.Timer
+	parked     []*pb.ParkedTurn
+	results    [][]byte // of the parked turns
 }
 
 // ReadHistory decodes the history of a checkpoint. orderstate.NewHistory checks its consistency.
@@ -147,8 +151,12 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 		protocol.Sessions[i].Ordered[q] = r.OrderNum
 		log.store(log.sessions[n], q, r)
 	}
-	return protocol, SavedState{log, h.GetStreams(), decodeDigest(h.GetDigest()), h.GetCaller(), h.GetTimers(),
-		h.GetParkedTurns(), h.GetParkedResults()}, nil
+	idempotent, err := idempotency.FromProto(h.GetIdempotentCalls())
+	if err != nil {
+		return protocol, SavedState{}, err
+	}
+	return protocol, SavedState{log, idempotent, h.GetStreams(), decodeDigest(h.GetDigest()), h.GetCaller(),
+		h.GetTimers(), h.GetParkedTurns(), h.GetParkedResults()}, nil
 }
 
 // maxAbsentUs clamps decoded durations. It exceeds the session timeout.
@@ -172,6 +180,7 @@ func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved Sav
 	m.secret = secret
 	m.caller.Restore(saved.caller)
 	m.timers.restore(saved.timers)
+	m.idempotent.Restore(saved.idempotent)
 	m.replies.restore(saved.log)
 	m.steps.executed.Store(uint64(executed))
 	m.visible.Store(0)
@@ -237,6 +246,10 @@ func split(h *pb.History) []*pb.History {
 	for _, s := range h.GetStreams() {
 		p := part(proto.Size(s) + 8)
 		p.Streams = append(p.Streams, s)
+	}
+	for _, c := range h.GetIdempotentCalls() {
+		p := part(proto.Size(c) + 8)
+		p.IdempotentCalls = append(p.IdempotentCalls, c)
 	}
 	for _, t := range h.GetTimers() {
 		p := part(proto.Size(t) + 8)

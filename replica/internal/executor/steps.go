@@ -306,7 +306,7 @@ func (m *Machine) SlowTurns() (slow []SlowTurn) {
 	defer m.steps.mu.Unlock()
 	for _, t := range m.steps.sorted() {
 		if t.parking.polled && t.scope == scopeKeys {
-			slow = append(slow, SlowTurn{t.entry.OrderNum, *t.name, t.lock.Keys, t.parking.parked})
+			slow = append(slow, SlowTurn{t.entry.OrderNum, *t.name, t.keys, t.parking.parked})
 		}
 		t.parking.polled = true
 	}

@@ -162,7 +162,7 @@ func TestTimerQuotaWithTables(t *testing.T) {
 		})
 		for n := 1; ; n++ {
 			e := request(t, n, "a")
-			if m.NewTurn(&e.Logged).Check() != nil {
+			if m.NewTurn(&e.Logged).Check(0) != nil {
 				break
 			}
 			if dispatchAll(m, e); scheduled != maxTurnTimers || n*maxTurnTimers > maxTimers/2 {

@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 )
 
@@ -30,6 +31,9 @@ type Turn struct {
 	name         *string   // of the method, for diagnostics; never nil
 	invalid      error     // why the request has no valid keys
 	fromLog      bool      // another primary ordered the entry
+
+	keys       []string          // the rows that the handler may access; nil for all
+	idempotent *idempotency.Call // nil unless the request has an idempotency key
 
 	scope scope
 	lock  locks.Request
@@ -86,6 +90,7 @@ func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
 	t.body, t.answeredUpTo, t.lock.Session = request.Body.(*Body), request.AnsweredUpTo, uint64(request.Session)
 	if t.name = &t.body.Method; t.body.Method != "" {
 		t.bind(m.app.methods[t.body.Method], t.body.Payload)
+		t.bindIdempotencyKey()
 	}
 	return t
 }
@@ -123,16 +128,23 @@ func (t *Turn) bind(method *Method, payload []byte) {
 		payload = message
 	}
 	t.scope = scopeKeys
-	if t.lock.Keys, t.invalid = method.Keys(payload); t.invalid != nil {
+	if t.keys, t.invalid = method.Keys(payload); t.invalid != nil {
 		t.scope = scopeNone
 	}
+	t.lock.Keys = t.keys
 }
 
 // Keys returns the turn's sorted keys, or nil if it has none.
-func (t *Turn) Keys() []string { return t.lock.Keys }
+func (t *Turn) Keys() []string { return t.keys }
 
 // Check returns the status with which the primary must reject the request instead of ordering it.
-func (t *Turn) Check() error {
+// now is the primary's time in Unix microseconds.
+func (t *Turn) Check(now int64) error {
+	if t.idempotent != nil {
+		if err := t.m.idempotent.Admit(t.idempotent, now); err != nil {
+			return err
+		}
+	}
 	if t.scope == scopeKeys && t.method.schedules.Load() {
 		return t.m.timers.checkQuota(t.lock.Session, 0)
 	}
@@ -298,13 +310,13 @@ func (t *Turn) runRequest() {
 		t.reply.setError(errReadNotLogged)
 		t.out.aborted = true
 	case t.live != nil:
-		t.runUnary(t.live.Caller, t.live)
+		t.runOnce(t.live.Caller, t.live)
 	default:
 		caller, message, err := wire.SplitMetadata(t.body.Payload)
 		if err != nil { // the primary rejects such requests
 			message = t.body.Payload
 		}
-		t.runUnary(caller, &replayedCall{t.method, message})
+		t.runOnce(caller, &replayedCall{t.method, message})
 	}
 }
 
@@ -335,6 +347,8 @@ func (t *Turn) runInput() {
 		t.out.method = st.method()
 		if t.fromLog && !t.admitCall(st.Method.Name) {
 			t.skipInput(st)
+		} else if t.idempotent != nil {
+			t.openOnce(st)
 		}
 	}
 	ss.runHandlers()

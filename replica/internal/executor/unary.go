@@ -39,10 +39,14 @@ func (r *replayedCall) run(ctx context.Context) (any, error) {
 	return r.method.Invoke(ctx, r.payload, r.method.interceptor)
 }
 
-// WithCaller attaches caller to ctx as incoming metadata.
+// WithCaller attaches caller to ctx as incoming metadata and as the principal.
 func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 	if len(caller) == 0 {
 		return ctx
+	}
+	if principal := caller[wire.PrincipalKey]; len(principal) > 0 {
+		ctx, caller = turn.WithPrincipal(ctx, principal[0]), maps.Clone(caller)
+		delete(caller, wire.PrincipalKey) // a handler that passes its metadata on has its own principal
 	}
 	if md, ok := metadata.FromIncomingContext(ctx); ok { // a read-only handler also sees the RPC's
 		maps.Copy(md, caller)
@@ -64,7 +68,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 		app.turns.setExecuting(t.name)
 		defer t.m.streams.runWaiters(env)
 	default:
-		env.Tx = app.tables.Begin(t.lock.Keys)
+		env.Tx = app.tables.Begin(t.keys)
 	}
 	defer t.endHandler()
 	t.value = app.call(WithCaller(env.Context(), caller), env, t.reply, call)

@@ -246,7 +246,7 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 	bs.out.message().Stable = uint64(bs.Primary.state.Stable())
 	last = bs.out.take()
 	last.TurnTimeUs = proto.Uint64(uint64(bs.Primary.m.Executor.TurnTime() / time.Microsecond))
-	last.Clients = uint32(len(bs.Primary.m.clients.bySession))
+	last.Clients = uint32(len(bs.Primary.m.clients.bySession) - len(bs.Primary.m.clients.forwarding))
 	last.MayPause = bs.mayPause
 	last.IsSuccessor = bs.Primary.Handover.to == bs
 	if bs.Primary.served { // send no digests before serving: the primary's own state may still prove wrong

@@ -18,11 +18,12 @@ import (
 
 // clients tracks the client streams and sessions of this replica.
 type clients struct {
-	m         *Member
-	attached  map[*ClientStream]struct{}
-	bySession map[orderstate.Session]*ClientStream
-	partial   int                                  // bytes buffered for incomplete frames
-	absent    map[orderstate.Session]time.Duration // when each disconnected session lost its stream
+	m          *Member
+	attached   map[*ClientStream]struct{}
+	bySession  map[orderstate.Session]*ClientStream
+	forwarding map[orderstate.Session]struct{}      // the forwarding sessions in bySession
+	partial    int                                  // bytes buffered for incomplete frames
+	absent     map[orderstate.Session]time.Duration // when each disconnected session lost its stream
 
 	openStreams    map[orderstate.Session]*pb.OpenStreams // as each client last reported
 	streamRPCCount uint64                                 // total number of admitted streaming RPCs
@@ -37,6 +38,7 @@ func newClients(m *Member) clients {
 	return clients{
 		m: m, attached: map[*ClientStream]struct{}{}, bySession: map[orderstate.Session]*ClientStream{},
 		absent: map[orderstate.Session]time.Duration{}, known: map[orderstate.Session]*sessionInfo{},
+		forwarding:  map[orderstate.Session]struct{}{},
 		openStreams: map[orderstate.Session]*pb.OpenStreams{},
 		waiters:     map[orderstate.Nonce]*sessionWaiters{}, openings: make(chan struct{}, maxOpenings),
 	}

@@ -50,14 +50,20 @@ func (o pendingOutput) release(kind releaseKind) error {
 	case streams && !o.m.clients.hasFreshTick(o.session, now):
 		// Wait for a recent client heartbeat, from which the client measures the primary's lease.
 		return errPending
-	case kind == readOnlyOutput && (!o.serving || !o.state.Attached(o.session)):
+	case kind == readOnlyOutput && (!o.serving || o.mayBeStale()):
 		// Hold back the output, which is stale if another replica is already the primary.
 		return errPending
-	case kind == rpcReply && o.needsStable && !o.state.Attached(o.session):
+	case kind == rpcReply && o.needsStable && o.mayBeStale():
 		// Make the client retry the read: a backup that it cannot reach could take over unnoticed.
 		return errRetryOrdered
 	}
 	return nil
+}
+
+// mayBeStale reports whether a backup could have taken over unnoticed before a read. A forwarded
+// read has ruled that out with a read index.
+func (o pendingOutput) mayBeStale() bool {
+	return !o.state.Attached(o.session) && !o.state.History().IsForwarding(o.session)
 }
 
 // isSafe reports whether the output's entries are as replicated and durable as its level requires.

@@ -255,13 +255,14 @@ func (r *Request) order(t *executor.Turn) error {
 	if pr.isOver() || !pr.serving || r.stage == requestDropped {
 		return ErrNotPrimary
 	}
-	if err := t.Check(); err != nil && r.stage == requestPending {
+	now := pr.now()
+	if err := t.Check(now); err != nil && r.stage == requestPending {
 		return err
 	}
 	if err := pr.checkReplyQuota(r.Message); err != nil {
 		return err
 	}
-	o, v, ch := pr.state.Order(r.Message, pr.now())
+	o, v, ch := pr.state.Order(r.Message, now)
 	push := ch.Push || r.stable
 	switch v {
 	case orderstate.Fresh:

@@ -168,6 +168,9 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 		}
 	}
 	cl.bySession[cs.session] = cs
+	if cs.nonce.IsForwarding() {
+		cl.forwarding[cs.session] = struct{}{}
+	}
 	delete(cl.absent, cs.session)
 	cs.bound = true
 	welcome := cl.newWelcome(cs, token)
@@ -255,6 +258,7 @@ func (cs *ClientStream) Detach() {
 		return
 	}
 	delete(cl.bySession, cs.session)
+	delete(cl.forwarding, cs.session)
 	cl.absent[cs.session] = m.Clock()
 	switch role := m.role.(type) {
 	case *Primary:
@@ -283,6 +287,7 @@ func (cs *ClientStream) CloseSession(ctx context.Context) {
 		o, v, _ := pr.state.Expire(cs.session, at)
 		if v == orderstate.Fresh {
 			delete(cl.bySession, cs.session)
+			delete(cl.forwarding, cs.session)
 		}
 		last = pr.state.Last()
 		return o, true

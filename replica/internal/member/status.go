@@ -103,7 +103,9 @@ func (m *Member) Status() Status {
 			s.ThrottledBy = bs.Member.Name
 		}
 		for _, n := range pr.state.History().Sessions() {
-			s.Detached += len(pr.state.DetachedAt(n))
+			if !pr.state.History().IsForwarding(n) {
+				s.Detached += len(pr.state.DetachedAt(n))
+			}
 		}
 	}
 	for _, c := range m.clients.waiters {

@@ -273,7 +273,7 @@ func (tr *Tracker) updateAttached(bs *BackupStream, req *pb.ReplicateRequest) {
 // allAttached reports whether all clients of the primary are also attached to the backup.
 func (tr *Tracker) allAttached(bs *BackupStream) bool {
 	for s := range tr.m.clients.bySession {
-		if !tr.pr.state.AttachedAt(bs.peer.id, s) {
+		if !tr.pr.state.AttachedAt(bs.peer.id, s) && !tr.pr.state.History().IsForwarding(s) {
 			return false
 		}
 	}

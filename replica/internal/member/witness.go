@@ -74,6 +74,9 @@ func (s *Suspicion) Probe(limit int) {
 		if limit == 0 {
 			return
 		}
+		if !cs.mayWitness() {
+			continue
+		}
 		if sent, ok := s.probed[session]; !ok || now-sent >= s.m.Timeouts().Heartbeat() {
 			s.sendProbe(cs)
 			limit--
@@ -81,9 +84,13 @@ func (s *Suspicion) Probe(limit int) {
 	}
 }
 
+// mayWitness reports whether a client's confirmation counts. A forwarding session runs in a
+// replica, which is the candidate itself or is already polled as a peer.
+func (cs *ClientStream) mayWitness() bool { return !cs.nonce.IsForwarding() }
+
 // sendProbe asks one client to check the primary. s may be nil.
 func (s *Suspicion) sendProbe(cs *ClientStream) {
-	if s == nil || s.primary != s.m.knownPrimary {
+	if s == nil || s.primary != s.m.knownPrimary || !cs.mayWitness() {
 		return
 	}
 	now := s.m.Clock()
@@ -131,7 +138,7 @@ func (s *Suspicion) hasNewClientWitness() bool {
 		return false
 	}
 	for cs := range s.m.clients.attached {
-		if !cs.bound && cs.unreachablePrimary == s.primary.Incarnation {
+		if !cs.bound && cs.mayWitness() && cs.unreachablePrimary == s.primary.Incarnation {
 			return true
 		}
 	}

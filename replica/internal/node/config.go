@@ -35,6 +35,9 @@ type Config struct {
 	Status     func() any       // returns the public status, which operators receive as JSON
 	EtcdClient *clientv3.Client // closed by the node; nil if the user supplied Store
 
+	StockClients bool
+	DrainDelay   time.Duration
+
 	Name            string
 	Versions        Versions
 	Advertise       string

@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -10,7 +9,6 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/logs"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -58,7 +56,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		Self: in.self, PeerAddr: n.peerAddr, Level: n.config.Level, Versions: n.config.Versions.String(),
 		Build: n.config.Build, ProcessID: n.processID,
 		MinInSync: n.config.MinInSync, MaxRequest: n.maxRequest,
-		Metadata:        slices.Concat(n.config.Server.Metadata, []string{wire.ChainKey}),
+		Metadata:        n.config.Server.EmbeddedKeys(),
 		Methods:         n.Server.Manifest(),
 		CheckCompatible: n.config.checkCompatible,
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,

@@ -24,6 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
@@ -31,7 +32,9 @@ import (
 // Node runs a replica's incarnations, and holds the state that outlives them. The fields up to
 // maxRequest are constant once Serve has started.
 type Node struct {
-	Server *server.Server
+	Server    *server.Server
+	forwarded *server.Server     // serves forwarding sessions on the peer listener
+	forwarder *forward.Forwarder // nil unless stock clients are accepted
 
 	config         Config
 	group          string
@@ -93,7 +96,12 @@ func New(ctx context.Context, c Config) *Node {
 		n.app.SetHooks(test)
 	}
 	c.Server.Group, c.Server.Directory = c.Group, n.store
+	if c.StockClients {
+		n.forwarder = n.newForwarder()
+		c.Server.Forwarder = n.forwarder
+	}
 	n.Server = server.New(c.Server, n.app, n.log, n.stopped)
+	n.forwarded = n.Server.NewForwarded()
 	return n
 }
 

@@ -35,6 +35,7 @@ func newPeerServer(n *Node, creds credentials.TransportCredentials) *grpc.Server
 	s := grpc.NewServer(opts...)
 	pb.RegisterPeerServer(s, &peerServer{n: n})
 	pb.RegisterAdminServer(s, &adminServer{n: n})
+	n.forwarded.RegisterForwarded(s)
 	return s
 }
 

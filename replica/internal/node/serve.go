@@ -61,6 +61,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	health := n.reportHealth()
 	defer health.end()
 	peersServed, served := make(chan error, 1), make(chan error, 1)
+	lis, stopForwarding := n.startForwarding(lis)
 	notifier := newNotifyListener(lis)
 	go func() { peersServed <- peerServer.Serve(peerLis) }()
 	go func() { served <- s.Serve(notifier) }()
@@ -81,6 +82,9 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		case <-runCtx.Done():
 		}
 		health.end()
+		if n.current() != nil && runCtx.Err() == nil && !errors.Is(reason, errStoppedImmediately) {
+			n.drainStockClients(s)
+		}
 		if in := n.current(); in != nil && !errors.Is(reason, errStoppedImmediately) {
 			if !errors.Is(context.Cause(ctx), errStopped) { // skip this after Stop, which has waited for a successor
 				n.awaitSuccessor(in)
@@ -101,6 +105,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		}
 	}
 	drained := n.drainServer(s)
+	stopForwarding()
 	peerServer.Stop()
 	if err == nil {
 		err = n.stuckHandlerError(drained)
@@ -114,6 +119,7 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		in := newIncarnation(ctx, n)
 		n.incarnation.Store(in)
 		n.Server.SetMember(in.m)
+		n.forwarded.SetMember(in.m)
 		err := in.run()
 		pause := member.RetryInterval
 		var mismatch *MismatchError

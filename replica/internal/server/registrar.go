@@ -61,7 +61,8 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 		stream := &desc.Streams[i]
 		g.server.register(executor.NewStreaming(name, impl, stream, g.server.config.ReplicatedStream), stream)
 		// Always bidirectional, because both sides also send flow-control messages.
-		d.Streams[i] = grpc.StreamDesc{StreamName: desc.Streams[i].StreamName, Handler: serveStream,
+		d.Streams[i] = grpc.StreamDesc{StreamName: stream.StreamName,
+			Handler:       g.server.streamHandler(g.server.app.Method(name)),
 			ClientStreams: true, ServerStreams: true}
 	}
 	g.server.services[desc.ServiceName] = true

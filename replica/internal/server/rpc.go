@@ -25,7 +25,8 @@ func readHeader(ctx context.Context, method string, h *wire.Header) error {
 	if len(values) == 0 {
 		return status.Errorf(codes.FailedPrecondition,
 			"understudy: %s is replicated, but the call lacks %s metadata; dial replicated://… with "+
-				"interceptor.DialOptions(), and check that no interceptor or proxy drops it", method, wire.HeaderKey)
+				"interceptor.DialOptions(), and check that no interceptor or proxy drops it; for other clients, "+
+				"give the server replica.WithStockClients", method, wire.HeaderKey)
 	}
 	if err := h.FromMetadata(values); err != nil {
 		return errHeader(err)
@@ -60,13 +61,20 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 		if err := dec(&c.raw); err != nil {
 			return nil, err
 		}
-		c.request = c.raw.Bytes
 		returned := false
 		defer c.handleGoexit(ctx, &returned)
-		value, err := s.serveUnary(context.WithValue(ctx, callKey{}, c), c)
+		value, err := s.serveRPC(ctx, c)
 		returned = true
 		return value, err
 	}
+}
+
+func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
+	if s.isStock(ctx) {
+		return s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.chain)
+	}
+	c.request = c.raw.Bytes
+	return s.serveUnary(context.WithValue(ctx, callKey{}, c), c)
 }
 
 // handleGoexit must be deferred. If user code calls runtime.Goexit, gRPC never responds, which

@@ -1,6 +1,7 @@
 // Package server is the client-facing gRPC side of a replica. It serves unary calls (unary.go),
 // which arrive as RPCs (rpc.go) or multiplexed (mux.go) on a client's session stream (session.go),
-// and streaming calls (stream.go, stream_readonly.go). Package member makes all protocol decisions.
+// and streaming calls (stream.go, stream_readonly.go). It passes the calls of stock clients
+// (stock.go) to the primary (forwarded.go). Package member makes all protocol decisions.
 package server
 
 import (
@@ -9,22 +10,20 @@ import (
 	"fmt"
 	"iter"
 	"maps"
-	"slices"
 	"sync"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/method"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -39,6 +38,11 @@ type Config struct {
 	Authenticate     func(context.Context) error
 	Multiplexing     bool
 	StatsHandlers    []stats.Handler // for multiplexed calls
+
+	Principal  func(context.Context) string // may be nil
+	Forwarder  *forward.Forwarder           // nil unless stock clients are accepted
+	RequireKey bool
+	forwarded  bool // see NewForwarded
 
 	// Set by the node.
 	Group     string
@@ -203,37 +207,4 @@ func checkLimits(l grpcprobe.Limits) (maxRequest int, err error) {
 		)
 	}
 	return int(n), nil
-}
-
-// callerMetadata returns the part of an RPC's incoming metadata that handlers may read.
-func (c *Config) callerMetadata(rpc context.Context) metadata.MD {
-	var md metadata.MD
-	for _, k := range c.Metadata {
-		if values := metadata.ValueFromIncomingContext(rpc, k); len(values) > 0 {
-			if md == nil {
-				md = metadata.MD{}
-			}
-			md[k] = values
-		}
-	}
-	return md
-}
-
-// checkCaller verifies that the metadata embedded in a request, which handlers see on every
-// replica, equals the RPC's metadata, which the server's interceptors have checked.
-func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
-	if _, ok := carried[wire.ChainKey]; ok { // exempt, because it grants no privileges
-		carried = maps.Clone(carried)
-		delete(carried, wire.ChainKey)
-	}
-	actual := c.callerMetadata(rpc)
-	for _, k := range slices.Sorted(maps.Keys(metadata.Join(actual, carried))) {
-		if !slices.Equal(actual[k], carried[k]) {
-			return status.Errorf(codes.PermissionDenied,
-				"understudy: metadata %q differs between the request and its RPC; set it before the "+
-					"call with metadata.AppendToOutgoingContext, because per-RPC credentials and interceptors after "+
-					"interceptor.DialOptions run too late", k)
-		}
-	}
-	return nil
 }

@@ -25,10 +25,8 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
-	if f := s.config.Authenticate; f != nil {
-		if err := s.app.RunIsolated(ctx, "WithSessionAuth", func() error { return f(ctx) }); err != nil {
-			return errAuthenticate(ctx, err)
-		}
+	if err := s.authenticate(ctx); err != nil {
+		return err
 	}
 	first, err := stream.Recv()
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -42,6 +40,9 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 		return EndStream(stream, err)
 	}
 	hello := first.GetHello()
+	if orderstate.Nonce(hello.GetNonce()).IsForwarding() != s.config.forwarded {
+		return errWrongListener
+	}
 	cs, err := m.NewClientStream(hello, cancel)
 	if err != nil {
 		return err

@@ -34,7 +34,13 @@ func (s *Server) interceptStream(
 		return s.View(&grpc.GenericServerStream[pb.ViewRequest, pb.ViewResponse]{ServerStream: s.protocolStream(ss)})
 	}
 	if m := s.app.Method(info.FullMethod); m != nil {
-		return s.handleStream(srv, ss, m, info, handler)
+		info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams // Registrar set both to true
+		if !s.isStock(ss.Context()) {
+			return s.handleStream(srv, ss, m, handler)
+		}
+		if err := s.admitStock(ss.Context()); err != nil {
+			return err
+		}
 	}
 	return handler(srv, ss)
 }
@@ -97,13 +103,10 @@ type streamOutput struct {
 type serverStreamKey struct{}
 
 // handleStream admits the RPC of a streaming call and runs the rest of the interceptor chain.
-func (s *Server) handleStream(
-	srv any, ss grpc.ServerStream, m *executor.Method, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
-) error {
+func (s *Server) handleStream(srv any, ss grpc.ServerStream, m *executor.Method, handler grpc.StreamHandler) error {
 	c := &serverStream{ServerStream: ss, method: m, server: s, m: s.member.Load(),
 		header: wire.Header{StreamFields: new(wire.StreamFields)}, recvErr: make(chan error, 1),
 		wake: make(chan struct{}, 1), sending: make(chan struct{}, 1)}
-	info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams // Registrar set both to true
 	err := c.admit()
 	if err == nil {
 		defer c.member.Close()
@@ -444,6 +447,11 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 		return errRequestTooLarge(len(in.payload))
 	}
 	r := member.Request{MidStream: in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN}
+	if !r.MidStream {
+		if err := c.authorize(in.input.Caller); err != nil {
+			return err
+		}
+	}
 	before, err := c.m.Admit(ctx, &r, h, len(in.payload))
 	if err != nil {
 		if st := c.call.Load(); errors.Is(err, member.ErrAnswered) && st != nil && st.HasInput(in.input.Number) {

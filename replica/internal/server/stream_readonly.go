@@ -24,11 +24,12 @@ import (
 // like the reply of a read-only unary call.
 type readOnlyStream struct {
 	grpc.ServerStream // as wrapped by the interceptors
-	c                 *serverStream
-	ctx               context.Context
-	turn              *turn.Turn
-	ended             bool // nothing more will be received
-	headerSent        atomic.Bool
+	unorderedStream
+	c          *serverStream
+	ctx        context.Context
+	turn       *turn.Turn
+	ended      bool // nothing more will be received
+	headerSent atomic.Bool
 }
 
 // serveReadOnly runs the handler of a read-only streaming call.
@@ -37,11 +38,18 @@ func (c *serverStream) serveReadOnly() error {
 	defer cancel(nil)
 	stop := context.AfterFunc(c.member.Ctx, func() { cancel(member.ErrNotPrimary) })
 	defer stop()
+	_, caller, err := c.server.config.identify(c.chain.Context())
+	if err == nil {
+		err = c.awaitReadIndex(ctx)
+	}
+	if err != nil {
+		return err
+	}
 	r := &readOnlyStream{ServerStream: c.chain, c: c}
 	r.turn = turn.NewStreamingRead(c.method.Name, r)
 	intercepted, cancelHandler := context.WithCancelCause(c.chain.Context())
 	context.AfterFunc(ctx, func() { cancelHandler(context.Cause(ctx)) })
-	r.ctx = r.turn.ReadContext(intercepted)
+	r.ctx = executor.WithCaller(r.turn.ReadContext(intercepted), caller)
 	select {
 	case err := <-c.server.app.ServeReadStream(c.method, r.turn, r):
 		if c.lock(ctx) != nil {
@@ -127,6 +135,9 @@ func (r *readOnlyStream) RecvMsg(v any) error {
 	}
 	err := r.ServerStream.RecvMsg(v)
 	r.ended = errors.Is(err, io.EOF) || err == nil && !r.c.method.ClientStreams
+	if err == nil && !r.ended {
+		err = r.c.awaitReadIndex(r.ctx)
+	}
 	if err != nil {
 		return err
 	}
@@ -170,19 +181,22 @@ func (r *readOnlyStream) LastDelivered(m proto.Message) bool {
 	return executor.Unmarshal(c.in.message, m) == nil
 }
 
+// unorderedStream has the methods of turn.Streaming that all read-only calls share.
+type unorderedStream struct{}
+
 // ID implements turn.Streaming. Read-only calls have no ID.
-func (*readOnlyStream) ID() uint64 { return 0 }
+func (unorderedStream) ID() uint64 { return 0 }
 
 // StreamState implements turn.Streaming. Read-only calls have no replicated state.
-func (*readOnlyStream) StreamState(proto.Message) bool { return false }
+func (unorderedStream) StreamState(proto.Message) bool { return false }
 
 // Wait implements turn.Streaming. It always fails.
-func (*readOnlyStream) Wait(func() bool) error {
+func (unorderedStream) Wait(func() bool) error {
 	return status.Error(codes.FailedPrecondition, "understudy: Wait is not available in a read-only handler")
 }
 
 // Go runs f in a goroutine of its own.
-func (*readOnlyStream) Go(f func()) (wait func()) {
+func (unorderedStream) Go(f func()) (wait func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

@@ -32,6 +32,7 @@ type carrier interface {
 
 // call is the state of one attempt of a unary call as it passes through the interceptor chain.
 type call struct {
+	config  *Config
 	carrier carrier
 	request []byte                      // as received
 	header  wire.Header                 // the request's
@@ -78,7 +79,7 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if err := s.config.checkCaller(ctx, caller); err != nil {
 		return nil, err
 	}
-	c.invocation.Caller, c.invocation.Message = caller, message
+	c.config, c.invocation.Caller, c.invocation.Message = &s.config, caller, message
 	return c.invocation.Method.Invoke(ctx, message, runChain)
 }
 
@@ -93,12 +94,15 @@ func runChain(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler 
 func (s *Server) interceptUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (any, error) {
-	if s.app.Method(info.FullMethod) == nil {
+	if s.app.Method(info.FullMethod) == nil && !s.config.forwarded {
 		s.unreplicatedCalls.Add(1)
 		defer s.unreplicatedCalls.Add(-1)
 		return next(ctx, req)
 	}
 	c := callFrom(ctx)
+	if c == nil && s.isStock(ctx) {
+		return next(ctx, req)
+	}
 	if c == nil {
 		return nil, status.Error(codes.Internal, "understudy: the service was not registered through Replica.Registrar")
 	}
@@ -129,6 +133,8 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 		return result{}, member.ErrNotPrimary
 	case len(payload) > wire.MaxMessage: // too large to send between replicas
 		return result{}, errRequestTooLarge(len(payload))
+	case !c.isReadOnly() && method == readIndexMethod:
+		return result{}, errHeader(errors.New("a read index cannot be ordered"))
 	case c.isReadOnly() && !method.ReadOnly:
 		return result{}, errHeader(errors.New("request has no seqNum, but its method is not read-only"))
 	}
@@ -184,6 +190,11 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 		return nil, errMissingInterceptor("Unary")
 	case req != c.invocation.Req:
 		return nil, errRequestReplaced(c.invocation.Method.Name)
+	}
+	if err := c.config.authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
+		return nil, err
+	}
+	switch {
 	case c.isReadOnly():
 		return c.read(ctx)
 	case c.invocation.Method.ReadOnly:
@@ -227,7 +238,11 @@ func (c *call) executeRead(ctx context.Context) (*result, error) {
 
 // read serves a request that is not ordered.
 func (c *call) read(ctx context.Context) (any, error) {
-	res, err := c.executeRead(ctx)
+	execute := c.executeRead
+	if c.config.forwarded {
+		execute = c.executeForwardedRead
+	}
+	res, err := execute(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -27,10 +27,8 @@ var errNoView = status.Error(codes.Unavailable, "understudy: replica is not runn
 // View implements pb.ConnectionServer.
 func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewResponse]) error {
 	ctx := stream.Context()
-	if f := s.config.Authenticate; f != nil {
-		if err := s.app.RunIsolated(ctx, "WithSessionAuth", func() error { return f(ctx) }); err != nil {
-			return errAuthenticate(ctx, err)
-		}
+	if err := s.authenticate(ctx); err != nil {
+		return err
 	}
 	req, err := stream.Recv()
 	m := s.member.Load()

@@ -1,0 +1,32 @@
+package client
+
+import (
+	"context"
+
+	"github.com/understudy-rpc/understudy/election"
+)
+
+// ForwardingStore is the election store of a replica that forwards the calls of stock clients.
+// Passing one to transport.WithElection selects forwarding sessions, which have no public option.
+type ForwardingStore struct{ election.Election }
+
+type (
+	forwardingKey struct{}
+	prefixKey     struct{}
+)
+
+// WithForwarding returns a context for New that makes the Client open forwarding sessions.
+func WithForwarding(ctx context.Context) context.Context {
+	return context.WithValue(ctx, forwardingKey{}, true)
+}
+
+// WithPrefix returns a context for a forwarded call whose request is to begin with prefix.
+func WithPrefix(ctx context.Context, prefix []byte) context.Context {
+	return context.WithValue(ctx, prefixKey{}, prefix)
+}
+
+// forwardedPrefix is the Prefix of forwarding sessions.
+func forwardedPrefix(ctx context.Context, _ []string) []byte {
+	prefix, _ := ctx.Value(prefixKey{}).([]byte)
+	return prefix[:len(prefix):len(prefix)]
+}

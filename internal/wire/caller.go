@@ -1,0 +1,20 @@
+package wire
+
+// Metadata keys that the library embeds in requests, so that every replica receives them.
+const (
+	// IdempotencyKey is the key that a caller gives to all attempts of one operation.
+	IdempotencyKey = "idempotency-key"
+	// PrincipalKey is the caller's identity. The replica that runs the interceptors verifies it.
+	PrincipalKey = "understudy-principal-bin"
+	// FingerprintKey is the fingerprint of a forwarded request's canonical encoding. It is absent
+	// if the request has that encoding.
+	FingerprintKey = "understudy-fingerprint-bin"
+)
+
+// CallIDKey is the metadata key in which a handler's call to an ordinary gRPC server carries
+// understudy.IdempotencyKey.
+const CallIDKey = "understudy-call-id"
+
+// ReadIndexMethod is a read-only method that only forwarding sessions can call. Its response is an
+// Acknowledgement of a stable entry that was ordered after the call began.
+const ReadIndexMethod = "/understudy.v1.Forwarding/ReadIndex"

@@ -1,0 +1,128 @@
+package executor
+
+import (
+	"cmp"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+)
+
+var (
+	errKeyReused = status.Error(codes.InvalidArgument,
+		"understudy: the idempotency key was already used for another request")
+	errReplyNotKept = status.Error(codes.FailedPrecondition,
+		"understudy: the call with this idempotency key was executed; its reply was too large to keep")
+	errStreamRepeated = status.Error(codes.Aborted,
+		"understudy: a stream with this idempotency key was already opened")
+)
+
+// executionLog implements idempotency.Log.
+type executionLog struct{ *Machine }
+
+func (l executionLog) AwaitExecuted(k orderstate.OrderNum) {
+	_ = l.steps.awaitSteps(k) // fails only if the incarnation has ended
+}
+
+// bindIdempotencyKey records the idempotency key of the turn's request, if it has one, and adds it
+// to the turn's locks. A turn without keys already excludes all others.
+func (t *Turn) bindIdempotencyKey() {
+	if t.scope == scopeNone {
+		return
+	}
+	caller, request, _ := wire.SplitMetadata(t.body.Payload) // the primary rejects malformed requests
+	t.idempotent = idempotency.NewCall(t.method.Name, caller, request)
+	if t.idempotent == nil || t.keys == nil {
+		return
+	}
+	if key := t.idempotent.LockKey(); !slices.Contains(t.keys, key) {
+		t.lock.Keys = append(slices.Clip(t.keys), key)
+	}
+}
+
+// runOnce runs a unary handler, unless an earlier call had the same idempotency key.
+func (t *Turn) runOnce(caller metadata.MD, call handlerCall) {
+	if t.idempotent != nil {
+		if row := t.m.idempotent.Get(t.idempotent, t.entry); row != nil {
+			t.fail(t.replayReply(row))
+			return
+		}
+		defer t.storeReply() // also after runtime.Goexit
+	}
+	t.runUnary(caller, call)
+}
+
+// storeReply records the turn's reply under its idempotency key.
+func (t *Turn) storeReply() {
+	if !t.step.running { // the turn was interrupted, so this is not its reply in the log
+		return
+	}
+	if t.reply.st != nil { // an automatic retry would receive the same error
+		t.reply.setTrailer("grpc-retry-pushback-ms", "-1")
+	}
+	stored := *t.reply
+	if stored.OrderNum = 0; stored.canonical != nil {
+		stored.Payload = stored.canonical // the same bytes on every replica
+	}
+	p, _ := replyToProto(orderstate.MessageID{}, &stored) // validated by sanitize
+	encoded, _ := Marshal(p)
+	t.m.idempotent.Put(t.idempotent, orderstate.OrderInfo{OrderNum: t.step.orderNum, Time: t.entry.Time}, encoded)
+}
+
+// replayReply makes a stored reply the turn's. It keeps the turn's own place in the log, so it is
+// released no earlier than the original.
+func (t *Turn) replayReply(row *idempotency.Row) error {
+	switch {
+	case !row.Matches(t.idempotent):
+		return errKeyReused
+	case row.Dropped:
+		return errReplyNotKept
+	}
+	var p pb.LoggedReply
+	decodeErr := Unmarshal(row.Reply, &p)
+	stored, err := replyFromProto(&p)
+	if err := cmp.Or(decodeErr, err); err != nil {
+		return err
+	}
+	*t.reply = *stored
+	t.reply.setTrailer("idempotent-replayed", "true")
+	if t.live != nil {
+		t.value, _ = t.reply.Decode(t.method) // only for the server's interceptors
+	}
+	return nil
+}
+
+// openOnce ends a stream that the turn has opened, before its handler runs, if an earlier call had
+// the same idempotency key.
+func (t *Turn) openOnce(st *Stream) {
+	switch row := t.m.idempotent.Get(t.idempotent, t.entry); {
+	case row == nil:
+		t.m.idempotent.Put(t.idempotent, t.entry, nil)
+		return
+	case row.Matches(t.idempotent):
+		st.abort(errStreamRepeated)
+	default:
+		st.abort(errKeyReused)
+	}
+	st.abandon()
+}
+
+func (r *Reply) setTrailer(key, value string) {
+	r.Trailer = r.Trailer.Copy() // the handler's goroutines may read it
+	r.Trailer.Set(key, value)
+}
+
+// Decode returns the response or the error in a reply of method m.
+func (r *Reply) Decode(m *Method) (any, error) {
+	if err := r.Err(); err != nil {
+		return nil, err
+	}
+	response := m.NewReply()
+	return response, Unmarshal(r.Payload, response)
+}

@@ -1,0 +1,116 @@
+package forward
+
+import (
+	"context"
+	"maps"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+)
+
+// refusalPeriod is how long an isolated replica refuses a host after disconnecting a stock client
+// there. It is short because the host may also run library clients and probes.
+const refusalPeriod = 2 * time.Second
+
+var errIsolated = status.Error(codes.Unavailable,
+	"understudy: this replica cannot reach a primary; retry at another replica")
+
+// Conns disconnects stock clients from a replica that cannot reach the primary. gRPC's default
+// policy, pick_first, ignores health checks, and tries another address only if it cannot connect.
+// The zero value is ready to use. It is safe for concurrent use.
+type Conns struct {
+	accepted sync.Map // remote address to *acceptedConn
+	isolated atomic.Bool
+
+	mu      sync.Mutex
+	refused map[string]time.Time // until when, by host
+}
+
+type acceptedConn struct {
+	net.Conn
+	stock atomic.Bool // it has carried a stock client's call
+}
+
+// Listener returns lis with its connections tracked by c.
+func (c *Conns) Listener(lis net.Listener) net.Listener { return listener{lis, c} }
+
+type listener struct {
+	net.Listener
+	conns *Conns
+}
+
+// Accept implements net.Listener. It does not wrap the connection, because gRPC sets socket options
+// only on a *net.TCPConn.
+func (l listener) Accept() (net.Conn, error) {
+	for {
+		conn, err := l.Listener.Accept()
+		if err != nil {
+			return nil, err
+		}
+		if !l.conns.isRefused(conn) {
+			l.conns.accepted.Store(conn.RemoteAddr().String(), &acceptedConn{Conn: conn})
+			return conn, nil
+		}
+		_ = conn.Close()
+	}
+}
+
+// Admit records that an RPC is from a stock client, and rejects it if the replica is isolated.
+func (c *Conns) Admit(rpc context.Context) error {
+	isolated := c.isolated.Load()
+	if p, ok := peer.FromContext(rpc); ok && p.Addr != nil {
+		if v, ok := c.accepted.Load(p.Addr.String()); ok { // absent if it came from another listener
+			conn := v.(*acceptedConn)
+			if conn.stock.Store(true); isolated {
+				c.disconnect(conn)
+			}
+		}
+	}
+	if isolated {
+		return errIsolated
+	}
+	return nil
+}
+
+// update sets whether the replica is isolated, and forgets closed connections.
+func (c *Conns) update(isolated bool) {
+	c.isolated.Store(isolated)
+	for addr, v := range c.accepted.Range {
+		switch conn := v.(*acceptedConn); {
+		case conn.SetWriteDeadline(time.Time{}) != nil: // closed
+			c.accepted.CompareAndDelete(addr, v)
+		case isolated && conn.stock.Load():
+			c.disconnect(conn)
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.DeleteFunc(c.refused, func(_ string, until time.Time) bool { return time.Now().After(until) })
+}
+
+func (c *Conns) disconnect(conn *acceptedConn) {
+	c.mu.Lock()
+	if c.refused == nil {
+		c.refused = map[string]time.Time{}
+	}
+	c.refused[hostOf(conn)] = time.Now().Add(refusalPeriod)
+	c.mu.Unlock()
+	c.accepted.CompareAndDelete(conn.RemoteAddr().String(), conn)
+	_ = conn.Close()
+}
+
+func (c *Conns) isRefused(conn net.Conn) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.isolated.Load() && time.Now().Before(c.refused[hostOf(conn)])
+}
+
+func hostOf(conn net.Conn) string {
+	host, _, _ := net.SplitHostPort(conn.RemoteAddr().String())
+	return host
+}

@@ -1,0 +1,119 @@
+package forward
+
+import (
+	"context"
+	"math"
+	"net"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+// Config specifies how a replica reaches its group.
+type Config struct {
+	Group string
+	Store election.Election
+	View  func() election.State // the replica's latest view; zero if it has none
+	Clock clock.Clock
+	Creds credentials.TransportCredentials                // nil for plaintext
+	Dial  func(context.Context, string) (net.Conn, error) // nil for TCP
+}
+
+func (c Config) dial() (*grpc.ClientConn, error) {
+	creds := c.Creds
+	if creds == nil {
+		creds = insecure.NewCredentials()
+	}
+	opts := transport.DialOptions(transport.WithElection(client.ForwardingStore{Election: peerStore{c.Store, c.View}}),
+		transport.WithLevel(understudy.Stable), transport.WithMultiplexing(), transport.WithClock(c.Clock))
+	return grpc.NewClient("replicated:///"+c.Group, append(opts,
+		grpc.WithTransportCredentials(peerCreds{creds}), grpc.WithContextDialer(c.dialPeer),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))...)
+}
+
+// peerConn is a connection and the address that was dialed for it.
+type peerConn struct {
+	net.Conn
+	addr string
+}
+
+func (c Config) dialPeer(ctx context.Context, addr string) (conn net.Conn, err error) {
+	if c.Dial != nil {
+		conn, err = c.Dial(ctx, addr)
+	} else {
+		conn, err = new(net.Dialer).DialContext(ctx, "tcp", addr)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return peerConn{conn, addr}, nil
+}
+
+// peerCreds verifies a peer's certificate against its address, as on other connections between
+// replicas. A client would use the group's name.
+type peerCreds struct {
+	credentials.TransportCredentials
+}
+
+// ClientHandshake implements credentials.TransportCredentials.
+func (c peerCreds) ClientHandshake(
+	ctx context.Context, authority string, conn net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	//lint:ignore SA1019 gRPC still takes the authority from this field.
+	if p, ok := conn.(peerConn); ok && c.Info().ServerName == "" {
+		authority = p.addr
+	}
+	return c.TransportCredentials.ClientHandshake(ctx, authority, conn)
+}
+
+// Clone implements credentials.TransportCredentials.
+func (c peerCreds) Clone() credentials.TransportCredentials {
+	return peerCreds{c.TransportCredentials.Clone()}
+}
+
+// peerStore lists the replicas under their peer addresses.
+type peerStore struct {
+	election.Election
+	view func() election.State
+}
+
+// Read implements election.Election.
+func (s peerStore) Read(ctx context.Context) (election.State, error) {
+	view, err := s.Election.Read(ctx)
+	return withPeerAddrs(view), err
+}
+
+// Watch implements election.Election. It begins with the replica's own view, so that a session can
+// be opened while etcd is down.
+func (s peerStore) Watch(ctx context.Context) <-chan election.State {
+	views := make(chan election.State, 1)
+	if view := s.view(); view.Revision != 0 {
+		views <- withPeerAddrs(view)
+	}
+	go func() {
+		defer close(views)
+		for view := range s.Election.Watch(ctx) {
+			select {
+			case views <- withPeerAddrs(view):
+			case <-ctx.Done():
+			}
+		}
+	}()
+	return views
+}
+
+func withPeerAddrs(view election.State) election.State {
+	view.Replicas = slices.Clone(view.Replicas)
+	for i, r := range view.Replicas {
+		view.Replicas[i].Addr = r.PeerAddr
+	}
+	return view
+}

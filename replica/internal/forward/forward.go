@@ -1,0 +1,174 @@
+// Package forward passes the calls of stock gRPC clients from the replica that received them, the
+// entry replica, to the primary. It is an ordinary client of the group, so its calls survive a
+// failover. It connects to the peer listeners, where the user's interceptors do not run again.
+package forward
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// ErrStopping fails the calls that a replica no longer serves because it is shutting down.
+var ErrStopping = status.Error(codes.Unavailable, "understudy: this replica is stopping; retry at another replica")
+
+// A Forwarder forwards the calls of one replica. It is safe for concurrent use.
+type Forwarder struct {
+	Conns Conns
+
+	pool     *pool
+	draining context.Context
+	drain    context.CancelFunc
+}
+
+// New returns a Forwarder, which connects when it is first used.
+func New(c Config) *Forwarder {
+	f := &Forwarder{pool: newPool(c.dial)}
+	f.draining, f.drain = context.WithCancel(context.Background())
+	return f
+}
+
+// Request describes a call to forward.
+type Request struct {
+	Method    string
+	Principal string
+	Caller    metadata.MD // embedded in the request, for the handler
+	Metadata  metadata.MD // of the forwarded RPC, for a read-only handler
+	Retryable bool        // the call is read-only or has an idempotency key
+}
+
+// A Call is a stock client's call that has been admitted. Its owner must call End.
+type Call struct {
+	Request
+	f      *Forwarder
+	conn   *conn
+	prefix []byte // the encoding of Caller
+}
+
+// Begin admits a call, unless the replica or the principal has too many in progress.
+func (f *Forwarder) Begin(r Request) (c *Call, err error) {
+	c = &Call{Request: r, f: f}
+	if len(r.Caller) > 0 {
+		if c.prefix, err = wire.MetadataPrefix(r.Caller); err != nil {
+			return nil, err
+		}
+	}
+	if c.conn, err = f.pool.acquire(r.Principal); err != nil {
+		return nil, err
+	}
+	return c, nil
+}
+
+// End releases the call's share of the limits.
+func (c *Call) End() { c.f.pool.release(c.conn, c.Principal) }
+
+// Invoke forwards a unary call and returns the status for the stock client.
+func (c *Call) Invoke(ctx context.Context, request, reply any, opts ...grpc.CallOption) error {
+	ctx = c.outgoing(ctx, c.Metadata)
+	return c.Status(ctx, c.conn.Invoke(ctx, c.Method, request, reply, opts...))
+}
+
+// NewStream forwards a streaming call. Errors of the stream must be passed to Status.
+func (c *Call) NewStream(ctx context.Context, desc *grpc.StreamDesc) (grpc.ClientStream, error) {
+	stream, err := c.conn.NewStream(c.outgoing(ctx, c.Metadata), desc, c.Method)
+	return stream, c.Status(ctx, err)
+}
+
+// outgoing returns the context for the forwarded call. It drops any outgoing metadata that an
+// interceptor has added.
+func (c *Call) outgoing(ctx context.Context, md metadata.MD) context.Context {
+	return client.WithPrefix(metadata.NewOutgoingContext(ctx, md), c.prefix)
+}
+
+// ReadIndex returns a stable entry that follows every write that was acknowledged before the call.
+func (c *Call) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
+	index := new(pb.Acknowledgement)
+	return index, c.Status(ctx, c.conn.Invoke(c.outgoing(ctx, nil), wire.ReadIndexMethod, nil, index))
+}
+
+// Status converts the error of a forwarded call for the stock client. Retry policies act on
+// Unavailable, so an unknown outcome has that code only if a retry is harmless.
+func (c *Call) Status(ctx context.Context, err error) error {
+	if err == nil {
+		return nil
+	}
+	code := codes.Unknown
+	if c.Retryable {
+		code = codes.Unavailable
+	}
+	var failure *client.Error
+	switch {
+	case ctx.Err() != nil:
+		return status.FromContextError(ctx.Err()).Err()
+	case errors.Is(err, client.ErrClosed):
+	case !errors.As(err, &failure):
+		return err // from the handler or the primary
+	case errors.Is(err, client.ErrPoison):
+		code = codes.Unknown
+	case failure.Kind == client.TooLarge, failure.Kind == client.TooManyStreams:
+		code = codes.ResourceExhausted
+	case failure.Kind == client.Replaced:
+		c.f.pool.retire(c.conn)
+		code = codes.Unavailable
+	case failure.Kind == client.Down, failure.Kind == client.Rejected, failure.Kind == client.Canceled && !failure.Sent:
+		code = codes.Unavailable
+	}
+	return status.Errorf(code, "understudy: forwarding to the primary failed: %v", err)
+}
+
+// Draining returns a context that ends when streaming calls must fail with ErrStopping.
+func (f *Forwarder) Draining() context.Context { return f.draining }
+
+// Drain ends the streaming calls, and waits until no call is in progress or ctx ends. It still
+// admits unary calls, because clients may have sent some before they received GOAWAY.
+func (f *Forwarder) Drain(ctx context.Context) {
+	const pollInterval = 10 * time.Millisecond
+	f.drain()
+	for ctx.Err() == nil && f.pool.isBusy() {
+		time.Sleep(pollInterval)
+	}
+}
+
+// Close ends the sessions and fails all calls. It is idempotent.
+func (f *Forwarder) Close() {
+	f.drain()
+	f.pool.close()
+}
+
+// maxFailedProbes is how many probes a replica holds calls for. Together they outlast a failover.
+const maxFailedProbes = 5
+
+// Monitor disconnects stock clients while the replica is neither ready nor able to forward calls.
+// interval returns the time for one probe. Monitor returns when the Forwarder drains.
+func (f *Forwarder) Monitor(isReady func() bool, interval func() time.Duration) {
+	for failures := 0; f.draining.Err() == nil; {
+		ctx, cancel := context.WithTimeout(f.draining, interval())
+		if failures++; isReady() || failures > 1 && f.probe(ctx) == nil { // most joins need no probe
+			failures = 0
+		}
+		if f.draining.Err() == nil {
+			f.Conns.update(failures >= maxFailedProbes)
+		}
+		<-ctx.Done()
+		cancel()
+	}
+}
+
+func (f *Forwarder) probe(ctx context.Context) error {
+	c, err := f.Begin(Request{})
+	if err != nil {
+		return err
+	}
+	defer c.End()
+	_, err = c.ReadIndex(ctx)
+	return err
+}

@@ -1,0 +1,51 @@
+package forward
+
+import (
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/client"
+)
+
+func TestPoolLimits(t *testing.T) {
+	p := newPool(func() (*grpc.ClientConn, error) { return nil, nil })
+	fill := func(principal string) (n int) {
+		for ; ; n++ {
+			if _, err := p.acquire(principal); status.Code(err) == codes.ResourceExhausted {
+				return n
+			}
+		}
+	}
+	if got, want := [...]int{fill("ada"), fill("bob"), fill("")}, [...]int{1000, 1000, 6000}; got != want {
+		t.Errorf("admitted %v calls, want %v", got, want)
+	}
+	p.release(p.conns[0], "ada")
+	if n := fill("ada"); n != 1 || len(p.conns) != 16 {
+		t.Errorf("admitted %d more calls on %d sessions, want 1 on 16", n, len(p.conns))
+	}
+}
+
+func TestUnknownOutcomeIsRetryableOnlyWithAKey(t *testing.T) {
+	for _, tt := range []struct {
+		err                 error
+		withoutKey, withKey codes.Code
+	}{
+		{client.ErrClosed, codes.Unknown, codes.Unavailable},
+		{&client.Error{Kind: client.Unknown}, codes.Unknown, codes.Unavailable},
+		{&client.Error{Kind: client.DataLoss}, codes.Unknown, codes.Unavailable},
+		{&client.Error{Kind: client.Canceled, Sent: true}, codes.Unknown, codes.Unavailable},
+		{&client.Error{Kind: client.Unknown, Cause: client.ErrPoison}, codes.Unknown, codes.Unknown},
+		{&client.Error{Kind: client.Down}, codes.Unavailable, codes.Unavailable},
+		{status.Error(codes.DataLoss, "from the handler"), codes.DataLoss, codes.DataLoss},
+	} {
+		for hasKey, want := range map[bool]codes.Code{false: tt.withoutKey, true: tt.withKey} {
+			c := &Call{Request: Request{Retryable: hasKey}}
+			if got := status.Code(c.Status(t.Context(), tt.err)); got != want {
+				t.Errorf("%#v, key %v: got %v, want %v", tt.err, hasKey, got, want)
+			}
+		}
+	}
+}

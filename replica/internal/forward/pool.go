@@ -1,0 +1,103 @@
+package forward
+
+import (
+	"slices"
+	"sync"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// Limits on calls in progress, unary and streaming together.
+const (
+	maxSessionCalls   = 500 // below a session's limits on unary calls and on streams
+	maxCalls          = 8000
+	maxPrincipalCalls = 1000 // does not apply to the anonymous principal
+)
+
+// conn is a connection to the group, with a session of its own.
+type conn struct {
+	*grpc.ClientConn
+	calls int // guarded by pool.mu
+}
+
+// pool spreads calls over as few sessions as their limits allow, which keeps batches large.
+type pool struct {
+	dial    func() (*grpc.ClientConn, error) // does not block
+	closing sync.WaitGroup
+
+	mu          sync.Mutex // guards the fields below
+	conns       []*conn
+	calls       int
+	byPrincipal map[string]int
+	closed      bool
+}
+
+func newPool(dial func() (*grpc.ClientConn, error)) *pool {
+	return &pool{dial: dial, byPrincipal: map[string]int{}}
+}
+
+// acquire charges a call to principal and returns the connection for it.
+func (p *pool) acquire(principal string) (*conn, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch own := p.byPrincipal[principal]; {
+	case p.closed:
+		return nil, ErrStopping
+	case p.calls >= maxCalls || principal != "" && own >= maxPrincipalCalls:
+		return nil, status.Errorf(codes.ResourceExhausted,
+			"understudy: too many calls of stock clients: the principal has %d and the replica %d; "+
+				"the limits are %d and %d", own, p.calls, maxPrincipalCalls, maxCalls)
+	}
+	i := slices.IndexFunc(p.conns, func(c *conn) bool { return c.calls < maxSessionCalls })
+	if i < 0 {
+		cc, err := p.dial()
+		if err != nil {
+			return nil, err
+		}
+		i, p.conns = len(p.conns), append(p.conns, &conn{ClientConn: cc})
+	}
+	p.calls++
+	p.byPrincipal[principal]++
+	p.conns[i].calls++
+	return p.conns[i], nil
+}
+
+// release undoes acquire.
+func (p *pool) release(c *conn, principal string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	c.calls--
+	p.calls--
+	if p.byPrincipal[principal]--; p.byPrincipal[principal] == 0 {
+		delete(p.byPrincipal, principal)
+	}
+}
+
+func (p *pool) isBusy() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.calls > 0
+}
+
+// retire closes a connection that has failed permanently. The next call opens another.
+func (p *pool) retire(c *conn) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if i := slices.Index(p.conns, c); i >= 0 {
+		p.conns = slices.Delete(p.conns, i, i+1)
+		p.closing.Go(func() { _ = c.Close() })
+	}
+}
+
+func (p *pool) close() {
+	p.mu.Lock()
+	p.closed = true
+	conns := slices.Clone(p.conns)
+	p.mu.Unlock()
+	for _, c := range conns {
+		p.retire(c)
+	}
+	p.closing.Wait()
+}

@@ -1,0 +1,74 @@
+package idempotency
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/hex"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+)
+
+// Hash is a truncated SHA-256 sum.
+type Hash [16]byte
+
+const (
+	maxKey    = 255 // bytes
+	anonymous = 0   // Call.principal of the empty principal
+)
+
+// A Call identifies a request that has an idempotency key.
+type Call struct {
+	id        Hash   // of the principal and the key
+	principal uint64 // a hash, for quotas
+	// raw and canonical are fingerprints of two encodings of the request. The raw one can differ
+	// between retries, and the canonical one between releases of the protobuf library.
+	raw, canonical Hash
+}
+
+// CheckKey validates the values of a request's idempotency-key metadata, if it has any.
+func CheckKey(values []string) error {
+	if len(values) > 1 || len(values) == 1 && (values[0] == "" || len(values[0]) > maxKey) {
+		return status.Errorf(codes.InvalidArgument,
+			"understudy: metadata idempotency-key must have one value of 1 to %d bytes", maxKey)
+	}
+	return nil
+}
+
+// NewCall returns the Call for a request and its embedded metadata, or nil if it has no key.
+func NewCall(method string, caller metadata.MD, request []byte) *Call {
+	key := caller[wire.IdempotencyKey]
+	if len(key) == 0 {
+		return nil
+	}
+	c, principal := &Call{raw: Fingerprint(method, request)}, ""
+	if p := caller[wire.PrincipalKey]; len(p) > 0 {
+		sum := hash(p[0], nil)
+		principal, c.principal = p[0], binary.LittleEndian.Uint64(sum[:])|1
+	}
+	c.id, c.canonical = hash(principal, []byte(key[0])), c.raw
+	if f := caller[wire.FingerprintKey]; len(f) > 0 {
+		copy(c.canonical[:], f[0])
+	}
+	return c
+}
+
+// Fingerprint identifies a method and one encoding of its request.
+func Fingerprint(method string, request []byte) Hash { return hash(method, request) }
+
+func hash(scope string, data []byte) Hash {
+	var buf [128]byte
+	h := sha256.New()
+	h.Write(append(binary.AppendUvarint(buf[:0], uint64(len(scope))), scope...))
+	h.Write(data)
+	return Hash(h.Sum(buf[:0]))
+}
+
+// Matches reports whether c and other have the same method and request.
+func (c *Call) Matches(other *Call) bool { return c.raw == other.raw || c.canonical == other.canonical }
+
+// LockKey returns the name of the lock that serializes the calls with c's key.
+func (c *Call) LockKey() string { return "idempotency-key:" + hex.EncodeToString(c.id[:]) }

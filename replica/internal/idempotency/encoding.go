@@ -1,0 +1,33 @@
+package idempotency
+
+import (
+	"errors"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// ToProto encodes rows for a checkpoint. The result shares their memory.
+func ToProto(rows []*Row) []*pb.IdempotentCall {
+	all := make([]*pb.IdempotentCall, len(rows))
+	for i, r := range rows {
+		all[i] = &pb.IdempotentCall{Id: r.id[:], Principal: r.principal, Raw: r.raw[:], Canonical: r.canonical[:],
+			OrderNum: uint64(r.orderNum), Time: r.time, Reply: r.Reply, Dropped: r.Dropped}
+	}
+	return all
+}
+
+// FromProto is the inverse of ToProto.
+func FromProto(all []*pb.IdempotentCall) ([]*Row, error) {
+	rows := make([]*Row, len(all))
+	for i, p := range all {
+		if n := len(Hash{}); len(p.GetId()) != n || len(p.GetRaw()) != n || len(p.GetCanonical()) != n {
+			return nil, errors.New("replica: checkpoint: malformed idempotency key")
+		}
+		rows[i] = &Row{
+			Call:  Call{id: Hash(p.Id), principal: p.Principal, raw: Hash(p.Raw), canonical: Hash(p.Canonical)},
+			Reply: p.Reply, Dropped: p.Dropped, orderNum: orderstate.OrderNum(p.OrderNum), time: p.Time,
+		}
+	}
+	return rows, nil
+}

@@ -1,0 +1,192 @@
+// Package idempotency stores the replies of calls that carry an idempotency key.
+//
+// The table is replicated state, so a lookup must have the same result on every replica, although
+// concurrent turns finish in a different order on each. Three rules ensure that:
+//
+//   - Calls with the same key never overlap. The executor locks [Call.LockKey].
+//   - A row is visible at once, but takes part in eviction only in log order. A lookup of a row
+//     that is old enough to be evicted first waits for all earlier entries.
+//   - Only the primary checks the quota, before it orders a call.
+package idempotency
+
+import (
+	"cmp"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// These limits are part of the protocol: replicas with different values would diverge.
+const (
+	minRetention = 2 * time.Minute
+	maxRetention = 24 * time.Hour
+	maxBytes     = 64 << 20
+	maxReply     = 64 << 10
+	rowOverhead  = 160 // bytes charged for a row in addition to its reply
+)
+
+// A Row records an executed call. It is immutable.
+type Row struct {
+	Call
+	Reply   []byte // encoded by the executor
+	Dropped bool   // the reply was too large to keep
+
+	orderNum orderstate.OrderNum // the entry that completed the call
+	time     int64               // of the request, in Unix microseconds
+}
+
+func (r *Row) size() int { return rowOverhead + len(r.Reply) }
+
+func (r *Row) isOlder(age time.Duration, now int64) bool { return now-r.time > age.Microseconds() }
+
+// Log reports the progress of execution. All entries up to Executed have stored their rows.
+type Log interface {
+	Executed() orderstate.OrderNum
+	// AwaitExecuted blocks until Executed reaches k or the replica stops executing.
+	AwaitExecuted(k orderstate.OrderNum)
+}
+
+// Table maps idempotency keys to rows. It is safe for concurrent use.
+type Table struct {
+	log   Log
+	limit int // bytes
+
+	mu      sync.Mutex // guards the fields below
+	byID    map[Hash]*Row
+	rows    []*Row // in log order
+	settled int    // rows[:settled] take part in eviction; no row can be inserted among them
+	bytes   int    // size of rows[:settled]
+
+	// The quota covers rows[aged:], which are too young to be evicted. It is not replicated.
+	aged       int
+	youngBytes int
+	young      map[uint64]int // bytes by principal
+}
+
+// NewTable returns an empty table.
+func NewTable(log Log) *Table {
+	return &Table{log: log, limit: maxBytes, byID: map[Hash]*Row{}, young: map[uint64]int{}}
+}
+
+// Admit returns ResourceExhausted if c has a new key and the table is full of rows that must be
+// kept. A principal may use as much as remains free, and the anonymous principal everything. now is
+// the primary's time in Unix microseconds. The calls in progress may exceed the limit.
+func (t *Table) Admit(c *Call, now int64) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.settle()
+	for t.aged < t.settled && t.rows[t.aged].isOlder(minRetention, now) {
+		t.age()
+	}
+	own, free := t.young[c.principal], t.limit-t.youngBytes
+	if t.byID[c.id] != nil || free > 0 && (c.principal == anonymous || own < free) {
+		return nil
+	}
+	return status.Errorf(codes.ResourceExhausted,
+		"understudy: idempotency key quota exceeded: in the last %v the principal stored %d bytes and the group %d "+
+			"of %d; retry later", minRetention, own, t.youngBytes, t.limit)
+}
+
+// Get returns the row with c's key as of entry o, or nil.
+func (t *Table) Get(c *Call, o orderstate.OrderInfo) *Row {
+	r := t.find(c)
+	switch {
+	case r == nil || r.isOlder(maxRetention, o.Time):
+		return nil
+	case r.isOlder(minRetention, o.Time): // an earlier entry that is still running may evict it
+		t.log.AwaitExecuted(o.OrderNum - 1)
+		return t.find(c)
+	}
+	return r
+}
+
+func (t *Table) find(c *Call) *Row {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.settle()
+	return t.byID[c.id]
+}
+
+// Put stores the reply of c. o has the time of the request and the number of the entry that
+// completed it, which must not count as executed yet.
+func (t *Table) Put(c *Call, o orderstate.OrderInfo, reply []byte) {
+	r := &Row{Call: *c, Reply: reply, orderNum: o.OrderNum, time: o.Time}
+	if len(reply) > maxReply {
+		r.Reply, r.Dropped = nil, true
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	i, _ := slices.BinarySearchFunc(t.rows[t.settled:], r, func(a, b *Row) int {
+		return cmp.Compare(a.orderNum, b.orderNum)
+	})
+	t.insert(t.settled+i, r)
+}
+
+func (t *Table) insert(i int, r *Row) {
+	t.rows = slices.Insert(t.rows, i, r)
+	t.byID[r.id] = r
+	t.youngBytes += r.size()
+	t.young[r.principal] += r.size()
+}
+
+// settle performs the evictions that the rows of executed entries cause. The result depends only
+// on those rows, and not on when it is called.
+func (t *Table) settle() {
+	executed := t.log.Executed()
+	for t.settled < len(t.rows) && t.rows[t.settled].orderNum <= executed {
+		now := t.rows[t.settled].time
+		t.bytes += t.rows[t.settled].size()
+		t.settled++
+		for t.rows[0].isOlder(maxRetention, now) || t.bytes > t.limit && t.rows[0].isOlder(minRetention, now) {
+			t.evictOldest()
+		}
+	}
+}
+
+func (t *Table) evictOldest() {
+	if t.aged == 0 {
+		t.age()
+	}
+	r := t.rows[0]
+	if t.byID[r.id] == r { // otherwise the key expired and was used again
+		delete(t.byID, r.id)
+	}
+	t.rows[0], t.rows = nil, t.rows[1:]
+	t.settled, t.aged, t.bytes = t.settled-1, t.aged-1, t.bytes-r.size()
+}
+
+// age removes the oldest row from the quota.
+func (t *Table) age() {
+	r := t.rows[t.aged]
+	t.aged++
+	t.youngBytes -= r.size()
+	if t.young[r.principal] -= r.size(); t.young[r.principal] == 0 {
+		delete(t.young, r.principal)
+	}
+}
+
+// Rows returns the contents of the table, oldest first. No turn may be running.
+func (t *Table) Rows() []*Row {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.settle()
+	return slices.Clone(t.rows)
+}
+
+// Restore replaces the contents of the table with the result of Rows.
+func (t *Table) Restore(rows []*Row) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	clear(t.byID)
+	clear(t.young)
+	t.rows, t.aged, t.youngBytes = nil, 0, 0
+	for i, r := range rows {
+		t.insert(i, r)
+	}
+	t.settled, t.bytes = len(rows), t.youngBytes
+}

@@ -1,0 +1,138 @@
+package idempotency
+
+import (
+	"math/rand/v2"
+	"reflect"
+	"strconv"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// replica executes calls whose steps end in random order.
+type replica struct {
+	*Table
+	last    orderstate.OrderNum
+	running map[*Call]orderstate.OrderInfo
+}
+
+func newReplica(rows int) *replica {
+	r := &replica{running: map[*Call]orderstate.OrderInfo{}}
+	r.Table = NewTable(r)
+	r.limit = rows * rowOverhead
+	return r
+}
+
+func (r *replica) Executed() orderstate.OrderNum {
+	k := r.last
+	for _, o := range r.running {
+		k = min(k, o.OrderNum-1)
+	}
+	return k
+}
+
+func (r *replica) AwaitExecuted(orderstate.OrderNum) { r.finish(func(*Call) bool { return true }) }
+
+func (r *replica) finish(match func(*Call) bool) {
+	for c, o := range r.running {
+		if match(c) {
+			r.Put(c, o, nil)
+			delete(r.running, c)
+		}
+	}
+}
+
+// begin starts a call and reports whether it is a duplicate.
+func (r *replica) begin(c *Call, now time.Duration) bool {
+	r.finish(func(other *Call) bool { return other.id == c.id })
+	o := orderstate.OrderInfo{OrderNum: r.last + 1, Time: now.Microseconds()}
+	duplicate := r.Get(c, o) != nil
+	if r.last++; !duplicate {
+		r.running[c] = o
+	}
+	return duplicate
+}
+
+func (r *replica) execute(c *Call, now time.Duration) bool {
+	defer r.AwaitExecuted(0)
+	return r.begin(c, now)
+}
+
+func callOf(key int, principal ...string) *Call {
+	return NewCall("/s/m", metadata.MD{wire.IdempotencyKey: {strconv.Itoa(key)}, wire.PrincipalKey: principal}, nil)
+}
+
+func TestConcurrentAndRestoredReplicasAgree(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	serial, concurrent := newReplica(8), newReplica(8)
+	var now time.Duration
+	for i := range 5000 {
+		if now += time.Duration(random.IntN(40)) * time.Second; random.IntN(50) == 0 {
+			now += maxRetention - minRetention
+		}
+		c := callOf(random.IntN(30))
+		_ = serial.Admit(c, now.Microseconds()) // only the primary checks the quota
+		if want, got := serial.execute(c, now), concurrent.begin(c, now); got != want {
+			t.Fatalf("call %d: duplicate = %v, want %v", i, got, want)
+		}
+		concurrent.finish(func(*Call) bool { return rand.IntN(4) == 0 })
+		if i%100 == 0 {
+			concurrent.AwaitExecuted(0)
+			rows, err := FromProto(ToProto(concurrent.Rows()))
+			if err != nil || !reflect.DeepEqual(rows, serial.Rows()) {
+				t.Fatalf("call %d: the checkpoints differ (error %v)", i, err)
+			}
+			concurrent.Restore(rows)
+		}
+	}
+}
+
+func TestRetention(t *testing.T) {
+	r := newReplica(2)
+	for i, step := range []struct {
+		key       int
+		now       time.Duration
+		duplicate bool
+	}{
+		{1, 0, false}, {2, 0, false}, {3, minRetention, false},
+		{1, minRetention, true}, // kept although the table is over its limit
+		{4, time.Hour, false},
+		{1, time.Hour, false}, // evicted for space
+		{4, time.Hour + maxRetention, true},
+		{4, time.Hour + maxRetention + time.Second, false},
+	} {
+		if got := r.execute(callOf(step.key), step.now); got != step.duplicate {
+			t.Errorf("step %d: duplicate = %v, want %v", i, got, step.duplicate)
+		}
+	}
+}
+
+func TestQuota(t *testing.T) {
+	r := newReplica(16)
+	fill := func(principal ...string) (n int) {
+		for ; r.Admit(callOf(n, principal...), 0) == nil; n++ {
+			r.execute(callOf(n, principal...), 0)
+		}
+		return n
+	}
+	if got, want := [...]int{fill("ada"), fill("bob"), fill()}, [...]int{8, 4, 4}; got != want {
+		t.Errorf("admitted %v calls, want %v", got, want)
+	}
+	if err := r.Admit(callOf(0, "ada"), 0); err != nil {
+		t.Errorf("retry in a full table: %v", err)
+	}
+	if err := r.Admit(callOf(99, "ada"), minRetention.Microseconds()+1); err != nil || len(r.young) > 0 {
+		t.Errorf("after the minimum retention: %v, with the usage %v", err, r.young)
+	}
+}
+
+func TestMalformedCheckpoint(t *testing.T) {
+	if _, err := FromProto([]*pb.IdempotentCall{{Id: []byte("short")}}); err == nil {
+		t.Error("FromProto accepted a short hash")
+	}
+}

@@ -1,0 +1,130 @@
+package member
+
+import (
+	"context"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A takeover does not wait for forwarding sessions, so the primary lease does not protect their
+// reads. They use a read index instead, as in Raft: a stable entry that was ordered after the read
+// arrived proves that no other primary had taken over by then.
+
+// ReadIndex returns a stable entry that was ordered after ReadIndex was called.
+func (r *Request) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
+	return r.primary.readIndex(ctx)
+}
+
+// ReadIndex is like Request.ReadIndex.
+func (s *StreamingCall) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
+	return s.pr.readIndex(ctx)
+}
+
+func (pr *Primary) readIndex(ctx context.Context) (*pb.Acknowledgement, error) {
+	m, p := pr.m, pr.state
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if err := pr.Tracker.floorError(); err != nil {
+		return nil, err
+	}
+	// Waiting for the earlier entries first lets concurrent reads share the next one.
+	last := p.Last()
+	for k := last; k <= last+1; k++ {
+		if pr.isOver() || !pr.serving {
+			return nil, ErrNotPrimary
+		}
+		if p.Last() < k {
+			m.mu.Unlock()
+			err := m.Executor.OrderNoop(ctx)
+			if m.mu.Lock(); err != nil {
+				return nil, WaitError(ctx)
+			}
+		}
+		m.notify(changes{Changes: orderstate.Changes{Push: p.Stable() < k}})
+		if m.awaitProgress(ctx, func() bool { return pr.isOver() || p.Stable() >= k }) != nil || pr.isOver() {
+			return nil, WaitError(ctx)
+		}
+	}
+	return &pb.Acknowledgement{Epoch: uint64(p.Epoch()), OrderNum: uint64(p.Stable())}, nil
+}
+
+// ErrNoLocalRead rejects a read that must run on this replica, which has no current state.
+var ErrNoLocalRead = status.Error(codes.Unavailable, "understudy: this read needs the context values of the "+
+	"server's interceptors; this replica is passive or not ready; retry at another replica")
+
+// A LocalRead is a linearizable read on this replica, which need not be the primary.
+type LocalRead struct {
+	Member    *Member
+	ReadIndex func(context.Context) (*pb.Acknowledgement, error) // calls the primary
+}
+
+// CatchUp waits until the state includes every write that was acknowledged before the call.
+func (r LocalRead) CatchUp(ctx context.Context) error {
+	m := r.Member
+	k, err := r.advance(ctx)
+	if err != nil {
+		return err
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.awaitDisk(ctx, func() bool { return m.Executor.Executed() >= k }) != nil {
+		return WaitError(ctx)
+	}
+	return nil
+}
+
+// AwaitStable waits until no failover can undo anything that a handler has read so far.
+func (r LocalRead) AwaitStable(ctx context.Context) error {
+	m := r.Member
+	m.mu.Lock()
+	stable := m.stablePoint()
+	done := stable > 0 && stable >= m.role.history().Last()
+	m.mu.Unlock()
+	if done && m.Quarantine.Reason() == "" {
+		return nil
+	}
+	_, err := r.advance(ctx)
+	return err
+}
+
+// advance obtains a read index, and verifies that this replica's log contains that entry.
+func (r LocalRead) advance(ctx context.Context) (orderstate.OrderNum, error) {
+	const attempts = 3 // the epoch may change while the index is in transit
+	m := r.Member
+	for range attempts {
+		index, err := r.ReadIndex(ctx)
+		if err != nil {
+			return 0, err
+		}
+		if notReady, _ := m.NotReadyReason(); notReady == "" && m.learnReadIndex(index) {
+			return orderstate.OrderNum(index.GetOrderNum()), nil
+		}
+	}
+	return 0, ErrNoLocalRead
+}
+
+// learnReadIndex advances the stable point to index, and reports whether that was possible.
+func (m *Member) learnReadIndex(index *pb.Acknowledgement) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	k := orderstate.OrderNum(index.GetOrderNum())
+	if bk := m.backup(); bk != nil {
+		m.notify(changes{Changes: bk.state.LearnStable(orderstate.Epoch(index.GetEpoch()), k)})
+	}
+	return m.stablePoint() >= k
+}
+
+// stablePoint returns the stable point of a primary or an executing backup, and otherwise 0.
+func (m *Member) stablePoint() orderstate.OrderNum {
+	if pr := m.primary(); pr != nil {
+		return pr.state.Stable()
+	}
+	if bk := m.backup(); bk != nil && m.standby == nil {
+		return bk.state.Stable()
+	}
+	return 0
+}

@@ -1,0 +1,67 @@
+package node
+
+import (
+	"context"
+	"net"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
+)
+
+// drainTimeout limits the wait for stock clients' calls if Stop has no deadline.
+const drainTimeout = 10 * time.Second
+
+func (n *Node) newForwarder() *forward.Forwarder {
+	c := &n.config
+	return forward.New(forward.Config{Group: c.Group, Store: c.Store, Clock: c.Clock, Creds: c.PeerCreds, Dial: c.Dial,
+		View: func() (view election.State) {
+			if in := n.current(); in != nil {
+				view = in.m.View()
+			}
+			return view
+		}})
+}
+
+// startForwarding returns the listener to serve, and a function that ends forwarding.
+func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
+	f := n.forwarder
+	if f == nil {
+		return lis, func() {}
+	}
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		f.Monitor(func() bool { return n.notReadyReason() == "" },
+			func() time.Duration { return 2 * n.Timeouts().Step() })
+	}()
+	return f.Conns.Listener(lis), func() {
+		f.Close()
+		<-done
+	}
+}
+
+// drainStockClients moves stock clients to other replicas without failing their unary calls. The
+// replica already reports NOT_SERVING, and stays in the group meanwhile.
+func (n *Node) drainStockClients(s *grpc.Server) {
+	f := n.forwarder
+	if f == nil {
+		return
+	}
+	limit := n.config.DrainDelay + drainTimeout
+	if deadline, ok := n.stopContext().Deadline(); ok {
+		limit = max(time.Until(deadline)-stopReserve, time.Until(deadline)/2)
+	}
+	ctx, cancel := context.WithTimeout(n.stopContext(), limit)
+	defer cancel()
+	if m := n.current().m; m.ServingPrimary() != nil && len(m.View().InSync) > 1 {
+		handover, cancel := context.WithTimeout(ctx, n.Timeouts().Step())
+		_ = n.Handover(handover, "", election.Group{}) // resign tries again
+		cancel()
+	}
+	closedWithin(n.config.DrainDelay, ctx.Done())
+	go s.GracefulStop() // sends GOAWAY; drainServer completes it
+	f.Drain(ctx)
+}

@@ -1,0 +1,140 @@
+package server
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+)
+
+const maxPrincipal = 1024 // bytes
+
+// EmbeddedKeys returns the metadata keys whose values clients must embed in their requests.
+func (c *Config) EmbeddedKeys() []string {
+	keys := slices.Concat(c.Metadata, []string{wire.ChainKey})
+	if c.Principal != nil {
+		keys = append(keys, wire.PrincipalKey)
+	}
+	return keys
+}
+
+// callerMetadata returns the part of an RPC's incoming metadata that handlers may read.
+func (c *Config) callerMetadata(rpc context.Context) metadata.MD {
+	var md metadata.MD
+	for _, k := range c.Metadata {
+		md = withValues(md, k, metadata.ValueFromIncomingContext(rpc, k)...)
+	}
+	return md
+}
+
+// withValues sets the values of a key, if there are any. It allocates md if necessary.
+func withValues(md metadata.MD, key string, values ...string) metadata.MD {
+	if len(values) == 0 {
+		return md
+	}
+	if md == nil {
+		md = metadata.MD{}
+	}
+	md[key] = values
+	return md
+}
+
+// authenticate runs the function given to replica.WithSessionAuth, if any.
+func (s *Server) authenticate(ctx context.Context) error {
+	if f := s.config.Authenticate; f != nil {
+		if err := s.app.RunIsolated(ctx, "WithSessionAuth", func() error { return f(ctx) }); err != nil {
+			return errAuthenticate(ctx, err)
+		}
+	}
+	return nil
+}
+
+// principal returns the caller's identity. ctx is the context after the server's interceptors.
+func (c *Config) principal(ctx context.Context) (string, error) {
+	if c.Principal == nil {
+		return "", nil
+	}
+	name := c.Principal(ctx)
+	if len(name) > maxPrincipal {
+		return "", status.Errorf(codes.Internal, "understudy: the principal has %d bytes; the limit is %d", len(name),
+			maxPrincipal)
+	}
+	return name, nil
+}
+
+// identify returns the caller's principal, and the metadata for the handler, which includes it.
+func (c *Config) identify(ctx context.Context) (principal string, caller metadata.MD, err error) {
+	caller = c.callerMetadata(ctx)
+	if principal, err = c.principal(ctx); principal != "" {
+		caller = withValues(caller, wire.PrincipalKey, principal)
+	}
+	return principal, caller, err
+}
+
+// checkCaller verifies that the metadata embedded in a request, which handlers see on every
+// replica, equals the RPC's metadata, which the server's interceptors have checked.
+func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
+	if c.forwarded {
+		return nil
+	}
+	actual := c.callerMetadata(rpc)
+	for _, k := range slices.Sorted(maps.Keys(metadata.Join(actual, carried))) {
+		exempt := k == wire.ChainKey || k == wire.PrincipalKey // grants nothing; see authorize
+		if !exempt && !slices.Equal(actual[k], carried[k]) {
+			return status.Errorf(codes.PermissionDenied,
+				"understudy: metadata %q differs between the request and its RPC; set it before the "+
+					"call with metadata.AppendToOutgoingContext, because per-RPC credentials and interceptors after "+
+					"interceptor.DialOptions run too late", k)
+		}
+	}
+	return nil
+}
+
+// authorize verifies the principal and the idempotency key that a library client has embedded in a
+// request. ctx is the context after the server's interceptors.
+func (c *Config) authorize(ctx context.Context, m *executor.Method, carried metadata.MD) error {
+	if c.forwarded {
+		return nil
+	}
+	name, err := c.principal(ctx)
+	if err != nil {
+		return err
+	}
+	var want []string
+	if name != "" {
+		want = []string{name}
+	}
+	if declared := carried[wire.PrincipalKey]; !slices.Equal(declared, want) {
+		return status.Errorf(codes.PermissionDenied,
+			"understudy: the caller is authenticated as %q but declares the principal %.100q; "+
+				"use transport.WithPrincipal", name, declared)
+	}
+	switch key := carried[wire.IdempotencyKey]; {
+	case m.ReadOnly || len(key) == 0:
+		return nil
+	case c.Principal == nil:
+		return status.Error(codes.FailedPrecondition, "understudy: idempotency keys are scoped per principal; "+
+			"give the replicas replica.WithPrincipal, with replica.Anonymous if all callers trust each other")
+	default:
+		return idempotency.CheckKey(key)
+	}
+}
+
+// authorize verifies the metadata in the opening message of a streaming call.
+func (c *serverStream) authorize(carried metadata.MD) error {
+	ctx := c.ServerStream.Context()
+	if c.chain != nil {
+		ctx = c.chain.Context()
+	} else if len(carried[wire.PrincipalKey]) > 0 {
+		return status.Errorf(codes.Internal, "understudy: cannot verify the principal of %s, because an interceptor "+
+			"received a message before it called the handler", c.method.Name)
+	}
+	return c.server.config.authorize(ctx, c.method, carried)
+}

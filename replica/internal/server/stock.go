@@ -1,0 +1,160 @@
+package server
+
+import (
+	"bytes"
+	"context"
+	"maps"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/protocodec"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+)
+
+// A stock client's call takes these steps at the replica that receives it:
+//
+//	admit → the user's interceptors → describe → forward to the primary
+//
+// Context values cannot be forwarded, so a read-only call whose interceptors may have set any runs
+// on this replica instead (stock_read.go).
+
+// isStock reports whether an RPC is from a stock client and this replica accepts those.
+func (s *Server) isStock(ctx context.Context) bool {
+	return s.config.Forwarder != nil && len(metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)) == 0
+}
+
+// admitStock authenticates a stock call, which has no session that could have been authenticated.
+func (s *Server) admitStock(ctx context.Context) error {
+	if err := s.authenticate(ctx); err != nil {
+		return err
+	}
+	return s.config.Forwarder.Conns.Admit(ctx)
+}
+
+// describeStock collects what the handler needs to know about a stock call. ctx is the context
+// after the server's interceptors.
+func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forward.Request, err error) {
+	r.Method, r.Retryable = m.Name, m.ReadOnly
+	if r.Principal, r.Caller, err = s.config.identify(ctx); err != nil {
+		return r, err
+	}
+	if m.ReadOnly { // a streaming handler starts before its first message brings the principal
+		r.Metadata = withValues(clientMetadata(ctx), wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
+		return r, nil
+	}
+	key := r.Caller[wire.IdempotencyKey]
+	if len(key) == 0 {
+		key = metadata.ValueFromIncomingContext(ctx, wire.CallIDKey)
+		r.Caller = withValues(r.Caller, wire.IdempotencyKey, key...)
+	}
+	if r.Retryable = len(key) > 0; !r.Retryable && s.config.RequireKey && !m.IsStreaming() {
+		return r, status.Errorf(codes.InvalidArgument, "understudy: %s requires idempotency-key metadata", m.Name)
+	}
+	return r, idempotency.CheckKey(key)
+}
+
+// clientMetadata returns an RPC's metadata without the keys of gRPC, HTTP and this library, and
+// without values that gRPC would refuse to send.
+func clientMetadata(ctx context.Context) metadata.MD {
+	md, _ := metadata.FromIncomingContext(ctx)
+	maps.DeleteFunc(md, func(k string, values []string) bool {
+		return strings.HasPrefix(k, "grpc-") || strings.HasPrefix(k, "understudy-") || k == "connection" ||
+			k == "host" || turn.CheckMetadata(metadata.MD{k: values}) != nil
+	})
+	return md
+}
+
+// serveStockUnary runs the server's interceptors around a stock client's unary call.
+func (s *Server) serveStockUnary(
+	rpc context.Context, m *executor.Method, request *wire.Raw, chain grpc.UnaryServerInterceptor,
+) (any, error) {
+	if _, rest, _ := wire.SplitMetadata(request.Bytes); len(rest) != len(request.Bytes) { // could forge a principal
+		return nil, status.Error(codes.InvalidArgument, "understudy: the request begins with a reserved field")
+	}
+	if err := s.admitStock(rpc); err != nil {
+		return nil, err
+	}
+	c := &stockCall{server: s, request: request, chain: chain,
+		invocation: executor.Invocation{Method: m, Message: request.Bytes}}
+	return m.Invoke(rpc, request.Bytes, c.runChain)
+}
+
+// stockCall is a stock client's unary call as it passes through the interceptor chain.
+type stockCall struct {
+	server     *Server
+	rpc        context.Context // before the interceptors
+	request    *wire.Raw
+	chain      grpc.UnaryServerInterceptor
+	invocation executor.Invocation
+}
+
+func (c *stockCall) runChain(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
+	c.rpc, c.invocation.Req, c.invocation.Handler = ctx, req, handler
+	return c.chain(ctx, req, info, c.serve)
+}
+
+// serve is the innermost link of the chain.
+func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
+	m := c.invocation.Method
+	if req != c.invocation.Req {
+		return nil, errRequestReplaced(m.Name)
+	}
+	r, err := c.server.describeStock(ctx, m)
+	if err != nil {
+		return nil, err
+	}
+	if r.Retryable && !m.ReadOnly {
+		c.addFingerprint(r.Caller)
+	}
+	call, err := c.server.config.Forwarder.Begin(r)
+	if err != nil {
+		return nil, err
+	}
+	defer call.End()
+	if m.ReadOnly && ctx != c.rpc {
+		return c.server.readLocally(ctx, call, c.invocation)
+	}
+	var header, trailer metadata.MD
+	reply := m.NewReply()
+	err = call.Invoke(ctx, c.request, reply, grpc.Header(&header), grpc.Trailer(&trailer))
+	if setMetadata(ctx, handlerMetadata(header), handlerMetadata(trailer)); err != nil {
+		return nil, err
+	}
+	return reply, nil
+}
+
+// addFingerprint lets a retry match the call even if it encodes the request differently.
+func (c *stockCall) addFingerprint(caller metadata.MD) {
+	encoded, err := executor.Marshal(c.invocation.Req)
+	if err != nil {
+		return // only identical bytes will match
+	}
+	encoded = wire.Canonical(protocodec.MessageOf(c.invocation.Req), encoded)
+	if !bytes.Equal(encoded, c.request.Bytes) {
+		sum := idempotency.Fingerprint(c.invocation.Method.Name, encoded)
+		caller.Set(wire.FingerprintKey, string(sum[:]))
+	}
+}
+
+// handlerMetadata removes what gRPC has added to the response metadata of a forwarded call. A
+// response that has a header is not retried by stock clients.
+func handlerMetadata(md metadata.MD) metadata.MD {
+	delete(md, "content-type")
+	delete(md, "grpc-status-details-bin")
+	return md
+}
+
+func setMetadata(ctx context.Context, header, trailer metadata.MD) {
+	_ = grpc.SetHeader(ctx, header) // fails if an interceptor has sent the header
+	_ = grpc.SetTrailer(ctx, trailer)
+}

@@ -1,0 +1,135 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"io"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
+)
+
+// streamHandler returns the gRPC handler of a replicated streaming method.
+func (s *Server) streamHandler(m *executor.Method) grpc.StreamHandler {
+	return func(srv any, chain grpc.ServerStream) error {
+		if ctx := chain.Context(); ctx.Value(serverStreamKey{}) == nil && s.isStock(ctx) {
+			return s.serveStockStream(m, chain)
+		}
+		return serveStream(srv, chain)
+	}
+}
+
+// stockStream is a stock client's stream, as wrapped by the server's interceptors.
+type stockStream struct {
+	grpc.ServerStream
+	server   *Server
+	method   *executor.Method
+	call     *forward.Call
+	ctx      context.Context
+	cancel   context.CancelCauseFunc
+	received bool // RecvMsg was called
+}
+
+// serveStockStream is the innermost link of a stock client's streaming call.
+func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) error {
+	draining := s.config.Forwarder.Draining()
+	if draining.Err() != nil {
+		return forward.ErrStopping
+	}
+	r, err := s.describeStock(chain.Context(), m)
+	if err != nil {
+		return err
+	}
+	c := &stockStream{ServerStream: chain, server: s, method: m}
+	if c.call, err = s.config.Forwarder.Begin(r); err != nil {
+		return err
+	}
+	defer c.call.End()
+	c.ctx, c.cancel = context.WithCancelCause(chain.Context())
+	defer c.cancel(nil)
+	defer context.AfterFunc(draining, func() { c.cancel(forward.ErrStopping) })()
+	if m.ReadOnly && grpcprobe.IsWrapped(chain) {
+		err = c.readLocally()
+	} else {
+		err = c.forward()
+	}
+	if err != nil && c.ctx.Err() != nil {
+		return StatusOf(context.Cause(c.ctx))
+	}
+	return err
+}
+
+// RecvMsg implements grpc.ServerStream. It enforces the number of requests, which gRPC cannot do
+// because Registrar declares every stream bidirectional.
+func (c *stockStream) RecvMsg(v any) error {
+	if c.method.ClientStreams {
+		return c.ServerStream.RecvMsg(v)
+	}
+	if c.received {
+		return io.EOF
+	}
+	c.received = true
+	err := c.ServerStream.RecvMsg(v)
+	if err == nil {
+		if err = c.ServerStream.RecvMsg(c.method.NewRequest()); errors.Is(err, io.EOF) {
+			return nil
+		}
+	}
+	if err == nil || errors.Is(err, io.EOF) {
+		return status.Errorf(codes.Internal, "understudy: %s takes exactly one request", c.method.Name)
+	}
+	return err
+}
+
+// forward copies messages between the client and the primary until the call ends.
+func (c *stockStream) forward() error {
+	primary, err := c.call.NewStream(c.ctx,
+		&grpc.StreamDesc{ClientStreams: c.method.ClientStreams, ServerStreams: c.method.ServerStreams})
+	if err != nil {
+		return err
+	}
+	go c.copyRequests(primary) // exits when gRPC cancels the RPC after the handler returns
+	header, _ := primary.Header()
+	if header = handlerMetadata(header); len(header) > 0 || primary.Context().Err() == nil {
+		_ = c.SendHeader(header) // fails if an interceptor has sent it
+	}
+	for {
+		reply := c.method.NewReply()
+		if err := primary.RecvMsg(reply); err != nil {
+			if c.SetTrailer(handlerMetadata(primary.Trailer())); errors.Is(err, io.EOF) {
+				return nil
+			}
+			return c.call.Status(c.ctx, err)
+		}
+		if err := c.SendMsg(reply); err != nil {
+			return err
+		}
+	}
+}
+
+// copyRequests sends the client's messages to the primary. It runs interceptor code.
+func (c *stockStream) copyRequests(primary grpc.ClientStream) {
+	err := executor.ErrExited(c.method.Name)
+	defer func() {
+		if p := recover(); p != nil {
+			err = c.server.app.ReportPanic(p, c.method.Name)
+		}
+		if errors.Is(err, io.EOF) {
+			_ = primary.CloseSend() // never fails
+		} else if err != nil {
+			c.cancel(status.Convert(err).Err())
+		}
+	}()
+	for {
+		request := c.method.NewRequest()
+		if recvErr := c.RecvMsg(request); recvErr != nil || primary.SendMsg(request) != nil {
+			err = recvErr // if sending failed, forward receives the status
+			return
+		}
+	}
+}

@@ -1,0 +1,65 @@
+package replica
+
+import (
+	"context"
+	"fmt"
+	"time"
+)
+
+// A PrincipalFunc returns the identity of a caller, or "" if the caller is anonymous. It receives
+// the call's context after the server's interceptors, which must have authenticated the caller. The
+// result must be stable, such as a user ID and unlike a token, and have at most 1,024 bytes. The
+// function may be called concurrently.
+type PrincipalFunc func(context.Context) string
+
+// Anonymous is a [PrincipalFunc] for callers that trust each other. They share one scope of
+// idempotency keys, so a caller that knows another's key and request can read the reply.
+func Anonymous(context.Context) string { return "" }
+
+// WithPrincipal identifies callers with f. Handlers on every replica obtain the result from
+// understudy.Principal. A library client declares its principal with transport.WithPrincipal, and
+// the primary fails the call with PermissionDenied if f returns another. Give all replicas the same
+// function.
+//
+// The option also enables idempotency keys, which are scoped per principal. Calls with the same
+// idempotency-key metadata (one value of 1 to 255 bytes) execute once and receive the same reply.
+// A key is kept for at least 2 minutes, and up to 24 hours while 64 MiB suffice. Reusing it for
+// another request fails with InvalidArgument. Without this option, a call with a key fails with
+// FailedPrecondition. Read-only methods ignore keys.
+func WithPrincipal(f PrincipalFunc) Option {
+	return func(c *config) {
+		c.check("WithPrincipal", f != nil, "the function is nil; use replica.Anonymous if all callers trust each other")
+		c.Server.Principal = f
+	}
+}
+
+// WithStockClients makes the replica accept unary and streaming calls from ordinary gRPC clients in
+// any language, directly or through a load balancer. It includes [WithPrincipal]. By default such
+// calls fail with FailedPrecondition.
+//
+// The replica that receives a call runs [WithSessionAuth] and the server's interceptors, and
+// forwards the call to the primary at level Stable. The call survives the failure of any other
+// replica. If this one fails, the outcome is unknown, and a retry is safe only with an idempotency
+// key. See docs/guides/stock-clients.md.
+func WithStockClients(principal PrincipalFunc) Option {
+	return func(c *config) {
+		WithPrincipal(principal)(c)
+		c.StockClients = true
+	}
+}
+
+// WithRequiredIdempotencyKey fails a stock client's unary call with InvalidArgument unless it has
+// an idempotency key or is read-only. Use it behind proxies, which can resend a call unnoticed.
+// Library clients need no key.
+func WithRequiredIdempotencyKey() Option { return func(c *config) { c.Server.RequireKey = true } }
+
+// WithDrainDelay sets how long a stopping replica keeps accepting stock clients after it reports
+// NOT_SERVING, so that load balancers can notice. The default is 0. The replica then sends GOAWAY,
+// ends their streams with Unavailable, and waits for their unary calls: until shortly before the
+// deadline of [Replica.Stop], or for 10 s without one. It has no effect without [WithStockClients].
+func WithDrainDelay(d time.Duration) Option {
+	return func(c *config) {
+		c.check("WithDrainDelay", d >= 0, fmt.Sprintf("negative delay %v", d))
+		c.DrainDelay = d
+	}
+}

@@ -1,0 +1,78 @@
+package stock
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+var visitors = understudy.NewTable[text]("visitors")
+
+// rooms appends the caller's principal to a row. A visit to the room "slow" parks its turn.
+type rooms struct{}
+
+const visit, visited = "/stock.Rooms/Visit", "/stock.Rooms/Visited"
+
+var roomsDesc = testservice.Describe("stock.Rooms",
+	testservice.Unary("Visit", rooms.visit), testservice.Unary("Visited", rooms.visited).ReadOnly())
+
+func (rooms) visit(ctx context.Context, room text) (text, error) {
+	row, _ := visitors.Get(ctx, room.Value)
+	row.Value += "+" + understudy.Principal(ctx)
+	if visitors.Put(ctx, room.Value, row); room.Value == "slow" {
+		pause(ctx)
+	}
+	return row, nil
+}
+
+func (rooms) visited(ctx context.Context, room text) (text, error) {
+	row, _ := visitors.Get(ctx, room.Value)
+	return row, nil
+}
+
+// A replica joins while a turn with an idempotency key is parked, and then the primary fails.
+func TestKeysWithConcurrentTurns(t *testing.T) {
+	for name, extra := range map[string][]replica.Option{
+		"deterministic": nil, "primary-only": {replica.WithPrimaryOnly(visit)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			run(t, func(t *testing.T) {
+				c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+					s.RegisterService(&roomsDesc, rooms{})
+					return nil
+				}, understudytest.Tables(visitors), withOptions(extra...),
+					understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary)),
+					understudytest.ReplicaOptions(replica.WithStockClients(userOf), replica.WithKey(visit, "value"),
+						replica.WithKey(visited, "value")))
+				start := func(entry int, method, room, k string) <-chan string {
+					conn := c.DialStock("client", []int{entry})
+					return async(func() string {
+						return invoke(withMetadata(key, k, "user", "ada"), conn, method, wrapperspb.String(room))
+					})
+				}
+				first := start(1, visit, "slow", "k")
+				time.Sleep(100 * time.Millisecond)
+				retry, misuse := start(2, visit, "slow", "k"), start(2, visit, "other", "k")
+				expect(t, <-start(2, visit, "fast", "l"), "+ada")
+				expect(t, <-start(2, visited, "slow", ""), "")
+				c.Start(c.AddReplica())
+				c.AwaitInSync(4)
+				expect(t, fmt.Sprint(len(first)+len(retry)+len(misuse), " finished"), "0 finished")
+				c.Kill(0)
+				expect(t, <-first+<-retry, "+ada+ada")
+				expect(t, <-misuse, "InvalidArgument")
+				c.AwaitExecuted()
+				expect(t, <-start(3, visited, "slow", "")+<-start(3, visited, "other", ""), "+ada")
+			})
+		})
+	}
+}
