@@ -20,7 +20,7 @@ GOTEST = UNDERSTUDY_SEEDS=$(SEEDS) UNDERSTUDY_EVERY=$(EVERY) go test $(TESTFLAGS
 FAILOVER_TEST := ^TestPrimaryKilled$$
 # The packages in test/ that are CPU-bound. The race detector slows them about tenfold,
 # so make test-slow runs them without it.
-NO_RACE := scenario simulation modelcheck arch
+NO_RACE := stock scenario simulation modelcheck arch
 
 RACE       ?=
 TESTFLAGS  ?= -timeout 15m
