@@ -88,7 +88,7 @@ func TestManyClientsDontWaitForASlowBackup(t *testing.T) {
 			})
 		}
 		all.Wait()
-		log.want(t, "evicted", "replica1", "has not acknowledged")
+		log.want(t, "evicted", "replica1", "has stopped acknowledging")
 	})
 }
 
