@@ -27,7 +27,9 @@ import (
 // muxCarrier carries a unary call on its session's stream. Its methods do nothing, because their
 // work happens outside the interceptor chain: muxServer.dispatch decodes requests in batches, and
 // member.ClientStream.Reply checks and queues each reply under a single lock acquisition.
-type muxCarrier struct{}
+type muxCarrier struct{ server *Server }
+
+func (c muxCarrier) config() *Config { return &c.server.config }
 
 func (muxCarrier) decode(context.Context, *call) error             { return nil }
 func (muxCarrier) release(context.Context, *call) error            { return nil }
@@ -339,7 +341,7 @@ func (c *muxCall) handle() (any, error) {
 	if m == nil || m.IsStreaming() {
 		return nil, status.Errorf(codes.Unimplemented, "unknown method %s", c.frame.GetMethod())
 	}
-	c.carrier, c.invocation.Method, c.chain = muxCarrier{}, m, *c.mux.server.chain.Load()
+	c.carrier, c.invocation.Method, c.chain = muxCarrier{c.mux.server}, m, *c.mux.server.chain.Load()
 	c.request = c.frame.GetMessage()
 	return c.mux.server.serveUnary(grpc.NewContextWithServerTransportStream(c, c), &c.call)
 }

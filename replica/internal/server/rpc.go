@@ -13,7 +13,9 @@ import (
 )
 
 // rpcCarrier carries a unary call as its own RPC, with the protocol header in gRPC metadata.
-type rpcCarrier struct{}
+type rpcCarrier struct{ server *Server }
+
+func (c rpcCarrier) config() *Config { return &c.server.config }
 
 func (rpcCarrier) decode(ctx context.Context, c *call) error {
 	return readHeader(ctx, c.invocation.Method.Name, &c.header)
@@ -56,7 +58,7 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 			return nil, errMissingInterceptor("Unary")
 		}
 		s.captureChain(interceptor)
-		c := &call{carrier: rpcCarrier{}, invocation: executor.Invocation{Method: m}, chain: interceptor}
+		c := &call{carrier: rpcCarrier{s}, invocation: executor.Invocation{Method: m}, chain: interceptor}
 		c.raw.Init(nil)
 		if err := dec(&c.raw); err != nil {
 			return nil, err

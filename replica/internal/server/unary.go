@@ -22,6 +22,8 @@ import (
 
 // carrier is the transport of one attempt of a unary call: rpcCarrier or muxCarrier.
 type carrier interface {
+	// config returns the configuration of the server that received the call.
+	config() *Config
 	// decode fills in c.header.
 	decode(ctx context.Context, c *call) error
 	// release waits until it is safe to send the reply to the client, and completes c.replyHeader.
@@ -32,7 +34,6 @@ type carrier interface {
 
 // call is the state of one attempt of a unary call as it passes through the interceptor chain.
 type call struct {
-	config  *Config
 	carrier carrier
 	request []byte                      // as received
 	header  wire.Header                 // the request's
@@ -79,7 +80,7 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if err := s.config.checkCaller(ctx, caller); err != nil {
 		return nil, err
 	}
-	c.config, c.invocation.Caller, c.invocation.Message = &s.config, caller, message
+	c.invocation.Caller, c.invocation.Message = caller, message
 	return c.invocation.Method.Invoke(ctx, message, runChain)
 }
 
@@ -191,7 +192,7 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	case req != c.invocation.Req:
 		return nil, errRequestReplaced(c.invocation.Method.Name)
 	}
-	if err := c.config.authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
+	if err := c.carrier.config().authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
 		return nil, err
 	}
 	switch {
@@ -239,7 +240,7 @@ func (c *call) executeRead(ctx context.Context) (*result, error) {
 // read serves a request that is not ordered.
 func (c *call) read(ctx context.Context) (any, error) {
 	execute := c.executeRead
-	if c.config.forwarded {
+	if c.carrier.config().forwarded {
 		execute = c.executeForwardedRead
 	}
 	res, err := execute(ctx)
