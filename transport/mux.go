@@ -51,7 +51,8 @@ func (r *request) enableMux(ctx context.Context, c *groupConn, cl *client.Client
 		ctx = r.stats.begin(ctx, c.cfg.statsHandlers, &stats.RPCTagInfo{FullMethodName: r.Method, FailFast: failFast},
 			r.message, len(r.Message))
 	}
-	if md, _ := metadata.FromOutgoingContext(ctx); len(md) > 0 {
+	md, _ := metadata.FromOutgoingContext(ctx)
+	if delete(md, wire.ChainKey); len(md) > 0 { // handlers receive the chain in the request itself
 		if turn.CheckMetadata(md) != nil { // let gRPC report the error
 			return
 		}
