@@ -52,7 +52,7 @@ func (s *Sender) deliver(target string) {
 		case s.ctx.Err() != nil || errors.As(err, new(interruptedError)):
 			return
 		case err != nil:
-			s.cfg.Logger.RateLimited(s.cfg.Clock(), slog.LevelWarn, "cannot deliver the outbox; retrying",
+			s.log.RateLimited(s.cfg.Clock(), slog.LevelWarn, "cannot deliver the outbox; retrying",
 				"target", target, "err", err)
 			select {
 			case <-time.After(deliveryRetryInterval):
@@ -123,12 +123,12 @@ func (s *Sender) finishBatch(sess turn.Session, batch []*pb.OneWayCall, results 
 			continue
 		}
 		if u.Finished = append(u.Finished, call.GetCall()); res.Err != nil {
-			s.cfg.Logger.RateLimited(s.cfg.Clock(), slog.LevelWarn, "one-way call failed",
+			s.log.RateLimited(s.cfg.Clock(), slog.LevelWarn, "one-way call failed",
 				"target", call.GetTarget(), "method", call.GetMethod(), "err", res.Err)
 		}
 	}
 	if ended {
 		return s.retire(sess, u)
 	}
-	return s.log(u)
+	return s.commit(u)
 }

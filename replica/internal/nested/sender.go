@@ -44,6 +44,7 @@ type Config struct {
 // A Sender makes the nested calls of one primary. It is safe for concurrent use.
 type Sender struct {
 	cfg    Config
+	log    *logs.Logger
 	ctx    context.Context // ends with the epoch
 	caller *Caller
 	// updating is a semaphore, held from computing an update until it is applied. Results are
@@ -59,8 +60,8 @@ type Sender struct {
 // all entries of earlier epochs. The Sender starts to deliver the outbox, and resumes the sessions
 // so that a takeover in a called group does not wait for the previous primary.
 func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
-	s := &Sender{cfg: cfg, ctx: ctx, caller: c, updating: make(chan struct{}, 1), spare: map[route][]*link{},
-		delivering: map[string]bool{}}
+	s := &Sender{cfg: cfg, log: cfg.Logger, ctx: ctx, caller: c, updating: make(chan struct{}, 1),
+		spare: map[route][]*link{}, delivering: map[string]bool{}}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sender = s
@@ -211,8 +212,8 @@ func (s *Sender) append(u *pb.CallerUpdate) (orderstate.OrderNum, error) {
 	return k, nil
 }
 
-// log logs and applies an update that does not depend on the current state.
-func (s *Sender) log(u *pb.CallerUpdate) error {
+// commit logs and applies an update that does not depend on the current state.
+func (s *Sender) commit(u *pb.CallerUpdate) error {
 	return s.update(func() error {
 		_, err := s.append(u)
 		return err
@@ -230,7 +231,7 @@ func (s *Sender) dropOrphans() {
 		}
 	}
 	if len(u.Finished) > 0 {
-		_ = s.log(u) // if the epoch has ended, the next primary removes them
+		_ = s.commit(u) // if the epoch has ended, the next primary removes them
 	}
 }
 
