@@ -112,6 +112,7 @@ type (
 		Durability string `json:"durability,omitempty"`
 		Replaces   string `json:"replaces,omitempty"`
 		Recovered  bool   `json:"recovered,omitempty"`
+		Reserved   bool   `json:"reserved,omitempty"`
 
 		FailureTimeout time.Duration `json:"failureTimeoutNs,omitempty"`
 	}
@@ -145,7 +146,8 @@ type (
 
 func encodeGroup(g Group) string {
 	return encode(groupJSON{ID: encodeHex(g.ID), Protocol: g.Protocol, Level: g.Level,
-		Durability: g.Durability, Replaces: g.Replaces, Recovered: g.Recovered, FailureTimeout: g.FailureTimeout})
+		Durability: g.Durability, Replaces: g.Replaces, Recovered: g.Recovered, Reserved: g.Reserved,
+		FailureTimeout: g.FailureTimeout})
 }
 
 func decodeGroup(value []byte) (Group, error) {
@@ -158,7 +160,7 @@ func decodeGroup(value []byte) (Group, error) {
 		return Group{}, err
 	}
 	g := Group{ID: id, Protocol: j.Protocol, Level: j.Level, Durability: j.Durability, Replaces: j.Replaces,
-		Recovered: j.Recovered, FailureTimeout: j.FailureTimeout}
+		Recovered: j.Recovered, Reserved: j.Reserved, FailureTimeout: j.FailureTimeout}
 	return g, g.Validate()
 }
 

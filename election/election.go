@@ -149,6 +149,9 @@ type Group struct {
 	// Recovered reports whether the group started from its predecessor's journal, and therefore
 	// kept that group's state and sessions.
 	Recovered bool
+	// Reserved marks a placeholder without state or replicas. It keeps starting replicas from
+	// creating an empty group while an operator restores a snapshot.
+	Reserved bool
 }
 
 // maxReplaces is the maximum number of IDs in Group.Replaces.

@@ -145,8 +145,8 @@ func newReplaceGroup(flags *globalFlags) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "replace-group GROUP REPLICA --replaces ID",
 		Short: "Replace a group whose state is lost",
-		Long: `To keep the group's data, restart its replicas with their directories, or start one with
-replica.WithRecoverFrom and the newest journal (see inspect). For a crash loop, see skip. Use
+		Long: `To keep the group's data, restart its replicas with their directories, or run snapshot restore
+with a backup or the newest journal (see inspect). For a crash loop, see skip. Use
 replace-group only if no journal is left.
 
 replace-group permanently discards a group that has no running in-sync replica, and creates a new

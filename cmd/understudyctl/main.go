@@ -85,6 +85,7 @@ Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary.`,
 	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newReplaceGroup(a), newInspect(), newForceRecover(a),
 		newRaiseLevel(a), newFinalizeUpgrade(a), newSkip(a), newPromote(a))
 	root.AddCommand(newReattach(a), newSetFailureTimeout(a))
+	root.AddCommand(newSnapshot(a))
 	return root
 }
 

@@ -4,17 +4,21 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"strings"
 
 	"github.com/spf13/cobra"
 
+	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 func newForceRecover(flags *globalFlags) *cobra.Command {
-	without := ""
+	var without []string
+	var acceptStale bool
 	cmd := &cobra.Command{
-		Use:   "force-recover GROUP --without REPLICA",
-		Short: "Resume a group without a replica whose disk is lost",
+		Use:   "force-recover GROUP {--without REPLICA,... | --accept-stale}",
+		Short: "Resume a group whose disks are lost or stale",
 		Long: `To keep all data, start REPLICA with its directory instead.
 
 After all replicas have stopped, a group waits for every in-sync replica, because any of them may
@@ -23,38 +27,61 @@ REPLICA. Writes that only REPLICA held are permanently lost, and clients that ob
 DataLoss. If REPLICA returns, it joins as a new replica.
 
 At level Stable with disk.Sync every journal holds all acknowledged writes, so this command is
-normally not needed. If etcd is lost but a disk is left, replica.WithRecoverFrom keeps the data: see
+normally not needed. If etcd is lost but a disk is left, snapshot restore keeps the data: see
 inspect. Only if no disk is left, see replace-group.
+
+If the only in-sync replica refuses to serve because its journal is stale, --accept-stale resumes
+from that journal. The missing writes are permanently lost.
 
 This command requires a replica certificate: see --peers-cert.`,
 		Example:           `  understudyctl force-recover greeter --without c`,
 		Args:              usage(cobra.ExactArgs(1)),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if without == "" {
-				return usageError{errors.New("--without is required; name the replica whose disk is lost")}
+			if acceptStale == (len(without) > 0) {
+				return usageError{errors.New("either --accept-stale or --without is required")}
 			}
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
 				if err != nil {
 					return err
 				}
-				elected, ok := view.Replica(view.Primary.Name)
-				if !ok || elected.Member != view.Primary {
+				r, ok := view.Replica(view.Primary.Name)
+				if !ok || r.Member != view.Primary && !acceptStale {
 					return fmt.Errorf("%w and none has been elected; start the replicas that still have their disks",
 						errNoPrimary)
 				}
-				return g.mutate(ctx, elected, func(c pb.AdminClient) error {
-					resp, err := c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: g.name, Replica: without})
-					if err == nil {
-						fmt.Fprintf(cmd.OutOrStdout(), "%s is the primary in epoch %d, without %s\n", elected.Name,
-							resp.GetEpoch(), without)
+				if acceptStale {
+					return g.forceRecover(ctx, cmd.OutOrStdout(), r, &pb.ForceRecoverRequest{AcceptStale: true})
+				}
+				for _, name := range without {
+					err := g.forceRecover(ctx, cmd.OutOrStdout(), r, &pb.ForceRecoverRequest{Replica: name})
+					if err != nil {
+						return err
 					}
-					return err
-				})
+				}
+				return nil
 			})
 		},
 	}
-	cmd.Flags().StringVar(&without, "without", "", "the `replica` whose disk is lost")
+	cmd.Flags().StringSliceVar(&without, "without", nil, "`names` of the replicas whose disks are lost")
+	cmd.Flags().BoolVar(&acceptStale, "accept-stale", false, "resume from the only in-sync replica's stale journal")
 	return cmd
+}
+
+// forceRecover sends req to r and prints the outcome.
+func (g *group) forceRecover(ctx context.Context, w io.Writer, r election.Replica, req *pb.ForceRecoverRequest) error {
+	req.Group = g.name
+	return g.mutate(ctx, r, func(c pb.AdminClient) error {
+		switch resp, err := c.ForceRecover(ctx, req); {
+		case err != nil:
+			return err
+		case len(resp.GetMissing()) > 0:
+			fmt.Fprintf(w, "%s continues without %s, but still waits for %s\n", r.Name, req.GetReplica(),
+				strings.Join(resp.GetMissing(), ", "))
+		default:
+			fmt.Fprintf(w, "%s is the primary in epoch %d\n", r.Name, resp.GetEpoch())
+		}
+		return nil
+	})
 }

@@ -102,6 +102,9 @@ func (s *Spool) Checkpoint() (*Checkpoint, error) {
 	return open(s.contents(), s.size, s.sum)
 }
 
+// Reader returns the unverified contents, which are valid until Close.
+func (s *Spool) Reader() *io.SectionReader { return io.NewSectionReader(s.contents(), 0, s.size) }
+
 func (s *Spool) contents() io.ReaderAt {
 	if s.file != nil {
 		return s.file

@@ -43,7 +43,7 @@ func (e *StaleError) Error() string {
 	}
 	return text + fmt.Sprintf("; group %x keeps its state and cannot fail over until the store is repaired"+
 		" (to keep the data, restore etcd's latest data, run understudyctl reattach,"+
-		" or use replica.WithRecoverFrom with a journal;"+
+		" or use understudyctl snapshot restore or replica.WithRecoverFrom;"+
 		" to discard it: replica.WithReplaceGroup(%q))", e.Group,
 		strconv.FormatUint(e.Group, 16))
 }

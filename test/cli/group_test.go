@@ -40,7 +40,9 @@ type testEnv struct {
 	pem  struct{ ca, cert, key string } // PEM files
 	tls  *tls.Config                    // for clients and servers
 
-	peerAddr string // of the replica that started last
+	peerAddr string   // of the replica that started last
+	state    *counter // of the replica that started last, if stateful is set
+	stateful bool
 	query    string // appended to the targets
 }
 
@@ -137,7 +139,12 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 	}
 	creds, peers := credentials.NewTLS(env.tls), listen()
 	env.peerAddr = peers.Addr().String()
-	r, err := replica.New(env.t.Context(), "etcd://"+env.etcd.Addr+"/test"+env.query, replica.Stateless(),
+	kind := replica.Stateless()
+	if env.stateful {
+		env.state = new(counter)
+		kind = replica.State(env.state)
+	}
+	r, err := replica.New(env.t.Context(), "etcd://"+env.etcd.Addr+"/test"+env.query, kind,
 		append(opts, replica.WithName(name), replica.WithEtcd(env.tls, "", ""),
 			replica.WithPeerListener(peers, creds, creds))...)
 	if err != nil {
@@ -145,6 +152,9 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 	}
 	s := grpc.NewServer(append(interceptor.ServerOptions(r), grpc.Creds(creds))...)
 	r.Registrar(s).RegisterService(&echo, service(name))
+	if env.stateful {
+		r.Registrar(s).RegisterService(&counterDesc, env.state)
+	}
 	ended := make(chan error, 1)
 	go func() { ended <- r.Serve(context.WithoutCancel(env.t.Context()), s, listen()) }()
 	stopped := false
@@ -167,7 +177,9 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 // call makes n Echo calls to the group.
 func (env *testEnv) call(n int) { env.callMethod("Echo", n) }
 
-func (env *testEnv) callMethod(method string, n int) {
+func (env *testEnv) callMethod(method string, n int) { env.invoke("/test.Echo/"+method, n) }
+
+func (env *testEnv) invoke(method string, n int) {
 	env.t.Helper()
 	conn, err := grpc.NewClient("replicated://"+env.etcd.Addr+"/test"+env.query,
 		append(interceptor.DialOptions(clients.WithEtcd(env.tls, "", "")),
@@ -179,7 +191,7 @@ func (env *testEnv) callMethod(method string, n int) {
 	ctx, cancel := context.WithTimeout(env.t.Context(), 30*time.Second)
 	defer cancel()
 	for range n {
-		err := conn.Invoke(ctx, "/test.Echo/"+method, new(emptypb.Empty), new(emptypb.Empty))
+		err := conn.Invoke(ctx, method, new(emptypb.Empty), new(emptypb.Empty))
 		if err != nil && status.Code(err) != codes.Unknown {
 			env.t.Fatal(err)
 		}

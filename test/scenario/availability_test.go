@@ -65,14 +65,16 @@ func failureTimeout(d time.Duration) understudytest.Option {
 	return understudytest.ReplicaOptions(replica.WithFailureTimeout(d))
 }
 
-func (d drill) admin(i int) pb.AdminClient {
-	r, _ := d.View().Replica(fmt.Sprint("replica", i))
-	conn, err := grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithContextDialer(d.Network().Dialer("operator")),
+func (d drill) admin(i int) pb.AdminClient { return adminOf(d.t, d.Cluster, i) }
+
+func adminOf(t *testing.T, c *understudytest.Cluster, i int) pb.AdminClient {
+	r, _ := c.View().Replica(fmt.Sprint("replica", i))
+	conn, err := grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithContextDialer(c.Network().Dialer("operator")),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
-		d.t.Fatal(err)
+		t.Fatal(err)
 	}
-	d.t.Cleanup(func() { _ = conn.Close() })
+	t.Cleanup(func() { _ = conn.Close() })
 	return pb.NewAdminClient(conn)
 }
 

@@ -346,7 +346,9 @@ type ForceRecoverRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The name of the replica whose disk is lost.
-	Replica       string `protobuf:"bytes,2,opt,name=replica,proto3" json:"replica,omitempty"`
+	Replica string `protobuf:"bytes,2,opt,name=replica,proto3" json:"replica,omitempty"`
+	// Instead, resume from this replica's journal although it ends below its watermark.
+	AcceptStale   bool `protobuf:"varint,3,opt,name=accept_stale,json=acceptStale,proto3" json:"accept_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -395,9 +397,18 @@ func (x *ForceRecoverRequest) GetReplica() string {
 	return ""
 }
 
+func (x *ForceRecoverRequest) GetAcceptStale() bool {
+	if x != nil {
+		return x.AcceptStale
+	}
+	return false
+}
+
 type ForceRecoverResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Epoch uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// The replicas for which the recovery still waits.
+	Missing       []string `protobuf:"bytes,2,rep,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -439,6 +450,313 @@ func (x *ForceRecoverResponse) GetEpoch() uint64 {
 	return 0
 }
 
+func (x *ForceRecoverResponse) GetMissing() []string {
+	if x != nil {
+		return x.Missing
+	}
+	return nil
+}
+
+type SaveSnapshotRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// Abort streaming calls that block the snapshot, instead of failing.
+	AbortStreams  bool `protobuf:"varint,2,opt,name=abort_streams,json=abortStreams,proto3" json:"abort_streams,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SaveSnapshotRequest) Reset() {
+	*x = SaveSnapshotRequest{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SaveSnapshotRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SaveSnapshotRequest) ProtoMessage() {}
+
+func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
+func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *SaveSnapshotRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *SaveSnapshotRequest) GetAbortStreams() bool {
+	if x != nil {
+		return x.AbortStreams
+	}
+	return false
+}
+
+type SaveSnapshotResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Chunk         []byte                 `protobuf:"bytes,1,opt,name=chunk,proto3" json:"chunk,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SaveSnapshotResponse) Reset() {
+	*x = SaveSnapshotResponse{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SaveSnapshotResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SaveSnapshotResponse) ProtoMessage() {}
+
+func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
+func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *SaveSnapshotResponse) GetChunk() []byte {
+	if x != nil {
+		return x.Chunk
+	}
+	return nil
+}
+
+// The first message has only group and replaces, and the later ones only chunk.
+type RestoreSnapshotRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// The ID of the group to discard.
+	Replaces      uint64 `protobuf:"fixed64,2,opt,name=replaces,proto3" json:"replaces,omitempty"`
+	Chunk         []byte `protobuf:"bytes,3,opt,name=chunk,proto3" json:"chunk,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreSnapshotRequest) Reset() {
+	*x = RestoreSnapshotRequest{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreSnapshotRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreSnapshotRequest) ProtoMessage() {}
+
+func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreSnapshotRequest.ProtoReflect.Descriptor instead.
+func (*RestoreSnapshotRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *RestoreSnapshotRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *RestoreSnapshotRequest) GetReplaces() uint64 {
+	if x != nil {
+		return x.Replaces
+	}
+	return 0
+}
+
+func (x *RestoreSnapshotRequest) GetChunk() []byte {
+	if x != nil {
+		return x.Chunk
+	}
+	return nil
+}
+
+type RestoreSnapshotResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the new group.
+	Id            uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreSnapshotResponse) Reset() {
+	*x = RestoreSnapshotResponse{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreSnapshotResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreSnapshotResponse) ProtoMessage() {}
+
+func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreSnapshotResponse.ProtoReflect.Descriptor instead.
+func (*RestoreSnapshotResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *RestoreSnapshotResponse) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+// SnapshotHeader describes the origin of a snapshot file. Fields 5 to 7 are unset for a journal.
+type SnapshotHeader struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Group   string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	GroupId uint64                 `protobuf:"fixed64,2,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	Replica string                 `protobuf:"bytes,3,opt,name=replica,proto3" json:"replica,omitempty"`
+	// Unfinished handlers derive their idempotency keys and random numbers from the group's secret.
+	Secret []byte `protobuf:"bytes,4,opt,name=secret,proto3" json:"secret,omitempty"`
+	// In Unix microseconds.
+	SavedAt int64 `protobuf:"varint,5,opt,name=saved_at,json=savedAt,proto3" json:"saved_at,omitempty"`
+	// The service's version and its compatible versions, separated by commas.
+	Versions      *string `protobuf:"bytes,6,opt,name=versions,proto3,oneof" json:"versions,omitempty"`
+	Protocol      uint32  `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SnapshotHeader) Reset() {
+	*x = SnapshotHeader{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SnapshotHeader) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SnapshotHeader) ProtoMessage() {}
+
+func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
+func (*SnapshotHeader) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *SnapshotHeader) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *SnapshotHeader) GetGroupId() uint64 {
+	if x != nil {
+		return x.GroupId
+	}
+	return 0
+}
+
+func (x *SnapshotHeader) GetReplica() string {
+	if x != nil {
+		return x.Replica
+	}
+	return ""
+}
+
+func (x *SnapshotHeader) GetSecret() []byte {
+	if x != nil {
+		return x.Secret
+	}
+	return nil
+}
+
+func (x *SnapshotHeader) GetSavedAt() int64 {
+	if x != nil {
+		return x.SavedAt
+	}
+	return 0
+}
+
+func (x *SnapshotHeader) GetVersions() string {
+	if x != nil && x.Versions != nil {
+		return *x.Versions
+	}
+	return ""
+}
+
+func (x *SnapshotHeader) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
+}
+
 type ReplaceGroupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -450,7 +768,7 @@ type ReplaceGroupRequest struct {
 
 func (x *ReplaceGroupRequest) Reset() {
 	*x = ReplaceGroupRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[8]
+	mi := &file_understudy_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -462,7 +780,7 @@ func (x *ReplaceGroupRequest) String() string {
 func (*ReplaceGroupRequest) ProtoMessage() {}
 
 func (x *ReplaceGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[8]
+	mi := &file_understudy_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -475,7 +793,7 @@ func (x *ReplaceGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceGroupRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceGroupRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReplaceGroupRequest) GetGroup() string {
@@ -502,7 +820,7 @@ type ReplaceGroupResponse struct {
 
 func (x *ReplaceGroupResponse) Reset() {
 	*x = ReplaceGroupResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[9]
+	mi := &file_understudy_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -514,7 +832,7 @@ func (x *ReplaceGroupResponse) String() string {
 func (*ReplaceGroupResponse) ProtoMessage() {}
 
 func (x *ReplaceGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[9]
+	mi := &file_understudy_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -527,7 +845,7 @@ func (x *ReplaceGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceGroupResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceGroupResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ReplaceGroupResponse) GetId() uint64 {
@@ -548,7 +866,7 @@ type ReattachRequest struct {
 
 func (x *ReattachRequest) Reset() {
 	*x = ReattachRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[10]
+	mi := &file_understudy_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -560,7 +878,7 @@ func (x *ReattachRequest) String() string {
 func (*ReattachRequest) ProtoMessage() {}
 
 func (x *ReattachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[10]
+	mi := &file_understudy_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -573,7 +891,7 @@ func (x *ReattachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReattachRequest.ProtoReflect.Descriptor instead.
 func (*ReattachRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReattachRequest) GetGroup() string {
@@ -598,7 +916,7 @@ type ReattachResponse struct {
 
 func (x *ReattachResponse) Reset() {
 	*x = ReattachResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[11]
+	mi := &file_understudy_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -610,7 +928,7 @@ func (x *ReattachResponse) String() string {
 func (*ReattachResponse) ProtoMessage() {}
 
 func (x *ReattachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[11]
+	mi := &file_understudy_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -623,7 +941,7 @@ func (x *ReattachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReattachResponse.ProtoReflect.Descriptor instead.
 func (*ReattachResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 type SetEtcdEndpointsRequest struct {
@@ -637,7 +955,7 @@ type SetEtcdEndpointsRequest struct {
 
 func (x *SetEtcdEndpointsRequest) Reset() {
 	*x = SetEtcdEndpointsRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[12]
+	mi := &file_understudy_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -649,7 +967,7 @@ func (x *SetEtcdEndpointsRequest) String() string {
 func (*SetEtcdEndpointsRequest) ProtoMessage() {}
 
 func (x *SetEtcdEndpointsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[12]
+	mi := &file_understudy_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -662,7 +980,7 @@ func (x *SetEtcdEndpointsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdEndpointsRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdEndpointsRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SetEtcdEndpointsRequest) GetGroup() string {
@@ -687,7 +1005,7 @@ type SetEtcdEndpointsResponse struct {
 
 func (x *SetEtcdEndpointsResponse) Reset() {
 	*x = SetEtcdEndpointsResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[13]
+	mi := &file_understudy_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -699,7 +1017,7 @@ func (x *SetEtcdEndpointsResponse) String() string {
 func (*SetEtcdEndpointsResponse) ProtoMessage() {}
 
 func (x *SetEtcdEndpointsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[13]
+	mi := &file_understudy_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -712,7 +1030,7 @@ func (x *SetEtcdEndpointsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdEndpointsResponse.ProtoReflect.Descriptor instead.
 func (*SetEtcdEndpointsResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 var File_understudy_v1_admin_proto protoreflect.FileDescriptor
@@ -737,12 +1055,34 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"'\n" +
 	"\x0fPromoteResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\"E\n" +
+	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\"h\n" +
 	"\x13ForceRecoverRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
-	"\areplica\x18\x02 \x01(\tR\areplica\",\n" +
+	"\areplica\x18\x02 \x01(\tR\areplica\x12!\n" +
+	"\faccept_stale\x18\x03 \x01(\bR\vacceptStale\"F\n" +
 	"\x14ForceRecoverResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\"G\n" +
+	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x18\n" +
+	"\amissing\x18\x02 \x03(\tR\amissing\"P\n" +
+	"\x13SaveSnapshotRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12#\n" +
+	"\rabort_streams\x18\x02 \x01(\bR\fabortStreams\",\n" +
+	"\x14SaveSnapshotResponse\x12\x14\n" +
+	"\x05chunk\x18\x01 \x01(\fR\x05chunk\"`\n" +
+	"\x16RestoreSnapshotRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1a\n" +
+	"\breplaces\x18\x02 \x01(\x06R\breplaces\x12\x14\n" +
+	"\x05chunk\x18\x03 \x01(\fR\x05chunk\")\n" +
+	"\x17RestoreSnapshotResponse\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\"\xd8\x01\n" +
+	"\x0eSnapshotHeader\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
+	"\bgroup_id\x18\x02 \x01(\x06R\agroupId\x12\x18\n" +
+	"\areplica\x18\x03 \x01(\tR\areplica\x12\x16\n" +
+	"\x06secret\x18\x04 \x01(\fR\x06secret\x12\x19\n" +
+	"\bsaved_at\x18\x05 \x01(\x03R\asavedAt\x12\x1f\n" +
+	"\bversions\x18\x06 \x01(\tH\x00R\bversions\x88\x01\x01\x12\x1a\n" +
+	"\bprotocol\x18\a \x01(\rR\bprotocolB\v\n" +
+	"\t_versions\"G\n" +
 	"\x13ReplaceGroupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1a\n" +
 	"\breplaces\x18\x02 \x01(\x06R\breplaces\"&\n" +
@@ -755,13 +1095,15 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x17SetEtcdEndpointsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x1a\n" +
-	"\x18SetEtcdEndpointsResponse2\xc9\x04\n" +
+	"\x18SetEtcdEndpointsResponse2\x88\x06\n" +
 	"\x05Admin\x12E\n" +
 	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12K\n" +
 	"\bHandover\x12\x1e.understudy.v1.HandoverRequest\x1a\x1f.understudy.v1.HandoverResponse\x12H\n" +
 	"\aPromote\x12\x1d.understudy.v1.PromoteRequest\x1a\x1e.understudy.v1.PromoteResponse\x12W\n" +
 	"\fReplaceGroup\x12\".understudy.v1.ReplaceGroupRequest\x1a#.understudy.v1.ReplaceGroupResponse\x12W\n" +
-	"\fForceRecover\x12\".understudy.v1.ForceRecoverRequest\x1a#.understudy.v1.ForceRecoverResponse\x12K\n" +
+	"\fForceRecover\x12\".understudy.v1.ForceRecoverRequest\x1a#.understudy.v1.ForceRecoverResponse\x12Y\n" +
+	"\fSaveSnapshot\x12\".understudy.v1.SaveSnapshotRequest\x1a#.understudy.v1.SaveSnapshotResponse0\x01\x12b\n" +
+	"\x0fRestoreSnapshot\x12%.understudy.v1.RestoreSnapshotRequest\x1a&.understudy.v1.RestoreSnapshotResponse(\x01\x12K\n" +
 	"\bReattach\x12\x1e.understudy.v1.ReattachRequest\x1a\x1f.understudy.v1.ReattachResponse\x12c\n" +
 	"\x10SetEtcdEndpoints\x12&.understudy.v1.SetEtcdEndpointsRequest\x1a'.understudy.v1.SetEtcdEndpointsResponseBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
@@ -777,7 +1119,7 @@ func file_understudy_v1_admin_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_admin_proto_rawDescData
 }
 
-var file_understudy_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_understudy_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_understudy_v1_admin_proto_goTypes = []any{
 	(*StatusRequest)(nil),            // 0: understudy.v1.StatusRequest
 	(*StatusResponse)(nil),           // 1: understudy.v1.StatusResponse
@@ -787,32 +1129,41 @@ var file_understudy_v1_admin_proto_goTypes = []any{
 	(*PromoteResponse)(nil),          // 5: understudy.v1.PromoteResponse
 	(*ForceRecoverRequest)(nil),      // 6: understudy.v1.ForceRecoverRequest
 	(*ForceRecoverResponse)(nil),     // 7: understudy.v1.ForceRecoverResponse
-	(*ReplaceGroupRequest)(nil),      // 8: understudy.v1.ReplaceGroupRequest
-	(*ReplaceGroupResponse)(nil),     // 9: understudy.v1.ReplaceGroupResponse
-	(*ReattachRequest)(nil),          // 10: understudy.v1.ReattachRequest
-	(*ReattachResponse)(nil),         // 11: understudy.v1.ReattachResponse
-	(*SetEtcdEndpointsRequest)(nil),  // 12: understudy.v1.SetEtcdEndpointsRequest
-	(*SetEtcdEndpointsResponse)(nil), // 13: understudy.v1.SetEtcdEndpointsResponse
-	(Level)(0),                       // 14: understudy.v1.Level
+	(*SaveSnapshotRequest)(nil),      // 8: understudy.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),     // 9: understudy.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),   // 10: understudy.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil),  // 11: understudy.v1.RestoreSnapshotResponse
+	(*SnapshotHeader)(nil),           // 12: understudy.v1.SnapshotHeader
+	(*ReplaceGroupRequest)(nil),      // 13: understudy.v1.ReplaceGroupRequest
+	(*ReplaceGroupResponse)(nil),     // 14: understudy.v1.ReplaceGroupResponse
+	(*ReattachRequest)(nil),          // 15: understudy.v1.ReattachRequest
+	(*ReattachResponse)(nil),         // 16: understudy.v1.ReattachResponse
+	(*SetEtcdEndpointsRequest)(nil),  // 17: understudy.v1.SetEtcdEndpointsRequest
+	(*SetEtcdEndpointsResponse)(nil), // 18: understudy.v1.SetEtcdEndpointsResponse
+	(Level)(0),                       // 19: understudy.v1.Level
 }
 var file_understudy_v1_admin_proto_depIdxs = []int32{
-	14, // 0: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
+	19, // 0: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
 	0,  // 1: understudy.v1.Admin.Status:input_type -> understudy.v1.StatusRequest
 	2,  // 2: understudy.v1.Admin.Handover:input_type -> understudy.v1.HandoverRequest
 	4,  // 3: understudy.v1.Admin.Promote:input_type -> understudy.v1.PromoteRequest
-	8,  // 4: understudy.v1.Admin.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
+	13, // 4: understudy.v1.Admin.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
 	6,  // 5: understudy.v1.Admin.ForceRecover:input_type -> understudy.v1.ForceRecoverRequest
-	10, // 6: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
-	12, // 7: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
-	1,  // 8: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
-	3,  // 9: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
-	5,  // 10: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
-	9,  // 11: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
-	7,  // 12: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
-	11, // 13: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
-	13, // 14: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
-	8,  // [8:15] is the sub-list for method output_type
-	1,  // [1:8] is the sub-list for method input_type
+	8,  // 6: understudy.v1.Admin.SaveSnapshot:input_type -> understudy.v1.SaveSnapshotRequest
+	10, // 7: understudy.v1.Admin.RestoreSnapshot:input_type -> understudy.v1.RestoreSnapshotRequest
+	15, // 8: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
+	17, // 9: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
+	1,  // 10: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
+	3,  // 11: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
+	5,  // 12: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
+	14, // 13: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
+	7,  // 14: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
+	9,  // 15: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
+	11, // 16: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
+	16, // 17: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
+	18, // 18: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
+	10, // [10:19] is the sub-list for method output_type
+	1,  // [1:10] is the sub-list for method input_type
 	1,  // [1:1] is the sub-list for extension type_name
 	1,  // [1:1] is the sub-list for extension extendee
 	0,  // [0:1] is the sub-list for field type_name
@@ -824,13 +1175,14 @@ func file_understudy_v1_admin_proto_init() {
 		return
 	}
 	file_understudy_v1_header_proto_init()
+	file_understudy_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_admin_proto_rawDesc), len(file_understudy_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

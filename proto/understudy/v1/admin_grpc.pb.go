@@ -24,6 +24,8 @@ const (
 	Admin_Promote_FullMethodName          = "/understudy.v1.Admin/Promote"
 	Admin_ReplaceGroup_FullMethodName     = "/understudy.v1.Admin/ReplaceGroup"
 	Admin_ForceRecover_FullMethodName     = "/understudy.v1.Admin/ForceRecover"
+	Admin_SaveSnapshot_FullMethodName     = "/understudy.v1.Admin/SaveSnapshot"
+	Admin_RestoreSnapshot_FullMethodName  = "/understudy.v1.Admin/RestoreSnapshot"
 	Admin_Reattach_FullMethodName         = "/understudy.v1.Admin/Reattach"
 	Admin_SetEtcdEndpoints_FullMethodName = "/understudy.v1.Admin/SetEtcdEndpoints"
 )
@@ -45,8 +47,12 @@ type AdminClient interface {
 	// replica is primary.
 	ReplaceGroup(ctx context.Context, in *ReplaceGroupRequest, opts ...grpc.CallOption) (*ReplaceGroupResponse, error)
 	// Stops this recovering primary from waiting for a replica that may have more data on disk, and
-	// returns when it serves.
+	// returns when it serves, or at once if other replicas are missing too.
 	ForceRecover(ctx context.Context, in *ForceRecoverRequest, opts ...grpc.CallOption) (*ForceRecoverResponse, error)
+	// Streams a snapshot file with the state of this replica, which must be the primary.
+	SaveSnapshot(ctx context.Context, in *SaveSnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SaveSnapshotResponse], error)
+	// Re-creates a group that is down from a snapshot file, and returns when this replica is primary.
+	RestoreSnapshot(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[RestoreSnapshotRequest, RestoreSnapshotResponse], error)
 	// Writes the running group's record to an empty or stale etcd.
 	Reattach(ctx context.Context, in *ReattachRequest, opts ...grpc.CallOption) (*ReattachResponse, error)
 	// Switches this replica to other etcd endpoints until it restarts.
@@ -111,6 +117,38 @@ func (c *adminClient) ForceRecover(ctx context.Context, in *ForceRecoverRequest,
 	return out, nil
 }
 
+func (c *adminClient) SaveSnapshot(ctx context.Context, in *SaveSnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SaveSnapshotResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[0], Admin_SaveSnapshot_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[SaveSnapshotRequest, SaveSnapshotResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_SaveSnapshotClient = grpc.ServerStreamingClient[SaveSnapshotResponse]
+
+func (c *adminClient) RestoreSnapshot(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[RestoreSnapshotRequest, RestoreSnapshotResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[1], Admin_RestoreSnapshot_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[RestoreSnapshotRequest, RestoreSnapshotResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_RestoreSnapshotClient = grpc.ClientStreamingClient[RestoreSnapshotRequest, RestoreSnapshotResponse]
+
 func (c *adminClient) Reattach(ctx context.Context, in *ReattachRequest, opts ...grpc.CallOption) (*ReattachResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReattachResponse)
@@ -148,8 +186,12 @@ type AdminServer interface {
 	// replica is primary.
 	ReplaceGroup(context.Context, *ReplaceGroupRequest) (*ReplaceGroupResponse, error)
 	// Stops this recovering primary from waiting for a replica that may have more data on disk, and
-	// returns when it serves.
+	// returns when it serves, or at once if other replicas are missing too.
 	ForceRecover(context.Context, *ForceRecoverRequest) (*ForceRecoverResponse, error)
+	// Streams a snapshot file with the state of this replica, which must be the primary.
+	SaveSnapshot(*SaveSnapshotRequest, grpc.ServerStreamingServer[SaveSnapshotResponse]) error
+	// Re-creates a group that is down from a snapshot file, and returns when this replica is primary.
+	RestoreSnapshot(grpc.ClientStreamingServer[RestoreSnapshotRequest, RestoreSnapshotResponse]) error
 	// Writes the running group's record to an empty or stale etcd.
 	Reattach(context.Context, *ReattachRequest) (*ReattachResponse, error)
 	// Switches this replica to other etcd endpoints until it restarts.
@@ -178,6 +220,12 @@ func (UnimplementedAdminServer) ReplaceGroup(context.Context, *ReplaceGroupReque
 }
 func (UnimplementedAdminServer) ForceRecover(context.Context, *ForceRecoverRequest) (*ForceRecoverResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ForceRecover not implemented")
+}
+func (UnimplementedAdminServer) SaveSnapshot(*SaveSnapshotRequest, grpc.ServerStreamingServer[SaveSnapshotResponse]) error {
+	return status.Error(codes.Unimplemented, "method SaveSnapshot not implemented")
+}
+func (UnimplementedAdminServer) RestoreSnapshot(grpc.ClientStreamingServer[RestoreSnapshotRequest, RestoreSnapshotResponse]) error {
+	return status.Error(codes.Unimplemented, "method RestoreSnapshot not implemented")
 }
 func (UnimplementedAdminServer) Reattach(context.Context, *ReattachRequest) (*ReattachResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Reattach not implemented")
@@ -296,6 +344,24 @@ func _Admin_ForceRecover_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_SaveSnapshot_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(SaveSnapshotRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(AdminServer).SaveSnapshot(m, &grpc.GenericServerStream[SaveSnapshotRequest, SaveSnapshotResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_SaveSnapshotServer = grpc.ServerStreamingServer[SaveSnapshotResponse]
+
+func _Admin_RestoreSnapshot_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(AdminServer).RestoreSnapshot(&grpc.GenericServerStream[RestoreSnapshotRequest, RestoreSnapshotResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_RestoreSnapshotServer = grpc.ClientStreamingServer[RestoreSnapshotRequest, RestoreSnapshotResponse]
+
 func _Admin_Reattach_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReattachRequest)
 	if err := dec(in); err != nil {
@@ -368,6 +434,17 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Admin_SetEtcdEndpoints_Handler,
 		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "SaveSnapshot",
+			Handler:       _Admin_SaveSnapshot_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "RestoreSnapshot",
+			Handler:       _Admin_RestoreSnapshot_Handler,
+			ClientStreams: true,
+		},
+	},
 	Metadata: "understudy/v1/admin.proto",
 }

@@ -117,6 +117,9 @@ func (cm *common) Timeouts() timeouts.Set {
 
 // applyGroupRecord adopts the settings from the group's record in the store.
 func (cm *common) applyGroupRecord(g election.Group) {
+	if g.Reserved {
+		return
+	}
 	if l, err := understudy.ParseLevel(g.Level); err == nil {
 		cm.raiseLevel(l)
 	}

@@ -232,20 +232,28 @@ func (bk *backup) mayBeIncomplete() bool {
 }
 
 // ForceRecover lets a recovery continue without the named replica, at the risk of losing writes.
-func (m *Member) ForceRecover(name string) error {
+// It returns the other missing replicas for which the recovery still waits.
+func (m *Member) ForceRecover(name string) (missing []string, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	t := m.takeover()
 	if t == nil || !t.former.mayBeIncomplete() {
-		return errors.New("replica: force recovery: this replica is not waiting for any peer")
+		return nil, errors.New("replica: force recovery: this replica is not waiting for any peer")
 	}
 	for _, p := range t.peers {
-		if r, ok := m.view.Replica(name); p.member.Name == name && !(ok && r.Is(p.member)) {
-			t.abandoned = append(t.abandoned, name)
-			return nil
+		if r, ok := m.view.Replica(p.member.Name); !ok || !r.Is(p.member) {
+			missing = append(missing, p.member.Name)
 		}
 	}
-	return fmt.Errorf("replica: force recovery: this replica is not waiting for %q", name)
+	abandoned := func(name string) bool { return slices.Contains(t.abandoned, name) }
+	if !abandoned(name) {
+		if !slices.Contains(missing, name) {
+			return nil, fmt.Errorf("replica: force recovery: this replica is not waiting for %q", name)
+		}
+		t.abandoned = append(t.abandoned, name)
+	}
+	slices.Sort(missing)
+	return slices.DeleteFunc(missing, abandoned), nil
 }
 
 // PeerTimeout returns how long the takeover waits for a peer before it may evict it (the recovery
@@ -255,9 +263,9 @@ func (t *Takeover) PeerTimeout(peer election.Member) time.Duration {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	switch {
-	case !t.former.recovering:
+	case !t.former.recovering, slices.Contains(t.abandoned, peer.Name):
 		return t.m.Timeouts().Failure()
-	case t.former.mayBeIncomplete() && !slices.Contains(t.abandoned, peer.Name):
+	case t.former.mayBeIncomplete():
 		return math.MaxInt64
 	}
 	if r, ok := t.m.view.Replica(peer.Name); ok && !r.Is(peer) {

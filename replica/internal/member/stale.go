@@ -127,7 +127,7 @@ func (t *Takeover) checkFetched() error {
 // replicas are running. Starting the epoch would not allow any write, and would supersede the
 // peer's entries if this journal is stale.
 func (t *Takeover) waitsForMinInSync(peer election.Member) bool {
-	if t.isOver() || t.m.MinInSync <= 1 || t.m.AcceptDataLoss || slices.Contains(t.abandoned, peer.Name) {
+	if t.isOver() || t.m.MinInSync <= 1 || t.m.AcceptDataLoss {
 		return false
 	}
 	r, ok := t.m.view.Replica(peer.Name)

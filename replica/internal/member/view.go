@@ -67,7 +67,7 @@ func (m *Member) AcknowledgedView() (election.State, error) {
 // the replica has joined, its version is not checked again, even if the primary changes.
 func (m *Member) checkCompatible() error {
 	switch g := m.view.Group; {
-	case g.IsZero():
+	case g.IsZero(), g.Reserved:
 		return nil
 	case m.group != 0 && m.group != g.ID: // a real replacement: views of a rolled-back etcd never reach m.view
 		return errReplaced
@@ -118,7 +118,10 @@ func (m *Member) FindPrimary() (replaces uint64, err error) {
 			m.replaceGroup = 0
 			return old, nil
 		}
-		if !warned && m.view.IsDown() {
+		if !warned && m.view.Group.Reserved {
+			warned = true
+			m.Log.Info("waiting for understudyctl snapshot restore")
+		} else if !warned && m.view.IsDown() {
 			warned = true
 			m.Log.Error(errDown.Error(), "group_id", fmt.Sprintf("%x", m.view.Group.ID))
 		}
@@ -131,6 +134,23 @@ func (m *Member) FindPrimary() (replaces uint64, err error) {
 // ReplaceGroup asks a replica that is waiting in FindPrimary to replace a group that is down. Its
 // checks are preliminary; the store transaction decides.
 func (m *Member) ReplaceGroup(old uint64) error {
+	return m.IfDown(old, func() error {
+		m.replaceGroup = old
+		m.notify(changes{state: true})
+		return nil
+	})
+}
+
+// Identity returns the ID and the secret of the member's group, or zero values before it joins.
+func (m *Member) Identity() (group uint64, secret []byte) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.group, m.secret
+}
+
+// IfDown calls f with the member's lock held if the group old is down and this replica has none of
+// its state. Otherwise it returns an error.
+func (m *Member) IfDown(old uint64, f func() error) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
@@ -139,14 +159,14 @@ func (m *Member) ReplaceGroup(old uint64) error {
 			m.view.Primary, m.view.Group.ID)
 	case m.view.Group.ID != old:
 		return fmt.Errorf("replica: cannot replace group %x: the current group is %x", old, m.view.Group.ID)
+	case m.ctx.Err() != nil:
+		return errors.New("replica: cannot replace the group: this replica is restarting; try again")
 	case m.role != (joining{}):
 		return errors.New("replica: cannot replace the group: this replica has its state; wait for it to recover")
 	case !m.view.IsDown():
 		return GroupNotDownError(old, m.view.InSync)
 	}
-	m.replaceGroup = old
-	m.notify(changes{state: true})
-	return nil
+	return f()
 }
 
 // GroupNotDownError returns the error for an attempt to replace a group that is still running.
@@ -182,7 +202,7 @@ var (
 		"replica: the group was replaced: an operator re-created it without this replica's state",
 	)
 	errDown = errors.New("replica: the group is down: all in-sync replicas have stopped or cannot reach " +
-		"etcd. Restart them with their journals. If that is impossible, keep the data by starting " +
-		"a replica with replica.WithRecoverFrom and the newest journal (see understudyctl inspect). Only if no " +
-		"journal is left, discard the data with replica.WithReplaceGroup or understudyctl replace-group")
+		"etcd. Restart them with their journals. If that is impossible, keep the data by passing " +
+		"the newest journal or snapshot to understudyctl snapshot restore (or replica.WithRecoverFrom). Only if " +
+		"none is left, discard the data with replica.WithReplaceGroup or understudyctl replace-group")
 )

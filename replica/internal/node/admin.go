@@ -71,15 +71,14 @@ func (a *adminServer) ForceRecover(ctx context.Context, req *pb.ForceRecoverRequ
 	if in == nil {
 		return nil, errNotRunning
 	}
-	if err := in.m.ForceRecover(req.GetReplica()); err != nil {
+	missing, err := in.forceRecover(req)
+	if err == nil && len(missing) == 0 {
+		err = a.n.Ready(ctx)
+	}
+	if err != nil {
 		return nil, adminError(ctx, err)
 	}
-	in.log.Warn("operator forced recovery without a replica; its writes may be lost", "peer",
-		req.GetReplica())
-	if err := a.n.Ready(ctx); err != nil {
-		return nil, adminError(ctx, err)
-	}
-	return &pb.ForceRecoverResponse{Epoch: uint64(a.n.Status().Epoch)}, nil
+	return &pb.ForceRecoverResponse{Epoch: uint64(a.n.Status().Epoch), Missing: missing}, nil
 }
 
 // ReplaceGroup implements pb.AdminServer.

@@ -31,6 +31,9 @@ type incarnation struct {
 	serveCtx context.Context // canceled when Serve ends
 	goroutines
 
+	plan         *startPlan
+	staleJournal atomic.Bool // the journal was rejected because of its watermark
+
 	reg           election.Registration
 	recovery      *member.Recovery // set if the journal of in-sync incarnation recoveredFrom was restored
 	recoveredFrom uint64
@@ -48,7 +51,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	in := &incarnation{
 		n: n, self: election.Member{Name: n.config.Name, Incarnation: randomID()},
 		machine: executor.New(n.app, memory), memory: memory, serveCtx: ctx, peers: newPeers(n),
-		recordLock: make(chan struct{}, 1),
+		recordLock: make(chan struct{}, 1), plan: n.nextPlan(),
 	}
 	in.log = n.log.With("replica", in.self.String())
 	in.ctx, in.end = context.WithCancelCause(ctx)

@@ -55,8 +55,8 @@ func (in *incarnation) checkCanBootstrap() error {
 	contents, err := in.loadJournal()
 	if err == nil && contents.Owner.Group != 0 {
 		err = startError{fmt.Errorf("replica: bootstrap: journal belongs to %v, but a new group needs an empty one; "+
-			"stop all old replicas and move their directories away; to keep the data, then start one replica "+
-			"with replica.WithRecoverFrom and the newest directory (see understudyctl inspect); otherwise the "+
+			"stop all old replicas and move their directories away; to keep the data, then pass the newest "+
+			"(see understudyctl inspect) to understudyctl snapshot restore or replica.WithRecoverFrom; otherwise the "+
 			"new group starts without the data", contents.Owner)}
 	}
 	return err
@@ -260,7 +260,7 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	default:
 		in.log.Error("journal is ahead of the group and was set aside",
 			"location", location, "entries", d.entries, "last", d.last,
-			"remedy", "if writes are missing, restore them with replica.WithRecoverFrom; otherwise delete the copy")
+			"remedy", "if writes are missing, use understudyctl snapshot restore; otherwise delete the copy")
 	}
 	return nil
 }

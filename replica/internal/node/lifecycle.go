@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"slices"
 	"sync"
 	"time"
 
@@ -24,6 +25,9 @@ import (
 // in a defer: after a panic, close could deadlock on the member's lock and hide the panic.
 func (in *incarnation) run() error {
 	view, err := in.firstView()
+	if err == nil {
+		view, err = in.awaitExpiry(view)
+	}
 	if err != nil {
 		return err
 	}
@@ -32,14 +36,14 @@ func (in *incarnation) run() error {
 	if err != nil {
 		return err
 	}
-	if bootstrap && in.n.config.RecoverFrom != nil && in.n.recovered == nil {
+	if bootstrap && in.plan.source != nil && in.n.recovered == nil {
 		in.spawn(in.executeLoop)
 		return in.recoverOldGroup(view)
 	}
 	if err := in.recoverOwnJournal(view, bootstrap); err != nil {
 		return err
 	}
-	if !bootstrap && in.n.config.RecoverFrom != nil && in.recovery == nil && view.IsDown() {
+	if !bootstrap && in.plan.source != nil && in.recovery == nil && view.IsDown() {
 		in.log.Warn("ignoring WithRecoverFrom: the journal's group was already replaced", "remedy", fmt.Sprintf(
 			"start or recover the replicas of group %x; to discard its writes and recover this journal instead, "+
 				"add replica.WithReplaceGroup with that ID", view.Group.ID))
@@ -62,11 +66,16 @@ func (in *incarnation) run() error {
 		in.spawn(in.refreshLoop)
 	}
 	if bootstrap {
-		if err := in.bootstrap(view, in.n.config.Replaces); err != nil {
+		if err := in.bootstrap(view, in.plan.replaces); err != nil {
 			return err
 		}
 	}
 	in.n.recovered = nil // another replica is primary, and its state replaces the recovered one
+	if in.recovery != nil {
+		in.finishCommand(nil)
+	} else {
+		in.finishCommand(errNotRecovered)
+	}
 	in.awaitRestartingPeers()
 	return in.runBackup()
 }
@@ -178,7 +187,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		FailureTimeout: in.n.config.FailureTimeout}
 	if old != 0 {
 		replaced := view.Group
-		if origin := in.n.config.RecoverGroupID; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
+		if origin := in.plan.origin; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
 			// List the journal's group as replaced too, so that its clients accept the new group.
 			replaced = replaced.Replacing(origin, election.Group{})
 		}
@@ -234,6 +243,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		in.log.Warn("replaced the group and discarded its state", "replaced",
 			fmt.Sprintf("%x", old), "group_id", fmt.Sprintf("%x", id))
 	}
+	in.finishCommand(nil)
 	in.log.Info("bootstrapped the group", "epoch", epoch)
 	if err := (&primaryLoop{in, primary}).run(began, Failover{}); !errors.Is(err, member.ErrHandedOver) {
 		return err
@@ -255,9 +265,30 @@ func (in *incarnation) firstView() (election.State, error) {
 	}
 }
 
+// awaitExpiry waits until the group to be replaced is down, because registrations outlast killed
+// processes. It stops waiting if an in-sync replica responds, and returns the latest view.
+func (in *incarnation) awaitExpiry(view election.State) (_ election.State, err error) {
+	responds := func(r election.Replica) (alive bool) {
+		if view.Eligible(r) {
+			alive, _ = in.probeNameHolder(r)
+		}
+		return alive
+	}
+	for deadline := in.n.clock() + in.m.Timeouts().Recovery(); err == nil && in.n.clock() < deadline; {
+		if view.Group.IsZero() || view.Group.ID != in.plan.replaces || view.IsDown() ||
+			slices.ContainsFunc(view.Replicas, responds) {
+			break
+		}
+		if err = in.pause(member.PollInterval); err == nil {
+			view, err = in.firstView()
+		}
+	}
+	return view, err
+}
+
 // shouldBootstrap reports whether the group does not exist yet or must be replaced.
 func (in *incarnation) shouldBootstrap(view election.State) (bool, error) {
-	old := in.n.config.Replaces
+	old := in.plan.replaces
 	switch {
 	case view.Group.IsZero() && in.n.config.NoBootstrap && old == 0:
 		return false, startError{errNoGroup}
@@ -283,6 +314,9 @@ var errNoGroup = errors.New("replica: the group does not exist in etcd, and With
 // checkStopped returns an error if an in-sync replica responds at its last address. A group can
 // serve although all of its registrations have expired.
 func (in *incarnation) checkStopped(view election.State) error {
+	if view.Group.Reserved {
+		return nil
+	}
 	for _, r := range view.Unregistered {
 		alive, err := in.probeNameHolder(r)
 		if alive {

@@ -59,6 +59,7 @@ type Node struct {
 	// replayed the old journal. It is nil before that, and once the group exists. Only
 	// incarnation.run uses it.
 	recovered *pb.History
+	command   atomic.Pointer[startPlan] // the unfinished recovery that an operator requested, or nil
 
 	behind member.BehindError // why the last takeover yielded to a peer; passed between incarnations
 

@@ -36,8 +36,9 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 		return nil
 	case has.Group != wants.Group || has.Service != wants.Service || has.Replica != wants.Replica:
 		return startError{fmt.Errorf("replica: %w; check the directory, the name and the etcd endpoints; to keep "+
-			"the data of a group that etcd has lost, use replica.WithRecoverFrom; to join the current group without "+
-			"this data, move the directory away", &journal.OwnerError{Has: has, Wants: wants})}
+			"the data of a group that etcd has lost, use understudyctl snapshot restore or replica.WithRecoverFrom; "+
+			"to join the current group without this data, move the directory away",
+			&journal.OwnerError{Has: has, Wants: wants})}
 	}
 	in.loadQuarantine(contents)
 	at := slices.IndexFunc(view.InSync, func(m election.Member) bool { return m.Name == in.self.Name })
@@ -61,10 +62,11 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 	case errors.As(err, new(*MismatchError)):
 		return err
 	case errors.Is(err, errBelowWatermark):
+		in.staleJournal.Store(true)
 		in.log.Error("journal of the only in-sync replica is stale; refusing to serve", "err", err,
 			"remedy", "to keep the data, restart with the current directory, or stop all replicas and use "+
-				"replica.WithRecoverFrom with the newest directory (see understudyctl inspect); to discard the "+
-				"missing writes, restart this replica with replica.WithForceRecovery")
+				"understudyctl snapshot restore (or replica.WithRecoverFrom) with the newest directory; to discard "+
+				"the missing writes, use understudyctl force-recover --accept-stale (or replica.WithForceRecovery)")
 		return nil
 	case err != nil:
 		in.log.Error("cannot recover from journal; joining as a new replica", "err", err)
@@ -175,13 +177,13 @@ func (in *incarnation) awaitRestartingPeers() {
 // bootstraps a group with the resulting state.
 var errRecovered = errors.New("replica: old journal replayed; bootstrapping the group from its state")
 
-// recoverOldGroup restores and replays the journal passed to WithRecoverFrom, and returns the error
+// recoverOldGroup restores and replays the source of the start plan, and returns the error
 // that ends the incarnation. executeLoop must be running.
 func (in *incarnation) recoverOldGroup(view election.State) error {
 	if err := in.checkCanBootstrap(); err != nil { // before any side effect
 		return err
 	}
-	old := in.n.config.RecoverFrom
+	old := in.plan.source
 	in.guard.history = loadCrashHistory(old, in.n.wall())
 	in.spawn(func() {
 		for view := range in.n.store.Watch(in.ctx) {
@@ -209,9 +211,24 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	case in.ctx.Err() != nil:
 		return context.Cause(in.ctx)
 	case err != nil:
-		return startError{fmt.Errorf("replica: WithRecoverFrom: %w", err)}
+		return startError{fmt.Errorf("replica: recover the group: %w", err)}
 	}
 	in.n.recovered = state
 	in.log.Info("replayed the old group's journal", "owner", contents.Owner.String(), "order_num", rec.Last())
 	return errRecovered
+}
+
+// forceRecover accepts the loss that req names, and returns the replicas that are still missing.
+func (in *incarnation) forceRecover(req *pb.ForceRecoverRequest) (missing []string, err error) {
+	if req.GetAcceptStale() {
+		if !in.staleJournal.Load() {
+			return nil, errors.New("replica: force recovery: this replica has not rejected its journal as stale")
+		}
+		in.log.Warn("operator forced recovery from a stale journal; later writes are lost")
+		return nil, in.restartWith(in.m.View().Group.ID, &startPlan{acceptStale: true})
+	}
+	if missing, err = in.m.ForceRecover(req.GetReplica()); err == nil {
+		in.log.Warn("operator forced recovery without a replica; its writes may be lost", "peer", req.GetReplica())
+	}
+	return missing, err
 }

@@ -127,8 +127,11 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		final := ctx.Err() != nil || errors.As(err, &mismatch) || errors.As(err, &taken) ||
 			errors.As(err, new(startError)) || errors.As(err, new(journalError)) ||
 			errors.Is(err, election.ErrUnsupported)
-		if !final { // log before close, which blocks if Restore is stuck
-			pause = n.recordIncarnationEnd(in, err)
+		if !errors.Is(err, errRecovered) && in.finishCommand(err) {
+			final = false // the operator receives the error, and may try again
+		}
+		if !final && !errors.Is(err, errRecovered) && !errors.Is(err, errCommand) {
+			pause = n.recordIncarnationEnd(in, err) // before close, which blocks if Restore is stuck
 		}
 		in.close()
 		switch {

@@ -26,7 +26,7 @@ func isOnlyInSync(view election.State, m election.Member) bool {
 // at last, is missing entries that were durable.
 func (in *incarnation) checkWatermark(view election.State, last orderstate.OrderNum) error {
 	w := view.Watermark
-	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum || in.n.config.AcceptDataLoss {
+	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum || in.plan.acceptStale {
 		return nil
 	}
 	return fmt.Errorf("%w: entries %d to %d are missing", errBelowWatermark, last+1, w.OrderNum)

@@ -1,0 +1,224 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"time"
+
+	"github.com/schollz/progressbar/v3"
+	"github.com/spf13/cobra"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/archive"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// transferTimeout replaces the default of --timeout for commands that copy the state.
+const transferTimeout = time.Hour
+
+func newSnapshot(flags *globalFlags) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "snapshot",
+		Short: "Back up and restore a group",
+		Args:  usage(cobra.NoArgs),
+		RunE:  func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+	}
+	cmd.AddCommand(newSnapshotSave(flags), newSnapshotStatus(), newSnapshotRestore(flags))
+	return cmd
+}
+
+func newSnapshotSave(flags *globalFlags) *cobra.Command {
+	var from string
+	req := new(pb.SaveSnapshotRequest)
+	cmd := &cobra.Command{
+		Use:   "save GROUP FILE",
+		Short: "Save the state of a running group to a file",
+		Long: `save copies the primary's state while the group serves. The snapshot includes every call that was
+acknowledged before the command started. FILE is replaced only by a complete, verified snapshot.
+It contains the service's data and the group's secret, unencrypted.
+
+--timeout defaults to one hour. This command requires a replica certificate: see --peers-cert.`,
+		Example: `  understudyctl snapshot save greeter greeter.snap`,
+		Args:    usage(cobra.ExactArgs(2)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req.Group = args[0]
+			return flags.withTransfer(cmd, args[0], func(ctx context.Context, g *group) error {
+				source, err := g.snapshotSource(ctx, from)
+				if err != nil {
+					return err
+				}
+				var info *snapshotInfo
+				if err := writeAtomically(args[1], func(f *os.File) error {
+					bar := newProgressBar(cmd.ErrOrStderr(), "saving", -1)
+					defer bar.Close()
+					if err = g.download(ctx, source, req, io.MultiWriter(f, bar)); err == nil {
+						info, err = readSnapshotInfo(f)
+					}
+					return err
+				}); err != nil {
+					return err
+				}
+				return (&printer{output: "table"}).write(cmd.OutOrStdout(), info, "")
+			})
+		},
+	}
+	cmd.Flags().StringVar(&from, "from", "", "peer `address` of the primary, for use while etcd is down")
+	cmd.Flags().BoolVar(&req.AbortStreams, "abort-streams", false,
+		"abort streams that block the snapshot for 10 s, instead of failing")
+	return cmd
+}
+
+func newSnapshotStatus() *cobra.Command {
+	p := &printer{}
+	cmd := &cobra.Command{
+		Use:     "status FILE",
+		Short:   "Verify and summarize a snapshot file",
+		Example: `  understudyctl snapshot status greeter.snap --output json`,
+		Args:    usage(cobra.ExactArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := p.check(); err != nil {
+				return err
+			}
+			f, err := os.Open(args[0])
+			if err != nil {
+				return err
+			}
+			defer f.Close()
+			info, err := readSnapshotInfo(f)
+			if err != nil {
+				return err
+			}
+			return p.write(cmd.OutOrStdout(), info, "  ")
+		},
+	}
+	p.register(cmd)
+	return cmd
+}
+
+// withTransfer is like withGroup, but the command's timeout defaults to transferTimeout.
+func (flags *globalFlags) withTransfer(cmd *cobra.Command, name string, f func(context.Context, *group) error) error {
+	return flags.withGroup(cmd, name, func(ctx context.Context, g *group) error {
+		if cmd.Flags().Changed("timeout") {
+			return f(ctx, g)
+		}
+		ctx, cancel := context.WithTimeout(cmd.Context(), transferTimeout)
+		defer cancel()
+		return f(ctx, g)
+	})
+}
+
+// readOnce is like read, with a timeout of its own.
+func (g *group) readOnce(ctx context.Context) (election.State, error) {
+	ctx, cancel := context.WithTimeout(ctx, g.timeout)
+	defer cancel()
+	return g.read(ctx)
+}
+
+// snapshotSource returns the replica at addr, or the primary if addr is empty.
+func (g *group) snapshotSource(ctx context.Context, addr string) (election.Replica, error) {
+	if addr != "" {
+		return election.Replica{Member: election.Member{Name: "the replica"}, PeerAddr: addr}, nil
+	}
+	view, err := g.readOnce(ctx)
+	primary, ok := view.Locate(view.Primary)
+	if !ok {
+		return primary, cmp.Or(err, errNoPrimary)
+	}
+	return primary, err
+}
+
+func (g *group) download(ctx context.Context, from election.Replica, req *pb.SaveSnapshotRequest, w io.Writer) error {
+	return g.callAdmin(from, func(c pb.AdminClient) error {
+		stream, err := c.SaveSnapshot(ctx, req)
+		if err != nil {
+			return err
+		}
+		return archive.ReceiveChunks(w, stream.Recv)
+	})
+}
+
+// writeAtomically durably replaces path with a private file, unless write fails.
+func writeAtomically(path string, write func(*os.File) error) error {
+	if info, err := os.Lstat(path); err == nil && !info.Mode().IsRegular() {
+		return fmt.Errorf("%s is not a regular file", path)
+	}
+	f, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*.part")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(f.Name())
+	if err := errors.Join(write(f), f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	if err := os.Rename(f.Name(), path); err != nil || runtime.GOOS == "windows" { // Windows cannot sync a directory
+		return err
+	}
+	dir, err := os.Open(filepath.Dir(path))
+	if err != nil {
+		return err
+	}
+	return errors.Join(dir.Sync(), dir.Close())
+}
+
+// newProgressBar returns a writer that shows its progress on w, if that is a terminal. size is -1
+// if it is unknown.
+func newProgressBar(w io.Writer, action string, size int64) io.WriteCloser {
+	if !isTerminal(w) {
+		w = io.Discard
+	}
+	return progressbar.NewOptions64(size, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(action),
+		progressbar.OptionShowBytes(true), progressbar.OptionShowCount(), progressbar.OptionClearOnFinish(),
+		progressbar.OptionThrottle(100*time.Millisecond))
+}
+
+// snapshotInfo summarizes a snapshot file.
+type snapshotInfo struct {
+	Group, ID   string // ID is hexadecimal
+	Versions    string
+	Protocol    uint32
+	SavedAt     time.Time
+	LastEntry   uint64
+	Timers      int
+	ParkedTurns int // calls that were waiting for a side effect
+	Bytes       int64
+	Checksum    string // SHA-256 of the file without its last 32 bytes
+}
+
+// readSnapshotInfo verifies all of f.
+func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
+	stat, err := f.Stat()
+	if err != nil {
+		return nil, err
+	}
+	a, err := archive.Open(io.NewSectionReader(f, 0, stat.Size()))
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", f.Name(), err)
+	}
+	h := a.Header
+	return &snapshotInfo{
+		Group: h.GetGroup(), ID: fmt.Sprintf("%x", h.GetGroupId()), Versions: h.GetVersions(),
+		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(), LastEntry: a.History.GetExecuted(),
+		Timers: len(a.History.GetTimers()), ParkedTurns: len(a.History.GetParkedTurns()),
+		Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),
+	}, nil
+}
+
+func (s *snapshotInfo) table(b *strings.Builder) {
+	align(b, [][]string{
+		{"group", fmt.Sprintf("%s (%s)", s.Group, s.ID)},
+		{"versions", cmp.Or(s.Versions, "-")},
+		{"saved at", s.SavedAt.Format(time.RFC3339)},
+		{"last entry", fmt.Sprint(s.LastEntry)},
+		{"timers", fmt.Sprint(s.Timers)},
+		{"parked turns", fmt.Sprint(s.ParkedTurns)},
+		{"bytes", fmt.Sprint(s.Bytes)},
+		{"checksum", s.Checksum},
+	})
+}

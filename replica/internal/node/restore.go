@@ -1,0 +1,191 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// startPlan describes how an incarnation treats a group that is down. It comes from the replica's
+// options, or from an operator's command.
+type startPlan struct {
+	replaces    uint64          // the ID of the group to replace, or 0
+	source      journal.Journal // the state of the new group; may be nil
+	origin      uint64          // the ID of the group that wrote source
+	acceptStale bool            // the replica's own journal may end below its watermark
+	result      chan error      // capacity 1; nil unless the plan comes from a command
+}
+
+var (
+	errCommand      = errors.New("replica: restarting at an operator's request")
+	errNotRecovered = errors.New("replica: the recovery had no effect; the group may have changed meanwhile")
+)
+
+// nextPlan returns the plan for a new incarnation.
+func (n *Node) nextPlan() *startPlan {
+	if p := n.command.Load(); p != nil {
+		return p
+	}
+	c := &n.config
+	return &startPlan{replaces: c.Replaces, source: c.RecoverFrom, origin: c.RecoverGroupID,
+		acceptStale: c.AcceptDataLoss}
+}
+
+// restartWith ends the incarnation, which must be waiting for the given group, and waits until the
+// next ones have carried out p. It cannot be canceled, because they use p.source.
+func (in *incarnation) restartWith(group uint64, p *startPlan) error {
+	p.result = make(chan error, 1)
+	if err := in.m.IfDown(group, func() error {
+		if !in.n.command.CompareAndSwap(nil, p) {
+			return errors.New("replica: another recovery is in progress")
+		}
+		in.end(errCommand)
+		return nil
+	}); err != nil {
+		return err
+	}
+	select {
+	case err := <-p.result:
+		return err
+	case <-in.n.stopped:
+		return errStopped
+	}
+}
+
+// finishCommand sends the result of the incarnation's plan to the operator. It returns false if
+// the plan is not from a command, or already has a result.
+func (in *incarnation) finishCommand(err error) bool {
+	if !in.n.command.CompareAndSwap(in.plan, nil) {
+		return false
+	}
+	in.n.recovered = nil
+	in.plan.result <- err
+	return true
+}
+
+// RestoreSnapshot implements pb.AdminServer.
+func (a *adminServer) RestoreSnapshot(
+	stream grpc.ClientStreamingServer[pb.RestoreSnapshotRequest, pb.RestoreSnapshotResponse],
+) error {
+	ctx := stream.Context()
+	req, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	if err := a.checkGroup(req.GetGroup()); err != nil {
+		return err
+	}
+	in := a.n.current()
+	if in == nil {
+		return errNotRunning
+	}
+	spool := in.newSpool()
+	defer spool.Close()
+	if err := archive.ReceiveChunks(spool, stream.Recv); err != nil {
+		return adminError(ctx, err)
+	}
+	if err := a.n.restoreArchive(ctx, spool.Reader(), req.GetReplaces()); err != nil {
+		return adminError(ctx, err)
+	}
+	id, _ := a.n.current().m.Identity()
+	return stream.SendAndClose(&pb.RestoreSnapshotResponse{Id: id})
+}
+
+// restoreArchive replaces the group old with one that has the state of a snapshot file.
+func (n *Node) restoreArchive(ctx context.Context, file *io.SectionReader, old uint64) error {
+	a, err := archive.Open(file)
+	if err != nil {
+		return err
+	}
+	if err := n.config.checkArchive(a.Header); err != nil {
+		return err
+	}
+	view, err := n.store.ReadOnce(ctx)
+	if err != nil {
+		return err
+	}
+	in := n.current()
+	in.m.ObserveView(view) // the watch may lag
+	if err := in.checkNoSurvivor(ctx, view); err != nil {
+		return err
+	}
+	plan := &startPlan{replaces: old, source: &archiveJournal{archive: a}, origin: a.Header.GetGroupId()}
+	if err := in.restartWith(old, plan); err != nil {
+		return err
+	}
+	return n.Ready(ctx)
+}
+
+// checkNoSurvivor returns an error if a registered replica may hold state, for example of a group
+// that the store has lost. It would discard that state to join the restored group.
+func (in *incarnation) checkNoSurvivor(ctx context.Context, view election.State) error {
+	ctx, cancel := context.WithTimeout(ctx, in.m.Timeouts().Transfer())
+	defer cancel()
+	for _, r := range view.Replicas {
+		if r.Name == in.self.Name {
+			continue
+		}
+		peer, err := in.peers.client(r.PeerAddr)
+		if err != nil {
+			return err
+		}
+		resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{})
+		if err != nil {
+			return fmt.Errorf("replica: restore snapshot: %s is registered but does not respond: %w", r.Name, err)
+		}
+		if resp.GetAcknowledgedEpoch() != 0 {
+			return fmt.Errorf("replica: restore snapshot: %s still has state; "+
+				"stop it to discard that state, or see understudyctl reattach", r.Name)
+		}
+	}
+	return nil
+}
+
+// checkArchive returns an error unless this replica can restore a snapshot with the header h.
+func (c *Config) checkArchive(h *pb.SnapshotHeader) error {
+	switch {
+	case h.GetGroupId() == 0 || len(h.GetSecret()) != secretSize:
+		return archive.ErrCorrupt
+	case h.GetGroup() != c.Group:
+		return fmt.Errorf("replica: restore snapshot: it belongs to group %q, not to %q", h.GetGroup(), c.Group)
+	case h.GetProtocol() > c.Protocol:
+		return mismatchedProtocol(c.Protocol, h.GetProtocol())
+	case h.Versions != nil && !member.VersionsCompatible(c.Versions.String(), h.GetVersions()):
+		return fmt.Errorf("replica: restore snapshot: it has the service versions %q, but this replica has %q; "+
+			"run a compatible release", h.GetVersions(), c.Versions.String())
+	}
+	return nil
+}
+
+// archiveJournal presents a snapshot file as a journal. It discards appended records.
+type archiveJournal struct {
+	journal.Memory
+	archive *archive.Archive
+}
+
+// Load implements journal.Journal.
+func (j *archiveJournal) Load() (journal.Contents, error) {
+	h := j.archive.Header
+	return journal.Contents{
+		Owner: journal.Owner{
+			Group: h.GetGroupId(), Service: h.GetGroup(), Replica: h.GetReplica(), Secret: h.GetSecret(),
+		},
+		Incarnations: []uint64{0}, // unknown, but a journal without any counts as empty
+		Checkpoint:   func() (journal.File, error) { return sectionFile{j.archive.Checkpoint}, nil },
+		Records:      j.archive.Records,
+	}, nil
+}
+
+type sectionFile struct{ *io.SectionReader }
+
+// Close implements journal.File.
+func (sectionFile) Close() error { return nil }
