@@ -89,6 +89,10 @@ simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k
 	"$$dir/simulation.test" -test.timeout 0 \
 		$(if $(SEED),-test.run '^TestSeed$$' -seed $(SEED),-test.run '^TestSimulate$$' -seeds $(SEEDS)) $(SIMULATEFLAGS)
 
+.PHONY: test-runbooks
+test-runbooks: ## run the commands in the runbooks; needs etcdctl and etcdutl
+	go -C test test -count=1 -run TestRunbooks ./cli -runbooks
+
 ETCD ?= etcd
 .PHONY: test-etcd
 test-etcd: ## test passwords, learners, a gateway and namespaces against the program ETCD (etcd)

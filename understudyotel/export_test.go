@@ -9,5 +9,8 @@ func Names() []string {
 	for _, r := range clientMetrics {
 		names = append(names, r.name)
 	}
+	for _, r := range statsMetrics {
+		names = append(names, r.name)
+	}
 	return names
 }

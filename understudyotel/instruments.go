@@ -15,10 +15,11 @@ import (
 type kind int
 
 const (
-	counter       kind = iota // total since the process started
-	upDownCounter             // can be summed across processes
-	gauge                     // cannot be summed
-	durationGauge             // a time.Duration, exported in seconds
+	counter         kind = iota // total since the process started
+	upDownCounter               // can be summed across processes
+	gauge                       // cannot be summed
+	durationGauge               // a time.Duration, exported in seconds
+	durationCounter             // a total time.Duration, exported in seconds
 )
 
 // metricDef defines a metric and how to read its value from a T.
@@ -61,8 +62,12 @@ var replicaMetrics = []metricDef[replica.Status]{
 		scalar(func(s replica.Status) int64 { return int64(s.Sessions) })},
 	{"understudy.replica.sessions.detached", upDownCounter, "{session}", "Missing client-backup connections.",
 		scalar(func(s replica.Status) int64 { return int64(s.Detached) })},
-	{"understudy.replica.store.stale", upDownCounter, "", "1 while calls wait because etcd's data is stale.",
+	{"understudy.replica.store.stale", upDownCounter, "", "1 while etcd's data is stale.",
 		scalar(func(s replica.Status) int64 { return boolToInt(s.StoreError != "") })},
+	{"understudy.replica.store.degraded", upDownCounter, "", "1 while this replica or its primary cannot use etcd.",
+		scalar(func(s replica.Status) int64 { return boolToInt(s.Degraded != "") })},
+	{"understudy.replica.store.read_age", durationGauge, "s", "Time since the last successful read of etcd.",
+		scalar(func(s replica.Status) int64 { return int64(s.StoreReadAge) })},
 	{"understudy.replica.join_failure", upDownCounter, "", "1 if the last attempt to join the group failed.",
 		scalar(func(s replica.Status) int64 { return boolToInt(s.JoinFailure != "") })},
 	{"understudy.replica.memory.usage", upDownCounter, "By", "Memory used for replication.",
@@ -91,6 +96,31 @@ var replicaMetrics = []metricDef[replica.Status]{
 		scalar(func(s replica.Status) int64 { return int64(s.Dropped) })},
 	{"understudy.replica.digest_mismatches", counter, "{turn}", "Outputs that differed from the primary's.",
 		scalar(func(s replica.Status) int64 { return int64(s.Mismatches) })},
+}
+
+var statsMetrics = []metricDef[replica.Stats]{
+	{"understudy.replica.evictions", counter, "{eviction}", "Failed backups that this process has evicted.",
+		scalar(func(s replica.Stats) int64 { return int64(s.Evictions) })},
+	{"understudy.replica.handler.steps", counter, "{step}", "Runs of a handler until it returns or waits.",
+		perMethod(func(s replica.HandlerStats) int64 { return s.Steps })},
+	{"understudy.replica.handler.time", durationCounter, "s", "Time spent in handler steps.",
+		perMethod(func(s replica.HandlerStats) int64 { return int64(s.Time) })},
+	{"understudy.replica.journal.syncs", counter, "{sync}", "Completed fsyncs of the journal's log.",
+		scalar(func(s replica.Stats) int64 { return s.Journal.Syncs })},
+	{"understudy.replica.journal.sync_time", durationCounter, "s", "Time spent in fsyncs of the journal's log.",
+		scalar(func(s replica.Stats) int64 { return int64(s.Journal.SyncTime) })},
+	{"understudy.replica.journal.size", upDownCounter, "By", "Size of the journal's directory, or 0 without one.",
+		scalar(func(s replica.Stats) int64 { return s.Journal.Bytes })},
+	{"understudy.replica.journal.free", gauge, "By", "Free space on the journal's file system, or 0 without one.",
+		scalar(func(s replica.Stats) int64 { return s.Journal.FreeBytes })},
+}
+
+func perMethod(read func(replica.HandlerStats) int64) func(replica.Stats, func(int64, ...attribute.KeyValue)) {
+	return func(s replica.Stats, emit func(int64, ...attribute.KeyValue)) {
+		for name, h := range s.Handlers {
+			emit(read(h), Method.String(name))
+		}
+	}
 }
 
 var clientMetrics = []metricDef[transport.Stats]{
@@ -143,6 +173,8 @@ func newMetricSet[T any](m metric.Meter, defs []metricDef[T]) (metricSet[T], err
 			i, err = m.Int64ObservableCounter(r.name, metric.WithUnit(r.unit), metric.WithDescription(r.help))
 		case upDownCounter:
 			i, err = m.Int64ObservableUpDownCounter(r.name, metric.WithUnit(r.unit), metric.WithDescription(r.help))
+		case durationCounter:
+			i, err = m.Float64ObservableCounter(r.name, metric.WithUnit(r.unit), metric.WithDescription(r.help))
 		case durationGauge:
 			i, err = m.Float64ObservableGauge(r.name, metric.WithUnit(r.unit), metric.WithDescription(r.help))
 		default:
@@ -157,7 +189,7 @@ func (set metricSet[T]) observe(to metric.Observer, value T, attrs ...attribute.
 	for i, r := range set.defs {
 		r.read(value, func(n int64, more ...attribute.KeyValue) {
 			extra := metric.WithAttributes(append(attrs[:len(attrs):len(attrs)], more...)...)
-			if r.kind == durationGauge {
+			if r.kind == durationGauge || r.kind == durationCounter {
 				to.ObserveFloat64(set.instruments[i].(metric.Float64Observable), time.Duration(n).Seconds(), extra)
 				return
 			}

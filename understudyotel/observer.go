@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 
 	"go.opentelemetry.io/otel/attribute"
@@ -29,6 +30,8 @@ const (
 	Role = attribute.Key("understudy.replica.role")
 	// Use is a memory category of replica.MemoryStatus.
 	Use = attribute.Key("understudy.memory.use")
+	// Method is the full name of a gRPC method.
+	Method = attribute.Key("understudy.method")
 	// Phase is the phase of a failover: election or takeover.
 	Phase = attribute.Key("understudy.failover.phase")
 	// Reason is why a client discarded a reply: fenced (old epoch) or late (expired lease).
@@ -42,6 +45,7 @@ type Observer struct {
 	meter     metric.Meter
 	failovers metric.Float64Histogram
 	replicas  metricSet[replica.Status]
+	stats     metricSet[replica.Stats]
 	clients   metricSet[transport.Stats]
 
 	mu            sync.Mutex // guards registrations
@@ -62,6 +66,8 @@ func New(meters metric.MeterProvider, tracers trace.TracerProvider) (*Observer, 
 	errs = errors.Join(errs, err)
 	o.replicas, err = newMetricSet(o.meter, replicaMetrics)
 	errs = errors.Join(errs, err)
+	o.stats, err = newMetricSet(o.meter, statsMetrics)
+	errs = errors.Join(errs, err)
 	o.clients, err = newMetricSet(o.meter, clientMetrics)
 	if errs = errors.Join(errs, err); errs != nil {
 		return nil, fmt.Errorf("understudyotel: %w", errs)
@@ -71,9 +77,11 @@ func New(meters metric.MeterProvider, tracers trace.TracerProvider) (*Observer, 
 
 // Replica exports the status of r as metrics until Close is called.
 func (o *Observer) Replica(r *replica.Replica) error {
-	return o.register(o.replicas.instruments, func(_ context.Context, to metric.Observer) error {
+	instruments := slices.Concat(o.replicas.instruments, o.stats.instruments)
+	return o.register(instruments, func(_ context.Context, to metric.Observer) error {
 		s := r.Status()
 		o.replicas.observe(to, s, Group.String(s.Group), Name.String(s.Name))
+		o.stats.observe(to, r.Stats(), Group.String(s.Group), Name.String(s.Name))
 		return nil
 	})
 }

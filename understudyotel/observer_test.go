@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"go.opentelemetry.io/otel/attribute"
 	noopmetric "go.opentelemetry.io/otel/metric/noop"
@@ -39,6 +40,9 @@ func (echo) Restore(io.Reader) error { return nil }
 
 var echoDesc = testservice.Describe("test.Echo", testservice.Unary("Say",
 	func(_ echo, _ context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+		if in.GetValue() == "slow" {
+			time.Sleep(20 * time.Millisecond)
+		}
 		return in, nil
 	}))
 
@@ -136,6 +140,44 @@ func TestFailover(t *testing.T) {
 	})
 }
 
+func TestHandlerEvictionAndStoreMetrics(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		collect := metric.NewManualReader()
+		observer, err := understudyotel.New(metric.NewMeterProvider(metric.WithReader(collect)),
+			nooptrace.NewTracerProvider())
+		if err != nil {
+			t.Fatal(err)
+		}
+		c := understudytest.New(t, 3, register)
+		primary := c.Primary()
+		if err := observer.Replica(c.Replica(primary)); err != nil {
+			t.Fatal(err)
+		}
+		slow := wrapperspb.String("slow")
+		if err := c.Dial("client").Invoke(t.Context(), "/test.Echo/Say", slow, slow); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		c.Kill((primary + 1) % 3)
+		time.Sleep(3 * time.Second)
+		c.Store().Restore(nil)
+		time.Sleep(10 * time.Second)
+		got := collectValues(t, collect)
+		for name, want := range map[string]float64{
+			"handler.steps understudy.method=/test.Echo/Say,": 1,
+			"handler.time understudy.method=/test.Echo/Say,":  0.02,
+			"evictions ":      1,
+			"store.degraded ": 1,
+		} {
+			key := sorted(fmt.Sprintf("understudy.replica.%sunderstudy.group=test,understudy.replica.name=replica%d",
+				name, primary))
+			if got[key] != want {
+				t.Errorf("%s = %v, want %v", key, got[key], want)
+			}
+		}
+	})
+}
+
 // collectValues returns metric values keyed by name and attributes. Histograms yield their count.
 func collectValues(t *testing.T, from metric.Reader) map[string]float64 {
 	t.Helper()
@@ -156,6 +198,10 @@ func collectValues(t *testing.T, from metric.Reader) map[string]float64 {
 				points(data.DataPoints)
 			case metricdata.Gauge[int64]:
 				points(data.DataPoints)
+			case metricdata.Sum[float64]:
+				for _, p := range data.DataPoints {
+					got[key(m.Name, p.Attributes)] = p.Value
+				}
 			case metricdata.Gauge[float64]:
 				for _, p := range data.DataPoints {
 					got[key(m.Name, p.Attributes)] = p.Value

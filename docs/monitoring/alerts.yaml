@@ -2,7 +2,7 @@
 groups:
   - name: understudy
     rules:
-      # Calls are blocked or failing.
+      # Calls are failing, or a failover is impossible.
       - alert: UnderstudyNoPrimary
         expr: sum by (understudy_group) (understudy_replica_role{understudy_replica_role="primary"}) == 0
         for: 10s
@@ -15,7 +15,7 @@ groups:
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: etcd has stale data for group {{ $labels.understudy_group }}, so calls wait. Do not stop replicas.
+          summary: etcd has stale data for group {{ $labels.understudy_group }}. Do not stop replicas.
           runbook: docs/operations/runbooks/etcd-lost.md
       - alert: UnderstudyDataLoss
         expr: sum by (understudy_group) (increase(understudy_client_sessions_lost_total[10m])) > 0
@@ -83,3 +83,45 @@ groups:
         annotations:
           summary: Group {{ $labels.understudy_group }} received ordering information with an invalid MAC.
           runbook: docs/operations/tls.md
+
+      # etcd, disks and handlers. Adjust the thresholds to your service.
+      - alert: UnderstudyEtcdUnreachable
+        expr: >-
+          max by (understudy_group) (understudy_replica_store_degraded) == 1
+          unless max by (understudy_group) (understudy_replica_store_stale) == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Group {{ $labels.understudy_group }} may be unable to fail over. Do not restart replicas.
+          runbook: docs/operations/runbooks/etcd-lost.md
+      - alert: UnderstudyFrequentEvictions
+        expr: sum by (understudy_group) (increase(understudy_replica_evictions_total[15m])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: Group {{ $labels.understudy_group }} keeps evicting backups.
+          runbook: docs/operations/runbooks/replica-lagging.md
+      - alert: UnderstudySlowHandler
+        expr: >-
+          rate(understudy_replica_handler_time_seconds_total[5m])
+          / rate(understudy_replica_handler_steps_total[5m]) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Handler {{ $labels.understudy_method }} is slow on {{ $labels.understudy_replica_name }}.
+          runbook: docs/operations/runbooks/replica-lagging.md
+      - alert: UnderstudySlowDisk
+        expr: >-
+          rate(understudy_replica_journal_sync_time_seconds_total[5m])
+          / rate(understudy_replica_journal_syncs_total[5m]) > 0.05
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: fsync is slow on {{ $labels.understudy_replica_name }} of group {{ $labels.understudy_group }}.
+          runbook: docs/operations/runbooks/disk-full.md
+      - alert: UnderstudyJournalTooLarge
+        expr: understudy_replica_journal_size_bytes > understudy_replica_journal_free_bytes
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The next checkpoint of {{ $labels.understudy_replica_name }} may not fit on its disk.
+          runbook: docs/operations/runbooks/disk-full.md

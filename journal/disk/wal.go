@@ -6,6 +6,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -20,6 +21,8 @@ type walFS struct {
 	vfs.FS
 	failure *failure
 	async   bool
+
+	syncs, syncTime atomic.Int64 // see journal.Stats
 
 	mu   sync.Mutex // guards open; held while syncing or closing a file
 	open map[*walFile]struct{}
@@ -79,7 +82,7 @@ func (w *walFS) sync() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for f := range w.open {
-		if err := f.File.SyncData(); err != nil {
+		if err := f.timedSync(); err != nil {
 			return err
 		}
 	}
@@ -96,7 +99,7 @@ func (f *walFile) Write(b []byte) (int, error) {
 // SyncData implements vfs.File.
 func (f *walFile) SyncData() error {
 	if !f.fs.async {
-		f.fs.parkOnError(f.File.SyncData())
+		f.fs.parkOnError(f.timedSync())
 	}
 	return nil
 }
@@ -114,7 +117,7 @@ func (f *walFile) syncAndClose() error {
 	f.fs.mu.Lock()
 	defer f.fs.mu.Unlock()
 	delete(f.fs.open, f)
-	return errors.Join(f.File.SyncData(), f.File.Close())
+	return errors.Join(f.timedSync(), f.File.Close())
 }
 
 // OpenDir implements vfs.FS. Syncing the directory is part of creating a log, so it is wrapped too.

@@ -19,6 +19,10 @@ func healthy() map[string]string {
 		for metric, values := range map[string]string{
 			"ready": "1x120", "in_sync": "3x120", "store_stale": "0x120", "epoch": "7x120", "lag_seconds": "0x120",
 			"digest_mismatches_total": "0x120", "auth_failures_total": "0x120", "memory_limit_bytes": "1000x120",
+			"store_degraded": "0x120", "evictions_total": "1x120",
+			"handler_time_seconds_total": "0+0.1x120", "handler_steps_total": "0+10x120",
+			"journal_sync_time_seconds_total": "0+0.1x120", "journal_syncs_total": "0+10x120",
+			"journal_size_bytes": "100x120", "journal_free_bytes": "1000x120",
 		} {
 			series["understudy_replica_"+metric+"{"+of+"}"] = values
 		}
@@ -51,6 +55,11 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyFrequentFailovers": {"understudy_replica_epoch" + a: "7x60 8x10 9x10 10x10 11x30"},
 		"UnderstudyReplicaLagging":    {"understudy_replica_lag_seconds" + a: "3x120"},
 		"UnderstudyMemoryHigh":        {"understudy_replica_memory_limit_bytes" + a: "600x120"},
+		"UnderstudyEtcdUnreachable":   {"understudy_replica_store_degraded" + a: "1x120"},
+		"UnderstudyFrequentEvictions": {"understudy_replica_evictions_total" + a: "0x90 4x30"},
+		"UnderstudySlowHandler":       {"understudy_replica_handler_time_seconds_total" + a: "0+5x120"},
+		"UnderstudySlowDisk":          {"understudy_replica_journal_sync_time_seconds_total" + a: "0+5x120"},
+		"UnderstudyJournalTooLarge":   {"understudy_replica_journal_size_bytes" + a: "2000x120"},
 		"UnderstudyAuthFailures":      {"understudy_replica_auth_failures_total" + a: "0x90 1x30"},
 	}
 	rules := alerts(t)

@@ -132,6 +132,8 @@ type Method struct {
 
 	request, reply protoreflect.MessageType // set for methods with a registered descriptor
 
+	steps, stepTime atomic.Int64 // see HandlerStats
+
 	// Hints from earlier calls on this replica.
 	slow      atomic.Bool // the last turn parked or ran for longer than slowStep
 	schedules atomic.Bool // a turn has set a timer

@@ -69,6 +69,7 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	if s.ended {
 		took := m.app.clock() - t.began
 		m.turnTime.Add(int64(took))
+		t.recordStep(*s.method, took)
 		if slow := took > slowStep || t.effects != nil; t.scope == scopeKeys && t.method.slow.Load() != slow {
 			t.method.slow.Store(slow)
 		}

@@ -75,6 +75,7 @@ type StoreGuard interface {
 type Stats struct {
 	Turns, Duplicates, Rejected, AuthFailures, Dropped, Relayed, Compared, Mismatches atomic.Uint64
 
+	Evictions     atomic.Uint64
 	FirstMismatch atomic.Pointer[executor.Mismatch] // nil if there was none
 }
 

@@ -184,6 +184,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 
 // FinishEviction stops waiting for a peer that was removed from the in-sync set.
 func (t *Takeover) FinishEviction(peer election.Member) {
+	t.m.Stats.Evictions.Add(1)
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	if !t.isOver() {

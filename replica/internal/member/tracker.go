@@ -395,6 +395,9 @@ func (tr *Tracker) FinishEviction(failed FailedMember) {
 		tr.revoke(p)
 		return
 	}
+	if !errors.Is(failed.Cause, errDeregistered) {
+		tr.m.Stats.Evictions.Add(1)
+	}
 	if p != nil && p.process != 0 && !errors.Is(failed.Cause, errDeregistered) {
 		if d := tr.evictions.record(p.process, tr.m.Clock(), tr.m.Timeouts().Probation()); d > 0 {
 			tr.m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", failed.Member.String(),

@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -166,4 +167,12 @@ func (r *healthReporter) set(ready bool) {
 	for name := range r.n.Server.Services() {
 		h.SetServingStatus(name, s)
 	}
+}
+
+// Totals returns the number of evictions and the statistics of each handler.
+func (n *Node) Totals() (evictions uint64, handlers map[string]executor.HandlerStats) {
+	if n.current() == nil { // services may still be registering
+		return 0, nil
+	}
+	return n.stats.Evictions.Load(), n.app.HandlerStats()
 }

@@ -1,0 +1,40 @@
+package disk
+
+import (
+	"time"
+
+	"github.com/understudy-rpc/understudy/journal"
+)
+
+// Stats implements journal.StatsReporter. It lists the directory, and omits what it cannot read.
+func (j *Journal) Stats() journal.Stats {
+	usage, _ := j.dir.fs.GetDiskUsage(j.dir.path)
+	return journal.Stats{
+		Bytes: j.dir.size(), FreeBytes: int64(usage.AvailBytes),
+		Syncs: j.store.wal.syncs.Load(), SyncTime: time.Duration(j.store.wal.syncTime.Load()),
+	}
+}
+
+// size returns the total length of the files in d and its subdirectories.
+func (d directory) size() (bytes int64) {
+	names, _ := d.fs.List(d.path)
+	for _, name := range names {
+		switch info, err := d.fs.Stat(d.join(name)); {
+		case err != nil: // a compaction may have removed the file
+		case info.IsDir():
+			bytes += directory{d.fs, d.join(name)}.size()
+		default:
+			bytes += info.Size()
+		}
+	}
+	return bytes
+}
+
+// timedSync syncs the underlying file and records the duration.
+func (f *walFile) timedSync() error {
+	began := time.Now()
+	err := f.File.SyncData()
+	f.fs.syncTime.Add(int64(time.Since(began)))
+	f.fs.syncs.Add(1)
+	return err
+}

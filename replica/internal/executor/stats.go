@@ -1,0 +1,32 @@
+package executor
+
+import "time"
+
+// HandlerStats converts to replica.HandlerStats, which documents the fields.
+type HandlerStats struct {
+	Steps int64
+	Time  time.Duration
+}
+
+// HandlerStats returns the totals of each registered method that is not read-only.
+func (a *App) HandlerStats() map[string]HandlerStats {
+	stats := make(map[string]HandlerStats, len(a.methods))
+	for name, m := range a.methods {
+		if !m.ReadOnly {
+			stats[name] = HandlerStats{m.steps.Load(), time.Duration(m.stepTime.Load())}
+		}
+	}
+	return stats
+}
+
+// recordStep adds a step of the named method to its totals.
+func (t *Turn) recordStep(name string, took time.Duration) {
+	m := t.method
+	if m == nil { // only the first message of a stream names its method
+		m = t.m.app.methods[name]
+	}
+	if m != nil {
+		m.steps.Add(1)
+		m.stepTime.Add(int64(took))
+	}
+}

@@ -1,0 +1,37 @@
+package replica
+
+import (
+	"time"
+
+	"github.com/understudy-rpc/understudy/journal"
+)
+
+// Stats holds the measurements for a metrics exporter that are not part of [Status].
+type Stats struct {
+	// Evictions counts the failed backups that this process has removed from the in-sync set. It
+	// excludes those that had already deregistered.
+	Evictions uint64
+	Handlers  map[string]HandlerStats // by full method name, without read-only methods
+	Journal   journal.Stats           // zero unless the journal is a [journal.StatsReporter]
+}
+
+// HandlerStats holds a method's totals since the process started, as a primary and as a backup. A
+// step runs a handler until it returns or waits for a side effect, nested call or stream message.
+type HandlerStats struct {
+	Steps int64
+	Time  time.Duration // elapsed during the steps
+}
+
+// Stats returns the current measurements. It may be called at any time, from any goroutine. Unlike
+// [Replica.Status], it may access the journal's disk.
+func (r *Replica) Stats() Stats {
+	evictions, handlers := r.node.Totals()
+	s := Stats{Evictions: evictions, Handlers: make(map[string]HandlerStats, len(handlers))}
+	for method, h := range handlers {
+		s.Handlers[method] = HandlerStats(h)
+	}
+	if j, ok := r.config.Journal.(journal.StatsReporter); ok {
+		s.Journal = j.Stats()
+	}
+	return s
+}
