@@ -124,11 +124,8 @@ func (t *Turn) bind(method *Method, payload []byte) {
 	if !t.m.app.HasTables() || method.IsStreaming() {
 		return
 	}
-	if _, message, err := wire.SplitMetadata(payload); err == nil {
-		payload = message
-	}
 	t.scope = scopeKeys
-	if t.keys, t.invalid = method.Keys(payload); t.invalid != nil {
+	if t.keys, t.invalid = method.Keys(payload); t.invalid != nil { // embedded metadata is an unknown field
 		t.scope = scopeNone
 	}
 	t.lock.Keys = t.keys
