@@ -106,13 +106,14 @@ func malformed(key string, err error) *MalformedError {
 // The stored JSON formats. Older readers ignore fields that are added later.
 type (
 	groupJSON struct {
-		ID         string `json:"id"` // hexadecimal: a JSON number holds 53 bits
-		Protocol   uint32 `json:"protocol"`
-		Level      string `json:"level"`
-		Durability string `json:"durability,omitempty"`
-		Replaces   string `json:"replaces,omitempty"`
-		Recovered  bool   `json:"recovered,omitempty"`
-		Reserved   bool   `json:"reserved,omitempty"`
+		ID          string `json:"id"` // hexadecimal: a JSON number holds 53 bits
+		Protocol    uint32 `json:"protocol"`
+		Level       string `json:"level"`
+		Durability  string `json:"durability,omitempty"`
+		Replaces    string `json:"replaces,omitempty"`
+		Recovered   bool   `json:"recovered,omitempty"`
+		Reserved    bool   `json:"reserved,omitempty"`
+		Development bool   `json:"development,omitempty"`
 
 		FailureTimeout time.Duration `json:"failureTimeoutNs,omitempty"`
 	}
@@ -146,8 +147,8 @@ type (
 
 func encodeGroup(g Group) string {
 	return encode(groupJSON{ID: encodeHex(g.ID), Protocol: g.Protocol, Level: g.Level,
-		Durability: g.Durability, Replaces: g.Replaces, Recovered: g.Recovered, Reserved: g.Reserved,
-		FailureTimeout: g.FailureTimeout})
+		Durability: g.Durability, Replaces: g.Replaces, Recovered: g.Recovered, FailureTimeout: g.FailureTimeout,
+		Development: g.Development, Reserved: g.Reserved})
 }
 
 func decodeGroup(value []byte) (Group, error) {
@@ -160,7 +161,7 @@ func decodeGroup(value []byte) (Group, error) {
 		return Group{}, err
 	}
 	g := Group{ID: id, Protocol: j.Protocol, Level: j.Level, Durability: j.Durability, Replaces: j.Replaces,
-		Recovered: j.Recovered, Reserved: j.Reserved, FailureTimeout: j.FailureTimeout}
+		Recovered: j.Recovered, FailureTimeout: j.FailureTimeout, Development: j.Development, Reserved: j.Reserved}
 	return g, g.Validate()
 }
 

@@ -152,6 +152,9 @@ type Group struct {
 	// Reserved marks a placeholder without state or replicas. It keeps starting replicas from
 	// creating an empty group while an operator restores a snapshot.
 	Reserved bool
+	// Development reports whether the group's state is disposable: any other development group of
+	// the same name may take its place.
+	Development bool
 }
 
 // maxReplaces is the maximum number of IDs in Group.Replaces.

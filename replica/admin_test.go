@@ -1,7 +1,6 @@
 package replica_test
 
 import (
-	"encoding/json"
 	"fmt"
 	"slices"
 	"testing"
@@ -10,6 +9,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/understudy-rpc/understudy/internal/protostruct"
 	disks "github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -29,9 +29,7 @@ func (env *hostileEnv) status(i int) (st replica.Status) {
 	if err != nil {
 		env.t.Fatal(err)
 	}
-	if err := json.Unmarshal(resp.GetStatus(), &st); err != nil {
-		env.t.Fatal(err)
-	}
+	protostruct.Decode(&st, resp.GetReplica())
 	return st
 }
 

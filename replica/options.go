@@ -242,6 +242,20 @@ func WithFailureTimeout(d time.Duration) Option {
 	}
 }
 
+// WithDevelopment lets a service be edited and restarted at will. If all replicas of the group have
+// stopped, the next one to start discards the group's state and re-creates it, and running
+// clients switch to the new group. Only calls in flight or made in between fail.
+//
+// Never use it in production: it turns an outage into silent data loss. It affects only groups that
+// were created with it, and New rejects it together with [WithJournal] or [WithRecoverFrom].
+func WithDevelopment() Option { return func(c *config) { c.Development = true } }
+
+// WithNeverPrimary marks a replica that must not become primary, such as one in a distant region.
+// It is in-sync and counts for [WithMinInSync], but does not create the group, campaign or receive
+// a handover. If only marked replicas remain, the group has no primary until an operator runs
+// understudyctl never-primary --undo. [WithReplaceGroup] and [WithRecoverFrom] override the mark.
+func WithNeverPrimary() Option { return func(c *config) { c.NeverPrimary = true } }
+
 // WithoutBootstrap makes Serve fail if the group does not exist in etcd, instead of creating it.
 // Use it in production once the group exists. A group keeps serving after etcd has lost its data,
 // and a replica that started then would create a second, empty group. [WithReplaceGroup] and

@@ -65,6 +65,8 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 		}
 		o(c)
 	}
+	c.check("WithDevelopment", !c.Development || c.Journal.Durability() == journal.InMemory && c.RecoverFrom == nil,
+		"it discards the state, so it cannot be used with a journal")
 	if err := errors.Join(c.errs...); err != nil {
 		return nil, err
 	}

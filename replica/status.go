@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
@@ -82,6 +83,7 @@ type Warning struct {
 // Counters holds totals since the process started.
 type Counters struct {
 	Turns        uint64 // log entries executed
+	Reads        uint64 // unary read-only calls, which have no log entry
 	Duplicates   uint64 // retried calls answered from the reply log
 	Rejected     uint64 // rejected calls and session messages
 	AuthFailures uint64 // ordering information received with an invalid MAC
@@ -135,6 +137,39 @@ type TransferStatus struct {
 	SpoolBytes      int64  // received log entries that wait to be replayed; see [WithSpoolDir]
 	Backlog         uint64 // entries that the primary has executed and this replica has yet to execute
 }
+
+// EventKind classifies an [Event].
+type EventKind string
+
+// The kinds of events.
+const (
+	EventCreation EventKind = member.EventCreation // Replica created the group
+	EventFailover EventKind = member.EventFailover // Replica was elected after From failed
+	EventHandover EventKind = member.EventHandover // From made Replica the primary
+	EventJoin     EventKind = member.EventJoin     // Replica became in-sync
+	EventEviction EventKind = member.EventEviction // Replica was removed from the in-sync set
+)
+
+// Event is a change of the primary or of the in-sync set.
+type Event struct {
+	At       time.Time // on the primary's wall clock
+	Kind     EventKind
+	Epoch    uint64
+	Replica  string
+	From     string        // the former primary, for a failover or a handover
+	Reason   string        // at most 256 bytes; may be empty
+	Duration time.Duration // from the loss of the former primary's stream until Replica served
+}
+
+// BlockedKey is a locked key for which calls are waiting.
+type BlockedKey struct {
+	Key     string // empty if the holder has locked all keys
+	Holder  string // the full name of the holder's method
+	Waiters int
+	Waited  time.Duration // the longest wait so far
+}
+
+const maxBlockedKeys = 20
 
 // Status is a replica's view of itself and its group. understudyctl prints it as JSON with the same
 // field names.
@@ -191,6 +226,15 @@ type Status struct {
 	// Poison is the log entry whose execution this replica is delaying because it has repeatedly
 	// crashed the process; zero if there is none.
 	Poison PoisonEntry `json:",omitzero"`
+	// Expected lists the replicas that have been in-sync. One is removed when a replica with a new
+	// name joins in its absence, or by understudyctl forget.
+	Expected []string
+	// Events holds the group's last 64 events, oldest first. The primary copies Events and Expected
+	// to its backups, so they survive a failover, but not a restart of all replicas.
+	Events       []Event      `json:",omitempty"`
+	BlockedKeys  []BlockedKey `json:",omitempty"` // at most 20, longest wait first
+	MinInSync    int          // see [WithMinInSync]
+	NeverPrimary bool         // see [WithNeverPrimary]
 	Counters
 }
 
@@ -218,11 +262,20 @@ func (r *Replica) Status() Status {
 		LastFailover: Failover(st.LastFailover), Poison: PoisonEntry(st.Poison),
 		Degraded: st.Degraded, UnsafeToRestart: st.Degraded != "", StoreReadAge: st.StoreReadAge,
 		FailureTimeout: r.node.Timeouts().Failure(),
+		Expected:       slices.Clone(st.Timeline.GetExpected()),
+		MinInSync:      r.config.MinInSync, NeverPrimary: st.NeverPrimary,
 		Counters: Counters{
 			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Rejected: counts.Rejected.Load(),
 			AuthFailures: counts.AuthFailures.Load(), Dropped: counts.Dropped.Load(), Relayed: counts.Relayed.Load(),
-			Compared: counts.Compared.Load(), Mismatches: counts.Mismatches.Load(),
+			Compared: counts.Compared.Load(), Mismatches: counts.Mismatches.Load(), Reads: counts.Reads.Load(),
 		},
+	}
+	for _, e := range st.Timeline.GetEvents() {
+		s.Events = append(s.Events, Event{e.GetAt().AsTime(), EventKind(e.GetKind()), e.GetEpoch(), e.GetReplica(),
+			e.GetFrom(), e.GetReason(), e.GetDuration().AsDuration()})
+	}
+	for _, k := range st.BlockedKeys[:min(len(st.BlockedKeys), maxBlockedKeys)] {
+		s.BlockedKeys = append(s.BlockedKeys, BlockedKey(k))
 	}
 	s.LastWarning.At, s.LastWarning.Text = r.config.Log.LastWarning()
 	if d := counts.FirstMismatch.Load(); d != nil {

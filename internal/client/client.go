@@ -67,6 +67,7 @@ type group struct {
 	downSince   time.Time         // local time since which no in-sync replica is registered, or zero
 	inSync      []election.Member // from the last trusted view
 	hadSession  bool
+	development bool
 	replacedErr error // set once the group was replaced; fails every call
 
 	// epoch is the group's epoch in the last store record that was not stale. minEpoch is the

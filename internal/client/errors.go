@@ -110,6 +110,12 @@ func errRedial(cause *replacedError) error {
 	return errorf(Replaced, "understudy: %v; dial again to call the new one", cause)
 }
 
+func errRecreated(old, found uint64) error {
+	return errorf(Down,
+		"understudy: the group was re-created: etcd has group %x, and no replica of group %x responds; "+
+			"dial again to call the new one", found, old)
+}
+
 func errDown(since time.Time, inSync []election.Member) error {
 	names := make([]string, len(inSync))
 	for i, m := range inSync {

@@ -3,6 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -61,6 +62,10 @@ func (cl *Client) applyView(view election.State) error {
 	case current.ID == g.id:
 	case g.id == 0:
 		g.id = current.ID
+	case current.Development && g.development && g.hadSession && cl.callerEpoch == 0 && g.replacedErr == nil:
+		cl.log.Info("switching to the restarted development group", "group", fmt.Sprintf("%x", current.ID))
+		cl.switchGroup(current.ID, &replacedError{old: g.id, by: current.ID})
+		cl.methods.byName.Store(nil) // the service may have been edited
 	case current.Recovered && g.hadSession && g.replacedErr == nil:
 		cl.resume(current.ID)
 	default:
@@ -70,6 +75,7 @@ func (cl *Client) applyView(view election.State) error {
 		g.timeoutsEpoch = 0
 	}
 	g.observeTimeout(view.Epoch, view.Group.FailureTimeout)
+	g.development = view.Group.Development
 	g.unregistered = nil
 	for _, r := range view.Addressable()[len(view.Replicas):] {
 		g.unregistered = append(g.unregistered, r.Name)
@@ -124,12 +130,25 @@ func (cl *Client) checkAvailable() error {
 	switch {
 	case g.replacedErr != nil:
 		return g.replacedErr
-	case g.storeErr != nil || g.downSince.IsZero() || slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up }):
+	case g.storeErr != nil:
+		return cl.checkRecreated()
+	case g.downSince.IsZero() || slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up }):
 		return nil
 	case slices.ContainsFunc(g.unregistered, cl.mayBeReachable):
 		return nil
 	}
 	return errDown(g.downSince, g.inSync)
+}
+
+// checkRecreated returns an error if the store holds an unrelated group and no replica of the
+// client's group is reachable. The error is not permanent, because those replicas may return.
+func (cl *Client) checkRecreated() error {
+	stale, ok := errors.AsType[*storeguard.StaleError](cl.group.storeErr)
+	mayServe := func(l *Link) bool { return l.up || l.dialErr == nil && l.streamErr == nil }
+	if !ok || stale.Found == 0 || slices.ContainsFunc(cl.links, mayServe) {
+		return nil
+	}
+	return errRecreated(stale.Group, stale.Found)
 }
 
 // mayBeReachable reports whether the named replica has not failed the latest attempt to connect.
@@ -261,8 +280,8 @@ func (cl *Client) RecordDial(name, addr string, err error) {
 		}
 	}
 	cl.refreshHellos()
-	if err != nil && slices.Contains(cl.group.unregistered, name) { // the group may count as down now
-		cl.broadcast()
+	if err != nil && (slices.Contains(cl.group.unregistered, name) || cl.checkRecreated() != nil) {
+		cl.broadcast() // the group may count as down now
 	}
 }
 

@@ -22,17 +22,22 @@ func (cl *Client) resume(id uint64) {
 	cl.log.Warn("switching to the recovered group", "old", fmt.Sprintf("%x", cl.group.id),
 		"group", fmt.Sprintf("%x", id))
 	old := cl.session
-	old.end(errRecovered)
-	cl.group.id, cl.group.version, cl.group.minEpoch = id, nil, 0
-	cl.primary, cl.level = election.Member{}, pb.Level_LEVEL_UNSPECIFIED
+	cl.switchGroup(id, errRecovered)
 	s := cl.session
-	s.order = orderstate.NewSource()
 	if cl.callerEpoch != 0 {
 		s.nonce, s.number = old.nonce, old.number // the next Welcome carries the new token
 		return
 	}
 	cl.Counts.Lost.Add(1)
 	cl.loss = errRecovered
+}
+
+// switchGroup ends the session with cause, and opens the next one at the group with the given ID.
+func (cl *Client) switchGroup(id uint64, cause error) {
+	cl.session.end(cause)
+	cl.group.id, cl.group.version, cl.group.minEpoch = id, nil, 0
+	cl.primary, cl.level = election.Member{}, pb.Level_LEVEL_UNSPECIFIED
+	cl.session.order = orderstate.NewSource()
 }
 
 // survivesRecovery reports whether a call that ended with err is retried at the recovered group.

@@ -84,7 +84,7 @@ func (l *Link) End(e StreamEnd) {
 	if e.SessionUnknown {
 		l.handleUnknownSession(s)
 	}
-	if cl.checkRejected() != nil {
+	if cl.checkRejected() != nil || cl.checkRecreated() != nil {
 		cl.broadcast()
 	}
 	if bad := new(malformedError); errors.As(e.Err, &bad) {

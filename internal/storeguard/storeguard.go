@@ -26,6 +26,14 @@ type Version struct {
 	Revision       int64
 	Epoch          uint64
 	InSyncRevision int64
+
+	development bool // as in election.Group; known only from the store
+}
+
+// isReplacedBy reports whether g may take the place of v's group. A development group need not list
+// its predecessor, because a development store starts empty.
+func (v Version) isReplacedBy(g election.Group) bool {
+	return v.Group != 0 && g.ID != v.Group && (g.HasReplaced(v.Group) || v.development && g.Development)
 }
 
 // A StaleError reports that the store's record is outdated, inconsistent or from another group.
@@ -34,6 +42,8 @@ type StaleError struct {
 	// Group is the ID of the expected group, or 0 if no group is known.
 	Group  uint64
 	Reason string
+	// Found is the ID of the unrelated group that the store holds instead, or 0.
+	Found uint64
 }
 
 func (e *StaleError) Error() string {
@@ -60,7 +70,8 @@ const recheckInterval = 250 * time.Millisecond
 // Store wraps an Election with rollback detection. While the underlying store is stale, its methods
 // return a *StaleError and Watch sets State.StoreError.
 //
-// Store switches to another group only if an operator has listed the known one in Group.Replaces.
+// Store switches to another group only if an operator has listed the known one in Group.Replaces,
+// or if both are development groups.
 type Store struct {
 	election.Election
 	// OnDiverged, if set before the first use, is called once for each epoch whose primary was
@@ -181,6 +192,7 @@ func (g *Store) Reset(v Version) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if v.Group != 0 && v.Group == g.known.Group {
+		v.development = g.known.development
 		g.known, g.inSync = v, nil
 	}
 }
@@ -401,7 +413,7 @@ func (g *Store) accept(s election.State) error {
 	}
 	replaced := g.known.Group != 0 && s.Group.ID != g.known.Group
 	switch {
-	case replaced && !s.Group.HasReplaced(g.known.Group):
+	case replaced && (!g.known.isReplacedBy(s.Group) || g.newest.Group.HasReplaced(s.Group.ID)):
 		return nil // s belongs to a group that has since been replaced
 	case replaced:
 		g.known, g.fence, g.wroteAfter, g.rolledBackEpoch, g.divergedEpoch = Version{}, 0, 0, 0, 0
@@ -414,7 +426,8 @@ func (g *Store) accept(s election.State) error {
 	}
 	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas) // the caller of Read owns the originals
 	g.newest, g.staleErr = s, nil
-	g.known = Version{Group: s.Group.ID, Revision: s.Revision, Epoch: s.Epoch, InSyncRevision: s.InSyncRevision}
+	g.known = Version{Group: s.Group.ID, Revision: s.Revision, Epoch: s.Epoch, InSyncRevision: s.InSyncRevision,
+		development: s.Group.Development}
 	g.inSync = slices.Clone(s.InSync)
 	return nil
 }
@@ -425,7 +438,7 @@ func (v Version) check(s election.State, inSync []election.Member) error {
 	staleErr := func(format string, args ...any) error {
 		return &StaleError{Group: v.Group, Reason: fmt.Sprintf(format, args...)}
 	}
-	replaced := v.Group != 0 && s.Group.HasReplaced(v.Group)
+	replaced := v.isReplacedBy(s.Group)
 	switch {
 	case s.Group.IsZero() && (!s.Primary.IsZero() || len(s.InSync) > 0):
 		return staleErr("the group's id is missing, but it has a primary or in-sync members")
@@ -434,7 +447,8 @@ func (v Version) check(s election.State, inSync []election.Member) error {
 	case s.Group.IsZero():
 		return nil
 	case v.Group != 0 && s.Group.ID != v.Group && !replaced:
-		return staleErr("found another group with id %x, which does not replace this one", s.Group.ID)
+		return &StaleError{Group: v.Group, Found: s.Group.ID,
+			Reason: fmt.Sprintf("found another group with id %x, which does not replace this one", s.Group.ID)}
 	case s.Primary.IsZero():
 		return staleErr("the group's primary is missing")
 	case !s.IsInSync(s.Primary):

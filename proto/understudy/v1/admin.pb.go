@@ -67,9 +67,10 @@ func (x *StatusRequest) GetGroup() string {
 }
 
 type StatusResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// A JSON-encoded replica.Status. Readers must ignore unknown fields.
-	Status        []byte `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Replica *ReplicaStatus         `protobuf:"bytes,2,opt,name=replica,proto3" json:"replica,omitempty"`
+	// The replica's latest copy of the group's record, for callers that cannot read etcd.
+	Record        *GroupRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -104,11 +105,287 @@ func (*StatusResponse) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *StatusResponse) GetStatus() []byte {
+func (x *StatusResponse) GetReplica() *ReplicaStatus {
 	if x != nil {
-		return x.Status
+		return x.Replica
 	}
 	return nil
+}
+
+func (x *StatusResponse) GetRecord() *GroupRecord {
+	if x != nil {
+		return x.Record
+	}
+	return nil
+}
+
+// A summary of a group's record in etcd. See the Go type election.State.
+type GroupRecord struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	Level         string                 `protobuf:"bytes,2,opt,name=level,proto3" json:"level,omitempty"`
+	Protocol      uint32                 `protobuf:"varint,3,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	Revision      int64                  `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
+	Epoch         uint64                 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Primary       string                 `protobuf:"bytes,6,opt,name=primary,proto3" json:"primary,omitempty"`
+	Replicas      []*GroupRecord_Replica `protobuf:"bytes,7,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GroupRecord) Reset() {
+	*x = GroupRecord{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GroupRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GroupRecord) ProtoMessage() {}
+
+func (x *GroupRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GroupRecord.ProtoReflect.Descriptor instead.
+func (*GroupRecord) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *GroupRecord) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *GroupRecord) GetLevel() string {
+	if x != nil {
+		return x.Level
+	}
+	return ""
+}
+
+func (x *GroupRecord) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
+}
+
+func (x *GroupRecord) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *GroupRecord) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *GroupRecord) GetPrimary() string {
+	if x != nil {
+		return x.Primary
+	}
+	return ""
+}
+
+func (x *GroupRecord) GetReplicas() []*GroupRecord_Replica {
+	if x != nil {
+		return x.Replicas
+	}
+	return nil
+}
+
+type SetNeverPrimaryRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	NeverPrimary  bool                   `protobuf:"varint,2,opt,name=never_primary,json=neverPrimary,proto3" json:"never_primary,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetNeverPrimaryRequest) Reset() {
+	*x = SetNeverPrimaryRequest{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetNeverPrimaryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetNeverPrimaryRequest) ProtoMessage() {}
+
+func (x *SetNeverPrimaryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetNeverPrimaryRequest.ProtoReflect.Descriptor instead.
+func (*SetNeverPrimaryRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *SetNeverPrimaryRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *SetNeverPrimaryRequest) GetNeverPrimary() bool {
+	if x != nil {
+		return x.NeverPrimary
+	}
+	return false
+}
+
+type SetNeverPrimaryResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetNeverPrimaryResponse) Reset() {
+	*x = SetNeverPrimaryResponse{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetNeverPrimaryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetNeverPrimaryResponse) ProtoMessage() {}
+
+func (x *SetNeverPrimaryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetNeverPrimaryResponse.ProtoReflect.Descriptor instead.
+func (*SetNeverPrimaryResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{4}
+}
+
+type ForgetRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Replica       string                 `protobuf:"bytes,2,opt,name=replica,proto3" json:"replica,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForgetRequest) Reset() {
+	*x = ForgetRequest{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForgetRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForgetRequest) ProtoMessage() {}
+
+func (x *ForgetRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForgetRequest.ProtoReflect.Descriptor instead.
+func (*ForgetRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ForgetRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ForgetRequest) GetReplica() string {
+	if x != nil {
+		return x.Replica
+	}
+	return ""
+}
+
+type ForgetResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForgetResponse) Reset() {
+	*x = ForgetResponse{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForgetResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForgetResponse) ProtoMessage() {}
+
+func (x *ForgetResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForgetResponse.ProtoReflect.Descriptor instead.
+func (*ForgetResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 type HandoverRequest struct {
@@ -129,7 +406,7 @@ type HandoverRequest struct {
 
 func (x *HandoverRequest) Reset() {
 	*x = HandoverRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[2]
+	mi := &file_understudy_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -141,7 +418,7 @@ func (x *HandoverRequest) String() string {
 func (*HandoverRequest) ProtoMessage() {}
 
 func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[2]
+	mi := &file_understudy_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -154,7 +431,7 @@ func (x *HandoverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandoverRequest.ProtoReflect.Descriptor instead.
 func (*HandoverRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *HandoverRequest) GetGroup() string {
@@ -203,7 +480,7 @@ type HandoverResponse struct {
 
 func (x *HandoverResponse) Reset() {
 	*x = HandoverResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[3]
+	mi := &file_understudy_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -215,7 +492,7 @@ func (x *HandoverResponse) String() string {
 func (*HandoverResponse) ProtoMessage() {}
 
 func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[3]
+	mi := &file_understudy_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -228,7 +505,7 @@ func (x *HandoverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandoverResponse.ProtoReflect.Descriptor instead.
 func (*HandoverResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *HandoverResponse) GetPrimary() string {
@@ -256,7 +533,7 @@ type PromoteRequest struct {
 
 func (x *PromoteRequest) Reset() {
 	*x = PromoteRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[4]
+	mi := &file_understudy_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -268,7 +545,7 @@ func (x *PromoteRequest) String() string {
 func (*PromoteRequest) ProtoMessage() {}
 
 func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[4]
+	mi := &file_understudy_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -281,7 +558,7 @@ func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteRequest.ProtoReflect.Descriptor instead.
 func (*PromoteRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PromoteRequest) GetGroup() string {
@@ -307,7 +584,7 @@ type PromoteResponse struct {
 
 func (x *PromoteResponse) Reset() {
 	*x = PromoteResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[5]
+	mi := &file_understudy_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -319,7 +596,7 @@ func (x *PromoteResponse) String() string {
 func (*PromoteResponse) ProtoMessage() {}
 
 func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[5]
+	mi := &file_understudy_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -332,7 +609,7 @@ func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteResponse.ProtoReflect.Descriptor instead.
 func (*PromoteResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PromoteResponse) GetEpoch() uint64 {
@@ -355,7 +632,7 @@ type ForceRecoverRequest struct {
 
 func (x *ForceRecoverRequest) Reset() {
 	*x = ForceRecoverRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[6]
+	mi := &file_understudy_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -367,7 +644,7 @@ func (x *ForceRecoverRequest) String() string {
 func (*ForceRecoverRequest) ProtoMessage() {}
 
 func (x *ForceRecoverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[6]
+	mi := &file_understudy_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -380,7 +657,7 @@ func (x *ForceRecoverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForceRecoverRequest.ProtoReflect.Descriptor instead.
 func (*ForceRecoverRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ForceRecoverRequest) GetGroup() string {
@@ -415,7 +692,7 @@ type ForceRecoverResponse struct {
 
 func (x *ForceRecoverResponse) Reset() {
 	*x = ForceRecoverResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[7]
+	mi := &file_understudy_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -427,7 +704,7 @@ func (x *ForceRecoverResponse) String() string {
 func (*ForceRecoverResponse) ProtoMessage() {}
 
 func (x *ForceRecoverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[7]
+	mi := &file_understudy_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -440,7 +717,7 @@ func (x *ForceRecoverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForceRecoverResponse.ProtoReflect.Descriptor instead.
 func (*ForceRecoverResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ForceRecoverResponse) GetEpoch() uint64 {
@@ -468,7 +745,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[8]
+	mi := &file_understudy_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -480,7 +757,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[8]
+	mi := &file_understudy_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -493,7 +770,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SaveSnapshotRequest) GetGroup() string {
@@ -519,7 +796,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[9]
+	mi := &file_understudy_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -531,7 +808,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[9]
+	mi := &file_understudy_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -544,7 +821,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SaveSnapshotResponse) GetChunk() []byte {
@@ -567,7 +844,7 @@ type RestoreSnapshotRequest struct {
 
 func (x *RestoreSnapshotRequest) Reset() {
 	*x = RestoreSnapshotRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[10]
+	mi := &file_understudy_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +856,7 @@ func (x *RestoreSnapshotRequest) String() string {
 func (*RestoreSnapshotRequest) ProtoMessage() {}
 
 func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[10]
+	mi := &file_understudy_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +869,7 @@ func (x *RestoreSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RestoreSnapshotRequest) GetGroup() string {
@@ -626,7 +903,7 @@ type RestoreSnapshotResponse struct {
 
 func (x *RestoreSnapshotResponse) Reset() {
 	*x = RestoreSnapshotResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[11]
+	mi := &file_understudy_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -638,7 +915,7 @@ func (x *RestoreSnapshotResponse) String() string {
 func (*RestoreSnapshotResponse) ProtoMessage() {}
 
 func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[11]
+	mi := &file_understudy_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -651,7 +928,7 @@ func (x *RestoreSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*RestoreSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RestoreSnapshotResponse) GetId() uint64 {
@@ -680,7 +957,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[12]
+	mi := &file_understudy_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -692,7 +969,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[12]
+	mi := &file_understudy_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -705,7 +982,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SnapshotHeader) GetGroup() string {
@@ -768,7 +1045,7 @@ type ReplaceGroupRequest struct {
 
 func (x *ReplaceGroupRequest) Reset() {
 	*x = ReplaceGroupRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[13]
+	mi := &file_understudy_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -780,7 +1057,7 @@ func (x *ReplaceGroupRequest) String() string {
 func (*ReplaceGroupRequest) ProtoMessage() {}
 
 func (x *ReplaceGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[13]
+	mi := &file_understudy_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -793,7 +1070,7 @@ func (x *ReplaceGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceGroupRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceGroupRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ReplaceGroupRequest) GetGroup() string {
@@ -820,7 +1097,7 @@ type ReplaceGroupResponse struct {
 
 func (x *ReplaceGroupResponse) Reset() {
 	*x = ReplaceGroupResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[14]
+	mi := &file_understudy_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -832,7 +1109,7 @@ func (x *ReplaceGroupResponse) String() string {
 func (*ReplaceGroupResponse) ProtoMessage() {}
 
 func (x *ReplaceGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[14]
+	mi := &file_understudy_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -845,7 +1122,7 @@ func (x *ReplaceGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceGroupResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceGroupResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ReplaceGroupResponse) GetId() uint64 {
@@ -866,7 +1143,7 @@ type ReattachRequest struct {
 
 func (x *ReattachRequest) Reset() {
 	*x = ReattachRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[15]
+	mi := &file_understudy_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -878,7 +1155,7 @@ func (x *ReattachRequest) String() string {
 func (*ReattachRequest) ProtoMessage() {}
 
 func (x *ReattachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[15]
+	mi := &file_understudy_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -891,7 +1168,7 @@ func (x *ReattachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReattachRequest.ProtoReflect.Descriptor instead.
 func (*ReattachRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReattachRequest) GetGroup() string {
@@ -916,7 +1193,7 @@ type ReattachResponse struct {
 
 func (x *ReattachResponse) Reset() {
 	*x = ReattachResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[16]
+	mi := &file_understudy_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -928,7 +1205,7 @@ func (x *ReattachResponse) String() string {
 func (*ReattachResponse) ProtoMessage() {}
 
 func (x *ReattachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[16]
+	mi := &file_understudy_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -941,7 +1218,7 @@ func (x *ReattachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReattachResponse.ProtoReflect.Descriptor instead.
 func (*ReattachResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 type SetEtcdEndpointsRequest struct {
@@ -955,7 +1232,7 @@ type SetEtcdEndpointsRequest struct {
 
 func (x *SetEtcdEndpointsRequest) Reset() {
 	*x = SetEtcdEndpointsRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[17]
+	mi := &file_understudy_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -967,7 +1244,7 @@ func (x *SetEtcdEndpointsRequest) String() string {
 func (*SetEtcdEndpointsRequest) ProtoMessage() {}
 
 func (x *SetEtcdEndpointsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[17]
+	mi := &file_understudy_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -980,7 +1257,7 @@ func (x *SetEtcdEndpointsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdEndpointsRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdEndpointsRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SetEtcdEndpointsRequest) GetGroup() string {
@@ -1005,7 +1282,7 @@ type SetEtcdEndpointsResponse struct {
 
 func (x *SetEtcdEndpointsResponse) Reset() {
 	*x = SetEtcdEndpointsResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[18]
+	mi := &file_understudy_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +1294,7 @@ func (x *SetEtcdEndpointsResponse) String() string {
 func (*SetEtcdEndpointsResponse) ProtoMessage() {}
 
 func (x *SetEtcdEndpointsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[18]
+	mi := &file_understudy_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,18 +1307,135 @@ func (x *SetEtcdEndpointsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdEndpointsResponse.ProtoReflect.Descriptor instead.
 func (*SetEtcdEndpointsResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{23}
+}
+
+type GroupRecord_Replica struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Incarnation   uint64                 `protobuf:"fixed64,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	Addr          string                 `protobuf:"bytes,3,opt,name=addr,proto3" json:"addr,omitempty"`
+	PeerAddr      string                 `protobuf:"bytes,4,opt,name=peer_addr,json=peerAddr,proto3" json:"peer_addr,omitempty"`
+	Versions      string                 `protobuf:"bytes,5,opt,name=versions,proto3" json:"versions,omitempty"`
+	Protocol      uint32                 `protobuf:"varint,6,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	InSync        bool                   `protobuf:"varint,7,opt,name=in_sync,json=inSync,proto3" json:"in_sync,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GroupRecord_Replica) Reset() {
+	*x = GroupRecord_Replica{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GroupRecord_Replica) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GroupRecord_Replica) ProtoMessage() {}
+
+func (x *GroupRecord_Replica) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GroupRecord_Replica.ProtoReflect.Descriptor instead.
+func (*GroupRecord_Replica) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{2, 0}
+}
+
+func (x *GroupRecord_Replica) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *GroupRecord_Replica) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
+func (x *GroupRecord_Replica) GetAddr() string {
+	if x != nil {
+		return x.Addr
+	}
+	return ""
+}
+
+func (x *GroupRecord_Replica) GetPeerAddr() string {
+	if x != nil {
+		return x.PeerAddr
+	}
+	return ""
+}
+
+func (x *GroupRecord_Replica) GetVersions() string {
+	if x != nil {
+		return x.Versions
+	}
+	return ""
+}
+
+func (x *GroupRecord_Replica) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
+}
+
+func (x *GroupRecord_Replica) GetInSync() bool {
+	if x != nil {
+		return x.InSync
+	}
+	return false
 }
 
 var File_understudy_v1_admin_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/admin.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"%\n" +
+	"\x19understudy/v1/admin.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/status.proto\"%\n" +
 	"\rStatusRequest\x12\x14\n" +
-	"\x05group\x18\x01 \x01(\tR\x05group\"(\n" +
-	"\x0eStatusResponse\x12\x16\n" +
-	"\x06status\x18\x01 \x01(\fR\x06status\"\xad\x01\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\"\x82\x01\n" +
+	"\x0eStatusResponse\x126\n" +
+	"\areplica\x18\x02 \x01(\v2\x1c.understudy.v1.ReplicaStatusR\areplica\x122\n" +
+	"\x06record\x18\x03 \x01(\v2\x1a.understudy.v1.GroupRecordR\x06recordJ\x04\b\x01\x10\x02\"\x9f\x03\n" +
+	"\vGroupRecord\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x14\n" +
+	"\x05level\x18\x02 \x01(\tR\x05level\x12\x1a\n" +
+	"\bprotocol\x18\x03 \x01(\rR\bprotocol\x12\x1a\n" +
+	"\brevision\x18\x04 \x01(\x03R\brevision\x12\x14\n" +
+	"\x05epoch\x18\x05 \x01(\x04R\x05epoch\x12\x18\n" +
+	"\aprimary\x18\x06 \x01(\tR\aprimary\x12>\n" +
+	"\breplicas\x18\a \x03(\v2\".understudy.v1.GroupRecord.ReplicaR\breplicas\x1a\xc1\x01\n" +
+	"\aReplica\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
+	"\vincarnation\x18\x02 \x01(\x06R\vincarnation\x12\x12\n" +
+	"\x04addr\x18\x03 \x01(\tR\x04addr\x12\x1b\n" +
+	"\tpeer_addr\x18\x04 \x01(\tR\bpeerAddr\x12\x1a\n" +
+	"\bversions\x18\x05 \x01(\tR\bversions\x12\x1a\n" +
+	"\bprotocol\x18\x06 \x01(\rR\bprotocol\x12\x17\n" +
+	"\ain_sync\x18\a \x01(\bR\x06inSync\"S\n" +
+	"\x16SetNeverPrimaryRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12#\n" +
+	"\rnever_primary\x18\x02 \x01(\bR\fneverPrimary\"\x19\n" +
+	"\x17SetNeverPrimaryResponse\"?\n" +
+	"\rForgetRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
+	"\areplica\x18\x02 \x01(\tR\areplica\"\x10\n" +
+	"\x0eForgetResponse\"\xad\x01\n" +
 	"\x0fHandoverRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12*\n" +
@@ -1095,9 +1489,11 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x17SetEtcdEndpointsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x1a\n" +
-	"\x18SetEtcdEndpointsResponse2\x88\x06\n" +
+	"\x18SetEtcdEndpointsResponse2\xb1\a\n" +
 	"\x05Admin\x12E\n" +
-	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12K\n" +
+	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12`\n" +
+	"\x0fSetNeverPrimary\x12%.understudy.v1.SetNeverPrimaryRequest\x1a&.understudy.v1.SetNeverPrimaryResponse\x12E\n" +
+	"\x06Forget\x12\x1c.understudy.v1.ForgetRequest\x1a\x1d.understudy.v1.ForgetResponse\x12K\n" +
 	"\bHandover\x12\x1e.understudy.v1.HandoverRequest\x1a\x1f.understudy.v1.HandoverResponse\x12H\n" +
 	"\aPromote\x12\x1d.understudy.v1.PromoteRequest\x1a\x1e.understudy.v1.PromoteResponse\x12W\n" +
 	"\fReplaceGroup\x12\".understudy.v1.ReplaceGroupRequest\x1a#.understudy.v1.ReplaceGroupResponse\x12W\n" +
@@ -1119,54 +1515,68 @@ func file_understudy_v1_admin_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_admin_proto_rawDescData
 }
 
-var file_understudy_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_understudy_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_understudy_v1_admin_proto_goTypes = []any{
 	(*StatusRequest)(nil),            // 0: understudy.v1.StatusRequest
 	(*StatusResponse)(nil),           // 1: understudy.v1.StatusResponse
-	(*HandoverRequest)(nil),          // 2: understudy.v1.HandoverRequest
-	(*HandoverResponse)(nil),         // 3: understudy.v1.HandoverResponse
-	(*PromoteRequest)(nil),           // 4: understudy.v1.PromoteRequest
-	(*PromoteResponse)(nil),          // 5: understudy.v1.PromoteResponse
-	(*ForceRecoverRequest)(nil),      // 6: understudy.v1.ForceRecoverRequest
-	(*ForceRecoverResponse)(nil),     // 7: understudy.v1.ForceRecoverResponse
-	(*SaveSnapshotRequest)(nil),      // 8: understudy.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),     // 9: understudy.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),   // 10: understudy.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil),  // 11: understudy.v1.RestoreSnapshotResponse
-	(*SnapshotHeader)(nil),           // 12: understudy.v1.SnapshotHeader
-	(*ReplaceGroupRequest)(nil),      // 13: understudy.v1.ReplaceGroupRequest
-	(*ReplaceGroupResponse)(nil),     // 14: understudy.v1.ReplaceGroupResponse
-	(*ReattachRequest)(nil),          // 15: understudy.v1.ReattachRequest
-	(*ReattachResponse)(nil),         // 16: understudy.v1.ReattachResponse
-	(*SetEtcdEndpointsRequest)(nil),  // 17: understudy.v1.SetEtcdEndpointsRequest
-	(*SetEtcdEndpointsResponse)(nil), // 18: understudy.v1.SetEtcdEndpointsResponse
-	(Level)(0),                       // 19: understudy.v1.Level
+	(*GroupRecord)(nil),              // 2: understudy.v1.GroupRecord
+	(*SetNeverPrimaryRequest)(nil),   // 3: understudy.v1.SetNeverPrimaryRequest
+	(*SetNeverPrimaryResponse)(nil),  // 4: understudy.v1.SetNeverPrimaryResponse
+	(*ForgetRequest)(nil),            // 5: understudy.v1.ForgetRequest
+	(*ForgetResponse)(nil),           // 6: understudy.v1.ForgetResponse
+	(*HandoverRequest)(nil),          // 7: understudy.v1.HandoverRequest
+	(*HandoverResponse)(nil),         // 8: understudy.v1.HandoverResponse
+	(*PromoteRequest)(nil),           // 9: understudy.v1.PromoteRequest
+	(*PromoteResponse)(nil),          // 10: understudy.v1.PromoteResponse
+	(*ForceRecoverRequest)(nil),      // 11: understudy.v1.ForceRecoverRequest
+	(*ForceRecoverResponse)(nil),     // 12: understudy.v1.ForceRecoverResponse
+	(*SaveSnapshotRequest)(nil),      // 13: understudy.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),     // 14: understudy.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),   // 15: understudy.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil),  // 16: understudy.v1.RestoreSnapshotResponse
+	(*SnapshotHeader)(nil),           // 17: understudy.v1.SnapshotHeader
+	(*ReplaceGroupRequest)(nil),      // 18: understudy.v1.ReplaceGroupRequest
+	(*ReplaceGroupResponse)(nil),     // 19: understudy.v1.ReplaceGroupResponse
+	(*ReattachRequest)(nil),          // 20: understudy.v1.ReattachRequest
+	(*ReattachResponse)(nil),         // 21: understudy.v1.ReattachResponse
+	(*SetEtcdEndpointsRequest)(nil),  // 22: understudy.v1.SetEtcdEndpointsRequest
+	(*SetEtcdEndpointsResponse)(nil), // 23: understudy.v1.SetEtcdEndpointsResponse
+	(*GroupRecord_Replica)(nil),      // 24: understudy.v1.GroupRecord.Replica
+	(*ReplicaStatus)(nil),            // 25: understudy.v1.ReplicaStatus
+	(Level)(0),                       // 26: understudy.v1.Level
 }
 var file_understudy_v1_admin_proto_depIdxs = []int32{
-	19, // 0: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
-	0,  // 1: understudy.v1.Admin.Status:input_type -> understudy.v1.StatusRequest
-	2,  // 2: understudy.v1.Admin.Handover:input_type -> understudy.v1.HandoverRequest
-	4,  // 3: understudy.v1.Admin.Promote:input_type -> understudy.v1.PromoteRequest
-	13, // 4: understudy.v1.Admin.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
-	6,  // 5: understudy.v1.Admin.ForceRecover:input_type -> understudy.v1.ForceRecoverRequest
-	8,  // 6: understudy.v1.Admin.SaveSnapshot:input_type -> understudy.v1.SaveSnapshotRequest
-	10, // 7: understudy.v1.Admin.RestoreSnapshot:input_type -> understudy.v1.RestoreSnapshotRequest
-	15, // 8: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
-	17, // 9: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
-	1,  // 10: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
-	3,  // 11: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
-	5,  // 12: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
-	14, // 13: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
-	7,  // 14: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
-	9,  // 15: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
-	11, // 16: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
-	16, // 17: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
-	18, // 18: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
-	10, // [10:19] is the sub-list for method output_type
-	1,  // [1:10] is the sub-list for method input_type
-	1,  // [1:1] is the sub-list for extension type_name
-	1,  // [1:1] is the sub-list for extension extendee
-	0,  // [0:1] is the sub-list for field type_name
+	25, // 0: understudy.v1.StatusResponse.replica:type_name -> understudy.v1.ReplicaStatus
+	2,  // 1: understudy.v1.StatusResponse.record:type_name -> understudy.v1.GroupRecord
+	24, // 2: understudy.v1.GroupRecord.replicas:type_name -> understudy.v1.GroupRecord.Replica
+	26, // 3: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
+	0,  // 4: understudy.v1.Admin.Status:input_type -> understudy.v1.StatusRequest
+	3,  // 5: understudy.v1.Admin.SetNeverPrimary:input_type -> understudy.v1.SetNeverPrimaryRequest
+	5,  // 6: understudy.v1.Admin.Forget:input_type -> understudy.v1.ForgetRequest
+	7,  // 7: understudy.v1.Admin.Handover:input_type -> understudy.v1.HandoverRequest
+	9,  // 8: understudy.v1.Admin.Promote:input_type -> understudy.v1.PromoteRequest
+	18, // 9: understudy.v1.Admin.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
+	11, // 10: understudy.v1.Admin.ForceRecover:input_type -> understudy.v1.ForceRecoverRequest
+	13, // 11: understudy.v1.Admin.SaveSnapshot:input_type -> understudy.v1.SaveSnapshotRequest
+	15, // 12: understudy.v1.Admin.RestoreSnapshot:input_type -> understudy.v1.RestoreSnapshotRequest
+	20, // 13: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
+	22, // 14: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
+	1,  // 15: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
+	4,  // 16: understudy.v1.Admin.SetNeverPrimary:output_type -> understudy.v1.SetNeverPrimaryResponse
+	6,  // 17: understudy.v1.Admin.Forget:output_type -> understudy.v1.ForgetResponse
+	8,  // 18: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
+	10, // 19: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
+	19, // 20: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
+	12, // 21: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
+	14, // 22: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
+	16, // 23: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
+	21, // 24: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
+	23, // 25: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
+	15, // [15:26] is the sub-list for method output_type
+	4,  // [4:15] is the sub-list for method input_type
+	4,  // [4:4] is the sub-list for extension type_name
+	4,  // [4:4] is the sub-list for extension extendee
+	0,  // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_admin_proto_init() }
@@ -1175,14 +1585,15 @@ func file_understudy_v1_admin_proto_init() {
 		return
 	}
 	file_understudy_v1_header_proto_init()
-	file_understudy_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
+	file_understudy_v1_status_proto_init()
+	file_understudy_v1_admin_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_admin_proto_rawDesc), len(file_understudy_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

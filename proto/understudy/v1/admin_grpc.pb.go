@@ -20,6 +20,8 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Admin_Status_FullMethodName           = "/understudy.v1.Admin/Status"
+	Admin_SetNeverPrimary_FullMethodName  = "/understudy.v1.Admin/SetNeverPrimary"
+	Admin_Forget_FullMethodName           = "/understudy.v1.Admin/Forget"
 	Admin_Handover_FullMethodName         = "/understudy.v1.Admin/Handover"
 	Admin_Promote_FullMethodName          = "/understudy.v1.Admin/Promote"
 	Admin_ReplaceGroup_FullMethodName     = "/understudy.v1.Admin/ReplaceGroup"
@@ -35,10 +37,14 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Admin is the API for operators and their tools. It is served on the peer listener, so its callers
-// are trusted as much as replicas.
+// are trusted as much as replicas, except for observers, which may call only Status.
 type AdminClient interface {
 	// Returns the replica's status.
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
+	// Sets or clears the mark that keeps this replica from becoming primary, until it restarts.
+	SetNeverPrimary(ctx context.Context, in *SetNeverPrimaryRequest, opts ...grpc.CallOption) (*SetNeverPrimaryResponse, error)
+	// Makes this primary remove a stopped replica from the expected ones.
+	Forget(ctx context.Context, in *ForgetRequest, opts ...grpc.CallOption) (*ForgetResponse, error)
 	// Transfers the primary role to another in-sync replica, and returns when that one is primary.
 	Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error)
 	// Accepts the state of this quarantined replica, and returns when the replica serves as primary.
@@ -71,6 +77,26 @@ func (c *adminClient) Status(ctx context.Context, in *StatusRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(StatusResponse)
 	err := c.cc.Invoke(ctx, Admin_Status_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) SetNeverPrimary(ctx context.Context, in *SetNeverPrimaryRequest, opts ...grpc.CallOption) (*SetNeverPrimaryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetNeverPrimaryResponse)
+	err := c.cc.Invoke(ctx, Admin_SetNeverPrimary_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) Forget(ctx context.Context, in *ForgetRequest, opts ...grpc.CallOption) (*ForgetResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ForgetResponse)
+	err := c.cc.Invoke(ctx, Admin_Forget_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -174,10 +200,14 @@ func (c *adminClient) SetEtcdEndpoints(ctx context.Context, in *SetEtcdEndpoints
 // for forward compatibility.
 //
 // Admin is the API for operators and their tools. It is served on the peer listener, so its callers
-// are trusted as much as replicas.
+// are trusted as much as replicas, except for observers, which may call only Status.
 type AdminServer interface {
 	// Returns the replica's status.
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
+	// Sets or clears the mark that keeps this replica from becoming primary, until it restarts.
+	SetNeverPrimary(context.Context, *SetNeverPrimaryRequest) (*SetNeverPrimaryResponse, error)
+	// Makes this primary remove a stopped replica from the expected ones.
+	Forget(context.Context, *ForgetRequest) (*ForgetResponse, error)
 	// Transfers the primary role to another in-sync replica, and returns when that one is primary.
 	Handover(context.Context, *HandoverRequest) (*HandoverResponse, error)
 	// Accepts the state of this quarantined replica, and returns when the replica serves as primary.
@@ -208,6 +238,12 @@ type UnimplementedAdminServer struct{}
 
 func (UnimplementedAdminServer) Status(context.Context, *StatusRequest) (*StatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Status not implemented")
+}
+func (UnimplementedAdminServer) SetNeverPrimary(context.Context, *SetNeverPrimaryRequest) (*SetNeverPrimaryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetNeverPrimary not implemented")
+}
+func (UnimplementedAdminServer) Forget(context.Context, *ForgetRequest) (*ForgetResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Forget not implemented")
 }
 func (UnimplementedAdminServer) Handover(context.Context, *HandoverRequest) (*HandoverResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Handover not implemented")
@@ -268,6 +304,42 @@ func _Admin_Status_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).Status(ctx, req.(*StatusRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_SetNeverPrimary_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetNeverPrimaryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetNeverPrimary(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetNeverPrimary_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetNeverPrimary(ctx, req.(*SetNeverPrimaryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_Forget_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ForgetRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).Forget(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_Forget_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).Forget(ctx, req.(*ForgetRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -408,6 +480,14 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Status",
 			Handler:    _Admin_Status_Handler,
+		},
+		{
+			MethodName: "SetNeverPrimary",
+			Handler:    _Admin_SetNeverPrimary_Handler,
+		},
+		{
+			MethodName: "Forget",
+			Handler:    _Admin_Forget_Handler,
 		},
 		{
 			MethodName: "Handover",

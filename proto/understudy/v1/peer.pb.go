@@ -60,7 +60,9 @@ type ReplicateRequest struct {
 	// The service's Snapshot or Restore is running, so the backup executes nothing.
 	Paused bool `protobuf:"varint,23,opt,name=paused,proto3" json:"paused,omitempty"`
 	// The backup requests permission for a routine Snapshot or Restore.
-	WantsPause    bool `protobuf:"varint,24,opt,name=wants_pause,json=wantsPause,proto3" json:"wants_pause,omitempty"`
+	WantsPause bool `protobuf:"varint,24,opt,name=wants_pause,json=wantsPause,proto3" json:"wants_pause,omitempty"`
+	// The backup must not be chosen as successor.
+	NeverPrimary  bool `protobuf:"varint,30,opt,name=never_primary,json=neverPrimary,proto3" json:"never_primary,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -217,6 +219,13 @@ func (x *ReplicateRequest) GetPaused() bool {
 func (x *ReplicateRequest) GetWantsPause() bool {
 	if x != nil {
 		return x.WantsPause
+	}
+	return false
+}
+
+func (x *ReplicateRequest) GetNeverPrimary() bool {
+	if x != nil {
+		return x.NeverPrimary
 	}
 	return false
 }
@@ -471,7 +480,9 @@ type ReplicateResponse struct {
 	// The primary lease has expired, so replies are blocked.
 	LeaseExpired bool `protobuf:"varint,19,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
 	// The backup may run a routine Snapshot or Restore. One backup at a time has this permission.
-	MayPause      bool `protobuf:"varint,20,opt,name=may_pause,json=mayPause,proto3" json:"may_pause,omitempty"`
+	MayPause bool `protobuf:"varint,20,opt,name=may_pause,json=mayPause,proto3" json:"may_pause,omitempty"`
+	// Replaces the backup's copy. Sent at the start of the stream and after each change.
+	Timeline      *Timeline `protobuf:"bytes,30,opt,name=timeline,proto3" json:"timeline,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -644,6 +655,13 @@ func (x *ReplicateResponse) GetMayPause() bool {
 		return x.MayPause
 	}
 	return false
+}
+
+func (x *ReplicateResponse) GetTimeline() *Timeline {
+	if x != nil {
+		return x.Timeline
+	}
+	return nil
 }
 
 // Checksums describes how primaries executed a range of entries, so that a replay can be verified.
@@ -1740,8 +1758,10 @@ type PreVoteResponse struct {
 	StoreVersion *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// The earliest store generation that the replica accepted before this request.
 	PreviousGeneration int64 `protobuf:"varint,10,opt,name=previous_generation,json=previousGeneration,proto3" json:"previous_generation,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The replica does not campaign.
+	NeverPrimary  bool `protobuf:"varint,15,opt,name=never_primary,json=neverPrimary,proto3" json:"never_primary,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PreVoteResponse) Reset() {
@@ -1842,6 +1862,13 @@ func (x *PreVoteResponse) GetPreviousGeneration() int64 {
 		return x.PreviousGeneration
 	}
 	return 0
+}
+
+func (x *PreVoteResponse) GetNeverPrimary() bool {
+	if x != nil {
+		return x.NeverPrimary
+	}
+	return false
 }
 
 type FetchCheckpointRequest struct {
@@ -3091,7 +3118,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\"\x91\x05\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x1aunderstudy/v1/status.proto\"\xb6\x05\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3113,7 +3140,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0ereceived_bytes\x18\x16 \x01(\x04R\rreceivedBytes\x12\x16\n" +
 	"\x06paused\x18\x17 \x01(\bR\x06paused\x12\x1f\n" +
 	"\vwants_pause\x18\x18 \x01(\bR\n" +
-	"wantsPause\"A\n" +
+	"wantsPause\x12#\n" +
+	"\rnever_primary\x18\x1e \x01(\bR\fneverPrimary\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\"\x80\x04\n" +
@@ -3134,7 +3162,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0echecksums_from\x18\r \x01(\x04R\rchecksumsFrom\x12\x1d\n" +
 	"\n" +
 	"process_id\x18\t \x01(\x06R\tprocessId\x126\n" +
-	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\xd4\x06\n" +
+	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\x89\a\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -3158,7 +3186,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06rtt_ns\x18\x11 \x01(\x03R\x05rttNs\x12+\n" +
 	"\x11store_unavailable\x18\x12 \x01(\bR\x10storeUnavailable\x12#\n" +
 	"\rlease_expired\x18\x13 \x01(\bR\fleaseExpired\x12\x1b\n" +
-	"\tmay_pause\x18\x14 \x01(\bR\bmayPauseB\x0f\n" +
+	"\tmay_pause\x18\x14 \x01(\bR\bmayPause\x123\n" +
+	"\btimeline\x18\x1e \x01(\v2\x17.understudy.v1.TimelineR\btimelineB\x0f\n" +
 	"\r_turn_time_us\"m\n" +
 	"\tChecksums\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x16\n" +
@@ -3244,7 +3273,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12@\n" +
 	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12 \n" +
 	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12)\n" +
-	"\x10fence_generation\x18\x05 \x01(\x03R\x0ffenceGeneration\"\xa5\x03\n" +
+	"\x10fence_generation\x18\x05 \x01(\x03R\x0ffenceGeneration\"\xca\x03\n" +
 	"\x0fPreVoteResponse\x12+\n" +
 	"\x11primary_connected\x18\x01 \x01(\bR\x10primaryConnected\x12-\n" +
 	"\x12acknowledged_epoch\x18\x02 \x01(\x04R\x11acknowledgedEpoch\x12 \n" +
@@ -3258,7 +3287,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\vquarantined\x18\b \x01(\bR\vquarantined\x12@\n" +
 	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12/\n" +
 	"\x13previous_generation\x18\n" +
-	" \x01(\x03R\x12previousGeneration\"\xd6\x01\n" +
+	" \x01(\x03R\x12previousGeneration\x12#\n" +
+	"\rnever_primary\x18\x0f \x01(\bR\fneverPrimary\"\xd6\x01\n" +
 	"\x16FetchCheckpointRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
@@ -3428,11 +3458,12 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*EpochStart)(nil),              // 37: understudy.v1.EpochStart
 	(*Run)(nil),                     // 38: understudy.v1.Run
 	(*OpenStreams)(nil),             // 39: understudy.v1.OpenStreams
-	(*MetadataEntry)(nil),           // 40: understudy.v1.MetadataEntry
-	(*CallerUpdate)(nil),            // 41: understudy.v1.CallerUpdate
-	(*NewEpoch)(nil),                // 42: understudy.v1.NewEpoch
-	(*Start)(nil),                   // 43: understudy.v1.Start
-	(StreamMessageType)(0),          // 44: understudy.v1.StreamMessageType
+	(*Timeline)(nil),                // 40: understudy.v1.Timeline
+	(*MetadataEntry)(nil),           // 41: understudy.v1.MetadataEntry
+	(*CallerUpdate)(nil),            // 42: understudy.v1.CallerUpdate
+	(*NewEpoch)(nil),                // 43: understudy.v1.NewEpoch
+	(*Start)(nil),                   // 44: understudy.v1.Start
+	(StreamMessageType)(0),          // 45: understudy.v1.StreamMessageType
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
@@ -3448,63 +3479,64 @@ var file_understudy_v1_peer_proto_depIdxs = []int32{
 	6,  // 10: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
 	39, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
 	4,  // 12: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
-	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	35, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	36, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
-	40, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	40, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	41, // 18: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
-	32, // 19: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	27, // 20: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
-	27, // 21: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
-	42, // 22: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	35, // 23: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	43, // 24: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	38, // 25: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	35, // 26: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	15, // 27: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	8,  // 28: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	35, // 29: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 30: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	19, // 31: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
-	43, // 32: understudy.v1.History.starts:type_name -> understudy.v1.Start
-	31, // 33: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
-	32, // 34: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
-	28, // 35: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	41, // 36: understudy.v1.History.caller:type_name -> understudy.v1.CallerUpdate
-	27, // 37: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	35, // 38: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
-	11, // 39: understudy.v1.History.parked_turns:type_name -> understudy.v1.ParkedTurn
-	36, // 40: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
-	26, // 41: understudy.v1.History.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	29, // 42: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	40, // 43: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	40, // 44: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	40, // 45: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	32, // 46: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	44, // 47: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	40, // 48: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	40, // 49: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	40, // 50: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 51: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	12, // 52: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	14, // 53: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	17, // 54: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	19, // 55: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	22, // 56: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	20, // 57: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	3,  // 58: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	13, // 59: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	16, // 60: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	18, // 61: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	24, // 62: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	23, // 63: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	21, // 64: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	58, // [58:65] is the sub-list for method output_type
-	51, // [51:58] is the sub-list for method input_type
-	51, // [51:51] is the sub-list for extension type_name
-	51, // [51:51] is the sub-list for extension extendee
-	0,  // [0:51] is the sub-list for field type_name
+	40, // 13: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
+	5,  // 14: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
+	35, // 15: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 16: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	41, // 17: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	41, // 18: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	42, // 19: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
+	32, // 20: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	27, // 21: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
+	27, // 22: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
+	43, // 23: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	35, // 24: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	44, // 25: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	38, // 26: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	35, // 27: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	15, // 28: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	8,  // 29: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	35, // 30: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 31: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	19, // 32: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
+	44, // 33: understudy.v1.History.starts:type_name -> understudy.v1.Start
+	31, // 34: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
+	32, // 35: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
+	28, // 36: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
+	42, // 37: understudy.v1.History.caller:type_name -> understudy.v1.CallerUpdate
+	27, // 38: understudy.v1.History.timers:type_name -> understudy.v1.Timer
+	35, // 39: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
+	11, // 40: understudy.v1.History.parked_turns:type_name -> understudy.v1.ParkedTurn
+	36, // 41: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
+	26, // 42: understudy.v1.History.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	29, // 43: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	41, // 44: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	41, // 45: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	41, // 46: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	32, // 47: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	45, // 48: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	41, // 49: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	41, // 50: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	41, // 51: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 52: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	12, // 53: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	14, // 54: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	17, // 55: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	19, // 56: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	22, // 57: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	20, // 58: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	3,  // 59: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	13, // 60: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	16, // 61: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	18, // 62: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	24, // 63: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	23, // 64: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	21, // 65: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	59, // [59:66] is the sub-list for method output_type
+	52, // [52:59] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -3515,6 +3547,7 @@ func file_understudy_v1_peer_proto_init() {
 	file_understudy_v1_connection_proto_init()
 	file_understudy_v1_header_proto_init()
 	file_understudy_v1_nested_proto_init()
+	file_understudy_v1_status_proto_init()
 	file_understudy_v1_peer_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

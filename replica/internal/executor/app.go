@@ -59,6 +59,9 @@ func NewApp(state State, log *logs.Logger, clock clock.Clock) *App {
 // SetScheduling sets the policy for calls that wait. It must be called before the first turn.
 func (a *App) SetScheduling(c locks.Config) { a.locks = locks.New(c) }
 
+// BlockedKeys returns the held keys that have waiters, starting with the longest wait.
+func (a *App) BlockedKeys() []locks.Blocked { return a.locks.Blocked() }
+
 // HasTables reports whether the library manages the state.
 func (a *App) HasTables() bool { return a.tables != nil }
 

@@ -64,7 +64,8 @@ type BackupStream struct {
 	wantsChecksums bool
 	checksummed    orderstate.OrderNum // the stream has carried the checksums up to this entry
 
-	methods []*pb.MethodOptions // from the backup's hello
+	methods  []*pb.MethodOptions // from the backup's hello
+	timeline *pb.Timeline        // the last one sent
 }
 
 // AcceptBackup registers a replication stream at the primary. During a takeover, or while a
@@ -204,6 +205,7 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 		p.quarantined, bs.resyncing = req.GetQuarantined(), req.GetResyncing()
 		m.notify(changes{state: true})
 	}
+	p.neverPrimary = req.GetNeverPrimary()
 	pr.Tracker.updateAttached(bs, req)
 	a := req.GetAcknowledgement()
 	if a == nil || orderstate.Epoch(a.GetEpoch()) != pr.Epoch {
@@ -253,6 +255,7 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 		bs.sendDigests(bs.Primary.m.Executor.Digests, last)
 	}
 	bs.sendStamp(last)
+	bs.sendTimeline(last)
 	bs.sendChecksums(last)
 	bs.sendOpenStreams(bs.Primary.m.clients.openStreams, last)
 	if bs.Primary.m.signals.ackWaiters > 0 || len(bs.Primary.stableWaiters) > 0 || !bs.Primary.serving ||
@@ -303,6 +306,8 @@ func (bs *BackupStream) FinishAdd(err error) (settled bool) {
 		p.stage = stageInSync
 		p.stream.enqueue(0).InSync = true
 		pr.Tracker.removeFormer(p)
+		m.Timeline.expect(pr.Tracker.availableNames())
+		m.recordEvent(&pb.Event{Kind: EventJoin, Replica: p.member.Name})
 		signal(pr.Tracker.Departures) // failed members that were kept for MinInSync may be evicted now
 		m.Log.Info("added joiner to the in-sync set", "joiner", p.member.String())
 		m.notify(changes{compactable: true, state: true})

@@ -50,8 +50,11 @@ type Config struct {
 	HasReadOnly    bool   // the service has a read-only method
 	Standby        Standby
 	Stats          *Stats
-	Quarantine     *Quarantine // shared by all incarnations
-	Stateless      bool        // the service has no snapshot to compare
+	Quarantine     *Quarantine  // shared by all incarnations
+	Timeline       *Timeline    // shared by all incarnations
+	NeverPrimary   *atomic.Bool // shared by all incarnations
+	Development    bool         // see replica.WithDevelopment
+	Stateless      bool         // the service has no snapshot to compare
 }
 
 // Standby selects how a replica behaves as a backup.
@@ -73,7 +76,7 @@ type StoreGuard interface {
 
 // Stats holds counters that accumulate over all incarnations of the process.
 type Stats struct {
-	Turns, Duplicates, Rejected, AuthFailures, Dropped, Relayed, Compared, Mismatches atomic.Uint64
+	Turns, Reads, Duplicates, Rejected, AuthFailures, Dropped, Relayed, Compared, Mismatches atomic.Uint64
 
 	Evictions     atomic.Uint64
 	FirstMismatch atomic.Pointer[executor.Mismatch] // nil if there was none

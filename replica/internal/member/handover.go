@@ -2,6 +2,7 @@ package member
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -44,6 +45,8 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 		case bs == nil && pr.Tracker.hasQuarantined(name):
 			return election.Member{}, fmt.Errorf(
 				"%w: see the handover target's status for the mismatched log entry", ErrQuarantined)
+		case bs == nil && pr.Tracker.hasNeverPrimary(name):
+			return election.Member{}, ErrNeverPrimary
 		case bs == nil && name == "":
 			return election.Member{}, errNoSuccessor
 		case bs == nil:
@@ -109,12 +112,13 @@ func (m *Member) ServingPrimary() *Primary {
 }
 
 // successor returns the stream of the backup that should become primary in a handover, or nil. It
-// must be in-sync, connected and not quarantined, and have the given name unless that is empty.
+// must be in-sync, connected and electable, and have the given name unless that is empty.
 func (tr *Tracker) successor(name string) (best *BackupStream) {
 	now := tr.m.Clock()
 	for _, p := range tr.peers {
 		bs := p.stream
-		if p.stage != stageInSync || p.quarantined || !p.isConnected(now) || name != "" && p.member.Name != name {
+		if p.stage != stageInSync || p.quarantined || p.neverPrimary || !p.isConnected(now) ||
+			name != "" && p.member.Name != name {
 			continue
 		}
 		if best == nil || tr.isBetterSuccessor(bs, best) {
@@ -272,4 +276,20 @@ func (h *Handover) stepDown() {
 	}
 	h.end(ErrHandedOver)
 	m.notify(changes{state: true, runnable: true})
+}
+
+// ErrNeverPrimary is returned for an attempt to make a marked replica the primary.
+var ErrNeverPrimary = errors.New("replica: the successor is marked never-primary")
+
+// SetNeverPrimary sets or clears the never-primary mark, and reports it to the primary.
+func (m *Member) SetNeverPrimary(never bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.NeverPrimary.Store(never)
+	m.upstream.scheduleAck()
+}
+
+// hasNeverPrimary reports whether the named backup is marked, or any backup if name is empty.
+func (tr *Tracker) hasNeverPrimary(name string) bool {
+	return tr.peers.contains(func(p *peer) bool { return p.neverPrimary && (name == "" || p.member.Name == name) })
 }

@@ -1,8 +1,10 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -42,9 +44,8 @@ type Member struct {
 
 // New returns a member without a state. ctx spans the incarnation, and end must cancel it.
 func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
-	if c.Quarantine == nil {
-		c.Quarantine = new(Quarantine)
-	}
+	c.Quarantine, c.Timeline = cmp.Or(c.Quarantine, new(Quarantine)), cmp.Or(c.Timeline, new(Timeline))
+	c.NeverPrimary = cmp.Or(c.NeverPrimary, new(atomic.Bool))
 	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
 	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1)}
 	m.writer, m.clients = newJournalWriter(m.common), newClients(m)

@@ -37,7 +37,7 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	defer m.mu.Unlock()
 	resp := &pb.PreVoteResponse{
 		Incarnation: m.Self.Incarnation, Replica: m.Self.Name, AcknowledgedEpoch: uint64(m.role.epoch()),
-		TakingOver: m.takeover() != nil, Quarantined: m.Quarantined(),
+		TakingOver: m.takeover() != nil, Quarantined: m.Quarantined(), NeverPrimary: m.NeverPrimary.Load(),
 	}
 	if m.group == 0 || req.GetGroup() != m.group {
 		// Even without the group's state, report the newest etcd version that this process has

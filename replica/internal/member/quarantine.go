@@ -293,6 +293,8 @@ func (tr *Tracker) WarnIfUnprotected(began time.Duration) {
 		case p.stage != stageInSync:
 		case p.quarantined:
 			causes = append(causes, p.member.Name+" is quarantined after a mismatch")
+		case p.neverPrimary:
+			causes = append(causes, p.member.Name+" is marked never-primary")
 		case tr.m.Clock()-seen > tr.m.Timeouts().Step():
 			causes = append(causes, p.member.Name+" is unreachable")
 		default:

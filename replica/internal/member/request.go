@@ -310,6 +310,7 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *execu
 		return nil, status.FromContextError(err).Err()
 	}
 	defer m.Executor.ReleaseRead(slot)
+	m.Stats.Reads.Add(1)
 	m.mu.Lock()
 	serving := !pr.isOver() && pr.serving
 	var now int64

@@ -46,11 +46,12 @@ type peer struct {
 	pinged    bool          // it has pinged the primary since its stream ended
 	expiredAt time.Duration // since when it has been connected without a registration, or 0
 
-	quarantined bool // as it last reported
-	inEpoch     bool // it has sent an acknowledgement in this epoch
-	retained    bool // it has failed, but evicting it would violate MinInSync
-	evicting    bool // the latest CheckMembers selected it for eviction
-	revoked     bool // it is retained, but no longer in etcd's in-sync set
+	quarantined  bool // as it last reported
+	neverPrimary bool // as it last reported
+	inEpoch      bool // it has sent an acknowledgement in this epoch
+	retained     bool // it has failed, but evicting it would violate MinInSync
+	evicting     bool // the latest CheckMembers selected it for eviction
+	revoked      bool // it is retained, but no longer in etcd's in-sync set
 }
 
 // peerSet holds the other replicas. During a takeover it holds only the in-sync ones.
@@ -391,6 +392,7 @@ func (tr *Tracker) FinishEviction(failed FailedMember) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
 	p := tr.peers[replicaID(failed.Member)]
+	tr.m.recordEviction(failed.Member, failed.Cause)
 	if p != nil && errors.Is(failed.Cause, errBlocksJoiner) {
 		tr.revoke(p)
 		return

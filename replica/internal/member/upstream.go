@@ -124,6 +124,7 @@ func (u *Upstream) TimedOut() bool {
 
 // Receive processes a message from the primary. A joiner spools it until it has caught up.
 func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
+	u.m.Timeline.adopt(resp.GetTimeline())
 	if u.backup != nil && !u.backup.catchingUp {
 		return u.backup.handleResponse(u, resp)
 	}

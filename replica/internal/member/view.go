@@ -107,6 +107,9 @@ func (m *Member) FindPrimary() (replaces uint64, err error) {
 		return 0, nil
 	}
 	for warned := false; ; {
+		if m.Development && m.view.Group.Development && m.view.IsDown() {
+			return 0, errDevelopmentGroupDown // the next incarnation replaces the group
+		}
 		if err := m.checkCompatible(); err != nil {
 			return 0, err
 		}
@@ -201,6 +204,8 @@ var (
 	errReplaced = errors.New(
 		"replica: the group was replaced: an operator re-created it without this replica's state",
 	)
+	errDevelopmentGroupDown = errors.New("replica: the development group has stopped")
+
 	errDown = errors.New("replica: the group is down: all in-sync replicas have stopped or cannot reach " +
 		"etcd. Restart them with their journals. If that is impossible, keep the data by passing " +
 		"the newest journal or snapshot to understudyctl snapshot restore (or replica.WithRecoverFrom). Only if " +

@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"time"
 
@@ -11,7 +10,9 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/protostruct"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
 // adminServer serves the Admin service on the peer listener.
@@ -33,8 +34,54 @@ func (a *adminServer) Status(_ context.Context, req *pb.StatusRequest) (*pb.Stat
 	if err := a.checkGroup(req.GetGroup()); err != nil {
 		return nil, err
 	}
-	s, err := json.Marshal(a.n.config.Status())
-	return &pb.StatusResponse{Status: s}, err
+	view, _ := a.n.store.Latest()
+	resp := &pb.StatusResponse{Replica: new(pb.ReplicaStatus), Record: encodeRecord(view)}
+	protostruct.Encode(resp.Replica, a.n.config.Status())
+	return resp, nil
+}
+
+func encodeRecord(view election.State) *pb.GroupRecord {
+	record := &pb.GroupRecord{Id: view.Group.ID, Level: view.Group.Level, Protocol: view.Group.Protocol,
+		Revision: view.Revision, Epoch: view.Epoch, Primary: view.Primary.Name}
+	for _, r := range view.Addressable() {
+		record.Replicas = append(record.Replicas, &pb.GroupRecord_Replica{Name: r.Name, Incarnation: r.Incarnation,
+			Addr: r.Addr, PeerAddr: r.PeerAddr, Versions: r.Versions, Protocol: r.Protocol,
+			InSync: view.IsInSync(r.Member)})
+	}
+	return record
+}
+
+// member returns the current member, or an error unless the replica runs in the named group.
+func (a *adminServer) member(group string) (*member.Member, error) {
+	in := a.n.current()
+	if in == nil {
+		return nil, errNotRunning
+	}
+	return in.m, a.checkGroup(group)
+}
+
+// SetNeverPrimary implements pb.AdminServer.
+func (a *adminServer) SetNeverPrimary(
+	_ context.Context, req *pb.SetNeverPrimaryRequest,
+) (*pb.SetNeverPrimaryResponse, error) {
+	m, err := a.member(req.GetGroup())
+	if err != nil {
+		return nil, err
+	}
+	m.SetNeverPrimary(req.GetNeverPrimary())
+	return new(pb.SetNeverPrimaryResponse), nil
+}
+
+// Forget implements pb.AdminServer.
+func (a *adminServer) Forget(ctx context.Context, req *pb.ForgetRequest) (*pb.ForgetResponse, error) {
+	m, err := a.member(req.GetGroup())
+	if err != nil {
+		return nil, err
+	}
+	if err := m.Forget(req.GetReplica()); err != nil {
+		return nil, adminError(ctx, err)
+	}
+	return new(pb.ForgetResponse), nil
 }
 
 // Handover implements pb.AdminServer.

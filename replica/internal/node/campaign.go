@@ -29,7 +29,8 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 	if err != nil {
 		return nil, err
 	}
-	e := electionResult{Election: member.Election{Former: known.Primary}, suspected: time.Now()}
+	e := electionResult{Election: member.Election{Former: known.Primary}, suspected: time.Now(),
+		reason: in.describeLoss(cause)}
 	if view := in.m.View(); view.Primary == in.self && view.Epoch > uint64(epoch) { // the primary handed over
 		return in.electionOutcome(epoch, e)
 	}
@@ -93,6 +94,10 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 	}
 	if err := in.n.store.Check(view); err != nil { // a peer has seen a newer store version
 		return nil, in.pauseBeforeRetry(epoch, err)
+	}
+	if in.n.neverPrimary.Load() {
+		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "not campaigning: this replica is marked never-primary")
+		return nil, in.pauseBeforeRetry(epoch, nil)
 	}
 	keep := in.m.IsRecovering() || in.mustRetainPrimary(view, append(peers, in.self.Name))
 	_, err = in.n.store.Elect(ctx, in.reg, view.Epoch, keep)
@@ -172,6 +177,7 @@ type electionResult struct {
 	member.Election
 	suspected time.Time
 	at        time.Time
+	reason    string // why the former primary was suspected
 }
 
 // pingPrimary reports whether the primary of view responds and still acts as primary.

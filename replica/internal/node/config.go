@@ -32,7 +32,7 @@ type Config struct {
 	State      executor.State
 	Stateless  bool
 	Server     server.Config
-	Status     func() any       // returns the public status, which operators receive as JSON
+	Status     func() any       // returns the replica.Status
 	EtcdClient *clientv3.Client // closed by the node; nil if the user supplied Store
 
 	StockClients bool
@@ -47,6 +47,8 @@ type Config struct {
 	Level           understudy.Level
 	FailureTimeout  time.Duration // for a new group; 0 means the default
 	NoBootstrap     bool
+	NeverPrimary    bool
+	Development     bool
 	MinInSync       int
 	MemoryLimit     int // bytes
 	PeerListener    net.Listener

@@ -66,6 +66,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: n.config.Journal,
 		AcceptDataLoss: n.config.AcceptDataLoss, SpoolDir: n.config.SpoolDir,
 		Standby: n.config.Standby, Quarantine: &n.quarantine, Stateless: n.config.Stateless,
+		Timeline: &n.timeline, NeverPrimary: &n.neverPrimary, Development: n.config.Development,
 	})
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)

@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"slices"
@@ -32,7 +33,8 @@ func (in *incarnation) run() error {
 		return err
 	}
 	in.guard.update(view)
-	bootstrap, err := in.shouldBootstrap(view)
+	replaces := in.groupToReplace(view)
+	bootstrap, err := in.shouldBootstrap(view, replaces)
 	if err != nil {
 		return err
 	}
@@ -66,7 +68,7 @@ func (in *incarnation) run() error {
 		in.spawn(in.refreshLoop)
 	}
 	if bootstrap {
-		if err := in.bootstrap(view, in.plan.replaces); err != nil {
+		if err := in.bootstrap(view, replaces); err != nil {
 			return err
 		}
 	}
@@ -184,7 +186,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	secret, id := newSecret(), randomID()
 	group := election.Group{ID: id, Protocol: in.n.config.Protocol, Level: in.n.config.Level.String(),
 		Durability: durabilityOf(in.n.config.Journal), Recovered: in.n.recovered != nil,
-		FailureTimeout: in.n.config.FailureTimeout}
+		FailureTimeout: in.n.config.FailureTimeout, Development: in.n.config.Development}
 	if old != 0 {
 		replaced := view.Group
 		if origin := in.plan.origin; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
@@ -231,6 +233,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if err := in.initJournal(id, secret); err != nil {
 		return err
 	}
+	in.n.timeline.Reset()
 	began := in.n.clock() // the start of the epoch; the lease starts with the first renewal
 	primary, err := in.m.Bootstrap(group, secret, orderstate.Epoch(epoch))
 	if err != nil {
@@ -245,20 +248,27 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	}
 	in.finishCommand(nil)
 	in.log.Info("bootstrapped the group", "epoch", epoch)
-	if err := (&primaryLoop{in, primary}).run(began, Failover{}); !errors.Is(err, member.ErrHandedOver) {
+	err = (&primaryLoop{in, primary}).run(began, creationEvent(group, old), Failover{})
+	if !errors.Is(err, member.ErrHandedOver) {
 		return err
 	}
 	return nil
 }
 
-// firstView reads the store, and retries while its data is stale.
+// firstView reads the store, and retries while its data is stale or the replica can neither join
+// nor create the group.
 func (in *incarnation) firstView() (election.State, error) {
 	for {
 		view, err := in.n.store.Read(in.ctx)
-		if !storeguard.IsStale(err) {
+		switch {
+		case storeguard.IsStale(err):
+			in.m.ObserveView(election.State{StoreError: err})
+		case err != nil || !in.mustAwaitGroup(view):
 			return view, err
+		default:
+			in.log.RateLimited(in.n.clock(), slog.LevelInfo, "waiting until the group can be joined or created",
+				"never_primary", in.n.neverPrimary.Load(), "unresponsive", fmt.Sprint(view.InSync))
 		}
-		in.m.ObserveView(election.State{StoreError: err})
 		if err := in.pauseBeforeRetry(0, nil); err != nil {
 			return election.State{}, err
 		}
@@ -287,8 +297,7 @@ func (in *incarnation) awaitExpiry(view election.State) (_ election.State, err e
 }
 
 // shouldBootstrap reports whether the group does not exist yet or must be replaced.
-func (in *incarnation) shouldBootstrap(view election.State) (bool, error) {
-	old := in.plan.replaces
+func (in *incarnation) shouldBootstrap(view election.State, old uint64) (bool, error) {
 	switch {
 	case view.Group.IsZero() && in.n.config.NoBootstrap && old == 0:
 		return false, startError{errNoGroup}

@@ -52,7 +52,9 @@ type Node struct {
 	stats      member.Stats
 	failover   atomic.Pointer[Failover] // this replica's latest takeover, or nil
 
-	quarantine member.Quarantine
+	quarantine   member.Quarantine
+	timeline     member.Timeline
+	neverPrimary atomic.Bool
 
 	crashes *crashHistory // of config.Journal
 	// recovered is the library state that belongs to the service's state after WithRecoverFrom has
@@ -80,6 +82,7 @@ func New(ctx context.Context, c Config) *Node {
 		commitLock: make(chan struct{}, 1), stopped: make(chan struct{}),
 	}
 	n.store = storeguard.New(c.Store)
+	n.neverPrimary.Store(c.NeverPrimary)
 	n.store.OnDiverged = func(err error) {
 		n.log.Error("the group's history has diverged after a store rollback; acknowledged writes may be lost",
 			"err", err)

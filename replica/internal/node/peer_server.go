@@ -30,7 +30,8 @@ func newPeerServer(n *Node, creds credentials.TransportCredentials) *grpc.Server
 		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
 	}
 	if creds != nil {
-		opts = append(opts, grpc.Creds(creds))
+		opts = append(opts, grpc.Creds(creds),
+			grpc.UnaryInterceptor(authorizeUnary), grpc.StreamInterceptor(authorizeStream))
 	}
 	s := grpc.NewServer(opts...)
 	pb.RegisterPeerServer(s, &peerServer{n: n})

@@ -113,7 +113,8 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 			if resp.GetIncarnation() == r.Incarnation {
 				witnesses = append(witnesses, r.Name)
 			}
-			preferred := incomplete && registered && !resp.GetLogIncomplete() && !resp.GetQuarantined()
+			preferred := incomplete && registered && !resp.GetLogIncomplete() && !resp.GetQuarantined() &&
+				!resp.GetNeverPrimary()
 			if r.Member == m && (resp.GetPrimaryConnected() || preferred) {
 				vetoed = true
 			}

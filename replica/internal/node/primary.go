@@ -8,6 +8,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -18,8 +19,9 @@ type primaryLoop struct {
 }
 
 // run starts serving once the in-sync backups have caught up, and blocks until the epoch ends. It
-// returns member.ErrHandedOver if the incarnation continues as a backup.
-func (p *primaryLoop) run(began time.Duration, report Failover) error {
+// returns member.ErrHandedOver if the incarnation continues as a backup. event is the start of the
+// epoch, for the timeline.
+func (p *primaryLoop) run(began time.Duration, event *pb.Event, report Failover) error {
 	p.in.storeReads.reset(p.in.n.clock(), p.in.m.Timeouts())
 	p.in.spawn(p.leaseLoop)
 	p.in.spawn(p.membershipLoop)
@@ -29,6 +31,7 @@ func (p *primaryLoop) run(began time.Duration, report Failover) error {
 	if err != nil {
 		return err
 	}
+	p.primary.RecordStart(event, report.SuspectedAt)
 	if report.Epoch != 0 {
 		report.FirstOrderNum, report.ServingAt = uint64(first), time.Now()
 		report.Replayed, report.Restore, report.Replay = before.Turns, before.Restore, before.Replay

@@ -14,6 +14,9 @@ import (
 
 // Promote lifts the quarantine and makes this node the primary.
 func (n *Node) Promote(ctx context.Context, force bool) error {
+	if n.neverPrimary.Load() {
+		return member.ErrNeverPrimary
+	}
 	in, reason := n.current(), n.quarantine.Reason()
 	if in == nil || reason == "" {
 		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", n.config.Name)

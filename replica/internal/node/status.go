@@ -10,7 +10,9 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -24,6 +26,9 @@ type Status struct {
 	Memory                                  *budget.Budget
 	LastFailover                            Failover
 	Poison                                  PoisonEntry
+	NeverPrimary                            bool
+	Timeline                                *pb.Timeline // read-only; may be nil
+	BlockedKeys                             []locks.Blocked
 }
 
 // Failover converts to replica.Failover, which documents the fields.
@@ -46,6 +51,7 @@ type PoisonEntry struct {
 // Status returns the node's current status.
 func (n *Node) Status() Status {
 	s := Status{NotReadyReason: n.notReadyReason(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
+	s.NeverPrimary, s.Timeline, s.BlockedKeys = n.neverPrimary.Load(), n.timeline.Load(), n.app.BlockedKeys()
 	if f := n.failover.Load(); f != nil {
 		s.LastFailover = *f
 	}

@@ -2,6 +2,7 @@ package node
 
 import (
 	"errors"
+	"fmt"
 	"io"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -34,7 +35,7 @@ func (in *incarnation) takeOver(e electionResult) error {
 	if err != nil {
 		return err
 	}
-	return (&primaryLoop{in, primary}).run(in.n.clock(), Failover{
+	return (&primaryLoop{in, primary}).run(in.n.clock(), e.event(), Failover{
 		Group: in.n.group, From: e.Former.Name, To: in.self.Name, Epoch: uint64(e.Epoch), SuspectedAt: e.suspected,
 		ElectedAt: e.at, PeersAnswered: t.PeersAnswered, SessionsAwaited: t.SessionsAwaited,
 		SessionsTimedOut: t.SessionsTimedOut,
@@ -77,9 +78,11 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 			} else {
 				to.in.log.Info("evicting an unresponsive in-sync peer", "peer", m.String(), "err", err)
 			}
+			cause := fmt.Errorf("it did not take part in the takeover: %w", err)
 			err = to.in.removeInSync(to.in.ctx, to.epoch, m)
 			switch {
 			case err == nil:
+				to.in.m.RecordEviction(m, cause)
 				to.t.FinishEviction(m)
 				return
 			case errors.Is(err, election.ErrDeposed):

@@ -1,0 +1,46 @@
+package node
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// creationEvent describes the creation of g in place of the group old, which may be 0.
+func creationEvent(g election.Group, old uint64) *pb.Event {
+	e := &pb.Event{Kind: member.EventCreation}
+	if g.Recovered {
+		e.Reason = "recovered from saved state"
+	} else if old != 0 {
+		e.Reason = fmt.Sprintf("replaced group %x and discarded its state", old)
+	}
+	return e
+}
+
+// event describes the change of the primary.
+func (e electionResult) event() *pb.Event {
+	if e.View.FirstOrderNum == 0 {
+		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name, Reason: e.reason}
+	}
+	reason := "the primary stepped down"
+	if !e.View.IsInSync(e.Former) {
+		reason = "the primary was shut down"
+	}
+	return &pb.Event{Kind: member.EventHandover, From: e.Former.Name, Reason: reason}
+}
+
+// describeLoss returns the reason for a failover, given the error that ended replication.
+func (in *incarnation) describeLoss(cause error) string {
+	switch {
+	case in.m.IsRecovering():
+		return "the group restarted from its journals"
+	case errors.Is(cause, errHeartbeatTimeout):
+		return "the primary's heartbeat timed out"
+	case errors.Is(cause, errPrimaryStranded):
+		return "the primary lost both etcd and a backup"
+	}
+	return "the connection to the primary failed"
+}
