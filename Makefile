@@ -35,6 +35,7 @@ RULE       ?=
 DURATION   ?= 2m
 CHAOSFLAGS ?=
 LINTED     ?= $(MODULES)
+LINTTAGS   ?=
 
 .PHONY: help test test-slow check race faults simulate explore mutants chaos soak monitoring flips conformance \
 	lint vet-examples breaking generate check-generated api release check-install fuzz fuzz-keep \
@@ -50,7 +51,7 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	@$(GOTEST) $(RACE) ./...
 	@cd journal/disk && $(GOTEST) $(RACE) ./...
 	@cd understudyotel && $(GOTEST) $(RACE) -count=1 ./...
-	@cd cmd/understudyctl && $(GOTEST) $(RACE) ./...
+	@cd cmd/understudyctl && $(GOTEST) $(RACE) -tags noetcd ./...
 	@cd cmd/understudyvet && $(GOTEST) ./...
 	@cd test && $(GOTEST) $(RACE) -count=1 -run '$(FAILOVER_TEST)' ./e2e
 
@@ -66,7 +67,7 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 # To save time, check does not lint packages that import the etcd server, and does not cross-compile.
 check: ## run everything that CI runs: test with -race, lint, check-generated, check-install, test-slow
 	@$(MAKE) test RACE=-race
-	@$(MAKE) lint LINTED="$(PUBLIC_MODULES) $(NO_RACE:%=test/%)"
+	@$(MAKE) lint LINTTAGS=noetcd LINTED="$(PUBLIC_MODULES) $(NO_RACE:%=test/%)"
 	@$(MAKE) check-generated
 	@$(MAKE) check-install PLATFORMS=
 	@$(MAKE) test-slow
@@ -99,6 +100,10 @@ test-etcd: ## test passwords, learners, a gateway and namespaces against the pro
 	go -C test test -count=1 -v ./etcdcompat -etcd $(ETCD)
 	go -C test test -count=1 -run TestElectionContract ./e2e -etcd-latency 150ms
 
+.PHONY: test-ui
+test-ui: ## kill a primary under the status page; needs Node.js and CHROMIUM (/usr/bin/chromium); accepts SCREENSHOT
+	cd test/ui && npm install --no-package-lock --silent && SCREENSHOT=$(abspath $(SCREENSHOT)) node --test ui.test.mjs
+
 explore: ## model-check small groups within MEM (4096) MiB; SCOPES="detached …" selects scopes
 	go -C test run ./cmd/modelcheck -mem $(MEM) $(SCOPES)
 	go -C test test -count=1 -v ./modelcheck/reattach -full
@@ -127,8 +132,8 @@ lint: ## run gofmt, go vet, staticcheck, buf lint and buf breaking; LINTED selec
 	if [ -n "$$unformatted" ]; then printf 'run gofmt -w on these files:\n%s\n' "$$unformatted"; exit 1; fi
 	@for m in $(LINTED); do \
 		echo "lint: $$m"; \
-		go -C $$m vet ./...; \
-		(cd $$m && $(STATICCHECK) ./...); \
+		go -C $$m vet -tags "$(LINTTAGS)" ./...; \
+		(cd $$m && $(STATICCHECK) -tags "$(LINTTAGS)" ./...); \
 	done
 	@$(BUF) lint
 	@$(MAKE) breaking

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"regexp"
 	"strings"
 	"time"
 
@@ -15,6 +16,7 @@ import (
 	"github.com/spf13/pflag"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
@@ -77,13 +79,18 @@ func (c *tlsFiles) config() (*tls.Config, error) {
 	return config, err
 }
 
-// group is a client for one group's etcd records and replicas.
-type group struct {
+// cluster holds the connection to etcd and the credentials for the replicas.
+type cluster struct {
 	*globalFlags
-	name  string
-	store election.Election
 	etcd  *clientv3.Client
 	peers credentials.TransportCredentials // nil if no certificates were given
+}
+
+// group is a client for one group's etcd records and replicas.
+type group struct {
+	cluster
+	name  string
+	store election.Election
 }
 
 // open returns a client for the named group. The caller must close it.
@@ -91,10 +98,24 @@ func (flags *globalFlags) open(name string) (*group, error) {
 	if err := election.ValidName(name); err != nil {
 		return nil, usageError{fmt.Errorf("invalid group name %q: %w", name, err)}
 	}
+	c, err := flags.connect()
+	if err != nil {
+		return nil, err
+	}
+	return c.group(name), nil
+}
+
+// group returns a client for the named group, which shares c's connection.
+func (c cluster) group(name string) *group {
+	return &group{cluster: c, name: name, store: election.NewEtcd(c.etcd, name, election.WithPrefix(c.prefix))}
+}
+
+// connect returns a client for all groups. The caller must close it.
+func (flags *globalFlags) connect() (*cluster, error) {
 	if err := election.ValidPrefix(flags.prefix); err != nil {
 		return nil, usageError{err}
 	}
-	g := &group{globalFlags: flags, name: name}
+	c := &cluster{globalFlags: flags}
 	var etcdTLS *tls.Config
 	var password []byte
 	var err error
@@ -108,22 +129,21 @@ func (flags *globalFlags) open(name string) (*group, error) {
 		if err != nil {
 			return nil, usageError{fmt.Errorf("load peer certificates: %w", err)}
 		}
-		g.peers = credentials.NewTLS(peersTLS)
+		c.peers = credentials.NewTLS(peersTLS)
 	}
 	if flags.passwordFile != "" {
 		if password, err = os.ReadFile(flags.passwordFile); err != nil {
 			return nil, usageError{err}
 		}
 	}
-	g.etcd, err = election.DialAs(flags.etcd, etcdTLS, flags.user, strings.TrimRight(string(password), "\r\n"))
+	c.etcd, err = election.DialAs(flags.etcd, etcdTLS, flags.user, strings.TrimRight(string(password), "\r\n"))
 	if err != nil {
 		return nil, usageError{err}
 	}
-	g.store = election.NewEtcd(g.etcd, name, election.WithPrefix(flags.prefix))
-	return g, nil
+	return c, nil
 }
 
-func (g *group) close() { _ = g.etcd.Close() }
+func (c cluster) close() { _ = c.etcd.Close() }
 
 // read returns the group's state in etcd. It fails if the group does not exist.
 func (g *group) read(ctx context.Context) (election.State, error) {
@@ -155,12 +175,12 @@ var errNoCertificate = errors.New(
 
 // callAdmin connects to the Admin service of r and calls do.
 func (g *group) callAdmin(r election.Replica, do func(pb.AdminClient) error) error {
-	creds, plain := g.peers, ""
+	creds := g.peers
 	if creds == nil {
 		if !g.insecurePeers && !isLoopback(r.PeerAddr) {
 			return fmt.Errorf("%s at %s %w", r.Name, r.PeerAddr, errNoCertificate)
 		}
-		creds, plain = insecure.NewCredentials(), " (using plaintext because --peers-cert is not set)"
+		creds = insecure.NewCredentials()
 	}
 	conn, err := grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy())
 	if err != nil {
@@ -168,10 +188,22 @@ func (g *group) callAdmin(r election.Replica, do func(pb.AdminClient) error) err
 	}
 	defer conn.Close()
 	if err = do(pb.NewAdminClient(conn)); err != nil {
-		return fmt.Errorf("%s at %s%s: %s", r.Name, r.PeerAddr, plain, status.Convert(err).Message())
+		return fmt.Errorf("%s at %s%s: %s", r.Name, r.PeerAddr, g.plaintextHint(err), status.Convert(err).Message())
 	}
 	return nil
 }
+
+// plaintextHint returns advice if err suggests that a TLS server dropped a plaintext connection:
+// the transport failed although the dial succeeded. gRPC exposes that only in the message.
+func (c cluster) plaintextHint(err error) string {
+	s := status.Convert(err)
+	if c.peers != nil || s.Code() != codes.Unavailable || !handshakeFailure.MatchString(s.Message()) {
+		return ""
+	}
+	return " (using plaintext because --peers-cert is not set)"
+}
+
+var handshakeFailure = regexp.MustCompile(`preface|write tcp `)
 
 // mutate is callAdmin for requests that change the group. If ctx is done before the replica
 // responds, the error notes that the outcome is unknown.

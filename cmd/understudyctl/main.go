@@ -3,7 +3,8 @@
 //	understudyctl status greeter --etcd etcd-1:2379,etcd-2:2379,etcd-3:2379
 //
 // It reads a group's membership from etcd and queries the replicas on their peer port. The exit
-// code is 0 on success, 1 on failure, 2 for a usage error, and 3 if the group has no primary.
+// code is 0 on success, 1 on failure, 2 for a usage error, 3 if the group has no primary, and 4 if
+// it is degraded.
 package main
 
 import (
@@ -32,6 +33,7 @@ const (
 	exitFailed
 	exitUsage
 	exitNoPrimary
+	exitDegraded
 )
 
 // usageError wraps an error in the command line.
@@ -39,6 +41,9 @@ type usageError struct{ error }
 
 // errNoPrimary causes the exit code exitNoPrimary.
 var errNoPrimary = errors.New("the group has no primary")
+
+// errDegraded causes the exit code exitDegraded.
+var errDegraded = errors.New("the group is not healthy")
 
 // run runs one command, and returns its exit code.
 func run(ctx context.Context, args []string, out, errOut io.Writer) int {
@@ -57,6 +62,8 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) int {
 		return exitUsage
 	case errors.Is(err, errNoPrimary):
 		return exitNoPrimary
+	case errors.Is(err, errDegraded):
+		return exitDegraded
 	}
 	return exitFailed
 }
@@ -74,7 +81,7 @@ status and watch show only the data in etcd, and commands such as handover and r
 
 Every flag can be set in the environment, for example --peers-cert as UNDERSTUDYCTL_PEERS_CERT.
 
-Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary.`,
+Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary, 4 it is degraded.`,
 		SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return fromEnvironment(cmd.Flags()) },
 		Args:              usage(cobra.NoArgs),
@@ -82,6 +89,7 @@ Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary.`,
 	}
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return usageError{err} })
 	a.register(root.PersistentFlags())
+	root.AddCommand(newDev(a), newUI(a), newGroups(a), newHistory(a), newVersion(), newNeverPrimary(a), newForget(a))
 	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newReplaceGroup(a), newInspect(), newForceRecover(a),
 		newRaiseLevel(a), newFinalizeUpgrade(a), newSkip(a), newPromote(a))
 	root.AddCommand(newReattach(a), newSetFailureTimeout(a))

@@ -69,7 +69,7 @@ func TestPlaintextRequiresLoopback(t *testing.T) {
 			t.Errorf("isLoopback(%q) = %v, want %v", addr, !here, here)
 		}
 	}
-	g := &group{globalFlags: &globalFlags{}}
+	g := &group{cluster: cluster{globalFlags: &globalFlags{}}}
 	err := g.callAdmin(election.Replica{PeerAddr: "10.0.0.1:1"}, func(pb.AdminClient) error {
 		t.Error("contacted a remote replica in plaintext")
 		return nil
@@ -88,7 +88,7 @@ func TestTimedOutMutationReportsUnknownOutcome(t *testing.T) {
 	defer silent.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
-	g := &group{globalFlags: &globalFlags{}}
+	g := &group{cluster: cluster{globalFlags: &globalFlags{}}}
 	err = g.mutate(ctx, election.Replica{PeerAddr: silent.Addr().String()}, func(c pb.AdminClient) error {
 		_, err := c.ReplaceGroup(ctx, new(pb.ReplaceGroupRequest))
 		return err

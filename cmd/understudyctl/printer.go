@@ -46,6 +46,9 @@ func (p *printer) write(w io.Writer, st interface{ table(*strings.Builder) }, in
 func align(w io.Writer, rows [][]string) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	for _, r := range rows {
+		for i := range r {
+			r[i] = oneLine(r[i])
+		}
 		fmt.Fprintln(t, strings.Join(r, "\t"))
 	}
 	_ = t.Flush()

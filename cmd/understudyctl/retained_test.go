@@ -13,7 +13,7 @@ func TestStatusShowsRetainedMembers(t *testing.T) {
 		{Name: "a", InSync: true, Status: &replica.Status{Role: replica.RolePrimary, Retained: []string{"b"}}},
 		{Name: "b", InSync: true, Status: &replica.Status{Role: replica.RoleBackup}},
 	}}
-	s.markRetained()
+	s.assess()
 	var out strings.Builder
 	s.table(&out)
 	want := regexp.MustCompile(`(?s)a +primary +yes.*b +backup +retained +no.*b is retained`)

@@ -1,31 +1,29 @@
 package main
 
 import (
-	"cmp"
 	"context"
-	"encoding/json"
-	"errors"
 	"fmt"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/protostruct"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
 func newStatus(flags *globalFlags) *cobra.Command {
-	p := &printer{}
+	p, query := &printer{}, &statusQuery{}
 	cmd := &cobra.Command{
 		Use:   "status GROUP",
 		Short: "Show a group and its replicas",
 		Long: `status shows a group and its replicas. Its exit code is 3 if the group has no primary, or if the
-primary is waiting in a crash loop.
+primary is waiting in a crash loop, and 4 if the group is degraded or no replica could be queried.
+If etcd is down, pass the peer address of any replica in --address.
 
 ` + columns,
 		Example: `  understudyctl status greeter
@@ -37,18 +35,19 @@ primary is waiting in a crash loop.
 				return err
 			}
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
-				st, err := g.collectStatus(ctx)
+				st, err := query.run(ctx, g)
 				if err != nil {
 					return err
 				}
-				if err := p.write(cmd.OutOrStdout(), st, "  "); err != nil || st.HasPrimary {
+				if err := p.write(cmd.OutOrStdout(), st, "  "); err != nil {
 					return err
 				}
-				return errNoPrimary
+				return st.Health.err()
 			})
 		},
 	}
 	p.register(cmd)
+	query.register(cmd)
 	return cmd
 }
 
@@ -64,12 +63,19 @@ type groupStatus struct {
 	Down           bool   // no in-sync replica is registered or responds
 	Replicas       []replicaStatus
 	Skipped        []string // the poison entries that an operator has skipped
+	Development    bool
+	Health         health
+	Problems       []string // why Health is not healthy
+	Available      int      // in-sync replicas that are not known to have failed
+	Expected       int
+	Events         []replica.Event // oldest first
 }
 
-// replicaStatus describes a replica that is registered, in-sync, or both.
+// replicaStatus describes a replica that is registered, in-sync or expected.
 type replicaStatus struct {
 	Name        string
 	InSync      bool   // according to etcd
+	Ready       bool   // it can serve or take over, and MinInSync does not block calls
 	Retained    bool   // the primary reports it as failed; MinInSync keeps it eligible
 	Gone        bool   // the in-sync process is no longer registered, though a new one may have its name
 	Registered  bool   // the replica has a live registration in etcd
@@ -82,16 +88,21 @@ type replicaStatus struct {
 	Behind      uint64 // number of entries in the longest log that this replica has not executed
 }
 
-// collectStatus reads the group from etcd and queries its replicas concurrently.
+// collectStatus reads the group from etcd and queries its replicas.
 func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 	view, err := g.read(ctx)
 	if err != nil {
 		return nil, err
 	}
+	return g.queryReplicas(ctx, view), nil
+}
+
+// queryReplicas queries the replicas of view concurrently.
+func (g *group) queryReplicas(ctx context.Context, view election.State) *groupStatus {
 	s := &groupStatus{
 		Group: g.name, ID: strconv.FormatUint(view.Group.ID, 16), Level: view.Group.Level,
 		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, Epoch: view.Epoch,
-		Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped,
+		Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped, Development: view.Group.Development,
 	}
 	replicas := view.Addressable()
 	for _, r := range replicas {
@@ -112,10 +123,18 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 		})
 	}
 	wg.Wait()
+	s.compareReplicas()
+	s.markGone(view)
+	s.assess()
+	return s
+}
+
+// compareReplicas determines whether there is a primary, and how far each replica is behind.
+func (s *groupStatus) compareReplicas() {
 	var ordered uint64
 	for _, r := range s.Replicas {
 		if r.Status == nil {
-			s.HasPrimary = s.HasPrimary || r.InSync && r.Registered && r.Name == view.Primary.Name
+			s.HasPrimary = s.HasPrimary || r.InSync && r.Registered && r.Name == s.Primary
 			continue
 		}
 		s.HasPrimary = s.HasPrimary || r.Status.Role == replica.RolePrimary && r.Status.Poison.ID == ""
@@ -126,10 +145,15 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 			s.Replicas[i].Behind = ordered - r.Status.Executed
 		}
 	}
+}
+
+// markGone flags or adds the in-sync members of view that neither are registered nor respond.
+func (s *groupStatus) markGone(view election.State) {
+	replicas := view.Addressable() // in the order of s.Replicas
 	for _, m := range view.InSync {
 		i := slices.IndexFunc(replicas, func(r election.Replica) bool { return r.Name == m.Name })
 		gone := replicaStatus{Name: m.Name, InSync: true, Gone: true,
-			StatusError: m.Name + " is not registered: it has stopped or cannot reach etcd"}
+			StatusError: m.Name + " is not registered and does not respond"}
 		switch {
 		case i < 0:
 			s.Replicas = append(s.Replicas, gone)
@@ -142,9 +166,6 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 			s.Down = false
 		}
 	}
-	slices.SortFunc(s.Replicas, func(a, b replicaStatus) int { return cmp.Compare(a.Name, b.Name) })
-	s.markRetained()
-	return s, nil
 }
 
 // markRetained flags the failed members that remain in the in-sync set only to satisfy MinInSync.
@@ -166,138 +187,22 @@ func versionOf(versions string) string {
 }
 
 func (g *group) statusOf(ctx context.Context, r election.Replica) (*replica.Status, error) {
-	s := &replica.Status{}
-	return s, g.callAdmin(r, func(c pb.AdminClient) error {
-		resp, err := c.Status(ctx, &pb.StatusRequest{Group: g.name})
-		if err != nil {
-			return err
-		}
-		return json.Unmarshal(resp.GetStatus(), s)
+	resp, err := g.requestStatus(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	if name := resp.GetReplica().GetName(); name != r.Name {
+		return nil, fmt.Errorf("%s at %s: the address now belongs to %q", r.Name, r.PeerAddr, name)
+	}
+	s := new(replica.Status)
+	protostruct.Decode(s, resp.GetReplica())
+	return s, nil
+}
+
+func (g *group) requestStatus(ctx context.Context, r election.Replica) (resp *pb.StatusResponse, err error) {
+	err = g.callAdmin(r, func(c pb.AdminClient) (err error) {
+		resp, err = c.Status(ctx, &pb.StatusRequest{Group: g.name})
+		return err
 	})
+	return resp, err
 }
-
-const columns = `Columns:
-  ROLE      the replica's role; taken from etcd if the replica could not be queried
-  IN-SYNC   yes: up to date and eligible for election; gone: the in-sync process is no longer registered and has not
-            been replaced; retained: it has failed, but stays eligible because of replica.WithMinInSync
-  READY     yes: the next replica may be restarted; no: the reason is printed below the table
-  EXECUTED  the order number of the last executed log entry
-  LAG       the number of entries not yet executed, and the time span of those already received; rarely 0 under load,
-            because the replicas are queried at slightly different times
-  MEMORY    memory used for replication, and its limit
-  SESSIONS  the number of client sessions
-  VERSION   the service version, if set
-
-JSON output includes all fields of replica.Status; see the package documentation.`
-
-// table writes the status in human-readable form.
-func (s *groupStatus) table(w *strings.Builder) {
-	fmt.Fprintf(w, "group %s (%s), level %s", s.Group, s.ID, s.Level)
-	if s.Version != "" {
-		fmt.Fprintf(w, ", version %s", s.Version)
-	}
-	fmt.Fprintf(w, ", epoch %d\n\n", s.Epoch)
-	rows := [][]string{{"REPLICA", "ROLE", "IN-SYNC", "READY", "EXECUTED", "LAG", "MEMORY", "SESSIONS"}}
-	for _, r := range s.Replicas {
-		rows = append(rows, r.row(s.Primary))
-	}
-	if s.Version != "" {
-		rows[0] = append(rows[0], "VERSION")
-		for i, r := range s.Replicas {
-			rows[i+1] = append(rows[i+1], r.Version)
-		}
-	}
-	align(w, rows)
-	fmt.Fprintln(w)
-	if s.Down {
-		fmt.Fprintln(w, "the group is down: all in-sync replicas have stopped or cannot reach etcd; if none "+
-			"of them\ncomes back, keep the data with replica.WithRecoverFrom and the newest journal (see inspect);\n"+
-			"only if no journal is left, discard the data with understudyctl replace-group")
-	}
-	if len(s.Skipped) > 0 {
-		fmt.Fprintln(w, "skipped entries:", oneLine(strings.Join(s.Skipped, ", ")))
-	}
-	isOld := func(r replicaStatus) bool { return r.Protocol <= s.Protocol }
-	if len(s.Replicas) > 0 && !slices.ContainsFunc(s.Replicas, isOld) {
-		fmt.Fprintf(w, "all replicas support a newer protocol; once all clients are upgraded, run "+
-			"understudyctl finalize-upgrade %s\n", s.Group)
-	}
-	for _, r := range s.Replicas {
-		if r.Retained {
-			fmt.Fprintf(w, "%s is retained for MinInSync: reconnect it, restart it with its directory, or add a "+
-				"replica\n", r.Name)
-		}
-		switch {
-		case r.Status == nil:
-			fmt.Fprintln(w, oneLine(r.StatusError))
-		case r.Status.NotReadyReason != "":
-			fmt.Fprintf(w, "%s is not ready: %s\n", r.Name, oneLine(r.Status.NotReadyReason))
-		}
-	}
-	var last replica.Failover
-	for _, r := range s.Replicas {
-		if r.Status == nil {
-			continue
-		}
-		if p := r.Status.LastWarning; !p.At.IsZero() {
-			fmt.Fprintf(w, "%s at %s: %s\n", r.Name, clockTime(p.At), oneLine(p.Text))
-		}
-		if f := r.Status.LastFailover; f.ServingAt.After(last.ServingAt) {
-			last = f
-		}
-	}
-	if !last.ServingAt.IsZero() {
-		fmt.Fprintf(w, "last failover at %s: from %s to %s, took %v\n", clockTime(last.ServingAt), last.From, last.To,
-			last.ServingAt.Sub(last.SuspectedAt).Round(100*time.Microsecond))
-	}
-}
-
-func (r *replicaStatus) row(primary string) []string {
-	yes := func(is bool) string {
-		if is {
-			return "yes"
-		}
-		return "no"
-	}
-	inSync, st := yes(r.InSync), r.Status
-	if r.Gone {
-		inSync = "gone"
-	} else if r.Retained {
-		inSync = "retained"
-	}
-	if st == nil {
-		role := "-"
-		switch {
-		case r.Gone || !r.InSync:
-		case r.Name == primary:
-			role = "primary"
-		default:
-			role = "backup"
-		}
-		return []string{r.Name, role, inSync, "-", "-", "-", "-", "-"}
-	}
-	lag := strconv.FormatUint(r.Behind, 10)
-	if st.Lag > 0 {
-		lag += fmt.Sprintf(" (%v)", st.Lag.Round(time.Millisecond))
-	}
-	const mib = 1 << 20
-	return []string{
-		r.Name, string(st.Role), inSync, yes(st.NotReadyReason == "" && !r.Retained),
-		strconv.FormatUint(st.Executed, 10), lag,
-		fmt.Sprintf("%.1f/%d MiB", float64(st.Memory.Used())/mib, st.Memory.Limit/mib), strconv.Itoa(st.Sessions),
-	}
-}
-
-func clockTime(t time.Time) string { return t.Local().Format(time.DateTime) }
-
-// oneLine replaces unprintable characters with spaces, so that untrusted text is safe to print.
-func oneLine(s string) string {
-	return strings.Map(func(r rune) rune {
-		if strconv.IsPrint(r) {
-			return r
-		}
-		return ' '
-	}, s)
-}
-
-var errOutput = errors.New("--output must be table or json")

@@ -22,7 +22,7 @@ type deadlineAdmin struct {
 func (a deadlineAdmin) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	deadline, _ := ctx.Deadline()
 	a.deadline <- deadline
-	return &pb.StatusResponse{Status: []byte("{}")}, nil
+	return new(pb.StatusResponse), nil
 }
 
 func TestStatusRequestUsesCommandTimeout(t *testing.T) {
@@ -37,7 +37,7 @@ func TestStatusRequestUsesCommandTimeout(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
-	g := &group{globalFlags: new(globalFlags)}
+	g := &group{cluster: cluster{globalFlags: new(globalFlags)}}
 	if _, err := g.statusOf(ctx, election.Replica{PeerAddr: lis.Addr().String()}); err != nil {
 		t.Fatal(err)
 	}

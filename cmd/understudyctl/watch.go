@@ -10,7 +10,7 @@ import (
 )
 
 func newWatch(flags *globalFlags) *cobra.Command {
-	p, interval := &printer{}, time.Second
+	p, query, interval := &printer{}, &statusQuery{}, time.Second
 	cmd := &cobra.Command{
 		Use:   "watch GROUP",
 		Short: "Show a group's status periodically",
@@ -33,21 +33,24 @@ unreachable. JSON output has one line per poll.
 				return err
 			}
 			defer g.close()
-			return g.watch(cmd.Context(), p, interval, cmd.OutOrStdout(), cmd.ErrOrStderr())
+			return g.watch(cmd.Context(), query, p, interval, cmd.OutOrStdout(), cmd.ErrOrStderr())
 		},
 	}
 	p.register(cmd)
+	query.register(cmd)
 	cmd.Flags().DurationVar(&interval, "interval", interval, "time between polls")
 	return cmd
 }
 
 // watch prints the group's status periodically until ctx is done or a write fails.
-func (g *group) watch(ctx context.Context, p *printer, interval time.Duration, out, errOut io.Writer) error {
+func (g *group) watch(
+	ctx context.Context, query *statusQuery, p *printer, interval time.Duration, out, errOut io.Writer,
+) error {
 	t := time.NewTicker(interval)
 	defer t.Stop()
 	for {
 		pollCtx, cancel := context.WithTimeout(ctx, g.timeout)
-		st, err := g.collectStatus(pollCtx)
+		st, err := query.run(pollCtx, g)
 		cancel()
 		if ctx.Err() != nil {
 			return nil

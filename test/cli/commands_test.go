@@ -28,12 +28,13 @@ func wantOutput(t *testing.T, code int, pattern string, args ...string) {
 	}
 }
 
-// waitForOutput repeats a command until it succeeds and its output matches pattern.
+// waitForOutput repeats a command until it succeeds and its output matches pattern. The group may
+// be degraded.
 func waitForOutput(t *testing.T, pattern string, args ...string) {
 	t.Helper()
 	for end := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
 		code, out, errOut := ctl(args...)
-		if code == exitOK && regexp.MustCompile(`(?s)`+pattern).MatchString(out) {
+		if (code == exitOK || code == exitDegraded) && regexp.MustCompile(`(?s)`+pattern).MatchString(out) {
 			return
 		}
 		if time.Now().After(end) {
@@ -118,6 +119,7 @@ func TestGroupLifecycle(t *testing.T) {
 
 	const ready = ` +(primary|backup) +yes +yes +[67] +0 +0.0/\d+ MiB +[01]\n`
 	waitForOutput(t, `^group test \([0-9a-f]+\), level Reflected, epoch \d+
+healthy: 3 of 3 replicas in-sync
 
 REPLICA +ROLE +IN-SYNC +READY +EXECUTED +LAG +MEMORY +SESSIONS
 a`+ready+`b`+ready+`c`+ready, "status", "test")
@@ -132,7 +134,7 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	waitForOutput(t, `^a is the primary in epoch \d+\n$`, "handover", "test", "a")
 	wantOutput(t, exitOK, `^a is already the primary in epoch \d+\n$`, "handover", "test", "a")
 	wantOutput(t, exitFailed, `a at 127.*nobody is not in-sync`, "handover", "test", "nobody")
-	wantOutput(t, exitOK, `a +primary.*last failover at .*: from b to a, took `, "status", "test")
+	waitForOutput(t, `a +primary.*handover +b -> a `, "status", "test")
 	wantOutput(t, exitFailed, `this replica has its state`, "replace-group", "test", "b", "--replaces", now.ID)
 	wantOutput(t, exitOK, `^the group's level is Stable from epoch \d+; [bc] is the primary\n$`, "raise-level", "test",
 		"stable")
@@ -151,7 +153,8 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	t.Setenv("UNDERSTUDYCTL_PEERS_CA", "")
 	t.Setenv("UNDERSTUDYCTL_PEERS_CERT", "")
 	t.Setenv("UNDERSTUDYCTL_PEERS_KEY", "")
-	wantOutput(t, exitOK, `a +primary +yes +- .*b +backup +yes +- .*using plaintext because --peers-cert is not set`,
+	wantOutput(t, exitDegraded,
+		`unknown: .*a +primary +yes +- .*b +backup +yes +- .*using plaintext because --peers-cert is not set`,
 		"status", "test")
 	wantOutput(t, exitFailed, `using plaintext because --peers-cert is not set`, "handover", "test", "b")
 	t.Setenv("UNDERSTUDYCTL_PEERS_CA", env.pem.ca)
@@ -273,6 +276,6 @@ func TestSkip(t *testing.T) {
 	waitForOutput(t, "a +primary +yes +yes.*skipped entries: "+entry, "status", "test")
 	wantOutput(t, exitOK, "no longer skip", "skip", "test", entry, "--undo")
 	wantOutput(t, exitFailed, "a is serving", "skip", "test", entry)
-	wantOutput(t, exitOK, `"Skipped": null`, "status", "test", "--output", "json")
+	wantOutput(t, exitDegraded, `"Skipped": null`, "status", "test", "--output", "json")
 	wantOutput(t, exitOK, "skip "+entry, "skip", "test", entry, "--force")
 }

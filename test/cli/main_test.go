@@ -1,7 +1,6 @@
 //go:build unix
 
-// Package cli tests the understudyctl binary against real replicas and an embedded etcd. The tests
-// are here so that the command's module does not depend on the etcd server.
+// Package cli tests the understudyctl binary against real replicas and an embedded etcd.
 package cli
 
 import (
@@ -26,6 +25,7 @@ const (
 	exitFailed
 	exitUsage
 	exitNoPrimary
+	exitDegraded
 )
 
 // statusOutput is the part of the status command's JSON output that the tests check.
@@ -45,7 +45,7 @@ func TestMain(m *testing.M) {
 	}
 	defer os.RemoveAll(dir)
 	binary = filepath.Join(dir, "understudyctl")
-	build := exec.Command("go", "-C", "../../cmd/understudyctl", "build", "-o", binary)
+	build := exec.Command("go", "-C", "../../cmd/understudyctl", "build", "-tags", "noetcd", "-o", binary)
 	info, ok := debug.ReadBuildInfo()
 	if ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
 		build.Args = append(build.Args, "-race")

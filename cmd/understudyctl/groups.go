@@ -1,0 +1,87 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+
+	"github.com/spf13/cobra"
+
+	"github.com/understudy-rpc/understudy/election"
+)
+
+func newGroups(flags *globalFlags) *cobra.Command {
+	p := &printer{}
+	cmd := &cobra.Command{
+		Use:   "groups",
+		Short: "List the groups in etcd and their health",
+		Args:  usage(cobra.NoArgs),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := p.check(); err != nil {
+				return err
+			}
+			c, err := flags.connect()
+			if err != nil {
+				return err
+			}
+			defer c.close()
+			names, err := c.listGroups(cmd.Context())
+			if err != nil {
+				return err
+			}
+			return p.write(cmd.OutOrStdout(), collectGroups(names, func(name string) (*groupStatus, error) {
+				return c.queryGroup(cmd.Context(), name, statusQuery{})
+			}), "  ")
+		},
+	}
+	p.register(cmd)
+	return cmd
+}
+
+func (c cluster) listGroups(ctx context.Context) ([]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	return election.ListGroups(ctx, c.etcd, election.WithPrefix(c.prefix))
+}
+
+func (c cluster) queryGroup(ctx context.Context, name string, q statusQuery) (*groupStatus, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	return q.run(ctx, c.group(name))
+}
+
+// groupList is the output of the groups command.
+type groupList []*groupStatus
+
+// collectGroups calls collect for several groups at a time. A failed group has unknown health.
+func collectGroups(names []string, collect func(name string) (*groupStatus, error)) groupList {
+	const concurrency = 16
+	list, slots := make(groupList, len(names)), make(chan struct{}, concurrency)
+	var wg sync.WaitGroup
+	for i, name := range names {
+		slots <- struct{}{}
+		wg.Go(func() {
+			defer func() { <-slots }()
+			var err error
+			if list[i], err = collect(name); err != nil {
+				list[i] = &groupStatus{Group: name, Health: unknown, Problems: []string{err.Error()}}
+			}
+		})
+	}
+	wg.Wait()
+	return list
+}
+
+func (l groupList) table(w *strings.Builder) {
+	rows := [][]string{{"GROUP", "HEALTH", "IN-SYNC", "PRIMARY", "LEVEL", "ID"}}
+	for _, s := range l {
+		primary := "-"
+		if s.HasPrimary {
+			primary = s.Primary
+		}
+		inSync := fmt.Sprintf("%d/%d", s.Available, s.Expected)
+		rows = append(rows, []string{s.Group, string(s.Health), inSync, primary, s.Level, s.ID})
+	}
+	align(w, rows)
+}

@@ -1,0 +1,127 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// health summarizes a group's status.
+type health string
+
+const (
+	healthy     health = "healthy"
+	degraded    health = "degraded"
+	unknown     health = "unknown"     // the replicas could not be queried
+	unavailable health = "unavailable" // there is no primary
+)
+
+// err returns the error that selects the exit code for h.
+func (h health) err() error {
+	switch h {
+	case healthy:
+		return nil
+	case unavailable:
+		return errNoPrimary
+	}
+	return errDegraded
+}
+
+// assess derives the group's health and history from the statuses of its replicas.
+func (s *groupStatus) assess() {
+	s.Health = healthy
+	if newest := s.newest(); newest == nil {
+		s.Health = unknown
+	} else {
+		s.Events, s.Expected = newest.Events, len(newest.Expected)
+		s.addMissing(newest.Expected)
+	}
+	if !s.HasPrimary {
+		s.Health = unavailable
+	}
+	slices.SortFunc(s.Replicas, func(a, b replicaStatus) int { return cmp.Compare(a.Name, b.Name) })
+	s.markRetained()
+	s.countInSync()
+	for i, r := range s.Replicas {
+		problem := r.problem(s.Available)
+		if s.Replicas[i].Ready = problem == ""; problem != "" {
+			s.addProblem(problem)
+		}
+		if r.Status != nil && r.Status.Degraded != "" {
+			s.addProblem(fmt.Sprintf("%s is unsafe to restart: %s", r.Name, r.Status.Degraded))
+		}
+	}
+	canTakeOver := func(r replicaStatus) bool {
+		return r.Ready && r.Status.Role == replica.RoleBackup && !r.Status.NeverPrimary
+	}
+	if s.Health != unknown && !s.Development && !slices.ContainsFunc(s.Replicas, canTakeOver) {
+		s.addProblem("no backup is ready to take over")
+	}
+}
+
+func (s *groupStatus) addProblem(text string) {
+	if s.Problems = append(s.Problems, text); s.Health == healthy {
+		s.Health = degraded
+	}
+}
+
+// expect raises the expected number of replicas to n.
+func (s *groupStatus) expect(n int) {
+	if s.Expected = max(s.Expected, n); s.Available < n {
+		s.addProblem(fmt.Sprintf("fewer than %d replicas are in-sync", n))
+	}
+}
+
+// newest returns a status from the latest epoch, preferably the primary's, or nil if there is none.
+func (s *groupStatus) newest() (newest *replica.Status) {
+	for _, r := range s.Replicas {
+		if st := r.Status; st != nil &&
+			(newest == nil || st.Epoch > newest.Epoch || st.Epoch == newest.Epoch && st.Role == replica.RolePrimary) {
+			newest = st
+		}
+	}
+	return newest
+}
+
+// addMissing adds the expected replicas that etcd no longer lists.
+func (s *groupStatus) addMissing(expected []string) {
+	for _, name := range expected {
+		if !slices.ContainsFunc(s.Replicas, func(r replicaStatus) bool { return r.Name == name }) {
+			s.Replicas = append(s.Replicas, replicaStatus{Name: name,
+				StatusError: name + " is missing: restart it, replace it, or run understudyctl forget"})
+		}
+	}
+}
+
+func (s *groupStatus) countInSync() {
+	members := 0
+	for _, r := range s.Replicas {
+		if !r.InSync {
+			continue
+		}
+		if members++; !r.Gone && !r.Retained {
+			s.Available++
+		}
+	}
+	s.Expected = max(s.Expected, members)
+}
+
+// problem returns why the replica is not ready, or "". available is the number of in-sync replicas.
+func (r replicaStatus) problem(available int) string {
+	switch st := r.Status; {
+	case r.Retained:
+		return r.Name + " is retained for MinInSync: reconnect it, restart it with its directory, or add a replica"
+	case st == nil:
+		return r.StatusError
+	case st.NotReadyReason != "":
+		return r.Name + " is not ready: " + st.NotReadyReason
+	case !r.InSync || r.Gone:
+		return r.Name + " is not ready: it is not in-sync"
+	case st.Role == replica.RolePrimary && available < st.MinInSync:
+		// Replica.Ready ignores MinInSync, so that an orchestrator starts the other replicas.
+		return fmt.Sprintf("%s is not ready: it refuses writes until %d replicas are in-sync", r.Name, st.MinInSync)
+	}
+	return ""
+}

@@ -1,0 +1,60 @@
+package main
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+func TestHealth(t *testing.T) {
+	type st = replica.Status
+	for _, tt := range []struct {
+		replicas []st // the first is the primary
+		want     string
+	}{
+		{[]st{{}, {}}, `healthy: 2 of 2`},
+		{[]st{{Expected: []string{"a", "b", "c"}}}, `degraded: 1 of 3.*b is missing.*c is missing`},
+		{[]st{{MinInSync: 2}}, `degraded.*a +primary +yes +no .*refuses writes until 2`},
+		{[]st{{}, {NeverPrimary: true}}, `degraded.*no backup is ready.*b is marked never-primary`},
+		{[]st{{Degraded: "no etcd"}, {}}, `degraded.*a +primary +yes +yes.*unsafe to restart: no etcd`},
+		{[]st{{}, {NotReadyReason: "x", Transfer: &replica.TransferStatus{CheckpointBytes: 3 << 20, Backlog: 7}}},
+			`degraded.*b is joining.*3.0 MiB.* 7 entries`},
+		{[]st{{BlockedKeys: []replica.BlockedKey{{Key: "\x1b", Waiters: 2}}}, {}}, `healthy.*key "\\x1b"; 2 calls`},
+	} {
+		s := groupStatus{Primary: "a", HasPrimary: true}
+		for i, r := range tt.replicas {
+			r.Role = []replica.Role{replica.RolePrimary, replica.RoleBackup}[i]
+			s.Replicas = append(s.Replicas, replicaStatus{Name: "ab"[i : i+1], InSync: true, Status: &r})
+		}
+		s.assess()
+		var out strings.Builder
+		if s.table(&out); !regexp.MustCompile(`(?s)` + tt.want).MatchString(out.String()) {
+			t.Errorf("output does not match %q:\n%s", tt.want, &out)
+		}
+	}
+}
+
+func TestPlaintextHintNeedsFailedHandshake(t *testing.T) {
+	for err, want := range map[error]bool{
+		status.Error(codes.Unavailable, "error reading server preface: EOF"): true,
+		status.Error(codes.Unavailable, "dial tcp: connection refused"):      false,
+		status.Error(codes.FailedPrecondition, "preface is not in-sync"):     false,
+	} {
+		if got := (cluster{}).plaintextHint(err); (got != "") != want {
+			t.Errorf("plaintextHint(%v) = %q", err, got)
+		}
+	}
+}
+
+func TestVersion(t *testing.T) {
+	wantOutput(t, exitOK, `^understudyctl \S+, protocol \d+, go`, "version")
+}
+
+func TestDevRequiresLoopback(t *testing.T) {
+	wantOutput(t, exitUsage, `loopback`, "dev", "--etcd", "0.0.0.0:0")
+}

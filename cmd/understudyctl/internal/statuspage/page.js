@@ -1,0 +1,173 @@
+// Names, keys and reasons are untrusted. They enter the document only as text nodes and attribute
+// values, and the content security policy rejects any use of innerHTML.
+
+const pollInterval = 1000; // ms
+const chartWindow = 300_000; // ms
+const svgTags = new Set(['svg', 'polyline', 'polygon', 'line']);
+
+let overview = { Groups: [] };
+let rates = new Map(); // by group name: { at, calls, points }
+
+const $ = (selector) => document.querySelector(selector);
+const number = (n) => Math.round(n).toLocaleString();
+const mebibytes = (n) => `${(n / 2 ** 20).toFixed(1)} MiB`;
+const duration = (ns) => (ns < 1e9 ? `${number(ns / 1e6)} ms` : `${(ns / 1e9).toFixed(1)} s`);
+const badge = (name) => el('span', { class: `badge ${name}` }, name.replace('_', ' '));
+const muted = (text) => el('span', { class: 'muted' }, text);
+const card = (title, ...body) => el('section', { class: 'card', 'aria-label': title }, el('h2', {}, title), body);
+const link = (group) => `#${encodeURIComponent(group.Group)}`;
+const primaryOf = (group) => group.Replicas?.find((r) => r.Name === group.Primary)?.Status;
+
+function clockTime(at) {
+  const date = new Date(at);
+  return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString() : date.toLocaleString();
+}
+
+// el creates an element. It skips falsy children, so numbers must be formatted first.
+function el(tag, attributes, ...children) {
+  const node = svgTags.has(tag)
+    ? document.createElementNS('http://www.w3.org/2000/svg', tag)
+    : document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
+  node.append(...children.flat(Infinity).filter(Boolean));
+  return node;
+}
+
+// patch replaces only the descendants that differ, which preserves focus, selection and scrolling.
+function patch(parent, children) {
+  children.forEach((next, i) => {
+    const old = parent.childNodes[i];
+    if (!old) parent.append(next);
+    else if (old.cloneNode().isEqualNode(next.cloneNode())) patch(old, [...next.childNodes]);
+    else old.replaceWith(next);
+  });
+  while (parent.childNodes.length > children.length) parent.lastChild.remove();
+}
+
+function table(headings, rows) {
+  return el('table', {},
+    el('thead', {}, el('tr', {}, headings.map((h) => el('th', { scope: 'col' }, h)))),
+    el('tbody', {}, rows.map((row) => el('tr', {}, headings.map((_, i) => el('td', {}, row[i] ?? muted('–')))))));
+}
+
+// sampleRate extends a group's series. Counters belong to one process, so it compares the current
+// primary with that replica's own previous sample.
+function sampleRate(group, at) {
+  const previous = rates.get(group.Group);
+  if (previous?.at === at) return previous;
+  const calls = new Map(group.Replicas?.map((r) => [r.Name, r.Status?.Turns + r.Status?.Reads]));
+  const points = previous?.points.filter((p) => at - p.at < chartWindow) ?? [];
+  const added = group.Health === 'unavailable' ? 0 : calls.get(group.Primary) - previous?.calls.get(group.Primary);
+  if (previous && added >= 0) points.push({ at, rate: (added * 1000) / (at - previous.at) });
+  return { at, calls, points };
+}
+
+function rateCard(group) {
+  const { at, points } = rates.get(group.Group);
+  if (points.length < 2) return card('Call rate', muted('Waiting for samples from the primary.'));
+  const [first, last] = [points[0], points.at(-1)];
+  const peak = Math.max(...points.map((p) => p.rate));
+  const x = (time) => (100 * (time - first.at)) / (at - first.at);
+  const line = points.map((p) => `${x(p.at)},${99 - (88 * p.rate) / (peak || 1)}`).join(' ');
+  const markers = group.Events?.filter((e) => e.From).map((e) => {
+    const position = x(Date.parse(e.At));
+    return el('line', { class: e.Kind, x1: position, x2: position, y1: 0, y2: 100 });
+  });
+  return card('Call rate',
+    el('header', {}, el('strong', { class: 'rate' }, last.at === at ? number(last.rate) : '–'), muted('per second'),
+      muted(`peak ${number(peak)}`)),
+    el('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', 'aria-label': 'Calls per second' },
+      el('polygon', { points: `0,100 ${line} ${x(last.at)},100` }), el('polyline', { points: line }), markers),
+    el('header', {}, muted(clockTime(first.at)), muted(clockTime(at))));
+}
+
+function replicaState(replica) {
+  const { Transfer: transfer, NeverPrimary, Passive, Quarantine } = replica.Status;
+  if (transfer) {
+    return `${transfer.Phase}: ${mebibytes(transfer.CheckpointBytes)}, ${number(transfer.Backlog)} entries left`;
+  }
+  return [replica.Ready ? 'ready' : 'not ready', Quarantine && 'quarantined', Passive && 'passive',
+    NeverPrimary && 'never primary'].filter(Boolean).join(', ');
+}
+
+function replicaRow(replica) {
+  const name = [el('strong', {}, replica.Name), ' ', muted(replica.Version)];
+  const status = replica.Status;
+  if (!status) return [name, badge(replica.Registered ? 'unreachable' : 'missing')];
+  const { Limit: limit, ...uses } = status.Memory;
+  const used = Object.values(uses).reduce((sum, n) => sum + n);
+  return [name, badge(status.Role), replicaState(replica), replica.Addr, number(status.Executed),
+    [number(replica.Behind), status.Lag && muted(` ${duration(status.Lag)}`)],
+    [mebibytes(used), muted(` ${number((100 * used) / limit)}%`)], number(status.Sessions)];
+}
+
+function blockedCard(group) {
+  const primary = primaryOf(group);
+  const rows = primary?.BlockedKeys?.map((k) =>
+    [k.Key ? el('code', {}, k.Key) : muted('all keys'), k.Holder, number(k.Waiters), duration(k.Waited)]);
+  return card('Blocked keys', rows
+    ? table(['Key', 'Held by', 'Waiting', 'Longest'], rows)
+    : muted(primary ? 'No call is waiting for a key.' : 'The primary does not respond.'));
+}
+
+function timelineItem(event) {
+  const title = {
+    creation: `${event.Replica} created the group`,
+    failover: `${event.Replica} took over from ${event.From} in ${duration(event.Duration)}`,
+    handover: `${event.From} handed over to ${event.Replica}`,
+    join: `${event.Replica} joined`,
+    eviction: `${event.Replica} was evicted`,
+  }[event.Kind] ?? `${event.Kind}: ${event.Replica}`;
+  return el('li', { class: event.Kind },
+    el('div', {}, title, el('small', {}, event.Reason)), el('time', { datetime: event.At }, clockTime(event.At)));
+}
+
+function groupView(group) {
+  const facts = [`${group.Available} of ${group.Expected} in-sync`, group.Level, `epoch ${group.Epoch}`, group.ID];
+  return [
+    el('header', {}, el('h1', {}, group.Group), badge(group.Health), group.Development && badge('development'),
+      muted(group.ID && facts.join(' · '))),
+    group.Problems && el('div', { class: `notice ${group.Health}` }, group.Problems.map((p) => el('p', {}, p))),
+    card('Replicas', table(['Name', 'Role', 'State', 'Address', 'Executed', 'Lag', 'Memory', 'Sessions'],
+      group.Replicas?.map(replicaRow) ?? [])),
+    el('div', { class: 'columns' },
+      el('div', { class: 'stack' }, rateCard(group), blockedCard(group)),
+      card('Timeline', el('ol', { class: 'timeline' }, group.Events?.map(timelineItem).reverse()))),
+  ].filter(Boolean);
+}
+
+function render() {
+  const selected = overview.Groups.find((g) => link(g) === location.hash) ?? overview.Groups[0];
+  document.title = selected ? `${selected.Group}: ${selected.Health} · Understudy` : 'Understudy';
+  patch($('nav'), overview.Groups.map((g) =>
+    el('a', { href: link(g), class: g.Health, title: g.Health, 'aria-current': g === selected },
+      g.Group, el('small', {}, `${g.Available}/${g.Expected}`))));
+  patch($('#group'), selected
+    ? groupView(selected)
+    : [card('No groups yet', muted('A group appears here when its first replica starts.'))]);
+}
+
+function showConnection(state, error) {
+  $('#connection').className = `badge ${state}`;
+  patch($('#connection'), [new Text(state)]);
+  patch($('#error'), [new Text(error)]);
+  $('#error').hidden = !error;
+  $('#group').classList.toggle('stale', state !== 'live');
+}
+
+async function poll() {
+  try {
+    const response = await fetch('status.json', { signal: AbortSignal.timeout(30_000) });
+    if (!response.ok) throw new Error(`HTTP ${response.status}`);
+    overview = await response.json();
+    rates = new Map(overview.Groups.map((g) => [g.Group, sampleRate(g, Date.parse(overview.At))]));
+    render();
+    showConnection('live', overview.Error);
+  } catch (error) {
+    showConnection('disconnected', `This page is out of date: ${error.message}. Is understudyctl still running?`);
+  }
+  setTimeout(poll, pollInterval);
+}
+
+addEventListener('hashchange', render);
+poll();

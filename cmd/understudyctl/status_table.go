@@ -1,0 +1,151 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+const columns = `Columns:
+  ROLE      the replica's role; taken from etcd if the replica could not be queried
+  IN-SYNC   yes: up to date and eligible for election; gone: the in-sync process is no longer registered and has not
+            been replaced; retained: it has failed, but stays eligible because of replica.WithMinInSync
+  READY     yes: it serves calls or is up to date; no: the reason is printed below the table
+  EXECUTED  the order number of the last executed log entry
+  LAG       the number of entries not yet executed, and the time span of those already received; rarely 0 under load,
+            because the replicas are queried at slightly different times
+  MEMORY    memory used for replication, and its limit
+  SESSIONS  the number of client sessions
+  VERSION   the service version, if set
+
+JSON output includes all fields of replica.Status; see the package documentation.`
+
+// table writes the status in human-readable form.
+func (s *groupStatus) table(w *strings.Builder) {
+	fmt.Fprintf(w, "group %s (%s), level %s", s.Group, s.ID, oneLine(s.Level))
+	if s.Version != "" {
+		fmt.Fprintf(w, ", version %s", oneLine(s.Version))
+	}
+	fmt.Fprintf(w, ", epoch %d\n%s: %d of %d replicas in-sync\n\n", s.Epoch, s.Health, s.Available, s.Expected)
+	rows := [][]string{{"REPLICA", "ROLE", "IN-SYNC", "READY", "EXECUTED", "LAG", "MEMORY", "SESSIONS"}}
+	for _, r := range s.Replicas {
+		rows = append(rows, r.row(s.Primary))
+	}
+	if s.Version != "" {
+		rows[0] = append(rows[0], "VERSION")
+		for i, r := range s.Replicas {
+			rows[i+1] = append(rows[i+1], r.Version)
+		}
+	}
+	align(w, rows)
+	fmt.Fprintln(w)
+	if s.Down {
+		fmt.Fprintln(w, "the group is down: all in-sync replicas have stopped or cannot reach etcd; if none "+
+			"of them\ncomes back, keep the data with replica.WithRecoverFrom and the newest journal (see inspect);\n"+
+			"only if no journal is left, discard the data with understudyctl replace-group")
+	}
+	if len(s.Skipped) > 0 {
+		fmt.Fprintln(w, "skipped entries:", oneLine(strings.Join(s.Skipped, ", ")))
+	}
+	isOld := func(r replicaStatus) bool { return r.Protocol <= s.Protocol }
+	if len(s.Replicas) > 0 && !slices.ContainsFunc(s.Replicas, isOld) {
+		fmt.Fprintf(w, "all replicas support a newer protocol; once all clients are upgraded, run "+
+			"understudyctl finalize-upgrade %s\n", s.Group)
+	}
+	for _, line := range slices.Concat(s.Problems, s.notes()) {
+		fmt.Fprintln(w, oneLine(line))
+	}
+	if len(s.Events) > 0 {
+		fmt.Fprintln(w)
+		history(s.Events[max(0, len(s.Events)-recentEvents):]).table(w)
+	}
+}
+
+// recentEvents is the number of events that status prints. The history command prints all.
+const recentEvents = 5
+
+// notes returns the details that do not affect the group's health.
+func (s *groupStatus) notes() (notes []string) {
+	add := func(format string, args ...any) { notes = append(notes, fmt.Sprintf(format, args...)) }
+	for _, r := range s.Replicas {
+		st := r.Status
+		if st == nil {
+			continue
+		}
+		if t := st.Transfer; t != nil {
+			add("%s is joining: %s, %.1f MiB of state received, %d entries to replay", r.Name, t.Phase,
+				float64(t.CheckpointBytes)/(1<<20), t.Backlog)
+		}
+		if st.ThrottledBy != "" {
+			add("%s delays calls so that %s can catch up", r.Name, st.ThrottledBy)
+		}
+		if st.NeverPrimary {
+			add("%s is marked never-primary", r.Name)
+		}
+		for _, k := range st.BlockedKeys {
+			keys := "all keys"
+			if k.Key != "" {
+				keys = fmt.Sprintf("key %.80q", k.Key)
+			}
+			add("%s: %s holds %s; %d calls have waited up to %v", r.Name, k.Holder, keys, k.Waiters,
+				k.Waited.Round(time.Millisecond))
+		}
+		if p := st.LastWarning; !p.At.IsZero() {
+			add("%s at %s: %s", r.Name, clockTime(p.At), p.Text)
+		}
+	}
+	return notes
+}
+
+func (r *replicaStatus) row(primary string) []string {
+	yes := func(is bool) string {
+		if is {
+			return "yes"
+		}
+		return "no"
+	}
+	inSync, st := yes(r.InSync), r.Status
+	if r.Gone {
+		inSync = "gone"
+	} else if r.Retained {
+		inSync = "retained"
+	}
+	if st == nil {
+		role := "-"
+		switch {
+		case r.Gone || !r.InSync:
+		case r.Name == primary:
+			role = "primary"
+		default:
+			role = "backup"
+		}
+		return []string{r.Name, role, inSync, "-", "-", "-", "-", "-"}
+	}
+	lag := strconv.FormatUint(r.Behind, 10)
+	if st.Lag > 0 {
+		lag += fmt.Sprintf(" (%v)", st.Lag.Round(time.Millisecond))
+	}
+	const mib = 1 << 20
+	return []string{
+		r.Name, string(st.Role), inSync, yes(r.Ready),
+		strconv.FormatUint(st.Executed, 10), lag,
+		fmt.Sprintf("%.1f/%d MiB", float64(st.Memory.Used())/mib, st.Memory.Limit/mib), strconv.Itoa(st.Sessions),
+	}
+}
+
+func clockTime(t time.Time) string { return t.Local().Format(time.DateTime) }
+
+// oneLine replaces unprintable characters with spaces, so that untrusted text is safe to print.
+func oneLine(s string) string {
+	return strings.Map(func(r rune) rune {
+		if strconv.IsPrint(r) {
+			return r
+		}
+		return ' '
+	}, s)
+}
+
+var errOutput = errors.New("--output must be table or json")

@@ -1,0 +1,133 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/understudy-rpc/understudy/cmd/understudyctl/internal/statuspage"
+)
+
+const (
+	pageTimeout = 2 * time.Second        // the default of --timeout: a hung replica delays every update
+	pageMaxAge  = 500 * time.Millisecond // how long browsers share one result
+)
+
+func newUI(flags *globalFlags) *cobra.Command {
+	page := &pageFlags{}
+	cmd := &cobra.Command{
+		Use:   "ui [GROUP...]",
+		Short: "Serve a live, read-only status page",
+		Long: `ui serves a status page for the named groups, or for all groups in etcd, until interrupted. The page
+has no login and shows the names of blocked keys, so it listens on loopback by default.`,
+		RunE: func(cmd *cobra.Command, args []string) error { return page.serve(cmd, flags, args) },
+	}
+	page.register(cmd)
+	return cmd
+}
+
+// pageFlags holds the settings of the status page.
+type pageFlags struct {
+	listen string
+	hosts  []string
+}
+
+func (p *pageFlags) register(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&p.listen, "listen", "127.0.0.1:7380", "`host:port` of the status page")
+	cmd.Flags().StringSliceVar(&p.hosts, "allow-host", nil, "DNS `names` of the status page, besides localhost")
+}
+
+// serve serves the page until the command is interrupted. No names means all groups.
+func (p *pageFlags) serve(cmd *cobra.Command, flags *globalFlags, names []string) error {
+	if !cmd.Flags().Changed("timeout") {
+		flags.timeout = pageTimeout
+	}
+	c, err := flags.connect()
+	if err != nil {
+		return err
+	}
+	defer c.close()
+	lis, err := net.Listen("tcp", p.listen)
+	if err != nil {
+		return fmt.Errorf("start the status page (see --listen): %w", err)
+	}
+	fmt.Fprintf(cmd.OutOrStdout(), "status page: http://%s\n", lis.Addr())
+	poller := &poller{cluster: c, names: names}
+	server := &http.Server{
+		Handler:           statuspage.Handler(func() any { return poller.poll(cmd.Context()) }, p.hosts),
+		ReadHeaderTimeout: 10 * time.Second, WriteTimeout: time.Minute, IdleTimeout: time.Minute,
+	}
+	defer context.AfterFunc(cmd.Context(), func() { _ = server.Close() })()
+	if err := server.Serve(lis); !errors.Is(err, http.ErrServerClosed) {
+		return err
+	}
+	return nil
+}
+
+// overview is the data of the status page.
+type overview struct {
+	At     time.Time
+	Error  string // why the groups could not be listed
+	Groups groupList
+}
+
+// poller collects overviews on demand, so a page that nobody watches causes no load.
+type poller struct {
+	cluster *cluster
+	names   []string
+
+	mu        sync.Mutex
+	last      overview
+	addresses map[string][]string // the last known peer addresses by group, for use without etcd
+}
+
+func (p *poller) poll(ctx context.Context) overview {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if time.Since(p.last.At) < pageMaxAge {
+		return p.last
+	}
+	var next overview
+	names := p.names
+	if len(names) == 0 {
+		var err error
+		if names, err = p.cluster.listGroups(ctx); err != nil {
+			names, next.Error = slices.Sorted(maps.Keys(p.addresses)), "Cannot read etcd: "+err.Error()
+		}
+	}
+	next.Groups = collectGroups(names, func(name string) (*groupStatus, error) {
+		if next.Error == "" {
+			if s, err := p.cluster.queryGroup(ctx, name, statusQuery{}); err == nil || p.addresses[name] == nil {
+				return s, err
+			}
+		}
+		return p.cluster.queryGroup(ctx, name, statusQuery{addresses: p.addresses[name]})
+	})
+	p.saveAddresses(next.Groups)
+	next.At = time.Now()
+	p.last = next
+	return next
+}
+
+func (p *poller) saveAddresses(groups groupList) {
+	addresses := map[string][]string{}
+	for _, s := range groups {
+		for _, r := range s.Replicas {
+			if r.PeerAddr != "" {
+				addresses[s.Group] = append(addresses[s.Group], r.PeerAddr)
+			}
+		}
+		if addresses[s.Group] == nil {
+			addresses[s.Group] = p.addresses[s.Group]
+		}
+	}
+	p.addresses = addresses
+}

@@ -1,0 +1,50 @@
+//go:build unix
+
+package cli
+
+import (
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/pem"
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+// observerCert returns the file of a read-only certificate for the environment's key.
+func (env *testEnv) observerCert() string {
+	ca := env.tls.Certificates[0]
+	c := *ca.Leaf
+	c.IsCA, c.RawSubject, c.Subject.OrganizationalUnit = false, nil, []string{"understudy-observer"}
+	der, err := x509.CreateCertificate(rand.Reader, &c, ca.Leaf, c.PublicKey, ca.PrivateKey)
+	if err != nil {
+		env.t.Fatal(err)
+	}
+	file := filepath.Join(env.t.TempDir(), "observer.crt")
+	if err := os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600); err != nil {
+		env.t.Fatal(err)
+	}
+	return file
+}
+
+func TestStatusOfShrinkingGroup(t *testing.T) {
+	env := newTestEnv(t)
+	env.setEnv()
+	env.start("a")
+	byAddress := []string{"status", "test", "--address", env.peerAddr, "--etcd", "127.0.0.1:1"}
+	waitForOutput(t, `a +primary +yes +yes`, "status", "test")
+	stop := env.start("b")
+	waitForOutput(t, `test +healthy +2/2 `, "groups")
+	observer := "--peers-cert=" + env.observerCert()
+	waitForOutput(t, `healthy: 2 of 2`, append(byAddress, observer)...)
+	wantOutput(t, exitDegraded, `fewer than 3`, "status", "test", "--expect", "3")
+	wantOutput(t, exitFailed, `may only read the status`, "never-primary", "test", "b", observer)
+	waitForOutput(t, `b is marked`, "never-primary", "test", "b")
+
+	stop()
+	waitForOutput(t, `creation +a .*join +b .*eviction +b +- +\w`, "history", "test")
+	waitForOutput(t, `degraded: 1 of 2.*b is missing`, byAddress...)
+	wantOutput(t, exitFailed, `still in-sync`, "forget", "test", "a")
+	waitForOutput(t, `b is no longer expected`, "forget", "test", "b")
+	wantOutput(t, exitDegraded, `1 of 1.*no backup is ready`, "status", "test")
+}

@@ -1,0 +1,96 @@
+// Command service is the replica and the client that the test of the status page runs.
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"net"
+	"os"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+type (
+	orders struct{}
+	order  = wrapperspb.StringValue
+)
+
+var table = understudy.NewTable[*order]("orders")
+
+func (orders) place(ctx context.Context, o *order) (*order, error) {
+	table.Put(ctx, o.Value, o)
+	return o, nil
+}
+
+func (orders) get(ctx context.Context, o *order) (*order, error) {
+	stored, _ := table.Get(ctx, o.Value)
+	return stored, nil
+}
+
+// charge holds its key during a slow side effect.
+func (orders) charge(ctx context.Context, o *order) (*order, error) {
+	_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+		time.Sleep(300 * time.Millisecond)
+		return nil, nil
+	})
+	return o, err
+}
+
+var service = testservice.Describe("shop.Orders", testservice.Unary("Get", orders.get).ReadOnly(),
+	testservice.Unary("Place", orders.place), testservice.Unary("Charge", orders.charge))
+
+func main() {
+	if len(os.Args) != 4 {
+		log.Fatal("usage: service serve ETCD/GROUP NAME | service call ETCD/GROUP KEY")
+	}
+	run := call
+	if os.Args[1] == "serve" {
+		run = serve
+	}
+	log.Fatal(run(context.Background(), os.Args[2], os.Args[3]))
+}
+
+func serve(ctx context.Context, group, name string) error {
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		return err
+	}
+	r, err := replica.New(ctx, "etcd://"+group, replica.Tables(table), replica.WithName(name),
+		replica.WithDevelopment(), replica.WithLevel(understudy.Stable),
+		replica.WithKey("/shop.Orders/Place", "value"), replica.WithKey("/shop.Orders/Charge", "value"))
+	if err != nil {
+		return err
+	}
+	s := grpc.NewServer(interceptor.ServerOptions(r)...)
+	r.Registrar(s).RegisterService(&service, orders{})
+	return r.Serve(ctx, s, lis)
+}
+
+// call places orders, and makes several callers compete for key.
+func call(ctx context.Context, group, key string) error {
+	conn, err := grpc.NewClient("replicated://"+group,
+		append(interceptor.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	if err != nil {
+		return err
+	}
+	repeat := func(method, key string) {
+		for range time.Tick(20 * time.Millisecond) {
+			_ = conn.Invoke(ctx, method, wrapperspb.String(key), new(order)) // fails while the group is down
+		}
+	}
+	go repeat("/shop.Orders/Get", "order-0")
+	for i := range 4 {
+		go repeat("/shop.Orders/Place", fmt.Sprint("order-", i))
+		go repeat("/shop.Orders/Charge", key)
+	}
+	select {}
+}
