@@ -7,6 +7,7 @@ import (
 	"bufio"
 	"fmt"
 	"io"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -16,8 +17,6 @@ import (
 	"syscall"
 	"testing"
 	"time"
-
-	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 )
 
 const (
@@ -29,17 +28,16 @@ const (
 var codeBlock = regexp.MustCompile("(?s)(?:Create `([^`]+)`:\n\n)?```(\\w*)\n(.*?)```")
 
 // TestQuickstart follows the numbered steps: it writes each go block to a file, runs each sh block,
-// and waits for the lines of each text block. The test provides the prerequisites itself, so that
-// etcd listens on a free port.
+// and waits for the lines of each text block.
 func TestQuickstart(t *testing.T) {
 	root, err := filepath.Abs("../..")
 	check(t, err)
 	page, err := os.ReadFile(filepath.Join(root, "docs/quickstart.md"))
 	check(t, err)
-	_, steps, _ := strings.Cut(string(page), "\n## 1. ")
+	preface, steps, _ := strings.Cut(string(page), "\n## 1. ")
 
 	dir := t.TempDir()
-	sh := startShell(t, dir, "UNDERSTUDY="+root, "ETCD="+etcdproc.Start(t).Addr())
+	sh := startShell(t, dir, "UNDERSTUDY="+root, "ETCD="+startDev(t, root, preface))
 	var killed, checkedFailover bool
 	for _, block := range codeBlock.FindAllStringSubmatch(steps, -1) {
 		switch file, language, content := block[1], block[2], block[3]; {
@@ -60,6 +58,26 @@ func TestQuickstart(t *testing.T) {
 	if !checkedFailover {
 		t.Error("the page has no kill -9 followed by expected output")
 	}
+}
+
+// startDev runs the first command of preface on free ports, and returns the address of its etcd.
+func startDev(t *testing.T, root, preface string) (etcd string) {
+	t.Helper()
+	sh := startShell(t, root, "UNDERSTUDYCTL_ETCD=127.0.0.1:0", "UNDERSTUDYCTL_LISTEN=127.0.0.1:0",
+		"TMPDIR="+t.TempDir())
+	_, err := fmt.Fprintln(sh.stdin, strings.TrimSpace(codeBlock.FindStringSubmatch(preface)[3]), "|| kill $$ &")
+	check(t, err)
+	check(t, sh.stdout.SetReadDeadline(time.Now().Add(commandTimeout)))
+	var page string
+	_, err = fmt.Fscanf(sh.reader, "etcd: %s\nstatus page: %s\n", &etcd, &page)
+	check(t, err)
+	resp, err := http.Get(page + "/status.json")
+	check(t, err)
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		t.Fatalf("status page: %s", resp.Status)
+	}
+	return etcd
 }
 
 // A shell is a bash session that exits when a command fails.
