@@ -33,7 +33,7 @@ test('status page', async (t) => {
   const dev = startDev('127.0.0.1:0');
   const etcd = await dev.nextAddress();
   const serve = (group, name) => start('service', 'serve', `${etcd}/${group}`, name);
-  const page = await browser.newPage({ viewport: { width: 1280, height: 720 }, deviceScaleFactor: 1.5 });
+  const page = await browser.newPage({ viewport: { width: 1280, height: 732 }, deviceScaleFactor: 1.5 });
   const see = (selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
   const awaitSamples = (n) => page.waitForFunction((n) => document.querySelector('polyline')?.points.length >= n, n);
   const faults = [];

@@ -10,7 +10,7 @@ let rates = new Map(); // by group name: { at, calls, points }
 
 const $ = (selector) => document.querySelector(selector);
 const number = (n) => Math.round(n).toLocaleString();
-const mebibytes = (n) => `${(n / 2 ** 20).toFixed(1)} MiB`;
+const size = (n) => (n < 2 ** 20 ? `${number(n / 1024)} KiB` : `${(n / 2 ** 20).toFixed(1)} MiB`);
 const duration = (ns) => (ns < 1e9 ? `${number(ns / 1e6)} ms` : `${(ns / 1e9).toFixed(1)} s`);
 const badge = (name) => el('span', { class: `badge ${name}` }, name.replace('_', ' '));
 const muted = (text) => el('span', { class: 'muted' }, text);
@@ -84,7 +84,7 @@ function rateCard(group) {
 function replicaState(replica) {
   const { Transfer: transfer, NeverPrimary, Passive, Quarantine } = replica.Status;
   if (transfer) {
-    return `${transfer.Phase}: ${mebibytes(transfer.CheckpointBytes)}, ${number(transfer.Backlog)} entries left`;
+    return `${transfer.Phase}: ${size(transfer.CheckpointBytes)}, ${number(transfer.Backlog)} entries left`;
   }
   return [replica.Ready ? 'ready' : 'not ready', Quarantine && 'quarantined', Passive && 'passive',
     NeverPrimary && 'never primary'].filter(Boolean).join(', ');
@@ -98,7 +98,7 @@ function replicaRow(replica) {
   const used = Object.values(uses).reduce((sum, n) => sum + n);
   return [name, badge(status.Role), replicaState(replica), replica.Addr, number(status.Executed),
     [number(replica.Behind), status.Lag && muted(` ${duration(status.Lag)}`)],
-    [mebibytes(used), muted(` ${number((100 * used) / limit)}%`)], number(status.Sessions)];
+    [size(used), muted(` ${number((100 * used) / limit)}%`)], number(status.Sessions)];
 }
 
 function blockedCard(group) {
@@ -113,13 +113,14 @@ function blockedCard(group) {
 function timelineItem(event) {
   const title = {
     creation: `${event.Replica} created the group`,
-    failover: `${event.Replica} took over from ${event.From} in ${duration(event.Duration)}`,
+    failover: `${event.Replica} took over from ${event.From}`,
     handover: `${event.From} handed over to ${event.Replica}`,
     join: `${event.Replica} joined`,
     eviction: `${event.Replica} was evicted`,
   }[event.Kind] ?? `${event.Kind}: ${event.Replica}`;
+  const detail = [event.From && duration(event.Duration), event.Reason].filter(Boolean).join(' · ');
   return el('li', { class: event.Kind },
-    el('div', {}, title, el('small', {}, event.Reason)), el('time', { datetime: event.At }, clockTime(event.At)));
+    el('div', {}, title, el('small', {}, detail)), el('time', { datetime: event.At }, clockTime(event.At)));
 }
 
 function groupView(group) {
