@@ -147,7 +147,7 @@ func (in *incident) boot(names ...string) (stop func()) {
 		stops = append(stops, in.startOnDisk(name, "old/"+name, replica.WithLevel(understudy.Stable),
 			replica.WithMinInSync(len(names))))
 		in.command = strings.ReplaceAll(in.command, name+":7001", in.peerAddr)
-		in.awaitStatus(name + ` +(primary|backup) +yes +yes`)
+		in.awaitStatus(name + ` +(primary +yes +(yes|no)|backup +yes +yes)`) // the primary waits for MinInSync
 	}
 	in.invoke(counterAdd, 3)
 	return func() {
