@@ -85,6 +85,48 @@ func ExampleTable_keys() {
 	// slow: <nil>
 }
 
+// An ordered stream can wait for a change of its key's rows.
+func ExampleTable_stream() {
+	// Each call counts a visit, and waits for a second visitor with the same key.
+	meet := func(_ any, stream grpc.ServerStream) error {
+		ctx, req := stream.Context(), new(testpb.PingListRequest)
+		if err := stream.RecvMsg(req); err != nil {
+			return err
+		}
+		count, _ := visits.Get(ctx, req.Value)
+		visits.Put(ctx, req.Value, wrapperspb.Int64(count.Value+1))
+		if err := understudy.Wait(ctx, func() bool {
+			count, _ = visits.Get(ctx, req.Value)
+			return count.Value >= 2
+		}); err != nil {
+			return err
+		}
+		return stream.SendMsg(&testpb.PingListResponse{Counter: int32(count.Value)})
+	}
+	desc := grpc.ServiceDesc{ServiceName: testpb.TestService_ServiceDesc.ServiceName,
+		Streams: []grpc.StreamDesc{{StreamName: "PingList", ServerStreams: true, Handler: meet}}}
+	g := group{etcd: memory.NewStore(), register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, nil) }}
+	const method = testpb.TestService_PingList_FullMethodName
+	defer g.joinWith("alone", replica.Tables(visits), replica.WithOrdered(method), replica.WithKey(method, "value"))()
+	conn := g.dial()
+	defer conn.Close()
+
+	var streams []testpb.TestService_PingListClient
+	for range 2 {
+		stream, err := testpb.NewTestServiceClient(conn).PingList(context.Background(),
+			&testpb.PingListRequest{Value: "lobby"})
+		must(err)
+		streams = append(streams, stream)
+	}
+	for _, stream := range streams {
+		reply, err := stream.Recv()
+		fmt.Println(reply.GetCounter(), err)
+	}
+	// Output:
+	// 2 <nil>
+	// 2 <nil>
+}
+
 // serveTable runs one replica with the table visits, whose method Ping calls handle.
 func serveTable(handle func(context.Context, string) error, opts ...replica.Option) (func(string) error, func()) {
 	desc := testservice.Describe(testpb.TestService_ServiceDesc.ServiceName, testservice.Unary("Ping",

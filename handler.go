@@ -63,7 +63,8 @@ func Rand(ctx context.Context) *rand.Rand {
 //
 // SideEffect returns ResourceExhausted if the result exceeds 64 KiB, and Internal if f panics.
 // Concurrent calls are allowed only from goroutines started with [Go]. Outside a turn and in a
-// read-only method, SideEffect simply calls f.
+// read-only method, SideEffect simply calls f. In an ordered stream of a service with tables, it
+// returns FailedPrecondition.
 func SideEffect(ctx context.Context, f func(ctx context.Context) ([]byte, error)) ([]byte, error) {
 	t := turn.FromContext(ctx)
 	if t == nil || t.Effects == nil {
@@ -137,6 +138,9 @@ func Schedule(ctx context.Context, t time.Time, method string, m proto.Message) 
 // often, and must be fast. Wait returns a status error if the call ends first, for example because
 // the client disconnects. It returns FailedPrecondition outside a streaming handler's turn and in a
 // read-only method.
+//
+// With tables, Wait first commits the handler's writes, and cond is evaluated only in turns that
+// hold the stream's key.
 func Wait(ctx context.Context, cond func() bool) error {
 	if s := streaming(ctx); s != nil {
 		return s.Wait(cond)

@@ -16,7 +16,8 @@ import (
 // variable, and several replicas in one process can share it. It is safe for concurrent use.
 //
 // A call reads its own writes. Its writes to all tables are committed together when the handler
-// returns nil, and discarded if the handler returns an error or panics.
+// returns nil, and discarded if the handler returns an error or panics. An ordered streaming
+// handler also commits whenever it calls Send, Recv or [Wait].
 //
 // The methods return no errors. Instead, an invalid operation fails the call on every replica,
 // whatever the handler returns, and the call's later reads find nothing. The status code is:

@@ -27,7 +27,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/store"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/node"
@@ -501,11 +500,9 @@ func WithHealthServer(h *health.Server) Option {
 func WithIncomingMetadata(keys ...string) Option {
 	return func(c *config) {
 		for _, k := range keys {
-			if k = strings.ToLower(k); k == "" || k == "authorization" || strings.HasPrefix(k, "grpc-") ||
-				k == wire.HeaderKey || k == wire.PrincipalKey || k == wire.FingerprintKey {
-				c.errs = append(c.errs, fmt.Errorf("replica: WithIncomingMetadata: key %q is not allowed", k))
+			if err := c.Server.AddMetadata(k); err != nil {
+				c.errs = append(c.errs, fmt.Errorf("replica: WithIncomingMetadata: %w", err))
 			}
-			c.Server.Metadata = append(c.Server.Metadata, k)
 		}
 	}
 }

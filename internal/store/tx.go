@@ -39,6 +39,15 @@ func (s *Store) BeginRead(keys []string) *Tx {
 	return &Tx{store: s.cloneKeys(keys), keys: keys, readOnly: true}
 }
 
+// Refresh lets a transaction from BeginRead observe the writes applied so far. A scan in progress
+// is not affected.
+func (s *Store) Refresh(tx *Tx) {
+	view := s.BeginRead(tx.keys).store
+	tx.store.mu.Lock()
+	defer tx.store.mu.Unlock()
+	tx.store.rows = view.rows
+}
+
 // Err returns the status error of the first invalid operation, or nil.
 func (tx *Tx) Err() error {
 	tx.mu.Lock()

@@ -125,10 +125,12 @@ func withRows(t *testing.T, test func(*testing.T, *rowGroup), opts ...understudy
 		defer g.release()
 		g.Cluster = understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&rowsDesc, &rowService{g, starts})
+			r.RegisterService(&rowStreamsDesc, &rowStreams{rowService: rowService{g, starts}})
 			starts++
 			return nil
 		}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
 			understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"), replica.WithKey(rowsGet, "oneofs"),
+				replica.WithKey(rowsEdit, "row"), replica.WithKey(rowsQuery, "row"), replica.WithKey(rowsWatch, "value"),
 				replica.WithKey(rowsPrimary, "oneofs"), replica.WithPrimaryOnly(rowsPrimary))}, opts...)...)
 		g.conn = g.Dial("client")
 		g.want(rowsRun, "a", "", "")

@@ -48,10 +48,10 @@ type coroutineOwner interface {
 // which its holder lends to each coroutine that it resumes.
 type scheduler struct {
 	turns         *sequencer                // notified of the running method, for the watchdog
-	trackIDs      bool                      // record goroutine IDs, for tests
+	trackIDs      bool                      // record goroutine IDs
 	running       atomic.Pointer[coroutine] // the active coroutine; the goroutine that clears it must yield
 	afterLateExit func()                    // called after a coroutine has exited outside a turn
-	afterRun      func()                    // completes the side effects that a coroutine started
+	afterRun      func(*coroutine)          // completes its side effects, or commits its writes
 	ready         []*coroutine              // runnable, in FIFO order
 	waiting       []*coroutine              // blocked on conditions, in FIFO order
 	lastWaitSeq   uint64
@@ -64,7 +64,7 @@ type scheduler struct {
 func (s *scheduler) runAll() {
 	for c := s.next(); c != nil; c = s.next() {
 		s.run(c)
-		s.afterRun()
+		s.afterRun(c)
 	}
 }
 
@@ -222,4 +222,5 @@ func (c *coroutine) poll() (runnable bool) {
 
 var errNoTurn = status.Error(codes.FailedPrecondition,
 	"understudy: stream used outside a streaming handler's turn; start goroutines with understudy.Go; "+
-		"a unary handler must change the state and let the stream's handler send after understudy.Wait")
+		"a unary handler, or one with another key, must change the state and let the stream's handler send "+
+		"after understudy.Wait")

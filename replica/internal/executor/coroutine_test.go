@@ -19,7 +19,7 @@ func (fakeOwner) isAborted() bool { return false }
 func TestUnmanagedGoroutinesCannotBlockTurn(t *testing.T) {
 	t.Parallel()
 	turns := new(sequencer)
-	cs := &scheduler{turns: turns, afterLateExit: func() {}, afterRun: func() {}}
+	cs := &scheduler{turns: turns, afterLateExit: func() {}, afterRun: func(*coroutine) {}}
 	var all sync.WaitGroup
 	for round := range 3000 {
 		parked := false
@@ -67,7 +67,7 @@ func TestParkingWithLockedOSThreadIsFatal(t *testing.T) {
 	const child = "UNDERSTUDY_LOCKS_A_THREAD"
 	if os.Getenv(child) != "" {
 		turns := new(sequencer)
-		cs := &scheduler{turns: turns, afterLateExit: func() {}, afterRun: func() {}}
+		cs := &scheduler{turns: turns, afterLateExit: func() {}, afterRun: func(*coroutine) {}}
 		var c *coroutine
 		c = cs.spawn(fakeOwner{}, func() {
 			runtime.LockOSThread()

@@ -109,6 +109,8 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 		t = m.NewTurn(&e.Logged)
 	case orderstate.Timer:
 		t = m.NewTimerTurn(m.timers.get(timerID(e.SeqNum)))
+	case orderstate.Abort:
+		t = m.NewAbortTurn(e.Message())
 	default:
 		t = m.NewControlTurn(e.Kind)
 	}

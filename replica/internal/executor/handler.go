@@ -25,9 +25,12 @@ type handler struct{ st *Stream }
 
 func newStream(rt *streamRuntime, method *Method, caller metadata.MD, o orderstate.OrderInfo) *Stream {
 	st := &Stream{ID: o.Message(), Method: method, runtime: rt, openedAt: o.OrderNum, caller: caller}
-	st.out.openedAt, st.out.digests = o.OrderNum, &rt.out
+	st.out.openedAt, st.out.runtime = o.OrderNum, rt
 	st.turn = turn.NewStreaming(method.Name, &rt.position, handler{st})
 	st.turn.Effects = handler{st}
+	if rt.isKeyed() {
+		st.turn.Tx = rt.app.tables.Begin([]string{rt.key})
+	}
 	st.ctx, st.cancel = context.WithCancelCause(WithCaller(st.turn.Context(), caller))
 	return st
 }
@@ -35,14 +38,23 @@ func newStream(rt *streamRuntime, method *Method, caller metadata.MD, o ordersta
 // start schedules the user's handler to run in the current turn.
 func (h handler) start() {
 	st := h.st
+	st.runtime.handlers[st] = struct{}{}
 	var err error
+	keepWrites := false
 	st.coroutines = append(st.coroutines, st.runtime.spawn(st, func() {
-		st.runtime.app.protect(st.turn, &err, func() { err = st.Method.serve(st.Method.service, h) })
+		st.runtime.app.protect(st.turn, &err, func() {
+			err = st.Method.serve(st.Method.service, h)
+			keepWrites = err == nil || st.isAborted() // an aborted handler cleans up and returns the cause
+		})
 	}, func(inTurn bool) {
 		if !inTurn {
 			st.runtime.app.log.Error("streaming handler returned outside a turn", "method", st.Method.Name)
 			err = errNoTurn
 		}
+		if !keepWrites {
+			st.rollback()
+		}
+		st.commit()
 		h.finish(err)
 	}))
 }
@@ -50,6 +62,7 @@ func (h handler) start() {
 // finish emits the call's status as its last output.
 func (h handler) finish(err error) {
 	st := h.st
+	delete(st.runtime.handlers, st)
 	if st.abortErr != nil {
 		err = st.abortErr
 	}
@@ -89,6 +102,16 @@ func (h handler) current() *coroutine {
 	return c
 }
 
+// commitCurrent is like current, but also commits the coroutine's writes. Every stream operation
+// does so whether or not it blocks, so that a rollback never undoes what a client has seen.
+func (h handler) commitCurrent() *coroutine {
+	c := h.current()
+	if c != nil {
+		c.owner.(*Stream).commit()
+	}
+	return c
+}
+
 // Context implements grpc.ServerStream. The context has no deadline. It is canceled when the call
 // is aborted, which happens at the same log entry on every replica.
 func (h handler) Context() context.Context { return h.st.ctx }
@@ -98,7 +121,7 @@ func (h handler) SetHeader(md metadata.MD) error { return h.st.turn.SetHeader(md
 
 // SendHeader implements grpc.ServerStream.
 func (h handler) SendHeader(md metadata.MD) error {
-	if h.current() == nil {
+	if h.st.runtime.isForeignCaller() || h.commitCurrent() == nil {
 		return errNoTurn
 	}
 	if err := h.SetHeader(md); err != nil || h.st.resume.active { // a resuming handler already sent it
@@ -121,7 +144,10 @@ func (st *Stream) canSend(message []byte) bool {
 // stream's own handler blocks. A send by another handler aborts the stream instead, so that a slow
 // reader cannot stall other calls.
 func (h handler) SendMsg(v any) error {
-	st, c := h.st, h.current()
+	if h.st.runtime.isForeignCaller() {
+		return errNoTurn
+	}
+	st, c := h.st, h.commitCurrent()
 	if c == nil {
 		return errNoTurn
 	}
@@ -165,7 +191,7 @@ func (h handler) SendMsg(v any) error {
 
 // RecvMsg implements grpc.ServerStream. If no message is queued, it parks until a later turn.
 func (h handler) RecvMsg(v any) error {
-	st, c := h.st, h.current()
+	st, c := h.st, h.commitCurrent()
 	if c == nil {
 		return errNoTurn
 	}
@@ -200,7 +226,7 @@ func (h handler) ID() uint64 { return uint64(h.st.openedAt) }
 
 // Wait implements turn.Streaming.
 func (h handler) Wait(cond func() bool) error {
-	c := h.current()
+	c := h.commitCurrent()
 	if c == nil {
 		return errNoTurn
 	}
@@ -212,11 +238,18 @@ func (h handler) Wait(cond func() bool) error {
 		if owner.abortErr != nil {
 			return owner.abortErr
 		}
-		if !owner.runtime.await(c, cond, false) {
+		if !owner.runtime.await(c, func() bool { return owner.poll(cond) }, false) {
 			return errNoTurn
 		}
 	}
 	return nil
+}
+
+// poll evaluates a condition, and reports whether the handler must resume.
+func (st *Stream) poll(cond func() bool) bool {
+	met := cond()
+	st.commit() // cond may have used a table in an invalid way
+	return met || st.isAborted()
 }
 
 // Go implements turn.Streaming.
@@ -230,6 +263,7 @@ func (h handler) Go(f func()) (wait func()) {
 	var err error
 	child := st.runtime.spawn(st, func() { st.runtime.app.protect(st.turn, &err, f) }, func(bool) {
 		if err != nil {
+			st.rollback()
 			st.abort(err)
 		}
 	})
@@ -278,7 +312,11 @@ func (h handler) Schedule(_ *turn.Turn, at int64, method string, message []byte)
 	case h.st.runtime.isIdle():
 		return errNoTurn
 	}
-	return h.st.runtime.current.schedule(at, method, message)
+	t := h.st.runtime.current
+	earlier := len(t.scheduled)
+	err := t.schedule(at, method, message)
+	h.st.scheduled = append(h.st.scheduled, t.scheduled[earlier:]...)
+	return err
 }
 
 // Perform implements turn.Effects.
@@ -288,6 +326,8 @@ func (h handler) Perform(ctx context.Context, t *turn.Turn, a *turn.Effect) (tur
 		return turn.EffectResult{}, errNoTurn
 	}
 	switch owner := c.owner.(*Stream); {
+	case owner.runtime.isKeyed():
+		return turn.EffectResult{}, errStreamEffect
 	case owner.runtime.draining:
 		return turn.EffectResult{}, errIncarnationEnded
 	case owner.resume.active: // a resuming handler must not repeat the effect

@@ -40,7 +40,7 @@ type Sender interface{ Wake() }
 // resend them (the output retention rule). Handlers write to it while the Sender reads.
 type outbox struct {
 	openedAt orderstate.OrderNum // constant
-	digests  *stepOutput         // constant; its contents are guarded by the turn
+	runtime  *streamRuntime      // constant; its current turn digests the outputs
 
 	mu sync.Mutex // guards the fields below
 	Progress
@@ -123,7 +123,7 @@ func (out *outbox) add(o Output) {
 	}
 	out.outputs = append(out.outputs, o)
 	out.addSize(wire.WindowCost(len(o.Message)))
-	out.digests.addOutput(out.openedAt, o.Number, o.Type, message, o.End)
+	out.runtime.current.out.addOutput(out.openedAt, o.Number, o.Type, message, o.End)
 	out.ended = out.ended || o.End != nil
 }
 

@@ -169,7 +169,9 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 		st.resume.active, st.resume.pastCondition = true, len(s.GetWaits()) > 0 && s.GetWaits()[0] != "a condition"
 		handler{st}.start()
 	}
-	ss.runAll() // only now, because a handler's condition may depend on other handlers
+	for _, rt := range ss.runtimes() {
+		rt.runAll() // only now, because a handler's condition may depend on other handlers
+	}
 	for _, s := range states {
 		st := ss.get(streamID(s))
 		if s.GetEnded() {
@@ -192,17 +194,36 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 			c.waitSeq = s.GetWaitsSince()[i]
 		}
 	}
+	for _, rt := range ss.runtimes() {
+		rt.finishRestore()
+	}
+	return nil
+}
+
+// finishRestore puts the blocked coroutines in the order of the checkpoint.
+func (rt *streamRuntime) finishRestore() {
 	byWaitSeq := func(a, b *coroutine) int { return cmp.Compare(a.waitSeq, b.waitSeq) }
-	slices.SortFunc(ss.waiting, byWaitSeq)
-	ss.lastWaitSeq = 0
-	for _, st := range ss.all() {
+	slices.SortFunc(rt.waiting, byWaitSeq)
+	rt.lastWaitSeq = 0
+	for st := range rt.handlers {
 		st.resume.active = false
 		slices.SortFunc(st.writers, byWaitSeq)
 		for _, c := range st.coroutines {
-			ss.lastWaitSeq = max(ss.lastWaitSeq, c.waitSeq)
+			rt.lastWaitSeq = max(rt.lastWaitSeq, c.waitSeq)
 		}
 	}
-	return nil
+}
+
+// savedKeys returns the key of a stream in a checkpoint, or nil if it needs none.
+func savedKeys(method *Method, s *pb.StreamState) ([]string, error) {
+	if s.GetEnded() {
+		return nil, nil
+	}
+	var request []byte
+	if len(s.GetQueue()) > 0 {
+		request = s.GetQueue()[0]
+	}
+	return method.streamKeys(wire.MetadataFromProto(s.GetCaller()), request)
 }
 
 func streamID(s *pb.StreamState) orderstate.MessageID {
@@ -221,7 +242,11 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
 	}
 	o := orderstate.OrderInfo{Session: id.Session, SeqNum: id.SeqNum, OrderNum: orderstate.OrderNum(s.GetOpenedAt())}
-	st := newStream(ss.streamRuntime, method, wire.MetadataFromProto(s.GetCaller()), o)
+	keys, err := savedKeys(method, s)
+	if err != nil {
+		return nil, fmt.Errorf("replica: resume %s: %w", method.Name, err)
+	}
+	st := newStream(ss.runtimeFor(keys), method, wire.MetadataFromProto(s.GetCaller()), o)
 	for i, message := range s.GetQueue() {
 		st.in.put(s.GetQueueNumbers()[i], message)
 	}

@@ -37,6 +37,7 @@ type Stream struct {
 	coroutines []*coroutine // may include finished ones
 	writers    []*coroutine // blocked in Send
 	resume     resumeState
+	scheduled  []*pb.Timer // timers that will commit with the table writes
 
 	cleaning bool // Guard.Enter has already decided whether the aborted handler may resume to clean up
 }
@@ -48,33 +49,39 @@ type resumeState struct {
 	restoredType   string        // the message type of restored
 	mismatchedType string        // the type of state, if restored cannot be decoded into it
 	active         bool          // the handler is returning to the point where it was blocked
-	deviated       bool          // while active, it sent on another stream, set a timer or tried a side effect
+	deviated       bool          // while active, it wrote, sent on another stream, set a timer or tried an effect
 	pastCondition  bool          // its main coroutine was blocked on something other than a condition
 }
 
-// streamRuntime is the environment that all streaming handlers of a machine share.
+// streamRuntime is the environment that the streaming handlers of one key share, or all of them in
+// a service without tables.
 type streamRuntime struct {
 	scheduler
+	key      string               // constant; empty without tables
+	handlers map[*Stream]struct{} // that have not returned
+	m        *Machine
 	app      *App
 	current  *Turn         // the turn that runs the handlers, or idle
 	idle     *Turn         // stands in while handlers run without a log entry, as during a restore
-	out      stepOutput    // of the current step
+	out      stepOutput    // of the current step, in a service without tables
 	position turn.Position // of the current turn
 	dirty    []*Stream     // streams with new output or progress
 	draining bool          // the state is being discarded, so side effects are rejected
 }
 
 func newStreamRuntime(m *Machine) *streamRuntime {
-	rt := &streamRuntime{app: m.app, idle: m.newTurn(scopeNone), scheduler: scheduler{
+	rt := &streamRuntime{m: m, app: m.app, idle: m.newTurn(scopeNone), scheduler: scheduler{
 		turns: &m.app.turns, trackIDs: m.app.hooks.OnUnmanagedGoroutine != nil,
 	}}
+	rt.handlers, rt.idle.out = map[*Stream]struct{}{}, &rt.out
 	rt.current, rt.afterLateExit = rt.idle, rt.runHandlers
 	rt.beforeRun = func(c *coroutine) { rt.current.admitCleanup(c) }
-	rt.afterRun = func() { rt.current.finishPending() }
+	rt.afterRun = func(*coroutine) { rt.current.finishPending() }
 	return rt
 }
 
-func (rt *streamRuntime) isIdle() bool { return rt.current == rt.idle }
+func (rt *streamRuntime) isIdle() bool  { return rt.current == rt.idle }
+func (rt *streamRuntime) isKeyed() bool { return rt.key != "" }
 
 // runHandlers runs all runnable handlers, then wakes the Sender of each stream that has changed.
 func (rt *streamRuntime) runHandlers() {
@@ -86,7 +93,9 @@ func (rt *streamRuntime) runHandlers() {
 	}()
 	rt.runAll()
 	returned = true
-	rt.current.leaveTasks()
+	if rt.isIdle() { // any other turn leaves its tasks when it ends
+		rt.current.leaveTasks()
+	}
 	for i, st := range rt.dirty {
 		st.dirty, rt.dirty[i] = false, nil
 		if s := st.out.currentSender(); s != nil {
@@ -99,6 +108,9 @@ func (rt *streamRuntime) runHandlers() {
 func (st *Stream) method() *string { return &st.Method.Name }
 func (st *Stream) isAborted() bool { return st.abortErr != nil }
 
+// isRunning reports whether st exists and its handler has not returned. It needs no turn.
+func (st *Stream) isRunning() bool { return st != nil && !st.out.hasEnded() }
+
 // markDirty schedules a wake-up of the stream's Sender.
 func (st *Stream) markDirty() {
 	if !st.dirty {
@@ -110,6 +122,9 @@ func (st *Stream) markDirty() {
 // call, at the same entry on every replica.
 func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []byte) {
 	ok, freed := st.out.recordInput(in, o.OrderNum)
+	if !st.isRunning() { // the turn may not hold the key
+		return
+	}
 	if freed {
 		st.runtime.wake(st.writers...)
 		st.writers = nil

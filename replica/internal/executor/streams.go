@@ -9,26 +9,23 @@ import (
 	"sync"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
-	"github.com/understudy-rpc/understudy/internal/turn"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // streams holds a machine's streaming calls. Client messages and aborts reach them only through the
 // log.
 type streams struct {
-	*streamRuntime
+	*streamRuntime // unused with tables
 
 	mu        sync.Mutex // guards the fields below
 	calls     map[orderstate.Session]*sessionStreams
 	n         int
-	account   *budget.Account      // the parent of the per-session accounts
-	onBarrier map[*func()]struct{} // callbacks for the next checkpoint barrier
+	byKey     map[string]*streamRuntime // the keys with running handlers
+	account   *budget.Account           // the parent of the per-session accounts
+	onBarrier map[*func()]struct{}      // callbacks for the next checkpoint barrier
 }
 
 // sessionStreams holds the streams of one session.
@@ -43,6 +40,7 @@ type Load struct{ Calls, Bytes int }
 func newStreams(m *Machine) *streams {
 	return &streams{streamRuntime: newStreamRuntime(m), account: &m.memory.Streams,
 		calls:     map[orderstate.Session]*sessionStreams{},
+		byKey:     map[string]*streamRuntime{},
 		onBarrier: map[*func()]struct{}{}}
 }
 
@@ -73,39 +71,32 @@ func (ss *streams) put(st *Stream) {
 	st.out.setAccount(&calls.account)
 }
 
-// runWaiters resumes, within unary turn t, the handlers whose conditions have become true.
-func (ss *streams) runWaiters(t *turn.Turn) {
-	if len(ss.waiting) > 0 {
-		ss.position.CopyFrom(t.Position)
-		ss.runHandlers()
-	}
-}
-
-// deliver routes a message to its stream, or opens a stream of method. It returns nil for a
-// malformed message or an unknown stream, both of which the server rejects before ordering.
-func (ss *streams) deliver(method *Method, o orderstate.OrderInfo, payload []byte) *Stream {
-	in, message, err := wire.ParseInput(payload)
-	switch {
-	case err != nil:
-		return nil
-	case in.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN:
-		st := ss.get(orderstate.MessageID{Session: o.Session, SeqNum: in.Stream})
-		if st != nil {
-			st.handleInput(&in, o, message)
+// route queues the turn's message on its stream, or opens a stream, and sets t.stream. It runs in
+// log order, so the next entry finds the stream's key even if this turn has not run yet.
+func (ss *streams) route(t *Turn) {
+	var st *Stream
+	switch in := t.input; {
+	case t.entry.Kind == orderstate.Abort:
+		st = ss.get(t.entry.Message())
+	case in == nil:
+	case in.opens():
+		st = newStream(ss.runtimeFor(t.keys), t.method, in.Caller, t.entry)
+		ss.open(st, in.message)
+	default:
+		if st = ss.get(orderstate.MessageID{Session: t.entry.Session, SeqNum: in.Stream}); st != nil {
+			st.handleInput(&in.Input, t.entry, in.message)
 		}
-		return st
-	case method == nil:
-		return nil
 	}
-	return ss.open(method, in.Caller, o, message)
+	if st.isRunning() {
+		t.stream = st
+	}
 }
 
-// open creates a stream and schedules its handler. For a server-streaming method, message is the
+// open adds a stream and schedules its handler. For a server-streaming method, message is the
 // request.
-func (ss *streams) open(method *Method, caller metadata.MD, o orderstate.OrderInfo, message []byte) *Stream {
-	st := newStream(ss.streamRuntime, method, caller, o)
-	st.out.Progress = Progress{Inputs: 1, InputsAt: o.OrderNum, Received: 1}
-	if !method.ClientStreams {
+func (ss *streams) open(st *Stream, message []byte) {
+	st.out.Progress = Progress{Inputs: 1, InputsAt: st.openedAt, Received: 1}
+	if !st.Method.ClientStreams {
 		st.out.Received = 0
 		st.in.put(1, message)
 		st.in.closed = true
@@ -113,7 +104,6 @@ func (ss *streams) open(method *Method, caller metadata.MD, o orderstate.OrderIn
 	}
 	ss.put(st)
 	handler{st}.start()
-	return st
 }
 
 // applyControl aborts the streams that an Abort or Expire entry affects. It runs no user code.
@@ -128,18 +118,25 @@ func (ss *streams) applyControl(o orderstate.OrderInfo, secret []byte) {
 		}
 		return
 	}
-	ss.mu.Lock()
-	calls := ss.calls[o.Session]
-	delete(ss.calls, o.Session)
-	if calls == nil {
-		calls = new(sessionStreams)
-	}
-	ss.n -= len(calls.open)
-	ss.mu.Unlock()
-	for _, st := range sortedByOpening(maps.Values(calls.open)) {
+	for _, st := range ss.removeSession(o.Session) {
 		st.abort(abortError(o))
+	}
+}
+
+// removeSession removes the streams of a session, and returns them in opening order.
+func (ss *streams) removeSession(s orderstate.Session) []*Stream {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	calls := ss.calls[s]
+	if calls == nil {
+		return nil
+	}
+	delete(ss.calls, s)
+	ss.n -= len(calls.open)
+	for _, st := range calls.open {
 		st.out.setAccount(nil)
 	}
+	return sortedByOpening(maps.Values(calls.open))
 }
 
 func sortedByOpening(calls iter.Seq[*Stream]) []*Stream {
@@ -223,10 +220,10 @@ func (m *Machine) StreamLoad(s orderstate.Session) (own, all Load) {
 // DrainStreams aborts all streaming handlers and waits for them to return, so that they cannot
 // modify the state in the next incarnation. It acquires the turn if there are any streams.
 func (m *Machine) DrainStreams() {
-	if len(m.streams.all()) == 0 || m.app.turns.acquire(context.Background()) != nil {
+	if len(m.streams.all()) == 0 || m.AcquireTurn(context.Background()) != nil {
 		return
 	}
-	defer m.app.turns.release()
+	defer m.ReleaseTurn()
 	m.streams.drain()
 }
 
@@ -235,13 +232,19 @@ func (ss *streams) drain() {
 	if disabled(ruleDrain) {
 		return
 	}
-	ss.draining = true
-	defer func() { ss.draining = false }()
-	for _, st := range ss.all() {
+	for _, rt := range ss.runtimes() {
+		rt.drain()
+	}
+}
+
+func (rt *streamRuntime) drain() {
+	rt.draining = true
+	defer func() { rt.draining = false }()
+	for _, st := range sortedByOpening(maps.Keys(rt.handlers)) {
 		st.abort(errIncarnationEnded)
 	}
-	ss.runAll()
-	ss.current.leaveTasks()
+	rt.runAll()
+	rt.current.leaveTasks()
 }
 
 // reset removes all streams. Their handlers must have returned.
@@ -252,6 +255,7 @@ func (ss *streams) reset() {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	clear(ss.calls)
+	clear(ss.byKey)
 	ss.n = 0
 }
 

@@ -34,6 +34,8 @@ type Turn struct {
 
 	keys       []string          // the rows that the handler may access; nil for all
 	idempotent *idempotency.Call // nil unless the request has an idempotency key
+	input      *streamInput      // nil unless the entry is a valid stream message
+	stream     *Stream           // the running stream that the entry addresses; set by Begin
 
 	scope scope
 	lock  locks.Request
@@ -90,6 +92,11 @@ func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
 	t.body, t.answeredUpTo, t.lock.Session = request.Body.(*Body), request.AnsweredUpTo, uint64(request.Session)
 	if t.name = &t.body.Method; t.body.Method != "" {
 		t.bind(m.app.methods[t.body.Method], t.body.Payload)
+	}
+	if t.isInput() {
+		t.bindInput()
+	}
+	if t.body.Method != "" {
 		t.bindIdempotencyKey()
 	}
 	return t
@@ -105,8 +112,8 @@ func (m *Machine) NewTimerTurn(timer *pb.Timer) *Turn {
 	return t
 }
 
-// NewControlTurn returns the turn for an entry that opens or expires a session, aborts a stream or
-// is a checkpoint barrier. It locks nothing unless the entry can resume streaming handlers.
+// NewControlTurn returns the turn for an entry that opens or expires a session, or is a checkpoint
+// barrier. It locks nothing unless the entry can resume streaming handlers.
 func (m *Machine) NewControlTurn(kind orderstate.Kind) *Turn {
 	if kind == orderstate.Open || kind == orderstate.Expire && m.app.HasTables() {
 		return m.newTurn(scopeNone)
@@ -141,6 +148,9 @@ func (t *Turn) Check(now int64) error {
 		if err := t.m.idempotent.Admit(t.idempotent, now); err != nil {
 			return err
 		}
+	}
+	if t.lacksStreamKey() {
+		return errBadSequence
 	}
 	if t.scope == scopeKeys && t.method.schedules.Load() {
 		return t.m.timers.checkQuota(t.lock.Session, 0)
@@ -211,9 +221,6 @@ func (t *Turn) awaitLock(ctx, epoch context.Context) error {
 	}
 }
 
-// Inner returns a control turn that runs under the locks of t. Its owner must not call Lock.
-func (t *Turn) Inner() *Turn { return t.m.newTurn(t.scope) }
-
 // Enter waits until no checkpoint is being captured, and prevents one until the first step ends.
 func (t *Turn) Enter(ctx context.Context) (err error) {
 	t.step, err = t.m.enterStep(ctx, t.name)
@@ -231,6 +238,7 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	if t.timer != nil {
 		t.m.timers.remove(t.timer)
 	}
+	t.m.streams.route(t)
 }
 
 // Unlock releases whatever the turn holds.
@@ -277,7 +285,7 @@ func (t *Turn) Run() {
 		t.runTimer()
 	case t.body == nil:
 		t.runControl()
-	case t.body.Method == "" || t.method != nil && t.method.IsStreaming():
+	case t.isInput():
 		t.runInput()
 	default:
 		t.runRequest()
@@ -335,12 +343,25 @@ func (t *Turn) runTimer() {
 	}
 }
 
-// runInput passes a message to its stream, and runs the handlers until they block.
+// runInput runs the handlers that a stream message has unblocked.
 func (t *Turn) runInput() {
-	ss := t.m.streams
 	t.reply = t.body.streamReply(t.entry.OrderNum)
-	ss.position.Reset(t.entry, t.m.secret)
-	if st := ss.deliver(t.method, t.entry, t.body.Payload); st != nil { // runs no user code yet
+	st, rt := t.stream, t.m.streams.streamRuntime
+	if st != nil {
+		rt = st.runtime
+	} else if !t.locksState() {
+		return
+	}
+	rt.position.Reset(t.entry, t.m.secret)
+	t.withRuntime(rt, func() {
+		t.admitInput()
+		rt.runHandlers()
+	})
+}
+
+// admitInput aborts the turn's stream if its handler must not receive the message.
+func (t *Turn) admitInput() {
+	if st := t.stream; st != nil {
 		t.out.method = st.method()
 		if t.fromLog && !t.admitCall(st.Method.Name) {
 			t.skipInput(st)
@@ -348,16 +369,20 @@ func (t *Turn) runInput() {
 			t.openOnce(st)
 		}
 	}
-	ss.runHandlers()
 }
 
 // runControl runs the streaming handlers that a control entry aborts.
 func (t *Turn) runControl() {
-	if t.scope == scopeState {
-		t.out.aborted = true
+	t.out.aborted = true
+	switch {
+	case t.locksState():
 		t.m.streams.applyControl(t.entry, t.m.secret)
 		t.m.streams.runHandlers()
 		t.out.method = t.m.app.turns.method.Load()
+	case t.stream != nil:
+		t.withRuntime(t.stream.runtime, t.abortKeyed)
+	case t.entry.Kind == orderstate.Expire:
+		t.m.streams.removeSession(t.entry.Session)
 	}
 }
 

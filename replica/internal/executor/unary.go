@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/store"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // Invocation is a unary call as it leaves the server's interceptor chain.
@@ -60,13 +61,13 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	app, env := t.m.app, &t.env
 	env.Init(t.method.Name, t.entry, t.m.secret)
 	env.Effects = unaryEffects{t}
+	defer t.runWaiters()
 	switch {
 	case t.method.PrimaryOnly:
 		t.runPrimaryOnly(caller, call)
 		return
 	case t.scope == scopeState:
 		app.turns.setExecuting(t.name)
-		defer t.m.streams.runWaiters(env)
 	default:
 		env.Tx = app.tables.Begin(t.keys)
 	}
@@ -101,21 +102,25 @@ func (t *Turn) commit(writes store.Writes) {
 	if t.effects != nil {
 		t.fail(t.effects.interrupted) // even if the handler ignored the error
 	}
-	if t.reply.st != nil || !t.step.running {
-		return
+	if t.reply.st == nil && t.step.running {
+		t.fail(t.apply(writes, t.scheduled))
 	}
+}
+
+// apply changes the replicated state in the running step.
+func (t *Turn) apply(writes store.Writes, timers []*pb.Timer) error {
 	if len(writes) > 0 {
 		t.m.markVisible(t.step.orderNum) // first, so that a read that sees the writes depends on the step
 		if err := t.m.app.tables.Apply(writes); err != nil {
 			t.out.defect = "this replica cannot apply the writes"
-			t.fail(status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err))
-			return
+			return status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err)
 		}
 		t.out.addWrites(writes)
 	}
-	for _, timer := range t.scheduled {
+	for _, timer := range timers {
 		t.commitTimer(timer)
 	}
+	return nil
 }
 
 // unaryEffects is the turn.Effects of a unary handler, and the owner of its coroutines.

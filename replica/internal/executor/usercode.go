@@ -1,7 +1,6 @@
 package executor
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -90,16 +89,16 @@ func HeaderBytes(header metadata.MD) []byte {
 // The returned channel receives the handler's result.
 func (a *App) ServeReadStream(m *Method, t *turn.Turn, stream grpc.ServerStream) (ended <-chan error) {
 	result := make(chan error, 1)
-	t.Tx = a.BeginRead(nil)
 	go func() {
 		var err error
-		defer func() {
-			if t.Tx != nil {
-				err = cmp.Or(t.Tx.Err(), err)
+		defer func() { result <- err }()
+		a.protect(t, &err, func() {
+			if a.HasTables() {
+				err = tableReader{stream, a.tables, m, t}.serve()
+			} else {
+				err = m.serve(m.service, stream)
 			}
-			result <- err
-		}()
-		a.protect(t, &err, func() { err = m.serve(m.service, stream) })
+		})
 	}()
 	return result
 }

@@ -400,7 +400,7 @@ func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 	}
 	var over []orderstate.Session
 	for s, since := range pr.m.clients.absent {
-		if now-since > limit {
+		if now-since > limit && pr.mayExpire(s) { // otherwise the Reaper first aborts its streams
 			over = append(over, s)
 		}
 	}
@@ -416,10 +416,19 @@ func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 	return over
 }
 
+// mayExpire reports whether a session has no stream that must first be aborted under its key.
+func (pr *Primary) mayExpire(s orderstate.Session) bool {
+	return len(pr.m.Executor.KeyedStreams(s)) == 0
+}
+
 // Expire waits for the turn and ends a session, unless its client has reconnected.
 func (pr *Primary) Expire(s orderstate.Session) {
 	_ = pr.controlTurn(pr.m.ctx, orderstate.Expire, func(at int64) (orderstate.OrderInfo, bool) {
 		if pr.m.clients.bySession[s] != nil {
+			return orderstate.OrderInfo{}, false
+		}
+		if !pr.mayExpire(s) { // a stream has opened in the meantime
+			pr.m.clients.absent[s] = pr.m.Clock()
 			return orderstate.OrderInfo{}, false
 		}
 		o, _, moved := pr.state.Expire(s, at)

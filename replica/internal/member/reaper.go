@@ -1,6 +1,8 @@
 package member
 
 import (
+	"context"
+	"sync"
 	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -14,6 +16,7 @@ type StreamReaper struct {
 	// blockedSince is when non-resumable calls began to block a snapshot, or 0.
 	blockedSince time.Duration
 	lastCheck    time.Duration
+	aborting     sync.Map // the IDs of the calls whose abort waits for a key
 }
 
 // StreamAborts lists abandoned streaming calls. If Join is set, all non-resumable calls must also
@@ -35,7 +38,10 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	r.lastCheck = now
 	add := func(s orderstate.Session, calls []orderstate.SeqNum) {
 		for _, q := range calls {
-			due.Calls = append(due.Calls, orderstate.MessageID{Session: s, SeqNum: q})
+			id := orderstate.MessageID{Session: s, SeqNum: q}
+			if _, waiting := r.aborting.Load(id); !waiting {
+				due.Calls = append(due.Calls, id)
+			}
 		}
 	}
 	for cs := range m.clients.attached {
@@ -72,13 +78,17 @@ func (d StreamAborts) IsEmpty() bool { return len(d.Calls) == 0 && !d.Join }
 // cleanup before the next abort is ordered, because a backup executes the entries in that order.
 func (r *StreamReaper) Abort(due StreamAborts) {
 	pr := r.pr
-	all := pr.m.Executor.NewControlTurn(orderstate.Abort) // keeps new streams from opening before the barrier
+	if pr.m.Executor.HasTables() && !due.Join {
+		r.abortKeyed(pr.Ctx, due.Calls)
+		return
+	}
+	all := pr.m.Executor.NewControlTurn(orderstate.Barrier) // keeps new streams from opening before the barrier
 	defer all.Unlock()
-	if all.Lock(pr.Ctx, pr.Ctx) != nil || r.abortEach(all, due.Calls, orderstate.CallerGone) != nil || !due.Join {
+	if all.Lock(pr.Ctx, pr.Ctx) != nil || r.abortEach(due.Calls, orderstate.CallerGone) != nil || !due.Join {
 		return
 	}
 	method, calls := pr.m.Executor.NonResumableStreams()
-	if r.abortEach(all, calls, orderstate.ReplicaJoins) != nil {
+	if r.abortEach(calls, orderstate.ReplicaJoins) != nil {
 		return
 	}
 	pr.m.Log.Warn("aborted non-resumable streaming calls so that a replica can join",
@@ -89,17 +99,38 @@ func (r *StreamReaper) Abort(due StreamAborts) {
 	})
 }
 
-func (r *StreamReaper) abortEach(locked *executor.Turn, calls []orderstate.MessageID, cause orderstate.Cause) error {
+// abortEach aborts the calls in order. The caller must have locked the whole state.
+func (r *StreamReaper) abortEach(calls []orderstate.MessageID, cause orderstate.Cause) error {
 	for _, id := range calls {
-		err := r.pr.runTurn(r.pr.Ctx, locked.Inner(), func(at int64) (orderstate.OrderInfo, bool) {
-			o, _, ch := r.pr.state.OrderAbort(id.Session, id.SeqNum, cause, at)
-			return o, ch.Push
-		})
-		if err != nil {
+		if err := r.runAbort(r.pr.m.Executor.NewAbortTurn(id), id, cause); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// abortKeyed aborts each call under its own key, so that a busy key delays no other.
+func (r *StreamReaper) abortKeyed(ctx context.Context, calls []orderstate.MessageID) {
+	var aborts sync.WaitGroup
+	for _, id := range calls {
+		r.aborting.Store(id, nil)
+		aborts.Go(func() {
+			defer r.aborting.Delete(id)
+			t := r.pr.m.Executor.NewAbortTurn(id)
+			defer t.Unlock()
+			if t.Lock(ctx, r.pr.Ctx) == nil {
+				_ = r.runAbort(t, id, orderstate.CallerGone) // after a failure the call becomes due again
+			}
+		})
+	}
+	aborts.Wait()
+}
+
+func (r *StreamReaper) runAbort(t *executor.Turn, id orderstate.MessageID, cause orderstate.Cause) error {
+	return r.pr.runTurn(r.pr.Ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
+		o, _, ch := r.pr.state.OrderAbort(id.Session, id.SeqNum, cause, at)
+		return o, ch.Push
+	})
 }
 
 // ticks tracks the numbered heartbeats that a client sends while it has streaming calls. The lease

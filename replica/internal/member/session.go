@@ -281,9 +281,13 @@ func (cs *ClientStream) CloseSession(ctx context.Context) {
 	if pr == nil { // the session will time out
 		return
 	}
+	pr.Reaper.abortKeyed(ctx, m.Executor.KeyedStreams(cs.session))
 	var last orderstate.OrderNum
 	_ = pr.controlTurn(ctx, orderstate.Expire, func(at int64) (orderstate.OrderInfo, bool) {
 		pr.Tracker.pushSession(cs.session) // the client will not resend its requests
+		if !pr.mayExpire(cs.session) {
+			return orderstate.OrderInfo{}, true // the session will time out
+		}
 		o, v, _ := pr.state.Expire(cs.session, at)
 		if v == orderstate.Fresh {
 			delete(cl.bySession, cs.session)

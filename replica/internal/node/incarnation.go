@@ -59,7 +59,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		Self: in.self, PeerAddr: n.peerAddr, Level: n.config.Level, Versions: n.config.Versions.String(),
 		Build: n.config.Build, ProcessID: n.processID,
 		MinInSync: n.config.MinInSync, MaxRequest: n.maxRequest,
-		Metadata:        n.config.Server.EmbeddedKeys(),
+		Metadata:        n.Server.EmbeddedKeys(),
 		Methods:         n.Server.Manifest(),
 		CheckCompatible: n.config.checkCompatible,
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,

@@ -2,8 +2,10 @@ package server
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -15,6 +17,19 @@ import (
 )
 
 const maxPrincipal = 1024 // bytes
+
+// AddMetadata makes a key of the caller's metadata available to handlers on every replica.
+func (c *Config) AddMetadata(key string) error {
+	key = strings.ToLower(key)
+	reserved := []string{"", "authorization", wire.HeaderKey, wire.PrincipalKey, wire.FingerprintKey}
+	if slices.Contains(reserved, key) || strings.HasPrefix(key, "grpc-") {
+		return fmt.Errorf("key %q is not allowed", key)
+	}
+	if !slices.Contains(c.Metadata, key) {
+		c.Metadata = append(c.Metadata, key)
+	}
+	return nil
+}
 
 // EmbeddedKeys returns the metadata keys whose values clients must embed in their requests.
 func (c *Config) EmbeddedKeys() []string {

@@ -111,12 +111,19 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 	if m.Options, err = s.config.Methods.Resolve(m.Name, stream); err == nil {
 		err = s.checkSupported(m)
 	}
+	if err == nil && m.Ordered && m.ClientStreams && m.IsKeyed() { // backups take the key from the log
+		err = s.config.AddMetadata(m.Key[0])
+	}
 	if err != nil {
 		s.setRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))
 	}
 	s.app.Register(m)
 	s.manifest.Add(m.Name, &m.Options)
 }
+
+// EmbeddedKeys is like Config.EmbeddedKeys, but includes the keys of streaming methods. It is
+// constant after CloseRegistration.
+func (s *Server) EmbeddedKeys() []string { return s.config.EmbeddedKeys() }
 
 // Manifest returns the options of the registered methods. It is constant after CloseRegistration.
 func (s *Server) Manifest() method.Manifest { return s.manifest }
@@ -132,8 +139,9 @@ func (s *Server) checkSupported(m *executor.Method) error {
 	if (m.ClientStreams || m.ServerStreams) && !m.Ordered && !m.ReadOnly {
 		return errUndeclaredStream
 	}
-	if s.app.HasTables() && m.IsStreaming() && !m.ReadOnly {
-		return errors.New("a service with tables can have only read-only streaming methods")
+	if s.app.HasTables() && m.Ordered && !m.IsKeyed() {
+		return errors.New("with tables, an ordered stream needs a key; use replica.WithKey or the option " +
+			"understudy.v1.key")
 	}
 	if (m.IsKeyed() || m.PrimaryOnly) && !s.app.HasTables() {
 		return errors.New("options understudy.v1.key and understudy.v1.primary_only require tables")

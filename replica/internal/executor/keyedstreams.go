@@ -1,0 +1,233 @@
+package executor
+
+import (
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// In a service with tables, an ordered stream has one key, which each of its turns locks. The
+// streams of a key share a streamRuntime, so handlers of different keys run in parallel. They never
+// park a turn, because a checkpoint could not rerun it.
+
+var errStreamEffect = status.Error(codes.FailedPrecondition,
+	"understudy: with tables, a streaming handler cannot perform side effects or nested calls; "+
+		"use understudy.Schedule to run a unary method")
+
+// streamKeys returns the keys of a streaming call, or nil if the method has none. They are in the
+// metadata if the client streams, and otherwise in the request.
+func (m *Method) streamKeys(caller metadata.MD, request []byte) ([]string, error) {
+	if m.ClientStreams {
+		return m.MetadataKeys(caller)
+	}
+	return m.Keys(request)
+}
+
+// streamInput is a decoded message of a streaming call.
+type streamInput struct {
+	wire.Input
+	message []byte
+}
+
+func (in *streamInput) opens() bool { return in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN }
+
+// streamOf returns the stream that a later message of the turn's session addresses.
+func (t *Turn) streamOf(in *streamInput) orderstate.MessageID {
+	return orderstate.MessageID{Session: orderstate.Session(t.lock.Session), SeqNum: in.Stream}
+}
+
+// isInput reports whether the turn's entry is a message of a streaming call.
+func (t *Turn) isInput() bool {
+	return t.body != nil && (t.body.Method == "" || t.method != nil && t.method.IsStreaming())
+}
+
+// bindInput decodes a stream message and selects the turn's lock.
+func (t *Turn) bindInput() {
+	if t.m.HasTables() {
+		t.scope = scopeNone
+	}
+	decoded, message, err := wire.ParseInput(t.body.Payload)
+	in := &streamInput{decoded, message}
+	switch {
+	case err != nil || in.opens() && t.method == nil: // the server rejects such messages
+		return
+	case !t.m.HasTables():
+	case !in.opens():
+		t.bindStream(t.streamOf(in))
+	default:
+		if t.keys, t.invalid = t.method.streamKeys(in.Caller, message); len(t.keys) != 1 {
+			return
+		}
+		t.scope, t.lock.Keys = scopeKeys, t.keys
+	}
+	t.input = in
+}
+
+// NewAbortTurn returns the turn for an entry that aborts a stream.
+func (m *Machine) NewAbortTurn(id orderstate.MessageID) *Turn {
+	if !m.HasTables() {
+		return m.newTurn(scopeState)
+	}
+	t := m.newTurn(scopeNone)
+	t.bindStream(id)
+	return t
+}
+
+// bindStream makes t lock the key of a stream whose handler is running. Replicas discard an ended
+// stream at different times, and a backup must not wait for a key that the primary did not lock.
+func (t *Turn) bindStream(id orderstate.MessageID) {
+	if st := t.m.streams.get(id); st.isRunning() {
+		t.scope, t.keys, t.method, t.name = scopeKeys, []string{st.runtime.key}, st.Method, st.method()
+		t.lock.Keys, t.lock.Method, t.lock.Session = t.keys, st.Method.Name, uint64(id.Session)
+	}
+}
+
+// lacksStreamKey reports whether the turn's message arrived before its stream was opened.
+func (t *Turn) lacksStreamKey() bool {
+	return t.input != nil && t.scope == scopeNone && t.m.streams.get(t.streamOf(t.input)).isRunning()
+}
+
+// runtimeFor returns the runtime for a new stream with one key or none.
+func (ss *streams) runtimeFor(keys []string) *streamRuntime {
+	if len(keys) == 0 {
+		return ss.streamRuntime
+	}
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	rt := ss.byKey[keys[0]]
+	if rt == nil {
+		rt = newStreamRuntime(ss.m)
+		rt.key, rt.turns, rt.trackIDs = keys[0], &ss.app.steps, true
+		rt.afterRun = func(c *coroutine) { c.owner.(*Stream).commit() }
+		ss.byKey[rt.key] = rt
+	}
+	return rt
+}
+
+// keyedRuntimes returns the runtimes of the sorted keys, or all in key order if keys is nil.
+func (ss *streams) keyedRuntimes(keys []string) (found []*streamRuntime) {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	if keys == nil && len(ss.byKey) > 0 {
+		keys = slices.Sorted(maps.Keys(ss.byKey))
+	}
+	for _, key := range keys {
+		if rt := ss.byKey[key]; rt != nil {
+			found = append(found, rt)
+		}
+	}
+	return found
+}
+
+// runtimes returns all runtimes.
+func (ss *streams) runtimes() []*streamRuntime {
+	return append(ss.keyedRuntimes(nil), ss.streamRuntime)
+}
+
+// withRuntime calls f, which may run the handlers of rt as part of t. It removes a key's runtime
+// when the last handler has returned.
+func (t *Turn) withRuntime(rt *streamRuntime, f func()) {
+	previous := rt.current
+	rt.current = t
+	defer func() {
+		if rt.current = previous; rt.isKeyed() && len(rt.handlers) == 0 {
+			ss := t.m.streams
+			ss.mu.Lock()
+			defer ss.mu.Unlock()
+			delete(ss.byKey, rt.key)
+		}
+	}()
+	f()
+}
+
+// runWaiters resumes, after a unary handler, the streaming handlers whose conditions have become
+// true.
+func (t *Turn) runWaiters() {
+	if t.locksState() {
+		t.runWaitersOf(t.m.streams.streamRuntime)
+	} else if t.step.running { // an interrupted turn has committed nothing
+		for _, rt := range t.m.streams.keyedRuntimes(t.keys) {
+			t.runWaitersOf(rt)
+		}
+	}
+}
+
+func (t *Turn) runWaitersOf(rt *streamRuntime) {
+	if len(rt.waiting) > 0 {
+		rt.position.CopyFrom(t.env.Position)
+		t.withRuntime(rt, rt.runHandlers)
+		t.env.CopyFrom(&rt.position) // the next key must not repeat the random numbers
+	}
+}
+
+// abortKeyed aborts the turn's stream and runs its handler to the end.
+func (t *Turn) abortKeyed() {
+	st, rt := t.stream, t.stream.runtime
+	rt.position.Reset(t.entry, t.m.secret)
+	st.abort(abortError(t.entry))
+	if rt.runHandlers(); st.isRunning() { // its coroutines are deadlocked, and would keep the session from expiring
+		st.abandon()
+		rt.runHandlers()
+	}
+}
+
+// KeyedStreams returns the streams that must be aborted before a session expires. With tables, an
+// expiry locks no key and therefore cannot run their handlers.
+func (m *Machine) KeyedStreams(s orderstate.Session) (ids []orderstate.MessageID) {
+	if m.HasTables() {
+		for _, q := range m.RunningStreams(s) {
+			ids = append(ids, orderstate.MessageID{Session: s, SeqNum: q})
+		}
+	}
+	return ids
+}
+
+// isForeignCaller reports whether a handler of another key is calling. Identifying the goroutine is
+// expensive, and necessary only while steps overlap.
+func (rt *streamRuntime) isForeignCaller() bool {
+	if !rt.isKeyed() {
+		return false
+	}
+	steps := &rt.m.steps
+	steps.mu.Lock()
+	c, overlap := rt.running.Load(), len(steps.begun) > 1
+	steps.mu.Unlock()
+	return c == nil || overlap && c.goroutineID.Load() != replay.GoroutineID()
+}
+
+// commit applies the handler's buffered writes and timers. After an invalid table operation it
+// aborts the call instead.
+func (st *Stream) commit() {
+	if !st.runtime.isKeyed() {
+		return
+	}
+	t, writes, timers := st.runtime.current, st.turn.Tx.TakeWrites(), st.scheduled
+	st.scheduled = nil
+	err := st.turn.Tx.Err()
+	switch {
+	case err != nil:
+	case st.runtime.isIdle(): // the handler is being restored or drained
+		st.resume.deviated = st.resume.deviated || len(writes) > 0
+	default:
+		err = t.apply(writes, timers)
+	}
+	if err != nil {
+		st.abort(err)
+	}
+}
+
+// rollback drops the handler's buffered writes and timers.
+func (st *Stream) rollback() {
+	if st.runtime.isKeyed() {
+		st.turn.Tx.TakeWrites()
+		st.scheduled = nil
+	}
+}
