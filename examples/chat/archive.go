@@ -1,100 +1,48 @@
 package main
 
 import (
+	"context"
 	"fmt"
-	"io"
-	"slices"
-	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
 )
 
-// archive stores the recent lines of each room. It needs a lock because History is read-only and
-// runs concurrently with other handlers. Stored lines are immutable.
-type archive struct {
-	mu    sync.Mutex // guards rooms
-	rooms map[string][]*chatpb.Line
+// Both tables have a row per room. Guests poll the newest line, so it has a small row of its own.
+var (
+	newest  = understudy.NewTable[*chatpb.Line]("newest")
+	archive = understudy.NewTable[*chatpb.Lines]("archive")
+)
+
+// These limits keep a room's archive within the maximum size of a row.
+const (
+	maxArchived = 50   // lines
+	maxText     = 2000 // characters of a name or text
+)
+
+// post adds a line to a room. It does not send, so a slow guest cannot block it.
+func post(ctx context.Context, room, name, text string) {
+	previous, _ := newest.Get(ctx, room)
+	line := &chatpb.Line{Number: previous.Number + 1, At: timestamppb.New(understudy.Now(ctx)),
+		Name: truncate(name), Text: truncate(text)}
+	newest.Put(ctx, room, line)
+	recent, _ := archive.Get(ctx, room)
+	if recent.Lines = append(recent.Lines, line); len(recent.Lines) > maxArchived {
+		recent.Lines = recent.Lines[1:]
+	}
+	archive.Put(ctx, room, recent)
 }
 
-// minRetained is the number of lines left after a room is trimmed, which happens at twice that
-// size.
-const minRetained = 1000
-
-func newArchive() *archive { return &archive{rooms: map[string][]*chatpb.Line{}} }
-
-// add assigns the room's next line number to line and stores it.
-func (a *archive) add(room string, line *chatpb.Line) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	lines := a.rooms[room]
-	line.Number = 1
-	if n := len(lines); n > 0 {
-		line.Number = lines[n-1].Number + 1
-	}
-	if len(lines) == 2*minRetained {
-		lines = slices.Clone(lines[minRetained:])
-	}
-	a.rooms[room] = append(lines, line)
-}
-
-// after returns the room's retained lines with numbers greater than number.
-func (a *archive) after(room string, number uint64) []*chatpb.Line {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	lines := a.rooms[room]
-	i, _ := slices.BinarySearchFunc(lines, number+1, func(line *chatpb.Line, number uint64) int {
-		return int(line.Number) - int(number)
-	})
-	return slices.Clone(lines[i:])
-}
-
-// Snapshot captures the state while no handler is modifying it. The returned function may run
-// concurrently with later calls, so it writes a copy.
-func (a *archive) Snapshot() (write func(io.Writer) error, err error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	copied := &chatpb.Rooms{Rooms: map[string]*chatpb.Lines{}}
-	for room, lines := range a.rooms {
-		copied.Rooms[room] = &chatpb.Lines{Lines: slices.Clone(lines)}
-	}
-	return func(w io.Writer) error {
-		b, err := proto.Marshal(copied)
-		if err == nil {
-			_, err = w.Write(b)
-		}
-		return err
-	}, nil
-}
-
-// Restore replaces the state with a snapshot.
-func (a *archive) Restore(r io.Reader) error {
-	b, err := io.ReadAll(r)
-	if err != nil {
-		return err
-	}
-	var from chatpb.Rooms
-	if err := proto.Unmarshal(b, &from); err != nil {
-		return err
-	}
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.rooms = map[string][]*chatpb.Line{}
-	for room, lines := range from.Rooms {
-		a.rooms[room] = lines.Lines
-	}
-	return nil
-}
+func truncate(s string) string { return fmt.Sprintf("%.*s", maxText, s) }
 
 // transcripts returns the formatted lines of each room.
-func (a *archive) transcripts() map[string][]string {
-	a.mu.Lock()
-	defer a.mu.Unlock()
+func transcripts(ctx context.Context) map[string][]string {
 	all := map[string][]string{}
-	for room, lines := range a.rooms {
-		for _, line := range lines {
+	for room, recent := range archive.All(ctx, "") {
+		for _, line := range recent.Lines {
 			all[room] = append(all[room], formatLine(line))
 		}
 	}

@@ -9,26 +9,23 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
 )
 
-// chat is the replicated service. Its snapshot contains only the archive. Each guest is saved
-// separately, as the stream state of its Talk call.
+// roomKey names the metadata entry that holds the key of a Talk or Attach call.
+const roomKey = "room"
+
+// chat is the replicated service. Rooms are rows of its tables, and run in parallel. Each guest is
+// the stream state of its Talk call.
 type chat struct {
 	chatpb.UnimplementedChatServer
-	*archive
 
-	guests map[uint64]*chatpb.Guest // by stream ID
+	maxPending int // the number of unsent lines at which a slow guest is disconnected
 }
-
-func newChat() *chat { return &chat{archive: newArchive(), guests: map[uint64]*chatpb.Guest{}} }
-
-// maxPending is the number of unsent lines at which a slow guest is disconnected.
-const maxPending = 10_000
 
 // Talk sends the room's lines to a guest, while receive handles the guest's messages. A replica
 // that joins the group calls Talk again for each open stream. StreamState then restores me, so the
@@ -36,9 +33,10 @@ const maxPending = 10_000
 func (c *chat) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.Line]) error {
 	ctx, me := stream.Context(), new(chatpb.Guest)
 	understudy.StreamState(ctx, me)
-	c.guests[understudy.StreamID(ctx)] = me
-	defer c.leave(ctx, me)
+	me.Room = metadata.ValueFromIncomingContext(ctx, roomKey)[0]
+	defer leave(ctx, me)
 	understudy.Go(ctx, func(ctx context.Context) { c.receive(ctx, me, stream) })
+	understudy.Go(ctx, func(ctx context.Context) { c.follow(ctx, me) })
 	for {
 		err := understudy.Wait(ctx, func() bool { return len(me.Pending) > 0 || me.Leaving })
 		if err != nil || len(me.Pending) == 0 {
@@ -47,8 +45,8 @@ func (c *chat) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.L
 		if err := stream.Send(me.Pending[0]); err != nil {
 			return err
 		}
-		if len(me.Pending) == maxPending {
-			return status.Errorf(codes.ResourceExhausted, "%s is %d lines behind", me.Name, maxPending)
+		if len(me.Pending) == c.maxPending {
+			return status.Errorf(codes.ResourceExhausted, "%s is %d lines behind", me.Name, c.maxPending)
 		}
 		me.Pending = me.Pending[1:]
 	}
@@ -58,41 +56,48 @@ func (c *chat) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.L
 func (c *chat) receive(
 	ctx context.Context, me *chatpb.Guest, stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.Line],
 ) {
-	for {
+	for !me.Leaving {
 		req, err := stream.Recv()
 		switch {
 		case errors.Is(err, io.EOF):
-			c.broadcast(ctx, me.Room, "", me.Name+" left")
+			post(ctx, me.Room, "", me.Name+" left")
 			me.Leaving = true
-			return
 		case err != nil: // Talk gets an error too
 			return
 		case me.Name == "":
-			me.Room, me.Name = req.GetRoom(), cmp.Or(req.GetName(), "anonymous")
-			c.broadcast(ctx, me.Room, "", me.Name+" joined")
+			me.Name = cmp.Or(req.GetName(), "anonymous")
+			post(ctx, me.Room, "", me.Name+" joined")
 		default:
-			c.broadcast(ctx, me.Room, me.Name, req.GetText())
+			post(ctx, me.Room, me.Name, req.GetText())
 		}
+		c.enqueueNewest(ctx, me)
 	}
 }
 
-// broadcast archives a line and queues it for every guest in the room. It does not send, so a slow
-// guest cannot block it and the map's iteration order does not affect the result.
-func (c *chat) broadcast(ctx context.Context, room, name, text string) {
-	line := &chatpb.Line{At: timestamppb.New(understudy.Now(ctx)), Name: name, Text: text}
-	c.add(room, line)
-	for _, g := range c.guests {
-		if g.Room == room && !g.Leaving && len(g.Pending) < maxPending {
-			g.Pending = append(g.Pending, line)
-		}
+// follow queues the lines of other guests, even while Talk is blocked in Send. It misses none,
+// because a turn posts at most one line, and Wait returns in that same turn.
+func (c *chat) follow(ctx context.Context, me *chatpb.Guest) {
+	hasNewLine := func() bool {
+		line, _ := newest.Get(ctx, me.Room)
+		return me.Name != "" && !me.Leaving && line.Number > me.Seen
+	}
+	for understudy.Wait(ctx, hasNewLine) == nil {
+		c.enqueueNewest(ctx, me)
 	}
 }
 
-// leave removes a guest when its Talk call returns.
-func (c *chat) leave(ctx context.Context, me *chatpb.Guest) {
-	delete(c.guests, understudy.StreamID(ctx))
+func (c *chat) enqueueNewest(ctx context.Context, me *chatpb.Guest) {
+	line, _ := newest.Get(ctx, me.Room)
+	if me.Seen = line.Number; len(me.Pending) < c.maxPending {
+		me.Pending = append(me.Pending, line)
+	}
+}
+
+// leave announces a guest whose Talk call has failed.
+func leave(ctx context.Context, me *chatpb.Guest) {
 	if me.Name != "" && !me.Leaving {
-		c.broadcast(ctx, me.Room, "", me.Name+" disconnected")
+		post(ctx, me.Room, "", me.Name+" disconnected")
+		_ = understudy.Wait(ctx, func() bool { return true }) // commit the line, or Talk's error would undo it
 	}
 }
 
@@ -101,7 +106,11 @@ func (c *chat) leave(ctx context.Context, me *chatpb.Guest) {
 func (c *chat) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingServer[chatpb.Line]) error {
 	last := new(chatpb.Line)
 	understudy.LastDelivered(stream.Context(), last)
-	for _, line := range c.after(req.GetRoom(), last.Number) {
+	recent, _ := archive.Get(stream.Context(), req.GetRoom())
+	for _, line := range recent.Lines {
+		if line.Number <= last.Number {
+			continue
+		}
 		if err := stream.Send(line); err != nil {
 			return err
 		}

@@ -39,6 +39,8 @@ func TestDemoSurvivesFailover(t *testing.T) {
 		Config: demo.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3}}))
 }
 
+const maxPending = 200
+
 // cluster runs three chat replicas in fake time.
 type cluster struct {
 	*understudytest.Cluster
@@ -49,10 +51,9 @@ func withCluster(t *testing.T, f func(*testing.T, cluster)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f(t, cluster{understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-			c := newChat()
-			chatpb.RegisterChatServer(s, c)
-			return c
-		}, understudytest.ReplicaOptions(orderedStreams)), t})
+			chatpb.RegisterChatServer(s, &chat{maxPending: maxPending})
+			return nil
+		}, understudytest.Tables(newest, archive), understudytest.ReplicaOptions(methodOptions...)), t})
 	})
 }
 
@@ -76,9 +77,9 @@ type testGuest struct {
 
 func (c cluster) join(name string) testGuest {
 	c.t.Helper()
-	stream, err := c.client(name).Talk(c.t.Context())
+	stream, err := c.client(name).Talk(inRoom(c.t.Context(), "lobby"))
 	if err == nil {
-		err = stream.Send(&chatpb.TalkRequest{Room: "lobby", Name: name})
+		err = stream.Send(&chatpb.TalkRequest{Name: name})
 	}
 	if err != nil {
 		c.t.Fatal(err)
@@ -153,17 +154,18 @@ func TestStalledGuestIsDisconnected(t *testing.T) {
 		slow.expect("slow joined")
 		ada := c.join("ada")
 		ada.expect("ada joined")
-		for range maxPending + 5000 { // the extra lines fill the flow-control window
-			ada.send("")
-			ada.expect("ada: ")
+		text := strings.Repeat("x", 500)
+		for range maxPending + 200 { // the extra lines fill the flow-control window
+			ada.send(text)
+			ada.expect("ada: " + text)
 		}
 		var err error
 		received := 0
 		for ; err == nil; received++ {
 			_, err = slow.stream.Recv()
 		}
-		if status.Code(err) != codes.ResourceExhausted || received > 5000 {
-			t.Errorf("received %d lines, then %v; want at most 5000, then ResourceExhausted", received, err)
+		if status.Code(err) != codes.ResourceExhausted || received > 200 {
+			t.Errorf("received %d lines, then %v; want at most 200, then ResourceExhausted", received, err)
 		}
 		ada.expect("slow disconnected")
 	})
@@ -173,8 +175,8 @@ func TestHistoryResumesAfterFailover(t *testing.T) {
 	withCluster(t, func(t *testing.T, c cluster) {
 		ada := c.join("ada")
 		ada.expect("ada joined")
-		long := strings.Repeat("x", 1000)
-		for range 300 {
+		long := strings.Repeat("語", maxText) // the history exceeds the flow-control window
+		for range maxArchived - 1 {
 			ada.send(long)
 			ada.expect("ada: " + long)
 		}
@@ -182,7 +184,7 @@ func TestHistoryResumesAfterFailover(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for n := uint64(1); n <= 301; n++ {
+		for n := uint64(1); n <= maxArchived; n++ {
 			line, err := history.Recv()
 			if err != nil || line.Number != n {
 				t.Fatalf("reading line %d: got line %d, %v", n, line.GetNumber(), err)
@@ -201,7 +203,7 @@ func TestUploadSurvivesFailoverAndRejoin(t *testing.T) {
 	withCluster(t, func(t *testing.T, c cluster) {
 		file := bytes.Repeat([]byte("0123456789"), 10_000)
 		chunks := 0
-		got, err := attach(t.Context(), c.client("ada"), readerFunc(func(b []byte) (int, error) {
+		got, err := attach(inRoom(t.Context(), "lobby"), c.client("ada"), readerFunc(func(b []byte) (int, error) {
 			if chunks++; chunks%3 == 0 {
 				c.restartPrimary()
 			}

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
@@ -22,6 +23,11 @@ func dial(to demo.ProcessConfig, errOut io.Writer) (*grpc.ClientConn, error) {
 	options := interceptor.DialOptions(transport.WithLogger(demo.Logger(errOut, to.Verbose)))
 	return grpc.NewClient("replicated://"+to.Etcd+"/"+to.Group,
 		append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+}
+
+// inRoom returns a context for Talk and Attach calls in a room.
+func inRoom(ctx context.Context, room string) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, roomKey, room)
 }
 
 // attach uploads a file in chunks.

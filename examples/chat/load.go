@@ -111,13 +111,13 @@ func (g *guest) visit(ctx context.Context) error {
 	defer cancel(nil)
 	timeout := time.AfterFunc(callTimeout, func() { cancel(errors.New("timed out waiting for the echo")) })
 	defer timeout.Stop()
-	stream, err := g.chat.Talk(ctx)
+	stream, err := g.chat.Talk(inRoom(ctx, g.room))
 	if err != nil {
 		return err
 	}
 	g.next = 0
 	began := time.Now()
-	_ = stream.Send(&chatpb.TalkRequest{Room: g.room, Name: g.name}) // Recv returns any error
+	_ = stream.Send(&chatpb.TalkRequest{Name: g.name}) // Recv returns any error
 	if err := g.awaitEcho(stream, "", g.name+" joined"); err != nil {
 		return err
 	}
@@ -174,7 +174,7 @@ func (l *load) attach(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	file := bytes.Repeat([]byte(fmt.Sprint(rand.Uint64())), 10_000)
-	got, err := attach(ctx, l.chat, bytes.NewReader(file))
+	got, err := attach(inRoom(ctx, rooms[rand.N(len(rooms))]), l.chat, bytes.NewReader(file))
 	if err == nil && (got.GetSize() != uint64(len(file)) || got.GetCrc32() != crc32.ChecksumIEEE(file)) {
 		err = fmt.Errorf("attach: size or checksum mismatch: sent %d bytes, server counted %d",
 			len(file), got.GetSize())

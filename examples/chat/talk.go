@@ -30,9 +30,9 @@ func (t talker) talk(to demo.ProcessConfig, in io.Reader, out, errOut io.Writer)
 	ctx, restore := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer restore()
 	chat := chatpb.NewChatClient(conn)
-	stream, err := chat.Talk(ctx)
+	stream, err := chat.Talk(inRoom(ctx, t.room))
 	if err == nil {
-		err = stream.Send(&chatpb.TalkRequest{Room: t.room, Name: t.name})
+		err = stream.Send(&chatpb.TalkRequest{Name: t.name})
 	}
 	if err == nil {
 		fmt.Fprintln(out, "Type a message, /history or /attach FILE. Press Ctrl-D to leave.")
@@ -81,7 +81,7 @@ func (t talker) sendInput(
 			}
 			continue
 		case isAttach:
-			got, err := attachFile(ctx, chat, file)
+			got, err := attachFile(inRoom(ctx, t.room), chat, file)
 			if err != nil {
 				fmt.Fprintln(out, err)
 				continue

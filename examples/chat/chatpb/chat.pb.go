@@ -24,11 +24,10 @@ const (
 
 type TalkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The room to join and the guest's name. Set only in the first message.
-	Room string `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
-	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// The guest's name. Set only in the first message.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The text to post. Set in all later messages.
-	Text          string `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`
+	Text          string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -61,13 +60,6 @@ func (x *TalkRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use TalkRequest.ProtoReflect.Descriptor instead.
 func (*TalkRequest) Descriptor() ([]byte, []int) {
 	return file_chatpb_chat_proto_rawDescGZIP(), []int{0}
-}
-
-func (x *TalkRequest) GetRoom() string {
-	if x != nil {
-		return x.Room
-	}
-	return ""
 }
 
 func (x *TalkRequest) GetName() string {
@@ -310,7 +302,9 @@ type Guest struct {
 	// Lines not yet sent to the guest.
 	Pending []*Line `protobuf:"bytes,3,rep,name=pending,proto3" json:"pending,omitempty"`
 	// The guest has closed its side of the stream. The call ends once pending is empty.
-	Leaving       bool `protobuf:"varint,4,opt,name=leaving,proto3" json:"leaving,omitempty"`
+	Leaving bool `protobuf:"varint,4,opt,name=leaving,proto3" json:"leaving,omitempty"`
+	// The number of the last line that was added to pending.
+	Seen          uint64 `protobuf:"varint,5,opt,name=seen,proto3" json:"seen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -373,51 +367,14 @@ func (x *Guest) GetLeaving() bool {
 	return false
 }
 
-// Rooms is the snapshot of the archive, by room name.
-type Rooms struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Rooms         map[string]*Lines      `protobuf:"bytes,1,rep,name=rooms,proto3" json:"rooms,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Rooms) Reset() {
-	*x = Rooms{}
-	mi := &file_chatpb_chat_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Rooms) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Rooms) ProtoMessage() {}
-
-func (x *Rooms) ProtoReflect() protoreflect.Message {
-	mi := &file_chatpb_chat_proto_msgTypes[6]
+func (x *Guest) GetSeen() uint64 {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
+		return x.Seen
 	}
-	return mi.MessageOf(x)
+	return 0
 }
 
-// Deprecated: Use Rooms.ProtoReflect.Descriptor instead.
-func (*Rooms) Descriptor() ([]byte, []int) {
-	return file_chatpb_chat_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *Rooms) GetRooms() map[string]*Lines {
-	if x != nil {
-		return x.Rooms
-	}
-	return nil
-}
-
+// Lines holds the recent lines of a room.
 type Lines struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lines         []*Line                `protobuf:"bytes,1,rep,name=lines,proto3" json:"lines,omitempty"`
@@ -427,7 +384,7 @@ type Lines struct {
 
 func (x *Lines) Reset() {
 	*x = Lines{}
-	mi := &file_chatpb_chat_proto_msgTypes[7]
+	mi := &file_chatpb_chat_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -439,7 +396,7 @@ func (x *Lines) String() string {
 func (*Lines) ProtoMessage() {}
 
 func (x *Lines) ProtoReflect() protoreflect.Message {
-	mi := &file_chatpb_chat_proto_msgTypes[7]
+	mi := &file_chatpb_chat_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -452,7 +409,7 @@ func (x *Lines) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lines.ProtoReflect.Descriptor instead.
 func (*Lines) Descriptor() ([]byte, []int) {
-	return file_chatpb_chat_proto_rawDescGZIP(), []int{7}
+	return file_chatpb_chat_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Lines) GetLines() []*Line {
@@ -466,11 +423,10 @@ var File_chatpb_chat_proto protoreflect.FileDescriptor
 
 const file_chatpb_chat_proto_rawDesc = "" +
 	"\n" +
-	"\x11chatpb/chat.proto\x12\x04chat\x1a\x1fgoogle/protobuf/timestamp.proto\"I\n" +
+	"\x11chatpb/chat.proto\x12\x04chat\x1a\x1fgoogle/protobuf/timestamp.proto\"5\n" +
 	"\vTalkRequest\x12\x12\n" +
-	"\x04room\x18\x01 \x01(\tR\x04room\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
-	"\x04text\x18\x03 \x01(\tR\x04text\"$\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04text\x18\x02 \x01(\tR\x04text\"$\n" +
 	"\x0eHistoryRequest\x12\x12\n" +
 	"\x04room\x18\x01 \x01(\tR\x04room\"r\n" +
 	"\x04Line\x12\x16\n" +
@@ -484,19 +440,14 @@ const file_chatpb_chat_proto_rawDesc = "" +
 	"Attachment\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x14\n" +
-	"\x05crc32\x18\x03 \x01(\rR\x05crc32\"o\n" +
+	"\x05crc32\x18\x03 \x01(\rR\x05crc32\"\x83\x01\n" +
 	"\x05Guest\x12\x12\n" +
 	"\x04room\x18\x01 \x01(\tR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12$\n" +
 	"\apending\x18\x03 \x03(\v2\n" +
 	".chat.LineR\apending\x12\x18\n" +
-	"\aleaving\x18\x04 \x01(\bR\aleaving\"|\n" +
-	"\x05Rooms\x12,\n" +
-	"\x05rooms\x18\x01 \x03(\v2\x16.chat.Rooms.RoomsEntryR\x05rooms\x1aE\n" +
-	"\n" +
-	"RoomsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12!\n" +
-	"\x05value\x18\x02 \x01(\v2\v.chat.LinesR\x05value:\x028\x01\")\n" +
+	"\aleaving\x18\x04 \x01(\bR\aleaving\x12\x12\n" +
+	"\x04seen\x18\x05 \x01(\x04R\x04seen\")\n" +
 	"\x05Lines\x12 \n" +
 	"\x05lines\x18\x01 \x03(\v2\n" +
 	".chat.LineR\x05lines2\x90\x01\n" +
@@ -519,7 +470,7 @@ func file_chatpb_chat_proto_rawDescGZIP() []byte {
 	return file_chatpb_chat_proto_rawDescData
 }
 
-var file_chatpb_chat_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_chatpb_chat_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_chatpb_chat_proto_goTypes = []any{
 	(*TalkRequest)(nil),           // 0: chat.TalkRequest
 	(*HistoryRequest)(nil),        // 1: chat.HistoryRequest
@@ -527,28 +478,24 @@ var file_chatpb_chat_proto_goTypes = []any{
 	(*Chunk)(nil),                 // 3: chat.Chunk
 	(*Attachment)(nil),            // 4: chat.Attachment
 	(*Guest)(nil),                 // 5: chat.Guest
-	(*Rooms)(nil),                 // 6: chat.Rooms
-	(*Lines)(nil),                 // 7: chat.Lines
-	nil,                           // 8: chat.Rooms.RoomsEntry
-	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
+	(*Lines)(nil),                 // 6: chat.Lines
+	(*timestamppb.Timestamp)(nil), // 7: google.protobuf.Timestamp
 }
 var file_chatpb_chat_proto_depIdxs = []int32{
-	9, // 0: chat.Line.at:type_name -> google.protobuf.Timestamp
+	7, // 0: chat.Line.at:type_name -> google.protobuf.Timestamp
 	2, // 1: chat.Guest.pending:type_name -> chat.Line
-	8, // 2: chat.Rooms.rooms:type_name -> chat.Rooms.RoomsEntry
-	2, // 3: chat.Lines.lines:type_name -> chat.Line
-	7, // 4: chat.Rooms.RoomsEntry.value:type_name -> chat.Lines
-	0, // 5: chat.Chat.Talk:input_type -> chat.TalkRequest
-	1, // 6: chat.Chat.History:input_type -> chat.HistoryRequest
-	3, // 7: chat.Chat.Attach:input_type -> chat.Chunk
-	2, // 8: chat.Chat.Talk:output_type -> chat.Line
-	2, // 9: chat.Chat.History:output_type -> chat.Line
-	4, // 10: chat.Chat.Attach:output_type -> chat.Attachment
-	8, // [8:11] is the sub-list for method output_type
-	5, // [5:8] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	2, // 2: chat.Lines.lines:type_name -> chat.Line
+	0, // 3: chat.Chat.Talk:input_type -> chat.TalkRequest
+	1, // 4: chat.Chat.History:input_type -> chat.HistoryRequest
+	3, // 5: chat.Chat.Attach:input_type -> chat.Chunk
+	2, // 6: chat.Chat.Talk:output_type -> chat.Line
+	2, // 7: chat.Chat.History:output_type -> chat.Line
+	4, // 8: chat.Chat.Attach:output_type -> chat.Attachment
+	6, // [6:9] is the sub-list for method output_type
+	3, // [3:6] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_chatpb_chat_proto_init() }
@@ -562,7 +509,7 @@ func file_chatpb_chat_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_chatpb_chat_proto_rawDesc), len(file_chatpb_chat_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -28,7 +28,8 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Chat provides chat rooms. A room is created when its first guest joins.
+// Chat provides chat rooms. A room is created when its first guest joins. Talk and Attach take
+// the room from the metadata entry "room".
 type ChatClient interface {
 	// Talk joins a room. The guest receives every new line, including its own, until it closes its
 	// side of the stream.
@@ -96,7 +97,8 @@ type Chat_AttachClient = grpc.ClientStreamingClient[Chunk, Attachment]
 // All implementations must embed UnimplementedChatServer
 // for forward compatibility.
 //
-// Chat provides chat rooms. A room is created when its first guest joins.
+// Chat provides chat rooms. A room is created when its first guest joins. Talk and Attach take
+// the room from the metadata entry "room".
 type ChatServer interface {
 	// Talk joins a room. The guest receives every new line, including its own, until it closes its
 	// side of the stream.
