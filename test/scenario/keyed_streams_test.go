@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -273,6 +275,7 @@ func TestKeyedStreamsWithoutStateAreAbortedForAJoin(t *testing.T) {
 	withRows(t, func(_ *testing.T, g *rowGroup) {
 		open := func(key string) rowStream { return g.open(g.conn, rowsEdit, key).send("").want("") }
 		first, second, kept := open("unresumable"), open("unresumable"), open("a")
+		g.AwaitExecuted() // otherwise the backup could provide a checkpoint from before the streams
 		g.Start(g.AddReplica())
 		first.wantCode(codes.Aborted)
 		second.wantCode(codes.Aborted)
@@ -280,6 +283,37 @@ func TestKeyedStreamsWithoutStateAreAbortedForAJoin(t *testing.T) {
 		kept.send("add:1").want("1")
 		g.want(rowsGet, "unresumable", "", "..")
 		g.wantNoMismatch()
+	})
+}
+
+// Without tables, a cleanup can park. A backup needs its result before the next abort in the log.
+func TestStreamAbortsAreOrderedOneByOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var cleanups atomic.Int32
+		handle := func(_ any, stream grpc.ServerStream) error {
+			_ = testservice.Send(stream, "")
+			_, _ = testservice.Receive(stream)
+			_, err := understudy.SideEffect(stream.Context(), func(context.Context) ([]byte, error) { return nil, nil })
+			if err == nil {
+				cleanups.Add(1)
+			}
+			return err
+		}
+		const method = "/test.Cleanup/Run"
+		g := &rowGroup{t: t, Cluster: understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			r.RegisterService(&grpc.ServiceDesc{ServiceName: "test.Cleanup", Streams: []grpc.StreamDesc{
+				{StreamName: "Run", ClientStreams: true, ServerStreams: true, Handler: handle}}}, nil)
+			return testservice.NewRoom()
+		}, understudytest.ReplicaOptions(replica.WithOrdered(method)), understudytest.Logger(verbose))}
+		conn := g.Dial("client0")
+		for range 3 {
+			g.open(conn, method, "").want("")
+		}
+		defer disconnectClient(g.Cluster, "replica0", "replica1")()
+		time.Sleep(5 * time.Second)
+		if g.wantNoMismatch(); cleanups.Load() != 6 {
+			t.Errorf("%d cleanups succeeded, want 3 on each replica", cleanups.Load())
+		}
 	})
 }
 

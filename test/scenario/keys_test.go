@@ -130,7 +130,8 @@ func withRows(t *testing.T, test func(*testing.T, *rowGroup), opts ...understudy
 			return nil
 		}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
 			understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"), replica.WithKey(rowsGet, "oneofs"),
-				replica.WithKey(rowsEdit, "row"), replica.WithKey(rowsQuery, "row"), replica.WithKey(rowsWatch, "value"),
+				replica.WithKey(rowsEdit, "row"), replica.WithKey(rowsQuery, "row"),
+				replica.WithKey(rowsWatch, "value"),
 				replica.WithKey(rowsPrimary, "oneofs"), replica.WithPrimaryOnly(rowsPrimary))}, opts...)...)
 		g.conn = g.Dial("client")
 		g.want(rowsRun, "a", "", "")
