@@ -54,7 +54,13 @@ func Check(rec *Record, timeout time.Duration) []string {
 	v.checkLedger()
 	kept := v.checkCalls()
 	v.checkStreams()
-	v.checkRealTime(slices.Concat(kept, v.outputs))
+	if rec.Plan.Keys != nil {
+		v.checkTables()
+		v.checkConflictOrder(slices.Concat(kept, v.outputs))
+	} else {
+		v.checkRealTime(slices.Concat(kept, v.outputs))
+		v.checkLinearizable(kept, timeout)
+	}
 	if n := rec.LeakedHandlers; n > 0 {
 		v.failf("stream expiry: %d handlers are still running after their callers left", n)
 	}
@@ -66,7 +72,6 @@ func Check(rec *Record, timeout time.Duration) []string {
 	v.checkLiveness()
 	v.checkLatency()
 	v.checkHostileImpact()
-	v.checkLinearizable(kept, timeout)
 	if rec.Second != nil {
 		v.checkSecondGroup(timeout)
 	}
@@ -134,6 +139,9 @@ func (v *verifier) checkLedger() {
 		}
 		v.index[e.Request.ID], draws[e.Rand], last = k+1, true, e
 		v.state = append(v.state, cells)
+		if e.Request.Timer > 0 {
+			sent[e.Request.timer().ID] = e.Request.timer()
+		}
 	}
 }
 
@@ -213,6 +221,9 @@ func (v *verifier) checkLostReply(c Call, at int) {
 // up to the read's order number; if that entry survived, so did all earlier ones. matchLedger also
 // records a violation if a matching read returned inconsistent or stale data.
 func (v *verifier) matchLedger(c Call) bool {
+	if v.rec.Plan.Keys != nil {
+		return v.matchRows(c)
+	}
 	at, reply := v.position(c)/2, *c.Reply
 	if at > len(v.order) {
 		return false
@@ -386,7 +397,7 @@ func (v *verifier) checkEpochs() {
 func (v *verifier) checkLiveness() {
 	p := v.rec.Plan
 	for _, c := range v.rec.Calls {
-		if c.Overrun {
+		if c.Overrun || c.Request.Method == oneWay {
 			continue
 		}
 		must := c.Final || p.Liveness && c.Ended > max(p.HealAt, v.rec.Alive) && !v.rec.Gone[c.Host]

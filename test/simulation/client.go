@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -147,7 +148,7 @@ func (c *client) runWorker(worker int, stop <-chan struct{}) {
 	time.Sleep(time.Duration(worker)*1237*time.Microsecond + 503) // stagger the workers
 	last := int64(0)
 	for k := 0; ; k++ {
-		r := p.request(d, fmt.Sprintf("w%d.%d", worker, k), last)
+		r := p.vary(d, p.request(d, fmt.Sprintf("w%d.%d", worker, k), last))
 		stable := d.percent(p.StablePct)
 		m, ok := c.call(Call{Worker: worker, Request: r, Stable: stable}, p.deadline(d), stop)
 		if !ok {
@@ -218,9 +219,9 @@ func (p Plan) deadline(d rng) time.Duration {
 // read returns a random read-only request.
 func (p Plan) read(d rng, id string) Request {
 	if p.Workload == "bank" {
-		return Request{ID: id, Read: true, Op: "audit"}
+		return p.vary(d, Request{ID: id, Read: true, Op: "audit"})
 	}
-	return Request{ID: id, Read: true, Op: "read", Cell: d.IntN(len(Cells{}))}
+	return p.vary(d, Request{ID: id, Read: true, Op: "read", Cell: d.IntN(len(Cells{}))})
 }
 
 // request returns a random ordered request. last is the value in the worker's previous reply.
@@ -274,6 +275,10 @@ func (r *run) call(conn *grpc.ClientConn, m Call, deadline time.Duration) Call {
 
 // recordCall adds a finished call to the history.
 func (r *run) recordCall(m Call) {
+	if m.Request.Rollback && errors.Is(m.Err, errRollback) { // checkVariant finds any effect
+		r.coverage.add(callRolledBack, 1)
+		return
+	}
 	if r.plan.needsCopies(m) {
 		m.Copies = r.copies.count(m.Reply.OrderNum, r.began.Add(m.Began))
 	}

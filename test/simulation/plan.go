@@ -55,6 +55,10 @@ type Plan struct {
 	Upgrade *Upgrade `json:",omitempty"`
 	// OutageOnly means that the only fault is an outage of the store, so no call may fail.
 	OutageOnly bool `json:",omitempty"`
+	// Keys makes the service use tables and keys. If it is nil, the service takes its own snapshots.
+	Keys *Keys `json:",omitempty"`
+	// Stock adds a client that does not use the library.
+	Stock bool `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -119,6 +123,12 @@ func (p Plan) String() string {
 	for _, f := range p.Faults {
 		fmt.Fprintf(&b, "  %v\n", f)
 	}
+	if p.Keys != nil {
+		fmt.Fprintf(&b, "  keys %+v\n", *p.Keys)
+	}
+	if p.Stock {
+		b.WriteString("  a stock client\n")
+	}
 	if p.Upgrade != nil {
 		fmt.Fprintf(&b, "  upgrade %+v\n", *p.Upgrade)
 	}
@@ -176,6 +186,8 @@ func Draw(seed uint64, live bool) Plan {
 		p.drawUpgrade(d)
 	}
 	p.drawOutage(newRNG(seed, 301))
+	p.drawKeys()
+	p.drawStock()
 	return p
 }
 

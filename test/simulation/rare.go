@@ -127,6 +127,12 @@ var Rare = []string{
 	lossAccepted,
 	moved,
 	notMoved,
+	callRolledBack,
+	timerFired,
+	ranOnPrimary,
+	readOutOfOrder,
+	outboxArrived,
+	stockRetried,
 }
 
 func (c Coverage) failover(f replica.Failover) {

@@ -111,6 +111,9 @@ func (r *run) sendLegacyRequests() {
 	conn, host, _ := r.clients[0].current(nil)
 	for k := range 3 {
 		request := Request{ID: fmt.Sprint(legacyID, k), Op: "add", Cell: k, A: 1}
+		if r.plan.Keys != nil {
+			request.Method = keyedDo
+		}
 		r.call(conn, Call{Worker: -1, Host: host, Final: true, Request: request}, recoveryTimeout)
 	}
 	time.Sleep(r.plan.Upgrade.Wait)

@@ -72,9 +72,10 @@ type run struct {
 	leaked   int           // stream handlers still running at the end
 	defect   string        // Upgrade.Defect for replicas that start from now on
 
-	first, second         *run  // the other group, if there is one
-	started, healed, over phase // points of this run that the other group's run waits for
-	processes             int   // number of replica processes started
+	first, second         *run          // the other group, if there is one
+	started, healed, over phase         // points of this run that the other group's run waits for
+	processes             int           // number of replica processes started
+	nested                *nestedClient // of the process that is starting
 
 	mu        sync.Mutex // guards the fields below
 	calls     []Call
@@ -153,6 +154,9 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 			workers.Go(func() { c.runStreamWorker(i*p.StreamWorkers+k, stop) })
 		}
 	}
+	if p.Stock {
+		workers.Go(func() { r.runStock(stop) })
+	}
 	if p.Hostile {
 		r.group.Go(r.runHostile)
 	}
@@ -178,6 +182,9 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	r.cluster.AwaitInSync(p.Replicas)
 	if r.first != nil { // the first group may call this one until it finishes
 		<-r.first.over.reached
+	}
+	if p.Keys != nil {
+		r.awaitBackground()
 	}
 	r.awaitHandlers()
 	r.cluster.AwaitExecuted()
@@ -229,14 +236,19 @@ func (r *run) start(t testing.TB, log io.Writer) {
 			d.Crash()
 		}
 	})
-	r.cluster = understudytest.New(t, p.Replicas, r.register,
+	opts := []understudytest.Option{
 		understudytest.Level(p.Level), understudytest.Logger(slog.New(r.coverage.handler(handler))),
 		understudytest.Clocks(r.clock),
 		understudytest.WallClocks(r.wall), understudytest.WrapElection(r.wrapElection),
 		understudytest.EachReplica(r.replicaOptions),
 		understudytest.ReplicaOptions(replica.WithFailoverHook(r.failover),
 			replica.WithMinInSync(p.MinInSync), replica.WithMultiplexing()),
-		understudytest.ClientOptions(p.clientOptions()...))
+		understudytest.ClientOptions(p.clientOptions()...),
+	}
+	if p.Keys != nil {
+		opts = append(opts, understudytest.Tables(allTables()...))
+	}
+	r.cluster = understudytest.New(t, p.Replicas, r.register, opts...)
 	for i := range p.Replicas {
 		r.copies.track(i, r.cluster.Replica(i))
 	}
@@ -264,14 +276,26 @@ func (r *run) start(t testing.TB, log io.Writer) {
 
 // register creates and registers the service of a starting replica.
 func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
-	state := Register(r.plan, r.coverage)(s)
-	state.(*Service).nested = r.dialSecond()
-	state.(*Service).defect = r.defect
+	state := Register(r.plan, r.coverage)(s).(*Service)
+	state.nested, state.defect, state.process = r.nested, r.defect, r.plan.Seed<<16+uint64(r.processes)
+	if r.first != nil && r.first.plan.Keys != nil {
+		s.RegisterService(&oneWayDesc, state)
+	}
 	return state
 }
 
 // replicaOptions returns the options for a replica that starts on host now.
 func (r *run) replicaOptions(host string) (opts []replica.Option) {
+	r.processes++
+	if r.nested = r.dialSecond(); r.nested != nil {
+		opts = append(opts, replica.WithCallees(r.nested.conn))
+	}
+	if r.plan.Keys != nil {
+		opts = append(opts, r.plan.keyOptions()...)
+	}
+	if r.plan.Stock {
+		opts = append(opts, replica.WithStockClients(replica.Anonymous))
+	}
 	if r.isPassive(host) {
 		opts = append(opts, replica.WithPassive(replica.Warm))
 	}
@@ -331,6 +355,9 @@ func (r *run) makeFinalCalls(healed time.Duration) {
 				r.runStream(conn, t, false, newRNG(r.plan.Seed, uint64(20_000+i)), nil)
 			}
 		})
+	}
+	if r.plan.Stock {
+		calls.Go(r.makeFinalStockCall)
 	}
 	calls.Wait()
 }
@@ -397,10 +424,11 @@ func (r *run) record(failures *failureRecorder) Record {
 	}
 	if r.cluster != nil && len(rec.Problems) == 0 {
 		for i := range r.plan.Replicas {
-			rec.Replicas = append(rec.Replicas, r.cluster.State(i).(*Service).snapshot())
+			rows := r.cluster.Replica(i).ReadContext(context.Background())
+			rec.Replicas = append(rec.Replicas, r.cluster.State(i).(*Service).dump(rows))
 			r.coverage.replica(r.cluster.Replica(i).Status())
 		}
-		if r.second == nil { // with a second group, nested call results would inflate this count
+		if r.second == nil && r.plan.Keys == nil && !r.plan.Stock { // their extra entries would inflate this count
 			r.coverage.add("a session's end was replicated",
 				int(r.cluster.Replica(0).Status().Executed)-len(rec.Replicas[0].Ledger)-
 					r.coverage.Counts()["opened session"]-r.coverage.Counts()[retriedOrdered])

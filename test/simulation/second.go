@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
@@ -78,6 +79,9 @@ type MoveResult struct {
 	Text string     // the JSON reply or the error message
 }
 
+// queued is the result of a one-way call, which has no reply.
+var queued = MoveResult{codes.Unknown, "queued in the outbox"}
+
 // nestedClient connects a replica of the first group to the second group. It has its own host on
 // the second group's network.
 type nestedClient struct {
@@ -91,7 +95,6 @@ func (r *run) dialSecond() *nestedClient {
 	if r.second == nil {
 		return nil
 	}
-	r.processes++
 	a := &nestedClient{to: r.second, host: fmt.Sprint(caller, r.processes)}
 	a.conn = a.to.cluster.Dial(a.host, r.dialOptions()...)
 	return a
@@ -110,6 +113,14 @@ func (c *nestedClient) inject(fault func(n *simnet.Network, host string)) {
 // move makes the nested call that credits or debits an account in the second group.
 func (c *nestedClient) move(ctx context.Context, r Request) MoveResult {
 	began := c.to.elapsed()
+	if r.Nested == oneWay {
+		err := c.conn.Invoke(ctx, fullMethod(oneWay), r.nested().message(), new(emptypb.Empty))
+		c.to.recordMove(r.ID, span{began, began}, false)
+		if err != nil {
+			return MoveResult{status.Code(err), err.Error()}
+		}
+		return queued
+	}
 	reply, err := Invoke(ctx, c.conn, r.nested())
 	c.to.recordMove(r.ID, span{began, c.to.elapsed()}, err == nil)
 	if err != nil {
@@ -120,7 +131,7 @@ func (c *nestedClient) move(ctx context.Context, r Request) MoveResult {
 
 // nested returns the request that the second group executes for a move.
 func (r Request) nested() Request {
-	return Request{ID: "moved by " + r.ID, Op: "add", Cell: int(r.A), A: r.B}
+	return Request{ID: "moved by " + r.ID, Op: "add", Cell: int(r.A), A: r.B, Variant: Variant{Method: r.Nested}}
 }
 
 // recordMove narrows the interval in which a nested call took effect: after the first replica made
@@ -196,6 +207,11 @@ func (v *verifier) checkSecondGroup(timeout time.Duration) {
 			continue
 		}
 		one.Coverage.add(moved, 1)
+		if e.Move == queued && arrived[e.Request.nested().ID] {
+			one.Coverage.add(outboxArrived, 1)
+		} else if e.Move == queued && !two.Loss.Possible {
+			v.failf("outbox: the one-way call of %+v was never executed", e)
+		}
 		if !arrived[e.Request.nested().ID] { // the nested call failed, so only the first group's balance changed
 			one.Coverage.add(notMoved, 1)
 			money += e.Request.B

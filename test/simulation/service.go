@@ -36,6 +36,7 @@ type Request struct {
 	Chat bool   `json:",omitempty"` // sent on a Chat stream
 	A, B int64  `json:",omitempty"`
 	Pad  string `json:",omitempty"` // padding for large requests
+	Variant
 }
 
 // Result is the result of an operation. OK is false if a cas or transfer changed nothing.
@@ -87,7 +88,8 @@ type Entry struct {
 	Result   Result
 	Now      int64      // understudy.Now, in microseconds
 	Rand     int64      // a value from understudy.Rand
-	Move     MoveResult `json:",omitzero"` // the result of the nested call, if Op is "move"
+	Move     MoveResult `json:",omitzero"`  // the result of the nested call, if Op is "move"
+	Effect   string     `json:",omitempty"` // values that depend on which process was the primary
 }
 
 func (e Entry) seen() Seen { return Seen{e.OrderNum, e.Now, e.Rand} }
@@ -102,12 +104,15 @@ type Reply struct {
 	Result   Result
 	Now      int64
 	Rand     int64
-	Move     MoveResult `json:",omitzero"`
+	Move     MoveResult            `json:",omitzero"`
+	Effect   string                `json:",omitempty"`
+	Versions [len(Cells{})]Version `json:",omitzero"` // what a read saw in the tables
 }
 
 // reply returns the Reply for e at the given ledger index.
 func (e Entry) reply(index int) Reply {
-	return Reply{Index: index, OrderNum: e.OrderNum, Result: e.Result, Now: e.Now, Rand: e.Rand, Move: e.Move}
+	return Reply{Index: index, OrderNum: e.OrderNum, Result: e.Result, Now: e.Now, Rand: e.Rand, Move: e.Move,
+		Effect: e.Effect}
 }
 
 // Seen identifies the last Entry that a read saw. Rand makes it unique across epochs.
@@ -122,11 +127,13 @@ type Service struct {
 	pauseFor time.Duration // handlers sleep this long midway, to expose overlapping execution
 	nested   *nestedClient // nil without a second group
 	defect   string        // see Upgrade; empty for the old release
+	keys     *Keys         // if set, the state is in tables and Cells keeps the initial values
+	process  uint64        // differs between processes
 
 	mu     sync.Mutex // guards the fields below, which the checks read too
 	Cells  Cells
 	Ledger []Entry
-	open   map[uint64]grpc.ServerStream // running streams by ID; the value is nil except for Chat
+	open   map[uint64]chatMember // running streams by ID; the value is zero except for Chat
 }
 
 // Register returns an understudytest.Register function for a plan. It registers the read-only
@@ -134,11 +141,18 @@ type Service struct {
 // sessions.
 func Register(p Plan, c Coverage) func(grpc.ServiceRegistrar) replica.Snapshotter {
 	return func(r grpc.ServiceRegistrar) replica.Snapshotter {
-		s := &Service{coverage: c, Cells: p.initialCells(), open: map[uint64]grpc.ServerStream{}}
+		s := &Service{coverage: c, Cells: p.initialCells(), keys: p.Keys, open: map[uint64]chatMember{}}
 		r.RegisterService(&serviceDesc, s)
 		if p.ReadPct > 0 {
 			s.pauseFor = 20 * time.Microsecond
 			r.RegisterService(&readerDesc, s)
+		}
+		if p.Keys != nil {
+			desc := keyedDesc
+			if p.ReadPct == 0 {
+				desc.Methods = desc.Methods[:2]
+			}
+			r.RegisterService(&desc, s)
 		}
 		if p.StreamWorkers > 0 {
 			r.RegisterService(&streamsDesc, s)
@@ -159,6 +173,9 @@ func (s *Service) do(ctx context.Context, in string) (string, error) {
 	e.Request.Pad = ""
 	if err := s.applyDefect(&e.Request); err != nil {
 		return "", err
+	}
+	if s.keys != nil {
+		return s.doKeyed(ctx, e)
 	}
 	if e.Request.Op == "move" {
 		e.Move = s.nested.move(ctx, e.Request)
@@ -192,6 +209,9 @@ func (s *Service) read(ctx context.Context, in string) (string, error) {
 	reply := Reply{Now: understudy.Now(ctx).UnixMicro(), Rand: understudy.Rand(ctx).Int64()}
 	if t := turn.FromContext(ctx); t != nil {
 		reply.OrderNum = uint64(t.OrderNum())
+	}
+	if s.keys != nil {
+		return s.readKeyed(ctx, r, reply)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -229,6 +249,7 @@ func encodeReply(ctx context.Context, reply Reply) (string, error) {
 type snapshot struct {
 	Cells  Cells
 	Ledger []Entry
+	byCell [len(Cells{})][]Entry // only with tables
 }
 
 // Snapshot implements replica.Snapshotter.
@@ -252,7 +273,7 @@ func (s *Service) Restore(r io.Reader) error {
 func (s *Service) snapshot() snapshot {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return snapshot{s.Cells, slices.Clone(s.Ledger)}
+	return snapshot{Cells: s.Cells, Ledger: slices.Clone(s.Ledger)}
 }
 
 type server interface {
@@ -273,8 +294,8 @@ var (
 
 func unary(name string, handle func(s server, ctx context.Context, in string) (string, error)) testservice.Method {
 	return testservice.Unary(name,
-		func(s server, ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
-			out, err := handle(s, ctx, in.GetValue())
+		func(s server, ctx context.Context, in *keyedRequest) (*wrapperspb.StringValue, error) {
+			out, err := handle(s, ctx, in.GetName())
 			return wrapperspb.String(out), err
 		})
 }
@@ -282,17 +303,15 @@ func unary(name string, handle func(s server, ctx context.Context, in string) (s
 // Invoke makes one call and returns the service's reply. An application error, such as insufficient
 // funds, is returned as a reply too. A malformed reply is Internal, which the checks reject.
 func Invoke(ctx context.Context, conn grpc.ClientConnInterface, r Request, opts ...grpc.CallOption) (*Reply, error) {
-	in, err := json.Marshal(r)
-	if err != nil {
-		return nil, err
-	}
 	method := method
-	if r.Read {
+	if r.Method != "" {
+		method = fullMethod(r.Method)
+	} else if r.Read {
 		method = readMethod
 	}
 	var header, trailer metadata.MD
 	out := new(wrapperspb.StringValue)
-	err = conn.Invoke(ctx, method, wrapperspb.String(string(in)), out,
+	err := conn.Invoke(ctx, method, r.message(), out,
 		append(opts, grpc.Header(&header), grpc.Trailer(&trailer))...)
 	text := out.GetValue()
 	if err != nil {

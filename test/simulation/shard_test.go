@@ -76,19 +76,20 @@ func runShards(t *testing.T, n int) {
 	dir := t.TempDir()
 	type part struct {
 		totals
-		output []byte
-		err    error
+		err error
 	}
 	parts := make([]part, n)
 	var wg sync.WaitGroup
 	for i := range parts {
 		wg.Go(func() {
 			p, file := &parts[i], filepath.Join(dir, fmt.Sprint(i))
-			p.output, p.err = exec.CommandContext(t.Context(), os.Args[0], "-test.timeout=0",
+			shard := exec.CommandContext(t.Context(), os.Args[0], "-test.timeout=0",
 				"-test.run=^TestSimulate$",
 				fmt.Sprint("-first=", *first+uint64(i)), fmt.Sprint("-seeds=", *seeds-i),
 				fmt.Sprint("-check-timeout=", *checkTimeout), fmt.Sprint("-shard.count=", n),
-				"-shard.file="+file).CombinedOutput()
+				"-shard.file="+file)
+			shard.Stdout, shard.Stderr = os.Stdout, os.Stderr
+			p.err = shard.Run()
 			b, err := os.ReadFile(file)
 			if err == nil {
 				err = json.Unmarshal(b, &p.totals)
@@ -102,7 +103,7 @@ func runShards(t *testing.T, n int) {
 	for _, p := range parts {
 		summary.add(p.totals)
 		if p.err != nil {
-			t.Errorf("%v\n%s", p.err, p.output)
+			t.Errorf("shard failed: %v", p.err)
 		}
 	}
 }

@@ -60,7 +60,9 @@ func simulate(t *testing.T, seed uint64) {
 		Coverage: rec.Coverage.Counts()}
 	if len(found) > 0 {
 		result.Failed = []uint64{seed}
-		t.Errorf("seed %d; to reproduce: make simulate SEED=%d\n%v%s", seed, seed, p, strings.Join(found, "\n"))
+		// The testing package would hold this back until all seeds have run.
+		fmt.Printf("seed %d; to reproduce: make simulate SEED=%d\n%v%s\n", seed, seed, p, strings.Join(found, "\n"))
+		t.Fail()
 	}
 	summary.add(result)
 }

@@ -44,15 +44,15 @@ func (v *verifier) checkStreamEnd(t StreamCall) {
 // checkReceived checks that a stream's outputs are a contiguous part of the ledger. If an output
 // was lost in a failover, all later outputs must have been lost too.
 func (v *verifier) checkReceived(t StreamCall) {
-	next, lost := t.From, false
+	ledger, next, lost := v.ledgerOf(t.Cell), t.From, false
 	for _, h := range t.Received {
-		for next++; t.Method == "Chat" && next <= len(v.order) && !v.order[next-1].Request.Chat; {
+		for next++; t.Method == "Chat" && next <= len(ledger) && !ledger[next-1].Request.Chat; {
 			next++
 		}
 		c := Call{Worker: t.Worker, Host: t.Host, Request: Request{ID: h.ID}, Stable: t.Stable, Ended: h.At,
 			Buffered: h.Buffered, Reply: &h.Reply}
-		at := v.index[h.ID]
-		switch found := at > 0 && newOutput(at, v.order[at-1]) == h.Output; {
+		at := v.indexIn(t.Cell, h.ID)
+		switch found := at > 0 && newOutput(at, ledger[at-1]) == h.Output; {
 		case found && (lost || at != next):
 			v.failf("output order: %v received %v, want entry %d", t, c, next)
 			return

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -25,6 +26,7 @@ type StreamCall struct {
 	Method       string
 	ID           string
 	Host         string
+	Cell         int // the stream's key; 0 without tables
 	Stable       bool
 	Final        bool // made after all faults had ended
 	Began, Ended time.Duration
@@ -101,6 +103,10 @@ func (r *run) runStream(conn *grpc.ClientConn, call StreamCall, opensSession boo
 		opts = append(opts, transport.CallLevel(understudy.Stable))
 	}
 	call.Stable = call.Stable || r.plan.Level == understudy.Stable
+	if r.plan.Keys != nil {
+		call.Cell = oneOf(d, 0, 0, 1, 2)
+		ctx = metadata.AppendToOutgoingContext(ctx, cellHeader, keyOf(call.Cell))
+	}
 	call.Began = r.elapsed()
 	t := &activeStream{StreamCall: call, r: r, cancel: cancel}
 	if !call.Final && d.percent(r.plan.CancelPct) {
@@ -136,7 +142,11 @@ func (s *activeStream) sendAll(d rng, opensSession bool, stop <-chan struct{}) {
 		if d.percent(50) {
 			from = d.Int64N(100)
 		}
-		_ = s.stream.SendMsg(wrapperspb.String(text(Request{ID: s.ID, A: from, B: 1 + d.Int64N(300)})))
+		request := Request{ID: s.ID, Cell: s.Cell, A: from, B: 1 + d.Int64N(300)}
+		if p.Keys != nil { // a cell's ledger is shorter than the shared one
+			request.A, request.B = request.A/4, 1+request.B/4
+		}
+		_ = s.stream.SendMsg(&keyedRequest{Name: text(request), Edition: keyOf(s.Cell)})
 		select {
 		case <-stop: // cancel, because the ledger entries that the call awaits may never be written
 			s.cancel()
@@ -150,13 +160,14 @@ func (s *activeStream) sendAll(d rng, opensSession bool, stop <-chan struct{}) {
 		limit = 5
 	}
 	for k, n := 0, 1+d.IntN(limit); k < n && !over; k++ {
-		r := p.request(d, fmt.Sprintf("%s.%d", s.ID, k), 0)
+		r := p.confine(p.request(d, fmt.Sprintf("%s.%d", s.ID, k), 0), s.Cell)
 		r.Chat = s.Method == "Chat"
 		if s.Method == "Upload" {
 			r = Request{ID: s.ID, Op: "write", Cell: r.Cell, A: r.A, Pad: strings.Repeat("x", d.IntN(30_000))}
 			if p.Workload == "bank" { // a write would change the total balance
 				r.Op = "audit"
 			}
+			r = p.confine(r, s.Cell)
 			upload = upload.with(r)
 		} else {
 			s.recordSent(r, opensSession)

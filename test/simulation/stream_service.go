@@ -8,10 +8,12 @@ import (
 	"io"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -54,8 +56,7 @@ var streamsDesc = testservice.Describe(streamService,
 	orderedStream("Watch", false, true, (*Service).watch))
 
 func orderedStream(name string, client, server bool, f func(*Service, grpc.ServerStream) error) testservice.Method {
-	type message = *wrapperspb.StringValue
-	return testservice.Streaming[any, message, message](name, client, server, trackHandler(f))
+	return testservice.Streaming[any, *keyedRequest, *wrapperspb.StringValue](name, client, server, trackHandler(f))
 }
 
 // trackHandler records f in Service.open while it runs, so that leaked handlers are detected.
@@ -63,7 +64,7 @@ func trackHandler(f func(*Service, grpc.ServerStream) error) grpc.StreamHandler 
 	return func(srv any, stream grpc.ServerStream) error {
 		s, id := srv.(*Service), understudy.StreamID(stream.Context())
 		s.mu.Lock()
-		s.open[id] = nil
+		s.open[id] = chatMember{}
 		s.mu.Unlock()
 		defer func() {
 			s.mu.Lock()
@@ -86,6 +87,11 @@ func (s *Service) execute(ctx context.Context, r Request) Output {
 	e := Entry{Request: r, Now: understudy.Now(ctx).UnixMicro(), Rand: understudy.Rand(ctx).Int64()}
 	e.OrderNum = uint64(turn.FromContext(ctx).OrderNum())
 	e.Request.Pad = ""
+	if s.keys != nil {
+		e.Result = s.applyToRows(ctx, r)
+		s.shuffle(newRNG(s.process, e.OrderNum))
+		return newOutput(appendToRows(ctx, e), e)
+	}
 	if r.Op == "move" {
 		e.Move = s.nested.move(ctx, r)
 	}
@@ -96,19 +102,31 @@ func (s *Service) execute(ctx context.Context, r Request) Output {
 	return newOutput(len(s.Ledger), e)
 }
 
+// chatMember is a Chat stream. Members with the same cell receive each other's results.
+type chatMember struct {
+	stream grpc.ServerStream
+	cell   int
+}
+
+// streamCell returns the key of a client stream, or 0 without tables.
+func streamCell(ctx context.Context) int {
+	cell, _ := strconv.Atoi(strings.Join(metadata.ValueFromIncomingContext(ctx, cellHeader), ""))
+	return cell
+}
+
 // chat sends each result to the other members first, because sending to its own caller blocks if
 // that caller does not read. The pending message is kept in StreamState.
 func (s *Service) chat(stream grpc.ServerStream) error {
 	ctx, pending := stream.Context(), new(wrapperspb.StringValue)
 	id, resumed := understudy.StreamID(ctx), understudy.StreamState(ctx, pending)
+	cell := streamCell(ctx)
 	s.mu.Lock()
-	s.open[id] = stream
-	index := len(s.Ledger)
+	s.open[id] = chatMember{stream, cell}
 	s.mu.Unlock()
 	if resumed {
 		s.coverage.add(handlerResumed, 1)
 	} else {
-		pending.Value = text(Output{Reply: Reply{Index: index}})
+		pending.Value = text(Output{Reply: Reply{Index: s.length(ctx, cell)}})
 	}
 	for {
 		if pending.Value != "" {
@@ -120,7 +138,7 @@ func (s *Service) chat(stream grpc.ServerStream) error {
 			return nil
 		}
 		if err != nil {
-			r = Request{ID: fmt.Sprint(goneID, id), Op: "read", Chat: true}
+			r = Request{ID: fmt.Sprint(goneID, id), Op: "read", Cell: cell, Chat: true}
 		}
 		pending.Value = text(s.execute(ctx, r))
 		s.mu.Lock()
@@ -128,8 +146,8 @@ func (s *Service) chat(stream grpc.ServerStream) error {
 		s.mu.Unlock()
 		msg := wrapperspb.String(pending.Value + padding)
 		for _, other := range slices.Sorted(maps.Keys(members)) {
-			if member := members[other]; member != nil && other != id {
-				_ = member.SendMsg(msg) // a failure ends only that member's call
+			if member := members[other]; member.stream != nil && member.cell == cell && other != id {
+				_ = member.stream.SendMsg(msg) // a failure ends only that member's call
 			}
 		}
 		if err != nil {
@@ -145,7 +163,8 @@ const goneID = "gone"
 // have been sent.
 func (s *Service) follow(stream grpc.ServerStream) error {
 	ctx, local := stream.Context(), new(wrapperspb.StringValue)
-	at := Request{A: int64(len(s.Ledger))} // A is the next index to send; B is set when the input ends
+	cell := streamCell(ctx)
+	at := Request{A: int64(s.length(ctx, cell))} // A is the next index to send; B is set when the input ends
 	if understudy.StreamState(ctx, local) {
 		s.coverage.add(handlerResumed, 1)
 		if err := json.Unmarshal([]byte(local.Value), &at); err != nil {
@@ -164,16 +183,16 @@ func (s *Service) follow(stream grpc.ServerStream) error {
 	}
 	for {
 		local.Value = text(at)
-		ready := func() bool { return int64(len(s.Ledger)) > at.A || at.B > 0 }
+		ready := func() bool { return int64(s.length(ctx, cell)) > at.A || at.B > 0 }
 		if !ready() {
 			if err := understudy.Wait(ctx, ready); err != nil {
 				return err
 			}
 		}
-		if int64(len(s.Ledger)) == at.A {
+		if int64(s.length(ctx, cell)) == at.A {
 			return nil
 		}
-		out := newOutput(int(at.A)+1, s.Ledger[at.A])
+		out := newOutput(int(at.A)+1, s.entry(ctx, cell, int(at.A)))
 		if err := stream.SendMsg(wrapperspb.String(text(out) + padding)); err != nil {
 			return err
 		}
@@ -216,13 +235,14 @@ func (s *Service) watch(stream grpc.ServerStream) error {
 	}
 	for ; err == nil && at.B > 0; at.A, at.B = at.A+1, at.B-1 {
 		local.Value = text(at)
-		ready := func() bool { return int64(len(s.Ledger)) > at.A } // runs in a turn, so it needs no lock
+		ready := func() bool { return int64(s.length(ctx, at.Cell)) > at.A } // runs in a turn, so it needs no lock
 		if !ready() {
 			if err := understudy.Wait(ctx, ready); err != nil {
 				return err
 			}
 		}
-		err = stream.SendMsg(wrapperspb.String(text(newOutput(int(at.A)+1, s.Ledger[at.A])) + padding))
+		out := newOutput(int(at.A)+1, s.entry(ctx, at.Cell, int(at.A)))
+		err = stream.SendMsg(wrapperspb.String(text(out) + padding))
 	}
 	return err
 }

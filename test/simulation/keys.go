@@ -1,0 +1,166 @@
+package simulation
+
+import (
+	"strconv"
+	"time"
+
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// Keys configures a service that keeps its state in tables, with a key per cell.
+type Keys struct {
+	Policy         string        // the scheduling policy; a key of policies
+	Limit          int           // concurrency limit of the keyed method; 0 for none
+	Jitter         time.Duration // longest delay that a replica adds at each point of a step
+	KeylessPct     int           // percentage of calls that lock all keys
+	PrimaryOnlyPct int           // percentage of keyed calls with a primary-only handler
+	EffectPct      int           // percentage of calls with side effects
+	TimerPct       int           // percentage of calls that schedule a timer
+}
+
+// Variant selects how a service with tables executes a request. The zero value locks all keys.
+type Variant struct {
+	Method   string        `json:",omitempty"` // empty for the keyless methods
+	Nested   string        `json:",omitempty"` // the Method of a move's call to the second group
+	Effects  int           `json:",omitempty"` // number of consecutive side effects
+	Timer    time.Duration `json:",omitempty"` // delay of a timer for another key
+	Rollback bool          `json:",omitempty"` // the handler fails after its writes
+}
+
+// Values of Variant.Method.
+const (
+	keyedDo     = "Do"
+	keyedRead   = "Read"
+	primaryOnly = "DoOnPrimary"
+	oneWay      = "Notify"
+)
+
+const maxTimerDelay = 200 * time.Millisecond
+
+var policies = map[string]replica.Policy{
+	"reception":  replica.ByReception(),
+	"priority":   replica.ByPriority(map[string]int{fullMethod(keyedDo): 1}),
+	"deadline":   replica.ByDeadline(),
+	"fair share": replica.ByFairShare(),
+}
+
+// drawKeys gives half of the groups tables and keys.
+func (p *Plan) drawKeys() {
+	if p.Second != nil {
+		p.Second.drawKeys()
+	}
+	d := newRNG(p.Seed, 2800)
+	if !d.percent(50) {
+		return
+	}
+	p.Keys = &Keys{
+		Policy: oneOf(d, "reception", "priority", "deadline", "fair share"), Limit: oneOf(d, 0, 0, 2),
+		Jitter: oneOf[time.Duration](d, 150, 400, 1000) * time.Microsecond, KeylessPct: oneOf(d, 0, 5, 20),
+	}
+	if p.Scope == Backup {
+		return // entries that only the primary has make replies wait for the faulty backup
+	}
+	p.Keys.PrimaryOnlyPct, p.Keys.EffectPct = oneOf(d, 0, 10, 30), oneOf(d, 0, 10, 30)
+	if behind, ahead := p.clockOffsets(); behind == 0 && ahead == 0 { // a jump can delay timers by an hour
+		p.Keys.TimerPct = oneOf(d, 0, 10)
+	}
+}
+
+// keyOptions returns the method and scheduling options of a plan with Keys.
+func (p Plan) keyOptions() []replica.Option {
+	opts := []replica.Option{
+		replica.WithKey(fullMethod(keyedDo), keysField), replica.WithKey(fullMethod(primaryOnly), keysField),
+		replica.WithPrimaryOnly(fullMethod(primaryOnly)), replica.WithScheduling(policies[p.Keys.Policy]),
+	}
+	if p.Keys.Limit > 0 {
+		opts = append(opts, replica.WithConcurrencyLimit(fullMethod(keyedDo), p.Keys.Limit))
+	}
+	if p.ReadPct > 0 {
+		opts = append(opts, replica.WithKey(fullMethod(keyedRead), keysField))
+	}
+	if p.StreamWorkers > 0 {
+		for _, s := range streamsDesc.Streams {
+			key := streamKeyField
+			if s.ClientStreams {
+				key = cellHeader
+			}
+			opts = append(opts, replica.WithKey("/"+streamService+"/"+s.StreamName, key))
+		}
+	}
+	return opts
+}
+
+// vary returns a unary request with a random Variant, if the plan has Keys.
+func (p Plan) vary(d rng, r Request) Request {
+	k := p.Keys
+	if k == nil {
+		return r
+	}
+	switch {
+	case d.percent(k.KeylessPct):
+	case r.Read:
+		r.Method = keyedRead
+	case r.Op != "move" && d.percent(k.PrimaryOnlyPct):
+		r.Method = primaryOnly
+	default:
+		r.Method = keyedDo
+	}
+	if r.Read {
+		return r
+	}
+	if r.Op == "move" && d.percent(40) {
+		r.Nested = oneWay
+	} else if r.Op == "move" && p.Second.Keys != nil {
+		r.Nested = keyedDo
+	}
+	if d.percent(k.EffectPct) {
+		r.Effects = 1 + d.IntN(2)
+	}
+	if d.percent(k.TimerPct) {
+		r.Timer = d.between(1, oneOf(d, 5*time.Millisecond, maxTimerDelay))
+	}
+	r.Rollback = d.percent(8) && (r.Op != "move" || r.Nested == oneWay) // other nested calls cannot be undone
+	return r
+}
+
+// confine restricts a stream's request to the stream's only key, if the plan has Keys.
+func (p Plan) confine(r Request, cell int) Request {
+	if p.Keys != nil {
+		if r.Cell = cell; p.Workload == "bank" {
+			r.Op = "read"
+		}
+	}
+	return r
+}
+
+// cells returns the cells that r accesses.
+func (r Request) cells() []int {
+	switch r.Op {
+	case "audit":
+		return []int{0, 1, 2, 3}
+	case "transfer":
+		return []int{r.Cell, int(r.A)}
+	default:
+		return []int{r.Cell}
+	}
+}
+
+func keyOf(cell int) string { return strconv.Itoa(cell) }
+
+// timer returns the request that r's timer executes.
+func (r Request) timer() Request {
+	return Request{ID: "timer of " + r.ID, Op: "read", Cell: (r.Cell + 1) % len(Cells{}),
+		Variant: Variant{Method: keyedDo, Effects: r.Effects}}
+}
+
+// awaitBackground waits until all timers have fired and the outbox is empty.
+func (r *run) awaitBackground() {
+	for until := r.elapsed() + recoveryTimeout; r.elapsed() < until; time.Sleep(20 * time.Millisecond) {
+		if r.cluster.Replica(r.cluster.Primary()).Status().OutboxCalls == 0 {
+			break
+		}
+	}
+	if r.plan.Keys.TimerPct > 0 {
+		time.Sleep(maxTimerDelay + 10*maxEffectTime)
+	}
+}
