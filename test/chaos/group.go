@@ -116,6 +116,10 @@ func (g *group) awaitConvergence(ctx context.Context) (*ledger.Dump, error) {
 		return nil, err
 	}
 	reference := e.Dump
+	if reference.PendingTransfers != 0 || reference.Balance != 0 {
+		return nil, fmt.Errorf("%s has %d pending transfers and a total balance of %d, want 0 and 0", primary.host,
+			reference.PendingTransfers, reference.Balance)
+	}
 	for _, r := range g.replicas {
 		// Session expiry may add turns in the meantime, but does not change the ledger.
 		if _, err := r.child.Call(ctx, ledger.Command{Do: ledger.DoExecuted, Count: executed}); err != nil {

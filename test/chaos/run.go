@@ -50,6 +50,8 @@ type Config struct {
 	Relays   bool               // use TCP relays instead of namespaces
 	Clocks   bool               // the binaries were built with adjustable clocks
 	Out      io.Writer          // receives one line per fault
+	// Tables makes the services use tables and keys at two of every three levels.
+	Tables bool
 }
 
 // A Report summarizes a run.
@@ -98,12 +100,16 @@ type scenario struct {
 	level  understudy.Level
 	second bool   // there is a second group, which the first one's handlers call
 	disks  string // journal durability: Async, Sync, or empty for no disks
+	tables bool   // the services use tables and keys
 }
 
 func (s scenario) String() string {
 	text := "one group"
 	if s.second {
 		text = "two groups"
+	}
+	if s.tables {
+		text += " with tables"
 	}
 	if s.disks != "" {
 		text += ", disk durability " + s.disks
@@ -116,7 +122,8 @@ func (s scenario) String() string {
 func (c Config) scenarios(rng *rand.Rand) (all []scenario) {
 	seconds, disks := rng.Perm(3), rng.Perm(3)
 	for i, level := range c.Levels {
-		s := scenario{level, c.Groups == 2 || c.Groups == 0 && seconds[i%3] > 0, c.Disks}
+		s := scenario{level: level, second: c.Groups == 2 || c.Groups == 0 && seconds[i%3] > 0, disks: c.Disks,
+			tables: c.Tables && (c.Seed+uint64(i))%3 > 0}
 		switch s.disks {
 		case "":
 			s.disks = []string{"", "Async", "Sync"}[disks[i%3]]

@@ -306,6 +306,9 @@ func (n *node) launch() error {
 			"-group", n.group.name, "-name", n.host, "-host", addr, "-port", replicaPort, "-peer-port", peerPort,
 			"-level", n.w.level.String())
 		argv = append(argv, n.diskArguments("journal")...)
+		if n.w.tables {
+			argv = append(argv, "-tables")
+		}
 		if n.w.second && n.group == n.w.groups[0] {
 			argv = append(argv, "-downstream", n.w.groups[1].name)
 		}

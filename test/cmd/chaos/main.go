@@ -33,6 +33,7 @@ func main() {
 	flag.StringVar(&c.Dir, "dir", "", "directory for logs and data (default: temporary, kept after a failure)")
 	flag.BoolVar(&c.Relays, "relays", false, "use TCP relays even if network namespaces are available")
 	flag.BoolVar(&c.Clocks, "clocks", true, "inject wall-clock jumps into replicas and clients")
+	flag.BoolVar(&c.Tables, "tables", true, "use tables and keys at two of every three levels")
 	flag.StringVar(&c.Bin, "bin", "", "directory with prebuilt ledger and etcd binaries (default: build them)")
 	without := flag.String("without", "", "protocol rule to disable, as named by make mutants; the run should fail")
 	levels := flag.String("levels", "Reflected,Direct,Stable", "comma-separated levels to run in sequence")
@@ -102,7 +103,7 @@ func buildAndRun(c chaos.Config, without string) error {
 		err = chaos.Enter([]string{
 			"-seed", fmt.Sprint(c.Seed), "-duration", c.Duration.String(), "-dir", c.Dir, "-bin", c.Bin,
 			"-clocks=" + fmt.Sprint(c.Clocks), "-levels", levelNames(c.Levels), "-groups", fmt.Sprint(c.Groups),
-			"-disks", c.Disks,
+			"-disks", c.Disks, "-tables=" + fmt.Sprint(c.Tables),
 			"-faults", strings.Join(c.Faults, ";"),
 		})
 	}

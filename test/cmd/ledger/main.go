@@ -54,6 +54,7 @@ func run() error {
 		port := flags.Int("port", 0, "port for clients; 0 picks a free one")
 		peerPort := flags.Int("peer-port", 0, "port for other replicas; 0 picks a free one")
 		ballast := flags.Int("ballast", 0, "bytes of padding in the initial state")
+		tables := flags.Bool("tables", false, "keep the state in tables, with keys")
 		tlsDir := flags.String("peer-tls", "",
 			"directory with the certificate for mutual TLS between replicas; see ledger.WriteTLS")
 		downstream := flags.String("downstream", "", "group that receives nested calls")
@@ -66,7 +67,7 @@ func run() error {
 			return err
 		}
 		r := &member{
-			service: ledger.New(*ballast), link: link, group: *group,
+			service: ledger.New(*ballast), link: link, group: *group, tables: *tables,
 			host: *host, port: *port, peerPort: *peerPort, relay: *relay, tlsDir: *tlsDir,
 			replaced: *replaced, downstream: *downstream, dir: *dir, durability: *durability,
 		}

@@ -39,6 +39,7 @@ type member struct {
 	downstream string // group that receives nested calls, if any
 	dir        string // journal directory, if any
 	durability string // Async or Sync
+	tables     bool
 	dialled    netfault.ConnSet
 	replica    *replica.Replica
 }
@@ -98,7 +99,13 @@ func (m *member) serve(
 		defer conn.Close()
 		m.service.SetDownstream(ledger.NewClient(conn), m.group)
 	}
-	m.replica, err = replica.New(ctx, "etcd://"+etcd+"/"+m.group, replica.State(m.service), options...)
+	kind := replica.State(m.service)
+	if m.tables {
+		var keys []replica.Option
+		kind, keys = m.service.UseTables()
+		options = append(options, keys...)
+	}
+	m.replica, err = replica.New(ctx, "etcd://"+etcd+"/"+m.group, kind, options...)
 	if err != nil {
 		return err
 	}
@@ -144,10 +151,10 @@ func (m *member) watch(ctx context.Context) {
 func (m *member) handle(ctx context.Context, c ledger.Command) (ledger.Event, error) {
 	switch c.Do {
 	case ledger.DoDump:
-		d := m.service.Dump()
+		d := m.dump(ctx)
 		return ledger.Event{Dump: &d}, nil
 	case ledger.DoDigest:
-		d := m.service.Dump()
+		d := m.dump(ctx)
 		d.Entries = nil
 		return ledger.Event{Dump: &d}, nil
 	case ledger.DoExecuted:
@@ -162,6 +169,13 @@ func (m *member) handle(ctx context.Context, c ledger.Command) (ledger.Event, er
 		return handleClock(c)
 	}
 	return ledger.Event{}, process.Unknown(c)
+}
+
+func (m *member) dump(ctx context.Context) ledger.Dump {
+	if m.tables {
+		return ledger.DumpTables(m.replica.ReadContext(ctx))
+	}
+	return m.service.Dump()
 }
 
 // awaitExecuted waits until the replica has executed count turns.

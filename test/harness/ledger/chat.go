@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
@@ -70,10 +71,12 @@ func (svc *Service) chat(stream grpc.ServerStream) error {
 
 // appendLine appends a chat entry and links it to the previous one.
 func (svc *Service) appendLine(ctx context.Context, e Entry, padding string) Line {
-	l := Line{Position: svc.append(ctx, e, padding), Entry: e}
-	svc.mu.Lock()
-	defer svc.mu.Unlock()
-	l.After, svc.state.LastLine = svc.state.LastLine, l.Position
+	record := svc.append
+	if svc.tables { // a keyed stream cannot make nested calls
+		record = svc.write
+	}
+	l := Line{Position: record(ctx, e, padding), Entry: e}
+	svc.update(ctx, func(s *state) { l.After, s.LastLine = s.LastLine, l.Position })
 	return l
 }
 
@@ -82,7 +85,7 @@ type Chat struct{ stream grpc.ClientStream }
 
 // Chat joins the chat.
 func (c Client) Chat(ctx context.Context) (Chat, error) {
-	stream, err := c.conn.NewStream(ctx, &chatDesc, chatMethod)
+	stream, err := c.conn.NewStream(metadata.AppendToOutgoingContext(ctx, keyHeader, ledgerKey), &chatDesc, chatMethod)
 	return Chat{stream}, err
 }
 

@@ -53,6 +53,7 @@ type Digest [sha256.Size]byte
 type Service struct {
 	name       string
 	downstream *Client // see SetDownstream
+	tables     bool    // see UseTables
 
 	members map[uint64]grpc.ServerStream // chat streams by ID; accessed only during turns
 
@@ -64,8 +65,10 @@ type Service struct {
 // copies neither.
 type state struct {
 	Digest      Digest
-	Last        int64 // time of the last turn, in Unix microseconds
-	Backward    int   // number of turns in which time went backwards
+	Last        int64  // time of the last turn, in Unix microseconds
+	Backward    int    // number of turns in which time went backwards
+	Length      uint64 // number of entries
+	Transfers   int    // number of scheduled transfers that must commit
 	Entries     []Entry
 	LastLine    uint64 // position of the last chat line
 	NestedCalls []Call // calls to the downstream group
@@ -111,32 +114,46 @@ func (svc *Service) callDownstream(ctx context.Context, position uint64) {
 	if call.Position, err = svc.downstream.Append(ctx, Entry{svc.name, position}, ""); err != nil {
 		call.Code, call.Text = status.Code(err), err.Error()
 	}
-	svc.mu.Lock()
-	defer svc.mu.Unlock()
-	s := &svc.state
-	s.Digest = sha256.Sum256(fmt.Appendf(s.Digest[:], "%d %d %v %s", call.Call, call.Position, call.Code, call.Text))
-	s.NestedCalls = append(s.NestedCalls, call)
+	svc.update(ctx, func(s *state) {
+		s.Digest = sha256.Sum256(fmt.Appendf(s.Digest[:], "%d %d %v %s", call.Call, call.Position, call.Code,
+			call.Text))
+		s.NestedCalls = append(s.NestedCalls, call)
+	})
 }
 
 // write appends e. It mixes the turn's time and random number into the digest, so that any
 // nondeterminism shows.
 func (svc *Service) write(ctx context.Context, e Entry, padding string) (position uint64) {
 	now, random := understudy.Now(ctx).UnixMicro(), understudy.Rand(ctx).Uint64()
+	svc.update(ctx, func(s *state) {
+		b := append([]byte(nil), s.Digest[:]...)
+		b = binary.BigEndian.AppendUint64(b, uint64(now))
+		b = binary.BigEndian.AppendUint64(b, random)
+		b = append(b, e.String()...)
+		b = append(append(b, ' '), padding...)
+		s.Digest = sha256.Sum256(b)
+		if now < s.Last {
+			s.Backward++
+		}
+		s.Last = now
+		s.Entries = append(s.Entries, e)
+		s.Length++
+		if position = s.Length; svc.tables && position%transferEvery == 0 && scheduleTransfer(ctx) {
+			s.Transfers++
+		}
+	})
+	return position
+}
+
+// update changes the state. change may append to its lists, but must not read them.
+func (svc *Service) update(ctx context.Context, change func(*state)) {
+	if svc.tables {
+		updateRows(ctx, change)
+		return
+	}
 	svc.mu.Lock()
 	defer svc.mu.Unlock()
-	s := &svc.state
-	b := append([]byte(nil), s.Digest[:]...)
-	b = binary.BigEndian.AppendUint64(b, uint64(now))
-	b = binary.BigEndian.AppendUint64(b, random)
-	b = append(b, e.String()...)
-	b = append(append(b, ' '), padding...)
-	s.Digest = sha256.Sum256(b)
-	if now < s.Last {
-		s.Backward++
-	}
-	s.Last = now
-	s.Entries = append(s.Entries, e)
-	return uint64(len(s.Entries))
+	change(&svc.state)
 }
 
 // A Dump is the state of a Service at one instant.
@@ -147,6 +164,10 @@ type Dump struct {
 	NestedCalls []Call  `json:"nested,omitempty"` // see SetDownstream
 	Ballast     int     `json:"ballast"`          // bytes
 	Sum         uint32  `json:"sum"`              // CRC-32 of the ballast
+
+	// Only with tables:
+	Balance          int64 `json:"balance,omitempty"` // of all accounts; must be 0
+	PendingTransfers int   `json:"pending,omitempty"` // scheduled minus committed; must reach 0
 }
 
 // Dump returns the current state. The entries are not copied.
@@ -154,7 +175,8 @@ func (svc *Service) Dump() Dump {
 	svc.mu.Lock()
 	s := svc.state
 	svc.mu.Unlock()
-	return Dump{s.Digest, s.Backward, s.Entries, s.NestedCalls, len(s.Ballast), crc32.ChecksumIEEE(s.Ballast)}
+	return Dump{Digest: s.Digest, Backward: s.Backward, Entries: s.Entries, NestedCalls: s.NestedCalls,
+		Ballast: len(s.Ballast), Sum: crc32.ChecksumIEEE(s.Ballast)}
 }
 
 // Snapshot implements replica.Snapshotter.
@@ -180,14 +202,15 @@ func (svc *Service) Restore(r io.Reader) error {
 const method = "/understudy.e2e.Journal/Append"
 
 var desc = testservice.Describe("understudy.e2e.Journal", testservice.Unary("Append", (*Service).serveAppend),
+	testservice.Unary("Transfer", (*Service).transfer), testservice.Unary("TransferOnPrimary", (*Service).transfer),
 	testservice.Streaming[*Service, *wrapperspb.StringValue, *wrapperspb.StringValue]("Chat", true, true,
 		(*Service).chat))
 
 // Register registers the service with s.
 func (svc *Service) Register(s grpc.ServiceRegistrar) { s.RegisterService(&desc, svc) }
 
-func (svc *Service) serveAppend(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.UInt64Value, error) {
-	id, padding, _ := strings.Cut(in.GetValue(), " ")
+func (svc *Service) serveAppend(ctx context.Context, in *request) (*wrapperspb.UInt64Value, error) {
+	id, padding, _ := strings.Cut(in.GetName(), " ")
 	e, err := parseEntry(id)
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
@@ -204,7 +227,8 @@ func NewClient(conn grpc.ClientConnInterface) Client { return Client{conn} }
 // Append appends an entry and returns its 1-based position. padding enlarges the request.
 func (c Client) Append(ctx context.Context, e Entry, padding string) (position uint64, err error) {
 	out := new(wrapperspb.UInt64Value)
-	if err := c.conn.Invoke(ctx, method, wrapperspb.String(e.String()+" "+padding), out); err != nil {
+	in := &request{Name: e.String() + " " + padding, Oneofs: []string{ledgerKey}}
+	if err := c.conn.Invoke(ctx, method, in, out); err != nil {
 		return 0, err
 	}
 	return out.GetValue(), nil
