@@ -34,6 +34,8 @@ type interpreter struct{ peers func() [2]*grpc.ClientConn }
 const (
 	methodRun  = "/test.Interpreter/Run"
 	methodPost = "/test.Interpreter/Post" // one-way only by the server's option
+
+	methodRunOnPrimary = "/test.Interpreter/RunOnPrimary"
 )
 
 type scriptRunner interface {
@@ -42,6 +44,7 @@ type scriptRunner interface {
 
 var interpreterDesc = testservice.Describe("test.Interpreter",
 	testservice.Unary("Run", scriptRunner.run),
+	testservice.Unary("RunOnPrimary", scriptRunner.run),
 	testservice.Unary("Unused", scriptRunner.run).ReadOnly(), // makes Describe register the descriptor
 	testservice.Unary("Post", func(s scriptRunner, ctx context.Context, req *typepb.Type) (*emptypb.Empty, error) {
 		_, err := s.run(ctx, req)
@@ -115,7 +118,7 @@ func newInterpreters(t *testing.T, multiplex bool) (x, y *understudytest.Cluster
 			understudytest.ClientOptions(client...), understudytest.EachReplica(each),
 			understudytest.Tables(words),
 			understudytest.ReplicaOptions(replica.WithKey(methodRun, "name"), replica.WithKey(methodPost, "name"),
-				replica.WithOneWay(methodPost), replica.WithMultiplexing()))
+				replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary), replica.WithMultiplexing()))
 	}
 	var toX [2]*grpc.ClientConn
 	y = start("y", func() *interpreter { return &interpreter{func() [2]*grpc.ClientConn { return toX }} },

@@ -21,7 +21,12 @@ func main() {
 	states := flag.Int("states", 1_000_000, "maximum number of states per mutant")
 	trace := flag.Bool("trace", false, "print the trace to each violation")
 	flag.Parse()
-	missed, words := 0, strings.Join(flag.Args(), " ")
+	words := strings.Join(flag.Args(), " ")
+	missed, err := checkPatches(words, *trace)
+	if err != nil {
+		fmt.Println(err)
+		missed++
+	}
 	for _, m := range modelcheck.Tested {
 		if strings.Contains(m[0], words) && !failsWithout(m[0], m[1]) {
 			missed++

@@ -1,0 +1,130 @@
+//go:build mutants
+
+package main
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+)
+
+// A patch is a mutant that leaves no trace in the library's source. All patches are compiled into
+// one binary with the go command's -overlay flag, and UNDERSTUDY_WITHOUT selects the active one.
+type patch struct {
+	rule      string
+	pkg, test string // the test that must fail; pkg is relative to the repository
+	edits     []edit
+}
+
+// An edit inserts code before the only occurrence of an anchor. In the code, MUTANT is true if the
+// patch is active.
+type edit struct{ file, anchor, code string }
+
+// root is the repository, relative to the test module.
+const root = ".."
+
+const switchSource = `package %s
+import "os"
+var activeMutant = os.Getenv("UNDERSTUDY_WITHOUT")
+`
+
+// patchedSources returns the content of each changed or added file.
+func patchedSources() (map[string]string, error) {
+	sources := map[string]string{}
+	for _, p := range patches {
+		for _, e := range p.edits {
+			if sources[e.file] == "" {
+				b, err := os.ReadFile(filepath.Join(root, e.file))
+				if err != nil {
+					return nil, err
+				}
+				dir := filepath.Dir(e.file)
+				sources[e.file] = string(b)
+				sources[filepath.Join(dir, "active_mutant.go")] = fmt.Sprintf(switchSource, filepath.Base(dir))
+			}
+			if n := strings.Count(sources[e.file], e.anchor); n != 1 {
+				return nil, fmt.Errorf("%s: %s contains %q %d times, want once", p.rule, e.file, e.anchor, n)
+			}
+			code := strings.ReplaceAll(e.code, "MUTANT", fmt.Sprintf("(activeMutant == %q)", p.rule))
+			sources[e.file] = strings.Replace(sources[e.file], e.anchor, code+"\n"+e.anchor, 1)
+		}
+	}
+	return sources, nil
+}
+
+// writeOverlay writes the patched sources to dir, and returns the argument of -overlay.
+func writeOverlay(dir string) (string, error) {
+	sources, err := patchedSources()
+	if err != nil {
+		return "", err
+	}
+	replace := map[string]string{}
+	for file, source := range sources {
+		patched := filepath.Join(dir, strings.ReplaceAll(file, "/", "-"))
+		if err := os.WriteFile(patched, []byte(source), 0o666); err != nil {
+			return "", err
+		}
+		replace[filepath.Join(root, file)] = patched
+	}
+	b, err := json.Marshal(map[string]any{"Replace": replace})
+	if err != nil {
+		return "", err
+	}
+	overlay := filepath.Join(dir, "overlay.json")
+	return overlay, os.WriteFile(overlay, b, 0o666)
+}
+
+// checkPatches tests the patches whose rules contain words, and counts those that were not caught.
+func checkPatches(words string, trace bool) (missed int, err error) {
+	selected := slices.DeleteFunc(slices.Clone(patches), func(p patch) bool { return !strings.Contains(p.rule, words) })
+	if len(selected) == 0 {
+		return 0, nil
+	}
+	dir, err := os.MkdirTemp("", "understudy-mutants-")
+	if err != nil {
+		return 0, err
+	}
+	defer os.RemoveAll(dir)
+	overlay, err := writeOverlay(dir)
+	if err != nil {
+		return 0, err
+	}
+	build := exec.Command("go", "test", "-c", "-vet=off", "-overlay", overlay, "-o", dir+"/")
+	for _, p := range selected {
+		build.Args = append(build.Args, "github.com/understudy-rpc/understudy/"+p.pkg)
+	}
+	if out, err := build.CombinedOutput(); err != nil {
+		return 0, fmt.Errorf("build the patched tests: %w\n%s", err, out)
+	}
+	for _, p := range selected {
+		if !p.isCaught(dir, trace) {
+			missed++
+		}
+	}
+	return missed, nil
+}
+
+// isCaught reports whether the test, whose binary is in dir, fails only while p is active.
+func (p patch) isCaught(dir string, trace bool) bool {
+	run := func(rule string) ([]byte, error) {
+		c := exec.Command(filepath.Join(dir, filepath.Base(p.pkg)+".test"), "-test.timeout=1m", "-test.run="+p.test)
+		c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
+		return c.CombinedOutput()
+	}
+	what := "fails"
+	out, err := run("")
+	if err != nil {
+		what = "FAILS WITHOUT THE MUTANT"
+	} else if out, _ = run(p.rule); !strings.Contains(string(out), "--- FAIL: ") {
+		what = "NOT CAUGHT"
+	}
+	fmt.Printf("%-80s %s %s\n", p.rule, p.test, what)
+	if trace || what != "fails" {
+		fmt.Printf("%.1000s\n", out)
+	}
+	return what == "fails"
+}

@@ -1,0 +1,72 @@
+//go:build mutants
+
+package main
+
+const (
+	executor = "replica/internal/executor"
+	member   = "replica/internal/member"
+	nested   = "replica/internal/nested"
+	scenario = "test/scenario"
+
+	blocksOnlyItsKeys = "TestKeysWaitingHandlerBlocksOnlyItsKeys/hold"
+)
+
+// patches has the mutants of concurrent turns. modelcheck.Tested has six more for tickets.
+var patches = []patch{
+	{"keys: writes are buffered", scenario, "TestKeysFailedCallRollsBackAllButSideEffects", []edit{
+		{executor + "/effects.go", "m.steps.park(t, summary)",
+			`if MUTANT && t.env.Tx != nil { _ = m.app.tables.Apply(t.env.Tx.TakeWrites()) }`}}},
+	{"keys: a request is locked before it is ordered", scenario, blocksOnlyItsKeys, []edit{
+		{executor + "/turn.go", "if !t.tryLock() {", `if MUTANT && !t.fromLog && t.entry.OrderNum == 0 { return nil }`},
+		{executor + "/turn.go", "defer t.finish()",
+			`if MUTANT && !t.fromLog { _ = t.Lock(context.Background(), context.Background()) }`}}},
+	{"keys: all keys are locked", scenario, blocksOnlyItsKeys, []edit{
+		{executor + "/turn.go", "t.bindIdempotencyKey()", `if MUTANT && t.keys != nil { t.lock.Keys = t.keys[:1] }`}}},
+	{"keys: a keyless call locks every key", scenario, "TestKeysKeylessCallRunsAlone", []edit{
+		{executor + "/turn.go", "t.bindIdempotencyKey()",
+			`if MUTANT && t.keys == nil { t.lock.Keys = []string{"unused"} }`}}},
+	{"keys: a parked turn keeps its keys", scenario, blocksOnlyItsKeys, []edit{
+		{executor + "/effects.go", "m.steps.park(t, summary)",
+			`if MUTANT && t.held.keys { t.held.keys = false; m.app.locks.Release(&t.lock) }`}}},
+	{"keys: a result names its turn", scenario, blocksOnlyItsKeys, []edit{
+		{executor + "/steps.go", "switch t := st.open[k]; {",
+			`if MUTANT && st.open[k] != nil { k = st.sorted()[0].entry.OrderNum }`}}},
+	{"keys: a backup waits for keys", scenario, "TestKeysBackupRunsConflictingCallsInOrder", []edit{
+		{executor + "/dispatcher.go", "if t.fromLog, t.lock.Ordered = true, true;",
+			`if MUTANT && t.keys != nil { t.lock.Keys = []string{string(rune(e.OrderNum))} }`}}},
+	{"keys: a takeover waits for running steps", scenario, "TestKeysTakeoverWaitsForRunningSteps", []edit{
+		{member + "/primary.go", "return pr.state.ReadyToServe() &&", `if MUTANT { return pr.state.ReadyToServe() }`}}},
+	{"keys: a takeover does not wait for parked turns", scenario, "TestKeysParkedTurnsSurvive/failover", []edit{
+		{member + "/primary.go", "return pr.state.ReadyToServe() &&",
+			`if MUTANT && pr.m.Executor.HasOpenTurns() { return false }`}}},
+	{"keys: a seqNum comes from the ticket, not from a counter", nested, "TestSuccessorResendsTheSameTickets", []edit{
+		{nested + "/tickets.go", "s.claim(t.session, callee)",
+			`for _, next := range t.session.open { if MUTANT && !next.sent { t = next; break } }`}}},
+	{"keys: the low-water mark ignores unlogged replies", nested, "TestSuccessorResendsTheSameTickets", []edit{
+		{nested + "/caller.go", "// lowWater returns", `var received uint64`},
+		{nested + "/sender.go", "if g = (grant{});", `if MUTANT { received = g.tickets[0].SeqNum }`},
+		{nested + "/caller.go", "return s.open[0].seqNum - 1", `if MUTANT { return received }`}}},
+	{"keys: a reply waits for the results of other keys", scenario, "TestKeysReplyWaitsForResults/other", []edit{
+		{"orderstate/detach.go", "p.effects[0] <= k", `(!MUTANT || p.effects[len(p.effects)-1] >= k) &&`}}},
+	{"keys: a reply waits for tickets", scenario, "TestKeysReplyWaitsForTickets", []edit{
+		{"orderstate/detach.go", "func (p *Primary) CanReply(",
+			`func (p *Primary) IgnoreLastEffect() { p.effects = p.effects[:max(0, len(p.effects)-1)] }`},
+		{member + "/effects.go", "apply(o.OrderNum)",
+			`if MUTANT && executor.IsTicket(payload) { pr.state.IgnoreLastEffect() }`},
+		{executor + "/leader.go", "func failedResult(",
+			`func IsTicket(b []byte) bool { return len(decodeResult(b).GetCaller().GetIssued()) > 0 }`}}},
+	{"keys: a reply depends on its turn's last entry", scenario, "TestKeysReplyWaitsForResults/own", []edit{
+		{executor + "/turn.go", "if t.out.addReply(t.reply);",
+			`if MUTANT && t.reply != nil { t.reply.OrderNum = t.entry.OrderNum }`}}},
+	{"keys: a read depends on the highest committed step", executor, "TestReadDependsOnStepsAboveExecuted", []edit{
+		{executor + "/machine.go", "for old := m.visible.Load();", `if MUTANT { return }`}}},
+	{"keys: a checkpoint has the parked turns", scenario, "TestKeysParkedTurnsSurvive/^join", []edit{
+		{executor + "/parked.go", "o := t.entry", `if MUTANT { continue }`}}},
+	{"keys: a primary-only reply waits for its result", scenario, "TestKeysReplyWaitsForResults/primary", []edit{
+		{executor + "/primaryonly.go", "t.commit(result.GetWrites())",
+			`if MUTANT { t.reply.OrderNum = t.entry.OrderNum }`}}},
+	{"keys: a primary-only handler writes to no group", scenario, "TestKeysPrimaryOnlyCannotWriteToGroup", []edit{
+		{executor + "/primaryonly.go", "st := &r.t.m.steps", `if MUTANT { return nil }`}}},
+	{"keys: a primary-only effect waits for its request", scenario, "TestKeysPrimaryOnlyEffectWaitsForRequest", []edit{
+		{executor + "/primaryonly.go", "if err := r.t.m.log.AwaitEffect(", `if MUTANT {} else`}}},
+}
