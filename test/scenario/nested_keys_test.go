@@ -118,7 +118,8 @@ func newInterpreters(t *testing.T, multiplex bool) (x, y *understudytest.Cluster
 			understudytest.ClientOptions(client...), understudytest.EachReplica(each),
 			understudytest.Tables(words),
 			understudytest.ReplicaOptions(replica.WithKey(methodRun, "name"), replica.WithKey(methodPost, "name"),
-				replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary), replica.WithMultiplexing()))
+				replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary),
+				replica.WithMultiplexing()))
 	}
 	var toX [2]*grpc.ClientConn
 	y = start("y", func() *interpreter { return &interpreter{func() [2]*grpc.ClientConn { return toX }} },

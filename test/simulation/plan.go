@@ -55,7 +55,7 @@ type Plan struct {
 	Upgrade *Upgrade `json:",omitempty"`
 	// OutageOnly means that the only fault is an outage of the store, so no call may fail.
 	OutageOnly bool `json:",omitempty"`
-	// Keys makes the service use tables and keys. If it is nil, the service takes its own snapshots.
+	// Keys makes the service use tables and keys. If nil, the service takes its own snapshots.
 	Keys *Keys `json:",omitempty"`
 	// Stock adds a client that does not use the library.
 	Stock bool `json:",omitempty"`
