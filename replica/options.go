@@ -500,8 +500,8 @@ func WithHealthServer(h *health.Server) Option {
 func WithIncomingMetadata(keys ...string) Option {
 	return func(c *config) {
 		for _, k := range keys {
-			if err := c.Server.AddMetadata(k); err != nil {
-				c.errs = append(c.errs, fmt.Errorf("replica: WithIncomingMetadata: %w", err))
+			if c.Server.AddMetadata(k) != nil {
+				c.errs = append(c.errs, fmt.Errorf("replica: WithIncomingMetadata: key %q is not allowed", k))
 			}
 		}
 	}

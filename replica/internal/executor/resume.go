@@ -244,7 +244,7 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 	o := orderstate.OrderInfo{Session: id.Session, SeqNum: id.SeqNum, OrderNum: orderstate.OrderNum(s.GetOpenedAt())}
 	keys, err := savedKeys(method, s)
 	if err != nil {
-		return nil, fmt.Errorf("replica: resume %s: %w", method.Name, err)
+		return nil, fmt.Errorf("replica: cannot resume %s: %w", method.Name, err)
 	}
 	st := newStream(ss.runtimeFor(keys), method, wire.MetadataFromProto(s.GetCaller()), o)
 	for i, message := range s.GetQueue() {

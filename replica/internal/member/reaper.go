@@ -76,10 +76,13 @@ func (d StreamAborts) IsEmpty() bool { return len(d.Calls) == 0 && !d.Join }
 
 // Abort orders the aborts, followed by a checkpoint barrier if due.Join. Each handler finishes its
 // cleanup before the next abort is ordered, because a backup executes the entries in that order.
-func (r *StreamReaper) Abort(due StreamAborts) {
+// With tables, spawn starts a goroutine for each abort, so that a busy key delays no other.
+func (r *StreamReaper) Abort(due StreamAborts, spawn func(func())) {
 	pr := r.pr
 	if pr.m.Executor.HasTables() && !due.Join {
-		r.abortKeyed(pr.Ctx, due.Calls)
+		for _, id := range due.Calls {
+			spawn(func() { r.abortKeyed(pr.Ctx, id) })
+		}
 		return
 	}
 	all := pr.m.Executor.NewControlTurn(orderstate.Barrier) // keeps new streams from opening before the barrier
@@ -109,21 +112,15 @@ func (r *StreamReaper) abortEach(calls []orderstate.MessageID, cause orderstate.
 	return nil
 }
 
-// abortKeyed aborts each call under its own key, so that a busy key delays no other.
-func (r *StreamReaper) abortKeyed(ctx context.Context, calls []orderstate.MessageID) {
-	var aborts sync.WaitGroup
-	for _, id := range calls {
-		r.aborting.Store(id, nil)
-		aborts.Go(func() {
-			defer r.aborting.Delete(id)
-			t := r.pr.m.Executor.NewAbortTurn(id)
-			defer t.Unlock()
-			if t.Lock(ctx, r.pr.Ctx) == nil {
-				_ = r.runAbort(t, id, orderstate.CallerGone) // after a failure the call becomes due again
-			}
-		})
+// abortKeyed waits for a call's key and aborts the call.
+func (r *StreamReaper) abortKeyed(ctx context.Context, id orderstate.MessageID) {
+	r.aborting.Store(id, nil)
+	defer r.aborting.Delete(id)
+	t := r.pr.m.Executor.NewAbortTurn(id)
+	defer t.Unlock()
+	if t.Lock(ctx, r.pr.Ctx) == nil {
+		_ = r.runAbort(t, id, orderstate.CallerGone) // after a failure the call becomes due again
 	}
-	aborts.Wait()
 }
 
 func (r *StreamReaper) runAbort(t *executor.Turn, id orderstate.MessageID, cause orderstate.Cause) error {

@@ -281,7 +281,9 @@ func (cs *ClientStream) CloseSession(ctx context.Context) {
 	if pr == nil { // the session will time out
 		return
 	}
-	pr.Reaper.abortKeyed(ctx, m.Executor.KeyedStreams(cs.session))
+	for _, id := range m.Executor.KeyedStreams(cs.session) {
+		pr.Reaper.abortKeyed(ctx, id)
+	}
 	var last orderstate.OrderNum
 	_ = pr.controlTurn(ctx, orderstate.Expire, func(at int64) (orderstate.OrderInfo, bool) {
 		pr.Tracker.pushSession(cs.session) // the client will not resend its requests

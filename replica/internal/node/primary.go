@@ -168,7 +168,7 @@ func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 		}
 		p.primary.Tracker.DropFailedJoiners()
 		if due := p.primary.Reaper.Due(); !due.IsEmpty() {
-			p.in.spawn(func() { p.primary.Reaper.Abort(due) })
+			p.in.spawn(func() { p.primary.Reaper.Abort(due, p.in.spawn) })
 		}
 		timers.Fire()
 		if overdue := p.primary.TakeExpiredSessions(); len(overdue) > 0 {
