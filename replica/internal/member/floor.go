@@ -220,8 +220,10 @@ func (tr *Tracker) mayRunEffect(k orderstate.OrderNum) bool {
 
 // snapshotOverdue reports whether a joiner needed for MinInSync has waited too long for a snapshot.
 // Without tables a snapshot needs the handler to return, so the handler must not wait for it.
+// With tables that applies only to a snapshot that needs a barrier, which locks every key.
 func (tr *Tracker) snapshotOverdue() bool {
-	return !tr.m.Executor.HasTables() && !tr.m.stopping && tr.belowFloor() && tr.peers.count(func(p *peer) bool {
+	needsHandlers := !tr.m.Executor.HasTables() || tr.m.blockedSnapshots > 0
+	return needsHandlers && !tr.m.stopping && tr.belowFloor() && tr.peers.count(func(p *peer) bool {
 		bs := p.stream
 		return p.stage == stageEmpty && bs != nil && bs.snapshotAt != 0 &&
 			tr.m.Clock()-bs.snapshotAt > blockedSnapshotTimeout
