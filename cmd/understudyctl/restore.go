@@ -157,7 +157,7 @@ func (r *restorer) upload(send func(*pb.RestoreSnapshotRequest) error, source re
 	})))
 }
 
-// reserve creates a group without replicas, so that replicas wait instead of serving an empty state.
+// reserve creates a placeholder group, so that replicas wait instead of serving an empty state.
 func (r *restorer) reserve(ctx context.Context, view election.State, protocol uint32) error {
 	if len(view.Replicas) > 0 {
 		return fmt.Errorf("etcd has no group, but replica %s is running; keep its state with reattach, or stop it",

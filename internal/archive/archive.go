@@ -37,7 +37,7 @@ var (
 	ErrCorrupt = errors.New("the snapshot is truncated or corrupt")
 )
 
-// Write writes an archive in one pass. records may be nil. Open rejects the output of a failed call.
+// Write writes an archive in one pass. records may be nil. Open rejects partial output.
 func Write(
 	w io.Writer, header *pb.SnapshotHeader, writeCheckpoint func(io.Writer) error, records iter.Seq2[[]byte, error],
 ) error {

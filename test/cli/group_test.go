@@ -43,6 +43,7 @@ type testEnv struct {
 	peerAddr string   // of the replica that started last
 	state    *counter // of the replica that started last, if stateful is set
 	stateful bool
+	last     *replica.Replica
 	query    string // appended to the targets
 }
 
@@ -150,6 +151,7 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 	if err != nil {
 		env.t.Fatal(err)
 	}
+	env.last = r
 	s := grpc.NewServer(append(interceptor.ServerOptions(r), grpc.Creds(creds))...)
 	r.Registrar(s).RegisterService(&echo, service(name))
 	if env.stateful {

@@ -159,7 +159,7 @@ func (in *incident) boot(names ...string) (stop func()) {
 
 func (in *incident) status() {
 	in.boot("a", "b")
-	in.run(`primary`)
+	in.await(in.command+" && echo healthy", `(?s)primary.*healthy\n$`)
 }
 
 func (in *incident) watch() {
@@ -239,7 +239,8 @@ func (in *incident) acceptStale() {
 	stop := in.boot("a")
 	in.must("cp -Rp old/a stale", ``)
 	in.invoke(counterAdd, 1)
-	stop() // records the watermark
+	_ = in.last.Stop(in.t.Context()) // only a graceful stop records the watermark
+	stop()
 	in.startOnDisk("a", "stale")
 	in.awaitStatus(`a +joining`)
 	in.run(`a is the primary`)

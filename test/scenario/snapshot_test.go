@@ -5,6 +5,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -20,12 +21,13 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 func saveSnapshot(t *testing.T, c *understudytest.Cluster, abortStreams bool) ([]byte, error) {
 	var b bytes.Buffer
 	stream, err := adminOf(t, c, c.Primary()).SaveSnapshot(t.Context(),
-		&pb.SaveSnapshotRequest{Group: "test", AbortStreams: abortStreams})
+		&pb.SaveSnapshotRequest{Group: c.Replica(0).Status().Group, AbortStreams: abortStreams})
 	if err == nil {
 		err = archive.ReceiveChunks(&b, stream.Recv)
 	}
@@ -36,7 +38,7 @@ func saveSnapshot(t *testing.T, c *understudytest.Cluster, abortStreams bool) ([
 func restoreSnapshot(t *testing.T, c *understudytest.Cluster, file []byte) error {
 	stream, err := adminOf(t, c, 0).RestoreSnapshot(t.Context())
 	if err == nil {
-		_ = stream.Send(&pb.RestoreSnapshotRequest{Group: "test", Replaces: c.View().Group.ID})
+		_ = stream.Send(&pb.RestoreSnapshotRequest{Group: c.Replica(0).Status().Group, Replaces: c.View().Group.ID})
 		_ = stream.Send(&pb.RestoreSnapshotRequest{Chunk: file})
 		_, err = stream.CloseAndRecv()
 	}
@@ -131,6 +133,41 @@ func TestSnapshotRestoreWithNestedCalls(t *testing.T) {
 				caller.run("call:add:c")
 				callee.wantItems(want)
 			})
+		})
+	}
+}
+
+// The original group completes the snapshot's calls before it fails. The restored group repeats
+// only the one that had not been sent, whether or not the callee still has the sessions.
+func TestSnapshotRestoreWithCallsInFlight(t *testing.T) {
+	for _, outage := range []time.Duration{3 * time.Second, 40 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			x, y := newInterpreters(t, false)
+			toX, replies := x.Dial("client"), simnet.Link{From: "replica0", To: "x0"}
+			wantRow(t, "", toX, "warm", "call warm", "post warm")
+			time.Sleep(10 * time.Millisecond)
+			y.Network().Partition(replies)
+			var wg sync.WaitGroup
+			wg.Go(func() { wantRow(t, "once,", toX, "parked", "call row add once") })
+			wantRow(t, "", toX, "key", "post log add sent")
+			time.Sleep(100 * time.Millisecond)
+			wantRow(t, "", toX, "key", "post log add queued")
+			file, err := saveSnapshot(t, x, false)
+			wantOutcome(t, err, "")
+			y.Network().Heal(replies)
+			wg.Wait()
+			wantRow(t, "", toX, "warm", "call warm")
+			time.Sleep(time.Second)
+			x.Kill(1)
+			x.Kill(0)
+			time.Sleep(outage)
+			x.Start(0)
+			time.Sleep(time.Second)
+			wantOutcome(t, restoreSnapshot(t, x, file), "")
+			time.Sleep(3 * time.Second)
+			toY := y.Dial("client")
+			wantRow(t, "once,", toY, "row")
+			wantRow(t, "sent,queued,queued,", toY, "log")
 		})
 	}
 }

@@ -157,7 +157,7 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 	case *backup:
 		switch {
 		case role.epoch() == recoveryEpoch:
-			return "it is replaying the journal given to WithRecoverFrom", false
+			return "it is replaying a snapshot, or the journal given to WithRecoverFrom", false
 		case !role.inSync:
 			return "it is catching up and is not in-sync yet", false
 		case !m.upstream.isConnected(m.Clock()):

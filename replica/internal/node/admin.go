@@ -118,7 +118,7 @@ func (a *adminServer) ForceRecover(ctx context.Context, req *pb.ForceRecoverRequ
 	if in == nil {
 		return nil, errNotRunning
 	}
-	missing, err := in.forceRecover(req)
+	missing, err := in.forceRecover(ctx, req)
 	if err == nil && len(missing) == 0 {
 		err = a.n.Ready(ctx)
 	}

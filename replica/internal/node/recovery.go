@@ -219,13 +219,13 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 }
 
 // forceRecover accepts the loss that req names, and returns the replicas that are still missing.
-func (in *incarnation) forceRecover(req *pb.ForceRecoverRequest) (missing []string, err error) {
+func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverRequest) (missing []string, err error) {
 	if req.GetAcceptStale() {
 		if !in.staleJournal.Load() {
 			return nil, errors.New("replica: force recovery: this replica has not rejected its journal as stale")
 		}
 		in.log.Warn("operator forced recovery from a stale journal; later writes are lost")
-		return nil, in.restartWith(in.m.View().Group.ID, &startPlan{acceptStale: true})
+		return nil, in.n.restartWith(ctx, in.m.View().Group.ID, &startPlan{acceptStale: true})
 	}
 	if missing, err = in.m.ForceRecover(req.GetReplica()); err == nil {
 		in.log.Warn("operator forced recovery without a replica; its writes may be lost", "peer", req.GetReplica())

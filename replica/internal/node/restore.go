@@ -40,25 +40,46 @@ func (n *Node) nextPlan() *startPlan {
 		acceptStale: c.AcceptDataLoss}
 }
 
-// restartWith ends the incarnation, which must be waiting for the given group, and waits until the
-// next ones have carried out p. It cannot be canceled, because they use p.source.
-func (in *incarnation) restartWith(group uint64, p *startPlan) error {
+// restartWith ends the current incarnation, which must be waiting for the given group, and waits
+// until the next ones have carried out p. It ignores ctx from then on, because they use p.source.
+func (n *Node) restartWith(ctx context.Context, group uint64, p *startPlan) error {
 	p.result = make(chan error, 1)
-	if err := in.m.IfDown(group, func() error {
+	for {
+		in := n.current()
+		err := in.submit(ctx, group, p)
+		if err == nil {
+			break
+		}
+		// A joiner restarts repeatedly while a failed primary is still registered.
+		if in.ctx.Err() == nil || closedWithin(member.PollInterval, ctx.Done()) {
+			return err
+		}
+	}
+	select {
+	case err := <-p.result:
+		return err
+	case <-n.stopped:
+		return errStopped
+	}
+}
+
+// submit ends the incarnation and makes p the plan of the next one, if the group is down.
+func (in *incarnation) submit(ctx context.Context, group uint64, p *startPlan) error {
+	view, err := in.n.store.ReadOnce(ctx)
+	if err == nil && p.source != nil {
+		err = in.checkNoSurvivor(ctx, view)
+	}
+	if err != nil {
+		return err
+	}
+	in.m.ObserveView(view) // the watch may lag
+	return in.m.IfDown(group, func() error {
 		if !in.n.command.CompareAndSwap(nil, p) {
 			return errors.New("replica: another recovery is in progress")
 		}
 		in.end(errCommand)
 		return nil
-	}); err != nil {
-		return err
-	}
-	select {
-	case err := <-p.result:
-		return err
-	case <-in.n.stopped:
-		return errStopped
-	}
+	})
 }
 
 // finishCommand sends the result of the incarnation's plan to the operator. It returns false if
@@ -109,17 +130,11 @@ func (n *Node) restoreArchive(ctx context.Context, file *io.SectionReader, old u
 	if err := n.config.checkArchive(a.Header); err != nil {
 		return err
 	}
-	view, err := n.store.ReadOnce(ctx)
-	if err != nil {
-		return err
-	}
-	in := n.current()
-	in.m.ObserveView(view) // the watch may lag
-	if err := in.checkNoSurvivor(ctx, view); err != nil {
-		return err
+	if n.neverPrimary.Load() {
+		return errors.New("replica: restore snapshot: this replica may not become primary; stop it and try again")
 	}
 	plan := &startPlan{replaces: old, source: &archiveJournal{archive: a}, origin: a.Header.GetGroupId()}
-	if err := in.restartWith(old, plan); err != nil {
+	if err := n.restartWith(ctx, old, plan); err != nil {
 		return err
 	}
 	return n.Ready(ctx)
