@@ -100,6 +100,10 @@ test-etcd: ## test passwords, learners, a gateway and namespaces against the pro
 	go -C test test -count=1 -v ./etcdcompat -etcd $(ETCD)
 	go -C test test -count=1 -run TestElectionContract ./e2e -etcd-latency 150ms
 
+.PHONY: drills
+drills: ## run the availability drills with real processes; DRILLS="freeze reset" selects drills
+	@cd test/drills && go test -count=1 -timeout 30m -parallel 4 -drills "$(or $(DRILLS),all)"
+
 .PHONY: test-ui
 test-ui: ## kill a primary under the status page; needs Node.js and CHROMIUM (/usr/bin/chromium); accepts SCREENSHOT
 	cd test/ui && npm install --no-package-lock --silent && SCREENSHOT=$(abspath $(SCREENSHOT)) node --test ui.test.mjs

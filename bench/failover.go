@@ -119,13 +119,18 @@ func (c *failoverCase) config() config {
 	return cfg
 }
 
-// run runs the trials. After a failed trial it adds a note and replaces the fleet.
+// run runs the trials with an embedded etcd.
 func (c *failoverCase) run(ctx context.Context, progress io.Writer) (err error) {
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, etcd.Stop()) }()
+	return c.runOn(ctx, etcd.Addr, progress)
+}
+
+// runOn runs the trials. After a failed trial it adds a note and replaces the fleet.
+func (c *failoverCase) runOn(ctx context.Context, etcd string, progress io.Writer) error {
 	s, _ := findSystem(c.system)
 	var f *fleet
 	end := func() {
@@ -139,7 +144,7 @@ func (c *failoverCase) run(ctx context.Context, progress io.Writer) (err error) 
 		var t trial
 		var err error
 		if f == nil {
-			f, err = startFleet(ctx, s, c.config(), etcd.Addr)
+			f, err = startFleet(ctx, s, c.config(), etcd)
 		}
 		if err == nil {
 			t, err = f.trial(ctx, c.fault)

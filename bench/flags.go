@@ -74,7 +74,7 @@ type (
 const (
 	delayUsage   = "one-way network delay added to client and peer connections"
 	callersUsage = "comma-separated `numbers` of concurrent callers to measure"
-	tightUsage   = "use election timeouts of about 100 ms for the Raft systems"
+	tightUsage   = "use election and failure timeouts of about 100 ms"
 
 	streamsUsage  = "exchange messages on one stream per caller instead of making unary calls"
 	sessionsUsage = "number of client connections, each with its own session"

@@ -7,8 +7,8 @@
 // that changes in machine speed cancel out of the ratios.
 //
 // README.md describes the method and the subcommands: quick, streams, revisions, peers, passive,
-// keys, nested, disks, scale, failover, joins, soak and breakdown. To add a system, extend the
-// systems table in system.go.
+// keys, nested, disks, scale, failover, hung, joins, soak and breakdown. To add a system, extend
+// the systems table in system.go.
 package main
 
 import (
@@ -61,6 +61,8 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		err = revisionsMain(args[1:], out, errOut)
 	case "failover":
 		err = failoverMain(args[1:], errOut)
+	case "hung":
+		err = hungMain(args[1:], out, errOut)
 	case "joins":
 		err = joinsMain(args[1:], errOut)
 	case "soak":

@@ -218,6 +218,9 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 		replica.WithPeerListener(m.listenPeers(peers), nil, nil), replica.WithPeerDialer(m.dialPeer),
 		replica.WithMultiplexing(),
 		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(onFailover)}
+	if cfg.tight {
+		options = append(options, replica.WithFailureTimeout(tightElection))
+	}
 	if replicaMode.passive {
 		options = append(options, replica.WithPassive(replica.Warm))
 	}

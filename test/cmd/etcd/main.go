@@ -18,6 +18,8 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
+var snapshotCount = flag.Uint64("snapshot-count", embed.NewConfig().SnapshotCount, "Raft entries between snapshots")
+
 func main() {
 	dir := flag.String("dir", "", "data directory")
 	addr := flag.String("addr", "127.0.0.1:0", "host:port for clients")
@@ -48,6 +50,7 @@ func serve(dir, addr, name, peer, nodes string, tick, elect uint, fsync bool) er
 		Listen: addr, Peers: peer, Dir: dir,
 		Change: func(cfg *embed.Config) {
 			cfg.Name, cfg.TickMs, cfg.ElectionMs, cfg.UnsafeNoFsync = name, tick, elect, !fsync
+			cfg.SnapshotCount = *snapshotCount
 			if cfg.InitialCluster = nodes; nodes == "" {
 				cfg.InitialCluster = cfg.InitialClusterFromName(name)
 			}

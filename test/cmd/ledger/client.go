@@ -3,9 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"net"
-	"strings"
 	"sync"
 	"time"
 
@@ -38,11 +36,11 @@ type client struct {
 	progress chan struct{} // closed and replaced when a call succeeds
 }
 
-func newClient(etcd, group, name, relay string, link *ledger.Link, log *slog.Logger) (*client, error) {
+func newClient(etcd, group, name, relay string, link *ledger.Link, opts ...transport.Option) (*client, error) {
 	c := &client{name: name, link: link, direct: netfault.Via(relay),
 		draining: make(chan struct{}), progress: make(chan struct{})}
 	var err error
-	c.conn, err = connect(etcd, group, relay, c.dial, transport.WithMonitor(&c.monitor), transport.WithLogger(log))
+	c.conn, err = connect(etcd, group, relay, c.dial, append(opts, transport.WithMonitor(&c.monitor))...)
 	return c, err
 }
 
@@ -128,7 +126,7 @@ func (c *client) awaitAccepted(ctx context.Context, count uint64) (ledger.Event,
 
 // callLoop makes sequential calls and reports each result.
 func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
-	calls, padding := ledger.NewClient(c.conn), strings.Repeat("x", load.Padding)
+	calls, padding := ledger.NewClient(c.conn), load.Payload()
 	for made := 0; load.Calls == 0 || made < load.Calls; made++ {
 		select {
 		case <-draining:

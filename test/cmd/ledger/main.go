@@ -13,11 +13,14 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"strconv"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
+	"github.com/understudy-rpc/understudy/transport"
 )
 
 func main() {
@@ -36,6 +39,13 @@ func run() error {
 	name := flags.String("name", "", "name of the replica or client")
 	group := flags.String("group", "journal", "group to join or call")
 	relay := flags.String("via", "", "host:port of a relay for all outgoing connections")
+	var replicaOptions []replica.Option
+	var clientOptions []transport.Option
+	flags.Func("etcd-password", "password of etcd's root user", func(s string) error {
+		replicaOptions = append(replicaOptions, replica.WithEtcd(nil, "root", s))
+		clientOptions = append(clientOptions, transport.WithEtcd(nil, "root", s))
+		return nil
+	})
 	flags.Func("protocol", "newest supported protocol version, to simulate another release", func(s string) error {
 		_, err := fmt.Sscan(s, &wire.Protocol)
 		return err
@@ -61,16 +71,25 @@ func run() error {
 		dir := flags.String("disk", "", "journal directory")
 		durability := flags.String("durability", "Sync", "journal durability: Async or Sync")
 		replaced := flags.String("replace-group", "", "ID of a group to discard and re-create")
+		appendDelay := flags.Duration("append-delay", 0, "duration of each unary call of -slow-client")
+		slowClient := flags.String("slow-client", "", "name of the client that -append-delay applies to")
+		restoreDelay := flags.Duration("restore-delay", 0, "duration of each Restore")
+		flags.Func("memory", "memory limit in bytes", func(s string) error {
+			limit, err := strconv.Atoi(s)
+			replicaOptions = append(replicaOptions, replica.WithMemoryLimit(limit))
+			return err
+		})
 		_ = flags.Parse(os.Args[2:])
 		level, err := understudy.ParseLevel(*levelName)
 		if err != nil {
 			return err
 		}
 		r := &member{
-			service: ledger.New(*ballast), link: link, group: *group, tables: *tables,
+			service: ledger.New(*ballast), link: link, group: *group, tables: *tables, options: replicaOptions,
 			host: *host, port: *port, peerPort: *peerPort, relay: *relay, tlsDir: *tlsDir,
 			replaced: *replaced, downstream: *downstream, dir: *dir, durability: *durability,
 		}
+		r.service.AppendDelay, r.service.RestoreDelay, r.service.SlowClient = *appendDelay, *restoreDelay, *slowClient
 		go func() {
 			defer cancel()
 			if err := link.Serve(ctx, os.Stdin, r.handle); err != nil {
@@ -80,7 +99,7 @@ func run() error {
 		return r.serve(ctx, *etcd, *name, level, *minInSync, log)
 	case "client":
 		_ = flags.Parse(os.Args[2:])
-		c, err := newClient(*etcd, *group, *name, *relay, link, log)
+		c, err := newClient(*etcd, *group, *name, *relay, link, append(clientOptions, transport.WithLogger(log))...)
 		if err != nil {
 			return err
 		}

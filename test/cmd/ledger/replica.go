@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/signal"
 	"reflect"
+	"runtime/metrics"
 	"strconv"
 	"strings"
 	"syscall"
@@ -40,6 +41,7 @@ type member struct {
 	dir        string // journal directory, if any
 	durability string // Async or Sync
 	tables     bool
+	options    []replica.Option
 	dialled    netfault.ConnSet
 	replica    *replica.Replica
 }
@@ -67,6 +69,7 @@ func (m *member) serve(
 		replica.WithPeerListener(peers, client, server), replica.WithPeerDialer(m.dialled.Track(netfault.DialTCP)),
 		replica.WithFailoverHook(func(f replica.Failover) { m.link.Notify(ledger.Event{Failover: &f}) }),
 	}
+	options = append(options, m.options...)
 	if m.tlsDir == "" && !net.ParseIP(m.host).IsLoopback() {
 		options = append(options, replica.WithInsecurePeers())
 	}
@@ -185,7 +188,9 @@ func (m *member) awaitExecuted(ctx context.Context, count uint64) (ledger.Event,
 	for {
 		now := m.replica.Status()
 		if now.Executed >= count {
-			return ledger.Event{Status: &now}, nil
+			heap := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
+			metrics.Read(heap)
+			return ledger.Event{Status: &now, Heap: heap[0].Value.Uint64()}, nil
 		}
 		select {
 		case <-tick.C:

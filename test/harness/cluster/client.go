@@ -33,7 +33,7 @@ type Client struct {
 func (c *Cluster) StartClient(name string, args ...string) *Client {
 	c.t.Helper()
 	x := &Client{Name: name, c: c}
-	args = append([]string{"client", "-etcd", c.endpoints(), "-name", name}, args...)
+	args = append([]string{"client", "-etcd", c.Endpoints(), "-name", name}, args...)
 	x.process = c.launch(name, args, func(e ledger.Event) {
 		if e.Call != nil {
 			c.broadcast(func() { x.calls = append(x.calls, *e.Call) })
@@ -83,7 +83,7 @@ func (x *Client) AwaitHeld(r *Replica, calls int) {
 	x.c.t.Helper()
 	for tick := time.Tick(20 * time.Millisecond); ; {
 		executed := 0
-		for _, e := range r.dump().Entries {
+		for _, e := range r.Dump().Entries {
 			if e.Client == x.Name {
 				executed++
 			}

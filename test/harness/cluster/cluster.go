@@ -37,8 +37,8 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 )
 
-// testTimeout bounds the lifetime of a Cluster. A wait that exceeds it fails the test.
-const testTimeout = 60 * time.Second
+// Timeout bounds the lifetime of a Cluster. A wait that exceeds it fails the test.
+var Timeout = 60 * time.Second
 
 const group = "journal"
 
@@ -88,7 +88,7 @@ func NewOn(t *testing.T, level understudy.Level, etcds ...*etcdproc.Server) *Clu
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeoutCause(context.Background(), testTimeout, errors.New("test timed out"))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), Timeout, errors.New("test timed out"))
 	c := &Cluster{Etcd: etcds[0], Etcds: etcds, t: t, ctx: ctx, level: level, changed: make(chan struct{})}
 	c.binary = binary
 	if dir := os.Getenv(LogsVariable); dir != "" {
@@ -100,7 +100,7 @@ func NewOn(t *testing.T, level understudy.Level, etcds ...*etcdproc.Server) *Clu
 	} else {
 		c.logs = t.TempDir()
 	}
-	client, err := election.Dial(strings.Split(c.endpoints(), ","))
+	client, err := election.DialAs(strings.Split(c.Endpoints(), ","), nil, "root", EtcdPassword)
 	if err != nil {
 		cancel()
 		t.Fatal(err)
@@ -218,6 +218,16 @@ func (c *Cluster) await(what string, cond func() bool) {
 		case <-changed:
 		case <-time.After(pollInterval): // the etcd watch is unreliable after etcd's data is replaced
 		case <-c.ctx.Done():
+			c.failTimeout(what)
+		}
+	}
+}
+
+// Poll calls cond periodically until it returns true.
+func (c *Cluster) Poll(what string, cond func() bool) {
+	c.t.Helper()
+	for ; !cond(); time.Sleep(pollInterval) {
+		if c.ctx.Err() != nil {
 			c.failTimeout(what)
 		}
 	}

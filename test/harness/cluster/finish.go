@@ -60,10 +60,10 @@ func (c *Cluster) Finish() *Result {
 func (c *Cluster) awaitConvergence(primary *Replica, all []*Replica) ledger.Dump {
 	c.t.Helper()
 	count := primary.awaitExecuted(0)
-	reference := primary.dump()
+	reference := primary.Dump()
 	for _, r := range all {
 		r.awaitExecuted(count)
-		d := r.dump()
+		d := r.Dump()
 		if d.Digest != reference.Digest || len(d.Entries) != len(reference.Entries) ||
 			d.Backward != reference.Backward || d.Ballast != reference.Ballast || d.Sum != reference.Sum {
 			c.t.Errorf("%s differs from the primary %s: %d entries and %d, %d bytes of ballast and %d; the first "+

@@ -114,7 +114,7 @@ func (r *Replica) start() *ledger.Process {
 
 func (r *Replica) arguments(peerPort string) []string {
 	return append([]string{
-		"replica", "-etcd", r.c.endpoints(), "-name", r.Name, "-peer-port", peerPort,
+		"replica", "-etcd", r.c.Endpoints(), "-name", r.Name, "-peer-port", peerPort,
 	}, r.args...)
 }
 
@@ -323,8 +323,8 @@ func (r *Replica) Continue() time.Duration {
 	return at
 }
 
-// dump fetches the replica's state.
-func (r *Replica) dump() ledger.Dump {
+// Dump fetches the replica's state.
+func (r *Replica) Dump() ledger.Dump {
 	r.c.t.Helper()
 	e, err := r.process.Call(r.c.ctx, ledger.Command{Do: ledger.DoDump})
 	if err != nil {
@@ -342,3 +342,16 @@ func (r *Replica) awaitExecuted(count uint64) uint64 {
 	}
 	return e.Status.Executed
 }
+
+// Inspect fetches the replica's current status and the size of its live heap in bytes.
+func (r *Replica) Inspect() (_ replica.Status, heap uint64) {
+	r.c.t.Helper()
+	e, err := r.process.Call(r.c.ctx, ledger.Command{Do: ledger.DoExecuted})
+	if err != nil {
+		r.c.failTimeout(err.Error())
+	}
+	return *e.Status, e.Heap
+}
+
+// PeerAddr returns the address at which the replica serves other replicas.
+func (r *Replica) PeerAddr() string { return net.JoinHostPort("127.0.0.1", r.peerPort) }

@@ -4,6 +4,7 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"strings"
 	"time"
 
@@ -12,7 +13,8 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-func (c *Cluster) endpoints() string {
+// Endpoints returns the addresses of the etcd nodes, separated by commas.
+func (c *Cluster) Endpoints() string {
 	var addrs []string
 	for _, e := range c.Etcds {
 		addrs = append(addrs, e.Addr())
@@ -96,4 +98,18 @@ func (c *Cluster) ReplaceEtcdData(data string) (previous string) {
 	}
 	c.Etcd.Restart()
 	return previous
+}
+
+// EtcdPassword is the password of etcd's root user after EnableAuth.
+const EtcdPassword = "secret"
+
+// EnableAuth makes etcd require a password, which it checks at the default bcrypt cost.
+func (c *Cluster) EnableAuth() {
+	c.t.Helper()
+	_, addErr := c.etcd.UserAdd(c.ctx, "root", EtcdPassword)
+	_, grantErr := c.etcd.UserGrantRole(c.ctx, "root", "root")
+	_, err := c.etcd.AuthEnable(c.ctx)
+	if err := errors.Join(addErr, grantErr, err); err != nil {
+		c.t.Fatal(err)
+	}
 }

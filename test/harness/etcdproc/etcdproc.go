@@ -49,8 +49,8 @@ func Start(t testing.TB) *Server {
 }
 
 // StartMembers starts a cluster of n nodes and waits until all are ready. The tick and the election
-// timeout are three times those of a single node.
-func StartMembers(t testing.TB, n int) []*Server {
+// timeout are three times those of a single node. args are further flags of test/cmd/etcd.
+func StartMembers(t testing.TB, n int, args ...string) []*Server {
 	t.Helper()
 	var members []*Server
 	var nodes []string
@@ -65,10 +65,20 @@ func StartMembers(t testing.TB, n int) []*Server {
 			"-name", name, "-peer", peer, "-tick", "30", "-election", "300",
 		}})
 	}
-	started := make(chan error, n)
 	for _, s := range members {
 		t.Cleanup(s.kill)
 		s.extraArgs = append(s.extraArgs, "-nodes", strings.Join(nodes, ","))
+		s.extraArgs = append(s.extraArgs, args...)
+	}
+	RestartMembers(t, members)
+	return members
+}
+
+// RestartMembers starts the killed nodes of a cluster together, and waits until all are ready.
+func RestartMembers(t testing.TB, members []*Server) {
+	t.Helper()
+	started := make(chan error, len(members))
+	for _, s := range members {
 		go func() { started <- s.start() }() // a node is not ready until there is a quorum
 	}
 	for range members {
@@ -79,7 +89,6 @@ func StartMembers(t testing.TB, n int) []*Server {
 	if t.Failed() {
 		t.FailNow()
 	}
-	return members
 }
 
 // Addr returns the host:port for clients, which is stable across restarts.

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -62,6 +63,15 @@ type Load struct {
 	Padding  int           `json:"padding"`  // extra bytes per request
 	Calls    int           `json:"calls"`    // per caller; 0 means until DoDrain
 	Chats    int           `json:"chats"`    // number of chat streams, which run until DoDrain
+	Timer    time.Duration `json:"timer"`    // if set, each call schedules an entry of TimerClient after this delay
+}
+
+// Payload returns the padding argument for Client.Append.
+func (l Load) Payload() string {
+	if l.Timer > 0 {
+		return timerPrefix + l.Timer.String()
+	}
+	return strings.Repeat("x", l.Padding)
 }
 
 // An Event is a reply to a Command, or a notification.
@@ -69,6 +79,7 @@ type Event struct {
 	Addr     string            `json:"addr,omitempty"`     // a replica's listening address
 	Status   *replica.Status   `json:"status,omitempty"`   // a replica's new status
 	Failover *replica.Failover `json:"failover,omitempty"` // a replica has taken over
+	Heap     uint64            `json:"heap,omitempty"`     // live heap bytes, in the reply to DoExecuted
 	Dump     *Dump             `json:"dump,omitempty"`
 	Call     *Call             `json:"call,omitempty"` // a call completed, or a sent chat line was echoed
 	Received *Received         `json:"received,omitempty"`

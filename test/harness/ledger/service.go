@@ -51,6 +51,10 @@ type Digest [sha256.Size]byte
 
 // Service implements the ledger. The zero value is empty and ready to register.
 type Service struct {
+	// AppendDelay and RestoreDelay slow down each unary call of SlowClient, and each Restore.
+	AppendDelay, RestoreDelay time.Duration
+	SlowClient                string
+
 	name       string
 	downstream *Client // see SetDownstream
 	tables     bool    // see UseTables
@@ -189,6 +193,7 @@ func (svc *Service) Snapshot() (write func(io.Writer) error, err error) {
 
 // Restore implements replica.Snapshotter.
 func (svc *Service) Restore(r io.Reader) error {
+	time.Sleep(svc.RestoreDelay)
 	var s state
 	if err := gob.NewDecoder(r).Decode(&s); err != nil {
 		return fmt.Errorf("ledger: restore: %w", err)
@@ -215,7 +220,32 @@ func (svc *Service) serveAppend(ctx context.Context, in *request) (*wrapperspb.U
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
+	if e.Client == svc.SlowClient {
+		time.Sleep(svc.AppendDelay)
+	}
+	if err := scheduleTimer(ctx, e, padding); err != nil {
+		return nil, err
+	}
 	return wrapperspb.UInt64(svc.append(ctx, e, padding)), nil
+}
+
+// TimerClient is the client name in the entries that timers append.
+const TimerClient = "timer"
+
+const timerPrefix = "timer="
+
+// scheduleTimer sets the timer that padding requests, if any. See Load.Timer.
+func scheduleTimer(ctx context.Context, e Entry, padding string) error {
+	text, ok := strings.CutPrefix(padding, timerPrefix)
+	if !ok {
+		return nil
+	}
+	delay, err := time.ParseDuration(text)
+	if err != nil {
+		return err
+	}
+	e.Client = TimerClient
+	return understudy.Schedule(ctx, understudy.Now(ctx).Add(delay), method, wrapperspb.String(e.String()))
 }
 
 // Client calls the service.

@@ -1,0 +1,36 @@
+package main
+
+import (
+	"flag"
+	"fmt"
+	"io"
+	"time"
+)
+
+// hungMain runs the hung subcommand for make drills. It suspends the leaders of Understudy and of
+// hashicorp/raft, both with a timeout of 100 ms, and prints the median of the slowest call per
+// failover as name=milliseconds lines.
+func hungMain(args []string, out, errOut io.Writer) error {
+	var etcd string
+	var runs int
+	err := parse("hung", args, errOut, func(f *flag.FlagSet) {
+		f.StringVar(&etcd, "etcd", "", "comma-separated `endpoints` of a running etcd")
+		f.IntVar(&runs, "runs", 11, "trials per system")
+	}, func() error { return errorIf(etcd == "" || runs < 1, "-etcd is required, and -runs must be positive") })
+	if err != nil {
+		return err
+	}
+	ctx, cancel := interruptible(10 * time.Minute)
+	defer cancel()
+	for _, system := range []string{"reflected", "hashicorp"} {
+		c := &failoverCase{fault: stopped, system: system, tight: true, runs: runs}
+		if err := c.runOn(ctx, etcd, errOut); err != nil {
+			return err
+		}
+		if len(c.trials) <= runs/2 {
+			return fmt.Errorf("%s completed only %d of %d trials", system, len(c.trials), runs)
+		}
+		fmt.Fprintf(out, "%s=%s\n", system, milliseconds(quantile(c.sorted(slowestCall), 0.5)))
+	}
+	return nil
+}

@@ -1,0 +1,109 @@
+//go:build unix
+
+package drills
+
+import (
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
+	"github.com/understudy-rpc/understudy/test/harness/cluster"
+	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
+	"github.com/understudy-rpc/understudy/test/harness/ledger"
+)
+
+func etcdDown(e *env) {
+	e.start(names)
+	e.load(light)
+	before := e.Group()
+	e.killEtcd()
+	time.Sleep(time.Minute)
+	for _, name := range names {
+		e.wantDegraded(name)
+	}
+	etcdproc.RestartMembers(e.t, e.Etcds)
+	e.finishUnchanged(before)
+}
+
+func etcdCut(e *env) {
+	var link netfault.Link
+	e.start(names[:1], e.etcdVia(&link))
+	e.start(names[1:])
+	e.load(light)
+	before := e.Group()
+	link.Stall()
+	time.Sleep(25 * time.Second)
+	e.wantDegraded("a")
+	link.Resume()
+	e.finishUnchanged(before)
+}
+
+func (e *env) wantDegraded(name string) {
+	if s, _ := e.Replica(name).Inspect(); s.NotReadyReason != "" || s.Degraded == "" || !s.UnsafeToRestart {
+		e.t.Errorf("status %+v, want ready, degraded and unsafe to restart", s)
+	}
+}
+
+func etcdSlow(e *env) {
+	var slow atomic.Bool
+	via := e.etcdVia(slowLink(700*time.Millisecond, &slow))
+	e.start(names, via)
+	x := e.load(ledger.Load{Callers: 1, Pause: light.Pause, Deadline: 20 * time.Second}, via)
+	slow.Store(true)
+	time.Sleep(settleTime)
+	e.failOver(x)
+	e.finish()
+}
+
+// failOver kills the primary and waits until another one serves x.
+func (e *env) failOver(x *cluster.Client) {
+	primary := e.Primary()
+	epoch := primary.Epoch()
+	killedAt := primary.Kill()
+	e.AwaitPrimary(epoch)
+	e.report("failover in %v", (e.Now() - killedAt).Round(time.Millisecond))
+	x.Await(10)
+}
+
+func passwords(e *env) {
+	const password = "-etcd-password=" + cluster.EtcdPassword
+	e.EnableAuth()
+	e.start(names, password)
+	e.load(light, password)
+	before := e.Group()
+	var clients []*cluster.Client
+	for i := range 19 {
+		clients = append(clients, e.StartClient(fmt.Sprint("y", i), password))
+	}
+	for _, y := range clients { // a client's first call also waits for its login
+		y.Load(ledger.Load{Callers: 1, Calls: 1, Deadline: 30 * time.Second})
+	}
+	for _, y := range clients {
+		e.Poll(y.Name+"'s first call", func() bool { return len(y.Calls()) > 0 })
+		y.Load(ledger.Load{Callers: 1, Pause: 500 * time.Millisecond, Deadline: light.Deadline})
+	}
+	e.killEtcd()
+	etcdproc.RestartMembers(e.t, e.Etcds)
+	time.Sleep(2 * light.Deadline)
+	e.AwaitRegistered(names...)
+	e.finishUnchanged(before)
+}
+
+// etcdLost also fails over afterwards, to show that the group uses the new etcd.
+func etcdLost(e *env) {
+	e.start(names)
+	x := e.load(light)
+	x.Await(20)
+	e.killEtcd()
+	for _, member := range e.Etcds {
+		member.Wipe()
+	}
+	time.Sleep(settleTime)
+	etcdproc.RestartMembers(e.t, e.Etcds)
+	e.AwaitRegistered(names...)
+	e.check(e.ctl("reattach", group))
+	e.AwaitInSync(names...)
+	e.failOver(x)
+	e.finish()
+}
