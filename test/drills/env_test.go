@@ -29,7 +29,7 @@ const (
 
 var (
 	names = []string{"a", "b", "c"} // the first is the initial primary
-	// light has a deadline that is much shorter than the outages, so that waiting counts as failing.
+	// light has a deadline much shorter than the outages, so that waiting counts as failing.
 	light = ledger.Load{Callers: 1, Pause: 50 * time.Millisecond, Deadline: 5 * time.Second}
 )
 

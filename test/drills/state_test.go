@@ -72,7 +72,8 @@ func rollingRestart(e *env) {
 func backup(e *env) {
 	const timers = 10
 	e.start(names, fmt.Sprint("-ballast=", 4*mib))
-	x, scheduler := e.load(ledger.Load{Callers: 4, Pause: light.Pause / 2, Deadline: light.Deadline}), e.StartClient("y")
+	x := e.load(ledger.Load{Callers: 4, Pause: light.Pause / 2, Deadline: light.Deadline})
+	scheduler := e.StartClient("y")
 	x.Await(100)
 	scheduler.Load(ledger.Load{Callers: 1, Calls: timers, Timer: 20 * time.Second, Deadline: light.Deadline})
 	e.Poll("the timers are set", func() bool { return len(scheduler.Calls()) == timers })
@@ -99,7 +100,7 @@ func backup(e *env) {
 		saved = min(len(got.Entries)-timers, len(original.Entries))
 		if saved < acknowledged || !slices.Equal(got.Entries, slices.Concat(original.Entries[:saved], fired)) ||
 			got.Sum != original.Sum || got.Digest != e.Primary().Dump().Digest {
-			e.t.Fatalf("%s has %+v, want at least %d entries of %+v, then the timers", name, got, acknowledged, original)
+			e.t.Fatalf("%s has %+v, want at least %d entries of %+v, then timers", name, got, acknowledged, original)
 		}
 	}
 	e.report("restored %d entries and %d timers", saved, timers)
