@@ -42,18 +42,23 @@ type authenticator struct {
 
 // A login is one Authenticate request. Its fields are set before done is closed.
 type login struct {
+	conn    *grpc.ClientConn
 	done    chan struct{}
 	token   string
 	err     error
 	retryAt time.Time
 }
 
-// getToken returns the current token, and waits for a login if there is none.
-func (a *authenticator) getToken(ctx context.Context, conn *grpc.ClientConn) (string, error) {
+// errLoginAbandoned ends a login whose client was closed. The other clients retry at once.
+var errLoginAbandoned = status.FromContextError(context.Canceled).Err()
+
+// getToken returns the current token, and waits for a login if there is none. clientCtx ends when
+// the caller's client is closed.
+func (a *authenticator) getToken(ctx, clientCtx context.Context, conn *grpc.ClientConn) (string, error) {
 	a.mu.Lock()
 	if a.token == "" && (a.login == nil || a.login.err != nil && time.Now().After(a.login.retryAt)) {
-		a.login = &login{done: make(chan struct{})}
-		go a.logIn(conn, a.login, min(a.failures, maxLoginDoublings))
+		a.login = &login{conn: conn, done: make(chan struct{})}
+		go a.logIn(clientCtx, a.login, min(a.failures, maxLoginDoublings))
 	}
 	token, l := a.token, a.login
 	a.mu.Unlock()
@@ -62,20 +67,23 @@ func (a *authenticator) getToken(ctx context.Context, conn *grpc.ClientConn) (st
 	}
 	select {
 	case <-l.done:
+		if errors.Is(l.err, errLoginAbandoned) && clientCtx.Err() == nil {
+			return a.getToken(ctx, clientCtx, conn)
+		}
 		return l.token, l.err
 	case <-ctx.Done():
 		return "", status.FromContextError(ctx.Err()).Err()
 	}
 }
 
-// logIn performs l. Closing conn ends it early.
-func (a *authenticator) logIn(conn *grpc.ClientConn, l *login, doublings int) {
-	ctx, cancel := context.WithTimeout(context.Background(), loginTimeout<<doublings)
+// logIn performs l.
+func (a *authenticator) logIn(ctx context.Context, l *login, doublings int) {
+	ctx, cancel := context.WithTimeout(ctx, loginTimeout<<doublings)
 	defer cancel()
 	var resp *pb.AuthenticateResponse
 	err := skipLearners(func() (err error) {
 		req := &pb.AuthenticateRequest{Name: a.user, Password: a.password}
-		resp, err = pb.NewAuthClient(conn).Authenticate(ctx, req, grpc.WaitForReady(true))
+		resp, err = pb.NewAuthClient(l.conn).Authenticate(ctx, req, grpc.WaitForReady(true))
 		return err
 	})
 	a.mu.Lock()
@@ -86,6 +94,9 @@ func (a *authenticator) logIn(conn *grpc.ClientConn, l *login, doublings int) {
 		l.token = resp.GetToken()
 	case errors.Is(cause, rpctypes.ErrAuthNotEnabled):
 		l.token = placeholderToken
+	case errors.Is(ctx.Err(), context.Canceled):
+		l.err, a.login = errLoginAbandoned, nil
+		return
 	case isRejected(cause):
 		l.err, l.retryAt = err, time.Now().Add(jitter(loginBackoff<<doublings))
 	default:
@@ -125,13 +136,14 @@ func (a *authenticator) recordResult(token string, succeeded, timedOut bool) {
 	}
 }
 
-func (a *authenticator) unary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
+func (c *clientAuth) unary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
 	invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	if _, ok := req.(*pb.AuthenticateRequest); ok { // etcd 3.4 rejects a login that carries an invalid token
 		return invoke(ctx, method, req, reply, conn, opts...)
 	}
+	a := c.authenticator()
 	for retried := false; ; retried = true {
-		token, err := a.getToken(ctx, conn)
+		token, err := a.getToken(ctx, c.client.Ctx(), conn)
 		if err != nil {
 			return err
 		}
@@ -143,9 +155,10 @@ func (a *authenticator) unary(ctx context.Context, method string, req, reply any
 	}
 }
 
-func (a *authenticator) stream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
+func (c *clientAuth) stream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 	open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-	token, err := a.getToken(ctx, conn)
+	a := c.authenticator()
+	token, err := a.getToken(ctx, c.client.Ctx(), conn)
 	if err != nil {
 		return nil, err
 	}

@@ -1,6 +1,7 @@
 package election
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"time"
@@ -29,7 +30,8 @@ func Dial(endpoints []string) (*clientv3.Client, error) { return DialAs(endpoint
 
 // DialAs is like [Dial], but uses TLS if tls is not nil and authenticates if username is not empty.
 // It authenticates on the first request and reuses the token until etcd rejects it. Unlike
-// clientv3.New, it therefore succeeds while etcd is unavailable. At most one login is in flight,
+// clientv3.New, it therefore succeeds while etcd is unavailable. Clients of one process with equal
+// arguments, including the tls pointer, share the token. At most one of their logins is in flight,
 // and a rejected login is repeated only after a backoff of 1 to 8 s.
 //
 // A replica needs only read and write permission on the prefix /understudy/<group>/, and a client
@@ -41,8 +43,8 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 	redial := new(redialer)
 	var unary []grpc.UnaryClientInterceptor
 	var stream []grpc.StreamClientInterceptor
+	auth := &clientAuth{account: account{tls: tls, user: username, password: password}}
 	if username != "" {
-		auth := &authenticator{user: username, password: password, token: placeholderToken}
 		unary, stream = append(unary, auth.unary), append(stream, auth.stream)
 	}
 	client, err := clientv3.New(clientv3.Config{
@@ -69,6 +71,7 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 	if err != nil {
 		return nil, err
 	}
-	redial.client = client
+	redial.client, auth.client = client, client
+	context.AfterFunc(client.Ctx(), auth.release)
 	return client, nil
 }

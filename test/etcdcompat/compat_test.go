@@ -45,7 +45,7 @@ func TestClientsWithPasswordsDoNotOverloadEtcd(t *testing.T) {
 		wg.Wait()
 		logins := etcd.logins()
 		t.Logf("%s: %d logins by %d etcd clients", when, logins, clients+2)
-		if logins > 3*(clients+2) { // on a busy machine a login may time out
+		if logins > 3 { // they share one, but on a busy machine it may time out
 			t.Error("too many logins")
 		}
 	}
