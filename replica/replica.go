@@ -169,7 +169,7 @@ func (r *Replica) Promote(ctx context.Context, force bool) error {
 
 // Reattach writes the running group's record to an etcd that is empty or stale, as understudyctl
 // reattach does. The group keeps its state and sessions, its later epochs exceed all earlier ones,
-// and its replicas reject the old etcd. A group with journals then hands over to a backup.
+// and its replicas reject the old etcd, also after a restart from their journals.
 //
 // Call it on the primary or, if that has stopped, on a backup. It fails unless every other in-sync
 // replica responds or is named in without. Those must be stopped, and writes that only they hold
@@ -189,7 +189,8 @@ func (r *Replica) Reattach(ctx context.Context, without ...string) error {
 // A replica with a journal then writes a checkpoint, so that the next release has nothing to
 // replay. It abandons the checkpoint when ctx ends, or after 20 s if ctx has no deadline.
 //
-// The last in-sync replica waits for a join in progress until ctx is done. Without a successor it
+// The last in-sync replica waits for a join in progress until ctx is done. Without a journal it
+// also waits briefly for a backup that it has just evicted, and for etcd. Without a successor it
 // stops anyway; see [ErrLastInSync].
 func (r *Replica) Stop(ctx context.Context) error {
 	return r.node.Stop(ctx)

@@ -126,7 +126,7 @@ func TestAnotherGroupInAnEmptyEtcd(t *testing.T) {
 	initial := c.Group()
 	newest := c.ReplaceEtcdData("")
 	other := c.Replica("a").StartExtra("other", "replica", "-etcd", c.Etcd.Addr(), "-name", "d", "-level",
-		c.Level().String())
+		c.Level().String(), "-replace-group", "1") // an unrelated ID, so that it ignores the registered replicas
 	other.AwaitRole(replica.RolePrimary)
 	c.Sleep(2 * time.Second)
 	if n := other.Executed(); n > 0 {

@@ -139,3 +139,74 @@ func TestOldStoreDoesNotElectRestartedReplica(t *testing.T) {
 		})
 	}
 }
+
+// No epoch starts in the new store, and the backups never read it.
+func TestFenceSurvivesRestart(t *testing.T) {
+	for _, uptime := range []time.Duration{0, 40 * time.Second} { // the latter includes a checkpoint
+		for i := range 2 {
+			synctest.Test(t, func(t *testing.T) {
+				c := newRollbackTest(t, understudytest.Journals(journals.Sync))
+				conn := c.Dial("client")
+				c.wantAdd(conn, 1)
+				epoch, old := c.View().Epoch, c.loseStore()
+				c.Link(1).Partition()
+				c.Link(2).Partition()
+				time.Sleep(3 * time.Second)
+				c.wantReattach(0, "")
+				c.wantAdd(conn, 2)
+				time.Sleep(uptime)
+				c.PowerCut(0, 1, 2)
+				c.Store().Restore(old)
+				c.Start(i)
+				time.Sleep(5 * time.Second)
+				if got := c.View(); got.Epoch != epoch {
+					t.Errorf("the old store elected %v", got.Primary)
+				}
+			})
+		}
+	}
+}
+
+func TestReplicaCreatesNoGroupBesideRegisteredOnes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackTest(t)
+		c.wantAdd(c.Dial("client"), 1)
+		c.loseStore()
+		c.Start(c.AddReplica())
+		time.Sleep(time.Second)
+		c.wantReattach(0, "")
+		c.AwaitInSync(4)
+		c.wantAdd(c.Dial("new"), 2)
+	})
+}
+
+// One turn stays parked through the loss of the store, Reattach, a join and two failovers.
+func TestParkedTurnSurvivesReattach(t *testing.T) {
+	for _, disks := range []journals.Durability{journals.InMemory, journals.Sync} {
+		t.Run(disks.String(), func(t *testing.T) {
+			withRows(t, func(t *testing.T, g *rowGroup) {
+				parked := make(chan error, 1)
+				go func() {
+					_, err := g.call(time.Minute, rowsRun, "a", "add:1 hold add:2")
+					parked <- err
+				}()
+				g.Store().Restore(nil)
+				time.Sleep(3 * time.Second)
+				g.want(rowsRun, "b", "effect add:x", "x")
+				if err := g.Replica(0).Reattach(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+				g.Kill(0)
+				g.want(rowsPrimary, "b", "add:y", "xy")
+				g.Start(0)
+				awaitStatus(t, g.Cluster, 0, 10*time.Second, ready)
+				g.Kill(1)
+				g.release()
+				if err := <-parked; err != nil {
+					t.Error(err)
+				}
+				g.want(rowsGet, "a,b", "", "12xy")
+			}, understudytest.Journals(disks))
+		})
+	}
+}

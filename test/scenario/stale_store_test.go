@@ -258,8 +258,13 @@ func TestNewProcessInAnEmptiedStore(t *testing.T) {
 		time.Sleep(50 * time.Millisecond)
 		good := c.Store().Backup()
 		l.setPause(time.Second)
+		c.Link(0).Partition() // the new process would wait if it saw a registration
+		c.Link(1).Partition()
 		c.Store().Restore(nil)
 		c.Start(c.AddReplica())
+		time.Sleep(time.Second)
+		c.Link(0).Heal()
+		c.Link(1).Heal()
 		time.Sleep(5 * time.Second)
 		if s := c.Replica(2).Status(); s.Role != replica.RolePrimary {
 			t.Errorf("new process's status = %+v, want primary", s)

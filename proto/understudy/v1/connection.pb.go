@@ -612,7 +612,9 @@ type StoreVersion struct {
 	Epoch          uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	InSyncRevision int64                  `protobuf:"varint,3,opt,name=in_sync_revision,json=inSyncRevision,proto3" json:"in_sync_revision,omitempty"`
 	// A 16-byte HMAC-SHA256 keyed with the group secret; empty between replicas.
-	Mac           []byte `protobuf:"bytes,4,opt,name=mac,proto3" json:"mac,omitempty"`
+	Mac []byte `protobuf:"bytes,4,opt,name=mac,proto3" json:"mac,omitempty"`
+	// The earliest store generation that the replica accepts. Read only from journals, and not covered by mac.
+	Generation    int64 `protobuf:"varint,5,opt,name=generation,proto3" json:"generation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -673,6 +675,13 @@ func (x *StoreVersion) GetMac() []byte {
 		return x.Mac
 	}
 	return nil
+}
+
+func (x *StoreVersion) GetGeneration() int64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
 }
 
 // Frame is a request sent on the Attach stream.
@@ -1987,12 +1996,15 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\fsource_epoch\x18\x06 \x01(\x04R\vsourceEpoch\x12@\n" +
 	"\rstore_version\x18\a \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12#\n" +
 	"\rexpired_nonce\x18\b \x01(\fR\fexpiredNonce\x12/\n" +
-	"\x13unreachable_primary\x18\t \x01(\x06R\x12unreachablePrimary\"|\n" +
+	"\x13unreachable_primary\x18\t \x01(\x06R\x12unreachablePrimary\"\x9c\x01\n" +
 	"\fStoreVersion\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12(\n" +
 	"\x10in_sync_revision\x18\x03 \x01(\x03R\x0einSyncRevision\x12\x10\n" +
-	"\x03mac\x18\x04 \x01(\fR\x03mac\"\xc4\x02\n" +
+	"\x03mac\x18\x04 \x01(\fR\x03mac\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x05 \x01(\x03R\n" +
+	"generation\"\xc4\x02\n" +
 	"\x05Frame\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x17\n" +

@@ -345,7 +345,7 @@ func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
 	}
 	pr.Tracker.awaitResynced(ctx)
 	for pr.Tracker.isLast() {
-		if !pr.Tracker.hasJoiner() || ctx.Err() != nil {
+		if !pr.Tracker.expectsSuccessor() || ctx.Err() != nil {
 			return true
 		}
 		wait, cancel := context.WithTimeout(ctx, PollInterval)

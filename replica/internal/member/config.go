@@ -68,6 +68,8 @@ const (
 
 // StoreGuard tracks the newest known store version to detect a stale store. See package storeguard.
 type StoreGuard interface {
+	Fence(generation int64) (previous int64)
+	Generation() int64
 	Known() storeguard.Version
 	Learn(storeguard.Version)
 	Reset(storeguard.Version)

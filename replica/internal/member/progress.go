@@ -135,6 +135,9 @@ func (tr *Tracker) CheckMembers() []FailedMember {
 	failed = tr.applyFloor(tr.spareLastBackup(failed, now), now)
 	for _, p := range tr.peers {
 		p.evicting = slices.ContainsFunc(failed, func(f FailedMember) bool { return f.Member == p.member })
+		if p.evicting && p.stream != nil {
+			tr.rejoinBy = now + tr.m.Timeouts().Reconcile()
+		}
 	}
 	return failed
 }

@@ -284,6 +284,7 @@ func (tr *Tracker) WarnIfUnprotected(began time.Duration) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
 	var causes []string
+	now := tr.m.detectorTime()
 	for _, p := range tr.peers {
 		seen := max(began, p.lost)
 		if p.stream != nil {
@@ -295,7 +296,7 @@ func (tr *Tracker) WarnIfUnprotected(began time.Duration) {
 			causes = append(causes, p.member.Name+" is quarantined after a mismatch")
 		case p.neverPrimary:
 			causes = append(causes, p.member.Name+" is marked never-primary")
-		case tr.m.Clock()-seen > tr.m.Timeouts().Step():
+		case now-seen > tr.m.Timeouts().Step():
 			causes = append(causes, p.member.Name+" is unreachable")
 		default:
 			tr.unprotected, tr.lastLoss = false, ""

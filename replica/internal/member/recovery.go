@@ -58,7 +58,7 @@ func NewRecovery(m *Member, of journal.Owner, past executor.ProtocolState, view 
 	m.secret, m.seal = of.Secret, wire.NewSeal(of.Secret)
 	m.resetChecksums(history, b.Epoch())
 	if past.Store != nil && view.Group.ID == of.Group {
-		m.Store.Learn(storeVersionFromProto(of.Group, past.Store))
+		m.recoverStoreVersion(of.Group, past.Store)
 	}
 	return &Recovery{m: m, group: of.Group, backup: b, past: past, view: view,
 		changed: m.Methods.Compare(past.Methods)}, nil
@@ -97,7 +97,7 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 		}
 	}
 	if decoded.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // another group may use another store
-		rec.m.Store.Learn(storeVersionFromProto(rec.group, decoded.GetStoreVersion()))
+		rec.m.recoverStoreVersion(rec.group, decoded.GetStoreVersion())
 	}
 	if result := decoded.GetRecoveryResult(); result != nil {
 		rec.results = append(rec.results, result)

@@ -1,6 +1,7 @@
 package member
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -28,7 +29,43 @@ func newEpochToProto(e orderstate.Epoch, primary election.Member, rev int64) *pb
 }
 
 // storeVersion returns the newest known store version, for sending to a peer.
-func (cm *common) storeVersion() *pb.StoreVersion { return storeVersionToProto(cm.Store.Known()) }
+func (cm *common) storeVersion() *pb.StoreVersion {
+	v := storeVersionToProto(cm.Store.Known())
+	v.Generation = cm.Store.Generation()
+	return v
+}
+
+// recoverStoreVersion restores a store version from a journal of the given group.
+func (cm *common) recoverStoreVersion(group uint64, v *pb.StoreVersion) {
+	cm.Store.Learn(storeVersionFromProto(group, v))
+	cm.Store.Fence(v.GetGeneration())
+}
+
+// Fence is like storeguard.Store.Fence, but returns only when the fence is in the journal. The old
+// store could otherwise elect this replica after a restart.
+func (m *Member) Fence(ctx context.Context, generation int64) (previous int64, err error) {
+	if previous = m.Store.Fence(generation); generation == 0 {
+		return previous, nil
+	}
+	number, err := m.appendStoreVersion()
+	if number != 0 {
+		_, err = m.Journal.WaitDurable(ctx, number-1)
+	}
+	return previous, err
+}
+
+// appendStoreVersion returns the number of the new record, or 0 if the member journals no state.
+func (m *Member) appendStoreVersion() (number uint64, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	w := &m.writer
+	if w.journal == nil || w.closed || m.role.history() == nil {
+		return 0, context.Cause(m.ctx)
+	}
+	number = w.journal.Append(encodeRecord(&pb.JournalRecord{StoreVersion: m.storeVersion()}, nil, nil)...)
+	w.journal.RequestSync()
+	return number, nil
+}
 
 // ObserveStoreVersion records a store version received from a peer. m may be nil.
 func (cm *common) ObserveStoreVersion(m *pb.StoreVersion) {

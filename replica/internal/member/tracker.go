@@ -130,6 +130,7 @@ type Tracker struct {
 	began time.Duration // start of the epoch
 
 	evictions      evictions
+	rejoinBy       time.Duration       // until then, a backup that was evicted with an open stream may return
 	appliedFloor   int                 // the floor at the latest CheckMembers
 	waitingEffects int                 // side effects that wait for mayRunEffect
 	expedited      orderstate.OrderNum // see expedite
@@ -363,14 +364,19 @@ func (tr *Tracker) isLast() bool {
 		})
 }
 
-// hasJoiner reports whether a joiner is connected and the primary can use the store to add it.
-// A member whose eviction may still be canceled counts as a joiner.
-func (tr *Tracker) hasJoiner() bool {
+// expectsSuccessor reports whether a joiner is connected and the primary can use the store to add
+// it. A member whose eviction may still be canceled counts as a joiner. Stopping without a journal
+// discards the state, so the primary then also allows for a short outage of the store, and for the
+// return of an evicted backup.
+func (tr *Tracker) expectsSuccessor() bool {
 	now := tr.m.Clock()
-	return tr.pr.isConfirmed(now) &&
-		tr.peers.contains(func(p *peer) bool {
-			return p.isConnected(now) && (p.stream.isJoining() || p.mayBeEvicted())
-		})
+	joining := tr.peers.contains(func(p *peer) bool {
+		return p.isConnected(now) && (p.stream.isJoining() || p.mayBeEvicted())
+	})
+	if tr.m.writer.journal != nil {
+		return joining && tr.pr.isConfirmed(now)
+	}
+	return (joining || now < tr.rejoinBy) && now < tr.pr.confirmedUntil+tr.m.Timeouts().Reconcile()
 }
 
 // wantsBarrier reports whether streaming calls block a backup's snapshot.

@@ -23,7 +23,7 @@ func (in *incarnation) groupToReplace(view election.State) uint64 {
 // mustAwaitGroup reports whether the replica can neither join nor create the group of view yet.
 func (in *incarnation) mustAwaitGroup(view election.State) bool {
 	if !in.isDisposable(view) {
-		return view.Group.IsZero() && in.n.neverPrimary.Load() && in.plan.replaces == 0
+		return view.Group.IsZero() && in.plan.replaces == 0 && (in.n.neverPrimary.Load() || in.defersBootstrap(view))
 	}
 	running := slices.ContainsFunc(view.Addressable(), func(r election.Replica) bool {
 		if !view.Eligible(r) {

@@ -123,6 +123,9 @@ func (in *incarnation) executeLoop() {
 // register publishes this incarnation in the store. It displaces an unexpired registration of the
 // same name only if that process has provably stopped.
 func (in *incarnation) register(view election.State) error {
+	if err := in.checkLonePrimary(view); err != nil {
+		return err
+	}
 	me := election.Replica{Member: in.self, Addr: in.n.addr, PeerAddr: in.n.peerAddr, Host: hostID(),
 		Passive: in.n.config.Standby != member.SemiActive, RecoveredFrom: in.recoveredFrom,
 		Versions: in.n.config.Versions.String(),
@@ -160,6 +163,20 @@ func (in *incarnation) register(view election.State) error {
 			taken.Holder.Member.String())
 		displaces = taken.Holder.Member
 	}
+}
+
+// checkLonePrimary returns an error if the only in-sync replica has this name and is serving with
+// an expired registration. It would exit with the only copy of the state on losing its name.
+func (in *incarnation) checkLonePrimary(view election.State) error {
+	for _, r := range view.Unregistered {
+		if r.Name != in.self.Name || !isOnlyInSync(view, r.Member) {
+			continue
+		}
+		if alive, _ := in.probeNameHolder(r); alive {
+			return &election.NameTakenError{Holder: r}
+		}
+	}
+	return nil
 }
 
 // setRegistration records reg, and ends the incarnation if another process takes its name.
@@ -267,7 +284,8 @@ func (in *incarnation) firstView() (election.State, error) {
 			return view, err
 		default:
 			in.log.RateLimited(in.n.clock(), slog.LevelInfo, "waiting until the group can be joined or created",
-				"never_primary", in.n.neverPrimary.Load(), "unresponsive", fmt.Sprint(view.InSync))
+				"never_primary", in.n.neverPrimary.Load(), "unresponsive", fmt.Sprint(view.InSync),
+				"registered", len(view.Replicas))
 		}
 		if err := in.pauseBeforeRetry(0, nil); err != nil {
 			return election.State{}, err
@@ -316,6 +334,13 @@ func (in *incarnation) shouldBootstrap(view election.State, old uint64) (bool, e
 	default:
 		return true, in.checkStopped(view)
 	}
+}
+
+// defersBootstrap reports whether another replica is registered in a store without the group. That
+// replica is about to create the group, or still serves one whose record the store has lost.
+func (in *incarnation) defersBootstrap(view election.State) bool {
+	return !in.n.config.Development && !in.n.config.NoBootstrap &&
+		slices.ContainsFunc(view.Replicas, func(r election.Replica) bool { return r.Name != in.self.Name })
 }
 
 var errNoGroup = errors.New("replica: the group does not exist in etcd, and WithoutBootstrap forbids creating it")

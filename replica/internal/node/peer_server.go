@@ -52,7 +52,7 @@ func (p *peerServer) memberOf(group uint64) (*member.Member, error) {
 var errNotRunning = status.Error(codes.Unavailable, "understudy: replica is not running")
 
 // PreVote implements pb.PeerServer.
-func (p *peerServer) PreVote(_ context.Context, req *pb.PreVoteRequest) (*pb.PreVoteResponse, error) {
+func (p *peerServer) PreVote(ctx context.Context, req *pb.PreVoteRequest) (*pb.PreVoteResponse, error) {
 	in := p.n.current()
 	if in == nil {
 		return nil, errNotRunning
@@ -60,7 +60,10 @@ func (p *peerServer) PreVote(_ context.Context, req *pb.PreVoteRequest) (*pb.Pre
 	var generation int64
 	if group := req.GetGroup(); group != 0 && group == p.n.store.Known().Group {
 		// Fence first, so that the response covers every election in the old store that counts.
-		generation = p.n.store.Fence(req.GetFenceGeneration())
+		var err error
+		if generation, err = in.m.Fence(ctx, req.GetFenceGeneration()); err != nil {
+			return nil, err
+		}
 	}
 	resp := in.m.PreVote(req)
 	resp.GroupName, resp.PreviousGeneration = in.n.group, generation

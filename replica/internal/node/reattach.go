@@ -10,7 +10,6 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
 // Reattach writes the group's record to an empty or stale store, after fencing the members against
@@ -27,9 +26,6 @@ func (n *Node) Reattach(ctx context.Context, without []string) error {
 	}
 	in.log.Warn("re-attached the group to the store", "epoch", r.claim.Epoch, "in_sync", fmt.Sprint(r.claim.InSync),
 		"without", fmt.Sprint(without))
-	if err := r.persistFence(ctx); err != nil {
-		return fmt.Errorf("replica: the group is re-attached, but still needs a handover: %w", err)
-	}
 	return nil
 }
 
@@ -38,9 +34,8 @@ type reattachment struct {
 	in      *incarnation
 	without []string
 
-	stale      election.State   // the store's contents
-	claim      storeguard.Claim // the record to write
-	hasBackups bool             // another member has responded
+	stale election.State   // the store's contents
+	claim storeguard.Claim // the record to write
 }
 
 func (r *reattachment) run(ctx context.Context) error {
@@ -100,7 +95,9 @@ func (r *reattachment) readStore(ctx context.Context) (err error) {
 // returns the highest generation that any of them had before.
 func (r *reattachment) poll(ctx context.Context, generation int64) (previous int64, err error) {
 	in := r.in
-	previous = in.n.store.Fence(generation)
+	if previous, err = in.m.Fence(ctx, generation); err != nil {
+		return 0, err
+	}
 	view, req := in.m.View(), in.m.PreVoteRequest(0)
 	req.FenceGeneration = generation
 	replicas := slices.Concat(r.stale.Replicas, view.Addressable())
@@ -117,8 +114,6 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 		case !slices.Contains(members, m):
 		case slices.Contains(r.without, m.Name):
 			return 0, fmt.Errorf("%v is still running", m)
-		default:
-			r.hasBackups = true
 		}
 	}
 	for _, m := range members {
@@ -139,23 +134,6 @@ func (r *reattachment) updateClaim() (members []election.Member, err error) {
 		err = election.ErrNotInSync
 	}
 	return r.claim.InSync, err
-}
-
-// persistFence starts an epoch of the new generation, which the members write to their journals.
-// The fence itself is only in memory, so the old store could otherwise elect a restarted member.
-func (r *reattachment) persistFence(ctx context.Context) (err error) {
-	if !r.in.n.hasJournal() || !r.hasBackups {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, r.in.m.Timeouts().Recovery())
-	defer cancel()
-	for r.in.m.ServingPrimary() != nil { // the backups may not have registered in the new store yet
-		err = r.in.n.Handover(ctx, "", election.Group{})
-		if err == nil || closedWithin(member.PollInterval, ctx.Done()) {
-			break
-		}
-	}
-	return err
 }
 
 // Reattach implements pb.AdminServer.

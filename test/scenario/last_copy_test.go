@@ -1,0 +1,81 @@
+package scenario
+
+import (
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// The last backup is evicted for a short silence, and is about to rejoin when the primary stops.
+func TestStopWaitsForEvictedBackup(t *testing.T) {
+	for _, storeOutage := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newRollbackTest(t)
+			c.Kill(2)
+			c.AwaitInSync(2)
+			conn := c.Dial("client")
+			c.wantAdd(conn, 1)
+			c.Link(1).Partition()
+			c.Network().Partition(simnet.Link{From: "replica1", To: "replica0"})
+			c.AwaitInSync(1)
+			c.Store().SetDown(storeOutage)
+			time.AfterFunc(1500*time.Millisecond, func() {
+				c.Store().SetDown(false)
+				c.Link(1).Heal()
+				healLink(c.Cluster, "replica0", "replica1")
+			})
+			if err := c.Replica(0).Stop(t.Context()); err != nil {
+				t.Fatalf("store outage %v: Stop = %v", storeOutage, err)
+			}
+			c.wantAdd(conn, 2)
+		})
+	}
+}
+
+// A lone primary serves without a registration. If it lost its name, it would exit with the state.
+func TestDuplicateDoesNotDisplaceUnregisteredLonePrimary(t *testing.T) {
+	runDrill(t, 1, func(t *testing.T, d drill) {
+		d.Link(0).Partition()
+		time.Sleep(3 * time.Second)
+		d.Start(d.AddReplica())
+		time.Sleep(time.Second)
+		if taken := d.View().Replicas; len(taken) > 0 {
+			d.finish()
+			t.Fatalf("the duplicate has registered: %v", taken)
+		}
+		if err := d.AwaitExit(1); !errors.As(err, new(*election.NameTakenError)) {
+			t.Errorf("Serve = %v, want a NameTakenError", err)
+		}
+		d.Link(0).Heal()
+		d.wantUndisturbed(100 * time.Millisecond)
+	}, understudytest.ReplicaOptions(replica.WithName("replica0")))
+}
+
+// A rollout that waits for readiness cannot get past its first replica.
+func TestRolloutStallsDuringStoreOutage(t *testing.T) {
+	for first := range 2 {
+		synctest.Test(t, func(t *testing.T) {
+			c := newRollbackTest(t)
+			conn := c.Dial("client")
+			c.wantAdd(conn, 1)
+			c.Store().SetDown(true)
+			time.Sleep(2 * time.Second)
+			if err := errors.Join(c.Replica(first).Stop(t.Context()), c.AwaitExit(first)); err != nil {
+				t.Fatal(err)
+			}
+			c.Start(first)
+			time.Sleep(5 * time.Second)
+			if c.Replica(first).Status().NotReadyReason == "" {
+				t.Error("the restarted replica is ready without the store")
+			}
+			c.Store().SetDown(false)
+			c.wantAdd(conn, 2)
+		})
+	}
+}
