@@ -43,7 +43,7 @@ func parseEntry(s string) (Entry, error) {
 	if !ok || err != nil || client == "" || n == 0 {
 		return Entry{}, fmt.Errorf("ledger: malformed entry %.50q", s)
 	}
-	return Entry{client, n}, nil
+	return Entry{strings.Clone(client), n}, nil // a substring would retain the whole request
 }
 
 // A Digest is a hash of all entries, with the time and random number that each one's turn saw.
