@@ -5,11 +5,13 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
@@ -55,6 +57,10 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 		}
 		o.paths = append(o.paths, path)
 	}
+	if f := o.paths[0][0]; len(o.paths) == 1 && f.Kind() == protoreflect.StringKind && !f.IsList() &&
+		f.ContainingOneof() == nil {
+		o.plain = f.Number()
+	}
 	return nil
 }
 
@@ -88,6 +94,9 @@ func (o *Options) Keys(request []byte) ([]string, error) {
 	if o.request == nil {
 		return nil, nil
 	}
+	if key, ok := scanKey(request, o.plain); ok {
+		return []string{key}, nil
+	}
 	// Decoding the whole request guarantees that the handler sees the same values, even if the
 	// encoding repeats a field or sets several members of a oneof.
 	m := o.request.New()
@@ -104,6 +113,25 @@ func (o *Options) Keys(request []byte) ([]string, error) {
 		return nil, invalidKey(errors.New("the request has no key"), o.Key...)
 	}
 	return keys, nil
+}
+
+// scanKey returns a valid key from a top-level string field without decoding the other fields. As
+// in proto.Unmarshal, the last occurrence counts.
+func scanKey(request []byte, field protoreflect.FieldNumber) (key string, ok bool) {
+	var value []byte
+	for field != 0 && len(request) > 0 {
+		number, kind, size := protowire.ConsumeField(request)
+		if size < 0 {
+			return "", false
+		}
+		if number == field && kind == protowire.BytesType {
+			_, _, tag := protowire.ConsumeTag(request)
+			value, _ = protowire.ConsumeBytes(request[tag:])
+		}
+		request = request[size:]
+	}
+	key = string(value)
+	return key, key != "" && store.CheckKey(key) == nil && utf8.ValidString(key)
 }
 
 // MetadataKeys is like Keys for a client-streaming method, whose only key is in its metadata.

@@ -26,6 +26,7 @@ type Options struct {
 
 	request protoreflect.MessageType // set by Resolve if Key names fields
 	paths   []fieldPath              // parallel to Key
+	plain   protoreflect.FieldNumber // of the only key field if scanKey can read it, otherwise 0
 }
 
 // IsKeyed reports whether the method has a key option.

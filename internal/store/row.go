@@ -22,7 +22,8 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // CheckTable returns an error if name is not a valid table name.
 func CheckTable(name string) error {
 	if name == "" || len(name) > MaxTable || strings.IndexByte(name, 0) >= 0 {
-		return fmt.Errorf("table name %q must have 1 to %d bytes, none of them zero", name, MaxTable)
+		// The copy lets callers keep name on the stack.
+		return fmt.Errorf("table name %q must have 1 to %d bytes, none of them zero", strings.Clone(name), MaxTable)
 	}
 	return nil
 }
@@ -44,8 +45,17 @@ type rowID string
 
 func newRowID(table, key string) rowID {
 	prefix, _, _ := strings.Cut(key, "/")
-	slot := crc32.Checksum([]byte(prefix), castagnoli) % slots
+	slot := checksum(prefix) % slots
 	return rowID(table + string([]byte{0, byte(slot >> 8), byte(slot)}) + key)
+}
+
+// checksum is crc32.Checksum for a string, which that function would copy to the heap.
+func checksum(s string) uint32 {
+	sum := ^uint32(0)
+	for i := range len(s) {
+		sum = castagnoli[byte(sum)^s[i]] ^ sum>>8
+	}
+	return ^sum
 }
 
 func (id rowID) split() (table, key string) {

@@ -21,8 +21,8 @@ type Tx struct {
 	readOnly bool
 
 	mu     sync.Mutex
-	writes tree // a nil value is a deletion
-	size   int  // of the encoded writes
+	writes writeSet
+	size   int // of the encoded writes
 	err    error
 }
 
@@ -98,7 +98,7 @@ func (tx *Tx) read(id rowID) []byte {
 	if tx.err != nil {
 		return nil
 	}
-	if value, ok := tx.writes.Get(id); ok {
+	if value, ok := tx.writes.get(id); ok {
 		return value
 	}
 	return tx.store.get(id)
@@ -152,7 +152,7 @@ func (tx *Tx) buffer(r record) {
 	if tx.err != nil {
 		return
 	}
-	if old, replaced := tx.writes.Set(r.id, r.value); replaced {
+	if old, replaced := tx.writes.set(r); replaced {
 		tx.size -= record{r.id, old}.size()
 	}
 	if tx.size += r.size(); tx.size > MaxWrites {
@@ -194,7 +194,7 @@ func (tx *Tx) view() *tree {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	rows := tx.store.cloneRows()
-	for id, value := range tx.writes.Scan {
+	for id, value := range tx.writes.all {
 		record{id, value}.applyTo(rows)
 	}
 	return rows
@@ -209,10 +209,9 @@ func (tx *Tx) TakeWrites() Writes {
 		return nil
 	}
 	w := make(Writes, 0, tx.size)
-	for id, value := range tx.writes.Scan {
+	for id, value := range tx.writes.all {
 		w = record{id, value}.appendTo(w)
 	}
-	tx.writes.Clear()
-	tx.size = 0
+	tx.writes, tx.size = writeSet{}, 0
 	return w
 }
