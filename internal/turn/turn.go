@@ -97,9 +97,13 @@ type key struct{}
 
 // Context returns the handler's context. To keep handlers deterministic, it holds no other values,
 // has no deadline and is never canceled.
-func (t *Turn) Context() context.Context {
-	return grpc.NewContextWithServerTransportStream(turnContext{t}, t)
-}
+func (t *Turn) Context() context.Context { return turnContext{t} }
+
+// IsStreamKey reports whether k is the unexported context key of gRPC's ServerTransportStream. A
+// context that handles this key itself needs no wrapper, which saves an allocation per call.
+func IsStreamKey(k any) bool { return withStream.Value(k) != nil }
+
+var withStream = grpc.NewContextWithServerTransportStream(context.Background(), new(Turn))
 
 // ReadContext returns the context of a read-only or primary-only handler. It inherits the values,
 // deadline and cancellation of rpc, which is safe because no backup runs the handler.
@@ -121,7 +125,7 @@ func (turnContext) Err() error { return nil }
 
 // Value implements context.Context.
 func (c turnContext) Value(k any) any {
-	if k == (key{}) {
+	if k == (key{}) || IsStreamKey(k) {
 		return c.Turn
 	}
 	return nil

@@ -24,6 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
 // App is the user's service: its methods, its state and the locks that control access to it.
@@ -138,8 +139,8 @@ type Method struct {
 	steps, stepTime atomic.Int64 // see HandlerStats
 
 	// Hints from earlier calls on this replica.
-	slow      atomic.Bool // the last turn parked or ran for longer than slowStep
-	schedules atomic.Bool // a turn has set a timer
+	speed     work.Predictor // of keyed turns
+	schedules atomic.Bool    // a turn has set a timer
 }
 
 // IsStreaming reports whether m is a streaming method.

@@ -161,8 +161,8 @@ func (m *Machine) dispatchResult(ctx context.Context, e *Entry) error {
 // run runs or starts a turn, and reports whether the calling goroutine still dispatches.
 func (d *dispatcher) run(t *Turn) (dispatching bool) {
 	keyed := t.lock.Keys != nil
-	if keyed && t.method.slow.Load() {
-		go t.runDetached()
+	if keyed && t.method.speed.IsSlow() {
+		d.m.workers.Go(t.runDetached)
 		return true
 	}
 	d.inline.Store(t)

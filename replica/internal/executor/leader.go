@@ -70,7 +70,7 @@ func (m *Machine) lead(l *leader) {
 	}
 }
 
-// startEffects performs each pending effect of a parked turn in a new goroutine, once per leader. l
+// startEffects performs each pending effect of a parked turn concurrently, once per leader. l
 // may be nil. The caller must hold stepTable.mu.
 func (t *Turn) startEffects(l *leader) {
 	if l == nil || l.ctx.Err() != nil {
@@ -81,11 +81,10 @@ func (t *Turn) startEffects(l *leader) {
 			continue
 		}
 		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, task: t.currentTask()}
-		a.info.ID = turn.EffectID(t.m.group(), t.entry, p.number) // the group is not known during a restore
 		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch
 		ctx, cancel := context.WithCancel(l.ctx)
 		p.leader, p.cancel = l, cancel
-		go a.run(ctx)
+		t.m.workers.Go(func() { a.run(ctx) })
 	}
 }
 
@@ -97,6 +96,7 @@ type attempt struct {
 	info   turn.EffectInfo
 	first  bool   // the turn has no result yet
 	task   string // the turn's task at the Guard
+	quota  int    // see EffectLog.EffectQuota
 }
 
 // run performs the effect and logs its result. If ctx ends first, the next primary repeats it.
@@ -112,39 +112,54 @@ func (a attempt) run(ctx context.Context) {
 	if a.task != "" {
 		m.guard.Resume(a.task)
 	}
-	quota := m.log.EffectQuota()
-	free := func() int { return quota - int(m.resultBytes.Load()) }
-	var result *pb.EffectResult
-	if free() <= 0 && !a.first && !a.info.Retry { // retries are exempt: they may have run already
-		result = failedResult(status.Error(codes.ResourceExhausted,
-			"understudy: side effect not performed: the results of this turn exceed the memory quota"))
-	} else if result = a.perform(ctx); result == nil {
+	a.quota = m.log.EffectQuota()
+	if a.freeQuota() <= 0 && !a.first && !a.info.Retry { // retries are exempt: they may have run already
+		a.order(ctx, failedResult(status.Error(codes.ResourceExhausted,
+			"understudy: side effect not performed: the results of this turn exceed the memory quota")))
 		return
 	}
-	result.Turn, result.EffectIndex = uint64(a.t.entry.OrderNum), uint64(p.number)
-	_, _ = m.orderResult(ctx, encodeResult(result, min(p.MaxBytes, max(free(), 64<<10))))
+	returned := false
+	defer func() {
+		if returned {
+			return
+		}
+		if v := recover(); v != nil {
+			_ = m.app.logPanic(v, "in", p.Name)
+		}
+		a.order(ctx, failedResult(status.Errorf(codes.Internal,
+			"understudy: function passed to %s panicked or called runtime.Goexit", p.Name)))
+	}()
+	result := a.perform(ctx)
+	if returned = true; result != nil {
+		a.order(ctx, result)
+	}
 }
+
+func (a attempt) freeQuota() int { return a.quota - int(a.t.m.resultBytes.Load()) }
 
 // perform calls the effect's function. It returns nil if the next primary must continue.
 func (a attempt) perform(ctx context.Context) *pb.EffectResult {
-	var result *pb.EffectResult
-	err := a.t.m.app.RunIsolated(ctx, a.p.Name, func() error {
-		if a.p.Call == nil {
-			result = resultToProto(a.p.Do(ctx, a.info))
-			return nil
-		}
-		id, info := nested.CallID{Turn: uint64(a.t.entry.OrderNum), Effect: uint64(a.p.number)}, a.info
-		info.Track = a.t.m.tracker(&a.t.lock)
-		if res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, info); err == nil {
-			result = resultToProto(res)
-		}
-		return nil
-	})
-	if err != nil { // the effect's goroutine may still write to result
-		return failedResult(status.Errorf(codes.Internal,
-			"understudy: function passed to %s panicked or called runtime.Goexit", a.p.Name))
+	if !a.p.Speculative { // a failover could change the ID
+		a.info.ID = turn.EffectID(a.t.m.group(), a.t.entry, a.p.number)
 	}
-	return result
+	if a.p.Call == nil {
+		return resultToProto(a.p.Do(ctx, a.info))
+	}
+	id := nested.CallID{Turn: uint64(a.t.entry.OrderNum), Effect: uint64(a.p.number)}
+	a.info.Track = a.t.m.tracker(&a.t.lock)
+	res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, a.info)
+	if err != nil {
+		return nil
+	}
+	return resultToProto(res)
+}
+
+// order logs the result of the effect, unless ctx has ended.
+func (a attempt) order(ctx context.Context, result *pb.EffectResult) {
+	if ctx.Err() == nil {
+		result.Turn, result.EffectIndex = uint64(a.t.entry.OrderNum), uint64(a.p.number)
+		_, _ = a.t.m.orderResult(ctx, encodeResult(result, min(a.p.MaxBytes, max(a.freeQuota(), 64<<10))))
+	}
 }
 
 // orderResult appends an encoded EffectResult to the log and applies it. If the result names a

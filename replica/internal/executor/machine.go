@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
 // Machine is the replicated state machine of one incarnation. It is safe for concurrent use.
@@ -34,6 +35,7 @@ type Machine struct {
 
 	steps      stepTable
 	dispatcher dispatcher
+	workers    work.Pool     // for detached turns and side effects
 	slots      chan struct{} // a semaphore for MaxOpenTurns
 	replies    *replyLog
 	idempotent *idempotency.Table
@@ -68,7 +70,10 @@ func New(app *App, memory *budget.Budget) *Machine {
 func (m *Machine) Bootstrap(secret []byte) { m.secret = secret }
 
 // Stop fails the side effects of all present and future turns, so that their handlers return.
-func (m *Machine) Stop() { m.steps.stop() }
+func (m *Machine) Stop() {
+	m.steps.stop()
+	m.workers.Close()
+}
 
 // Close stops the machine and unblocks all callers of AwaitReply and AwaitQuota.
 func (m *Machine) Close() {

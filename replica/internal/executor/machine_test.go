@@ -304,6 +304,7 @@ func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
 			})
 			return new(wrapperspb.StringValue), err
 		}})
+		defer m.Close()
 		m.SetEffectLog(&soloEffectLog{2})
 		m.Lead(t.Context(), 1)
 		m.timers.add(&pb.Timer{Number: 2, Method: method})

@@ -96,11 +96,11 @@ func (r *primaryRun) execute(ctx context.Context) ([]byte, error) {
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
 	r.ctx, r.env.Effects, r.env.Tx = ctx, r, app.tables.Begin(t.keys)
 	done := make(chan struct{})
-	go func() {
+	t.m.workers.Go(func() {
 		defer close(done)
 		defer r.spawned.Wait()
 		r.value = app.call(WithCaller(r.env.ReadContext(ctx), r.caller), &r.env, &r.reply, r.call)
-	}()
+	})
 	select {
 	case <-done:
 		return r.encode()

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 )
@@ -44,9 +43,6 @@ type stepSummary struct {
 	method   *string
 }
 
-// slowStep is the run time above which a step is worth a goroutine of its own on a backup.
-const slowStep = 100 * time.Microsecond
-
 // summarize completes the digest and the checksum of the running step, if there is one. It verifies
 // a replayed step before Executed changes, so a mismatch is known before the state can be served or
 // copied.
@@ -70,8 +66,10 @@ func (t *Turn) summarize(parked bool) stepSummary {
 		took := m.app.clock() - t.began
 		m.turnTime.Add(int64(took))
 		t.recordStep(*s.method, took)
-		if slow := took > slowStep || t.effects != nil; t.scope == scopeKeys && t.method.slow.Load() != slow {
-			t.method.slow.Store(slow)
+		if t.scope == scopeKeys && t.effects != nil {
+			t.method.speed.SetSlow()
+		} else if t.scope == scopeKeys {
+			t.method.speed.Observe(took)
 		}
 	}
 	return s

@@ -37,12 +37,14 @@ type Turn struct {
 	input      *streamInput      // nil unless the entry is a valid stream message
 	stream     *Stream           // the running stream that the entry addresses; set by Begin
 
-	scope scope
-	lock  locks.Request
-	held  heldLocks
+	scope  scope
+	lock   locks.Request
+	held   heldLocks
+	waited bool
 
 	env       turn.Turn       // what a unary handler sees
 	live      *Invocation     // the decoded request, at the primary that received it
+	replayed  replayedCall    // the request, if live is nil
 	rpc       context.Context // of live; supplies the deadline of a primary-only handler
 	reply     *Reply
 	value     any         // the response message
@@ -199,7 +201,11 @@ func (t *Turn) tryLock() bool {
 	return t.held.keys
 }
 
+// Waited reports whether Lock had to wait for another turn.
+func (t *Turn) Waited() bool { return t.waited }
+
 func (t *Turn) awaitLock(ctx, epoch context.Context) error {
+	t.waited = true
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(epoch, cancel)()
@@ -321,7 +327,8 @@ func (t *Turn) runRequest() {
 		if err != nil { // the primary rejects such requests
 			message = t.body.Payload
 		}
-		t.runOnce(caller, &replayedCall{t.method, message})
+		t.replayed = replayedCall{t.method, message}
+		t.runOnce(caller, &t.replayed)
 	}
 }
 
