@@ -65,6 +65,7 @@ type ClientStream struct {
 	partial       int               // bytes buffered for an incomplete frame
 
 	MuxOffer
+	cork      cork
 	assembler wire.Assembler // owned by the receiving goroutine; not guarded by mu
 
 	unreachablePrimary uint64 // incarnation of a primary that the client cannot reach, or 0

@@ -67,11 +67,53 @@ func (cs *ClientStream) queueReply(reply *pb.Reply, logged bool) {
 	if !cs.reserve(size, muxQueueReserve) {
 		return
 	}
-	out := cs.out.enqueue()
+	out := cs.out.message()
+	if !cs.cork.active {
+		signal(cs.out.wake)
+	}
 	if out.Replies == nil {
 		out.Replies = new(pb.Replies)
 	}
 	out.Replies.Replies = append(out.Replies.Replies, reply)
+}
+
+// cork is the state of a client's stream during a batch of multiplexed calls.
+type cork struct {
+	active bool
+	push   bool // the backups need the order entries of the batch
+}
+
+// Cork stops the session's calls from waking the goroutines that send replies and order entries,
+// until Uncork is called or a reply has to wait for replication.
+func (cs *ClientStream) Cork() {
+	cs.m.mu.Lock()
+	defer cs.m.mu.Unlock()
+	cs.cork.active = true
+}
+
+// Uncork sends what Cork has held back.
+func (cs *ClientStream) Uncork() {
+	cs.m.mu.Lock()
+	defer cs.m.mu.Unlock()
+	cs.uncork()
+}
+
+// uncork requires mu. cs may be nil.
+func (cs *ClientStream) uncork() {
+	if cs != nil && cs.cork.active {
+		signal(cs.out.wake)
+		cs.m.notify(changes{Changes: orderstate.Changes{Push: cs.cork.push}})
+		cs.cork = cork{}
+	}
+}
+
+// deferPush reports whether uncork will push the order entries to the backups. cs may be nil.
+func (cs *ClientStream) deferPush() bool {
+	if cs == nil || !cs.cork.active {
+		return false
+	}
+	cs.cork.push = true
+	return true
 }
 
 // queuedOverhead is the memory usage of a queued reply, in bytes, excluding its content.

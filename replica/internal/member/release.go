@@ -90,6 +90,7 @@ func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *
 	if decided() {
 		return decision
 	}
+	o.m.clients.bySession[o.session].uncork()
 	if req != nil {
 		o.m.clients.chargeQuota(req)
 		// Request no acknowledgements from backups while only the local journal is behind.

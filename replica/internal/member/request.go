@@ -280,6 +280,7 @@ func (r *Request) order(t *executor.Turn) error {
 		r.stage = requestOrdered
 		pr.finishArrival(r.MessageID)
 	}
+	push = push && !pr.m.clients.bySession[r.Session].deferPush()
 	// A change of the stable point is signalled when the turn ends.
 	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})
 	pr.Tracker.flushPending = pr.Tracker.flushPending || r.stable

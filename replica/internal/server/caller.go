@@ -100,6 +100,9 @@ func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
 		return nil
 	}
 	actual := c.callerMetadata(rpc)
+	if maps.EqualFunc(actual, carried, slices.Equal) {
+		return nil
+	}
 	for _, k := range slices.Sorted(maps.Keys(metadata.Join(actual, carried))) {
 		exempt := k == wire.ChainKey || k == wire.PrincipalKey // grants nothing; see authorize
 		if !exempt && !slices.Equal(actual[k], carried[k]) {

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -63,25 +64,20 @@ func (s *Server) canMultiplex(ctx context.Context) bool {
 
 var standardMetadataKeys = []string{"content-type", "user-agent", "te", "grpc-accept-encoding", wire.HeaderKey}
 
-// muxServer serves the multiplexed calls of one session stream. It reuses goroutines to avoid
-// growing a new stack for each call.
+// muxServer serves the multiplexed calls of one session stream.
 type muxServer struct {
 	server *Server
 	ctx    context.Context // the stream's context, whose metadata every call inherits
 	stream *member.ClientStream
+	runner *batchRunner
 
-	next chan *muxCall
-
-	mu   sync.Mutex // guards the fields below
+	mu   sync.Mutex // guards open
 	open map[orderstate.SeqNum]*muxCall
-	idle int
 }
 
-// maxIdle limits the idle worker goroutines per stream.
-const maxIdle = 64
-
 func newMuxServer(ctx context.Context, s *Server, a *member.ClientStream) *muxServer {
-	return &muxServer{server: s, ctx: ctx, stream: a, next: make(chan *muxCall), open: map[orderstate.SeqNum]*muxCall{}}
+	return &muxServer{server: s, ctx: ctx, stream: a, runner: newBatchRunner(a),
+		open: map[orderstate.SeqNum]*muxCall{}}
 }
 
 // dispatch applies the cancellations in a client's message and starts its calls.
@@ -101,6 +97,7 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 		return errMuxDisabled
 	}
 	perCall := req.GetMetadata() // in frame order; omits calls without metadata
+	now, calls := time.Now(), make([]task, 0, len(req.GetFrames()))
 	for _, f := range req.GetFrames() {
 		parent := s.ctx
 		if len(perCall) > 0 && perCall[0].GetSeqNum() == f.GetSeqNum() {
@@ -109,7 +106,8 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 				metadata.Join(all, wire.MetadataFromProto(perCall[0].GetEntries())))
 			perCall = perCall[1:]
 		}
-		c := &muxCall{mux: s, frame: f, parent: parent}
+		c := &muxCall{mux: s, method: f.GetMethod(), parent: parent}
+		c.request = f.GetMessage()
 		c.header = wire.Header{
 			Session: orderstate.Session(f.GetSession()), SeqNum: orderstate.SeqNum(f.GetSeqNum()),
 			Outstanding: orderstate.SeqNum(f.GetOutstanding()), Level: f.GetLevel(), Token: s.stream.Token(),
@@ -117,12 +115,15 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 			Relay: f.GetRelay(), After: wire.Distance(f.GetAfter()),
 		}
 		if f.GetTimeoutUs() > 0 {
-			c.deadline = time.Now().Add(time.Duration(min(f.GetTimeoutUs(), maxTimeoutUs)) * time.Microsecond)
+			c.deadline = now.Add(time.Duration(min(f.GetTimeoutUs(), maxTimeoutUs)) * time.Microsecond)
 		}
-		if err := s.begin(c); err != nil {
+		if ok, err := s.register(c); err != nil {
 			return err
+		} else if ok {
+			calls = append(calls, c)
 		}
 	}
+	s.runner.add(calls)
 	return nil
 }
 
@@ -130,61 +131,28 @@ const maxTimeoutUs = uint64(time.Hour * 24 * 365 / time.Microsecond)
 
 var errMuxDisabled = errors.New("multiplexing is not enabled on this stream")
 
-// begin hands the call to an idle or a new worker.
-func (s *muxServer) begin(c *muxCall) error {
+// register adds c to the open calls, and reports whether it must be served.
+func (s *muxServer) register(c *muxCall) (bool, error) {
 	s.mu.Lock()
 	if s.open[c.header.SeqNum] != nil {
 		s.mu.Unlock()
-		return fmt.Errorf("duplicate multiplexed call %d", c.header.SeqNum)
+		return false, fmt.Errorf("duplicate multiplexed call %d", c.header.SeqNum)
 	}
 	if len(s.open) >= member.MaxRPCsPerSession { // cancelled calls still count; make the client use an RPC
 		s.mu.Unlock()
 		s.stream.Reply(s.ctx, new(member.Request), &pb.Reply{SeqNum: c.SeqNum(), FetchByRpc: true}, false)
-		return nil
+		return false, nil
 	}
 	s.open[c.header.SeqNum] = c
-	hasIdle := s.idle > 0
-	if hasIdle {
-		s.idle--
-	}
 	s.mu.Unlock()
-	if !hasIdle {
-		go s.work(c)
-		return nil
-	}
-	select {
-	case s.next <- c:
-	case <-s.ctx.Done():
-	}
-	return nil
-}
-
-// work serves calls until the stream ends or there are enough idle workers.
-func (s *muxServer) work(c *muxCall) {
-	for {
-		c.serve()
-		s.mu.Lock()
-		keep := s.idle < maxIdle
-		if keep {
-			s.idle++
-		}
-		s.mu.Unlock()
-		if !keep {
-			return
-		}
-		select {
-		case c = <-s.next:
-		case <-s.ctx.Done():
-			return
-		}
-	}
+	return true, nil
 }
 
 // muxCall is a multiplexed call. It is also its own context and grpc.ServerTransportStream.
 type muxCall struct {
 	call
 	mux      *muxServer
-	frame    *pb.Frame
+	method   string
 	parent   context.Context // the stream's, with the call's metadata
 	deadline time.Time       // zero if there is none
 	began    time.Time       // for stats handlers
@@ -197,10 +165,10 @@ type muxCall struct {
 }
 
 // SeqNum returns the sequence number of the call in its session.
-func (c *muxCall) SeqNum() uint64 { return c.frame.GetSeqNum() }
+func (c *muxCall) SeqNum() uint64 { return uint64(c.header.SeqNum) }
 
 // Method implements grpc.ServerTransportStream.
-func (c *muxCall) Method() string { return c.frame.GetMethod() }
+func (c *muxCall) Method() string { return c.method }
 
 // SetHeader implements grpc.ServerTransportStream.
 func (c *muxCall) SetHeader(md metadata.MD) error {
@@ -261,6 +229,9 @@ func (c *muxCall) Value(key any) any {
 	if key == (callKey{}) {
 		return &c.call
 	}
+	if turn.IsStreamKey(key) {
+		return grpc.ServerTransportStream(c)
+	}
 	c.mu.Lock()
 	parent := c.cancelCtx // lets derived contexts propagate cancellation without a goroutine
 	c.mu.Unlock()
@@ -289,23 +260,23 @@ func (c *muxCall) emitStats(s stats.RPCStats) {
 func (c *muxCall) emitBegin() {
 	c.began = time.Now()
 	for _, h := range c.mux.server.config.StatsHandlers {
-		c.parent = h.TagRPC(c.parent, &stats.RPCTagInfo{FullMethodName: c.frame.GetMethod()})
+		c.parent = h.TagRPC(c.parent, &stats.RPCTagInfo{FullMethodName: c.method})
 	}
 	md, _ := metadata.FromIncomingContext(c.parent)
-	header := &stats.InHeader{FullMethod: c.frame.GetMethod(), Header: md}
+	header := &stats.InHeader{FullMethod: c.method, Header: md}
 	if p, ok := peer.FromContext(c.parent); ok {
 		header.RemoteAddr, header.LocalAddr = p.Addr, p.LocalAddr
 	}
 	c.emitStats(header)
 	c.emitStats(&stats.Begin{BeginTime: c.began})
-	n := len(c.frame.GetMessage())
-	c.emitStats(&stats.InPayload{Payload: c.frame.GetMessage(), Length: n, CompressedLength: n, WireLength: n,
+	n := len(c.request)
+	c.emitStats(&stats.InPayload{Payload: c.request, Length: n, CompressedLength: n, WireLength: n,
 		RecvTime: c.began})
 }
 
 // emitEnd reports the result of the call to the stats handlers.
 func (c *muxCall) emitEnd(r *pb.Reply, err error) {
-	c.emitStats(&stats.OutHeader{FullMethod: c.frame.GetMethod(), Header: wire.MetadataFromProto(r.Header)})
+	c.emitStats(&stats.OutHeader{FullMethod: c.method, Header: wire.MetadataFromProto(r.Header)})
 	now := time.Now()
 	if n := len(r.Message); err == nil {
 		c.emitStats(&stats.OutPayload{Payload: r.Message, Length: n, CompressedLength: n, WireLength: n, SentTime: now})
@@ -315,7 +286,7 @@ func (c *muxCall) emitEnd(r *pb.Reply, err error) {
 }
 
 // serve runs the method's handler inside the server's interceptor chain, as gRPC would.
-func (c *muxCall) serve() {
+func (c *muxCall) serve() (waited bool) {
 	if len(c.mux.server.config.StatsHandlers) > 0 {
 		c.emitBegin()
 	}
@@ -324,12 +295,13 @@ func (c *muxCall) serve() {
 	returned := false
 	defer func() { // handles runtime.Goexit; a panic crashes the process, as in plain gRPC
 		if !returned {
-			err = executor.ErrExited(c.frame.GetMethod())
+			err = executor.ErrExited(c.method)
 		}
 		c.reply(value, err, !returned && c.req.IsOrdered())
 	}()
 	value, err = c.handle()
 	returned = true
+	return c.waited.Load()
 }
 
 // maxMuxReply is the size limit in bytes for a multiplexed reply that an interceptor has replaced.
@@ -337,13 +309,12 @@ func (c *muxCall) serve() {
 const maxMuxReply = 2 << 20
 
 func (c *muxCall) handle() (any, error) {
-	m := c.mux.server.app.Method(c.frame.GetMethod())
+	m := c.mux.server.app.Method(c.method)
 	if m == nil || m.IsStreaming() {
-		return nil, status.Errorf(codes.Unimplemented, "unknown method %s", c.frame.GetMethod())
+		return nil, status.Errorf(codes.Unimplemented, "unknown method %s", c.method)
 	}
 	c.carrier, c.invocation.Method, c.chain = muxCarrier{c.mux.server}, m, *c.mux.server.chain.Load()
-	c.request = c.frame.GetMessage()
-	return c.mux.server.serveUnary(grpc.NewContextWithServerTransportStream(c, c), &c.call)
+	return c.mux.server.serveUnary(c, &c.call)
 }
 
 // reply queues the call's result. A large reply would block the stream, so the client fetches it

@@ -131,6 +131,7 @@ func (s *Server) receive(
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
 	calls := newMuxServer(ctx, s, cs)
+	defer calls.runner.close()
 	for {
 		req, err := stream.Recv()
 		if err != nil {

@@ -39,6 +39,7 @@ type call struct {
 	header  wire.Header                 // the request's
 	chain   grpc.UnaryServerInterceptor // the server's
 	entered atomic.Bool                 // interceptUnary is running
+	waited  atomic.Bool                 // another call held its keys
 
 	// invocation holds the user's handler and the request as decoded before any interceptor ran.
 	invocation executor.Invocation
@@ -213,6 +214,7 @@ func (c *call) order(ctx context.Context) (any, error) {
 		}
 		return nil, err
 	}
+	c.waited.Store(t.Waited())
 	c.turnResult.reply = new(executor.Reply)
 	defer func() { // even if the handler panics or exits the goroutine
 		c.result.Store(&c.turnResult)

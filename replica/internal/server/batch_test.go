@@ -1,0 +1,81 @@
+package server
+
+import (
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+type taskFunc func()
+
+func (f taskFunc) serve() bool { f(); return false }
+
+// batchTrace records calls as dots, and batches as brackets.
+type batchTrace struct {
+	mu     sync.Mutex
+	events string
+}
+
+func (b *batchTrace) record(event string) string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.events += event
+	return b.events
+}
+
+func (b *batchTrace) Cork()   { b.record("[") }
+func (b *batchTrace) Uncork() { b.record("]") }
+
+func (b *batchTrace) serve() bool { b.record("."); return false }
+
+func (b *batchTrace) want(t *testing.T, events string) {
+	t.Helper()
+	synctest.Wait()
+	if got := b.record(""); got != events {
+		t.Errorf("events = %s, want %s", got, events)
+	}
+}
+
+// warmRunner returns a runner that has observed only fast calls.
+func warmRunner(t *testing.T) (*batchRunner, *batchTrace) {
+	trace := new(batchTrace)
+	r := newBatchRunner(trace)
+	t.Cleanup(r.close)
+	for r.speed.IsSlow() {
+		r.add([]task{taskFunc(func() {})})
+		synctest.Wait()
+	}
+	return r, trace
+}
+
+func TestFastCallsRunInBatches(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, trace := warmRunner(t)
+		r.add(slices.Repeat([]task{trace}, maxBatch+2))
+		trace.want(t, "["+strings.Repeat(".", maxBatch)+"][..]")
+	})
+}
+
+func TestStalledCallEndsItsBatch(t *testing.T) {
+	for name, stall := range map[string]func(*testing.T){
+		"blocked": func(t *testing.T) { <-t.Context().Done() },
+		"Goexit":  func(*testing.T) { runtime.Goexit() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r, trace := warmRunner(t)
+				stalled := taskFunc(func() { stall(t) })
+				r.add([]task{trace, stalled, stalled, trace})
+				r.add([]task{trace})
+				time.Sleep(2 * stallInterval)
+				trace.want(t, "[.]..")
+				r.add([]task{stalled, trace}) // now runs concurrently
+				trace.want(t, "[.]...")
+			})
+		})
+	}
+}
