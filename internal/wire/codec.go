@@ -51,13 +51,17 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	m, ok := v.(proto.Message)
 	size := data.Len()
 	chunk, isChunk := v.(*pb.FetchCheckpointResponse)
-	if !ok || size <= pooledByGRPC && !isChunk || size > maxPooled {
+	req, isRequest := v.(*pb.AttachRequest)
+	if !ok || size <= pooledByGRPC && !isChunk && !isRequest || size > maxPooled {
 		return c.standard.Unmarshal(data, v)
 	}
 	buf := buffers.Get().(*[]byte)
 	defer buffers.Put(buf)
 	*buf = slices.Grow((*buf)[:0], size)[:size]
 	data.CopyTo(*buf)
+	if isRequest {
+		return unmarshalRequest(req, *buf)
+	}
 	if isChunk && unmarshalChunk(chunk, *buf) {
 		return nil
 	}

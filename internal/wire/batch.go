@@ -1,0 +1,88 @@
+package wire
+
+import (
+	"bytes"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// maxSharedFrames limits the frames in one allocation, because each keeps the others alive.
+const maxSharedFrames = 256
+
+// unmarshalRequest is equivalent to proto.Unmarshal. It decodes the leading frames into one
+// allocation and shares their method names, and leaves everything else to package proto. Each
+// message gets its own copy, because the log retains it and charges only its length.
+func unmarshalRequest(req *pb.AttachRequest, b []byte) error {
+	req.Reset()
+	n := 0
+	for _, rest, ok := cutFrame(b); ok && n < maxSharedFrames; _, rest, ok = cutFrame(rest) {
+		n++
+	}
+	frames, method := make([]pb.Frame, n), ""
+	req.Frames = make([]*pb.Frame, 0, n)
+	for i := range frames {
+		f := &frames[i]
+		encoded, rest, _ := cutFrame(b)
+		if !decodeFrame(f, encoded, method) {
+			break
+		}
+		req.Frames, method, b = append(req.Frames, f), f.Method, rest
+	}
+	return proto.UnmarshalOptions{Merge: true}.Unmarshal(b, req)
+}
+
+// cutFrame removes the first field of an encoded AttachRequest, if that is a frame.
+func cutFrame(b []byte) (frame, rest []byte, ok bool) {
+	if len(b) == 0 || uint64(b[0]) != protowire.EncodeTag(attachFrames, protowire.BytesType) {
+		return nil, nil, false
+	}
+	frame, n := protowire.ConsumeBytes(b[1:])
+	if n < 0 {
+		return nil, nil, false
+	}
+	return frame, b[1+n:], true
+}
+
+// decodeFrame returns false if b is malformed or has a field that is not listed here. Chunks are
+// left out on purpose: an Assembler retains them. method is the previous frame's.
+func decodeFrame(f *pb.Frame, b []byte, method string) bool {
+	const varint, fixed, delimited = byte(protowire.VarintType), byte(protowire.Fixed64Type), byte(protowire.BytesType)
+	var name, message []byte
+	var level uint64
+	for len(b) > 0 {
+		tag, value, n := b[0], b[1:], -1
+		switch tag {
+		case 1<<3 | fixed:
+			f.Group, n = protowire.ConsumeFixed64(value)
+		case 2<<3 | varint:
+			f.Session, n = protowire.ConsumeVarint(value)
+		case 3<<3 | varint:
+			f.SeqNum, n = protowire.ConsumeVarint(value)
+		case 4<<3 | varint:
+			f.Outstanding, n = protowire.ConsumeVarint(value)
+		case 5<<3 | delimited:
+			if name, n = protowire.ConsumeBytes(value); string(name) != method {
+				if method = string(name); !utf8.ValidString(method) {
+					return false
+				}
+			}
+			f.Method = method
+		case frameMessage<<3 | delimited:
+			message, n = protowire.ConsumeBytes(value)
+		case 8<<3 | varint:
+			level, n = protowire.ConsumeVarint(value)
+		case 9<<3 | varint:
+			f.TimeoutUs, n = protowire.ConsumeVarint(value)
+		}
+		if n < 0 {
+			return false
+		}
+		b = value[n:]
+	}
+	f.Message, f.Level = bytes.Clone(message), pb.Level(level)
+	return true
+}
