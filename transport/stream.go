@@ -134,6 +134,7 @@ func send(ctx context.Context, l *client.Link, stream pb.Connection_AttachClient
 				return
 			}
 		} else {
+			l.AwaitCallers()
 			runtime.Gosched() // let runnable callers add their frames to this batch
 		}
 		for msgs := l.Take(); len(msgs) > 0; msgs = l.Take() {

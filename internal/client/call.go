@@ -189,7 +189,7 @@ func (c *call) prepareMux(l *Link) {
 		c.retained.frame.TimeoutUs = uint64(max(time.Until(deadline)/time.Microsecond, 1))
 	}
 	c.retained.frame.After = c.predecessor()
-	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l}
+	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l, blocked: true}
 	c.wake = make(chan struct{}, 1)
 	c.startKeepalive()
 	l.sender.flush()
@@ -299,6 +299,7 @@ func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	select {
 	case <-c.wake:
 		if c.delivered {
+			s.client.resuming.add(-1)
 			return verdictAccept
 		}
 	case <-c.ctx.Done():
@@ -306,6 +307,10 @@ func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	}
 	s.client.mu.Lock()
 	defer s.client.mu.Unlock()
+	if !c.attempt.blocked {
+		s.client.resuming.add(-1)
+	}
+	c.attempt.blocked = false
 	switch l := c.attempt.link; {
 	case c.delivered:
 		return verdictAccept

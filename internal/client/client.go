@@ -32,6 +32,7 @@ type Client struct {
 	ctx          context.Context // done when the client is closed
 	log          *logs.Logger
 	elapsed      clock.Clock // measures the primary lease
+	resuming     resuming
 	prefix       Prefix
 	forwarding   bool   // see WithForwarding
 	protocol     uint32 // newest supported version; see wire.Protocol
@@ -112,7 +113,8 @@ type session struct {
 	// announced is the highest orderNum among the order entries received in the current epoch.
 	announced orderstate.OrderNum
 	// waiting holds the calls whose reply waits for order entries or acknowledgements.
-	waiting []*call
+	waiting     []*call
+	wakePending bool // see wakeHeldLater
 	// poison holds the calls that were in flight during two primary crashes and may have caused
 	// them. They are retried one at a time, in this order.
 	poison         []*call
@@ -220,6 +222,7 @@ type call struct {
 	verdict       verdict       // action to take after the last attempt
 	crashes       []crash       // primaries that disconnected during an attempt
 	reply         reply         // result of the last attempt
+	heldAt        time.Duration // when the reply began to wait
 	wake          chan struct{} // capacity 1; signals a verdict on a held or multiplexed reply; may be nil
 	delivered     bool          // the multiplexed reply was accepted on arrival
 }
@@ -243,6 +246,7 @@ type attemptState struct {
 	epoch      orderstate.Epoch
 	cancel     context.CancelFunc // nil unless an RPC is in flight
 	link       *Link              // nil unless a multiplexed attempt is in flight
+	blocked    bool               // mux.roundTrip is waiting, and resume has not been called
 	fetch      bool               // the reply is ready but must be fetched by an RPC
 	canceled   bool               // this client canceled the attempt
 	startCheck uint64             // keepalive.checks when the attempt started

@@ -65,7 +65,7 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 			return msgs, false
 		}
 		if len(msgs) == 0 {
-			msgs = append(msgs, new(pb.AttachRequest))
+			msgs = append(msgs, &pb.AttachRequest{Frames: f.newBatch(c.sent)})
 		}
 		msgs[0].Frames = append(msgs[0].Frames, r.frame)
 	}
@@ -86,7 +86,8 @@ func (c *cursor) takeMux(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequ
 			return msgs, false
 		}
 		if msg == nil {
-			msg = &pb.AttachRequest{CallEpoch: uint64(s.Epoch()), HeldUpTo: uint64(s.HeldUpTo())}
+			msg = &pb.AttachRequest{CallEpoch: uint64(s.Epoch()), HeldUpTo: uint64(s.HeldUpTo()),
+				Frames: f.newBatch(c.next)}
 			msgs = []*pb.AttachRequest{msg}
 		}
 		c.next++
@@ -97,6 +98,11 @@ func (c *cursor) takeMux(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequ
 		}
 	}
 	return msgs, true
+}
+
+// newBatch returns an empty list with room for the frames from seqNum on.
+func (f *frames) newBatch(seqNum uint64) []*pb.Frame {
+	return make([]*pb.Frame, 0, min(len(f.from(seqNum)), maxBatch))
 }
 
 // takeRuns appends the unsent runs of order entries to msgs, adding messages as needed.

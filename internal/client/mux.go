@@ -44,8 +44,31 @@ func (l *Link) handleReply(c *call, h *wire.Header, r *pb.Reply, sent time.Durat
 	a := AttemptResult{Header: h, Sent: true}
 	a.Failure, a.Err = c.Mux.HandleReply(r, h)
 	c.reply = reply{header: h, err: a.Err, sent: sent, ticked: true, size: len(r.GetMessage())}
-	c.delivered = c.apply(c.classify(&a)) == verdictAccept
-	notify(c.wake)
+	if c.apply(c.classify(&a)) == verdictWait {
+		c.session.wakeHeldLater()
+		return
+	}
+	c.delivered = c.verdict == verdictAccept
+	c.resume()
+}
+
+// wakeHeldLater wakes the multiplexed calls whose replies are still held after orderRequestDelay.
+// At Stable most replies are held briefly, and this saves each of them a timer and a wakeup.
+func (s *session) wakeHeldLater() {
+	if s.wakePending {
+		return
+	}
+	s.wakePending = true
+	time.AfterFunc(orderRequestDelay, func() {
+		s.client.mu.Lock()
+		defer s.client.mu.Unlock()
+		s.wakePending = false
+		for _, c := range s.waiting {
+			if c.attempt.blocked {
+				c.resume()
+			}
+		}
+	})
 }
 
 // withdrawCalls makes the multiplexed calls of an ended stream retry as RPCs.

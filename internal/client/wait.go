@@ -10,6 +10,7 @@ func (c *call) hold() {
 	if c.wake == nil {
 		c.wake = make(chan struct{}, 1)
 	}
+	c.heldAt = c.session.client.elapsed()
 	c.session.waiting = append(c.session.waiting, c)
 }
 
@@ -26,7 +27,7 @@ func (s *session) recheckHeld() {
 			remaining = append(remaining, c)
 			continue
 		}
-		notify(c.wake)
+		c.resume()
 	}
 	clear(s.waiting[len(remaining):])
 	s.waiting = remaining
@@ -34,7 +35,7 @@ func (s *session) recheckHeld() {
 
 // await blocks until the call's delayed reply is accepted or dropped, or the call is canceled.
 func (c *call) await() verdict {
-	timer := time.NewTimer(orderRequestDelay)
+	timer := time.NewTimer(c.heldAt + orderRequestDelay - c.session.client.elapsed())
 	defer timer.Stop()
 	for {
 		late, canceled := false, false
