@@ -5,13 +5,8 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"runtime"
+	"strings"
 	"time"
-
-	"google.golang.org/protobuf/proto"
-
-	"github.com/understudy-rpc/understudy/bench/counter"
-	"github.com/understudy-rpc/understudy/internal/store"
 )
 
 // keysFigure is the ratio of a metric between two systems that are measured in the same rounds.
@@ -30,11 +25,12 @@ var keysFigures = []keysFigure{
 
 // keysMain runs the keys subcommand, which prints the cost of tables and keys as name=value lines.
 func keysMain(args []string, out, errOut io.Writer) error {
-	cfg, rows := quickConfig(), 1_000_000
+	cfg, rows, only := quickConfig(), 1_000_000, ""
 	err := parse("keys", args, errOut, func(f *flag.FlagSet) {
 		f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of measurement windows per system")
 		f.DurationVar(&cfg.Window, "window", 500*time.Millisecond, "duration of one measurement window")
 		f.IntVar(&rows, "rows", rows, "number of rows in the checkpoint")
+		f.StringVar(&only, "only", "", "measure only the figures whose names start with this `prefix`")
 	}, func() error {
 		return errorIf(cfg.Rounds < 1 || cfg.Window <= 0 || rows < 1, "-rounds, -window and -rows must be positive")
 	})
@@ -42,15 +38,26 @@ func keysMain(args []string, out, errOut io.Writer) error {
 		return err
 	}
 	for _, f := range keysFigures {
+		if !strings.HasPrefix(f.name, only) {
+			continue
+		}
 		if err := f.write(cfg, out, errOut); err != nil {
 			return fmt.Errorf("%s: %w", f.name, err)
 		}
 	}
-	tables, err := tablePause(rows)
+	if !strings.HasPrefix("checkpoint_pause", only) {
+		return nil
+	}
+	ctx, cancel := interruptible(5 * time.Minute)
+	defer cancel()
+	tables, err := checkpointPause(ctx, true, rows)
 	if err != nil {
 		return err
 	}
-	copying := copyPause(rows)
+	copying, err := checkpointPause(ctx, false, rows)
+	if err != nil {
+		return err
+	}
 	fmt.Fprintf(out, "checkpoint_pause_us=%d\ncheckpoint_copy_pause_us=%d\ncheckpoint_pause_x_copy=%.6f\n",
 		tables.Microseconds(), copying.Microseconds(), tables.Seconds()/copying.Seconds())
 	return nil
@@ -79,45 +86,4 @@ func (f keysFigure) write(cfg config, out, progress io.Writer) error {
 	}
 	fmt.Fprintf(out, "%s=%.2f\n", f.name, median(ratios))
 	return nil
-}
-
-func checkpointRow(i int) *counter.AddRequest {
-	return &counter.AddRequest{Key: key(i), Delta: int64(i), Padding: make([]byte, 80)}
-}
-
-// tablePause returns the time to capture a table for a checkpoint and to commit the next write,
-// which has to copy a path of the tree. The rows are encoded later, while calls run.
-func tablePause(rows int) (time.Duration, error) {
-	s, err := store.New("rows")
-	put := func(i int) error {
-		tx := s.Begin(nil)
-		tx.Put("rows", key(i), checkpointRow(i))
-		return errors.Join(tx.Err(), s.Apply(tx.TakeWrites()))
-	}
-	for i := 0; i < rows && err == nil; i++ {
-		err = put(i)
-	}
-	if err != nil {
-		return 0, err
-	}
-	runtime.GC()
-	started := time.Now()
-	_, err = s.Snapshot()
-	err = errors.Join(err, put(0))
-	return time.Since(started), err
-}
-
-// copyPause returns the time that a hand-written Snapshot needs to copy the same rows.
-func copyPause(rows int) time.Duration {
-	state := make(map[string]*counter.AddRequest, rows)
-	for i := range rows {
-		state[key(i)] = checkpointRow(i)
-	}
-	runtime.GC()
-	started := time.Now()
-	copied := make(map[string]*counter.AddRequest, rows)
-	for k, v := range state {
-		copied[k] = proto.CloneOf(v)
-	}
-	return time.Since(started)
 }

@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 )
 
@@ -13,6 +14,7 @@ import (
 //	<system>_<metric>_x_plain_<callers>      ratio to plain gRPC
 //	<system>_<metric>_x_hashicorp_<callers>  ratio to hashicorp/raft
 //	<system>_allocs_<process>_over_plain_64  extra allocations per call
+//	mux_allocs_per_call_64                   allocations in all processes, multiplexed at Reflected
 func quickMain(args []string, out, errOut io.Writer) error {
 	cfg := quickConfig()
 	err := parse("quick", args, errOut, func(f *flag.FlagSet) {
@@ -38,8 +40,8 @@ func quickMain(args []string, out, errOut io.Writer) error {
 
 func quickConfig() config {
 	return config{
-		Systems: append(levelNames(), "hashicorp"), Callers: []int{1, 16, 64}, Rounds: 7, Bound: time.Minute,
-		Window: 250 * time.Millisecond,
+		Systems: append(levelNames(), "hashicorp", "shared", "shared-stable"), Callers: []int{1, 16, 64},
+		Rounds: 7, Bound: 90 * time.Second, Window: 250 * time.Millisecond,
 		WarmUp: 50 * time.Millisecond, Replicas: 3, Request: 100, Deadline: 10 * time.Second,
 	}
 }
@@ -54,6 +56,14 @@ var quickMetrics = []struct {
 	{"calls", callRate.name, []int{64}},
 }
 
+// quickName returns the name of a system in the output.
+func quickName(system string) string {
+	if system == "shared" {
+		return "mux_reflected"
+	}
+	return strings.Replace(system, "shared-", "mux_", 1)
+}
+
 func (r *report) writeLines(out io.Writer) {
 	for _, l := range quickMetrics {
 		m := findMetric(l.metric)
@@ -61,9 +71,9 @@ func (r *report) writeLines(out io.Writer) {
 			fmt.Fprintf(out, "plain_%s_%d=%s\n", l.name, callers, formatNumber(r.plain(m, callers)))
 			for _, s := range r.Config.Systems {
 				rounds := r.roundsFor(s, callers)
-				fmt.Fprintf(out, "%s_%s_x_plain_%d=%.2f\n", s, l.name, callers, figureOf(m, rounds).Ratio)
+				fmt.Fprintf(out, "%s_%s_x_plain_%d=%.2f\n", quickName(s), l.name, callers, figureOf(m, rounds).Ratio)
 				if s != "hashicorp" {
-					fmt.Fprintf(out, "%s_%s_x_hashicorp_%d=%.2f\n", s, l.name, callers,
+					fmt.Fprintf(out, "%s_%s_x_hashicorp_%d=%.2f\n", quickName(s), l.name, callers,
 						relativeRatio(m, rounds, r.roundsFor("hashicorp", callers)))
 				}
 			}
@@ -74,7 +84,9 @@ func (r *report) writeLines(out io.Writer) {
 		m := findMetric("allocs_" + process)
 		for _, s := range r.Config.Systems {
 			f := figureOf(m, r.roundsFor(s, callers))
-			fmt.Fprintf(out, "%s_allocs_%s_over_plain_%d=%.0f\n", s, process, callers, f.Value-f.Plain)
+			fmt.Fprintf(out, "%s_allocs_%s_over_plain_%d=%.0f\n", quickName(s), process, callers, f.Value-f.Plain)
 		}
 	}
+	allocs := metric{value: func(w window) float64 { return perCall(w.all().Allocs, w) }}
+	fmt.Fprintf(out, "mux_allocs_per_call_%d=%.0f\n", callers, figureOf(allocs, r.roundsFor("shared", callers)).Value)
 }
