@@ -23,7 +23,7 @@ func Anonymous(context.Context) string { return "" }
 //
 // The option also enables idempotency keys, which are scoped per principal. Calls with the same
 // idempotency-key metadata (one value of 1 to 255 bytes) execute once and receive the same reply.
-// A key is kept for at least 2 minutes, and up to 24 hours while 64 MiB suffice. Reusing it for
+// A key is kept for at least 2 minutes, and up to 24 hours while there is space. Reusing it for
 // another request fails with InvalidArgument. Without this option, a call with a key fails with
 // FailedPrecondition. Read-only methods ignore keys.
 func WithPrincipal(f PrincipalFunc) Option {

@@ -46,14 +46,24 @@ func NewCall(method string, caller metadata.MD, request []byte) *Call {
 	}
 	c, principal := &Call{raw: Fingerprint(method, request)}, ""
 	if p := caller[wire.PrincipalKey]; len(p) > 0 {
-		sum := hash(p[0], nil)
-		principal, c.principal = p[0], binary.LittleEndian.Uint64(sum[:])|1
+		principal, c.principal = p[0], PrincipalID(caller)
 	}
 	c.id, c.canonical = hash(principal, []byte(key[0])), c.raw
 	if f := caller[wire.FingerprintKey]; len(f) > 0 {
 		copy(c.canonical[:], f[0])
 	}
 	return c
+}
+
+// PrincipalID returns a hash of the principal in a request's embedded metadata, or 0 if the caller
+// is anonymous. Its highest bit distinguishes it from session numbers.
+func PrincipalID(caller metadata.MD) uint64 {
+	p := caller[wire.PrincipalKey]
+	if len(p) == 0 {
+		return anonymous
+	}
+	sum := hash(p[0], nil)
+	return binary.LittleEndian.Uint64(sum[:]) | 1<<63
 }
 
 // Fingerprint identifies a method and one encoding of its request.

@@ -7,6 +7,9 @@
 //   - A row is visible at once, but takes part in eviction only in log order. A lookup of a row
 //     that is old enough to be evicted first waits for all earlier entries.
 //   - Only the primary checks the quota, before it orders a call.
+//
+// Replies can differ between releases, so their sizes never decide whether a key is known. Rows are
+// evicted by age and number. The limit on bytes only drops the replies of old rows.
 package idempotency
 
 import (
@@ -26,6 +29,7 @@ const (
 	minRetention = 2 * time.Minute
 	maxRetention = 24 * time.Hour
 	maxBytes     = 64 << 20
+	maxRows      = 100_000 // unless more are younger than minRetention
 	maxReply     = 64 << 10
 	rowOverhead  = 160 // bytes charged for a row in addition to its reply
 )
@@ -34,7 +38,7 @@ const (
 type Row struct {
 	Call
 	Reply   []byte // encoded by the executor
-	Dropped bool   // the reply was too large to keep
+	Dropped bool   // the reply was too large or too old to keep
 
 	orderNum orderstate.OrderNum // the entry that completed the call
 	time     int64               // of the request, in Unix microseconds
@@ -53,14 +57,16 @@ type Log interface {
 
 // Table maps idempotency keys to rows. It is safe for concurrent use.
 type Table struct {
-	log   Log
-	limit int // bytes
+	log     Log
+	limit   int // bytes
+	maxRows int
 
 	mu      sync.Mutex // guards the fields below
 	byID    map[Hash]*Row
 	rows    []*Row // in log order
 	settled int    // rows[:settled] take part in eviction; no row can be inserted among them
 	bytes   int    // size of rows[:settled]
+	trimmed int    // rows[:trimmed] have no replies
 
 	// The quota covers rows[aged:], which are too young to be evicted. It is not replicated.
 	aged       int
@@ -70,7 +76,7 @@ type Table struct {
 
 // NewTable returns an empty table.
 func NewTable(log Log) *Table {
-	return &Table{log: log, limit: maxBytes, byID: map[Hash]*Row{}, young: map[uint64]int{}}
+	return &Table{log: log, limit: maxBytes, maxRows: maxRows, byID: map[Hash]*Row{}, young: map[uint64]int{}}
 }
 
 // Admit returns ResourceExhausted if c has a new key and the table is full of rows that must be
@@ -142,8 +148,32 @@ func (t *Table) settle() {
 		now := t.rows[t.settled].time
 		t.bytes += t.rows[t.settled].size()
 		t.settled++
-		for t.rows[0].isOlder(maxRetention, now) || t.bytes > t.limit && t.rows[0].isOlder(minRetention, now) {
+		for t.rows[0].isOlder(maxRetention, now) || t.settled > t.maxRows && t.rows[0].isOlder(minRetention, now) {
 			t.evictOldest()
+		}
+		t.dropReplies(now)
+	}
+}
+
+// dropReplies discards the oldest replies until the table fits its limit or the rest must be kept.
+func (t *Table) dropReplies(now int64) {
+	for ; t.bytes > t.limit && t.trimmed < t.settled; t.trimmed++ {
+		r := t.rows[t.trimmed]
+		if len(r.Reply) == 0 {
+			continue
+		}
+		if !r.isOlder(minRetention, now) {
+			return
+		}
+		for t.aged <= t.trimmed {
+			t.age()
+		}
+		marker := *r
+		marker.Reply, marker.Dropped = nil, true
+		t.rows[t.trimmed] = &marker
+		t.bytes -= len(r.Reply)
+		if t.byID[r.id] == r {
+			t.byID[r.id] = &marker
 		}
 	}
 }
@@ -158,6 +188,7 @@ func (t *Table) evictOldest() {
 	}
 	t.rows[0], t.rows = nil, t.rows[1:]
 	t.settled, t.aged, t.bytes = t.settled-1, t.aged-1, t.bytes-r.size()
+	t.trimmed = max(t.trimmed-1, 0)
 }
 
 // age removes the oldest row from the quota.
@@ -184,7 +215,7 @@ func (t *Table) Restore(rows []*Row) {
 	defer t.mu.Unlock()
 	clear(t.byID)
 	clear(t.young)
-	t.rows, t.aged, t.youngBytes = nil, 0, 0
+	t.rows, t.trimmed, t.aged, t.youngBytes = nil, 0, 0, 0
 	for i, r := range rows {
 		t.insert(i, r)
 	}

@@ -17,6 +17,7 @@ import (
 // replica executes calls whose steps end in random order.
 type replica struct {
 	*Table
+	reply   []byte
 	last    orderstate.OrderNum
 	running map[*Call]orderstate.OrderInfo
 }
@@ -24,7 +25,7 @@ type replica struct {
 func newReplica(rows int) *replica {
 	r := &replica{running: map[*Call]orderstate.OrderInfo{}}
 	r.Table = NewTable(r)
-	r.limit = rows * rowOverhead
+	r.limit, r.maxRows = rows*rowOverhead, rows
 	return r
 }
 
@@ -41,7 +42,7 @@ func (r *replica) AwaitExecuted(orderstate.OrderNum) { r.finish(func(*Call) bool
 func (r *replica) finish(match func(*Call) bool) {
 	for c, o := range r.running {
 		if match(c) {
-			r.Put(c, o, nil)
+			r.Put(c, o, r.reply)
 			delete(r.running, c)
 		}
 	}
@@ -134,5 +135,27 @@ func TestQuota(t *testing.T) {
 func TestMalformedCheckpoint(t *testing.T) {
 	if _, err := FromProto([]*pb.IdempotentCall{{Id: []byte("short")}}); err == nil {
 		t.Error("FromProto accepted a short hash")
+	}
+}
+
+// Releases can store different replies, but must agree on whether a call runs again.
+func TestReplySizesDoNotAffectEviction(t *testing.T) {
+	random := rand.New(rand.NewPCG(3, 4))
+	small, large, restored := newReplica(8), newReplica(8), newReplica(8)
+	large.reply, restored.reply = make([]byte, 300), make([]byte, 300)
+	large.limit, restored.limit = 2*large.limit, 2*restored.limit
+	for i := range 500 {
+		c, now := callOf(random.IntN(16)), time.Duration(i)*time.Minute
+		if want, got := small.execute(c, now), large.execute(c, now); got != want {
+			t.Fatalf("call %d: duplicate = %v with large replies, and %v with small ones", i, got, want)
+		}
+		restored.execute(c, now)
+		restored.Restore(restored.Rows())
+		if !reflect.DeepEqual(large.Rows(), restored.Rows()) {
+			t.Fatalf("call %d: the restored table differs", i)
+		}
+		if large.bytes > large.limit {
+			t.Fatalf("call %d: the table has %d bytes, want at most %d", i, large.bytes, large.limit)
+		}
 	}
 }
