@@ -77,6 +77,22 @@ func (p *Prober) ForcedCodec(s *grpc.Server) Codec {
 	return nil
 }
 
+// Interceptors returns the chained interceptors of s, or nil if they cannot be read.
+func (p *Prober) Interceptors(s *grpc.Server) (grpc.UnaryServerInterceptor, grpc.StreamServerInterceptor) {
+	return interceptor[grpc.UnaryServerInterceptor](p, s, "unaryInt"),
+		interceptor[grpc.StreamServerInterceptor](p, s, "streamInt")
+}
+
+func interceptor[T any](p *Prober, s *grpc.Server, name string) (none T) {
+	if opts := reflect.ValueOf(s).Elem().FieldByName("opts"); opts.Kind() == reflect.Struct {
+		if v := opts.FieldByName(name); v.IsValid() && v.Type() == reflect.TypeFor[T]() {
+			return *(*T)(v.Addr().UnsafePointer())
+		}
+	}
+	p.warn("Server.opts."+name, "passive replicas reject reads that need context values")
+	return none
+}
+
 func (p *Prober) option(s *grpc.Server, name string) int64 {
 	if opts := reflect.ValueOf(s).Elem().FieldByName("opts"); opts.Kind() == reflect.Struct {
 		switch v := opts.FieldByName(name); {

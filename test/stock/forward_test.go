@@ -179,7 +179,7 @@ func TestPassiveReplicaForwards(t *testing.T) {
 		conn := newLedgers(t, withOptions(replica.WithPassive(replica.Cold))).DialStock("client", []int{1})
 		expect(t, call(conn, "Add", "a", "user", "ada"), "1")
 		expect(t, call(conn, "Count", ""), "1//")
-		expect(t, call(conn, "Count", "", "user", "ada"), "Unavailable") // instead of losing the context value
+		expect(t, call(conn, "Count", "", "user", "ada"), "1/ada/ada")
 	})
 }
 

@@ -52,6 +52,8 @@ func (l *ledger) add(ctx context.Context, in text) (text, error) {
 		return nil, status.Error(codes.Unavailable, n)
 	case "large":
 		return wrapperspb.String(strings.Repeat("x", 65<<10)), nil
+	case "timers":
+		return fillTimers(ctx), nil
 	case "slow":
 		pause(ctx)
 	case "metadata":
@@ -127,7 +129,9 @@ func authenticate(ctx context.Context) (context.Context, error) {
 	case user[0] == "mallory":
 		return nil, status.Error(codes.Unauthenticated, "unknown user")
 	default:
-		return context.WithValue(ctx, userKey{}, user[0]), nil
+		md, _ := metadata.FromIncomingContext(ctx)
+		md.Delete("user") // as interceptors do with secrets
+		return context.WithValue(metadata.NewIncomingContext(ctx, md), userKey{}, user[0]), nil
 	}
 }
 

@@ -2393,7 +2393,7 @@ type IdempotentCall struct {
 	Time     int64  `protobuf:"varint,6,opt,name=time,proto3" json:"time,omitempty"`
 	// An encoded LoggedReply; empty for a streaming call.
 	Reply []byte `protobuf:"bytes,7,opt,name=reply,proto3" json:"reply,omitempty"`
-	// The reply was too large to keep.
+	// The reply was too large or old to keep.
 	Dropped       bool `protobuf:"varint,8,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2493,7 +2493,7 @@ type Timer struct {
 	At      int64  `protobuf:"varint,2,opt,name=at,proto3" json:"at,omitempty"`
 	Method  string `protobuf:"bytes,3,opt,name=method,proto3" json:"method,omitempty"`
 	Message []byte `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
-	// The session that scheduled the timer, directly or through other timers. It uses that quota.
+	// Whose quota the timer uses: a hash of the caller's principal, or an anonymous caller's session.
 	Session uint64 `protobuf:"varint,5,opt,name=session,proto3" json:"session,omitempty"`
 	// The order number of the turn that scheduled it.
 	ScheduledBy   uint64 `protobuf:"varint,6,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`

@@ -143,6 +143,9 @@ type Method struct {
 	schedules atomic.Bool    // a turn has set a timer
 }
 
+// Service returns the implementation that was registered with m.
+func (m *Method) Service() any { return m.service }
+
 // IsStreaming reports whether m is a streaming method.
 func (m *Method) IsStreaming() bool { return m.serve != nil }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
 // handler is the view of a Stream that user code gets. It implements grpc.ServerStream,
@@ -314,7 +315,10 @@ func (h handler) Schedule(_ *turn.Turn, at int64, method string, message []byte)
 	}
 	t := h.st.runtime.current
 	earlier := len(t.scheduled)
+	own := t.principal // the turn may be that of another call, which woke this handler
+	t.principal = idempotency.PrincipalID(h.st.caller)
 	err := t.schedule(at, method, message)
+	t.principal = own
 	h.st.scheduled = append(h.st.scheduled, t.scheduled[earlier:]...)
 	return err
 }

@@ -18,7 +18,7 @@ var (
 	errKeyReused = status.Error(codes.InvalidArgument,
 		"understudy: the idempotency key was already used for another request")
 	errReplyNotKept = status.Error(codes.FailedPrecondition,
-		"understudy: the call with this idempotency key was executed; its reply was too large to keep")
+		"understudy: the call with this idempotency key was executed; its reply was too large or old to keep")
 	errStreamRepeated = status.Error(codes.Aborted,
 		"understudy: a stream with this idempotency key was already opened")
 )
@@ -30,13 +30,14 @@ func (l executionLog) AwaitExecuted(k orderstate.OrderNum) {
 	_ = l.steps.awaitSteps(k) // fails only if the incarnation has ended
 }
 
-// bindIdempotencyKey records the idempotency key of the turn's request, if it has one, and adds it
-// to the turn's locks. A turn without keys already excludes all others.
+// bindIdempotencyKey records the principal and the idempotency key of the turn's request, and adds
+// the key to the turn's locks. A turn without keys already excludes all others.
 func (t *Turn) bindIdempotencyKey() {
 	if t.scope == scopeNone {
 		return
 	}
 	caller, request, _ := wire.SplitMetadata(t.body.Payload) // the primary rejects malformed requests
+	t.principal = idempotency.PrincipalID(caller)
 	t.idempotent = idempotency.NewCall(t.method.Name, caller, request)
 	if t.idempotent == nil || t.keys == nil {
 		return

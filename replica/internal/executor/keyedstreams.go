@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
 // In a service with tables, an ordered stream has one key, which each of its turns locks. The
@@ -87,6 +88,7 @@ func (t *Turn) bindStream(id orderstate.MessageID) {
 	if st := t.m.streams.get(id); st.isRunning() {
 		t.scope, t.keys, t.method, t.name = scopeKeys, []string{st.runtime.key}, st.Method, st.method()
 		t.lock.Keys, t.lock.Method, t.lock.Session = t.keys, st.Method.Name, uint64(id.Session)
+		t.principal = idempotency.PrincipalID(st.caller)
 	}
 }
 

@@ -72,7 +72,7 @@ func (t *Turn) newTimer(earlier []*pb.Timer, at int64, method string, message []
 		return nil, err
 	}
 	timer := &pb.Timer{At: at, Method: method, Message: message, ScheduledBy: uint64(t.entry.OrderNum),
-		Session: cmp.Or(uint64(t.entry.Session), t.timer.GetSession())}
+		Session: cmp.Or(t.principal, uint64(t.entry.Session), t.timer.GetSession())}
 	if t.locksState() {
 		return timer, t.m.timers.checkQuota(timer.Session, len(message))
 	}
@@ -112,7 +112,7 @@ type timers struct {
 	all   map[timerID]*pendingTimer // part of the replicated state
 	queue timerQueue                // those that this replica can fire and has not claimed
 	size  int                       // total size of the messages
-	usage map[uint64]timerUsage     // by session
+	usage map[uint64]timerUsage     // by idempotency.PrincipalID, or by session if anonymous
 }
 
 type pendingTimer struct {
@@ -165,8 +165,8 @@ func (ts *timers) checkQuota(session uint64, size int) error {
 	usage := ts.usage[session]
 	if usage.count+1 > (maxTimers-len(ts.all))/2 || usage.size+size > (maxTimerBytes-ts.size)/2 {
 		return status.Errorf(codes.ResourceExhausted,
-			"understudy: Schedule: timer quota exceeded: the group has %d timers (%d bytes), this session %d "+
-				"(%d bytes); a session may use half as much as remains of %d timers and %d bytes",
+			"understudy: Schedule: timer quota exceeded: the group has %d timers (%d bytes), this caller %d "+
+				"(%d bytes); a caller may use half as much as remains of %d timers and %d bytes",
 			len(ts.all), ts.size, usage.count, usage.size, maxTimers, maxTimerBytes)
 	}
 	return nil

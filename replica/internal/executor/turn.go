@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -34,6 +35,7 @@ type Turn struct {
 
 	keys       []string          // the rows that the handler may access; nil for all
 	idempotent *idempotency.Call // nil unless the request has an idempotency key
+	principal  uint64            // whose timer quota the turn uses; 0 for that of its session
 	input      *streamInput      // nil unless the entry is a valid stream message
 	stream     *Stream           // the running stream that the entry addresses; set by Begin
 
@@ -155,7 +157,7 @@ func (t *Turn) Check(now int64) error {
 		return errBadSequence
 	}
 	if t.scope == scopeKeys && t.method.schedules.Load() {
-		return t.m.timers.checkQuota(t.lock.Session, 0)
+		return t.m.timers.checkQuota(cmp.Or(t.principal, t.lock.Session), 0)
 	}
 	return t.invalid
 }

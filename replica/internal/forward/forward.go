@@ -44,6 +44,8 @@ type Request struct {
 	Caller    metadata.MD // embedded in the request, for the handler
 	Metadata  metadata.MD // of the forwarded RPC, for a read-only handler
 	Retryable bool        // the call is read-only or has an idempotency key
+	Streaming bool        // the call opens a stream to the primary
+	Size      int         // of a unary request, in bytes
 }
 
 // A Call is a stock client's call that has been admitted. Its owner must call End.
@@ -62,7 +64,7 @@ func (f *Forwarder) Begin(r Request) (c *Call, err error) {
 			return nil, err
 		}
 	}
-	if c.conn, err = f.pool.acquire(r.Principal); err != nil {
+	if c.conn, err = f.pool.acquire(r.Principal, r.Streaming || r.Size > maxSharedRequest); err != nil {
 		return nil, err
 	}
 	return c, nil

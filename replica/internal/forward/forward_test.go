@@ -1,6 +1,7 @@
 package forward
 
 import (
+	"strconv"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -14,7 +15,7 @@ func TestPoolLimits(t *testing.T) {
 	p := newPool(func() (*grpc.ClientConn, error) { return nil, nil })
 	fill := func(principal string) (n int) {
 		for ; ; n++ {
-			if _, err := p.acquire(principal); status.Code(err) == codes.ResourceExhausted {
+			if _, err := p.acquire(principal, false); status.Code(err) == codes.ResourceExhausted {
 				return n
 			}
 		}
@@ -47,5 +48,33 @@ func TestUnknownOutcomeIsRetryableOnlyWithAKey(t *testing.T) {
 				t.Errorf("%#v, key %v: got %v, want %v", tt.err, hasKey, got, want)
 			}
 		}
+	}
+}
+
+func TestPrincipalsDoNotShareMemoryQuotas(t *testing.T) {
+	f := &Forwarder{pool: newPool(func() (*grpc.ClientConn, error) { return nil, nil })}
+	begin := func(r Request) *Call {
+		c, err := f.Begin(r)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return c
+	}
+	stream, large := begin(Request{Principal: "ada", Streaming: true}), begin(Request{Principal: "bob", Size: 1 << 20})
+	if begin(Request{Principal: "ada"}).conn != begin(Request{Principal: "bob"}).conn || len(f.pool.conns) != 3 {
+		t.Errorf("got %d sessions, want one for each principal and one for small calls", len(f.pool.conns))
+	}
+	large.End()
+	if begin(Request{Principal: "ada", Streaming: true}).conn != stream.conn {
+		t.Error("a principal received a second quota")
+	}
+	if begin(Request{Principal: "eve", Streaming: true}).conn != large.conn {
+		t.Error("an idle session was not reused")
+	}
+	for i := range 100 {
+		begin(Request{Principal: strconv.Itoa(i), Streaming: true})
+	}
+	if got := len(f.pool.conns); got != maxDedicated+1 {
+		t.Errorf("got %d sessions, want %d", got, maxDedicated+1)
 	}
 }

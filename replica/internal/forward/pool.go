@@ -16,10 +16,20 @@ const (
 	maxPrincipalCalls = 1000 // does not apply to the anonymous principal
 )
 
+// The primary's memory quotas apply to sessions. So that a principal cannot use up those of others,
+// its streams and large requests get a dedicated session.
+const (
+	maxDedicated     = 32      // sessions; further principals share the least busy one
+	maxSharedRequest = 4 << 10 // bytes
+)
+
 // conn is a connection to the group, with a session of its own.
 type conn struct {
 	*grpc.ClientConn
-	calls int // guarded by pool.mu
+
+	// Guarded by pool.mu.
+	calls int
+	owner string // the principal that the session is dedicated to, if any
 }
 
 // pool spreads calls over as few sessions as their limits allow, which keeps batches large.
@@ -39,7 +49,7 @@ func newPool(dial func() (*grpc.ClientConn, error)) *pool {
 }
 
 // acquire charges a call to principal and returns the connection for it.
-func (p *pool) acquire(principal string) (*conn, error) {
+func (p *pool) acquire(principal string, dedicated bool) (*conn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch own := p.byPrincipal[principal]; {
@@ -50,18 +60,45 @@ func (p *pool) acquire(principal string) (*conn, error) {
 			"understudy: too many calls of stock clients: the principal has %d and the replica %d; "+
 				"the limits are %d and %d", own, p.calls, maxPrincipalCalls, maxCalls)
 	}
-	i := slices.IndexFunc(p.conns, func(c *conn) bool { return c.calls < maxSessionCalls })
-	if i < 0 {
+	owner := ""
+	if dedicated {
+		owner = principal
+	}
+	c := p.find(owner)
+	if c == nil {
 		cc, err := p.dial()
 		if err != nil {
 			return nil, err
 		}
-		i, p.conns = len(p.conns), append(p.conns, &conn{ClientConn: cc})
+		c = &conn{ClientConn: cc}
+		p.conns = append(p.conns, c)
+	}
+	if c.calls++; c.calls == 1 {
+		c.owner = owner
 	}
 	p.calls++
 	p.byPrincipal[principal]++
-	p.conns[i].calls++
-	return p.conns[i], nil
+	return c, nil
+}
+
+// find returns the connection for a call of owner, or nil if it needs a new one.
+func (p *pool) find(owner string) *conn {
+	var leastBusy *conn
+	dedicated := 0
+	for _, c := range p.conns {
+		if c.owner == owner && c.calls < maxSessionCalls {
+			return c
+		}
+		if owner != "" && c.owner != "" {
+			if dedicated++; leastBusy == nil || c.calls < leastBusy.calls {
+				leastBusy = c
+			}
+		}
+	}
+	if leastBusy != nil && (leastBusy.calls == 0 || dedicated >= maxDedicated) {
+		return leastBusy
+	}
+	return nil
 }
 
 // release undoes acquire.

@@ -56,6 +56,14 @@ func (pr *Primary) readIndex(ctx context.Context) (*pb.Acknowledgement, error) {
 var ErrNoLocalRead = status.Error(codes.Unavailable, "understudy: this read needs the context values of the "+
 	"server's interceptors; this replica is passive or not ready; retry at another replica")
 
+// CanReadLocally reports whether this replica is ready and executes the log.
+func (m *Member) CanReadLocally() bool {
+	notReady, _ := m.NotReadyReason()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return notReady == "" && (m.primary() != nil || m.standby == nil)
+}
+
 // A LocalRead is a linearizable read on this replica, which need not be the primary.
 type LocalRead struct {
 	Member    *Member

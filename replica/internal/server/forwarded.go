@@ -24,6 +24,7 @@ var errWrongListener = status.Error(codes.PermissionDenied,
 func (s *Server) NewForwarded() *Server {
 	config := Config{forwarded: true, Multiplexing: true, Metadata: []string{wire.PrincipalKey}}
 	f := New(config, s.app, s.log, s.stopped)
+	f.public = s
 	f.captureChain(f.interceptUnary)
 	return f
 }
@@ -49,14 +50,22 @@ func (s *Server) describeForwarded(d *grpc.ServiceDesc, name string, m *executor
 	if m.IsStreaming() {
 		d.Streams = append(d.Streams, grpc.StreamDesc{StreamName: name, ClientStreams: true, ServerStreams: true,
 			Handler: func(srv any, ss grpc.ServerStream) error {
-				return s.handleStream(srv, ss, m, serveStream)
+				return s.handleStream(srv, ss, m, func(_ any, rpc grpc.ServerStream) error {
+					return s.public.serveForwardedStream(m, rpc)
+				})
 			}})
 		return
 	}
 	handle := s.wrap(m)
+	chain := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		if needsContextValues(ctx, m) {
+			next = s.public.withContextValues(info, next)
+		}
+		return s.interceptUnary(ctx, req, info, next)
+	}
 	d.Methods = append(d.Methods, grpc.MethodDesc{MethodName: name,
 		Handler: func(srv any, ctx context.Context, dec func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-			return handle(srv, ctx, dec, s.interceptUnary)
+			return handle(srv, ctx, dec, chain)
 		}})
 }
 

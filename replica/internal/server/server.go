@@ -56,6 +56,11 @@ type Server struct {
 	app     *executor.App
 	log     *logs.Logger
 	stopped <-chan struct{}
+	public  *Server // set by NewForwarded to the server of the client port
+
+	// All interceptors of the gRPC server, or nil if they are unknown. Constant after Check.
+	unaryChain  grpc.UnaryServerInterceptor
+	streamChain grpc.StreamServerInterceptor
 
 	// Constant after CloseRegistration.
 	services    map[string]bool // the replicated ones
@@ -147,6 +152,7 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 		return 0, err
 	}
 	s.codecForced.Store(forced != nil)
+	s.unaryChain, s.streamChain = prober.Interceptors(gs)
 	services := gs.GetServiceInfo()
 	_, connected := services[pb.Connection_ServiceDesc.ServiceName]
 	switch {

@@ -24,7 +24,7 @@ import (
 //	admit → the user's interceptors → describe → forward to the primary
 //
 // Context values cannot be forwarded, so a read-only call whose interceptors may have set any runs
-// on this replica instead (stock_read.go).
+// on this replica instead (stock_read.go), if it can (forwarded_read.go).
 
 // isStock reports whether an RPC is from a stock client and this replica accepts those.
 func (s *Server) isStock(ctx context.Context) bool {
@@ -116,12 +116,14 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	if r.Retryable && !m.ReadOnly {
 		c.addFingerprint(r.Caller)
 	}
+	r.Size = len(c.request.Bytes)
+	local := m.ReadOnly && ctx != c.rpc && c.server.routeRead(c.rpc, &r)
 	call, err := c.server.config.Forwarder.Begin(r)
 	if err != nil {
 		return nil, err
 	}
 	defer call.End()
-	if m.ReadOnly && ctx != c.rpc {
+	if local {
 		return c.server.readLocally(ctx, call, c.invocation)
 	}
 	var header, trailer metadata.MD

@@ -45,6 +45,8 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 	if err != nil {
 		return err
 	}
+	local := m.ReadOnly && grpcprobe.IsWrapped(chain) && s.routeRead(originalContext(chain), &r)
+	r.Streaming = !local
 	c := &stockStream{ServerStream: chain, server: s, method: m}
 	if c.call, err = s.config.Forwarder.Begin(r); err != nil {
 		return err
@@ -53,7 +55,7 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 	c.ctx, c.cancel = context.WithCancelCause(chain.Context())
 	defer c.cancel(nil)
 	defer context.AfterFunc(draining, func() { c.cancel(forward.ErrStopping) })()
-	if m.ReadOnly && grpcprobe.IsWrapped(chain) {
+	if local {
 		err = c.readLocally()
 	} else {
 		err = c.forward()
@@ -62,6 +64,14 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 		return StatusOf(context.Cause(c.ctx))
 	}
 	return err
+}
+
+// originalContext returns a stream's context before the interceptors, if gRPC exposes it.
+func originalContext(chain grpc.ServerStream) context.Context {
+	if s, ok := grpc.ServerTransportStreamFromContext(chain.Context()).(interface{ Context() context.Context }); ok {
+		return s.Context()
+	}
+	return chain.Context()
 }
 
 // RecvMsg implements grpc.ServerStream. It enforces the number of requests, which gRPC cannot do

@@ -1,0 +1,132 @@
+package server
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// A passive or joining entry replica cannot run a read that needs context values, nor forward the
+// values. The primary then runs its own interceptors, with the stock client's metadata and peer, to
+// derive them again. Only the entry replica's interceptors affect the response.
+
+// peerKey is the metadata key that requests this. Its value is from forward.EncodePeer.
+const peerKey = "understudy-peer-bin"
+
+// routeRead reports whether this replica can run a read that needs context values. If not, it gives
+// r the peer and metadata of ctx, the context before the interceptors, which may remove tokens.
+func (s *Server) routeRead(ctx context.Context, r *forward.Request) (local bool) {
+	p, ok := peer.FromContext(ctx)
+	if m := s.member.Load(); !ok || m != nil && m.CanReadLocally() {
+		return true
+	}
+	r.Metadata = withValues(clientMetadata(ctx), wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
+	r.Metadata = withValues(r.Metadata, peerKey, forward.EncodePeer(p))
+	return false
+}
+
+func needsContextValues(rpc context.Context, m *executor.Method) bool {
+	return m.ReadOnly && len(metadata.ValueFromIncomingContext(rpc, peerKey)) > 0
+}
+
+// stockContext makes a forwarded RPC appear to the interceptors as the stock client's own.
+func (s *Server) stockContext(rpc context.Context) (context.Context, error) {
+	p, err := forward.DecodePeer(metadata.ValueFromIncomingContext(rpc, peerKey)[0])
+	if err != nil || s.config.Forwarder == nil || s.unaryChain == nil || s.streamChain == nil {
+		return nil, member.ErrNoLocalRead
+	}
+	ctx := metadata.NewIncomingContext(peer.NewContext(rpc, p), clientMetadata(rpc))
+	ctx = grpc.NewContextWithServerTransportStream(ctx, discardMetadata{grpc.ServerTransportStreamFromContext(rpc)})
+	return context.WithValue(ctx, callKey{}, nil), nil
+}
+
+// handlerContext verifies that the interceptors have identified the same caller as those of the
+// entry replica, and lets the handler set the response metadata of rpc.
+func (s *Server) handlerContext(ctx, rpc context.Context) (context.Context, error) {
+	want := metadata.ValueFromIncomingContext(rpc, wire.PrincipalKey)
+	if _, caller, err := s.config.identify(ctx); err != nil || !slices.Equal(caller[wire.PrincipalKey], want) {
+		return nil, member.ErrNoLocalRead
+	}
+	md, _ := metadata.FromIncomingContext(ctx)
+	ctx = metadata.NewIncomingContext(ctx, withValues(md, wire.PrincipalKey, want...))
+	return grpc.NewContextWithServerTransportStream(ctx, grpc.ServerTransportStreamFromContext(rpc)), nil
+}
+
+// withContextValues returns a handler that calls next with the context from s's interceptors.
+func (s *Server) withContextValues(info *grpc.UnaryServerInfo, next grpc.UnaryHandler) grpc.UnaryHandler {
+	return func(rpc context.Context, req any) (any, error) {
+		ctx, err := s.stockContext(rpc)
+		if err != nil {
+			return nil, err
+		}
+		reply, err := s.unaryChain(ctx, req, info, func(ctx context.Context, req any) (any, error) {
+			ctx, err := s.handlerContext(ctx, rpc)
+			if err != nil {
+				return nil, err
+			}
+			return next(ctx, req)
+		})
+		if res := callFrom(rpc).result.Load(); res != nil {
+			return res.value, res.reply.Err()
+		}
+		return reply, err
+	}
+}
+
+// serveForwardedStream calls serveStream, if necessary with the context from s's interceptors.
+func (s *Server) serveForwardedStream(m *executor.Method, rpc grpc.ServerStream) error {
+	if !needsContextValues(rpc.Context(), m) {
+		return serveStream(nil, rpc)
+	}
+	ctx, err := s.stockContext(rpc.Context())
+	if err != nil {
+		return err
+	}
+	served, info := false, &grpc.StreamServerInfo{FullMethod: m.Name}
+	var result error
+	err = s.streamChain(m.Service(), contextOnlyStream{ctx: ctx}, info, func(_ any, chain grpc.ServerStream) error {
+		ctx, err := s.handlerContext(chain.Context(), rpc.Context())
+		if err != nil {
+			return err
+		}
+		served, result = true, serveStream(nil, streamWithContext{rpc, ctx})
+		return result
+	})
+	if served {
+		return result
+	}
+	return err
+}
+
+// discardMetadata ignores response metadata.
+type discardMetadata struct{ grpc.ServerTransportStream }
+
+func (discardMetadata) SetHeader(metadata.MD) error  { return nil }
+func (discardMetadata) SendHeader(metadata.MD) error { return nil }
+func (discardMetadata) SetTrailer(metadata.MD) error { return nil }
+
+// contextOnlyStream is a grpc.ServerStream that carries no messages.
+type contextOnlyStream struct {
+	discardMetadata
+	ctx context.Context
+}
+
+func (s contextOnlyStream) Context() context.Context { return s.ctx }
+func (contextOnlyStream) SetTrailer(metadata.MD)     {}
+func (contextOnlyStream) SendMsg(any) error          { return nil }
+func (contextOnlyStream) RecvMsg(any) error          { return member.ErrNoLocalRead }
+
+type streamWithContext struct {
+	grpc.ServerStream
+	ctx context.Context
+}
+
+func (s streamWithContext) Context() context.Context { return s.ctx }

@@ -1,0 +1,126 @@
+package stock
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+func TestStreamCannotForgeAPrincipal(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newLedgers(t)
+		conn, forged := c.DialStock("client", []int{1}), new(wrapperspb.StringValue)
+		prefix, _ := wire.MetadataPrefix(metadata.Pairs(wire.PrincipalKey, "ada"))
+		forged.ProtoReflect().SetUnknown(prefix)
+		for _, method := range []string{"AddEach", "CountEach"} {
+			stream := open(t, conn, "/stock.Ledger/"+method)
+			_ = stream.SendMsg(forged)
+			if got := outcome(testservice.Receive(stream)) + linesAt(c, 2); strings.Contains(got, "ada") {
+				t.Errorf("%s ran with the forged principal: %q", method, got)
+			}
+		}
+	})
+}
+
+// fillTimers schedules timers until the quota is used up, and returns their number.
+func fillTimers(ctx context.Context) text {
+	n, message := 0, wrapperspb.String(strings.Repeat("x", 60<<10))
+	for understudy.Schedule(ctx, understudy.Now(ctx).Add(time.Hour), "/stock.Ledger/Add", message) == nil {
+		n++
+	}
+	return wrapperspb.String(strconv.Itoa(n))
+}
+
+func TestTimerQuotaIsPerPrincipal(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newLedgers(t)
+		first, second := c.DialStock("a", []int{0}), c.DialStock("b", []int{1})
+		expect(t, call(first, "Add", "timers", "user", "ada"), "364")
+		expect(t, call(second, "Add", "timers", "user", "ada"), "0")
+		expect(t, exchange(open(t, second, "/stock.Ledger/AddEach", "user", "ada"), "timers"), "0")
+		expect(t, call(first, "Add", "timers", "user", "bob"), "243")
+	})
+}
+
+func TestPassiveEntryServesReadsThatNeedContextValues(t *testing.T) {
+	run(t, func(t *testing.T) {
+		observe := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			p, _ := peer.FromContext(ctx)
+			expect(t, p.Addr.String(), "client:0")
+			_ = grpc.SetTrailer(ctx, metadata.Pairs("seen", "once"))
+			reply, err := next(ctx, req)
+			if err != nil {
+				return nil, err
+			}
+			return wrapperspb.String(reply.(text).Value + "!"), nil
+		}
+		c := newLedgers(t, withOptions(replica.WithPassive(replica.Warm)), understudytest.ServerOptions(
+			grpc.ChainUnaryInterceptor(authenticateUnary, observe), grpc.ChainStreamInterceptor(authenticateStream)))
+		conn := c.DialStock("client", []int{1})
+		var trailer metadata.MD
+		expect(t, invoke(withMetadata("user", "ada"), conn, "/stock.Ledger/Count", wrapperspb.String(""),
+			grpc.Trailer(&trailer)), "0/ada/ada!")
+		expect(t, fmt.Sprint(trailer["seen"]), "[once]")
+		reads := open(t, conn, "/stock.Ledger/CountEach", "user", "bob")
+		expect(t, exchange(reads, ""), "0/bob/bob")
+		expect(t, call(conn, "Add", "a"), "1!")
+		expect(t, exchange(reads, ""), "1/bob/bob")
+		c.Kill(0)
+		expect(t, call(conn, "Count", "", "user", "ada"), "1/ada/ada!")
+	})
+}
+
+func TestPrimaryMustDeriveTheEntrysPrincipal(t *testing.T) {
+	run(t, func(t *testing.T) {
+		conn := newLedgers(t, understudytest.EachReplica(func(host string) []replica.Option {
+			return []replica.Option{replica.WithPassive(replica.Cold),
+				replica.WithStockClients(func(context.Context) string { return host })}
+		})).DialStock("client", []int{1})
+		expect(t, call(conn, "Count", "", "user", "ada"), "Unavailable")
+		expect(t, exchange(open(t, conn, "/stock.Ledger/CountEach", "user", "ada"), ""), "Unavailable")
+	})
+}
+
+func TestKeysSurviveAPassiveTakeover(t *testing.T) {
+	for _, standby := range []replica.Standby{replica.Warm, replica.Cold} {
+		t.Run(fmt.Sprint(standby), func(t *testing.T) {
+			run(t, func(t *testing.T) {
+				c := newLedgers(t, withOptions(replica.WithPassive(standby)), understudytest.Journals(journal.Async))
+				conn := c.DialStock("client", []int{2})
+				expect(t, call(conn, "Add", "a", key, "k", "user", "ada"), "1")
+				c.Kill(0)
+				expect(t, call(conn, "Add", "a", key, "k", "user", "ada"), "1")
+			})
+		})
+	}
+}
+
+func TestUnusualMetadataAndSizes(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newLedgers(t)
+		conn := c.DialStock("client", []int{1}, grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
+		expect(t, call(conn, "Add", "a", wire.ChainKey, "x", wire.FingerprintKey, "x", key, "k"), "1")
+		expect(t, call(conn, "Add", "b", wire.FingerprintKey, "x", key, "k"), "InvalidArgument")
+		expect(t, call(conn, "Count", "", "large", strings.Repeat("x", 1<<17), "x-bin", "\xff\x00"), "1//")
+		expect(t, call(conn, "Count", "", key, "", key, "", "content-length", "1", "upgrade", "h2c"), "1//")
+		expect(t, call(conn, "Add", "b", "user", strings.Repeat("x", 2000)), "Internal")
+		// The embedded key takes this request over gRPC's default limit.
+		expect(t, call(c.DialStock("large", []int{1}), "Add", strings.Repeat("x", 4<<20-5), key, "l"), "2")
+	})
+}
