@@ -7,8 +7,8 @@
 // that changes in machine speed cancel out of the ratios.
 //
 // README.md describes the method and the subcommands: quick, streams, revisions, peers, passive,
-// keys, nested, disks, scale, failover, hung, joins, soak and breakdown. To add a system, extend
-// the systems table in system.go.
+// keys, stock, nested, disks, scale, failover, hung, joins, soak and breakdown. To add a system,
+// extend the systems table in system.go.
 package main
 
 import (
@@ -53,6 +53,8 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		err = quickMain(args[1:], out, errOut)
 	case "keys":
 		err = keysMain(args[1:], out, errOut)
+	case "stock":
+		err = stockMain(args[1:], out, errOut)
 	case "streams":
 		err = streamsMain(args[1:], out, errOut)
 	case "scale":

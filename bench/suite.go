@@ -93,10 +93,10 @@ var suites = []suite{
 	},
 }
 
-// inMemory returns all systems except plain gRPC and the passive, nested, keyed and on-disk ones.
+// inMemory returns all systems but the plain, passive, nested, keyed, stock and on-disk ones.
 func inMemory() (names []string) {
 	for _, s := range systems[1:] {
-		if !s.passive && !s.disk && !s.nested && s.workload == (workload{}) {
+		if !s.passive && !s.disk && !s.nested && !s.stock && s.workload == (workload{}) {
 			names = append(names, s.name)
 		}
 	}

@@ -31,6 +31,7 @@ type system struct {
 	passive    bool // backups do not execute calls
 	nested     bool // handlers call a second service
 	disk       bool // servers persist their logs
+	stock      bool // the client does not use the library
 	workload   workload
 	// server creates a server for app. It must route peer connections through m.
 	server func(cfg serverConfig, app *adder, m *meter) (server, error)
@@ -94,6 +95,8 @@ var systems = []system{
 	keyedSystem("mixed", workload{tables: true, keyPerCaller: true, waiters: 16}),
 	keyedSystem("mixed-plain", workload{keyPerCaller: true, waiters: 16}),
 	nestedIn(keyedSystem("", workload{tables: true, keyPerCaller: true}), "nested-keyed"),
+	stockSystem("stock"),
+	stockSystem("stock-idempotent", grpc.WithUnaryInterceptor(addIdempotencyKey)),
 	onDisk(raftSystem("hashicorp-disk", startHashicorpOnDisk)),
 	onDisk(raftSystem("etcd-disk", startEtcdMemberOnDisk)),
 }
@@ -167,6 +170,7 @@ var insecureCredentials = grpc.WithTransportCredentials(insecure.NewCredentials(
 type mode struct {
 	level   understudy.Level
 	passive bool
+	stock   bool
 	disk    journal.Durability
 }
 
@@ -223,6 +227,9 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 	}
 	if replicaMode.passive {
 		options = append(options, replica.WithPassive(replica.Warm))
+	}
+	if replicaMode.stock {
+		options = append(options, replica.WithStockClients(replica.Anonymous))
 	}
 	kind, methods := app.replication()
 	r, err := replica.New(context.Background(), "etcd://"+cfg.etcd+"/"+cfg.group, kind, append(options, methods...)...)
