@@ -128,6 +128,10 @@ monitoring: ## test the alerts and the dashboard in docs/monitoring; the first b
 flips: ## test the disk journal against every power failure, I/O error and bit flip (10 minutes)
 	cd journal/disk && UNDERSTUDY_EVERY=1 go test -timeout 60m -v -run 'PowerLoss|FailedOperation|Fails|Flipped' .
 
+.PHONY: test-clients
+test-clients: ## kill 20 replicas under stock Go, Python and Node clients, nginx and HAProxy; installs them
+	@test/clients/run.sh
+
 conformance: ## run the Connect conformance suite against a replicated service (2 minutes)
 	@test/conformance/run.sh $(BUF)
 
@@ -177,6 +181,10 @@ bench-quick: ## print ratios to plain gRPC and hashicorp/raft as name=value line
 
 bench-keys: ## print the cost of tables, keys and primary-only handlers as name=value lines (2 minutes)
 	@go -C bench run . keys $(BENCHFLAGS)
+
+.PHONY: bench-stock
+bench-stock: ## print a stock client's CPU per call and failover pause as name=value lines
+	@go -C bench run . stock $(BENCHFLAGS)
 
 bench-streams: ## compare streaming calls with plain gRPC (4 minutes)
 	@go -C bench run . streams $(BENCHFLAGS)

@@ -1,0 +1,125 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"crypto/rand"
+	_ "embed"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/resolver"
+	"google.golang.org/grpc/resolver/manual"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+)
+
+//go:embed service-config.json
+var serviceConfig string
+
+var retryable = []codes.Code{
+	codes.Unavailable, codes.Unknown, codes.Internal, codes.Canceled, codes.Aborted, codes.DeadlineExceeded,
+}
+
+const maxAttempts = 10
+
+// dial returns a stock grpc-go connection to comma-separated addresses.
+func dial(addrs string) (*grpc.ClientConn, error) {
+	var state resolver.State
+	for addr := range strings.SplitSeq(addrs, ",") {
+		state.Addresses = append(state.Addresses, resolver.Address{Addr: addr})
+	}
+	replicas := manual.NewBuilderWithScheme("replicas")
+	replicas.InitialState(state)
+	reconnect := backoff.DefaultConfig
+	reconnect.MaxDelay = time.Second
+	return grpc.NewClient("replicas:///localhost", grpc.WithResolvers(replicas),
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultServiceConfig(serviceConfig),
+		grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(5<<20)),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
+		grpc.WithUnaryInterceptor(callWithRetries))
+}
+
+// callWithRetries sends all attempts of a call with the same idempotency key.
+func callWithRetries(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
+	invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
+	ctx = metadata.AppendToOutgoingContext(ctx, "idempotency-key", rand.Text())
+	for attempt := 1; ; attempt++ {
+		attemptCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
+		err := invoke(attemptCtx, method, req, reply, conn, opts...)
+		cancel()
+		if !slices.Contains(retryable, status.Code(err)) || attempt == maxAttempts {
+			return err
+		}
+		select {
+		case <-time.After(time.Duration(attempt) * 100 * time.Millisecond):
+		case <-ctx.Done():
+			return err
+		}
+	}
+}
+
+func runClient(addrs string) error {
+	conn, err := dial(addrs)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	stopped := make(chan error, 1)
+	go func() { stopped <- runStreams() }()
+	for {
+		select {
+		case err := <-stopped:
+			return err
+		case <-time.After(20 * time.Millisecond):
+		}
+		var trailer metadata.MD
+		req, reply := wrapperspb.String(rand.Text()), new(wrapperspb.StringValue)
+		switch err := conn.Invoke(context.Background(), "/clients.Ledger/Add", req, reply, grpc.Trailer(&trailer)); {
+		case err != nil:
+			fmt.Printf("failed %q\n", err)
+		case len(trailer["idempotent-replayed"]) > 0:
+			fmt.Println("replayed", req.Value, reply.Value)
+		default:
+			fmt.Println("ok", req.Value, reply.Value)
+		}
+	}
+}
+
+func runStreams() error {
+	var current string
+	var stream grpc.ClientStream
+	for in := bufio.NewScanner(os.Stdin); in.Scan(); {
+		if in.Text() != current {
+			current = in.Text()
+			conn, err := dial(current)
+			if err != nil {
+				return err
+			}
+			defer conn.Close()
+			desc := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
+			if stream, err = conn.NewStream(context.Background(), desc, "/clients.Ledger/AddEach"); err != nil {
+				return err
+			}
+		}
+		req, reply := wrapperspb.String(rand.Text()), new(wrapperspb.StringValue)
+		_ = stream.SendMsg(req) // RecvMsg returns the status
+		if err := stream.RecvMsg(reply); err != nil {
+			return err
+		}
+		fmt.Println("streamed", req.Value, reply.Value)
+	}
+	return nil
+}

@@ -1,0 +1,120 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/test/harness/ledger"
+)
+
+const (
+	groupSize   = 3
+	stepTimeout = time.Minute
+)
+
+// group is the replica processes, which keep their addresses when they restart, and their proxies.
+type group struct {
+	etcd, dir        string
+	addrs, peerAddrs [groupSize]string
+	replicas         [groupSize]*process.Child[query, report]
+	proxies          []*exec.Cmd
+}
+
+func (g *group) start() (err error) {
+	if err := ledger.WriteTLS(g.dir); err != nil {
+		return err
+	}
+	for i := range groupSize {
+		if g.addrs[i], err = process.FreeAddr(); err != nil {
+			return err
+		}
+		if g.peerAddrs[i], err = process.FreeAddr(); err != nil {
+			return err
+		}
+		if err := g.startReplica(i); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (g *group) startReplica(i int) error {
+	name := fmt.Sprint("replica", i)
+	log, err := os.OpenFile(filepath.Join(g.dir, name+".log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
+	if err != nil {
+		return err
+	}
+	g.replicas[i], err = process.StartChild[query](process.Spec{Name: name, Stderr: log,
+		Args: []string{"replica", g.etcd, g.dir, name, g.addrs[i], g.peerAddrs[i]}}, func(report) {})
+	return err
+}
+
+// startProxy runs a program with args and the path of its configuration, and returns its address.
+func (g *group) startProxy(program string, args ...string) (addr string, err error) {
+	template, err := os.ReadFile(program + ".conf")
+	if err != nil {
+		return "", err
+	}
+	if addr, err = process.FreeAddr(); err != nil {
+		return "", err
+	}
+	config := strings.NewReplacer("${LISTEN}", addr,
+		"${REPLICA0}", g.addrs[0], "${REPLICA1}", g.addrs[1], "${REPLICA2}", g.addrs[2]).Replace(string(template))
+	path := filepath.Join(g.dir, program+".conf")
+	if err := os.WriteFile(path, []byte(config), 0o600); err != nil {
+		return "", err
+	}
+	cmd := exec.Command(program, append(args, path)...)
+	cmd.Stderr = os.Stderr
+	if err := cmd.Start(); err != nil {
+		return "", err
+	}
+	g.proxies = append(g.proxies, cmd)
+	return addr, nil
+}
+
+func (g *group) stop() {
+	for _, cmd := range g.proxies {
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+	}
+	for _, r := range g.replicas {
+		if r != nil {
+			r.KillAndWait()
+		}
+	}
+}
+
+// awaitReady waits until all replicas are in-sync and, if q asks for them, have the same lines.
+func (g *group) awaitReady(ctx context.Context, q query) (primary int, lines []string, err error) {
+	err = process.Poll(ctx, stepTimeout, func() error {
+		primary = -1
+		for i, child := range g.replicas {
+			r, err := child.Call(ctx, q)
+			switch {
+			case err != nil:
+				return err
+			case r.NotReadyReason != "":
+				return fmt.Errorf("replica %d is not ready: %s", i, r.NotReadyReason)
+			case i > 0 && !slices.Equal(r.Lines, lines):
+				return fmt.Errorf("the states of replicas %d and %d differ", i-1, i)
+			case r.IsPrimary && r.InSync == groupSize:
+				primary = i
+			}
+			lines = r.Lines
+		}
+		if primary < 0 {
+			return errors.New("no primary has all replicas in-sync")
+		}
+		return nil
+	})
+	return primary, lines, err
+}

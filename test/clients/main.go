@@ -1,0 +1,154 @@
+// Command clients kills replicas while stock Go, Python and Node clients call them, directly and
+// through nginx and HAProxy. Run it with make test-clients, which installs those programs.
+//
+// Each client takes comma-separated addresses, and makes unary calls until stdin is closed. For
+// each address on stdin it also exchanges a message on a stream, which it keeps while the address
+// is the same. It prints "ok|replayed|streamed TEXT POSITION" or "failed REASON" for each result.
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"os/signal"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
+)
+
+const (
+	kills     = 20
+	languages = 3
+)
+
+func main() {
+	var err error
+	switch args := os.Args[1:]; {
+	case len(args) == 6 && args[0] == "replica":
+		err = runReplica(args[1], args[2], args[3], args[4], args[5])
+	case len(args) == 2 && args[0] == "client":
+		err = runClient(args[1])
+	case len(args) == 1:
+		err = run(args[0])
+	default:
+		err = errors.New("usage: clients LOG-DIRECTORY")
+	}
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func run(dir string) error {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	ctx, cancel := context.WithTimeout(ctx, 15*time.Minute)
+	defer cancel()
+	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
+	if err != nil {
+		return err
+	}
+	defer etcd.Stop()
+	g := &group{etcd: etcd.Addr, dir: dir}
+	defer g.stop()
+	if err := g.start(); err != nil {
+		return err
+	}
+	clients, err := startClients(ctx, g)
+	if err != nil {
+		return err
+	}
+	if err := awaitCalls(ctx, clients); err != nil {
+		return err
+	}
+	for _, c := range clients {
+		if err := exchange(ctx, c.addrs, c); err != nil {
+			return err
+		}
+	}
+	for n := range kills {
+		if err := killAndRestart(ctx, g, clients, n); err != nil {
+			return err
+		}
+	}
+	return verify(ctx, g, clients)
+}
+
+// startClients starts a client in each language for each route. The direct ones come first.
+func startClients(ctx context.Context, g *group) (clients []*client, err error) {
+	nginx, nginxErr := g.startProxy("nginx", "-p", g.dir, "-c")
+	haproxy, haproxyErr := g.startProxy("haproxy", "-f")
+	_, _, err = g.awaitReady(ctx, query{})
+	if err := errors.Join(nginxErr, haproxyErr, err); err != nil {
+		return nil, err
+	}
+	for _, route := range []struct{ name, addrs string }{
+		{"direct", strings.Join(g.addrs[:], ",")}, {"nginx", nginx}, {"haproxy", haproxy},
+	} {
+		for _, l := range [languages]struct{ name, program, arg string }{
+			{"go", os.Args[0], "client"}, {"python", "python3", "client.py"}, {"node", "node", "client.js"},
+		} {
+			c, err := startClient(ctx, l.name+"/"+route.name, route.addrs, l.program, l.arg)
+			if err != nil {
+				return nil, err
+			}
+			clients = append(clients, c)
+		}
+	}
+	return clients, nil
+}
+
+// killAndRestart kills the primary if n is even, and otherwise a backup. All replicas are entry
+// replicas. Streams through a surviving one must continue.
+func killAndRestart(ctx context.Context, g *group, clients []*client, n int) error {
+	primary, _, err := g.awaitReady(ctx, query{})
+	if err != nil {
+		return err
+	}
+	victim := (primary + n%2) % groupSize
+	survivor, direct := g.addrs[(victim+1)%groupSize], clients[:languages]
+	if err := errors.Join(exchange(ctx, survivor, direct...), awaitCalls(ctx, clients)); err != nil {
+		return err
+	}
+	fmt.Printf("kill %d: replica %d (the primary is %d)\n", n+1, victim, primary)
+	g.replicas[victim].KillAndWait()
+	if err := errors.Join(exchange(ctx, survivor, direct...), awaitCalls(ctx, clients)); err != nil {
+		return err
+	}
+	return g.startReplica(victim)
+}
+
+// verify stops the clients and compares their results with the state of all replicas.
+func verify(ctx context.Context, g *group, clients []*client) error {
+	for _, c := range clients {
+		if err := c.stop(); err != nil {
+			return err
+		}
+	}
+	_, lines, err := g.awaitReady(ctx, query{WithLines: true})
+	if err != nil {
+		return err
+	}
+	var calls, replayed, failed, lost int
+	for _, c := range clients {
+		fmt.Printf("%-15s calls=%d replayed=%d streamed=%d\n", c.name, c.calls.Load(), c.replayed, c.streamed.Load())
+		calls += int(c.calls.Load())
+		replayed += c.replayed
+		failed += c.failed
+		lost += c.countLost(lines)
+	}
+	duplicated := len(lines) - len(slices.Compact(slices.Sorted(slices.Values(lines))))
+	fmt.Printf("kills=%d calls=%d replayed=%d failed=%d lost=%d duplicated=%d\n",
+		kills, calls, replayed, failed, lost, duplicated)
+	switch {
+	case failed+lost+duplicated > 0:
+		return errors.New("not every call was executed exactly once")
+	case replayed == 0:
+		return errors.New("no kill interrupted an executed call, so idempotency keys were not tested")
+	}
+	return nil
+}
