@@ -13,6 +13,9 @@ const (
 	// stallInterval is how often a batch is checked for progress. A call that blocks unexpectedly
 	// delays the others by at most two intervals.
 	stallInterval = time.Millisecond
+	// stallBackoff is how long calls run concurrently after a stall. A stream that mixes fast and
+	// blocking calls would otherwise stall again after each series of fast ones.
+	stallBackoff = 50 * stallInterval
 )
 
 // task is a multiplexed call.
@@ -38,6 +41,7 @@ type batchRunner struct {
 	mu      sync.Mutex // guards the fields below and the batches; acquired before the corker's lock
 	queue   []task     // empty if current is nil
 	current *batch
+	retryAt time.Time // no batch starts earlier
 }
 
 // batch is one goroutine's claim on the head of the queue.
@@ -70,7 +74,7 @@ func (r *batchRunner) add(calls []task) {
 
 // startNext starts the queued calls. The caller must hold r.mu, and no batch may be running.
 func (r *batchRunner) startNext() {
-	if len(r.queue) > 1 && !r.speed.IsSlow() {
+	if len(r.queue) > 1 && !r.speed.IsSlow() && !time.Now().Before(r.retryAt) {
 		b := new(batch)
 		r.current = b
 		r.out.Cork()
@@ -127,6 +131,7 @@ func (r *batchRunner) check(b *batch) {
 		b.timer.Reset(stallInterval)
 	default:
 		r.speed.SetSlow()
+		r.retryAt = time.Now().Add(stallBackoff)
 		r.end()
 	}
 }

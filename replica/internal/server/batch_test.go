@@ -79,3 +79,21 @@ func TestStalledCallEndsItsBatch(t *testing.T) {
 		})
 	}
 }
+
+func TestBatchesBackOffAfterStall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, trace := warmRunner(t)
+		r.add([]task{taskFunc(runtime.Goexit), trace})
+		time.Sleep(2 * stallInterval)
+		trace.want(t, "[].")
+		for r.speed.IsSlow() {
+			r.add([]task{taskFunc(func() {})})
+			synctest.Wait()
+		}
+		r.add([]task{trace, trace})
+		trace.want(t, "[]...")
+		time.Sleep(stallBackoff)
+		r.add([]task{trace, trace})
+		trace.want(t, "[]...[..]")
+	})
+}
