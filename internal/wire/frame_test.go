@@ -82,9 +82,10 @@ func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 		Completed: &pb.CompletedCalls{UpTo: 7, Above: pattern(3)}, KnownEpoch: 8, Ping: true, Tick: 9,
 		OpenStreams: &pb.OpenStreams{UpTo: 10, Open: []uint64{11}}, CallEpoch: 12, HeldUpTo: 13,
 		Cancelled: []uint64{14}, Metadata: []*pb.CallMetadata{{SeqNum: 15}}, Witness: 16,
+		DeadlockProbes: []*pb.DeadlockProbe{{}},
 	}
-	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 15 {
-		t.Errorf("AttachRequest has %d fields, want 15; update this test", fields)
+	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 16 {
+		t.Errorf("AttachRequest has %d fields, want 16; update this test", fields)
 	}
 	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 11 {
 		t.Errorf("Frame has %d fields, want 11; update withoutMessage", fields)
