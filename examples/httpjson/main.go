@@ -102,5 +102,10 @@ func serve(ctx context.Context, etcd, name string, grpcLis, httpLis net.Listener
 	// gRPC cannot drain calls that arrived through ServeHTTP, so the HTTP server stops first.
 	stopping, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
-	return errors.Join(err, web.Shutdown(stopping), r.Stop(stopping))
+	err = errors.Join(err, web.Shutdown(stopping))
+	stopErr := r.Stop(stopping)
+	if etcd == "" && errors.Is(stopErr, replica.ErrLastInSync) {
+		return err // a single replica is always the last one
+	}
+	return errors.Join(err, stopErr)
 }
