@@ -127,8 +127,9 @@ type groupFile struct {
 	Durability string
 }
 
-// format is the version of the directory layout. checkLayout rejects format 1.
-const format = 2
+// format is the version of the directory layout and of the entries and checkpoints in it. Format 2
+// cannot be replayed, because its side effect results do not identify their turn.
+const format = 3
 
 const groupName = "GROUP"
 
@@ -155,10 +156,14 @@ func withCRC(line []byte) []byte {
 	return fmt.Appendf(line, "\n%08x\n", crc32.Checksum(line, castagnoli))
 }
 
-// newerFormatError reports a directory written by a newer release. It is not corruption.
-type newerFormatError int
+// formatError reports a directory written by an incompatible release. It is not corruption.
+type formatError int
 
-func (e newerFormatError) Error() string {
+func (e formatError) Error() string {
+	if e < format {
+		return fmt.Sprintf("the directory has format %d, which this version cannot read; "+
+			"use the version that wrote it, or move it away to start without its data", int(e))
+	}
 	return fmt.Sprintf("the directory has format %d, but this version reads up to %d; upgrade Understudy",
 		int(e), format)
 }
@@ -172,8 +177,8 @@ func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {
 	if err := json.Unmarshal(line, &g); err != nil {
 		return o, "", fmt.Errorf("GROUP is malformed: %w", err)
 	}
-	if g.Format > format {
-		return o, "", newerFormatError(g.Format)
+	if g.Format != format {
+		return o, "", formatError(g.Format)
 	}
 	id, err := strconv.ParseUint(g.Group, 16, 64)
 	if err != nil || id == 0 {

@@ -240,8 +240,8 @@ func checkFixture(t *testing.T, fs vfs.FS) {
 	}
 }
 
-// Open rejects a directory written by a newer release, and leaves it usable by that release.
-func TestNewerFormatIsRejected(t *testing.T) {
+// Open rejects a directory written by an older or newer release, and leaves it usable by that release.
+func TestOtherFormatsAreRejected(t *testing.T) {
 	t.Parallel()
 	fs := vfs.NewCrashableMem()
 	writeFixture(t, fs)
@@ -250,9 +250,11 @@ func TestNewerFormatIsRejected(t *testing.T) {
 	now, err := d.read(groupName)
 	must(t, err)
 	line, _, _ := strings.Cut(string(now), "\n")
-	must(t, d.write(groupName, withCRC([]byte(strings.Replace(line, `"Format":2`, `"Format":3`, 1)))))
-	if _, err := openIn(fs, Sync); !errors.As(err, new(newerFormatError)) {
-		t.Errorf("Open of a newer format = %v, want newerFormatError", err)
+	for _, other := range []string{`"Format":2`, `"Format":4`} {
+		must(t, d.write(groupName, withCRC([]byte(strings.Replace(line, `"Format":3`, other, 1)))))
+		if _, err := openIn(fs, Sync); !errors.As(err, new(formatError)) {
+			t.Errorf("Open with %s = %v, want formatError", other, err)
+		}
 	}
 	must(t, d.write(groupName, now))
 	checkFixture(t, fs)
@@ -395,7 +397,7 @@ func TestSupportedFormatsAreReadable(t *testing.T) {
 		_, err := vfs.Clone(mem, vfs.Default, testDir, dir)
 		must(t, err)
 	}
-	for n := 2; n <= format; n++ {
+	for n := 3; n <= format; n++ {
 		mem := vfs.NewCrashableMem()
 		exists, err := vfs.Clone(vfs.Default, mem, fmt.Sprintf("testdata/format%d", n), testDir)
 		must(t, err)

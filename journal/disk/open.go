@@ -115,8 +115,7 @@ func (d directory) claim() error {
 // journal. It does not rely on the number in GROUP, because that file may be missing.
 func (d directory) checkLayout(names []string) error {
 	if slices.Contains(names, "MARK") || slices.Contains(names, "cuts") {
-		return fmt.Errorf("%s has format 1, which this version cannot read; use the version that wrote it, "+
-			"or move it away to start without its data", d.path)
+		return fmt.Errorf("%s: %w", d.path, formatError(1))
 	}
 	return nil
 }
@@ -212,7 +211,7 @@ func (d directory) readOwner(durability string) (owner journal.Owner, stored str
 	}
 	owner, stored, err = decodeOwner(b)
 	switch {
-	case errors.As(err, new(newerFormatError)):
+	case errors.As(err, new(formatError)):
 		return owner, stored, err
 	case err != nil:
 		return owner, stored, d.asCorruption(err, groupName)
