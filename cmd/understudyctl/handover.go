@@ -147,7 +147,7 @@ func newReplaceGroup(flags *globalFlags) *cobra.Command {
 		Short: "Replace a group whose state is lost",
 		Long: `To keep the group's data, restart its replicas with their directories, or run snapshot restore
 with a backup or the newest journal (see inspect). For a crash loop, see skip. Use
-replace-group only if no journal is left.
+replace-group only if neither is left.
 
 replace-group permanently discards a group that has no running in-sync replica, and creates a new
 one from the current state of REPLICA. For a newly started replica, that is the service's initial

@@ -178,7 +178,7 @@ func (r *restorer) reserve(ctx context.Context, view election.State, protocol ui
 	return nil
 }
 
-// awaitReplica waits until the group is down, and returns a replica that is waiting for it.
+// awaitReplica waits until the group is down, and returns a replica that may become its primary.
 func (r *restorer) awaitReplica(ctx context.Context) (election.Replica, error) {
 	prompt := sync.OnceFunc(func() {
 		fmt.Fprintln(r.progress, "waiting for a replica; start the replicas now, with empty directories")
@@ -191,16 +191,22 @@ func (r *restorer) awaitReplica(ctx context.Context) (election.Replica, error) {
 		if view.Group.Reserved {
 			r.replaces = view.Group.ID
 		}
-		running := func(p election.Replica) bool { return view.Eligible(p) && r.responds(ctx, p) }
+		running := func(p election.Replica) bool { return view.Eligible(p) && r.probe(ctx, p) != nil }
 		switch {
 		case slices.ContainsFunc(view.Replicas, running):
 			return election.Replica{}, fmt.Errorf("group %x is running; to discard its state, stop all replicas, "+
-				"start them with empty directories, and pass --replaces %[1]x", view.Group.ID)
+				"start them with empty directories and without WithDevelopment, and pass --replaces %[1]x",
+				view.Group.ID)
 		case view.Group.ID != r.replaces:
 			return election.Replica{}, fmt.Errorf("etcd has group %x; to discard it, pass --replaces %[1]x",
 				view.Group.ID)
-		case view.IsDown() && len(view.Replicas) > 0:
-			return view.Replicas[0], nil
+		case view.IsDown():
+			for _, p := range view.Replicas {
+				// Do not skip a replica that fails the probe: the upload reports the cause.
+				if !r.probe(ctx, p).GetNeverPrimary() {
+					return p, nil
+				}
+			}
 		}
 		prompt()
 		select {
@@ -211,12 +217,14 @@ func (r *restorer) awaitReplica(ctx context.Context) (election.Replica, error) {
 	}
 }
 
-// responds reports whether p is running. Its registration outlasts a killed process.
-func (r *restorer) responds(ctx context.Context, p election.Replica) bool {
+// probe returns p's status, or nil if p does not respond. A registration outlasts a killed process.
+func (r *restorer) probe(ctx context.Context, p election.Replica) (status *pb.ReplicaStatus) {
 	ctx, cancel := context.WithTimeout(ctx, r.timeout)
 	defer cancel()
-	return r.callAdmin(p, func(c pb.AdminClient) error {
-		_, err := c.Status(ctx, &pb.StatusRequest{Group: r.name})
+	_ = r.callAdmin(p, func(c pb.AdminClient) error {
+		resp, err := c.Status(ctx, &pb.StatusRequest{Group: r.name})
+		status = resp.GetReplica()
 		return err
-	}) == nil
+	})
+	return status
 }

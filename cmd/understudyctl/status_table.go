@@ -44,8 +44,8 @@ func (s *groupStatus) table(w *strings.Builder) {
 	fmt.Fprintln(w)
 	if s.Down {
 		fmt.Fprintln(w, "the group is down: all in-sync replicas have stopped or cannot reach etcd; if none "+
-			"of them\ncomes back, keep the data with replica.WithRecoverFrom and the newest journal (see inspect);\n"+
-			"only if no journal is left, discard the data with understudyctl replace-group")
+			"of them\ncomes back, pass the newest journal (see inspect) or snapshot to snapshot restore;\n"+
+			"only if neither is left, discard the data with understudyctl replace-group")
 	}
 	if len(s.Skipped) > 0 {
 		fmt.Fprintln(w, "skipped entries:", oneLine(strings.Join(s.Skipped, ", ")))

@@ -121,6 +121,7 @@ func TestSnapshotCommands(t *testing.T) {
 
 	env.invoke(counterAdd, 2)
 	stop()
+	env.startOnDisk("a-remote", t.TempDir(), replica.WithVersion("1"), replica.WithNeverPrimary())
 	env.startOnDisk("b", t.TempDir(), replica.WithVersion("1"))
 	wantOutput(t, exitOK, `b is the primary`, "snapshot", "restore", "test", dir, "--replaces", groupID())
 	env.wantCount(5)
