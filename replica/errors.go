@@ -13,7 +13,7 @@ var ErrLastInSync = node.ErrLastInSync
 // MismatchError is returned by [Replica.Serve] if the replica's configuration is incompatible with
 // its group's. Retrying with the same configuration does not help.
 type MismatchError struct {
-	Field string // "protocol", "level", "version", "durability", or a full method name
+	Field string // "protocol", "level", "version", "durability", "mode", or a full method name
 	Local string // this replica's value
 	Group string // the group's value
 

@@ -82,6 +82,10 @@ func (c *Config) checkCompatible(view election.State) error {
 		return &MismatchError{Field: "version", Local: c.Versions.Own, Group: group}
 	case g.Durability != durabilityOf(c.Journal):
 		return &MismatchError{Field: "durability", Local: durabilityOf(c.Journal), Group: g.Durability}
+	case g.Development && !c.Development && !view.IsDown(): // an operator may replace a group that is down
+		return &MismatchError{Field: "mode", Local: "production", Group: "development",
+			text: "replica: the group was created with WithDevelopment, so its state is disposable; add that option, " +
+				"or stop its replicas and run understudyctl snapshot restore or replace-group"}
 	}
 	return nil
 }

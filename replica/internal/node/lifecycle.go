@@ -339,7 +339,7 @@ func (in *incarnation) shouldBootstrap(view election.State, old uint64) (bool, e
 // defersBootstrap reports whether another replica is registered in a store without the group. That
 // replica is about to create the group, or still serves one whose record the store has lost.
 func (in *incarnation) defersBootstrap(view election.State) bool {
-	return !in.n.config.Development && !in.n.config.NoBootstrap &&
+	return !in.n.config.NoBootstrap &&
 		slices.ContainsFunc(view.Replicas, func(r election.Replica) bool { return r.Name != in.self.Name })
 }
 
