@@ -240,7 +240,7 @@ func checkFixture(t *testing.T, fs vfs.FS) {
 	}
 }
 
-// Open rejects a directory written by an older or newer release, and leaves it usable by that release.
+// Open rejects a directory written by another release, and leaves it usable by that release.
 func TestOtherFormatsAreRejected(t *testing.T) {
 	t.Parallel()
 	fs := vfs.NewCrashableMem()
