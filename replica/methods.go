@@ -47,6 +47,7 @@ func WithOrdered(fullMethods ...string) Option {
 // WithPrimaryOnly makes only the primary run the handlers of unary methods, like the proto option
 // understudy.v1.primary_only. Backups apply the handler's writes and store its reply, so it need
 // not be deterministic. The state changes once per call, but a failover may run the handler again.
+// A service without tables must use understudy.RecordWrite and implement [WriteApplier].
 //
 // A name is either a method, "/package.Service/Method", or a service, "package.Service". A service
 // stands for all its unary methods that are not read-only.

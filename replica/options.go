@@ -48,10 +48,12 @@ type Snapshotter interface {
 	Restore(io.Reader) error
 }
 
-// Kind specifies how a service keeps its state. Create one with [Tables], [State] or [Stateless].
+// Kind specifies how a service keeps its state. Create one with [Tables], [State], [LogReplay] or
+// [Stateless].
 type Kind struct {
 	state  Snapshotter
 	tables []understudy.AnyTable // not nil if the library manages the state
+	replay *logReplay
 }
 
 // Tables declares a service that keeps all its state in the given tables. The library takes the
@@ -68,8 +70,11 @@ func (k Kind) newState() (Snapshotter, error) {
 	if k.state != nil {
 		return k.state, nil
 	}
+	if k.replay != nil {
+		return k.replay.newState()
+	}
 	if k.tables == nil {
-		return nil, errors.New("kind must be Tables, State or Stateless")
+		return nil, errors.New("kind must be Tables, LogReplay, State or Stateless")
 	}
 	names := make([]string, len(k.tables))
 	for i, t := range k.tables {
@@ -86,7 +91,8 @@ func (k Kind) newState() (Snapshotter, error) {
 func State(s Snapshotter) Kind { return Kind{state: s} }
 
 // Stateless declares a service that keeps no state between calls. Callers still receive one reply
-// per call across failovers.
+// per call across failovers. A replica whose replies differ from the primary's seems to have state,
+// and is quarantined until an operator intervenes. For state that is private, use [LogReplay].
 func Stateless() Kind { return Kind{state: stateless{}} }
 
 type stateless struct{}

@@ -209,6 +209,8 @@ type Status struct {
 	// quarantined for that. It then stays in-sync, but is not ready and becomes primary only
 	// through [Replica.Promote].
 	Quarantine string `json:",omitempty"`
+	// ReplayLogBytes is the size of the log that [LogReplay] limits, or 0 for other services.
+	ReplayLogBytes int `json:",omitempty"`
 	// JoinFailure is the error of the last attempt to join, or empty once the replica is in-sync.
 	// Attempts are retried with a backoff of up to 12.8 s.
 	JoinFailure string
@@ -258,7 +260,8 @@ func (r *Replica) Status() Status {
 		OutboxCalls: st.OutboxCalls,
 		Sessions:    st.Sessions, Detached: st.Detached, Lag: st.Lag, Memory: memoryStatus(st.Memory),
 		Ordered: uint64(st.Ordered), Executed: uint64(st.Executed), Stable: uint64(st.Stable),
-		Quarantine: st.Quarantine, JoinFailure: st.JoinFailure, ThrottledBy: st.ThrottledBy,
+		ReplayLogBytes: r.replayLogBytes(),
+		Quarantine:     st.Quarantine, JoinFailure: st.JoinFailure, ThrottledBy: st.ThrottledBy,
 		LastFailover: Failover(st.LastFailover), Poison: PoisonEntry(st.Poison),
 		Degraded: st.Degraded, UnsafeToRestart: st.Degraded != "", StoreReadAge: st.StoreReadAge,
 		FailureTimeout: r.node.Timeouts().Failure(),

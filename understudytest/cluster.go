@@ -60,7 +60,7 @@ type Cluster struct {
 	net          *simnet.Network
 	store        *memory.Store
 	register     Register
-	tables       *replica.Kind // nil unless the library manages the state
+	stateKind    *replica.Kind // nil if register returns the state
 	level        understudy.Level
 	server       []grpc.ServerOption
 	replica      []replica.Option
@@ -101,7 +101,7 @@ func Level(l understudy.Level) Option { return func(c *Cluster) { c.level = l } 
 // [Register] function then returns nil.
 func Tables(tables ...understudy.AnyTable) Option {
 	kind := replica.Tables(tables...)
-	return func(c *Cluster) { c.tables = &kind }
+	return func(c *Cluster) { c.stateKind = &kind }
 }
 
 // ServerOptions passes opts to each replica's grpc.NewServer, after interceptor.ServerOptions.
@@ -226,10 +226,10 @@ func (c *Cluster) Start(i int) {
 	}()
 }
 
-// kind returns the cluster's tables or, if it has none, state.
+// kind returns the kind that an option has set, or else state.
 func (c *Cluster) kind(state replica.Snapshotter) replica.Kind {
-	if c.tables != nil {
-		return *c.tables
+	if c.stateKind != nil {
+		return *c.stateKind
 	}
 	return replica.State(state)
 }

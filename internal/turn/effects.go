@@ -34,6 +34,8 @@ type Effect struct {
 	MaxBytes int    // a larger result is replaced by an error
 	// Speculative is set if Do may run for a request that a failover can still lose.
 	Speculative bool
+	// NoQuota is set if Do observes the memory quota itself, because its result must not be lost.
+	NoQuota bool
 	// Do performs the effect. Successive primaries may call it with the same ID. When the replica
 	// stops being primary, ctx is canceled and the result is ignored.
 	Do func(ctx context.Context, d EffectInfo) EffectResult

@@ -34,6 +34,8 @@ type Turn struct {
 	Effects Effects
 	// Tx is set before the handler runs. It is nil if the service has no tables.
 	Tx *store.Tx
+	// Writes is nil except in a primary-only handler of a service without tables.
+	Writes *Recorder
 	// Group is this replica's group ID in a read-only unary call, and otherwise 0. Such a call
 	// blocks the group's writes, so its nested calls carry the ID to detect deadlocks.
 	Group uint64

@@ -1406,7 +1406,7 @@ var File_understudy_v1_admin_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/admin.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/status.proto\"%\n" +
+	"\x19understudy/v1/admin.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/status.proto\"%\n" +
 	"\rStatusRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\"\x82\x01\n" +
 	"\x0eStatusResponse\x126\n" +
@@ -1489,11 +1489,12 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x17SetEtcdEndpointsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x1a\n" +
-	"\x18SetEtcdEndpointsResponse2\xb1\a\n" +
+	"\x18SetEtcdEndpointsResponse2\xfb\a\n" +
 	"\x05Admin\x12E\n" +
 	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12`\n" +
 	"\x0fSetNeverPrimary\x12%.understudy.v1.SetNeverPrimaryRequest\x1a&.understudy.v1.SetNeverPrimaryResponse\x12E\n" +
-	"\x06Forget\x12\x1c.understudy.v1.ForgetRequest\x1a\x1d.understudy.v1.ForgetResponse\x12K\n" +
+	"\x06Forget\x12\x1c.understudy.v1.ForgetRequest\x1a\x1d.understudy.v1.ForgetResponse\x12H\n" +
+	"\aCompare\x12\x1d.understudy.v1.CompareRequest\x1a\x1e.understudy.v1.CompareResponse\x12K\n" +
 	"\bHandover\x12\x1e.understudy.v1.HandoverRequest\x1a\x1f.understudy.v1.HandoverResponse\x12H\n" +
 	"\aPromote\x12\x1d.understudy.v1.PromoteRequest\x1a\x1e.understudy.v1.PromoteResponse\x12W\n" +
 	"\fReplaceGroup\x12\".understudy.v1.ReplaceGroupRequest\x1a#.understudy.v1.ReplaceGroupResponse\x12W\n" +
@@ -1544,6 +1545,8 @@ var file_understudy_v1_admin_proto_goTypes = []any{
 	(*GroupRecord_Replica)(nil),      // 24: understudy.v1.GroupRecord.Replica
 	(*ReplicaStatus)(nil),            // 25: understudy.v1.ReplicaStatus
 	(Level)(0),                       // 26: understudy.v1.Level
+	(*CompareRequest)(nil),           // 27: understudy.v1.CompareRequest
+	(*CompareResponse)(nil),          // 28: understudy.v1.CompareResponse
 }
 var file_understudy_v1_admin_proto_depIdxs = []int32{
 	25, // 0: understudy.v1.StatusResponse.replica:type_name -> understudy.v1.ReplicaStatus
@@ -1553,27 +1556,29 @@ var file_understudy_v1_admin_proto_depIdxs = []int32{
 	0,  // 4: understudy.v1.Admin.Status:input_type -> understudy.v1.StatusRequest
 	3,  // 5: understudy.v1.Admin.SetNeverPrimary:input_type -> understudy.v1.SetNeverPrimaryRequest
 	5,  // 6: understudy.v1.Admin.Forget:input_type -> understudy.v1.ForgetRequest
-	7,  // 7: understudy.v1.Admin.Handover:input_type -> understudy.v1.HandoverRequest
-	9,  // 8: understudy.v1.Admin.Promote:input_type -> understudy.v1.PromoteRequest
-	18, // 9: understudy.v1.Admin.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
-	11, // 10: understudy.v1.Admin.ForceRecover:input_type -> understudy.v1.ForceRecoverRequest
-	13, // 11: understudy.v1.Admin.SaveSnapshot:input_type -> understudy.v1.SaveSnapshotRequest
-	15, // 12: understudy.v1.Admin.RestoreSnapshot:input_type -> understudy.v1.RestoreSnapshotRequest
-	20, // 13: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
-	22, // 14: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
-	1,  // 15: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
-	4,  // 16: understudy.v1.Admin.SetNeverPrimary:output_type -> understudy.v1.SetNeverPrimaryResponse
-	6,  // 17: understudy.v1.Admin.Forget:output_type -> understudy.v1.ForgetResponse
-	8,  // 18: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
-	10, // 19: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
-	19, // 20: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
-	12, // 21: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
-	14, // 22: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
-	16, // 23: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
-	21, // 24: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
-	23, // 25: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
-	15, // [15:26] is the sub-list for method output_type
-	4,  // [4:15] is the sub-list for method input_type
+	27, // 7: understudy.v1.Admin.Compare:input_type -> understudy.v1.CompareRequest
+	7,  // 8: understudy.v1.Admin.Handover:input_type -> understudy.v1.HandoverRequest
+	9,  // 9: understudy.v1.Admin.Promote:input_type -> understudy.v1.PromoteRequest
+	18, // 10: understudy.v1.Admin.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
+	11, // 11: understudy.v1.Admin.ForceRecover:input_type -> understudy.v1.ForceRecoverRequest
+	13, // 12: understudy.v1.Admin.SaveSnapshot:input_type -> understudy.v1.SaveSnapshotRequest
+	15, // 13: understudy.v1.Admin.RestoreSnapshot:input_type -> understudy.v1.RestoreSnapshotRequest
+	20, // 14: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
+	22, // 15: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
+	1,  // 16: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
+	4,  // 17: understudy.v1.Admin.SetNeverPrimary:output_type -> understudy.v1.SetNeverPrimaryResponse
+	6,  // 18: understudy.v1.Admin.Forget:output_type -> understudy.v1.ForgetResponse
+	28, // 19: understudy.v1.Admin.Compare:output_type -> understudy.v1.CompareResponse
+	8,  // 20: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
+	10, // 21: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
+	19, // 22: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
+	12, // 23: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
+	14, // 24: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
+	16, // 25: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
+	21, // 26: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
+	23, // 27: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
+	16, // [16:28] is the sub-list for method output_type
+	4,  // [4:16] is the sub-list for method input_type
 	4,  // [4:4] is the sub-list for extension type_name
 	4,  // [4:4] is the sub-list for extension extendee
 	0,  // [0:4] is the sub-list for field type_name
@@ -1584,6 +1589,7 @@ func file_understudy_v1_admin_proto_init() {
 	if File_understudy_v1_admin_proto != nil {
 		return
 	}
+	file_understudy_v1_compare_proto_init()
 	file_understudy_v1_header_proto_init()
 	file_understudy_v1_status_proto_init()
 	file_understudy_v1_admin_proto_msgTypes[17].OneofWrappers = []any{}

@@ -22,6 +22,7 @@ const (
 	Admin_Status_FullMethodName           = "/understudy.v1.Admin/Status"
 	Admin_SetNeverPrimary_FullMethodName  = "/understudy.v1.Admin/SetNeverPrimary"
 	Admin_Forget_FullMethodName           = "/understudy.v1.Admin/Forget"
+	Admin_Compare_FullMethodName          = "/understudy.v1.Admin/Compare"
 	Admin_Handover_FullMethodName         = "/understudy.v1.Admin/Handover"
 	Admin_Promote_FullMethodName          = "/understudy.v1.Admin/Promote"
 	Admin_ReplaceGroup_FullMethodName     = "/understudy.v1.Admin/ReplaceGroup"
@@ -45,6 +46,8 @@ type AdminClient interface {
 	SetNeverPrimary(ctx context.Context, in *SetNeverPrimaryRequest, opts ...grpc.CallOption) (*SetNeverPrimaryResponse, error)
 	// Makes this primary remove a stopped replica from the expected ones.
 	Forget(ctx context.Context, in *ForgetRequest, opts ...grpc.CallOption) (*ForgetResponse, error)
+	// Compares the state of this primary with that of each in-sync backup, at one order number.
+	Compare(ctx context.Context, in *CompareRequest, opts ...grpc.CallOption) (*CompareResponse, error)
 	// Transfers the primary role to another in-sync replica, and returns when that one is primary.
 	Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error)
 	// Accepts the state of this quarantined replica, and returns when the replica serves as primary.
@@ -97,6 +100,16 @@ func (c *adminClient) Forget(ctx context.Context, in *ForgetRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ForgetResponse)
 	err := c.cc.Invoke(ctx, Admin_Forget_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) Compare(ctx context.Context, in *CompareRequest, opts ...grpc.CallOption) (*CompareResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CompareResponse)
+	err := c.cc.Invoke(ctx, Admin_Compare_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -208,6 +221,8 @@ type AdminServer interface {
 	SetNeverPrimary(context.Context, *SetNeverPrimaryRequest) (*SetNeverPrimaryResponse, error)
 	// Makes this primary remove a stopped replica from the expected ones.
 	Forget(context.Context, *ForgetRequest) (*ForgetResponse, error)
+	// Compares the state of this primary with that of each in-sync backup, at one order number.
+	Compare(context.Context, *CompareRequest) (*CompareResponse, error)
 	// Transfers the primary role to another in-sync replica, and returns when that one is primary.
 	Handover(context.Context, *HandoverRequest) (*HandoverResponse, error)
 	// Accepts the state of this quarantined replica, and returns when the replica serves as primary.
@@ -244,6 +259,9 @@ func (UnimplementedAdminServer) SetNeverPrimary(context.Context, *SetNeverPrimar
 }
 func (UnimplementedAdminServer) Forget(context.Context, *ForgetRequest) (*ForgetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Forget not implemented")
+}
+func (UnimplementedAdminServer) Compare(context.Context, *CompareRequest) (*CompareResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Compare not implemented")
 }
 func (UnimplementedAdminServer) Handover(context.Context, *HandoverRequest) (*HandoverResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Handover not implemented")
@@ -340,6 +358,24 @@ func _Admin_Forget_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).Forget(ctx, req.(*ForgetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_Compare_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CompareRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).Compare(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_Compare_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).Compare(ctx, req.(*CompareRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -488,6 +524,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Forget",
 			Handler:    _Admin_Forget_Handler,
+		},
+		{
+			MethodName: "Compare",
+			Handler:    _Admin_Compare_Handler,
 		},
 		{
 			MethodName: "Handover",

@@ -1175,9 +1175,11 @@ type HandlerResult struct {
 	// The changes to the tables.
 	Writes []byte `protobuf:"bytes,2,opt,name=writes,proto3" json:"writes,omitempty"`
 	// They are numbered when they commit.
-	Timers        []*Timer `protobuf:"bytes,3,rep,name=timers,proto3" json:"timers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Timers []*Timer `protobuf:"bytes,3,rep,name=timers,proto3" json:"timers,omitempty"`
+	// The changes to a service's own storage, in the service's encoding.
+	RecordedWrites [][]byte `protobuf:"bytes,4,rep,name=recorded_writes,json=recordedWrites,proto3" json:"recorded_writes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *HandlerResult) Reset() {
@@ -1227,6 +1229,13 @@ func (x *HandlerResult) GetWrites() []byte {
 func (x *HandlerResult) GetTimers() []*Timer {
 	if x != nil {
 		return x.Timers
+	}
+	return nil
+}
+
+func (x *HandlerResult) GetRecordedWrites() [][]byte {
+	if x != nil {
+		return x.RecordedWrites
 	}
 	return nil
 }
@@ -3118,7 +3127,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x1aunderstudy/v1/status.proto\"\xb6\x05\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x1aunderstudy/v1/status.proto\"\xb6\x05\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3229,11 +3238,12 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\atrailer\x18\x04 \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12!\n" +
 	"\feffect_index\x18\b \x01(\x04R\veffectIndex\x12\x12\n" +
 	"\x04turn\x18\t \x01(\x04R\x04turn\x123\n" +
-	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\"\x87\x01\n" +
+	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\"\xb0\x01\n" +
 	"\rHandlerResult\x120\n" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\fR\x06writes\x12,\n" +
-	"\x06timers\x18\x03 \x03(\v2\x14.understudy.v1.TimerR\x06timers\"\xc2\x02\n" +
+	"\x06timers\x18\x03 \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12'\n" +
+	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\xc2\x02\n" +
 	"\n" +
 	"ParkedTurn\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
@@ -3394,7 +3404,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06status\x18\x05 \x01(\fR\x06status\x124\n" +
 	"\x06header\x18\x06 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
 	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x1c\n" +
-	"\tcompleted\x18\b \x01(\bR\tcompleted2\xc1\x04\n" +
+	"\tcompleted\x18\b \x01(\bR\tcompleted2\x95\x05\n" +
 	"\x04Peer\x12R\n" +
 	"\tReplicate\x12\x1f.understudy.v1.ReplicateRequest\x1a .understudy.v1.ReplicateResponse(\x010\x01\x12J\n" +
 	"\aPrepare\x12\x1d.understudy.v1.PrepareRequest\x1a\x1e.understudy.v1.PrepareResponse0\x01\x12D\n" +
@@ -3402,7 +3412,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\aPreVote\x12\x1d.understudy.v1.PreVoteRequest\x1a\x1e.understudy.v1.PreVoteResponse\x12b\n" +
 	"\x0fFetchCheckpoint\x12%.understudy.v1.FetchCheckpointRequest\x1a&.understudy.v1.FetchCheckpointResponse0\x01\x12M\n" +
 	"\bFetchLog\x12\x1e.understudy.v1.FetchLogRequest\x1a\x1f.understudy.v1.FetchLogResponse0\x01\x12V\n" +
-	"\vFingerprint\x12!.understudy.v1.FingerprintRequest\x1a\".understudy.v1.FingerprintResponse0\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\vFingerprint\x12!.understudy.v1.FingerprintRequest\x1a\".understudy.v1.FingerprintResponse0\x01\x12R\n" +
+	"\tHashState\x12\x1f.understudy.v1.HashStateRequest\x1a .understudy.v1.HashStateResponse(\x010\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_peer_proto_rawDescOnce sync.Once
@@ -3464,6 +3475,8 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*NewEpoch)(nil),                // 43: understudy.v1.NewEpoch
 	(*Start)(nil),                   // 44: understudy.v1.Start
 	(StreamMessageType)(0),          // 45: understudy.v1.StreamMessageType
+	(*HashStateRequest)(nil),        // 46: understudy.v1.HashStateRequest
+	(*HashStateResponse)(nil),       // 47: understudy.v1.HashStateResponse
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
@@ -3525,15 +3538,17 @@ var file_understudy_v1_peer_proto_depIdxs = []int32{
 	19, // 56: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
 	22, // 57: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
 	20, // 58: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	3,  // 59: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	13, // 60: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	16, // 61: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	18, // 62: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	24, // 63: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	23, // 64: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	21, // 65: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	59, // [59:66] is the sub-list for method output_type
-	52, // [52:59] is the sub-list for method input_type
+	46, // 59: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
+	3,  // 60: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	13, // 61: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	16, // 62: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	18, // 63: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	24, // 64: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	23, // 65: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	21, // 66: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	47, // 67: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
+	60, // [60:68] is the sub-list for method output_type
+	52, // [52:60] is the sub-list for method input_type
 	52, // [52:52] is the sub-list for extension type_name
 	52, // [52:52] is the sub-list for extension extendee
 	0,  // [0:52] is the sub-list for field type_name
@@ -3544,6 +3559,7 @@ func file_understudy_v1_peer_proto_init() {
 	if File_understudy_v1_peer_proto != nil {
 		return
 	}
+	file_understudy_v1_compare_proto_init()
 	file_understudy_v1_connection_proto_init()
 	file_understudy_v1_header_proto_init()
 	file_understudy_v1_nested_proto_init()

@@ -26,6 +26,7 @@ const (
 	Peer_FetchCheckpoint_FullMethodName = "/understudy.v1.Peer/FetchCheckpoint"
 	Peer_FetchLog_FullMethodName        = "/understudy.v1.Peer/FetchLog"
 	Peer_Fingerprint_FullMethodName     = "/understudy.v1.Peer/Fingerprint"
+	Peer_HashState_FullMethodName       = "/understudy.v1.Peer/HashState"
 )
 
 // PeerClient is the client API for Peer service.
@@ -50,6 +51,8 @@ type PeerClient interface {
 	FetchLog(ctx context.Context, in *FetchLogRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchLogResponse], error)
 	// Returns a hash of this replica's state, for a backup with a digest mismatch.
 	Fingerprint(ctx context.Context, in *FingerprintRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FingerprintResponse], error)
+	// Hashes this backup's state at an entry that the primary chooses, for Admin.Compare.
+	HashState(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[HashStateRequest, HashStateResponse], error)
 }
 
 type peerClient struct {
@@ -178,6 +181,19 @@ func (c *peerClient) Fingerprint(ctx context.Context, in *FingerprintRequest, op
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_FingerprintClient = grpc.ServerStreamingClient[FingerprintResponse]
 
+func (c *peerClient) HashState(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[HashStateRequest, HashStateResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[6], Peer_HashState_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[HashStateRequest, HashStateResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_HashStateClient = grpc.BidiStreamingClient[HashStateRequest, HashStateResponse]
+
 // PeerServer is the server API for Peer service.
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
@@ -200,6 +216,8 @@ type PeerServer interface {
 	FetchLog(*FetchLogRequest, grpc.ServerStreamingServer[FetchLogResponse]) error
 	// Returns a hash of this replica's state, for a backup with a digest mismatch.
 	Fingerprint(*FingerprintRequest, grpc.ServerStreamingServer[FingerprintResponse]) error
+	// Hashes this backup's state at an entry that the primary chooses, for Admin.Compare.
+	HashState(grpc.BidiStreamingServer[HashStateRequest, HashStateResponse]) error
 	mustEmbedUnimplementedPeerServer()
 }
 
@@ -230,6 +248,9 @@ func (UnimplementedPeerServer) FetchLog(*FetchLogRequest, grpc.ServerStreamingSe
 }
 func (UnimplementedPeerServer) Fingerprint(*FingerprintRequest, grpc.ServerStreamingServer[FingerprintResponse]) error {
 	return status.Error(codes.Unimplemented, "method Fingerprint not implemented")
+}
+func (UnimplementedPeerServer) HashState(grpc.BidiStreamingServer[HashStateRequest, HashStateResponse]) error {
+	return status.Error(codes.Unimplemented, "method HashState not implemented")
 }
 func (UnimplementedPeerServer) mustEmbedUnimplementedPeerServer() {}
 func (UnimplementedPeerServer) testEmbeddedByValue()              {}
@@ -332,6 +353,13 @@ func _Peer_Fingerprint_Handler(srv interface{}, stream grpc.ServerStream) error 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_FingerprintServer = grpc.ServerStreamingServer[FingerprintResponse]
 
+func _Peer_HashState_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(PeerServer).HashState(&grpc.GenericServerStream[HashStateRequest, HashStateResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_HashStateServer = grpc.BidiStreamingServer[HashStateRequest, HashStateResponse]
+
 // Peer_ServiceDesc is the grpc.ServiceDesc for Peer service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -375,6 +403,12 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "Fingerprint",
 			Handler:       _Peer_Fingerprint_Handler,
 			ServerStreams: true,
+		},
+		{
+			StreamName:    "HashState",
+			Handler:       _Peer_HashState_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
 		},
 	},
 	Metadata: "understudy/v1/peer.proto",

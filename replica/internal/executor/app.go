@@ -31,6 +31,7 @@ import (
 // All incarnations of a replica share one App, so a stuck handler also blocks the next incarnation.
 type App struct {
 	Callees nested.Callees // the connections to other groups
+	Env     *Env           // constant
 
 	state            State
 	log              *logs.Logger
@@ -39,6 +40,7 @@ type App struct {
 	hasReadOnly      bool
 	sessionsPerEpoch bool         // see UseSessionsPerEpoch
 	tables           *store.Store // the state, if the library manages it
+	history          *History     // the state, if the service joins by log replay
 	locks            *locks.Table // see the package documentation for the three locks
 	turns, steps     sequencer
 	hooks            replay.Hooks // zero outside tests
@@ -53,8 +55,12 @@ type State interface {
 // NewApp returns an application without methods.
 func NewApp(state State, log *logs.Logger, clock clock.Clock) *App {
 	tables, _ := state.(*store.Store)
-	return &App{state: state, tables: tables, log: log, clock: clock, methods: map[string]*Method{},
-		locks: locks.New(locks.Config{})}
+	a := &App{state: state, tables: tables, log: log, clock: clock, methods: map[string]*Method{},
+		locks: locks.New(locks.Config{}), Env: new(Env)}
+	if h, ok := state.(*History); ok {
+		a.history, h.app = h, a
+	}
+	return a
 }
 
 // SetScheduling sets the policy for calls that wait. It must be called before the first turn.
@@ -129,7 +135,8 @@ type Method struct {
 	ClientStreams, ServerStreams bool
 
 	service     any
-	handle      grpc.MethodHandler // nil for streaming methods
+	rebuilt     atomic.Pointer[any] // replaces service after a log replay; see instance
+	handle      grpc.MethodHandler  // nil for streaming methods
 	interceptor grpc.UnaryServerInterceptor
 	info        grpc.UnaryServerInfo // passed to interceptor
 	serve       grpc.StreamHandler   // nil for unary methods
@@ -202,7 +209,7 @@ func Unmarshal(b []byte, v any) error { return unmarshal(b)(v) }
 
 // Invoke decodes a request and calls the handler through chain.
 func (m *Method) Invoke(ctx context.Context, request []byte, chain grpc.UnaryServerInterceptor) (any, error) {
-	return m.handle(m.service, ctx, unmarshal(request), chain)
+	return m.handle(m.instance(), ctx, unmarshal(request), chain)
 }
 
 func unmarshal(b []byte) func(any) error {

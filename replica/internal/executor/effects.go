@@ -132,7 +132,9 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 	case t.step.replayed && isFinal(t.m.Checksums.Get(t.step.orderNum)): // the primary's handler returned here
 		return result, errUnexpectedEffect
 	}
+	t.leaveEnv() // only the primary runs the function of a side effect
 	w := t.park(ctx)
+	t.enterEnv()
 	if w.err == nil {
 		t.step, t.began = w.step, t.m.app.clock()
 		t.resumeTask()
@@ -232,6 +234,8 @@ func (t *Turn) releaseResults() {
 // applyResult executes an EffectResult entry in step s. Every replica calls it in log order, the
 // primary while it appends the entry, so it must not block. t is the claimed turn, or nil.
 func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
+	m.app.history.record(orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.EffectResult}, 0,
+		&Body{Payload: r.encoded}, m.secret)
 	m.caller.Apply(r.EffectResult)
 	if !m.steps.resume(t, wakeup{step: s, result: r}) {
 		m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})

@@ -44,7 +44,7 @@ func (h handler) start() {
 	keepWrites := false
 	st.coroutines = append(st.coroutines, st.runtime.spawn(st, func() {
 		st.runtime.app.protect(st.turn, &err, func() {
-			err = st.Method.serve(st.Method.service, h)
+			err = st.Method.serve(st.Method.instance(), h)
 			keepWrites = err == nil || st.isAborted() // an aborted handler cleans up and returns the cause
 		})
 	}, func(inTurn bool) {

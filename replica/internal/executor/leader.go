@@ -113,6 +113,9 @@ func (a attempt) run(ctx context.Context) {
 		m.guard.Resume(a.task)
 	}
 	a.quota = m.log.EffectQuota()
+	if p.NoQuota {
+		a.quota = p.MaxBytes
+	}
 	if a.freeQuota() <= 0 && !a.first && !a.info.Retry { // retries are exempt: they may have run already
 		a.order(ctx, failedResult(status.Error(codes.ResourceExhausted,
 			"understudy: side effect not performed: the results of this turn exceed the memory quota")))

@@ -38,18 +38,22 @@ func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 		t.value = *v
 	}
 	if err == nil {
-		err = t.applyHandlerResult(logged)
+		err = t.applyHandlerResult(logged, false)
 	}
 	t.fail(err)
 }
 
-func (t *Turn) applyHandlerResult(res turn.EffectResult) error {
+// applyHandlerResult commits a result. written is set if the storage already has its recorded writes.
+func (t *Turn) applyHandlerResult(res turn.EffectResult, written bool) error {
 	if res.Err != nil {
 		return res.Err
 	}
 	var result pb.HandlerResult
 	if err := proto.Unmarshal(res.Message, &result); err != nil {
 		return status.Errorf(codes.Internal, "understudy: malformed result of %s: %v", *t.name, err)
+	}
+	if !written {
+		t.applyRecorded(result.GetRecordedWrites())
 	}
 	reply, err := replyFromProto(result.GetReply())
 	if err != nil {
@@ -82,6 +86,19 @@ type primaryRun struct {
 // execute runs the handler and returns the encoded HandlerResult. At the deadline it abandons the
 // handler, so that the keys become free.
 func (r *primaryRun) execute(ctx context.Context) ([]byte, error) {
+	done, cancel := r.start(ctx)
+	defer cancel()
+	select {
+	case <-done:
+		return r.encode()
+	case <-r.ctx.Done():
+		return nil, status.Errorf(codes.DeadlineExceeded,
+			"understudy: %s exceeded its deadline; its writes were discarded", r.t.method.Name)
+	}
+}
+
+// start runs the handler in a new goroutine. The channel is closed when the handler has returned.
+func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func()) {
 	t, app := r.t, r.t.m.app
 	deadline := time.Now().Add(primaryOnlyTimeout)
 	if t.live != nil && r.info.Retry { // the first run may have modified the decoded request
@@ -91,39 +108,44 @@ func (r *primaryRun) execute(ctx context.Context) ([]byte, error) {
 			deadline = d
 		}
 	}
-	ctx, cancel := context.WithDeadline(ctx, deadline)
-	defer cancel()
+	ctx, cancel = context.WithDeadline(ctx, deadline)
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
-	r.ctx, r.env.Effects, r.env.Tx = ctx, r, app.tables.Begin(t.keys)
+	r.ctx, r.env.Effects = ctx, r
+	if app.HasTables() {
+		r.env.Tx = app.tables.Begin(t.keys)
+	}
 	done := make(chan struct{})
 	t.m.workers.Go(func() {
 		defer close(done)
 		defer r.spawned.Wait()
 		r.value = app.call(WithCaller(r.env.ReadContext(ctx), r.caller), &r.env, &r.reply, r.call)
 	})
-	select {
-	case <-done:
-		return r.encode()
-	case <-ctx.Done():
-		return nil, status.Errorf(codes.DeadlineExceeded,
-			"understudy: %s exceeded its deadline; its writes were discarded", t.method.Name)
-	}
+	return done, cancel
 }
 
-func (r *primaryRun) encode() (_ []byte, err error) {
+// output returns the reply and the timers of a handler that has returned. The result is never nil.
+func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.panicked != nil {
-		return nil, r.panicked
+	if result = new(pb.HandlerResult); r.panicked != nil {
+		return result, r.panicked
 	}
-	result := new(pb.HandlerResult)
 	if r.reply.st == nil {
-		result.Writes, result.Timers = r.env.Tx.TakeWrites(), r.timers
+		result.Timers = r.timers
 	}
-	if err := r.env.Tx.Err(); err != nil {
+	result.Reply, err = replyToProto(orderstate.MessageID{}, &r.reply)
+	return result, err
+}
+
+func (r *primaryRun) encode() ([]byte, error) {
+	result, err := r.output()
+	if err != nil {
 		return nil, err
 	}
-	if result.Reply, err = replyToProto(orderstate.MessageID{}, &r.reply); err != nil {
+	if r.reply.st == nil {
+		result.Writes = r.env.Tx.TakeWrites()
+	}
+	if err := r.env.Tx.Err(); err != nil {
 		return nil, err
 	}
 	return Marshal(result)
@@ -132,8 +154,8 @@ func (r *primaryRun) encode() (_ []byte, err error) {
 // Perform implements turn.Effects. It does not log the result. It waits until the request is
 // stable, because the idempotency key would change if a failover lost the entry.
 func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) (res turn.EffectResult, err error) {
-	if err := env.Tx.Err(); err != nil {
-		return res, err
+	if env.Tx != nil && env.Tx.Err() != nil {
+		return res, env.Tx.Err()
 	}
 	if err := r.t.m.log.AwaitEffect(r.ctx, r.t.entry.OrderNum); err != nil {
 		return res, err

@@ -98,7 +98,9 @@ func (st *Stream) state() (*pb.StreamState, error) {
 
 // marshalState encodes the message that the handler passed to understudy.StreamState.
 func (st *Stream) marshalState() (b []byte, err error) {
-	if st.resume.state == nil {
+	if st.runtime.app.history != nil {
+		err = errors.New("log replay cannot transfer an open stream")
+	} else if st.resume.state == nil {
 		err = errors.New("handler has not called understudy.StreamState")
 	} else if b, err = proto.Marshal(st.resume.state); len(b) > maxStreamState {
 		err = fmt.Errorf("understudy.StreamState has %d bytes (limit %d)", len(b), maxStreamState)

@@ -162,20 +162,21 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 // maxAbsentUs clamps decoded durations. It exceeds the session timeout.
 const maxAbsentUs = uint64(24 * time.Hour / time.Microsecond)
 
-// Restore replaces the state of the service and of the machine with a checkpoint. After an error,
-// nothing may be executed until a later Restore succeeds. The caller must hold the turn.
+// Restore replaces the state of the service and of the machine with a checkpoint. After an error
+// other than ErrReplayFailed, nothing may be executed until a later Restore succeeds. The caller
+// must hold the turn.
 func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved SavedState, state io.Reader) error {
-	if err := m.discardParked(); err != nil {
-		return err
-	}
-	m.streams.drain() // the drain-before-restore rule: old handlers must not modify the new state
-	m.streams.reset()
-	m.app.turns.setExecuting(&restoring)
 	began := m.app.clock()
 	defer func() { m.restoreTime.Store(int64(m.app.clock() - began)) }()
-	err := m.app.RunIsolated(context.Background(), restoring, func() error { return m.app.state.Restore(state) })
-	if err != nil {
-		return fmt.Errorf("replica: Restore: %w", err)
+	first, second := m.endHandlers, func() error { return m.app.restore(state) }
+	if m.app.history != nil { // old handlers cannot reach the new instance, and a failure must change nothing
+		first, second = second, first
+	}
+	if err := first(); err != nil {
+		return err
+	}
+	if err := second(); err != nil {
+		return err
 	}
 	m.secret = secret
 	m.caller.Restore(saved.caller)
@@ -190,6 +191,26 @@ func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved Sav
 		return err
 	}
 	return m.streams.restore(saved.streams)
+}
+
+// endHandlers ends the parked turns and the streams.
+func (m *Machine) endHandlers() error {
+	if err := m.discardParked(); err != nil {
+		return err
+	}
+	m.streams.drain() // the drain-before-restore rule: old handlers must not modify the new state
+	m.streams.reset()
+	return nil
+}
+
+// restore calls the service's Restore. The caller must hold the turn.
+func (a *App) restore(state io.Reader) error {
+	a.turns.setExecuting(&restoring)
+	err := a.RunIsolated(context.Background(), restoring, func() error { return a.state.Restore(state) })
+	if err != nil {
+		return fmt.Errorf("replica: Restore: %w", err)
+	}
+	return nil
 }
 
 // history encodes protocol together with the logged replies to its ordered requests.

@@ -63,6 +63,7 @@ func (t *Turn) summarize(parked bool) stepSummary {
 		m.Verify(r)
 	}
 	if s.ended {
+		m.app.history.setChecksum(s.orderNum, r.Checksum)
 		took := m.app.clock() - t.began
 		m.turnTime.Add(int64(took))
 		t.recordStep(*s.method, took)

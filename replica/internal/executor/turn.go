@@ -61,6 +61,7 @@ type Turn struct {
 	ownOut  stepOutput    // storage for out, unless the turn uses that of the streams
 	effects *turnEffects  // nil until the turn starts a side effect
 	parking parking
+	source  *envSource // nil unless the service uses an Env
 
 	scheduler atomic.Pointer[scheduler] // nil in a keyed turn without coroutines
 	spawned   []*coroutine              // started by a unary handler
@@ -148,6 +149,9 @@ func (t *Turn) Keys() []string { return t.keys }
 // Check returns the status with which the primary must reject the request instead of ordering it.
 // now is the primary's time in Unix microseconds.
 func (t *Turn) Check(now int64) error {
+	if err := t.m.app.history.checkLimit(); err != nil && t.method != nil && !t.method.ReadOnly {
+		return err
+	}
 	if t.idempotent != nil {
 		if err := t.m.idempotent.Admit(t.idempotent, now); err != nil {
 			return err
@@ -240,6 +244,7 @@ func (t *Turn) Enter(ctx context.Context) (err error) {
 func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.entry, t.step.orderNum, t.step.replayed = o, o.OrderNum, t.fromLog
 	t.m.steps.begin(t)
+	t.m.app.history.record(o, t.answeredUpTo, t.body, t.m.secret)
 	if o.Kind != orderstate.Request {
 		t.m.replies.applyControl(o)
 	}
@@ -288,6 +293,8 @@ func (t *Turn) Run() {
 		t.scheduler.Store(&ss.scheduler)
 	}
 	defer t.finish()
+	t.enterEnv()
+	defer t.leaveEnv()
 	switch {
 	case t.entry.Kind == orderstate.Timer:
 		t.runTimer()

@@ -27,7 +27,15 @@ type Invocation struct {
 }
 
 func (i *Invocation) run(ctx context.Context) (any, error) {
-	return i.Method.interceptor(ctx, i.Req, &i.Method.info, i.Handler)
+	m := i.Method
+	if m.rebuilt.Load() == nil {
+		return m.interceptor(ctx, i.Req, &m.info, i.Handler)
+	}
+	// Handler may belong to an instance that was replaced while the call waited for a takeover.
+	return m.Invoke(ctx, i.Message,
+		func(ctx context.Context, _ any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			return m.interceptor(ctx, i.Req, info, handler)
+		})
 }
 
 // replayedCall invokes a handler with a request from the log.
@@ -63,13 +71,17 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	env.Effects = unaryEffects{t}
 	defer t.runWaiters()
 	switch {
-	case t.method.PrimaryOnly:
+	case t.method.PrimaryOnly && app.HasTables():
 		t.runPrimaryOnly(caller, call)
 		return
 	case t.scope == scopeState:
 		app.turns.setExecuting(t.name)
 	default:
 		env.Tx = app.tables.Begin(t.keys)
+	}
+	if t.method.PrimaryOnly {
+		t.runOnStorage(caller, call)
+		return
 	}
 	defer t.endHandler()
 	t.value = app.call(WithCaller(env.Context(), caller), env, t.reply, call)

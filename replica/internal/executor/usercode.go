@@ -96,7 +96,7 @@ func (a *App) ServeReadStream(m *Method, t *turn.Turn, stream grpc.ServerStream)
 			if a.HasTables() {
 				err = tableReader{stream, a.tables, m, t}.serve()
 			} else {
-				err = m.serve(m.service, stream)
+				err = m.serve(m.instance(), stream)
 			}
 		})
 	}()

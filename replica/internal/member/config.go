@@ -54,7 +54,7 @@ type Config struct {
 	Timeline       *Timeline    // shared by all incarnations
 	NeverPrimary   *atomic.Bool // shared by all incarnations
 	Development    bool         // see replica.WithDevelopment
-	Stateless      bool         // the service has no snapshot to compare
+	NoSnapshot     bool         // the service has no snapshot to compare
 }
 
 // Standby selects how a replica behaves as a backup.

@@ -98,6 +98,9 @@ func (bk *backup) reportMismatch(d *executor.Mismatch) {
 	if another && !d.Significant { // protobuf varies the text of its errors between builds
 		return
 	}
+	if c.Quarantine.Stateless {
+		c.logThrottled(slog.LevelError, "service is declared Stateless, but seems to have state", "method", d.Method)
+	}
 	// Mark the two builds as incompatible only if no earlier mismatch explains this one and the
 	// entry is recent. A different build than the primary's may have executed an older entry.
 	if another && d.Last > c.since && c.Quarantine.evidence().state == nil {

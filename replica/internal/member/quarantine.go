@@ -26,6 +26,10 @@ import (
 // A Quarantine outlives incarnations, as the service's state does. The zero value is empty. It is
 // safe for concurrent use; its lock is taken after the member's.
 type Quarantine struct {
+	// Stateless is constant. If it is set, a checkpoint resolves no mismatch, because it lacks
+	// whatever state the service has.
+	Stateless bool
+
 	mu sync.Mutex // guards the fields below
 	// pending holds, by method, the mismatches since the state was last verified or replaced.
 	pending map[string]mismatch
@@ -95,7 +99,7 @@ func (q *Quarantine) compared(k orderstate.OrderNum, equal bool) {
 func (q *Quarantine) replaced(k orderstate.OrderNum) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	maps.DeleteFunc(q.pending, func(_ string, p mismatch) bool { return p.upTo <= k })
+	maps.DeleteFunc(q.pending, func(_ string, p mismatch) bool { return p.upTo <= k && !q.Stateless })
 }
 
 // Clear discards the recorded mismatches. It is called when this replica's state and build become
@@ -136,7 +140,7 @@ func (q *Quarantine) anyHarmless() bool {
 }
 
 // Pending reports whether the state must still be compared with the primary's, or replaced.
-func (q *Quarantine) Pending() bool { return q.evidence().pending }
+func (q *Quarantine) Pending() bool { return !q.Stateless && q.evidence().pending }
 
 // Reason describes why the replica is quarantined, or returns "" if it is not.
 func (q *Quarantine) Reason() string {
@@ -144,6 +148,9 @@ func (q *Quarantine) Reason() string {
 	case e.release != nil:
 		return fmt.Sprintf("this release behaves differently from the primary's (%v); restart the replica with the "+
 			"primary's release, or accept the difference with understudyctl promote", e.release)
+	case e.state != nil && q.Stateless:
+		return fmt.Sprintf("the service is declared Stateless, but seems to have state (%v); do not stop the primary, "+
+			"which may have the only copy; use replica.LogReplay, State or Tables", e.state)
 	case e.state != nil:
 		return fmt.Sprintf("its state may differ from the group's (%v); start a replica that has the correct state "+
 			"and release, or if none is left, accept this state with understudyctl promote", e.state)
@@ -252,7 +259,7 @@ func (m *Member) LoadQuarantine(saved *pb.Quarantine, checkpoint orderstate.Orde
 	state, release := mismatchFromProto(saved.GetState()), mismatchFromProto(saved.GetRelease())
 	m.writer.quarantine = evidence{state: state, release: release}
 	sameBuild := saved.GetBuild() == m.Build
-	if state != nil && (sameBuild || checkpoint >= state.First) {
+	if state != nil && (sameBuild || checkpoint >= state.First && !m.Quarantine.Stateless) {
 		m.Quarantine.add(state, 0, true)
 	}
 	if release != nil && sameBuild {

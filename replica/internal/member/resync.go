@@ -3,6 +3,8 @@ package member
 import (
 	"context"
 	"errors"
+	"slices"
+	"strings"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -40,7 +42,31 @@ func (m *Member) AwaitMismatch(ctx context.Context) error {
 }
 
 func (m *Member) needsResync() bool {
-	return m.backup() != nil && m.upstream != nil && m.upstream.serving && m.Quarantine.Pending()
+	return m.canPause() && m.Quarantine.Pending()
+}
+
+func (m *Member) canPause() bool {
+	return m.backup() != nil && m.backup().resync == nil && m.upstream != nil && m.upstream.serving
+}
+
+// Pause pauses execution for a comparison that the primary of epoch e has requested, and returns
+// the last entry that was started. The caller may call Inspect, and must call End.
+func (m *Member) Pause(ctx context.Context, e orderstate.Epoch) (*Resync, orderstate.OrderNum, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.standby != nil {
+		return nil, 0, errors.New("a passive backup has no current state")
+	}
+	ctx, cancel := context.WithTimeout(ctx, m.Timeouts().Step())
+	defer cancel()
+	if m.await(ctx, func() bool { return m.canPause() && m.role.epoch() == e }) != nil {
+		return nil, 0, errors.New("the backup is disconnected, resynchronising or in another comparison")
+	}
+	bk := m.backup()
+	r := &Resync{Request: &pb.FetchCheckpointRequest{Epoch: uint64(e)}, bk: bk, limit: bk.state.Dispatched()}
+	r.Ctx, r.cancel = context.WithCancelCause(m.ctx)
+	bk.resync = r
+	return r, r.limit, nil
 }
 
 // BeginResync pauses execution. The caller must call End on the result.
@@ -73,13 +99,23 @@ func (m *Member) BeginResync() (*Resync, error) {
 // canCompareState reports whether a snapshot equal to the primary's proves that the states are
 // equal. A passive backup may have replaced its state since the mismatch.
 func (bk *backup) canCompareState() bool {
-	return bk.compared.build == bk.m.Build && !bk.m.Stateless && bk.m.standby == nil
+	return bk.compared.build == bk.m.Build && !bk.m.NoSnapshot && bk.m.standby == nil
 }
 
 // AtEntry executes the log up to entry k, calls adopt while holding the turn, and resumes
 // execution. adopt must leave the machine with the primary's digest sum at k, or end the
 // incarnation.
 func (r *Resync) AtEntry(ctx context.Context, k orderstate.OrderNum, adopt func()) error {
+	return r.Inspect(ctx, k, func() {
+		adopt()
+		r.bk.m.mu.Lock()
+		defer r.bk.m.mu.Unlock()
+		r.bk.compared.with = r.bk.m.Executor.Digests.CompareAfter(k)
+	})
+}
+
+// Inspect is like AtEntry for a function that leaves the digests unchanged.
+func (r *Resync) Inspect(ctx context.Context, k orderstate.OrderNum, f func()) error {
 	m := r.bk.m
 	m.mu.Lock()
 	r.limit = k
@@ -101,10 +137,9 @@ func (r *Resync) AtEntry(ctx context.Context, k orderstate.OrderNum, adopt func(
 	if m.Executor.Executed() != k {
 		return errResyncInterrupted
 	}
-	adopt()
+	f()
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r.bk.compared.with = m.Executor.Digests.CompareAfter(k)
 	r.resume()
 	return context.Cause(m.ctx)
 }
@@ -150,17 +185,38 @@ func (r *Resync) End() {
 }
 
 // Fingerprint captures this replica's state for a backup that compares its own with it.
-func (m *Member) Fingerprint(ctx context.Context, req *pb.FetchCheckpointRequest) (*executor.Fingerprint, error) {
-	e := orderstate.Epoch(req.GetEpoch())
-	if err := m.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
-		return nil, err
+func (m *Member) Fingerprint(ctx context.Context, req *pb.FetchCheckpointRequest) (f *executor.Fingerprint, err error) {
+	err = m.Inspect(ctx, orderstate.Epoch(req.GetEpoch()), orderstate.OrderNum(req.GetExecutedAtLeast()), func() error {
+		f, err = m.Executor.Fingerprint()
+		return err
+	})
+	return f, err
+}
+
+// Inspect calls f while holding the turn, in epoch e and with at least entry k executed.
+func (m *Member) Inspect(ctx context.Context, e orderstate.Epoch, k orderstate.OrderNum, f func() error) error {
+	if err := m.awaitExecuted(ctx, e, k); err != nil {
+		return err
 	}
 	if err := m.Executor.AcquireTurn(ctx); err != nil {
-		return nil, err
+		return err
 	}
 	defer m.Executor.ReleaseTurn()
 	if _, err := m.protocolState(e); err != nil {
-		return nil, err
+		return err
 	}
-	return m.Executor.Fingerprint()
+	return f()
+}
+
+// InSyncBackups returns the backups that are in-sync or are being added, sorted by name.
+func (tr *Tracker) InSyncBackups() (backups []election.Member) {
+	tr.m.mu.Lock()
+	defer tr.m.mu.Unlock()
+	for _, p := range tr.peers {
+		if p.stage == stageInSync || p.stage == stageAdding {
+			backups = append(backups, p.member)
+		}
+	}
+	slices.SortFunc(backups, func(a, b election.Member) int { return strings.Compare(a.Name, b.Name) })
+	return backups
 }

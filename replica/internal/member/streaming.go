@@ -107,6 +107,11 @@ func (s *StreamingCall) SetHeldUpTo(upTo orderstate.OrderNum) {
 // session is detached at a backup, because a takeover there would not wait for the client.
 func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, otherSession bool) error {
 	pr, m := s.pr, s.m
+	if s.Call.SeqNum == 0 {
+		if err := m.Executor.AwaitOrdered(ctx); err != nil {
+			return err
+		}
+	}
 	m.mu.Lock()
 	kind := streamOutput
 	if s.Call.SeqNum == 0 {

@@ -90,6 +90,12 @@ func (c *Config) checkCompatible(view election.State) error {
 	return nil
 }
 
+// hasSnapshot reports whether equal snapshots imply equal states.
+func (c *Config) hasSnapshot() bool {
+	_, replays := c.State.(*executor.History)
+	return !c.Stateless && !replays
+}
+
 // acceptsLevel reports whether the group's level is at least the configured one.
 func (c *Config) acceptsLevel(g election.Group) bool {
 	level, err := understudy.ParseLevel(g.Level)

@@ -65,7 +65,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,
 		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: n.config.Journal,
 		AcceptDataLoss: n.config.AcceptDataLoss, SpoolDir: n.config.SpoolDir,
-		Standby: n.config.Standby, Quarantine: &n.quarantine, Stateless: n.config.Stateless,
+		Standby: n.config.Standby, Quarantine: &n.quarantine, NoSnapshot: !n.config.hasSnapshot(),
 		Timeline: &n.timeline, NeverPrimary: &n.neverPrimary, Development: n.config.Development,
 	})
 	in.guard = &poisonGuard{in: in, history: n.crashes}

@@ -81,6 +81,7 @@ func New(ctx context.Context, c Config) *Node {
 		config: c, group: c.Group, log: c.Log, clock: c.Clock, wall: clock.Wall(ctx), processID: randomID(),
 		commitLock: make(chan struct{}, 1), stopped: make(chan struct{}),
 	}
+	n.quarantine.Stateless = c.Stateless
 	n.store = storeguard.New(c.Store)
 	n.neverPrimary.Store(c.NeverPrimary)
 	n.store.OnDiverged = func(err error) {

@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"log/slog"
 	"math"
@@ -144,6 +145,7 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	if err != nil {
 		return err
 	}
+	var replayErr error
 	err = r.AtEntry(ctx, protocol.Executed, func() {
 		for in.ctx.Err() == nil {
 			err := in.machine.Restore(r.Secret, protocol.Executed, saved,
@@ -151,10 +153,15 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 			if err == nil {
 				return
 			}
+			if errors.Is(err, executor.ErrReplayFailed) { // the old state is intact, and stays quarantined
+				replayErr = err
+				in.machine.AdoptDigest(ckpt.History.GetDigest())
+				return
+			}
 			in.handleRestoreError(err)
 		}
 	})
-	if err != nil {
+	if err = errors.Join(err, replayErr); err != nil {
 		return err
 	}
 	if k, ok := sink.(*journalSink); ok {

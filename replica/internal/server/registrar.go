@@ -69,6 +69,9 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	g.s.RegisterService(&d, impl)
 }
 
+// Env implements the lookup of replica.NewEnv.
+func (g *registrar) Env() *executor.Env { return g.server.app.Env }
+
 // checkService reports whether a service may be registered. If not, it makes Serve return an error,
 // where gRPC would exit the process.
 func (g *registrar) checkService(service string) bool {
@@ -143,8 +146,11 @@ func (s *Server) checkSupported(m *executor.Method) error {
 		return errors.New("with tables, an ordered stream needs a key; use replica.WithKey or the option " +
 			"understudy.v1.key")
 	}
-	if (m.IsKeyed() || m.PrimaryOnly) && !s.app.HasTables() {
-		return errors.New("options understudy.v1.key and understudy.v1.primary_only require tables")
+	if m.IsKeyed() && !s.app.HasTables() {
+		return errors.New("keys (option understudy.v1.key) require tables")
+	}
+	if m.PrimaryOnly && !s.app.HasTables() && !m.AppliesWrites() {
+		return errors.New("primary-only methods require tables, or a service that implements replica.WriteApplier")
 	}
 	return nil
 }

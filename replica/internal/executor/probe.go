@@ -1,0 +1,157 @@
+package executor
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"hash"
+	"io"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// probeTimeout limits the calls of a Probe together, because they block the replica.
+const probeTimeout = 2 * time.Second
+
+// Probe is a list of read-only calls whose responses stand for the state in a comparison. An empty
+// Probe compares snapshots.
+type Probe []probeCall
+
+type probeCall struct {
+	replayedCall
+	caller metadata.MD
+}
+
+// NewProbe validates calls.
+func (a *App) NewProbe(calls []*pb.ReadCall) (p Probe, err error) {
+	for _, c := range calls {
+		m, request := a.methods[c.GetMethod()], c.GetBinary()
+		if m == nil || !m.ReadOnly || m.ClientStreams {
+			return nil, fmt.Errorf("%q is not a read-only unary or server-streaming method", c.GetMethod())
+		}
+		if c.GetJson() != "" {
+			requestType, _ := wire.Messages(m.Name)
+			message := newMessage(requestType)
+			if err = protojson.Unmarshal([]byte(c.GetJson()), message); err == nil {
+				request, err = Marshal(message)
+			}
+			if err != nil {
+				return nil, fmt.Errorf("request of %s: %w", m.Name, err)
+			}
+		}
+		p = append(p, probeCall{replayedCall{m, request}, wire.MetadataFromProto(c.GetMetadata())})
+	}
+	return p, nil
+}
+
+// Describe names what the i-th hash covers.
+func (p Probe) Describe(i int) string {
+	if len(p) == 0 {
+		return "snapshot"
+	}
+	return fmt.Sprintf("call %d (%s)", i+1, p[i].method.Name)
+}
+
+// Sample is a state that was captured for a comparison.
+type Sample struct {
+	Executed orderstate.OrderNum
+	CallErr  error // of the first call that failed; the hashes include the status codes
+
+	sums        [][]byte
+	fingerprint *Fingerprint
+}
+
+// Sample runs the calls of p at a time given in Unix microseconds, or takes a snapshot. The caller
+// must hold the turn.
+func (m *Machine) Sample(ctx context.Context, p Probe, now int64) (s Sample, err error) {
+	if s.Executed = m.Executed(); len(p) == 0 {
+		s.fingerprint, err = m.Fingerprint()
+		return s, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	for i, c := range p {
+		t := turn.NewRead(c.method.Name, orderstate.OrderInfo{OrderNum: s.Executed, Time: now})
+		out := &hashingStream{Turn: t, ctx: metadata.NewIncomingContext(t.ReadContext(ctx), c.caller),
+			request: c.payload, hash: sha256.New()}
+		m.app.turns.setExecuting(&c.method.Name)
+		err := c.invoke(m.app, out)
+		if ctx.Err() != nil {
+			return s, fmt.Errorf("%s did not end in time (all calls have %v)", p.Describe(i), probeTimeout)
+		}
+		if err != nil && s.CallErr == nil {
+			s.CallErr = fmt.Errorf("%s: %w", p.Describe(i), err)
+		}
+		fmt.Fprint(out.hash, status.Code(err))
+		s.sums = append(s.sums, out.hash.Sum(nil))
+	}
+	return s, nil
+}
+
+// Sums returns one hash per call, or that of the snapshot. It is otherwise like Fingerprint.Sum.
+func (s Sample) Sums(progress io.Writer) ([][]byte, error) {
+	if s.fingerprint == nil {
+		return s.sums, nil
+	}
+	sum, err := s.fingerprint.Sum(progress)
+	return [][]byte{sum}, err
+}
+
+// invoke runs the handler. It abandons only a streaming one, which may run concurrently with turns.
+func (c *probeCall) invoke(app *App, out *hashingStream) error {
+	if c.method.IsStreaming() {
+		select {
+		case err := <-app.ServeReadStream(c.method, out.Turn, out):
+			return err
+		case <-out.ctx.Done():
+			return out.ctx.Err()
+		}
+	}
+	out.Tx = app.BeginRead(nil)
+	return app.RunIsolated(context.Background(), c.method.Name, func() error {
+		response, err := c.run(out.ctx)
+		if err != nil {
+			return err
+		}
+		return out.SendMsg(response)
+	})
+}
+
+// hashingStream is a grpc.ServerStream that delivers one request and hashes the responses.
+type hashingStream struct {
+	*turn.Turn
+	ctx      context.Context
+	request  []byte
+	received bool
+	hash     hash.Hash
+}
+
+func (s *hashingStream) Context() context.Context { return s.ctx }
+func (*hashingStream) SetTrailer(metadata.MD)     {}
+
+func (s *hashingStream) RecvMsg(v any) error {
+	if s.received {
+		return io.EOF
+	}
+	s.received = true
+	return Unmarshal(s.request, v)
+}
+
+func (s *hashingStream) SendMsg(v any) error {
+	b, err := Marshal(v)
+	if err != nil {
+		return err
+	}
+	fmt.Fprintln(s.hash, len(b))
+	s.hash.Write(wire.Canonical(v.(proto.Message), b))
+	return s.ctx.Err()
+}

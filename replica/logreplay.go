@@ -1,0 +1,47 @@
+package replica
+
+import (
+	"errors"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+)
+
+// LogReplay declares a service that has a constructor, but whose state cannot be saved. Every
+// replica retains all writing calls since the group was created. A joining replica executes them on
+// a new instance, and does not join if a reply differs from the original. Side effects are not
+// repeated. Ordered streams that stay open are aborted so that a replica can join.
+//
+// register must create all replicated services in their initial state and register them. Call it
+// once yourself with [Replica.Registrar]; the replica calls it again for each replay. Instances must
+// share no state. When the replica discards a registered value, it calls the value's method Close()
+// or Close() error, if there is one.
+//
+// maxBytes limits the log, which is kept in memory in addition to [WithMemoryLimit]. Replicas log a
+// warning at three quarters of it. At the limit new writing calls fail with ResourceExhausted,
+// while reads and joins still work, so a rolling restart can raise it. If timers, sessions and open
+// streams then add another maxBytes (at least 128 MiB), the log is dropped and joins fail. See
+// [Status.ReplayLogBytes].
+//
+// [New] fails if register is nil or maxBytes is not positive.
+func LogReplay(register func(grpc.ServiceRegistrar), maxBytes int) Kind {
+	return Kind{replay: &logReplay{register, maxBytes}}
+}
+
+type logReplay struct {
+	register func(grpc.ServiceRegistrar)
+	maxBytes int
+}
+
+func (l *logReplay) newState() (Snapshotter, error) {
+	if l.register == nil || l.maxBytes <= 0 {
+		return nil, errors.New("LogReplay needs a function and a positive limit")
+	}
+	return executor.NewHistory(l.register, l.maxBytes), nil
+}
+
+func (r *Replica) replayLogBytes() int {
+	h, _ := r.config.State.(*executor.History)
+	return h.Size()
+}

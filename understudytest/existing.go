@@ -1,0 +1,31 @@
+package understudytest
+
+import (
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// LogReplay makes replicas join by replaying a log of at most maxBytes; see [replica.LogReplay].
+// The [Register] function is then also called for each replay, from another goroutine, and returns
+// nil.
+func LogReplay(maxBytes int) Option {
+	return func(c *Cluster) {
+		kind := replica.LogReplay(func(s grpc.ServiceRegistrar) { c.register(s) }, maxBytes)
+		c.stateKind = &kind
+	}
+}
+
+// Stateless declares that the service keeps no state; see [replica.Stateless]. The [Register]
+// function then returns nil.
+func Stateless() Option {
+	kind := replica.Stateless()
+	return func(c *Cluster) { c.stateKind = &kind }
+}
+
+// Compare checks that all in-sync replicas have the same snapshot or, if calls are given, the same
+// responses to them; see [replica.Replica.Compare].
+func (c *Cluster) Compare(calls ...replica.ReadCall) error {
+	c.t.Helper()
+	return c.Replica(c.Primary()).Compare(c.t.Context(), calls...)
+}
