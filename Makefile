@@ -5,7 +5,8 @@ MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
 export PUBLIC_MODULES := . journal/disk understudyotel cmd/understudyctl cmd/understudyvet
-# test/conformance is omitted because it only builds during make conformance.
+# test/conformance is omitted because it only builds during make conformance, and test/services
+# because its dependencies take minutes to compile.
 MODULES := $(PUBLIC_MODULES) examples test bench tools
 
 # go tool builds each pinned tool on first use and caches it.
@@ -131,6 +132,12 @@ flips: ## test the disk journal against every power failure, I/O error and bit f
 .PHONY: test-clients
 test-clients: ## kill 20 replicas under stock Go, Python and Node clients, nginx and HAProxy; installs them
 	@test/clients/run.sh
+.PHONY: test-services
+test-services: ## run unmodified OpenFGA, bttest and a health server through kills and restarts
+	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
+	go -C test build -o "$$dir/etcd" ./cmd/etcd && \
+	go -C cmd/understudyctl build -o "$$dir/understudyctl" . && \
+	UNDERSTUDY_BIN="$$dir" go -C test/services test -count=1 -vet=off -v .
 
 conformance: ## run the Connect conformance suite against a replicated service (2 minutes)
 	@test/conformance/run.sh $(BUF)

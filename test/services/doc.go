@@ -1,0 +1,3 @@
+// Package services tests unmodified third-party services as groups of real processes on a real
+// etcd. Run it with make test-services.
+package services
