@@ -50,7 +50,7 @@ func (e *Env) RecordWrite(write []byte, change func() error) error {
 type WriteApplier interface {
 	// ApplyWrite makes the change that a handler on another replica passed to
 	// understudy.RecordWrite. It is called once per write, in order, while no other turn or unary
-	// read runs. It must be deterministic. After an error or a panic the replica is quarantined until
-	// it has restored the primary's state.
+	// read runs. It must be deterministic. After an error or a panic the replica is quarantined
+	// until it has restored the primary's state.
 	ApplyWrite(write []byte) error
 }

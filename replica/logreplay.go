@@ -14,9 +14,9 @@ import (
 // repeated. Ordered streams that stay open are aborted so that a replica can join.
 //
 // register must create all replicated services in their initial state and register them. Call it
-// once yourself with [Replica.Registrar]; the replica calls it again for each replay. Instances must
-// share no state. When the replica discards a registered value, it calls the value's method Close()
-// or Close() error, if there is one.
+// once yourself with [Replica.Registrar]; the replica calls it again for each replay. Instances
+// must share no state. When the replica discards a registered value, it calls the value's method
+// Close() or Close() error, if there is one.
 //
 // maxBytes limits the log, which is kept in memory in addition to [WithMemoryLimit]. Replicas log a
 // warning at three quarters of it. At the limit new writing calls fail with ResourceExhausted,

@@ -300,6 +300,7 @@ func TestFailedLogReplayKeepsTheOldInstance(t *testing.T) {
 		}, understudytest.LogReplay(1<<20))
 		g.mustCall(addNote, "a")
 		g.mustCall(addNote, "b")
+		time.Sleep(time.Second) // so that no donor has a log that ends before the calls
 		g.Start(g.AddReplica())
 		time.Sleep(3 * time.Second)
 		if s := g.Replica(3).Status(); !strings.Contains(s.JoinFailure, addNote) {
@@ -337,6 +338,7 @@ func TestStatelessReplicaWithStateIsNotElected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := startNotes(t, appendNote, understudytest.Stateless())
 		g.mustCall(addNote, "a")
+		g.AwaitExecuted()
 		g.restart(1, 2)
 		g.mustCall(addNote, "b")
 		time.Sleep(3 * time.Second)

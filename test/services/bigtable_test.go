@@ -13,7 +13,7 @@ import (
 	"google.golang.org/api/option"
 
 	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/replica"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // createTable lets Google's clients dial their own connection pools, with one set of dial options.
@@ -87,6 +87,12 @@ func TestBigtableClockIsReported(t *testing.T) {
 		_, err := table.ApplyReadModifyWrite(t.Context(), "counter", increment)
 		check(t, err)
 	}
-	s := g.await(g.addReplica(), func(s replica.Status) bool { return strings.Contains(s.JoinFailure, method) })
+	var last uint64
+	for range 2 { // until every donor's log has the calls
+		for name := range g.replicas {
+			last = g.await(name, func(s *pb.ReplicaStatus) bool { return s.GetExecuted() >= last }).GetExecuted()
+		}
+	}
+	s := g.await(g.addReplica(), func(s *pb.ReplicaStatus) bool { return strings.Contains(s.JoinFailure, method) })
 	t.Log(s.JoinFailure)
 }

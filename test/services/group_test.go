@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"fmt"
 	"io"
 	"maps"
@@ -36,8 +35,8 @@ import (
 )
 
 const (
-	groupName = "service"
-	patience  = time.Minute // for any one step
+	groupName   = "service"
+	stepTimeout = time.Minute // for any one step
 )
 
 var services = map[string]struct {
@@ -110,7 +109,7 @@ func program(t *testing.T, name string) string {
 func startGroup(t *testing.T, service string) *group {
 	g := &group{t: t, service: service, replicas: map[string]*process.Process{}}
 	etcd := g.run(process.Spec{Name: "etcd", Program: program(t, "etcd"), Args: []string{"-dir", t.TempDir()}})
-	check(t, etcd.AwaitStart(t.Context(), patience))
+	check(t, etcd.AwaitStart(t.Context(), stepTimeout))
 	g.etcd = strings.TrimPrefix(etcd.FirstLine(), "ready ")
 	client, err := election.DialAs([]string{g.etcd}, nil, "", "")
 	check(t, err)
@@ -142,8 +141,8 @@ func (g *group) addReplica() (name string) {
 	return name
 }
 
-func (g *group) status(name string) (s replica.Status, err error) {
-	ctx, cancel := context.WithTimeout(g.t.Context(), patience)
+func (g *group) status(name string) (s *pb.ReplicaStatus, err error) {
+	ctx, cancel := context.WithTimeout(g.t.Context(), stepTimeout)
 	defer cancel()
 	view, err := g.store.Read(ctx)
 	r, ok := view.Replica(name)
@@ -156,16 +155,13 @@ func (g *group) status(name string) (s replica.Status, err error) {
 	}
 	defer conn.Close()
 	resp, err := pb.NewAdminClient(conn).Status(ctx, &pb.StatusRequest{Group: groupName})
-	if err == nil {
-		err = json.Unmarshal(resp.GetStatus(), &s)
-	}
-	return s, err
+	return resp.GetReplica(), err
 }
 
 // await waits until the status of a replica satisfies cond, and returns it.
-func (g *group) await(name string, cond func(replica.Status) bool) (s replica.Status) {
+func (g *group) await(name string, cond func(*pb.ReplicaStatus) bool) (s *pb.ReplicaStatus) {
 	g.t.Helper()
-	check(g.t, process.Poll(g.t.Context(), patience, func() (err error) {
+	check(g.t, process.Poll(g.t.Context(), stepTimeout, func() (err error) {
 		if p := g.replicas[name]; p.Exited() {
 			g.t.Fatal(p.ExitError())
 		}
@@ -180,9 +176,9 @@ func (g *group) await(name string, cond func(replica.Status) bool) (s replica.St
 // awaitReady waits until the running replicas are ready and are the in-sync set.
 func (g *group) awaitReady() (primary string) {
 	g.t.Helper()
-	check(g.t, process.Poll(g.t.Context(), patience, func() error {
+	check(g.t, process.Poll(g.t.Context(), stepTimeout, func() error {
 		for name := range g.replicas {
-			g.await(name, func(s replica.Status) bool { return s.NotReadyReason == "" })
+			g.await(name, func(s *pb.ReplicaStatus) bool { return s.NotReadyReason == "" })
 		}
 		view, err := g.store.Read(g.t.Context())
 		if primary = view.Primary.Name; g.replicas[primary] == nil || len(view.InSync) != len(g.replicas) {
@@ -201,7 +197,7 @@ func (g *group) replace(name string, graceful bool) {
 		check(g.t, p.Terminate())
 		select {
 		case <-p.Done:
-		case <-time.After(patience):
+		case <-time.After(stepTimeout):
 			g.t.Fatalf("%s did not stop", name)
 		}
 	}
@@ -226,7 +222,7 @@ func (g *group) writeThroughFaults(write func(ctx context.Context, worker int, k
 		workers.Go(func() {
 			for pace := time.Tick(10 * time.Millisecond); !stop.Load(); <-pace {
 				key := fmt.Sprintf("%d-%d", w, len(keys[w]))
-				ctx, cancel := context.WithTimeout(g.t.Context(), patience)
+				ctx, cancel := context.WithTimeout(g.t.Context(), stepTimeout)
 				err := write(ctx, w, key)
 				if cancel(); err != nil {
 					g.t.Errorf("write %s: %v", key, err)
@@ -260,7 +256,7 @@ func (g *group) awaitWrites(progress <-chan struct{}) {
 	for range 50 {
 		select {
 		case <-progress:
-		case <-time.After(patience):
+		case <-time.After(stepTimeout):
 			g.t.Fatal("no write succeeds")
 		}
 	}
@@ -277,7 +273,7 @@ func wantKeys(t *testing.T, stored, acknowledged []string) {
 func (g *group) compare(verdict, method string, request proto.Message) {
 	g.t.Helper()
 	out, err := exec.CommandContext(g.t.Context(), program(g.t, "understudyctl"), "compare", groupName,
-		"--etcd", g.etcd, "--timeout", patience.String(), "--call", method+"="+protojson.Format(request),
+		"--etcd", g.etcd, "--timeout", stepTimeout.String(), "--call", method+"="+protojson.Format(request),
 	).CombinedOutput()
 	g.t.Logf("%s:\n%s", method, bytes.TrimSpace(out))
 	if strings.Count(string(out), verdict) != 2 || (err == nil) != (verdict == equal) {

@@ -25,11 +25,11 @@ func registerHealth(s grpc.ServiceRegistrar) {
 
 var healthDesc = testservice.Describe("renamed.Health", testservice.Unary("Check", (*health.Server).Check))
 
-func TestHealthWatchBlocksNobody(t *testing.T) {
+func TestHealthWatchBlocksNoOtherCall(t *testing.T) {
 	g := startGroup(t, "health")
 	watcher, other := g.dial(), g.dial()
 	for range 2 {
-		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		ctx, cancel := context.WithTimeout(t.Context(), stepTimeout)
 		defer cancel()
 		request, response := new(healthpb.HealthCheckRequest), new(healthpb.HealthCheckResponse)
 		watch, err := watcher.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, healthWatch)

@@ -61,6 +61,7 @@ type ReplicaStatus struct {
 	Events          []*Event               `protobuf:"bytes,33,rep,name=events,proto3" json:"events,omitempty"`
 	BlockedKeys     []*BlockedKey          `protobuf:"bytes,34,rep,name=blocked_keys,json=blockedKeys,proto3" json:"blocked_keys,omitempty"`
 	OutboxCalls     int64                  `protobuf:"varint,35,opt,name=outbox_calls,json=outboxCalls,proto3" json:"outbox_calls,omitempty"`
+	ReplayLogBytes  int64                  `protobuf:"varint,36,opt,name=replay_log_bytes,json=replayLogBytes,proto3" json:"replay_log_bytes,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -336,6 +337,13 @@ func (x *ReplicaStatus) GetBlockedKeys() []*BlockedKey {
 func (x *ReplicaStatus) GetOutboxCalls() int64 {
 	if x != nil {
 		return x.OutboxCalls
+	}
+	return 0
+}
+
+func (x *ReplicaStatus) GetReplayLogBytes() int64 {
+	if x != nil {
+		return x.ReplayLogBytes
 	}
 	return 0
 }
@@ -1231,8 +1239,7 @@ var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xdd\n" +
-	"\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x87\v\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1272,7 +1279,8 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\bcounters\x18  \x01(\v2\x17.understudy.v1.CountersR\bcounters\x12,\n" +
 	"\x06events\x18! \x03(\v2\x14.understudy.v1.EventR\x06events\x12<\n" +
 	"\fblocked_keys\x18\" \x03(\v2\x19.understudy.v1.BlockedKeyR\vblockedKeys\x12!\n" +
-	"\foutbox_calls\x18# \x01(\x03R\voutboxCalls\"a\n" +
+	"\foutbox_calls\x18# \x01(\x03R\voutboxCalls\x12(\n" +
+	"\x10replay_log_bytes\x18$ \x01(\x03R\x0ereplayLogBytes\"a\n" +
 	"\rPassiveStatus\x121\n" +
 	"\x06behind\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06behind\x12\x1d\n" +
 	"\n" +

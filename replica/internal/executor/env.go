@@ -31,7 +31,8 @@ func (e *Env) Enable() { e.enabled.Store(true) }
 func (a *App) CheckEnv() error {
 	for _, m := range a.methods {
 		if m.IsKeyed() && a.Env.enabled.Load() {
-			return fmt.Errorf("replica: Env cannot be used with keys, which %s has; use understudy.Now and Rand", m.Name)
+			return fmt.Errorf("replica: Env cannot be used with keys, which %s has; use understudy.Now and Rand",
+				m.Name)
 		}
 	}
 	return nil

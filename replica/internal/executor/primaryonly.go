@@ -43,7 +43,7 @@ func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 	t.fail(err)
 }
 
-// applyHandlerResult commits a result. written is set if the storage already has its recorded writes.
+// applyHandlerResult commits a result. written is set if the storage already has its writes.
 func (t *Turn) applyHandlerResult(res turn.EffectResult, written bool) error {
 	if res.Err != nil {
 		return res.Err

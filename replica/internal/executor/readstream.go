@@ -28,7 +28,7 @@ func (r tableReader) serve() (err error) {
 		}
 	}
 	r.turn.Tx = r.tables.BeginRead(keys)
-	err = r.method.serve(r.method.service, r)
+	err = r.method.serve(r.method.instance(), r)
 	return cmp.Or(r.turn.Tx.Err(), err)
 }
 

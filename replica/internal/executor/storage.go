@@ -27,8 +27,8 @@ func (m *Method) AppliesWrites() bool {
 
 const (
 	maxRecordedBytes = 16 << 20 // per call
-	// maxUnorderedWait limits how long a read-only stream waits for writes to be ordered. The stream
-	// may hold a lock that the writing handler needs.
+	// maxUnorderedWait limits how long a read-only stream waits for writes to be ordered. The
+	// stream may hold a lock that the writing handler needs.
 	maxUnorderedWait = 3 * time.Second
 )
 
