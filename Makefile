@@ -132,6 +132,7 @@ flips: ## test the disk journal against every power failure, I/O error and bit f
 .PHONY: test-clients
 test-clients: ## kill 20 replicas under stock Go, Python and Node clients, nginx and HAProxy; installs them
 	@test/clients/run.sh
+
 .PHONY: test-services
 test-services: ## run unmodified OpenFGA, bttest and a health server through kills and restarts
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \

@@ -15,7 +15,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -213,14 +212,16 @@ func (g *group) writeThroughFaults(write func(ctx context.Context, worker int, k
 	var (
 		workers sync.WaitGroup
 		keys    [4][]string
-		stop    atomic.Bool
 	)
-	progress := make(chan struct{})
-	finish := func() { stop.Store(true); workers.Wait() }
+	// The buffer limits the writes that follow each fault. A write to OpenFGA's memory store copies
+	// all tuples, so under unlimited load each replay would take longer than the last.
+	progress := make(chan struct{}, writesPerPhase)
+	running, stop := context.WithCancel(g.t.Context())
+	finish := func() { stop(); workers.Wait() }
 	defer finish()
 	for w := range keys {
 		workers.Go(func() {
-			for pace := time.Tick(10 * time.Millisecond); !stop.Load(); <-pace {
+			for pace := time.Tick(10 * time.Millisecond); running.Err() == nil; <-pace {
 				key := fmt.Sprintf("%d-%d", w, len(keys[w]))
 				ctx, cancel := context.WithTimeout(g.t.Context(), stepTimeout)
 				err := write(ctx, w, key)
@@ -231,20 +232,22 @@ func (g *group) writeThroughFaults(write func(ctx context.Context, worker int, k
 				keys[w] = append(keys[w], key)
 				select {
 				case progress <- struct{}{}:
-				default:
+				case <-running.Done():
 				}
 			}
 		})
 	}
 	const kills = 10
 	for range kills {
+		primary := g.awaitReady()
 		g.awaitWrites(progress)
-		g.replace(g.awaitReady(), false)
+		g.replace(primary, false)
 	}
 	for _, name := range slices.Sorted(maps.Keys(g.replicas)) {
-		g.replace(name, true)
 		g.awaitWrites(progress)
+		g.replace(name, true)
 	}
+	g.awaitWrites(progress)
 	finish()
 	all := slices.Concat(keys[:]...)
 	slices.Sort(all)
@@ -252,8 +255,11 @@ func (g *group) writeThroughFaults(write func(ctx context.Context, worker int, k
 	return all
 }
 
+const writesPerPhase = 40
+
+// awaitWrites empties progress, and waits for further writes.
 func (g *group) awaitWrites(progress <-chan struct{}) {
-	for range 50 {
+	for range len(progress) + writesPerPhase {
 		select {
 		case <-progress:
 		case <-time.After(stepTimeout):

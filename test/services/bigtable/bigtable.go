@@ -39,7 +39,9 @@ type service struct {
 
 // Register registers a new, empty emulator.
 func Register(s grpc.ServiceRegistrar) {
-	srv, err := bttest.NewServerWithListener(bufconn.Listen(1))
+	unused := bufconn.Listen(1)
+	defer unused.Close() // the emulator's Close blocks while its listener is open
+	srv, err := bttest.NewServerWithListener(unused)
 	if err != nil {
 		panic(err)
 	}
