@@ -35,9 +35,11 @@ func (m *Member) PreVoteRequest(epoch uint64) *pb.PreVoteRequest {
 func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	// If an elected member has stopped, the next takeover needs the journals of its peers too.
+	_, ended := m.role.(stopped)
 	resp := &pb.PreVoteResponse{
 		Incarnation: m.Self.Incarnation, Replica: m.Self.Name, AcknowledgedEpoch: uint64(m.role.epoch()),
-		TakingOver: m.takeover() != nil, Quarantined: m.Quarantined(), NeverPrimary: m.NeverPrimary.Load(),
+		TakingOver: ended || m.takeover() != nil, Quarantined: m.Quarantined(), NeverPrimary: m.NeverPrimary.Load(),
 	}
 	if m.group == 0 || req.GetGroup() != m.group {
 		// Even without the group's state, report the newest etcd version that this process has

@@ -101,7 +101,9 @@ func (in *incarnation) hasLivePrimary(view election.State) bool {
 	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 	defer cancel()
 	resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{}, grpc.WaitForReady(false))
-	return err == nil && resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation && !resp.GetTakingOver()
+	// The epoch is older if the replica has yet to begin its takeover, and newer if it was deposed.
+	return err == nil && resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation &&
+		resp.GetAcknowledgedEpoch() == view.Epoch && !resp.GetTakingOver()
 }
 
 // restoreJournal reads the journal's log, calls extend, and restores the checkpoint into the
