@@ -259,7 +259,7 @@ func (s *streamingCall) receive(stream grpc.ClientStream, replica string, raw *w
 	if err := stream.RecvMsg(raw); err != nil {
 		return err
 	}
-	if !raw.HasHeader || raw.Malformed != nil || h.SourceEpoch == 0 { // epoch 0 is a request header echoed back
+	if !raw.HasHeader || raw.Malformed() != nil || h.SourceEpoch == 0 { // epoch 0 is a request header echoed back
 		return errNoHeader
 	}
 	if h.BodyFollows {

@@ -21,7 +21,7 @@ type Raw struct {
 
 	// Set by Unmarshal.
 	HasHeader bool
-	Malformed error // the error from parsing the header
+	malformed *error // a pointer is half the size of an error, and every call holds a Raw
 }
 
 // Init resets r to hold b, without a header.
@@ -79,7 +79,7 @@ var rawMethods = protoiface.Methods{
 		r := in.Message.(*Raw)
 		message := in.Buf
 		if r.Header != nil {
-			message, r.HasHeader, r.Malformed = r.Header.FromMessage(in.Buf)
+			message = r.parseHeader(in.Buf)
 		}
 		// Copy the payload: gRPC reuses its buffer, and the log's memory budget counts only the
 		// payload.
@@ -93,3 +93,22 @@ var rawMethods = protoiface.Methods{
 }
 
 var _ proto.Message = (*Raw)(nil)
+
+// parseHeader decodes the header at the start of buf, and returns the rest.
+func (r *Raw) parseHeader(buf []byte) []byte {
+	message, found, err := r.Header.FromMessage(buf)
+	r.HasHeader, r.malformed = found, nil
+	if err != nil {
+		r.malformed = new(error) // &err would allocate for valid headers too
+		*r.malformed = err
+	}
+	return message
+}
+
+// Malformed returns the error from parsing the header in Unmarshal, if any.
+func (r *Raw) Malformed() error {
+	if r.malformed == nil {
+		return nil
+	}
+	return *r.malformed
+}

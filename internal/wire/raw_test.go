@@ -50,8 +50,8 @@ func TestRawDoesNotRetainReceiveBuffer(t *testing.T) {
 		r := received(t, buf, &got)
 		clear(buf)
 		switch {
-		case r.Malformed != nil || !r.HasHeader || string(r.Bytes) != message:
-			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.HasHeader, r.Malformed)
+		case r.Malformed() != nil || !r.HasHeader || string(r.Bytes) != message:
+			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.HasHeader, r.Malformed())
 		case cap(r.Bytes) > 32:
 			t.Errorf("payload of %d bytes has capacity %d, want at most 32", len(message), cap(r.Bytes))
 		case got.SeqNum != 9 || len(got.SourceOrderInfo) != 1 || !bytes.Equal(got.SourceOrderInfo[0].Sealed, sealed):
@@ -59,13 +59,13 @@ func TestRawDoesNotRetainReceiveBuffer(t *testing.T) {
 		}
 
 		var none Header
-		if r := received(t, []byte(message), &none); r.Malformed != nil || r.HasHeader || string(r.Bytes) != message {
-			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.HasHeader, r.Malformed)
+		if r := received(t, []byte(message), &none); r.Malformed() != nil || r.HasHeader || string(r.Bytes) != message {
+			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.HasHeader, r.Malformed())
 		}
 	}
 	for _, n := range []int{len(front) - 1, 10} {
-		if r := received(t, front[:n], new(Header)); r.Malformed == nil || r.Bytes != nil {
-			t.Errorf("header truncated to %d of %d bytes: err %v, %d bytes", n, len(front), r.Malformed, len(r.Bytes))
+		if r := received(t, front[:n], new(Header)); r.Malformed() == nil || r.Bytes != nil {
+			t.Errorf("header truncated to %d of %d bytes: err %v, %d bytes", n, len(front), r.Malformed(), len(r.Bytes))
 		}
 	}
 }

@@ -364,8 +364,8 @@ func (c *serverStream) read() error {
 	if err := c.readRaw(raw); err != nil {
 		return err
 	}
-	if raw.Malformed != nil {
-		return errHeader(raw.Malformed)
+	if raw.Malformed() != nil {
+		return errHeader(raw.Malformed())
 	}
 	if !raw.HasHeader {
 		return errHeader(errors.New("a message of a streaming call has no header"))
