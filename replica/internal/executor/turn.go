@@ -156,6 +156,9 @@ func (t *Turn) Check(now int64) error {
 		if err := t.m.idempotent.Admit(t.idempotent, now); err != nil {
 			return err
 		}
+		if t.m.idempotent.Contains(t.idempotent, now) { // a retry runs no handler, so it needs no quota
+			return nil
+		}
 	}
 	if t.lacksStreamKey() {
 		return errBadSequence
