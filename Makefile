@@ -66,12 +66,14 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 	@cd examples && $(GOTEST) ./...
 
 # To save time, check does not lint packages that import the etcd server, and does not cross-compile.
+# It also collects garbage less often, and runs a smaller sample of the slow suites.
+check: export GOGC ?= 400
 check: ## run everything that CI runs: test with -race, lint, check-generated, check-install, test-slow
 	@$(MAKE) test RACE=-race
 	@$(MAKE) lint LINTTAGS=noetcd LINTED="$(PUBLIC_MODULES) $(NO_RACE:%=test/%)"
 	@$(MAKE) check-generated
 	@$(MAKE) check-install PLATFORMS=
-	@$(MAKE) test-slow
+	@$(MAKE) test-slow SEEDS=1
 
 race: ## run the tests that check omits: bench, the manifests, and the slow suites with -race (20 minutes)
 	cd bench && $(GOTEST) -race ./...

@@ -1757,7 +1757,7 @@ type PreVoteResponse struct {
 	Incarnation uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	Replica     string `protobuf:"bytes,4,opt,name=replica,proto3" json:"replica,omitempty"`
 	GroupName   string `protobuf:"bytes,5,opt,name=group_name,json=groupName,proto3" json:"group_name,omitempty"`
-	// The replica was elected, and may be waiting for other replicas to recover from disk.
+	// The replica has stopped, or was elected and may be waiting for others to recover from disk.
 	TakingOver bool `protobuf:"varint,6,opt,name=taking_over,json=takingOver,proto3" json:"taking_over,omitempty"`
 	// The replica recovered from disk and has not caught up, so it may be missing accepted writes.
 	LogIncomplete bool `protobuf:"varint,7,opt,name=log_incomplete,json=logIncomplete,proto3" json:"log_incomplete,omitempty"`
