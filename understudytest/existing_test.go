@@ -206,6 +206,12 @@ func TestRecordedWritesSurviveErrorsAndPanics(t *testing.T) {
 }
 
 func TestUnreplicatedWritesAreNeverReadAndAreUndone(t *testing.T) {
+	t.Run("memory", func(t *testing.T) { testUnreplicatedWrites(t) })
+	t.Run("journal", func(t *testing.T) { testUnreplicatedWrites(t, understudytest.Journals(journal.Sync)) })
+	t.Run("replay", func(t *testing.T) { testUnreplicatedWrites(t, understudytest.LogReplay(1<<20)) })
+}
+
+func testUnreplicatedWrites(t *testing.T, opts ...understudytest.Option) {
 	synctest.Test(t, func(t *testing.T) {
 		var runs atomic.Int32
 		written, release := make(chan struct{}), make(chan struct{})
@@ -217,7 +223,7 @@ func TestUnreplicatedWritesAreNeverReadAndAreUndone(t *testing.T) {
 			close(written)
 			<-release
 			return "", n.record(ctx, "late")
-		}, primaryOnlyNotes)
+		}, append(opts, primaryOnlyNotes)...)
 		var calls sync.WaitGroup
 		calls.Go(func() { g.mustCall(addNote, "") })
 		<-written
