@@ -32,12 +32,11 @@ const (
 // overQuota.
 type timerID uint64
 
-const (
-	// overQuota is set in a log entry if the timer's session had exceeded its quota. The handler
-	// may then only replace the timer, so that timers cannot multiply without limit.
-	overQuota      timerID = 1
-	timerStepShift         = 17 // leaves 16 bits for the index; one session gets a third of maxTimers
-)
+// overQuota is set in a log entry if the timer's session had exceeded its quota. The handler may
+// then only replace the timer, so that timers cannot multiply without limit.
+const overQuota timerID = 1
+
+const timerStepShift = 17 // leaves 16 bits for the index; one session gets a third of maxTimers
 
 func (id timerID) committedAt() orderstate.OrderNum { return orderstate.OrderNum(id >> timerStepShift) }
 
