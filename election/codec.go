@@ -15,7 +15,7 @@ import (
 // incarnation is lower-case hexadecimal without leading zeros; any other form is malformed.
 
 const (
-	maxValue = 4096 // bytes per value
+	maxValue = 4096 // bytes per value, except for the shard map
 	maxKeys  = 1024 // keys under one group's prefix
 )
 
@@ -30,6 +30,7 @@ func (k keys) id() string                 { return k.prefix + "id" }
 func (k keys) primary() string            { return k.prefix + "primary" }
 func (k keys) skipFence() string          { return k.prefix + "skipfence" }
 func (k keys) watermark() string          { return k.prefix + "watermark" }
+func (k keys) shardMap() string           { return k.prefix + "shardmap" }
 func (k keys) inSync(name string) string  { return k.prefix + "insync/" + name }
 func (k keys) address(name string) string { return k.prefix + "address/" + name }
 func (k keys) replica(name string) string { return k.prefix + "replicas/" + name }
@@ -37,22 +38,22 @@ func (k keys) skip(entry string) string   { return k.prefix + "skip/" + entry }
 
 // An entry is the value and metadata of one key.
 type entry struct {
-	value []byte // at most maxValue+1 bytes
+	value []byte // at most maxShardMapSize+1 bytes
 	mod   int64  // ModRevision
 	lease int64
 }
 
 // newEntry copies a bounded prefix of value, so that an oversized value is not retained.
 func newEntry(value []byte, mod, lease int64) entry {
-	return entry{value: slices.Clone(value[:min(len(value), maxValue+1)]), mod: mod, lease: lease}
+	return entry{value: slices.Clone(value[:min(len(value), maxShardMapSize+1)]), mod: mod, lease: lease}
 }
 
 // entries holds a group's data at one revision, by full key.
 type entries map[string]entry
 
-// state decodes the entries. Malformed registrations are omitted and returned in skipped. Any other
-// malformed entry is an error, because a view that misses the primary or an in-sync member is
-// unsafe.
+// state decodes the entries. A malformed registration or shard map is omitted and returned in
+// skipped. Any other malformed entry is an error, because a view that misses the primary or an
+// in-sync member is unsafe.
 func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedError, err error) {
 	s.offset = all[k.primary()].offset()
 	s.Revision = revision + s.offset
@@ -67,6 +68,11 @@ func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedE
 			s.Epoch = e.epoch()
 		case rest == "watermark":
 			s.Watermark, err = decodeWatermark(e.value)
+		case rest == "shardmap":
+			var bad error
+			if s.ShardMap, bad = decodeShardMap(e.value); bad != nil {
+				skipped = append(skipped, malformed(key, bad))
+			}
 		case inDir && dir == "insync":
 			var m Member
 			m, err = decodeInSync(name, e.value)

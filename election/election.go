@@ -13,6 +13,7 @@
 //	skip/<entry>     a poison entry to skip              Skip
 //	skipfence        empty; fences delayed writes        Skip
 //	watermark        how far one journal is durable      SetWatermark
+//	shardmap         the ShardMap of a sharded service   SetShardMap
 //
 // Repair rewrites the unleased keys in a store that was rolled back or emptied. The value of
 // `primary` then holds the preserved epoch, and an offset that is added to all of etcd's revisions
@@ -250,6 +251,8 @@ type State struct {
 	// Watermark records how far one member's journal is known to be durable, or is zero. That
 	// member may no longer be in sync.
 	Watermark Watermark
+	// ShardMap is zero unless this is the name of a sharded service. A malformed map is omitted.
+	ShardMap ShardMap `json:",omitzero"`
 	// StoreError, if not nil, explains why the store is considered stale; the other fields then
 	// hold the last valid view. It is set by wrappers that detect rollbacks, never by this package.
 	StoreError error
@@ -311,6 +314,10 @@ func (s State) CheckRepair(want State) error {
 		return &InvalidError{Field: "record", Reason: "is inconsistent"}
 	case want.Revision > maxRevision:
 		return &InvalidError{Field: "revision", Reason: "is too large"}
+	case !want.ShardMap.IsZero():
+		if err := want.ShardMap.Validate(); err != nil {
+			return err
+		}
 	}
 	return cmp.Or(want.Group.Validate(), validText("versions", want.Versions, maxVersions))
 }
@@ -465,10 +472,17 @@ type Election interface {
 	// ErrNotInSync unless w.Member is in sync. Retry it after an unknown outcome.
 	SetWatermark(ctx context.Context, w Watermark) error
 
+	// SetShardMap replaces State.ShardMap without changing Epoch or InSyncRevision. The group need
+	// not exist, and replacing the group keeps the map. It returns ErrStaleView unless m.Version is
+	// one more than the stored version, and the errors of ShardMap.Validate. After an unknown
+	// outcome, call Read.
+	SetShardMap(ctx context.Context, m ShardMap) error
+
 	// Repair atomically replaces seen, the contents of a store that was rolled back or emptied,
 	// with the Group, Primary, Epoch, FirstOrderNum, Versions, InSync and Skipped of want. The new
 	// InSyncRevision, and all later revisions and epochs of the group, exceed want.Revision. The
-	// caller must know that want is the group's latest record.
+	// caller must know that want is the group's latest record. Repair also writes want.ShardMap if
+	// its version is higher than that of seen.
 	//
 	// It returns ErrStaleView if Epoch or InSyncRevision has changed since seen, and the errors of
 	// State.CheckRepair. After an unknown outcome, call Read and retry if necessary.

@@ -41,6 +41,9 @@ func (e *etcd) Repair(ctx context.Context, seen, want State) error {
 			ops = append(ops, clientv3.OpDelete(e.keys.skip(entry)))
 		}
 	}
+	if want.ShardMap.Version > seen.ShardMap.Version {
+		ops = append(ops, clientv3.OpPut(e.keys.shardMap(), encode(want.ShardMap)))
+	}
 	resp, err := e.commit(ctx, "repair", clientv3.OpTxn(e.recordUnchanged(seen), ops, nil))
 	if err == nil && !resp.Succeeded {
 		return ErrStaleView

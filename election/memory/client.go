@@ -324,6 +324,22 @@ func (c *Client) SetWatermark(ctx context.Context, w election.Watermark) error {
 	})
 }
 
+// SetShardMap implements election.Election.
+func (c *Client) SetShardMap(ctx context.Context, m election.ShardMap) error {
+	if err := m.Validate(); err != nil {
+		return err
+	}
+	m = m.Clone()
+	return c.do(ctx, "set shard map", true, func(g *group) error {
+		if m.Version != g.shardMap.Version+1 {
+			return election.ErrStaleView
+		}
+		g.shardMap = m
+		c.store.commit(g)
+		return nil
+	})
+}
+
 // Repair implements election.Election.
 func (c *Client) Repair(ctx context.Context, seen, want election.State) error {
 	if err := seen.CheckRepair(want); err != nil {
@@ -342,6 +358,9 @@ func (c *Client) Repair(ctx context.Context, seen, want election.State) error {
 			if r, ok := want.Locate(m); ok {
 				g.addresses[m.Name] = r
 			}
+		}
+		if want.ShardMap.Version > seen.ShardMap.Version {
+			g.shardMap = want.ShardMap.Clone()
 		}
 		clear(g.skipped)
 		for _, entry := range want.Skipped {

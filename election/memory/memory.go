@@ -176,6 +176,7 @@ func cloneGroups(groups map[string]*group) map[string]*group {
 		clone.record, clone.inSyncRevision = g.record, g.inSyncRevision
 		clone.primary, clone.epoch, clone.first = g.primary, g.epoch, g.first
 		clone.versions, clone.skipped, clone.watermark = g.versions, maps.Clone(g.skipped), g.watermark
+		clone.shardMap = g.shardMap
 		for _, m := range g.inSync {
 			clone.inSync[m.Name] = m
 		}
@@ -200,6 +201,7 @@ type group struct {
 	registrations map[string]*registration
 	watchers      []*watcher
 	watermark     election.Watermark
+	shardMap      election.ShardMap // never modified in place
 }
 
 func newGroup() *group {
@@ -220,7 +222,7 @@ func (s *Store) group(name string) *group {
 func (s *Store) state(g *group) election.State {
 	state := election.State{Revision: s.rev, Group: g.record, Primary: g.primary, Epoch: uint64(g.epoch),
 		FirstOrderNum: g.first, Versions: g.versions, InSyncRevision: g.inSyncRevision,
-		Skipped: slices.Sorted(maps.Keys(g.skipped)), Watermark: g.watermark}
+		Skipped: slices.Sorted(maps.Keys(g.skipped)), Watermark: g.watermark, ShardMap: g.shardMap.Clone()}
 	for _, m := range g.inSync {
 		state.InSync = append(state.InSync, m)
 	}
@@ -319,6 +321,7 @@ func (w *watcher) deliver(seq uint64, state election.State) {
 	w.sent = &state
 	state.InSync, state.Replicas = slices.Clone(state.InSync), slices.Clone(state.Replicas) // the receiver owns them
 	state.Skipped, state.Unregistered = slices.Clone(state.Skipped), slices.Clone(state.Unregistered)
+	state.ShardMap = state.ShardMap.Clone()
 	w.out <- state
 }
 

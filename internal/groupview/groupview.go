@@ -46,6 +46,11 @@ func Unmarshal(b []byte, revision int64) (election.State, error) {
 			return election.State{}, fmt.Errorf("malformed group record: %w", err)
 		}
 	}
+	if s.ShardMap.IsZero() {
+		s.ShardMap = election.ShardMap{}
+	} else if err := s.ShardMap.Validate(); err != nil {
+		return election.State{}, fmt.Errorf("malformed group record: %w", err)
+	}
 	s.Revision = revision
 	return s, nil
 }

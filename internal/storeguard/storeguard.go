@@ -115,10 +115,11 @@ func (g *Store) Latest() (election.State, <-chan struct{}) {
 	return g.newest, g.accepted
 }
 
-// sameMembership reports whether two States have the same settings, roles and registrations.
+// sameMembership reports whether two States have the same settings, roles, registrations and
+// shard map.
 func sameMembership(a, b election.State) bool {
 	return a.Group == b.Group && a.Epoch == b.Epoch && a.InSyncRevision == b.InSyncRevision &&
-		slices.Equal(a.Replicas, b.Replicas)
+		slices.Equal(a.Replicas, b.Replicas) && a.ShardMap.Equal(b.ShardMap)
 }
 
 // Learn merges a version reported by a group member, which the caller must have authenticated. It
@@ -377,7 +378,7 @@ var errUnconfirmed = errors.New("election: store unavailable")
 func (w *guardedWatch) send(s election.State) {
 	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas)
 	s.Unregistered = slices.Clone(s.Unregistered)
-	s.Skipped = slices.Clone(s.Skipped)
+	s.Skipped, s.ShardMap = slices.Clone(s.Skipped), s.ShardMap.Clone()
 	select {
 	case <-w.out:
 	default:
@@ -425,6 +426,7 @@ func (g *Store) accept(s election.State) error {
 		g.accepted = nil
 	}
 	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas) // the caller of Read owns the originals
+	s.ShardMap = s.ShardMap.Clone()
 	g.newest, g.staleErr = s, nil
 	g.known = Version{Group: s.Group.ID, Revision: s.Revision, Epoch: s.Epoch, InSyncRevision: s.InSyncRevision,
 		development: s.Group.Development}
