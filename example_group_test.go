@@ -29,7 +29,7 @@ func (g group) join(name string) (stopReplica func()) {
 func (g group) joinWith(name string, kind replica.Kind, opts ...replica.Option) (stopReplica func()) {
 	ctx := context.Background()
 	r, err := replica.New(ctx, "etcd:///example", kind, append(opts, replica.WithName(name),
-		replica.WithElection(g.etcd.Client("example")))...)
+		replica.WithStore(g.etcd.Client("example")))...)
 	must(err)
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	g.register(r.Registrar(s))
@@ -46,7 +46,7 @@ func (g group) joinWith(name string, kind replica.Kind, opts ...replica.Option) 
 
 func (g group) dial() *grpc.ClientConn {
 	conn, err := grpc.NewClient("replicated:///example", append(interceptor.DialOptions(
-		transport.WithElection(g.etcd.Client("example"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+		transport.WithStore(g.etcd.Client("example"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	must(err)
 	return conn
 }

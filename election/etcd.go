@@ -23,7 +23,7 @@ import (
 // with its default settings.
 const DefaultTTL = 2 * time.Second
 
-// An EtcdOption configures NewEtcd or ListGroups.
+// An EtcdOption configures NewEtcd or NewEtcdStore.
 type EtcdOption func(*etcd)
 
 // WithTTL sets the lease's time to live, rounded up to seconds; at least 1 s. Etcd may grant more:

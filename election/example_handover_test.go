@@ -18,7 +18,7 @@ func ExampleElection_handover() {
 			log.Fatal(err)
 		}
 	}
-	e := memory.NewStore().Group("greeter") // in production: election.NewEtcd
+	e := memory.NewStore().Client("greeter") // in production: election.NewEtcd
 	a, b := election.Member{Name: "a", Incarnation: 1}, election.Member{Name: "b", Incarnation: 1}
 	primary, err := e.Register(ctx, election.Replica{Member: a, Addr: "a:7000"}, election.Member{})
 	check(err)

@@ -55,7 +55,7 @@ func ExampleDialAs() {
 	defer client.Close()
 
 	e := election.NewEtcd(client, "greeter", election.WithTTL(5*time.Second), election.WithLogger(slog.Default()))
-	_ = e // pass it to replica.WithElection
+	_ = e // pass it to replica.WithStore
 	fmt.Println(client.Endpoints())
 	// Output: [127.0.0.1:2379]
 }

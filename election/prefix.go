@@ -35,11 +35,30 @@ func ValidPrefix(prefix string) error {
 	return validText("prefix", prefix, maxName)
 }
 
-// ListGroups returns the sorted names of the groups in etcd, including those that are down. It
-// needs read permission on the whole prefix (see [WithPrefix]). It reads in pages, so a group that
-// is created during the call may be missing.
-func ListGroups(ctx context.Context, client *clientv3.Client, opts ...EtcdOption) ([]string, error) {
-	e := newEtcd(client, opts)
+// NewEtcdStore returns a Store that opens groups with [NewEtcd]. A Config overrides opts. The
+// caller owns client. ListGroups needs read permission on the whole prefix.
+func NewEtcdStore(client *clientv3.Client, opts ...EtcdOption) Store {
+	return &etcdStore{client, slices.Clip(opts)}
+}
+
+type etcdStore struct {
+	client *clientv3.Client
+	opts   []EtcdOption
+}
+
+func (s *etcdStore) Open(group string, c Config) Election {
+	opts := s.opts
+	if c.TTL != 0 {
+		opts = append(opts, WithTTL(c.TTL))
+	}
+	if c.Logger != nil {
+		opts = append(opts, WithLogger(c.Logger))
+	}
+	return NewEtcd(s.client, group, opts...)
+}
+
+func (s *etcdStore) ListGroups(ctx context.Context) ([]string, error) {
+	e := newEtcd(s.client, s.opts)
 	if e.invalid != nil {
 		return nil, e.invalid
 	}

@@ -23,7 +23,7 @@ func ExampleUnaryClientInterceptor() {
 	stop := servePings(ctx, store)
 	defer stop()
 
-	r := transport.NewResolver(transport.WithElection(store.Client("pings")))
+	r := transport.NewResolver(transport.WithStore(store.Client("pings")))
 	conn, err := grpc.NewClient("replicated:///pings",
 		grpc.WithResolvers(r),
 		grpc.WithChainUnaryInterceptor(
@@ -46,7 +46,7 @@ func ExampleStreamClientInterceptor() {
 	stop := servePings(ctx, store)
 	defer stop()
 
-	r := transport.NewResolver(transport.WithElection(store.Client("pings")))
+	r := transport.NewResolver(transport.WithStore(store.Client("pings")))
 	conn, err := grpc.NewClient("replicated:///pings",
 		grpc.WithResolvers(r),
 		grpc.WithChainStreamInterceptor(interceptor.StreamClientInterceptor(r)),
@@ -68,7 +68,7 @@ func ExampleStreamClientInterceptor() {
 // servePings starts a group of one replica.
 func servePings(ctx context.Context, store *memory.Store) (stop func()) {
 	r, err := replica.New(ctx, "etcd:///pings", replica.Stateless(), pingStreams,
-		replica.WithElection(store.Client("pings")))
+		replica.WithStore(store.Client("pings")))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -20,7 +20,7 @@ import (
 func ExampleUnaryServerInterceptor() {
 	ctx, store, service := context.Background(), memory.NewStore(), &visits{}
 	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), pingStreams,
-		replica.WithElection(store.Client("visits")))
+		replica.WithStore(store.Client("visits")))
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -39,7 +39,7 @@ func ExampleUnaryServerInterceptor() {
 	}
 	go func() { _ = r.Serve(ctx, s, lis) }()
 
-	opts := append(interceptor.DialOptions(transport.WithElection(store.Client("visits"))),
+	opts := append(interceptor.DialOptions(transport.WithStore(store.Client("visits"))),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	conn, err := grpc.NewClient("replicated:///visits", opts...)
 	if err != nil {
@@ -58,7 +58,7 @@ func ExampleUnaryServerInterceptor() {
 func ExampleStreamServerInterceptor() {
 	ctx, store, service := context.Background(), memory.NewStore(), &visits{}
 	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), pingStreams,
-		replica.WithElection(store.Client("visits")))
+		replica.WithStore(store.Client("visits")))
 	if err != nil {
 		log.Fatal(err)
 	}

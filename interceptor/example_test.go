@@ -36,7 +36,7 @@ func (v *visits) Snapshot() (write func(io.Writer) error, err error) {
 func (v *visits) Restore(r io.Reader) error { return json.NewDecoder(r).Decode(&v.count) }
 
 // This example runs one replica and a client with an in-memory election store. To use etcd, omit
-// both WithElection options and use the targets etcd://127.0.0.1:2379/visits and
+// both WithStore options and use the targets etcd://127.0.0.1:2379/visits and
 // replicated://127.0.0.1:2379/visits.
 func Example() {
 	ctx, stop := context.WithCancel(context.Background())
@@ -51,7 +51,7 @@ func Example() {
 	// The server registers an ordinary grpc-go service.
 	service := &visits{}
 	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), pingStreams,
-		replica.WithElection(etcd.Client("visits")))
+		replica.WithStore(etcd.Client("visits")))
 	if err != nil {
 		fmt.Println(err)
 		return
@@ -62,7 +62,7 @@ func Example() {
 	go func() { served <- r.Serve(ctx, s, lis) }()
 
 	// The client only needs a different target and the dial options.
-	opts := append(interceptor.DialOptions(transport.WithElection(etcd.Client("visits"))),
+	opts := append(interceptor.DialOptions(transport.WithStore(etcd.Client("visits"))),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	conn, err := grpc.NewClient("replicated:///visits", opts...)
 	if err != nil {

@@ -92,7 +92,7 @@ func TestDialOptionsServeManyConnections(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerTurnstile)
-		opts := simulatedDialOptions(c, transport.WithElection(c.Store().Client("test")))
+		opts := simulatedDialOptions(c, transport.WithStore(c.Store().Client("test")))
 		var pool [4]*grpc.ClientConn
 		for i := range pool {
 			if pool[i] = dialGroup(t, "test", opts...); i%2 == 0 {

@@ -57,7 +57,7 @@ func ExampleWithIncomingMetadata() {
 		return
 	}
 	r, err := replica.New(ctx, "etcd:///diary", replica.Stateless(), pingStreams,
-		replica.WithElection(etcd.Client("diary")),
+		replica.WithStore(etcd.Client("diary")),
 		replica.WithIncomingMetadata("x-user"))
 	if err != nil {
 		fmt.Println(err)
@@ -69,7 +69,7 @@ func ExampleWithIncomingMetadata() {
 	go func() { served <- r.Serve(ctx, s, lis) }()
 
 	conn, err := grpc.NewClient("replicated:///diary", append(interceptor.DialOptions(
-		transport.WithElection(etcd.Client("diary"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+		transport.WithStore(etcd.Client("diary"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		fmt.Println(err)
 		return

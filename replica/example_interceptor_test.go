@@ -43,7 +43,7 @@ func (echoService) PingStream(
 func serveEcho(opt replica.Option) (client testpb.TestServiceClient, stop func()) {
 	ctx, etcd := context.Background(), memory.NewStore()
 	r, err := replica.New(ctx, "etcd:///echo", replica.Stateless(), pingStreams,
-		replica.WithElection(etcd.Client("echo")), opt)
+		replica.WithStore(etcd.Client("echo")), opt)
 	if err != nil {
 		panic(err)
 	}
@@ -52,7 +52,7 @@ func serveEcho(opt replica.Option) (client testpb.TestServiceClient, stop func()
 	lis, served := listen(), make(chan error, 1)
 	go func() { served <- r.Serve(ctx, s, lis) }()
 	conn, err := grpc.NewClient("replicated:///echo", append(interceptor.DialOptions(
-		transport.WithElection(etcd.Client("echo"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+		transport.WithStore(etcd.Client("echo"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		panic(err)
 	}

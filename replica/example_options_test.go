@@ -28,7 +28,7 @@ import (
 func startReplica(store *memory.Store, name string, opts ...replica.Option) *replica.Replica {
 	ctx := context.Background()
 	r, err := replica.New(ctx, "etcd:///echo", replica.Stateless(), append(opts, pingStreams, replica.WithName(name),
-		replica.WithElection(store.Client("echo")), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
+		replica.WithStore(store.Client("echo")), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -37,7 +37,7 @@ func ExampleReplica_Promote() {
 	etcd := memory.NewStore()
 	start := func(text string, opts ...replica.Option) *replica.Replica {
 		r, err := replica.New(ctx, "etcd:///greeter", replica.Stateless(), append(opts, pingStreams,
-			replica.WithElection(etcd.Client("greeter")), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
+			replica.WithStore(etcd.Client("greeter")), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
 		if err != nil {
 			log.Fatal(err)
 		}
@@ -53,7 +53,7 @@ func ExampleReplica_Promote() {
 	b := start("welcome", replica.WithName("b"), replica.WithVersion("2"), replica.WithCompatibleVersions("1"))
 
 	conn, err := grpc.NewClient("replicated:///greeter", append(interceptor.DialOptions(
-		transport.WithElection(etcd.Client("greeter"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+		transport.WithStore(etcd.Client("greeter"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		log.Fatal(err)
 	}

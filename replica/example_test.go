@@ -15,14 +15,14 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// This example serves readiness probes on a separate plaintext port. To use etcd, omit WithElection
+// This example serves readiness probes on a separate plaintext port. To use etcd, omit WithStore
 // and use the target etcd://127.0.0.1:2379/journal.
 func ExampleWithHealthServer() {
 	ctx := context.Background()
 	statuses := health.NewServer()
 	state := &recorder{}
 	r, err := replica.New(ctx, "etcd:///journal", replica.State(state), replica.WithHealthServer(statuses),
-		replica.WithElection(memory.NewStore().Client("journal")))
+		replica.WithStore(memory.NewStore()))
 	if err != nil {
 		fmt.Println(err)
 		return

@@ -38,7 +38,7 @@ func ExampleTransferStatus() {
 	for _, name := range []string{"a", "b"} {
 		state := new(observedState)
 		r, err := replica.New(ctx, "etcd:///echo", replica.State(state), pingStreams, replica.WithName(name),
-			replica.WithElection(etcd.Client("echo")), replica.WithLogger(slog.New(slog.DiscardHandler)))
+			replica.WithStore(etcd.Client("echo")), replica.WithLogger(slog.New(slog.DiscardHandler)))
 		if err != nil {
 			log.Fatal(err)
 		}

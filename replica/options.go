@@ -449,13 +449,13 @@ func WithSpoolDir(dir string) Option {
 	}
 }
 
-// WithElection uses e instead of connecting to etcd: for example election/memory in tests, or a
-// custom etcd client. The target of [New] may then omit the endpoints. Clients use
-// transport.WithElection.
-func WithElection(e election.Election) Option {
+// WithStore keeps the group's record in s instead of connecting to etcd: for example in
+// election/kubernetes, in election/memory for tests, or in election.NewEtcdStore with a custom
+// client. The target of [New] may then be just the group's name. Clients use transport.WithStore.
+func WithStore(s election.Store) Option {
 	return func(c *config) {
-		c.check("WithElection", e != nil, msgNil)
-		c.Store = e
+		c.check("WithStore", s != nil, msgNil)
+		c.Groups = s
 	}
 }
 

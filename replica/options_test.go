@@ -27,7 +27,7 @@ func TestNewRejectsInvalidOptions(t *testing.T) {
 	defer lis.Close()
 	creds := insecure.NewCredentials()
 	join := func(kind replica.Kind, opts ...replica.Option) error {
-		base := []replica.Option{replica.WithName("a"), replica.WithElection(memory.NewStore().Client("greeter"))}
+		base := []replica.Option{replica.WithName("a"), replica.WithStore(memory.NewStore())}
 		_, err := replica.New(t.Context(), "etcd:///greeter", kind, append(base, opts...)...)
 		return err
 	}
@@ -66,8 +66,8 @@ func TestNewRejectsInvalidOptions(t *testing.T) {
 		{replica.WithFailoverHook(nil), []string{"WithFailoverHook", "nil"}},
 		{replica.WithSessionAuth(nil), []string{"WithSessionAuth", "nil"}},
 		{replica.WithEtcd(nil, "me", ""), []string{"WithEtcd", "must be set together"}},
-		{replica.WithEtcd(nil, "", ""), []string{"WithEtcd", "mutually exclusive"}}, // with WithElection
-		{replica.WithElection(nil), []string{"WithElection", "nil"}},
+		{replica.WithEtcd(nil, "", ""), []string{"WithEtcd", "mutually exclusive"}}, // with WithStore
+		{replica.WithStore(nil), []string{"WithStore", "nil"}},
 		{replica.WithPeerDialer(nil), []string{"WithPeerDialer", "nil"}},
 		{replica.WithHealthServer(nil), []string{"WithHealthServer", "nil"}},
 		{replica.WithClock(nil), []string{"WithClock", "nil"}},
@@ -135,7 +135,7 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 				t.Skip(err) // IPv6 is unavailable
 			}
 			own := ""
-			opts := append([]replica.Option{replica.WithName("a"), replica.WithElection(store.Client("g")),
+			opts := append([]replica.Option{replica.WithName("a"), replica.WithStore(store.Client("g")),
 				replica.WithInsecurePeers()}, tt.opts...)
 			if tt.peers != "" {
 				peers, err := net.Listen("tcp", tt.peers)
@@ -209,7 +209,7 @@ func TestIPv6AddressesWork(t *testing.T) {
 		}
 		j := &recorder{}
 		r, err := replica.New(ctx, "etcd:///test", replica.State(j), replica.WithName(name),
-			replica.WithElection(store.Client("test")))
+			replica.WithStore(store.Client("test")))
 		if err != nil {
 			t.Fatal(err)
 		}

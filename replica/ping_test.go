@@ -244,7 +244,7 @@ func (env *serverEnv) newReplica(
 		opts = append(opts, replica.WithMultiplexing())
 	}
 	r, err := replica.New(env.t.Context(), "etcd:///lab", replica.State(s), append([]replica.Option{
-		replica.WithName(host), replica.WithElection(env.store.Client("lab")), replica.WithClock(env.clock),
+		replica.WithName(host), replica.WithStore(env.store.Client("lab")), replica.WithClock(env.clock),
 		replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
 		replica.WithPeerDialer(env.net.Dialer(host)), replica.WithLogger(verbose),
 	}, opts...)...)
@@ -281,7 +281,7 @@ func (env *serverEnv) serve(r *replica.Replica, s *grpc.Server, lis net.Listener
 func (env *serverEnv) dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 	env.t.Helper()
 	with := []transport.Option{
-		transport.WithElection(env.store.Client("lab")), transport.WithClock(env.clock), transport.WithLogger(verbose)}
+		transport.WithStore(env.store.Client("lab")), transport.WithClock(env.clock), transport.WithLogger(verbose)}
 	if replay.Multiplexed {
 		with = append(with, transport.WithMultiplexing())
 	}

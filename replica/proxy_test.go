@@ -91,7 +91,7 @@ func dialUnreachable(t *testing.T, addr string) {
 		t.Fatal(err)
 	}
 	r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("b"),
-		replica.WithElection(store.Client("test")))
+		replica.WithStore(store.Client("test")))
 	if err != nil {
 		t.Fatal(err)
 	}

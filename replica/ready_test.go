@@ -196,7 +196,7 @@ func TestNotServingBeforeListenerCloses(t *testing.T) {
 			t.Fatal(err)
 		}
 		r, err := replica.New(t.Context(), "etcd:///test", replica.State(&recorder{}), replica.WithName("a"),
-			replica.WithElection(p.store.Client("test")),
+			replica.WithStore(p.store.Client("test")),
 			replica.WithClock(p.clock), replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
 			replica.WithHealthServer(h))
 		if err != nil {

@@ -198,6 +198,9 @@ func (r *Replica) Stop(ctx context.Context) error {
 
 // complete parses target, fills in defaults and validates the configuration.
 func (c *config) complete(target string) error {
+	if c.Groups != nil && election.ValidName(target) == nil {
+		target = "etcd:///" + target
+	}
 	t, err := locator.Parse("etcd", target)
 	if err != nil {
 		return fmt.Errorf("replica: %w", err)
@@ -219,17 +222,17 @@ func (c *config) complete(target string) error {
 	if c.Log == nil {
 		c.Log = logs.Default()
 	}
-	storeLog := election.WithLogger(c.Log.Logger) // NewEtcd adds the group itself
+	storeLog := c.Log.Logger // the store adds the group itself
 	c.Log = c.Log.With("group", t.Group)
 	if c.Clock == nil {
 		c.Clock = clock.System()
 	}
 	// One executable can run as several service versions, which must count as different builds.
 	c.Build += uint64(crc32.ChecksumIEEE([]byte(c.Versions.Own)))
-	if c.Store != nil && c.etcd != nil {
-		return errors.New("replica: WithEtcd and WithElection are mutually exclusive")
+	if c.Groups != nil && c.etcd != nil {
+		return errors.New("replica: WithEtcd and WithStore are mutually exclusive")
 	}
-	if c.Store == nil {
+	if c.Groups == nil {
 		if len(t.Endpoints) == 0 {
 			return fmt.Errorf("replica: target %q has no etcd endpoint; use etcd://host:port[,host:port]/group", target)
 		}
@@ -237,9 +240,10 @@ func (c *config) complete(target string) error {
 		if c.EtcdClient, err = election.DialAs(t.Endpoints, creds.TLS, creds.Username, creds.Password); err != nil {
 			return err
 		}
-		c.Store = election.NewEtcd(c.EtcdClient, t.Group, election.WithPrefix(t.Prefix), storeLog,
-			election.WithTTL(timeouts.From(c.FailureTimeout).Registration()))
+		c.Groups = election.NewEtcdStore(c.EtcdClient, election.WithPrefix(t.Prefix))
 	}
+	c.Store = c.Groups.Open(c.Group,
+		election.Config{TTL: timeouts.From(c.FailureTimeout).Registration(), Logger: storeLog})
 	if c.MemoryLimit == 0 {
 		c.MemoryLimit = defaultMemoryLimit(debug.SetMemoryLimit(-1), memlimit.FromCgroup)
 	}

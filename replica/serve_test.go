@@ -125,7 +125,7 @@ func (env *testEnv) startWithLink(
 	}
 	link := env.store.Client("test")
 	r, err := replica.New(env.t.Context(), "etcd:///test", replica.State(s), append([]replica.Option{
-		replica.WithName(host), replica.WithElection(link), replica.WithClock(env.clock),
+		replica.WithName(host), replica.WithStore(link), replica.WithClock(env.clock),
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(),
 		replica.WithPeerDialer(env.net.Dialer(host)), replica.WithLogger(verbose),
@@ -296,7 +296,7 @@ func TestPlaintextPeerListenerRequiresLoopback(t *testing.T) {
 			t.Fatal(err)
 		}
 		r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("a"),
-			replica.WithElection(memory.NewStore().Client("test")), replica.WithPeerListener(peers, nil, nil))
+			replica.WithStore(memory.NewStore()), replica.WithPeerListener(peers, nil, nil))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -488,7 +488,7 @@ func (env *testEnv) dialWith(opts []transport.Option, more ...grpc.DialOption) *
 	}
 	conn, err := grpc.NewClient("replicated://store:1/test",
 		append(append(interceptor.DialOptions(append([]transport.Option{
-			transport.WithElection(env.store.Client("test")), transport.WithLogger(verbose),
+			transport.WithStore(env.store.Client("test")), transport.WithLogger(verbose),
 		}, opts...)...), grpc.WithTransportCredentials(insecure.NewCredentials())), more...)...)
 	if err != nil {
 		env.t.Fatal(err)

@@ -294,7 +294,7 @@ func TestServeReturnsImmediatelyAfterEarlyStop(t *testing.T) {
 			t.Fatal(err)
 		}
 		r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("a"),
-			replica.WithElection(memory.NewStore().Client("test")))
+			replica.WithStore(memory.NewStore()))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -435,7 +435,7 @@ func (env *testEnv) newReplica(host string) (*replica.Replica, *grpc.Server, net
 		env.t.Fatal(err)
 	}
 	r, err := replica.New(env.t.Context(), "etcd:///test", replica.Stateless(), replica.WithName(host),
-		replica.WithElection(env.store.Client("test")),
+		replica.WithStore(env.store.Client("test")),
 		replica.WithClock(env.clock), replica.WithPeerListener(peers, nil,
 			nil), replica.WithInsecurePeers(), replica.WithPeerDialer(env.net.Dialer(host)))
 	if err != nil {

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakestore"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport"
@@ -75,7 +76,7 @@ func TestErrorListsDialFailureOfEachReplica(t *testing.T) {
 					election.Replica{Member: election.Member{Name: strings.ReplaceAll(addr, ".", "-"), Incarnation: 1},
 						Addr: addr})
 			}
-			conn, err := grpc.NewClient(target, append(transport.DialOptions(transport.WithElection(l)),
+			conn, err := grpc.NewClient(target, append(transport.DialOptions(transport.WithStore(fakestore.Of(l))),
 				grpc.WithTransportCredentials(tt.creds))...)
 			if err != nil {
 				t.Fatal(err)

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakestore"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport"
 )
@@ -213,7 +214,7 @@ func TestCallsWaitForTheStore(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
-		conn := c.dial(transport.WithElection(store{c: c, away: true}))
+		conn := c.dial(transport.WithStore(fakestore.Of(store{c: c, away: true})))
 		one, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		_, err := callEcho(one, conn, "hello")

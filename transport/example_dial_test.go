@@ -19,7 +19,7 @@ func ExampleNewResolver() {
 	stop := serveAudit(ctx, store)
 	defer stop()
 
-	r := transport.NewResolver(transport.WithElection(store.Client("audit")))
+	r := transport.NewResolver(transport.WithStore(store.Client("audit")))
 	opts := append(transport.ConnOptions(), grpc.WithResolvers(r),
 		grpc.WithChainUnaryInterceptor(r.UnaryInterceptor()), grpc.WithChainStreamInterceptor(r.StreamInterceptor()))
 	conn, err := grpc.NewClient("replicated:///audit",
@@ -42,7 +42,7 @@ func ExampleWithFanOut() {
 	defer stop()
 
 	// This client sends each request to every replica, however low its call rate.
-	opts := transport.DialOptions(transport.WithFanOut(), transport.WithElection(store.Client("audit")))
+	opts := transport.DialOptions(transport.WithFanOut(), transport.WithStore(store.Client("audit")))
 	conn, err := grpc.NewClient("replicated:///audit",
 		append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {

@@ -37,7 +37,7 @@ var auditDesc = testservice.Describe("example.Audit", testservice.Unary("Record"
 func ExampleFlush() {
 	ctx, store := context.Background(), memory.NewStore()
 	conn, err := grpc.NewClient("replicated:///audit", append(
-		transport.DialOptions(transport.WithElection(store.Client("audit"))),
+		transport.DialOptions(transport.WithStore(store.Client("audit"))),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		log.Fatal(err)
@@ -64,7 +64,7 @@ func ExampleFlush() {
 }
 
 func serveAudit(ctx context.Context, store *memory.Store) (stop func()) {
-	r, err := server.New(ctx, "etcd:///audit", server.Stateless(), server.WithElection(store.Client("audit")))
+	r, err := server.New(ctx, "etcd:///audit", server.Stateless(), server.WithStore(store.Client("audit")))
 	if err != nil {
 		log.Fatal(err)
 	}

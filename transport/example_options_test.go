@@ -38,7 +38,7 @@ func ExampleDialOptions() {
 	var monitor transport.Monitor
 	start := time.Now()
 	conn := dialPlaintext("replicated:///audit", transport.DialOptions(
-		transport.WithElection(store.Client("audit")), // instead of etcd
+		transport.WithStore(store.Client("audit")), // instead of etcd
 		transport.WithLevel(understudy.Direct),
 		transport.WithMultiplexing(), // takes effect if the replicas enable it too
 		transport.WithServiceConfig(`{"methodConfig": [{"name": [{}], "timeout": "20s"}]}`),
@@ -62,7 +62,7 @@ func ExampleDialOptions() {
 func ExampleWithDefaultTimeout() {
 	// The group has no replicas, so the call waits until the timeout expires.
 	conn := dialPlaintext("replicated:///greeter", transport.DialOptions(
-		transport.WithElection(memory.NewStore().Client("greeter")), transport.WithDefaultTimeout(10*time.Millisecond)))
+		transport.WithStore(memory.NewStore()), transport.WithDefaultTimeout(10*time.Millisecond)))
 	defer conn.Close()
 
 	err := conn.Invoke(context.Background(), "/example.Greeter/Hello", new(emptypb.Empty), new(emptypb.Empty))

@@ -26,6 +26,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakestore"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport"
@@ -248,7 +249,7 @@ func (s store) Watch(ctx context.Context) <-chan election.State {
 // options returns the common client options, followed by opts.
 func (c *cluster) options(opts ...transport.Option) []transport.Option {
 	return append([]transport.Option{
-		transport.WithElection(store{c: c}),
+		transport.WithStore(fakestore.Of(store{c: c})),
 		transport.WithClock(clock.Monotonic()),
 		transport.WithMonitor(&c.mon),
 	}, opts...)

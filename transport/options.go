@@ -67,9 +67,9 @@ func newConfig(opts []Option) config {
 		}
 		opt(&cfg)
 	}
-	cfg.check("WithEtcd", cfg.openElection == nil || cfg.etcd == nil, "cannot be combined with WithElection")
+	cfg.check("WithEtcd", cfg.openElection == nil || cfg.etcd == nil, "cannot be combined with WithStore")
 	cfg.check("WithSeeds", cfg.seeds == nil || cfg.openElection == nil && cfg.etcd == nil,
-		"cannot be combined with WithEtcd or WithElection")
+		"cannot be combined with WithEtcd or WithStore")
 	if cfg.openElection == nil {
 		creds := *cmp.Or(cfg.etcd, &locator.Credentials{})
 		cfg.openElection = func(t locator.Target) (election.Election, io.Closer, error) {
@@ -100,17 +100,20 @@ func WithEtcd(tls *tls.Config, username, password string) Option {
 	}
 }
 
-// WithElection discovers the group through e instead of dialing etcd. Use it with election/memory
-// in tests, or with your own etcd client, which ClientConn.Close leaves open. The target then needs
-// no endpoints: replicated:///group. It cannot be combined with [WithEtcd].
+// WithStore discovers the group through s instead of dialing etcd. Use it with election/kubernetes,
+// with election/memory in tests, or with election.NewEtcdStore and your own client, which
+// ClientConn.Close leaves open. The target then needs no endpoints: replicated:///group.
+// It cannot be combined with [WithEtcd].
 //
 // By default, all connections in a process with the same target and credentials share one etcd
-// client. The server's equivalent is replica.WithElection.
-func WithElection(e election.Election) Option {
+// client. The server's equivalent is replica.WithStore.
+func WithStore(s election.Store) Option {
 	return func(c *config) {
-		c.check("WithElection", e != nil, nilArgument)
-		_, c.forwarding = e.(client.ForwardingStore)
-		c.openElection = func(locator.Target) (election.Election, io.Closer, error) { return e, nil, nil }
+		c.check("WithStore", s != nil, nilArgument)
+		_, c.forwarding = s.(client.ForwardingStore)
+		c.openElection = func(t locator.Target) (election.Election, io.Closer, error) {
+			return s.Open(t.Group, election.Config{Logger: c.log.Logger}), nil, nil
+		}
 	}
 }
 

@@ -23,10 +23,10 @@ func TestInvalidOptionsFailCalls(t *testing.T) {
 		words  []string
 	}{
 		{nil, []string{"option 1", "nil"}},
-		{transport.WithElection(nil), []string{"WithElection", "nil"}},
+		{transport.WithStore(nil), []string{"WithStore", "nil"}},
 		{transport.WithLevel(understudy.Level(7)), []string{"WithLevel", "Level(7)"}},
 		{transport.WithEtcd(nil, "", "secret"), []string{"WithEtcd", "must be set together"}},
-		{transport.WithEtcd(nil, "", ""), []string{"WithEtcd", "cannot be combined with WithElection"}},
+		{transport.WithEtcd(nil, "", ""), []string{"WithEtcd", "cannot be combined with WithStore"}},
 		{transport.WithLevel(-1), []string{"WithLevel"}},
 		{transport.WithDefaultTimeout(-time.Second), []string{"WithDefaultTimeout", "-1s"}},
 		{transport.WithUnreplicated("/a.B/C"), []string{"WithUnreplicated", "/a.B/C"}},

@@ -23,7 +23,7 @@ import (
 // WithSeeds discovers the group through its replicas, so that the client needs no access to etcd.
 // Each address is the host:port on which a replica serves clients, or a name or load balancer that
 // leads to one. The target then needs no endpoints: replicated:///group. It cannot be combined with
-// [WithEtcd] or [WithElection].
+// [WithEtcd] or [WithStore].
 //
 // One reachable seed is enough, even while etcd is down. The client learns the other replicas from
 // it, connects to them directly, and uses them as further seeds. Discovery uses the connection's

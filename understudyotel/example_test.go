@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudyotel"
 )
 
-// This example collects a replica's metrics. To use etcd, omit replica.WithElection.
+// This example collects a replica's metrics. To use etcd, omit replica.WithStore.
 func Example() {
 	ctx, reader := context.Background(), metric.NewManualReader()
 	observer, err := understudyotel.New(metric.NewMeterProvider(metric.WithReader(reader)), noop.NewTracerProvider())
@@ -22,7 +22,7 @@ func Example() {
 		return
 	}
 	r, err := replica.New(ctx, "etcd:///greeter", replica.Stateless(), replica.WithName("a"),
-		replica.WithElection(memory.NewStore().Client("greeter")), replica.WithFailoverHook(observer.Failover))
+		replica.WithStore(memory.NewStore()), replica.WithFailoverHook(observer.Failover))
 	if err != nil {
 		fmt.Println(err)
 		return

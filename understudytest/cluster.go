@@ -192,9 +192,9 @@ func (c *Cluster) Start(i int) {
 	if replay.Multiplexed {
 		muxOpts = append(muxOpts, replica.WithMultiplexing())
 	}
-	store := election.Election(n.link)
+	store := election.Store(n.link)
 	if c.wrapElection != nil {
-		store = c.wrapElection(n.host, store)
+		store = wrappedStore{store, c.group, c.wrapElection(n.host, n.link)}
 	}
 	ctx := context.Background()
 	if c.wall != nil {
@@ -208,7 +208,7 @@ func (c *Cluster) Start(i int) {
 		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
 	n.r, err = replica.New(ctx, "etcd:///"+c.group, c.kind(late), append([]replica.Option{
-		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithElection(store),
+		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithStore(store),
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // independent of the test machine
 		replica.WithPeerDialer(c.net.Dialer(n.host)), replica.WithClock(c.clock(n.host)), replica.WithLogger(c.log),
@@ -373,7 +373,7 @@ func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 		muxOpts = append(muxOpts, transport.WithMultiplexing())
 	}
 	base := interceptor.DialOptions(append([]transport.Option{
-		transport.WithElection(c.store.Client(c.group)), transport.WithClock(c.clock(host)),
+		transport.WithStore(c.store.Client(c.group)), transport.WithClock(c.clock(host)),
 		transport.WithLogger(c.log.With("client", host)), transport.WithMonitor(c.monitors[host]),
 	}, append(muxOpts, c.client...)...)...)
 	base = append(base,
@@ -454,4 +454,19 @@ func (c *Cluster) await(what string, cond func() bool) {
 		c.t.Logf("replica %d: dead %v, %+v", i, n.dead, n.r.Status())
 	}
 	c.t.Fatalf("timed out after one minute waiting for %s", what)
+}
+
+// wrappedStore replaces the handle to one group.
+type wrappedStore struct {
+	election.Store
+	group   string
+	wrapped election.Election
+}
+
+// Open implements election.Store.
+func (s wrappedStore) Open(group string, c election.Config) election.Election {
+	if group == s.group {
+		return s.wrapped
+	}
+	return s.Store.Open(group, c)
 }

@@ -102,7 +102,7 @@ func (r *replayer) newHooks() *replay.Hooks {
 func (r *replayer) newExecutor() replay.Replayer {
 	test, late := r.newHooks(), &lateState{}
 	joined, err := replica.New(replay.NewContext(context.Background(), test), "etcd:///"+group, r.c.kind(late),
-		append([]replica.Option{replica.WithName("replay"), replica.WithElection(memory.NewStore().Client(group)),
+		append([]replica.Option{replica.WithName("replay"), replica.WithStore(memory.NewStore()),
 			replica.WithLogger(r.c.log)}, r.c.replica...)...)
 	if err != nil {
 		r.t.Fatal(err)

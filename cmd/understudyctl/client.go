@@ -82,8 +82,9 @@ func (c *tlsFiles) config() (*tls.Config, error) {
 // cluster holds the connection to etcd and the credentials for the replicas.
 type cluster struct {
 	*globalFlags
-	etcd  *clientv3.Client
-	peers credentials.TransportCredentials // nil if no certificates were given
+	groups election.Store
+	etcd   *clientv3.Client
+	peers  credentials.TransportCredentials // nil if no certificates were given
 }
 
 // group is a client for one group's etcd records and replicas.
@@ -107,7 +108,7 @@ func (flags *globalFlags) open(name string) (*group, error) {
 
 // group returns a client for the named group, which shares c's connection.
 func (c cluster) group(name string) *group {
-	return &group{cluster: c, name: name, store: election.NewEtcd(c.etcd, name, election.WithPrefix(c.prefix))}
+	return &group{cluster: c, name: name, store: c.groups.Open(name, election.Config{})}
 }
 
 // connect returns a client for all groups. The caller must close it.
@@ -140,6 +141,7 @@ func (flags *globalFlags) connect() (*cluster, error) {
 	if err != nil {
 		return nil, usageError{err}
 	}
+	c.groups = election.NewEtcdStore(c.etcd, election.WithPrefix(flags.prefix))
 	return c, nil
 }
 

@@ -7,8 +7,6 @@ import (
 	"sync"
 
 	"github.com/spf13/cobra"
-
-	"github.com/understudy-rpc/understudy/election"
 )
 
 func newGroups(flags *globalFlags) *cobra.Command {
@@ -42,7 +40,7 @@ func newGroups(flags *globalFlags) *cobra.Command {
 func (c cluster) listGroups(ctx context.Context) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	return election.ListGroups(ctx, c.etcd, election.WithPrefix(c.prefix))
+	return c.groups.ListGroups(ctx)
 }
 
 func (c cluster) queryGroup(ctx context.Context, name string, q statusQuery) (*groupStatus, error) {

@@ -20,15 +20,32 @@ import (
 type Client struct {
 	store *Store
 	name  string
+	link  *link // shared with the clients that Open returns
 
 	// Guarded by store.mu:
-	partitioned   bool
 	registrations []*registration // neither lost nor closed
 	holding       bool            // set by HoldNext: delay the next transaction
 	held          []func()        // transactions delayed by HoldNext
 }
 
+// A link is one process's connection to the store.
+type link struct {
+	partitioned bool // guarded by Store.mu
+}
+
 var _ election.Election = (*Client)(nil)
+
+// Open implements election.Store for the process that owns c. It returns c for c's own group, and
+// otherwise a new Client that is partitioned and healed together with c. It ignores the Config.
+func (c *Client) Open(group string, _ election.Config) election.Election {
+	if group == c.name {
+		return c
+	}
+	return c.store.newClient(group, c.link)
+}
+
+// ListGroups implements election.Store. It returns immediately, even if the store is unreachable.
+func (c *Client) ListGroups(ctx context.Context) ([]string, error) { return c.store.ListGroups(ctx) }
 
 // Partition disconnects the client from the store. Operations block until Heal or until their
 // context is done, watches stall, and registrations expire after their TTL.
@@ -41,8 +58,8 @@ func (c *Client) Heal() { c.setPartitioned(false) }
 func (c *Client) setPartitioned(partitioned bool) {
 	c.store.mu.Lock()
 	defer c.store.mu.Unlock()
-	if c.partitioned != partitioned {
-		c.partitioned = partitioned
+	if c.link.partitioned != partitioned {
+		c.link.partitioned = partitioned
 		c.store.handleLinkChange()
 	}
 }
@@ -452,7 +469,7 @@ func (c *Client) invalid() error {
 	return nil
 }
 
-func (c *Client) reachable() bool { return !c.partitioned && !c.store.down }
+func (c *Client) reachable() bool { return !c.link.partitioned && !c.store.down }
 
 // do simulates a round trip that runs f in the store. It blocks while the store is unreachable. A
 // transaction interrupted by ctx has an unknown outcome.

@@ -58,14 +58,25 @@ func NewStore(opts ...Option) *Store {
 	return s
 }
 
-// Group is like Client, but returns the interface type.
-func (s *Store) Group(name string) election.Election { return s.Client(name) }
-
 // Client returns a new handle to a group, which can be partitioned independently of others.
-func (s *Store) Client(group string) *Client {
+func (s *Store) Client(group string) *Client { return s.newClient(group, new(link)) }
+
+// Open implements election.Store. It is like Client, and ignores the Config.
+func (s *Store) Open(group string, _ election.Config) election.Election { return s.Client(group) }
+
+// ListGroups implements election.Store. It returns immediately, even if the store is down.
+func (s *Store) ListGroups(context.Context) ([]string, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := &Client{store: s, name: group}
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(s.groups)), func(name string) bool {
+		return s.groups[name].record.IsZero()
+	}), nil
+}
+
+func (s *Store) newClient(group string, l *link) *Client {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := &Client{store: s, name: group, link: l}
 	s.clients = append(s.clients, c)
 	return c
 }

@@ -71,7 +71,7 @@ func mustListen(addr string) net.Listener {
 func serve(ctx context.Context, etcd, name string, grpcLis, httpLis net.Listener) error {
 	opts := []replica.Option{replica.WithName(name), replica.WithStockClients(replica.Anonymous)}
 	if etcd == "" {
-		opts = append(opts, replica.WithElection(memory.NewStore().Client("httpjson")))
+		opts = append(opts, replica.WithStore(memory.NewStore()))
 	}
 	r, err := replica.New(ctx, "etcd://"+etcd+"/httpjson", replica.Tables(counts), opts...)
 	if err != nil {

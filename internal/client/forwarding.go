@@ -7,8 +7,8 @@ import (
 )
 
 // ForwardingStore is the election store of a replica that forwards the calls of stock clients.
-// Passing one to transport.WithElection selects forwarding sessions, which have no public option.
-type ForwardingStore struct{ election.Election }
+// Passing one to transport.WithStore selects forwarding sessions, which have no public option.
+type ForwardingStore struct{ election.Store }
 
 type (
 	forwardingKey struct{}

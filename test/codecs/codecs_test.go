@@ -102,7 +102,7 @@ func TestServeRejectsAnotherFormat(t *testing.T) {
 	check := func(opts ...grpc.ServerOption) {
 		t.Helper()
 		r, err := replica.New(t.Context(), "etcd:///echo", replica.Stateless(),
-			replica.WithElection(memory.NewStore().Client("echo")))
+			replica.WithStore(memory.NewStore()))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -30,8 +30,8 @@ func Example_listGroups() {
 		}
 	}
 
-	fmt.Println(election.ListGroups(ctx, client))
-	fmt.Println(election.ListGroups(ctx, client, election.WithPrefix("/team/")))
+	fmt.Println(election.NewEtcdStore(client).ListGroups(ctx))
+	fmt.Println(election.NewEtcdStore(client, election.WithPrefix("/team/")).ListGroups(ctx))
 	// Output:
 	// [chat] <nil>
 	// [bank bank-eu] <nil>

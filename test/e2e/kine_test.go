@@ -38,7 +38,7 @@ func TestServeRejectsKine(t *testing.T) {
 	client.KV = clientv3.NewKVFromKVClient(kineKV{clientv3.RetryKVClient(client)}, client)
 	state := ledger.New(0)
 	r, err := replica.New(ctx, "etcd:///g", replica.State(state), replica.WithName("a"),
-		replica.WithElection(election.NewEtcd(client, "g")))
+		replica.WithStore(election.NewEtcdStore(client)))
 	if err != nil {
 		t.Fatal(err)
 	}

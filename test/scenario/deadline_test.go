@@ -19,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakestore"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -45,7 +46,7 @@ func TestNestedCallUsesTheGivenTimeout(t *testing.T) {
 	type dialer func(t *testing.T) *grpc.ClientConn
 	emptyGroup := func(opts ...transport.Option) dialer {
 		return func(t *testing.T) *grpc.ClientConn {
-			store := transport.WithElection(memory.NewStore().Client("empty"))
+			store := transport.WithStore(memory.NewStore())
 			return dialPlaintext(t, "replicated:///empty", interceptor.DialOptions(append(opts, store)...)...)
 		}
 	}
@@ -109,7 +110,7 @@ func TestStoreDiagnosisDoesNotOutlastDeadline(t *testing.T) {
 		store := memory.NewStore()
 		store.SetDown(true)
 		conn := dialPlaintext(t, "replicated:///test",
-			interceptor.DialOptions(transport.WithElection(hungStore{store.Client("test")}))...)
+			interceptor.DialOptions(transport.WithStore(fakestore.Of(hungStore{store.Client("test")})))...)
 		const timeout = 20 * time.Millisecond
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
@@ -182,7 +183,7 @@ func TestStopWaitsForUnreplicatedCallWithinDeadline(t *testing.T) {
 		lis, _ := net.Listen("replica")
 		peers, _ := net.Listen("replica")
 		r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("replica"),
-			replica.WithElection(memory.NewStore().Client("test")), replica.WithPeerListener(peers, nil, nil),
+			replica.WithStore(memory.NewStore()), replica.WithPeerListener(peers, nil, nil),
 			replica.WithInsecurePeers(),
 			replica.WithClock(func() time.Duration { return time.Since(start) }), replica.WithLogger(verbose))
 		if err != nil {

@@ -20,7 +20,7 @@ import (
 // Config specifies how a replica reaches its group.
 type Config struct {
 	Group string
-	Store election.Election
+	Store election.Store
 	View  func() election.State // the replica's latest view; zero if it has none
 	Clock clock.Clock
 	Creds credentials.TransportCredentials                // nil for plaintext
@@ -32,7 +32,7 @@ func (c Config) dial() (*grpc.ClientConn, error) {
 	if creds == nil {
 		creds = insecure.NewCredentials()
 	}
-	opts := transport.DialOptions(transport.WithElection(client.ForwardingStore{Election: peerStore{c.Store, c.View}}),
+	opts := transport.DialOptions(transport.WithStore(client.ForwardingStore{Store: peerStores{c.Store, c}}),
 		transport.WithLevel(understudy.Stable), transport.WithMultiplexing(), transport.WithClock(c.Clock))
 	return grpc.NewClient("replicated:///"+c.Group, append(opts,
 		grpc.WithTransportCredentials(peerCreds{creds}), grpc.WithContextDialer(c.dialPeer),
@@ -77,6 +77,21 @@ func (c peerCreds) ClientHandshake(
 // Clone implements credentials.TransportCredentials.
 func (c peerCreds) Clone() credentials.TransportCredentials {
 	return peerCreds{c.TransportCredentials.Clone()}
+}
+
+// peerStores opens each group as a peerStore.
+type peerStores struct {
+	election.Store
+	own Config
+}
+
+// Open implements election.Store.
+func (s peerStores) Open(group string, c election.Config) election.Election {
+	view := s.own.View
+	if group != s.own.Group {
+		view = func() election.State { return election.State{} }
+	}
+	return peerStore{s.Store.Open(group, c), view}
 }
 
 // peerStore lists the replicas under their peer addresses.

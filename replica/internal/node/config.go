@@ -29,6 +29,7 @@ type Config struct {
 	Callees    []turn.Callee
 
 	Group      string
+	Groups     election.Store // opens any group; Store is the handle to this one
 	State      executor.State
 	Stateless  bool
 	Server     server.Config

@@ -16,7 +16,7 @@ const drainTimeout = 10 * time.Second
 
 func (n *Node) newForwarder() *forward.Forwarder {
 	c := &n.config
-	return forward.New(forward.Config{Group: c.Group, Store: c.Store, Clock: c.Clock, Creds: c.PeerCreds, Dial: c.Dial,
+	return forward.New(forward.Config{Group: c.Group, Store: c.Groups, Clock: c.Clock, Creds: c.PeerCreds, Dial: c.Dial,
 		View: func() (view election.State) {
 			if in := n.current(); in != nil {
 				view = in.m.View()

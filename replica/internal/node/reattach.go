@@ -163,7 +163,7 @@ func (a *adminServer) SetEtcdEndpoints(
 func (n *Node) setEtcdEndpoints(endpoints []string) error {
 	switch {
 	case n.config.EtcdClient == nil:
-		return errors.New("the service provides its own client with WithElection")
+		return errors.New("the service provides its own client with WithStore")
 	case len(endpoints) == 0:
 		return errors.New("the list is empty")
 	}

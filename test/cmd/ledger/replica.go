@@ -83,7 +83,7 @@ func (m *member) serve(
 		}
 		defer client.Close()
 		options = append(options, replica.WithPeerDialer(m.dialled.Track(netfault.Via(m.relay))),
-			replica.WithElection(election.NewEtcd(client, m.group)))
+			replica.WithStore(election.NewEtcdStore(client)))
 	}
 	if m.dir != "" {
 		j, err := disk.Open(m.dir, durabilities[m.durability])

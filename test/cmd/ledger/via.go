@@ -23,7 +23,7 @@ func connect(etcd, group, relay string, dial netfault.Dialer, own ...transport.O
 		if err != nil {
 			return nil, err
 		}
-		own = append(own, transport.WithElection(election.NewEtcd(client, group)))
+		own = append(own, transport.WithStore(election.NewEtcdStore(client)))
 	}
 	return grpc.NewClient("replicated://"+etcd+"/"+group, append(interceptor.DialOptions(own...),
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dial))...)
