@@ -3,8 +3,9 @@ package store
 import (
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
 // Size limits, in bytes. They determine which calls fail, so all replicas need the same values.
@@ -14,10 +15,6 @@ const (
 	MaxValue  = 1 << 20  // an encoded value
 	MaxWrites = 16 << 20 // the encoded writes of one transaction
 )
-
-const slots = 4096
-
-var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // CheckTable returns an error if name is not a valid table name.
 func CheckTable(name string) error {
@@ -39,23 +36,13 @@ func CheckKey(key string) error {
 	return nil
 }
 
-// rowID is a table name, a zero byte, a two-byte slot and a key. The slot is a hash of the key up
-// to its first slash. Rows sort by ID, so each hash partition of a table is a contiguous range.
+// rowID is a table name, a zero byte, the key's two-byte slot and the key. Rows sort by ID, so each
+// slot of a table is a contiguous range.
 type rowID string
 
 func newRowID(table, key string) rowID {
-	prefix, _, _ := strings.Cut(key, "/")
-	slot := checksum(prefix) % slots
-	return rowID(table + string([]byte{0, byte(slot >> 8), byte(slot)}) + key)
-}
-
-// checksum is crc32.Checksum for a string, which that function would copy to the heap.
-func checksum(s string) uint32 {
-	sum := ^uint32(0)
-	for i := range len(s) {
-		sum = castagnoli[byte(sum)^s[i]] ^ sum>>8
-	}
-	return ^sum
+	s := slot.Of(key)
+	return rowID(table + string([]byte{0, byte(s >> 8), byte(s)}) + key)
 }
 
 func (id rowID) split() (table, key string) {

@@ -61,7 +61,7 @@ type Header struct {
 	RejectReason          pb.RejectReason
 	After                 uint16 // SeqNum minus that of the call that must precede this one; 0 if none
 	Code                  uint8  // a codes.Code
-	Relay                 bool
+	Relay, Moved          bool
 	Token                 uint64
 	*StreamFields         // nil for a unary call
 
@@ -110,6 +110,7 @@ const (
 	fieldResumable
 	fieldRelay
 	fieldAfter
+	fieldMoved
 )
 
 const (
@@ -159,6 +160,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 		b = appendNumber(b, fieldResumable, protowire.EncodeBool(s.Resumable))
 	}
 	b = appendNumber(b, fieldAfter, uint64(h.After))
+	b = appendNumber(b, fieldMoved, protowire.EncodeBool(h.Moved))
 	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
 }
 
@@ -176,7 +178,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldAfter * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldMoved * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -292,6 +294,8 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.Token = v
 	case fieldAfter:
 		h.After = Distance(v)
+	case fieldMoved:
+		h.Moved = protowire.DecodeBool(v)
 	case fieldRelay:
 		h.Relay = protowire.DecodeBool(v)
 	}

@@ -31,6 +31,12 @@ const (
 	Admin_RestoreSnapshot_FullMethodName  = "/understudy.v1.Admin/RestoreSnapshot"
 	Admin_Reattach_FullMethodName         = "/understudy.v1.Admin/Reattach"
 	Admin_SetEtcdEndpoints_FullMethodName = "/understudy.v1.Admin/SetEtcdEndpoints"
+	Admin_GetShard_FullMethodName         = "/understudy.v1.Admin/GetShard"
+	Admin_AdoptSlots_FullMethodName       = "/understudy.v1.Admin/AdoptSlots"
+	Admin_ReleaseSlots_FullMethodName     = "/understudy.v1.Admin/ReleaseSlots"
+	Admin_ExportSlots_FullMethodName      = "/understudy.v1.Admin/ExportSlots"
+	Admin_InstallSlots_FullMethodName     = "/understudy.v1.Admin/InstallSlots"
+	Admin_DropSlots_FullMethodName        = "/understudy.v1.Admin/DropSlots"
 )
 
 // AdminClient is the client API for Admin service.
@@ -66,6 +72,21 @@ type AdminClient interface {
 	Reattach(ctx context.Context, in *ReattachRequest, opts ...grpc.CallOption) (*ReattachResponse, error)
 	// Switches this replica to other etcd endpoints until it restarts.
 	SetEtcdEndpoints(ctx context.Context, in *SetEtcdEndpointsRequest, opts ...grpc.CallOption) (*SetEtcdEndpointsResponse, error)
+	// Returns the group's records of the slots.
+	GetShard(ctx context.Context, in *GetShardRequest, opts ...grpc.CallOption) (*GetShardResponse, error)
+	// Makes the group the owner of slots, with whatever data it has. The caller must know that no
+	// other group owns them. An unsharded group becomes the first shard by adopting all slots.
+	AdoptSlots(ctx context.Context, in *AdoptSlotsRequest, opts ...grpc.CallOption) (*AdoptSlotsResponse, error)
+	// Waits for the running calls of slots, aborts their streams, and stops serving them. It releases
+	// all or none. ABORTED means that a slot is in another state or generation.
+	ReleaseSlots(ctx context.Context, in *ReleaseSlotsRequest, opts ...grpc.CallOption) (*ReleaseSlotsResponse, error)
+	// Streams the rows, timers and idempotency records of released slots, or returns ABORTED.
+	ExportSlots(ctx context.Context, in *ExportSlotsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportSlotsResponse], error)
+	// Stores the chunks of one export, and then serves its slots. Success proves that the source may
+	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one.
+	InstallSlots(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[InstallSlotsRequest, InstallSlotsResponse], error)
+	// Deletes the data of slots that another group has installed.
+	DropSlots(ctx context.Context, in *DropSlotsRequest, opts ...grpc.CallOption) (*DropSlotsResponse, error)
 }
 
 type adminClient struct {
@@ -208,6 +229,78 @@ func (c *adminClient) SetEtcdEndpoints(ctx context.Context, in *SetEtcdEndpoints
 	return out, nil
 }
 
+func (c *adminClient) GetShard(ctx context.Context, in *GetShardRequest, opts ...grpc.CallOption) (*GetShardResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetShardResponse)
+	err := c.cc.Invoke(ctx, Admin_GetShard_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) AdoptSlots(ctx context.Context, in *AdoptSlotsRequest, opts ...grpc.CallOption) (*AdoptSlotsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AdoptSlotsResponse)
+	err := c.cc.Invoke(ctx, Admin_AdoptSlots_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ReleaseSlots(ctx context.Context, in *ReleaseSlotsRequest, opts ...grpc.CallOption) (*ReleaseSlotsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReleaseSlotsResponse)
+	err := c.cc.Invoke(ctx, Admin_ReleaseSlots_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ExportSlots(ctx context.Context, in *ExportSlotsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportSlotsResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[2], Admin_ExportSlots_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ExportSlotsRequest, ExportSlotsResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_ExportSlotsClient = grpc.ServerStreamingClient[ExportSlotsResponse]
+
+func (c *adminClient) InstallSlots(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[InstallSlotsRequest, InstallSlotsResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[3], Admin_InstallSlots_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[InstallSlotsRequest, InstallSlotsResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_InstallSlotsClient = grpc.ClientStreamingClient[InstallSlotsRequest, InstallSlotsResponse]
+
+func (c *adminClient) DropSlots(ctx context.Context, in *DropSlotsRequest, opts ...grpc.CallOption) (*DropSlotsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DropSlotsResponse)
+	err := c.cc.Invoke(ctx, Admin_DropSlots_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -241,6 +334,21 @@ type AdminServer interface {
 	Reattach(context.Context, *ReattachRequest) (*ReattachResponse, error)
 	// Switches this replica to other etcd endpoints until it restarts.
 	SetEtcdEndpoints(context.Context, *SetEtcdEndpointsRequest) (*SetEtcdEndpointsResponse, error)
+	// Returns the group's records of the slots.
+	GetShard(context.Context, *GetShardRequest) (*GetShardResponse, error)
+	// Makes the group the owner of slots, with whatever data it has. The caller must know that no
+	// other group owns them. An unsharded group becomes the first shard by adopting all slots.
+	AdoptSlots(context.Context, *AdoptSlotsRequest) (*AdoptSlotsResponse, error)
+	// Waits for the running calls of slots, aborts their streams, and stops serving them. It releases
+	// all or none. ABORTED means that a slot is in another state or generation.
+	ReleaseSlots(context.Context, *ReleaseSlotsRequest) (*ReleaseSlotsResponse, error)
+	// Streams the rows, timers and idempotency records of released slots, or returns ABORTED.
+	ExportSlots(*ExportSlotsRequest, grpc.ServerStreamingServer[ExportSlotsResponse]) error
+	// Stores the chunks of one export, and then serves its slots. Success proves that the source may
+	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one.
+	InstallSlots(grpc.ClientStreamingServer[InstallSlotsRequest, InstallSlotsResponse]) error
+	// Deletes the data of slots that another group has installed.
+	DropSlots(context.Context, *DropSlotsRequest) (*DropSlotsResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -286,6 +394,24 @@ func (UnimplementedAdminServer) Reattach(context.Context, *ReattachRequest) (*Re
 }
 func (UnimplementedAdminServer) SetEtcdEndpoints(context.Context, *SetEtcdEndpointsRequest) (*SetEtcdEndpointsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetEtcdEndpoints not implemented")
+}
+func (UnimplementedAdminServer) GetShard(context.Context, *GetShardRequest) (*GetShardResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetShard not implemented")
+}
+func (UnimplementedAdminServer) AdoptSlots(context.Context, *AdoptSlotsRequest) (*AdoptSlotsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AdoptSlots not implemented")
+}
+func (UnimplementedAdminServer) ReleaseSlots(context.Context, *ReleaseSlotsRequest) (*ReleaseSlotsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReleaseSlots not implemented")
+}
+func (UnimplementedAdminServer) ExportSlots(*ExportSlotsRequest, grpc.ServerStreamingServer[ExportSlotsResponse]) error {
+	return status.Error(codes.Unimplemented, "method ExportSlots not implemented")
+}
+func (UnimplementedAdminServer) InstallSlots(grpc.ClientStreamingServer[InstallSlotsRequest, InstallSlotsResponse]) error {
+	return status.Error(codes.Unimplemented, "method InstallSlots not implemented")
+}
+func (UnimplementedAdminServer) DropSlots(context.Context, *DropSlotsRequest) (*DropSlotsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DropSlots not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -506,6 +632,96 @@ func _Admin_SetEtcdEndpoints_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_GetShard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetShardRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetShard(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetShard_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetShard(ctx, req.(*GetShardRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_AdoptSlots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AdoptSlotsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).AdoptSlots(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_AdoptSlots_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).AdoptSlots(ctx, req.(*AdoptSlotsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ReleaseSlots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReleaseSlotsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ReleaseSlots(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ReleaseSlots_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ReleaseSlots(ctx, req.(*ReleaseSlotsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ExportSlots_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ExportSlotsRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(AdminServer).ExportSlots(m, &grpc.GenericServerStream[ExportSlotsRequest, ExportSlotsResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_ExportSlotsServer = grpc.ServerStreamingServer[ExportSlotsResponse]
+
+func _Admin_InstallSlots_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(AdminServer).InstallSlots(&grpc.GenericServerStream[InstallSlotsRequest, InstallSlotsResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_InstallSlotsServer = grpc.ClientStreamingServer[InstallSlotsRequest, InstallSlotsResponse]
+
+func _Admin_DropSlots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DropSlotsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).DropSlots(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_DropSlots_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).DropSlots(ctx, req.(*DropSlotsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -553,6 +769,22 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "SetEtcdEndpoints",
 			Handler:    _Admin_SetEtcdEndpoints_Handler,
 		},
+		{
+			MethodName: "GetShard",
+			Handler:    _Admin_GetShard_Handler,
+		},
+		{
+			MethodName: "AdoptSlots",
+			Handler:    _Admin_AdoptSlots_Handler,
+		},
+		{
+			MethodName: "ReleaseSlots",
+			Handler:    _Admin_ReleaseSlots_Handler,
+		},
+		{
+			MethodName: "DropSlots",
+			Handler:    _Admin_DropSlots_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
@@ -563,6 +795,16 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "RestoreSnapshot",
 			Handler:       _Admin_RestoreSnapshot_Handler,
+			ClientStreams: true,
+		},
+		{
+			StreamName:    "ExportSlots",
+			Handler:       _Admin_ExportSlots_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "InstallSlots",
+			Handler:       _Admin_InstallSlots_Handler,
 			ClientStreams: true,
 		},
 	},

@@ -1196,8 +1196,10 @@ type Reply struct {
 	FetchByRpc bool `protobuf:"varint,8,opt,name=fetch_by_rpc,json=fetchByRpc,proto3" json:"fetch_by_rpc,omitempty"`
 	// An outer interceptor produced this result, so the call may or may not have been executed.
 	FromInterceptor bool `protobuf:"varint,9,opt,name=from_interceptor,json=fromInterceptor,proto3" json:"from_interceptor,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// As in Header.
+	Moved         bool `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Reply) Reset() {
@@ -1289,6 +1291,13 @@ func (x *Reply) GetFetchByRpc() bool {
 func (x *Reply) GetFromInterceptor() bool {
 	if x != nil {
 		return x.FromInterceptor
+	}
+	return false
+}
+
+func (x *Reply) GetMoved() bool {
+	if x != nil {
+		return x.Moved
 	}
 	return false
 }
@@ -2051,7 +2060,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"h\n" +
 	"\aReplies\x12-\n" +
 	"\x06common\x18\x01 \x01(\v2\x15.understudy.v1.HeaderR\x06common\x12.\n" +
-	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\xec\x02\n" +
+	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\x82\x03\n" +
 	"\x05Reply\x12\x17\n" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x12\x1b\n" +
 	"\torder_num\x18\x02 \x01(\x04R\borderNum\x12@\n" +
@@ -2062,7 +2071,9 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12 \n" +
 	"\ffetch_by_rpc\x18\b \x01(\bR\n" +
 	"fetchByRpc\x12)\n" +
-	"\x10from_interceptor\x18\t \x01(\bR\x0ffromInterceptor\"\xf7\x04\n" +
+	"\x10from_interceptor\x18\t \x01(\bR\x0ffromInterceptor\x12\x14\n" +
+	"\x05moved\x18\n" +
+	" \x01(\bR\x05moved\"\xf7\x04\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +

@@ -290,7 +290,12 @@ type Header struct {
 	Relay bool `protobuf:"varint,26,opt,name=relay,proto3" json:"relay,omitempty"`
 	// Request: seq_num minus that of the previous one-way call, which must be ordered first; 0 if
 	// there is none. Less than `outstanding`.
-	After         uint64 `protobuf:"varint,27,opt,name=after,proto3" json:"after,omitempty"`
+	After uint64 `protobuf:"varint,27,opt,name=after,proto3" json:"after,omitempty"`
+	// Reply, or final output of a stream: the group does not own the slot of the call's keys. No
+	// handler ran, and none will run for this seq_num. The client accepts it like any other reply,
+	// and may then send the request to another group as a new call. The status is UNAVAILABLE, with
+	// a Slot as its detail.
+	Moved         bool `protobuf:"varint,28,opt,name=moved,proto3" json:"moved,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -514,6 +519,13 @@ func (x *Header) GetAfter() uint64 {
 	return 0
 }
 
+func (x *Header) GetMoved() bool {
+	if x != nil {
+		return x.Moved
+	}
+	return false
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -653,7 +665,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\x9e\a\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xb4\a\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -684,7 +696,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\fbody_follows\x18\x18 \x01(\bR\vbodyFollows\x12\x1c\n" +
 	"\tresumable\x18\x19 \x01(\bR\tresumable\x12\x14\n" +
 	"\x05relay\x18\x1a \x01(\bR\x05relay\x12\x14\n" +
-	"\x05after\x18\x1b \x01(\x04R\x05after\"\x80\x01\n" +
+	"\x05after\x18\x1b \x01(\x04R\x05after\x12\x14\n" +
+	"\x05moved\x18\x1c \x01(\bR\x05moved\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +

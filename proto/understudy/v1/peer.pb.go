@@ -1083,7 +1083,9 @@ type EffectResult struct {
 	// The order number of the turn that waits for the result.
 	Turn uint64 `protobuf:"varint,9,opt,name=turn,proto3" json:"turn,omitempty"`
 	// If set, the entry names no turn and has no other field.
-	Caller        *CallerUpdate `protobuf:"bytes,12,opt,name=caller,proto3" json:"caller,omitempty"`
+	Caller *CallerUpdate `protobuf:"bytes,12,opt,name=caller,proto3" json:"caller,omitempty"`
+	// Likewise.
+	Shard         *ShardUpdate `protobuf:"bytes,13,opt,name=shard,proto3" json:"shard,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1167,6 +1169,176 @@ func (x *EffectResult) GetCaller() *CallerUpdate {
 	return nil
 }
 
+func (x *EffectResult) GetShard() *ShardUpdate {
+	if x != nil {
+		return x.Shard
+	}
+	return nil
+}
+
+// ShardUpdate changes a group's slots. The primary has validated it. The fields are applied in order.
+type ShardUpdate struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Each replaces the record of its slot. If the new state is RECEIVING or UNSPECIFIED, the slot's
+	// data is deleted.
+	Slots         []*Slot   `protobuf:"bytes,1,rep,name=slots,proto3" json:"slots,omitempty"`
+	Data          *SlotData `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardUpdate) Reset() {
+	*x = ShardUpdate{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardUpdate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardUpdate) ProtoMessage() {}
+
+func (x *ShardUpdate) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardUpdate.ProtoReflect.Descriptor instead.
+func (*ShardUpdate) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ShardUpdate) GetSlots() []*Slot {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
+func (x *ShardUpdate) GetData() *SlotData {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+// SlotData is a part of the state that moves with slots.
+type SlotData struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In the encoding of HandlerResult.writes.
+	Rows            []byte            `protobuf:"bytes,1,opt,name=rows,proto3" json:"rows,omitempty"`
+	Timers          []*Timer          `protobuf:"bytes,2,rep,name=timers,proto3" json:"timers,omitempty"`
+	IdempotentCalls []*IdempotentCall `protobuf:"bytes,3,rep,name=idempotent_calls,json=idempotentCalls,proto3" json:"idempotent_calls,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *SlotData) Reset() {
+	*x = SlotData{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SlotData) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SlotData) ProtoMessage() {}
+
+func (x *SlotData) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SlotData.ProtoReflect.Descriptor instead.
+func (*SlotData) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *SlotData) GetRows() []byte {
+	if x != nil {
+		return x.Rows
+	}
+	return nil
+}
+
+func (x *SlotData) GetTimers() []*Timer {
+	if x != nil {
+		return x.Timers
+	}
+	return nil
+}
+
+func (x *SlotData) GetIdempotentCalls() []*IdempotentCall {
+	if x != nil {
+		return x.IdempotentCalls
+	}
+	return nil
+}
+
+// ShardState is the state of a group of a sharded service in a checkpoint.
+type ShardState struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The slots that have a state or a generation.
+	Slots         []*Slot `protobuf:"bytes,1,rep,name=slots,proto3" json:"slots,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardState) Reset() {
+	*x = ShardState{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardState) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardState) ProtoMessage() {}
+
+func (x *ShardState) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardState.ProtoReflect.Descriptor instead.
+func (*ShardState) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ShardState) GetSlots() []*Slot {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
 // HandlerResult is the output of a primary-only handler. It is the message of an EffectResult.
 type HandlerResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1184,7 +1356,7 @@ type HandlerResult struct {
 
 func (x *HandlerResult) Reset() {
 	*x = HandlerResult{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1196,7 +1368,7 @@ func (x *HandlerResult) String() string {
 func (*HandlerResult) ProtoMessage() {}
 
 func (x *HandlerResult) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1209,7 +1381,7 @@ func (x *HandlerResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandlerResult.ProtoReflect.Descriptor instead.
 func (*HandlerResult) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *HandlerResult) GetReply() *LoggedReply {
@@ -1264,7 +1436,7 @@ type ParkedTurn struct {
 
 func (x *ParkedTurn) Reset() {
 	*x = ParkedTurn{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1276,7 +1448,7 @@ func (x *ParkedTurn) String() string {
 func (*ParkedTurn) ProtoMessage() {}
 
 func (x *ParkedTurn) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1289,7 +1461,7 @@ func (x *ParkedTurn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkedTurn.ProtoReflect.Descriptor instead.
 func (*ParkedTurn) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ParkedTurn) GetOrderNum() uint64 {
@@ -1382,7 +1554,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1394,7 +1566,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1407,7 +1579,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PrepareRequest) GetGroup() uint64 {
@@ -1451,7 +1623,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1635,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1648,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PrepareResponse) GetStarts() []*Start {
@@ -1531,7 +1703,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1543,7 +1715,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1556,7 +1728,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FetchRequest) GetGroup() uint64 {
@@ -1583,7 +1755,7 @@ type MessageID struct {
 
 func (x *MessageID) Reset() {
 	*x = MessageID{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1595,7 +1767,7 @@ func (x *MessageID) String() string {
 func (*MessageID) ProtoMessage() {}
 
 func (x *MessageID) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1608,7 +1780,7 @@ func (x *MessageID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageID.ProtoReflect.Descriptor instead.
 func (*MessageID) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MessageID) GetSession() uint64 {
@@ -1634,7 +1806,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1646,7 +1818,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1659,7 +1831,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FetchResponse) GetMessages() []*LoggedMessage {
@@ -1685,7 +1857,7 @@ type PreVoteRequest struct {
 
 func (x *PreVoteRequest) Reset() {
 	*x = PreVoteRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1697,7 +1869,7 @@ func (x *PreVoteRequest) String() string {
 func (*PreVoteRequest) ProtoMessage() {}
 
 func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1710,7 +1882,7 @@ func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteRequest.ProtoReflect.Descriptor instead.
 func (*PreVoteRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PreVoteRequest) GetGroup() uint64 {
@@ -1775,7 +1947,7 @@ type PreVoteResponse struct {
 
 func (x *PreVoteResponse) Reset() {
 	*x = PreVoteResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1787,7 +1959,7 @@ func (x *PreVoteResponse) String() string {
 func (*PreVoteResponse) ProtoMessage() {}
 
 func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1800,7 +1972,7 @@ func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteResponse.ProtoReflect.Descriptor instead.
 func (*PreVoteResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PreVoteResponse) GetPrimaryConnected() bool {
@@ -1897,7 +2069,7 @@ type FetchCheckpointRequest struct {
 
 func (x *FetchCheckpointRequest) Reset() {
 	*x = FetchCheckpointRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1909,7 +2081,7 @@ func (x *FetchCheckpointRequest) String() string {
 func (*FetchCheckpointRequest) ProtoMessage() {}
 
 func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1922,7 +2094,7 @@ func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointRequest.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FetchCheckpointRequest) GetGroup() uint64 {
@@ -1977,7 +2149,7 @@ type FingerprintRequest struct {
 
 func (x *FingerprintRequest) Reset() {
 	*x = FingerprintRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1989,7 +2161,7 @@ func (x *FingerprintRequest) String() string {
 func (*FingerprintRequest) ProtoMessage() {}
 
 func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2002,7 +2174,7 @@ func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FingerprintRequest.ProtoReflect.Descriptor instead.
 func (*FingerprintRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FingerprintRequest) GetCheckpoint() *FetchCheckpointRequest {
@@ -2026,7 +2198,7 @@ type FingerprintResponse struct {
 
 func (x *FingerprintResponse) Reset() {
 	*x = FingerprintResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2038,7 +2210,7 @@ func (x *FingerprintResponse) String() string {
 func (*FingerprintResponse) ProtoMessage() {}
 
 func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2051,7 +2223,7 @@ func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FingerprintResponse.ProtoReflect.Descriptor instead.
 func (*FingerprintResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FingerprintResponse) GetExecuted() uint64 {
@@ -2087,7 +2259,7 @@ type FetchLogRequest struct {
 
 func (x *FetchLogRequest) Reset() {
 	*x = FetchLogRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2099,7 +2271,7 @@ func (x *FetchLogRequest) String() string {
 func (*FetchLogRequest) ProtoMessage() {}
 
 func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2112,7 +2284,7 @@ func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogRequest.ProtoReflect.Descriptor instead.
 func (*FetchLogRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FetchLogRequest) GetGroup() uint64 {
@@ -2139,7 +2311,7 @@ type FetchLogResponse struct {
 
 func (x *FetchLogResponse) Reset() {
 	*x = FetchLogResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2151,7 +2323,7 @@ func (x *FetchLogResponse) String() string {
 func (*FetchLogResponse) ProtoMessage() {}
 
 func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2164,7 +2336,7 @@ func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogResponse.ProtoReflect.Descriptor instead.
 func (*FetchLogResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FetchLogResponse) GetRecord() []byte {
@@ -2188,7 +2360,7 @@ type FetchCheckpointResponse struct {
 
 func (x *FetchCheckpointResponse) Reset() {
 	*x = FetchCheckpointResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2200,7 +2372,7 @@ func (x *FetchCheckpointResponse) String() string {
 func (*FetchCheckpointResponse) ProtoMessage() {}
 
 func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2213,7 +2385,7 @@ func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointResponse.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FetchCheckpointResponse) GetChunk() []byte {
@@ -2255,13 +2427,15 @@ type History struct {
 	Methods []*MethodOptions `protobuf:"bytes,18,rep,name=methods,proto3" json:"methods,omitempty"`
 	// Oldest first.
 	IdempotentCalls []*IdempotentCall `protobuf:"bytes,15,rep,name=idempotent_calls,json=idempotentCalls,proto3" json:"idempotent_calls,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Unset if the service is not sharded.
+	Shard         *ShardState `protobuf:"bytes,19,opt,name=shard,proto3" json:"shard,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *History) Reset() {
 	*x = History{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2273,7 +2447,7 @@ func (x *History) String() string {
 func (*History) ProtoMessage() {}
 
 func (x *History) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2286,7 +2460,7 @@ func (x *History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use History.ProtoReflect.Descriptor instead.
 func (*History) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *History) GetExecuted() uint64 {
@@ -2387,6 +2561,13 @@ func (x *History) GetIdempotentCalls() []*IdempotentCall {
 	return nil
 }
 
+func (x *History) GetShard() *ShardState {
+	if x != nil {
+		return x.Shard
+	}
+	return nil
+}
+
 // IdempotentCall is an executed call that had an idempotency key.
 type IdempotentCall struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2403,14 +2584,18 @@ type IdempotentCall struct {
 	// An encoded LoggedReply; empty for a streaming call.
 	Reply []byte `protobuf:"bytes,7,opt,name=reply,proto3" json:"reply,omitempty"`
 	// The reply was too large or old to keep.
-	Dropped       bool `protobuf:"varint,8,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	Dropped bool `protobuf:"varint,8,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// The slot of the call's first key; unset if it had no keys.
+	Slot *uint32 `protobuf:"varint,9,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
+	// Another group executed the call, so the record uses no quota here.
+	Imported      bool `protobuf:"varint,10,opt,name=imported,proto3" json:"imported,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *IdempotentCall) Reset() {
 	*x = IdempotentCall{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2422,7 +2607,7 @@ func (x *IdempotentCall) String() string {
 func (*IdempotentCall) ProtoMessage() {}
 
 func (x *IdempotentCall) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2435,7 +2620,7 @@ func (x *IdempotentCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IdempotentCall.ProtoReflect.Descriptor instead.
 func (*IdempotentCall) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *IdempotentCall) GetId() []byte {
@@ -2494,6 +2679,20 @@ func (x *IdempotentCall) GetDropped() bool {
 	return false
 }
 
+func (x *IdempotentCall) GetSlot() uint32 {
+	if x != nil && x.Slot != nil {
+		return *x.Slot
+	}
+	return 0
+}
+
+func (x *IdempotentCall) GetImported() bool {
+	if x != nil {
+		return x.Imported
+	}
+	return false
+}
+
 // Timer is a scheduled call to one of the group's own methods.
 type Timer struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -2505,14 +2704,16 @@ type Timer struct {
 	// Whose quota the timer uses: a hash of the caller's principal, or an anonymous caller's session.
 	Session uint64 `protobuf:"varint,5,opt,name=session,proto3" json:"session,omitempty"`
 	// The order number of the turn that scheduled it.
-	ScheduledBy   uint64 `protobuf:"varint,6,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
+	ScheduledBy uint64 `protobuf:"varint,6,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
+	// The slot of the message's first key; unset if the method has no keys.
+	Slot          *uint32 `protobuf:"varint,7,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Timer) Reset() {
 	*x = Timer{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2524,7 +2725,7 @@ func (x *Timer) String() string {
 func (*Timer) ProtoMessage() {}
 
 func (x *Timer) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2537,7 +2738,7 @@ func (x *Timer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timer.ProtoReflect.Descriptor instead.
 func (*Timer) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Timer) GetNumber() uint64 {
@@ -2578,6 +2779,13 @@ func (x *Timer) GetSession() uint64 {
 func (x *Timer) GetScheduledBy() uint64 {
 	if x != nil {
 		return x.ScheduledBy
+	}
+	return 0
+}
+
+func (x *Timer) GetSlot() uint32 {
+	if x != nil && x.Slot != nil {
+		return *x.Slot
 	}
 	return 0
 }
@@ -2626,7 +2834,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2638,7 +2846,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2651,7 +2859,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -2827,7 +3035,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2839,7 +3047,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2852,7 +3060,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Output) GetType() StreamMessageType {
@@ -2914,7 +3122,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2926,7 +3134,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2939,7 +3147,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -2963,7 +3171,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2975,7 +3183,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2988,7 +3196,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -3032,14 +3240,16 @@ type LoggedReply struct {
 	Header  []*MetadataEntry `protobuf:"bytes,6,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,7,rep,name=trailer,proto3" json:"trailer,omitempty"`
 	// The client reported the call complete, so only its order number is retained.
-	Completed     bool `protobuf:"varint,8,opt,name=completed,proto3" json:"completed,omitempty"`
+	Completed bool `protobuf:"varint,8,opt,name=completed,proto3" json:"completed,omitempty"`
+	// See Header.moved.
+	Moved         bool `protobuf:"varint,9,opt,name=moved,proto3" json:"moved,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3051,7 +3261,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3064,7 +3274,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -3123,11 +3333,18 @@ func (x *LoggedReply) GetCompleted() bool {
 	return false
 }
 
+func (x *LoggedReply) GetMoved() bool {
+	if x != nil {
+		return x.Moved
+	}
+	return false
+}
+
 var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x1aunderstudy/v1/status.proto\"\xb6\x05\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\xb6\x05\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3230,7 +3447,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
 	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
-	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\x9a\x02\n" +
+	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xcc\x02\n" +
 	"\fEffectResult\x12\x16\n" +
 	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
@@ -3238,7 +3455,18 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\atrailer\x18\x04 \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12!\n" +
 	"\feffect_index\x18\b \x01(\x04R\veffectIndex\x12\x12\n" +
 	"\x04turn\x18\t \x01(\x04R\x04turn\x123\n" +
-	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\"\xb0\x01\n" +
+	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\x120\n" +
+	"\x05shard\x18\r \x01(\v2\x1a.understudy.v1.ShardUpdateR\x05shard\"e\n" +
+	"\vShardUpdate\x12)\n" +
+	"\x05slots\x18\x01 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12+\n" +
+	"\x04data\x18\x02 \x01(\v2\x17.understudy.v1.SlotDataR\x04data\"\x96\x01\n" +
+	"\bSlotData\x12\x12\n" +
+	"\x04rows\x18\x01 \x01(\fR\x04rows\x12,\n" +
+	"\x06timers\x18\x02 \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12H\n" +
+	"\x10idempotent_calls\x18\x03 \x03(\v2\x1d.understudy.v1.IdempotentCallR\x0fidempotentCalls\"7\n" +
+	"\n" +
+	"ShardState\x12)\n" +
+	"\x05slots\x18\x01 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"\xb0\x01\n" +
 	"\rHandlerResult\x120\n" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\fR\x06writes\x12,\n" +
@@ -3321,7 +3549,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xb9\x05\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xea\x05\n" +
 	"\aHistory\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -3337,7 +3565,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\fparked_turns\x18\v \x03(\v2\x19.understudy.v1.ParkedTurnR\vparkedTurns\x12%\n" +
 	"\x0eparked_results\x18\f \x03(\fR\rparkedResults\x126\n" +
 	"\amethods\x18\x12 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12H\n" +
-	"\x10idempotent_calls\x18\x0f \x03(\v2\x1d.understudy.v1.IdempotentCallR\x0fidempotentCalls\"\xcf\x01\n" +
+	"\x10idempotent_calls\x18\x0f \x03(\v2\x1d.understudy.v1.IdempotentCallR\x0fidempotentCalls\x12/\n" +
+	"\x05shard\x18\x13 \x01(\v2\x19.understudy.v1.ShardStateR\x05shard\"\x8d\x02\n" +
 	"\x0eIdempotentCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1c\n" +
 	"\tprincipal\x18\x02 \x01(\x06R\tprincipal\x12\x10\n" +
@@ -3346,14 +3575,20 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\torder_num\x18\x05 \x01(\x04R\borderNum\x12\x12\n" +
 	"\x04time\x18\x06 \x01(\x03R\x04time\x12\x14\n" +
 	"\x05reply\x18\a \x01(\fR\x05reply\x12\x18\n" +
-	"\adropped\x18\b \x01(\bR\adropped\"\x9e\x01\n" +
+	"\adropped\x18\b \x01(\bR\adropped\x12\x17\n" +
+	"\x04slot\x18\t \x01(\rH\x00R\x04slot\x88\x01\x01\x12\x1a\n" +
+	"\bimported\x18\n" +
+	" \x01(\bR\bimportedB\a\n" +
+	"\x05_slot\"\xc0\x01\n" +
 	"\x05Timer\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x03R\x02at\x12\x16\n" +
 	"\x06method\x18\x03 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x12\x18\n" +
 	"\asession\x18\x05 \x01(\x04R\asession\x12!\n" +
-	"\fscheduled_by\x18\x06 \x01(\x04R\vscheduledBy\"\xda\x05\n" +
+	"\fscheduled_by\x18\x06 \x01(\x04R\vscheduledBy\x12\x17\n" +
+	"\x04slot\x18\a \x01(\rH\x00R\x04slot\x88\x01\x01B\a\n" +
+	"\x05_slot\"\xda\x05\n" +
 	"\vStreamState\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x1b\n" +
@@ -3395,7 +3630,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\fR\x05nonce\x12$\n" +
 	"\x0eanswered_up_to\x18\x03 \x01(\x04R\fansweredUpTo\x12\x1b\n" +
-	"\tabsent_us\x18\x04 \x01(\x04R\babsentUs\"\x9b\x02\n" +
+	"\tabsent_us\x18\x04 \x01(\x04R\babsentUs\"\xb1\x02\n" +
 	"\vLoggedReply\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12\x1b\n" +
@@ -3404,7 +3639,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06status\x18\x05 \x01(\fR\x06status\x124\n" +
 	"\x06header\x18\x06 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
 	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x1c\n" +
-	"\tcompleted\x18\b \x01(\bR\tcompleted2\x95\x05\n" +
+	"\tcompleted\x18\b \x01(\bR\tcompleted\x12\x14\n" +
+	"\x05moved\x18\t \x01(\bR\x05moved2\x95\x05\n" +
 	"\x04Peer\x12R\n" +
 	"\tReplicate\x12\x1f.understudy.v1.ReplicateRequest\x1a .understudy.v1.ReplicateResponse(\x010\x01\x12J\n" +
 	"\aPrepare\x12\x1d.understudy.v1.PrepareRequest\x1a\x1e.understudy.v1.PrepareResponse0\x01\x12D\n" +
@@ -3427,7 +3663,7 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_understudy_v1_peer_proto_goTypes = []any{
 	(*ReplicateRequest)(nil),        // 0: understudy.v1.ReplicateRequest
 	(*DetachRequest)(nil),           // 1: understudy.v1.DetachRequest
@@ -3439,119 +3675,130 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*ReplicateWelcome)(nil),        // 7: understudy.v1.ReplicateWelcome
 	(*LoggedMessage)(nil),           // 8: understudy.v1.LoggedMessage
 	(*EffectResult)(nil),            // 9: understudy.v1.EffectResult
-	(*HandlerResult)(nil),           // 10: understudy.v1.HandlerResult
-	(*ParkedTurn)(nil),              // 11: understudy.v1.ParkedTurn
-	(*PrepareRequest)(nil),          // 12: understudy.v1.PrepareRequest
-	(*PrepareResponse)(nil),         // 13: understudy.v1.PrepareResponse
-	(*FetchRequest)(nil),            // 14: understudy.v1.FetchRequest
-	(*MessageID)(nil),               // 15: understudy.v1.MessageID
-	(*FetchResponse)(nil),           // 16: understudy.v1.FetchResponse
-	(*PreVoteRequest)(nil),          // 17: understudy.v1.PreVoteRequest
-	(*PreVoteResponse)(nil),         // 18: understudy.v1.PreVoteResponse
-	(*FetchCheckpointRequest)(nil),  // 19: understudy.v1.FetchCheckpointRequest
-	(*FingerprintRequest)(nil),      // 20: understudy.v1.FingerprintRequest
-	(*FingerprintResponse)(nil),     // 21: understudy.v1.FingerprintResponse
-	(*FetchLogRequest)(nil),         // 22: understudy.v1.FetchLogRequest
-	(*FetchLogResponse)(nil),        // 23: understudy.v1.FetchLogResponse
-	(*FetchCheckpointResponse)(nil), // 24: understudy.v1.FetchCheckpointResponse
-	(*History)(nil),                 // 25: understudy.v1.History
-	(*IdempotentCall)(nil),          // 26: understudy.v1.IdempotentCall
-	(*Timer)(nil),                   // 27: understudy.v1.Timer
-	(*StreamState)(nil),             // 28: understudy.v1.StreamState
-	(*Output)(nil),                  // 29: understudy.v1.Output
-	(*Metadata)(nil),                // 30: understudy.v1.Metadata
-	(*SessionState)(nil),            // 31: understudy.v1.SessionState
-	(*LoggedReply)(nil),             // 32: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),         // 33: understudy.v1.Acknowledgement
-	(Level)(0),                      // 34: understudy.v1.Level
-	(*StoreVersion)(nil),            // 35: understudy.v1.StoreVersion
-	(*MethodOptions)(nil),           // 36: understudy.v1.MethodOptions
-	(*EpochStart)(nil),              // 37: understudy.v1.EpochStart
-	(*Run)(nil),                     // 38: understudy.v1.Run
-	(*OpenStreams)(nil),             // 39: understudy.v1.OpenStreams
-	(*Timeline)(nil),                // 40: understudy.v1.Timeline
-	(*MetadataEntry)(nil),           // 41: understudy.v1.MetadataEntry
-	(*CallerUpdate)(nil),            // 42: understudy.v1.CallerUpdate
-	(*NewEpoch)(nil),                // 43: understudy.v1.NewEpoch
-	(*Start)(nil),                   // 44: understudy.v1.Start
-	(StreamMessageType)(0),          // 45: understudy.v1.StreamMessageType
-	(*HashStateRequest)(nil),        // 46: understudy.v1.HashStateRequest
-	(*HashStateResponse)(nil),       // 47: understudy.v1.HashStateResponse
+	(*ShardUpdate)(nil),             // 10: understudy.v1.ShardUpdate
+	(*SlotData)(nil),                // 11: understudy.v1.SlotData
+	(*ShardState)(nil),              // 12: understudy.v1.ShardState
+	(*HandlerResult)(nil),           // 13: understudy.v1.HandlerResult
+	(*ParkedTurn)(nil),              // 14: understudy.v1.ParkedTurn
+	(*PrepareRequest)(nil),          // 15: understudy.v1.PrepareRequest
+	(*PrepareResponse)(nil),         // 16: understudy.v1.PrepareResponse
+	(*FetchRequest)(nil),            // 17: understudy.v1.FetchRequest
+	(*MessageID)(nil),               // 18: understudy.v1.MessageID
+	(*FetchResponse)(nil),           // 19: understudy.v1.FetchResponse
+	(*PreVoteRequest)(nil),          // 20: understudy.v1.PreVoteRequest
+	(*PreVoteResponse)(nil),         // 21: understudy.v1.PreVoteResponse
+	(*FetchCheckpointRequest)(nil),  // 22: understudy.v1.FetchCheckpointRequest
+	(*FingerprintRequest)(nil),      // 23: understudy.v1.FingerprintRequest
+	(*FingerprintResponse)(nil),     // 24: understudy.v1.FingerprintResponse
+	(*FetchLogRequest)(nil),         // 25: understudy.v1.FetchLogRequest
+	(*FetchLogResponse)(nil),        // 26: understudy.v1.FetchLogResponse
+	(*FetchCheckpointResponse)(nil), // 27: understudy.v1.FetchCheckpointResponse
+	(*History)(nil),                 // 28: understudy.v1.History
+	(*IdempotentCall)(nil),          // 29: understudy.v1.IdempotentCall
+	(*Timer)(nil),                   // 30: understudy.v1.Timer
+	(*StreamState)(nil),             // 31: understudy.v1.StreamState
+	(*Output)(nil),                  // 32: understudy.v1.Output
+	(*Metadata)(nil),                // 33: understudy.v1.Metadata
+	(*SessionState)(nil),            // 34: understudy.v1.SessionState
+	(*LoggedReply)(nil),             // 35: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),         // 36: understudy.v1.Acknowledgement
+	(Level)(0),                      // 37: understudy.v1.Level
+	(*StoreVersion)(nil),            // 38: understudy.v1.StoreVersion
+	(*MethodOptions)(nil),           // 39: understudy.v1.MethodOptions
+	(*EpochStart)(nil),              // 40: understudy.v1.EpochStart
+	(*Run)(nil),                     // 41: understudy.v1.Run
+	(*OpenStreams)(nil),             // 42: understudy.v1.OpenStreams
+	(*Timeline)(nil),                // 43: understudy.v1.Timeline
+	(*MetadataEntry)(nil),           // 44: understudy.v1.MetadataEntry
+	(*CallerUpdate)(nil),            // 45: understudy.v1.CallerUpdate
+	(*Slot)(nil),                    // 46: understudy.v1.Slot
+	(*NewEpoch)(nil),                // 47: understudy.v1.NewEpoch
+	(*Start)(nil),                   // 48: understudy.v1.Start
+	(StreamMessageType)(0),          // 49: understudy.v1.StreamMessageType
+	(*HashStateRequest)(nil),        // 50: understudy.v1.HashStateRequest
+	(*HashStateResponse)(nil),       // 51: understudy.v1.HashStateResponse
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
-	33, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	36, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
-	34, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
-	35, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	36, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
+	37, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
+	38, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	39, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
 	7,  // 6: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	37, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	38, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	40, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	41, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
 	8,  // 9: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
 	6,  // 10: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	39, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	42, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
 	4,  // 12: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
-	40, // 13: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
+	43, // 13: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
 	5,  // 14: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	35, // 15: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	36, // 16: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
-	41, // 17: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	41, // 18: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	42, // 19: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
-	32, // 20: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	27, // 21: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
-	27, // 22: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
-	43, // 23: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	35, // 24: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	44, // 25: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	38, // 26: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	35, // 27: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	15, // 28: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	8,  // 29: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	35, // 30: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 31: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	19, // 32: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
-	44, // 33: understudy.v1.History.starts:type_name -> understudy.v1.Start
-	31, // 34: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
-	32, // 35: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
-	28, // 36: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	42, // 37: understudy.v1.History.caller:type_name -> understudy.v1.CallerUpdate
-	27, // 38: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	35, // 39: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
-	11, // 40: understudy.v1.History.parked_turns:type_name -> understudy.v1.ParkedTurn
-	36, // 41: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
-	26, // 42: understudy.v1.History.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	29, // 43: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	41, // 44: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	41, // 45: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	41, // 46: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	32, // 47: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	45, // 48: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	41, // 49: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	41, // 50: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	41, // 51: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 52: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	12, // 53: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	14, // 54: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	17, // 55: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	19, // 56: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	22, // 57: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	20, // 58: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	46, // 59: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
-	3,  // 60: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	13, // 61: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	16, // 62: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	18, // 63: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	24, // 64: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	23, // 65: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	21, // 66: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	47, // 67: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
-	60, // [60:68] is the sub-list for method output_type
-	52, // [52:60] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	38, // 15: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	39, // 16: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	44, // 17: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	44, // 18: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	45, // 19: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
+	10, // 20: understudy.v1.EffectResult.shard:type_name -> understudy.v1.ShardUpdate
+	46, // 21: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
+	11, // 22: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
+	30, // 23: understudy.v1.SlotData.timers:type_name -> understudy.v1.Timer
+	29, // 24: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	46, // 25: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
+	35, // 26: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	30, // 27: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
+	30, // 28: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
+	47, // 29: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	38, // 30: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	48, // 31: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	41, // 32: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	38, // 33: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	18, // 34: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	8,  // 35: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	38, // 36: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	38, // 37: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	22, // 38: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
+	48, // 39: understudy.v1.History.starts:type_name -> understudy.v1.Start
+	34, // 40: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
+	35, // 41: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
+	31, // 42: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
+	45, // 43: understudy.v1.History.caller:type_name -> understudy.v1.CallerUpdate
+	30, // 44: understudy.v1.History.timers:type_name -> understudy.v1.Timer
+	38, // 45: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
+	14, // 46: understudy.v1.History.parked_turns:type_name -> understudy.v1.ParkedTurn
+	39, // 47: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
+	29, // 48: understudy.v1.History.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	12, // 49: understudy.v1.History.shard:type_name -> understudy.v1.ShardState
+	32, // 50: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	44, // 51: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	44, // 52: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	44, // 53: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	35, // 54: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	49, // 55: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	44, // 56: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	44, // 57: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	44, // 58: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 59: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	15, // 60: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	17, // 61: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	20, // 62: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	22, // 63: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	25, // 64: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	23, // 65: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	50, // 66: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
+	3,  // 67: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	16, // 68: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	19, // 69: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	21, // 70: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	27, // 71: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	26, // 72: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	24, // 73: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	51, // 74: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
+	67, // [67:75] is the sub-list for method output_type
+	59, // [59:67] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -3563,15 +3810,18 @@ func file_understudy_v1_peer_proto_init() {
 	file_understudy_v1_connection_proto_init()
 	file_understudy_v1_header_proto_init()
 	file_understudy_v1_nested_proto_init()
+	file_understudy_v1_shard_proto_init()
 	file_understudy_v1_status_proto_init()
 	file_understudy_v1_peer_proto_msgTypes[3].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[29].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[30].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -323,7 +323,7 @@ func (c *muxCall) handle() (any, error) {
 func (c *muxCall) reply(value any, err error, inLog bool) {
 	c.finish()
 	h := &c.replyHeader
-	reply := &pb.Reply{SeqNum: c.SeqNum(), OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason,
+	reply := &pb.Reply{SeqNum: c.SeqNum(), OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason, Moved: h.Moved,
 		FromInterceptor: h.OrderNum == 0 && h.SourceEpoch == 0 &&
 			h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED}
 	logged := false
