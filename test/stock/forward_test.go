@@ -361,3 +361,24 @@ func TestConcurrentCallersReadTheirWritesThroughAFailover(t *testing.T) {
 		expect(t, fmt.Sprint(len(strings.Fields(linesAt(c, 1)))), fmt.Sprint(callers*calls))
 	})
 }
+
+// Each read orders an entry, which a service that joins by log replay must not retain.
+func TestReadsDoNotFillTheReplayLog(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newLedgers(t, understudytest.LogReplay(1<<20))
+		conn := c.DialStock("client", []int{1})
+		expect(t, call(conn, "Add", "a"), "1")
+		before := c.Replica(0).Status().ReplayLogBytes
+		for range 10 {
+			expect(t, call(conn, "Count", ""), "1//")
+		}
+		if after := c.Replica(0).Status().ReplayLogBytes; after != before {
+			t.Errorf("reads grew the replay log from %d to %d bytes", before, after)
+		}
+		expect(t, call(conn, "Add", "b"), "2")
+		c.Start(c.AddReplica())
+		c.AwaitInSync(4)
+		c.Kill(0)
+		expect(t, call(conn, "Add", "c"), "3")
+	})
+}

@@ -97,6 +97,21 @@ func (h *History) record(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum,
 	h.enforceLimit(before)
 }
 
+// canOmit reports whether entry k, which changes nothing, needs no record. Reads order such
+// entries, and would otherwise fill the history.
+func (h *History) canOmit(k orderstate.OrderNum) bool {
+	if h == nil {
+		return true
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if len(h.log.entries) == 0 {
+		return false
+	}
+	last := orderstate.OrderNum(h.log.entries[len(h.log.entries)-1].GetOrderNum())
+	return last < k && k-last < maxGap // a replay needs the first entry of a replaced group, and limits gaps
+}
+
 // minReserve is the least that a history may grow beyond its limit. It covers the last call that
 // the primary accepted, and the result of that call.
 const minReserve = 2 * wire.MaxMessage
@@ -126,7 +141,7 @@ func (h *History) markSkipped(k orderstate.OrderNum, task Task) {
 	h.update(k, func(e *pb.ReplayEntry) { e.Skipped = append(e.Skipped, task.ID()) })
 }
 
-// update modifies entry k, whose step is running.
+// update modifies entry k, whose step is running, unless it was omitted.
 func (h *History) update(k orderstate.OrderNum, modify func(*pb.ReplayEntry)) {
 	if h == nil {
 		return
@@ -136,6 +151,8 @@ func (h *History) update(k orderstate.OrderNum, modify func(*pb.ReplayEntry)) {
 	for _, e := range slices.Backward(h.log.entries) {
 		if e.GetOrderNum() == uint64(k) {
 			modify(e)
+		}
+		if e.GetOrderNum() <= uint64(k) {
 			return
 		}
 	}

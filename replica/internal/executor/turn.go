@@ -247,7 +247,9 @@ func (t *Turn) Enter(ctx context.Context) (err error) {
 func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.entry, t.step.orderNum, t.step.replayed = o, o.OrderNum, t.fromLog
 	t.m.steps.begin(t)
-	t.m.app.history.record(o, t.answeredUpTo, t.body, t.m.secret)
+	if h := t.m.app.history; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
+		h.record(o, t.answeredUpTo, t.body, t.m.secret)
+	}
 	if o.Kind != orderstate.Request {
 		t.m.replies.applyControl(o)
 	}
