@@ -18,14 +18,15 @@ import (
 var visitors = understudy.NewTable[text]("visitors")
 
 // rooms appends the caller's principal to a row. A visit to the room "slow" parks its turn.
-type rooms struct{}
+type rooms struct{ delay time.Duration } // of each visit, on this replica
 
 const visit, visited = "/stock.Rooms/Visit", "/stock.Rooms/Visited"
 
 var roomsDesc = testservice.Describe("stock.Rooms",
 	testservice.Unary("Visit", rooms.visit), testservice.Unary("Visited", rooms.visited).ReadOnly())
 
-func (rooms) visit(ctx context.Context, room text) (text, error) {
+func (r rooms) visit(ctx context.Context, room text) (text, error) {
+	time.Sleep(r.delay)
 	row, _ := visitors.Get(ctx, room.Value)
 	row.Value += "+" + understudy.Principal(ctx)
 	if visitors.Put(ctx, room.Value, row); room.Value == "slow" {
@@ -75,4 +76,25 @@ func TestKeysWithConcurrentTurns(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A backup can finish a write before the primary does. It must not reveal that write while a later
+// read at the primary can still miss it.
+func TestReadAtABackupIsNotAheadOfThePrimary(t *testing.T) {
+	run(t, func(t *testing.T) {
+		delay := 200 * time.Millisecond
+		c := understudytest.New(t, 2, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+			s.RegisterService(&roomsDesc, rooms{delay})
+			delay = 0
+			return nil
+		}, understudytest.Tables(visitors), understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary)),
+			understudytest.ReplicaOptions(replica.WithStockClients(userOf), replica.WithKey(visit, "value")))
+		conn, room := c.DialStock("client", []int{1}), wrapperspb.String("room")
+		write := async(func() string { return invoke(withMetadata(), conn, visit, room) })
+		time.Sleep(50 * time.Millisecond)
+		expect(t, invoke(withMetadata(), conn, visited, room), "") // a read at the primary does not wait
+		expect(t, invoke(withMetadata("user", "ada"), conn, visited, room), "+")
+		expect(t, invoke(withMetadata(), conn, visited, room), "+")
+		expect(t, <-write, "+")
+	})
 }

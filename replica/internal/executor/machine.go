@@ -116,6 +116,9 @@ func (m *Machine) ReleaseTurn() {
 	m.app.turns.release()
 }
 
+// Visible returns the highest entry whose changes a read can have seen, or 0 after a Restore.
+func (m *Machine) Visible() orderstate.OrderNum { return orderstate.OrderNum(m.visible.Load()) }
+
 // markVisible records that reads may see the changes of step k.
 func (m *Machine) markVisible(k orderstate.OrderNum) {
 	for old := m.visible.Load(); old < uint64(k) && !m.visible.CompareAndSwap(old, uint64(k)); {

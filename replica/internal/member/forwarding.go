@@ -19,6 +19,23 @@ func (r *Request) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
 	return r.primary.readIndex(ctx)
 }
 
+// ExecutedReadIndex is like ReadIndex, but also waits until this replica has executed the entry. A
+// read of tables waits for no handler, so it could otherwise miss a write that a backup has revealed.
+func (r *Request) ExecutedReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
+	index, err := r.ReadIndex(ctx)
+	if err != nil {
+		return nil, err
+	}
+	pr, m := r.primary, r.primary.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	executed := func() bool { return pr.isOver() || uint64(m.Executor.Executed()) >= index.GetOrderNum() }
+	if m.Executor.HasTables() && (m.awaitDisk(ctx, executed) != nil || pr.isOver()) {
+		return nil, WaitError(ctx)
+	}
+	return index, nil
+}
+
 // ReadIndex is like Request.ReadIndex.
 func (s *StreamingCall) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
 	return s.pr.readIndex(ctx)
@@ -67,7 +84,7 @@ func (m *Member) CanReadLocally() bool {
 // A LocalRead is a linearizable read on this replica, which need not be the primary.
 type LocalRead struct {
 	Member    *Member
-	ReadIndex func(context.Context) (*pb.Acknowledgement, error) // calls the primary
+	ReadIndex func(context.Context) (*pb.Acknowledgement, error) // calls the primary's ExecutedReadIndex
 }
 
 // CatchUp waits until the state includes every write that was acknowledged before the call.
@@ -85,12 +102,16 @@ func (r LocalRead) CatchUp(ctx context.Context) error {
 	return nil
 }
 
-// AwaitStable waits until no failover can undo anything that a handler has read so far.
+// AwaitStable waits until no failover can undo anything that a handler has read so far, and no
+// later read at the primary can miss it.
 func (r LocalRead) AwaitStable(ctx context.Context) error {
 	m := r.Member
 	m.mu.Lock()
 	stable := m.stablePoint()
 	done := stable > 0 && stable >= m.role.history().Last()
+	if m.Executor.HasTables() && m.primary() == nil {
+		done = done && m.readIndex >= m.Executor.Visible()
+	}
 	m.mu.Unlock()
 	if done && m.Quarantine.Reason() == "" {
 		return nil
@@ -123,7 +144,11 @@ func (m *Member) learnReadIndex(index *pb.Acknowledgement) bool {
 	if bk := m.backup(); bk != nil {
 		m.notify(changes{Changes: bk.state.LearnStable(orderstate.Epoch(index.GetEpoch()), k)})
 	}
-	return m.stablePoint() >= k
+	if m.stablePoint() < k {
+		return false
+	}
+	m.readIndex = max(m.readIndex, k)
+	return true
 }
 
 // stablePoint returns the stable point of a primary or an executing backup, and otherwise 0.

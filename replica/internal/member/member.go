@@ -32,6 +32,8 @@ type Member struct {
 	fence        int64           // in-sync revision that the primary read after its election
 	upstream     *Upstream       // to the primary; nil without one
 
+	readIndex orderstate.OrderNum // the highest result of LocalRead.ReadIndex
+
 	suspicion *Suspicion // evidence that the primary has failed; nil while its messages arrive
 	stopping  bool       // a graceful stop has begun
 

@@ -81,12 +81,15 @@ var readIndexMethod = func() *executor.Method {
 
 // executeForwardedRead obtains a read index, and then executes a read-only method.
 func (c *call) executeForwardedRead(ctx context.Context) (*result, error) {
-	index, err := c.req.ReadIndex(ctx)
+	if c.invocation.Method != readIndexMethod {
+		if _, err := c.req.ReadIndex(ctx); err != nil {
+			return nil, err
+		}
+		return c.executeRead(ctx)
+	}
+	index, err := c.req.ExecutedReadIndex(ctx)
 	if err != nil {
 		return nil, err
-	}
-	if c.invocation.Method != readIndexMethod {
-		return c.executeRead(ctx)
 	}
 	payload, err := executor.Marshal(index)
 	return &result{&executor.Reply{OrderNum: orderstate.OrderNum(index.GetOrderNum()), Payload: payload}, index}, err
