@@ -307,7 +307,7 @@ func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
 		defer m.Close()
 		m.SetEffectLog(&soloEffectLog{2})
 		m.Lead(t.Context(), 1)
-		m.timers.add(&pb.Timer{Number: 2, Method: method})
+		m.timers.add(&pb.Timer{Number: 2, Method: method}, true)
 		m.fireTimer()
 		if m.Executed() != 3 || m.TurnTime() != time.Second {
 			t.Errorf("got Executed %d, TurnTime %v; want 3, 1s", m.Executed(), m.TurnTime())

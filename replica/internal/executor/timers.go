@@ -3,6 +3,7 @@ package executor
 import (
 	"cmp"
 	"container/heap"
+	"errors"
 	"slices"
 	"sync"
 
@@ -96,7 +97,7 @@ func (t *Turn) checkTimerLimit(earlier []*pb.Timer, size int) error {
 func (t *Turn) commitTimer(timer *pb.Timer) {
 	timer.Number = uint64(t.step.orderNum)<<timerStepShift | uint64(t.timersSet)<<1
 	t.timersSet++
-	t.m.timers.add(timer)
+	t.m.timers.add(timer, t.m.timers.hasMethod(timer))
 	if t.scope == scopeKeys {
 		t.method.schedules.Store(true)
 	}
@@ -171,18 +172,22 @@ func (ts *timers) checkQuota(session uint64, size int) error {
 	return nil
 }
 
-// add stores a timer, and reports whether this release has its method. If not, the timer stays
-// pending until a release that has the method is the primary.
-func (ts *timers) add(t *pb.Timer) (callable bool) {
+// hasMethod reports whether this release has a writing unary method for the timer.
+func (ts *timers) hasMethod(t *pb.Timer) bool {
+	m := ts.app.methods[t.GetMethod()]
+	return m != nil && !m.IsStreaming() && !m.ReadOnly
+}
+
+// add stores a timer. If it is not callable, it stays pending until a release that can call it is
+// the primary.
+func (ts *timers) add(t *pb.Timer, callable bool) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	p, m := &pendingTimer{t, -1}, ts.app.methods[t.GetMethod()]
+	p := &pendingTimer{t, -1}
 	ts.all[timerID(t.GetNumber())] = p
-	ts.charge(t, 1)
-	if callable = m != nil && !m.IsStreaming() && !m.ReadOnly; callable {
+	if ts.charge(t, 1); callable {
 		heap.Push(&ts.queue, p)
 	}
-	return callable
 }
 
 // get returns the timer that a log entry names, or nil.
@@ -223,12 +228,16 @@ func (ts *timers) restore(all []*pb.Timer) {
 	ts.all, ts.queue, ts.size, ts.usage = map[timerID]*pendingTimer{}, nil, 0, map[uint64]timerUsage{}
 	ts.memory.Set(0)
 	ts.mu.Unlock()
-	missing := map[string]bool{}
+	logged := map[string]bool{}
 	for _, t := range all {
-		if !ts.add(t) && !missing[t.GetMethod()] {
-			missing[t.GetMethod()] = true
-			ts.app.log.Error("this release lacks the method of a pending timer; keeping the timer",
-				"method", t.GetMethod(), "order_num", t.GetScheduledBy())
+		err := errors.New("it lacks the method")
+		if ts.hasMethod(t) { // its key option may have changed since the timer was set
+			_, err = ts.app.methods[t.GetMethod()].Keys(t.GetMessage())
+		}
+		if ts.add(t, err == nil); err != nil && !logged[t.GetMethod()] {
+			logged[t.GetMethod()] = true
+			ts.app.log.Error("this release cannot fire a pending timer; keeping the timer",
+				"method", t.GetMethod(), "order_num", t.GetScheduledBy(), "err", err)
 		}
 	}
 }
