@@ -24,6 +24,9 @@ type EffectLog interface {
 	// OrderEffect appends a result to the log, unless ctx is done. It calls apply before it orders
 	// any other entry.
 	OrderEffect(ctx context.Context, result []byte, apply func(orderstate.OrderNum)) error
+	// AwaitLogSpace waits until the log is below its memory limit, but only for a limited time: a
+	// checkpoint that would free the log may need the waiting turn to end.
+	AwaitLogSpace(ctx context.Context)
 	// EffectQuota returns the limit in bytes on the side effect results of the open turns.
 	EffectQuota() int
 	// Group returns the group's ID. It must not block.
@@ -49,6 +52,8 @@ type leader struct {
 	epoch      uint64
 	recovering bool // the group is lost, and this replica only completes its turns
 	sender     *nested.Sender
+
+	largeResult chan struct{} // a semaphore, held from the check for log space until the result is ordered
 }
 
 // Lead makes the machine perform side effects until ctx is done, starting with those of the parked
@@ -58,7 +63,7 @@ func (m *Machine) Lead(ctx context.Context, epoch orderstate.Epoch) {
 }
 
 func (m *Machine) lead(l *leader) {
-	l.sender = m.newSender(l)
+	l.sender, l.largeResult = m.newSender(l), make(chan struct{}, 1)
 	st := &m.steps
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -138,7 +143,14 @@ func (a attempt) run(ctx context.Context) {
 	}
 }
 
-func (a attempt) freeQuota() int { return a.quota - int(a.t.m.resultBytes.Load()) }
+// freeQuota returns the size limit for the result. The result of a primary-only handler ends its
+// turn, so it does not compete with those that parked turns retain.
+func (a attempt) freeQuota() int {
+	if a.p.Speculative {
+		return a.quota
+	}
+	return a.quota - int(a.t.m.resultBytes.Load())
+}
 
 // perform calls the effect's function. It returns nil if the next primary must continue.
 func (a attempt) perform(ctx context.Context) *pb.EffectResult {
@@ -159,11 +171,26 @@ func (a attempt) perform(ctx context.Context) *pb.EffectResult {
 
 // order logs the result of the effect, unless ctx has ended.
 func (a attempt) order(ctx context.Context, result *pb.EffectResult) {
-	if ctx.Err() == nil {
-		result.Turn, result.EffectIndex = uint64(a.t.entry.OrderNum), uint64(a.p.number)
-		_, _ = a.t.m.orderResult(ctx, encodeResult(result, min(a.p.MaxBytes, max(a.freeQuota(), 64<<10))))
+	if ctx.Err() != nil {
+		return
 	}
+	m := a.t.m
+	result.Turn, result.EffectIndex = uint64(a.t.entry.OrderNum), uint64(a.p.number)
+	encoded := encodeResult(result, min(a.p.MaxBytes, max(a.freeQuota(), maxSmallResult)))
+	if len(encoded) > maxSmallResult && m.HasTables() { // concurrent turns were admitted for their requests only
+		select {
+		case a.leader.largeResult <- struct{}{}:
+			defer func() { <-a.leader.largeResult }()
+			m.log.AwaitLogSpace(ctx)
+		case <-ctx.Done():
+			return
+		}
+	}
+	_, _ = m.orderResult(ctx, encoded)
 }
+
+// maxSmallResult is the size up to which a result is exempt from the quota and the log's limit.
+const maxSmallResult = 64 << 10
 
 // orderResult appends an encoded EffectResult to the log and applies it. If the result names a
 // turn, it first waits until that turn is parked, because a backup must do the same.

@@ -285,6 +285,8 @@ func TestParkedTurnBlocksSnapshotOfOwnState(t *testing.T) {
 type soloEffectLog struct{ last orderstate.OrderNum }
 
 func (*soloEffectLog) AwaitEffect(context.Context, orderstate.OrderNum) error { return nil }
+func (*soloEffectLog) AwaitLogSpace(context.Context)                          {}
+
 func (l *soloEffectLog) OrderEffect(_ context.Context, _ []byte, apply func(orderstate.OrderNum)) error {
 	l.last++
 	apply(l.last)

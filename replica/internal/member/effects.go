@@ -58,6 +58,15 @@ func (m *Member) OrderEffect(ctx context.Context, payload []byte, apply func(ord
 	return nil
 }
 
+// AwaitLogSpace implements executor.EffectLog.
+func (m *Member) AwaitLogSpace(ctx context.Context) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if pr := m.primary(); pr != nil {
+		_ = pr.awaitLogSpace(ctx, 0) // after a timeout the result is ordered anyway
+	}
+}
+
 // EffectQuota implements executor.EffectLog.
 func (m *Member) EffectQuota() int {
 	m.mu.Lock()
