@@ -27,7 +27,7 @@ var fillerDesc = testservice.Describe("test.Filler",
 		rowTable.Put(ctx, key.GetValue(), wrapperspb.String(strings.Repeat("x", 512<<10)))
 		return new(script), nil
 	}),
-	testservice.Unary("Unused", func(struct{}, context.Context, *script) (*script, error) { return nil, nil }).ReadOnly())
+	testservice.Unary("Unused", (*rowService).run).ReadOnly()) // makes Describe register the descriptor
 
 func TestKeysLargeResultsWaitForLogSpace(t *testing.T) {
 	t.Parallel()

@@ -19,8 +19,9 @@ func (r *Request) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
 	return r.primary.readIndex(ctx)
 }
 
-// ExecutedReadIndex is like ReadIndex, but also waits until this replica has executed the entry. A
-// read of tables waits for no handler, so it could otherwise miss a write that a backup has revealed.
+// ExecutedReadIndex is like ReadIndex, but also waits until this replica has executed the entry.
+// A read of tables waits for no handler, so it could otherwise miss a write that a read at a backup
+// has returned.
 func (r *Request) ExecutedReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
 	index, err := r.ReadIndex(ctx)
 	if err != nil {
