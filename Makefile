@@ -61,6 +61,7 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 	@cd test && $(GOTEST) -count=1 $(NO_RACE:%=./%/...)
 	@echo "test-slow: replica with multiplexing"
 	@UNDERSTUDY_SHARED=1 $(GOTEST) ./replica
+	@cd test && UNDERSTUDY_SHARED=1 $(GOTEST) -run 'Reads' ./scenario
 	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)' ./e2e/... ./chaos/...
 	@cd test && $(GOTEST) -race -count=1 $$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
 	@cd examples && $(GOTEST) ./...

@@ -320,11 +320,15 @@ func TestInvalidMultiplexedCallClosesStream(t *testing.T) {
 				r.Frames[0].Message = make([]byte, wire.MaxInMessage+1)
 			}), "invalid multiplexed call"},
 			{"no seqNum", calls(func(r *pb.AttachRequest) { r.Frames[0].SeqNum = 0 }), ""},
+			{"read with a seqNum", calls(func(r *pb.AttachRequest) { r.Frames[0].ReadId = wire.MinReadID }),
+				"read-only call"},
+			{"low read ID", calls(func(r *pb.AttachRequest) { r.Frames[0].SeqNum, r.Frames[0].ReadId = 0, 1 }),
+				"read-only call"},
 			{"metadata of another call", calls(func(r *pb.AttachRequest) {
-				r.Metadata = []*pb.CallMetadata{{SeqNum: 2}}
+				r.Metadata = []*pb.CallMetadata{{CallId: 2}}
 			}), "metadata"},
 			{"metadata twice", calls(func(r *pb.AttachRequest) {
-				r.Metadata = []*pb.CallMetadata{{SeqNum: 1}, {SeqNum: 1}}
+				r.Metadata = []*pb.CallMetadata{{CallId: 1}, {CallId: 1}}
 			}), "metadata"},
 		} {
 			st := s.attachOwn(0)

@@ -22,8 +22,9 @@ import (
 // CPU than the default of one RPC per call. The replicas need replica.WithMultiplexing.
 //
 // A call still uses its own RPC if:
-//   - it is streaming, read-only or a retry;
-//   - its request or reply exceeds 64 KiB;
+//   - it is streaming or a retry;
+//   - its request or reply exceeds 64 KiB (a read-only call with such a reply runs again, and its
+//     method uses RPCs until a reply is smaller);
 //   - an interceptor is installed after Understudy's; or
 //   - it has a gRPC call option, such as credentials or a compressor, other than Header, Trailer,
 //     WaitForReady, OnFinish and the size limits.
@@ -40,14 +41,14 @@ func WithMultiplexing(handlers ...stats.Handler) Option {
 
 // enableMux marks the call as eligible for multiplexing, unless it needs an RPC.
 func (r *request) enableMux(ctx context.Context, c *groupConn, cl *client.Client) {
-	if r.ReadOnly || len(r.Message) > wire.MaxInMessage {
+	if len(r.Message) > wire.MaxInMessage {
 		return
 	}
 	failFast, multiplex := canMultiplex(r.opts)
 	if !multiplex {
 		return
 	}
-	if len(c.cfg.statsHandlers) > 0 && cl.CanMultiplex() {
+	if len(c.cfg.statsHandlers) > 0 && cl.CanMultiplex(r.Method) {
 		ctx = r.stats.begin(ctx, c.cfg.statsHandlers, &stats.RPCTagInfo{FullMethodName: r.Method, FailFast: failFast},
 			r.message, len(r.Message))
 	}

@@ -104,7 +104,7 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 		c.stream.bind(c)
 		return c
 	case readOnly:
-		s.reads[c] = struct{}{}
+		s.reads.add(c)
 		return c
 	}
 	c.retained = c.enqueue(r.Method, r.Message)

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -179,20 +180,33 @@ func (c *call) prepare(p *prepared, first bool) {
 
 // canMultiplex reports whether the call can use l, the link to the primary, which may be nil.
 func (c *call) canMultiplex(l *Link) bool {
-	return c.Mux != nil && !c.isReadOnly() && len(c.Message) <= wire.MaxInMessage && len(c.session.poison) == 0 &&
+	if c.isReadOnly() && !c.session.canMultiplexRead(c.Method) {
+		return false
+	}
+	return c.Mux != nil && len(c.Message) <= wire.MaxInMessage && len(c.session.poison) == 0 &&
 		l != nil && l.session == c.session && l.supportsMux && l.sender.ackEpoch == 0 && l.cursor.isFlushed()
 }
 
 // prepareMux queues the call's frame on l.
 func (c *call) prepareMux(l *Link) {
-	if deadline, ok := c.ctx.Deadline(); ok {
-		c.retained.frame.TimeoutUs = uint64(max(time.Until(deadline)/time.Microsecond, 1))
+	if c.isReadOnly() {
+		l.sender.reads = append(l.sender.reads, c)
+	} else {
+		c.retained.frame.TimeoutUs, c.retained.frame.After = c.timeoutUs(), c.predecessor()
 	}
-	c.retained.frame.After = c.predecessor()
 	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l, blocked: true}
 	c.wake = make(chan struct{}, 1)
 	c.startKeepalive()
 	l.sender.flush()
+}
+
+// timeoutUs returns the time until the call's deadline in microseconds, or 0 if it has none.
+func (c *call) timeoutUs() uint64 {
+	deadline, ok := c.ctx.Deadline()
+	if !ok {
+		return 0
+	}
+	return uint64(max(time.Until(deadline)/time.Microsecond, 1))
 }
 
 // prepareRPC builds the context and the header of an attempt that is its own RPC (FIG. 8).
@@ -315,10 +329,11 @@ func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	case c.delivered:
 		return verdictAccept
 	case l != nil: // no reply has arrived
-		if s.withdrawMux(c); l.hasSent(c) {
-			l.sender.cancelled = append(l.sender.cancelled, c.seqNum)
+		if l.hasSent(c) {
+			l.sender.cancelled = append(l.sender.cancelled, cmp.Or(c.readID, c.seqNum))
 			l.sender.notify()
 		}
+		s.withdrawMux(c)
 		return verdictCanceled
 	case c.verdict == verdictAccept: // the reply was delayed on arrival and is now safe to deliver
 		c.accept()

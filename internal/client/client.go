@@ -13,6 +13,7 @@ package client
 import (
 	"context"
 	"crypto/rand"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -108,7 +109,7 @@ type session struct {
 	order      *orderstate.Source
 	knownEpoch orderstate.Epoch // latest epoch whose EpochStart message the session has received
 	frames     frames
-	reads      map[*call]struct{} // read-only calls in flight
+	reads      reads
 	calls      streamingCalls
 	// announced is the highest orderNum among the order entries received in the current epoch.
 	announced orderstate.OrderNum
@@ -142,7 +143,7 @@ type completionReport struct {
 
 func newSession(cl *Client) *session {
 	s := &session{client: cl, begun: make(chan struct{}), ended: make(chan struct{}), order: orderstate.NewSource(),
-		frames: newFrames(), reads: map[*call]struct{}{}, openRejected: make(chan struct{}),
+		frames: newFrames(), reads: newReads(), openRejected: make(chan struct{}),
 		calls: streamingCalls{open: map[uint64]*call{}, reads: map[*call]struct{}{}}}
 	_, _ = rand.Read(s.nonce[:]) // documented never to fail
 	if cl.forwarding {
@@ -211,7 +212,8 @@ type call struct {
 	ctx      context.Context
 	session  *session
 	level    pb.Level // 0 if the group's level is sufficient
-	seqNum   uint64   // 0 for a read-only call, which has no frame
+	seqNum   uint64   // 0 for a read-only call, which is not retained
+	readID   uint64   // 0 unless the call is unary and read-only
 	// outstanding is seqNum minus frames.lowWater at the start of the call. It must be the same in
 	// every copy of the request, because replicas check it against the order entry.
 	outstanding uint64
@@ -254,14 +256,21 @@ type attemptState struct {
 
 // withdrawMux ends a multiplexed attempt. The call is retried as an RPC.
 func (s *session) withdrawMux(c *call) {
-	c.maybeExecuted = c.maybeExecuted || c.attempt.link.hasSent(c)
+	l := c.attempt.link
+	c.maybeExecuted = c.maybeExecuted || l.hasSent(c)
+	l.sender.dropRead(c)
 	c.attempt.link = nil
 	c.verdict = verdictRetry
 	notify(c.wake)
 }
 
 // hasSent reports whether a multiplexed call's frame has been taken for sending.
-func (l *Link) hasSent(c *call) bool { return c.seqNum < l.cursor.next }
+func (l *Link) hasSent(c *call) bool {
+	if c.isReadOnly() {
+		return !slices.Contains(l.sender.reads, c)
+	}
+	return c.seqNum < l.cursor.next
+}
 
 // reply is the result of an attempt, pending acceptance.
 type reply struct {
@@ -354,12 +363,12 @@ func (cl *Client) Backlog() (retained, queued int, failed uint64) {
 	return cl.session.frames.bytes, len(cl.oneWay.calls), cl.oneWay.failed
 }
 
-// CanMultiplex reports whether the primary accepts calls on the session's stream.
-func (cl *Client) CanMultiplex() bool {
+// CanMultiplex reports whether the primary accepts calls of a method on the session's stream.
+func (cl *Client) CanMultiplex(method string) bool {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	l := cl.primaryLink()
-	return l != nil && l.supportsMux
+	return l != nil && l.supportsMux && !cl.session.reads.large[method]
 }
 
 // Primary returns the primary's name, or "" if it is unknown.
@@ -391,11 +400,14 @@ func (l *Link) isPrimary() bool {
 
 // inFlight iterates over the calls that have not ended.
 func (s *session) inFlight(yield func(*call) bool) {
-	for _, calls := range [...]map[*call]struct{}{s.reads, s.calls.reads} {
-		for c := range calls {
-			if !yield(c) {
-				return
-			}
+	for _, c := range s.reads.open {
+		if !yield(c) {
+			return
+		}
+	}
+	for c := range s.calls.reads {
+		if !yield(c) {
+			return
 		}
 	}
 	for _, c := range s.calls.open {

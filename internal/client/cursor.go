@@ -3,6 +3,8 @@ package client
 import (
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -74,30 +76,37 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 
 // takeMux returns the next batch of multiplexed calls. It skips calls sent as separate RPCs.
 func (c *cursor) takeMux(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
-	var msg *pb.AttachRequest
 	size := 0
 	for _, r := range f.from(c.next) {
-		metadata, ok := r.muxMetadata()
-		if !ok {
-			c.next++
-			continue
-		}
-		if size += r.size(); size > wire.ChunkSize && msg != nil {
-			return msgs, false
-		}
-		if msg == nil {
-			msg = &pb.AttachRequest{CallEpoch: uint64(s.Epoch()), HeldUpTo: uint64(s.HeldUpTo()),
-				Frames: f.newBatch(c.next)}
-			msgs = []*pb.AttachRequest{msg}
+		if metadata, ok := r.muxMetadata(); ok {
+			if size >= wire.ChunkSize {
+				return msgs, false
+			}
+			if len(msgs) == 0 {
+				msgs = append(msgs, newMuxRequest(s, len(f.from(c.next))))
+			}
+			size += addMuxCall(msgs[0], r.frame, metadata)
+			c.sent = r.frame.SeqNum
 		}
 		c.next++
-		c.sent = r.frame.SeqNum
-		msg.Frames = append(msg.Frames, r.frame)
-		if len(metadata) > 0 {
-			msg.Metadata = append(msg.Metadata, &pb.CallMetadata{SeqNum: r.frame.SeqNum, Entries: metadata})
-		}
 	}
 	return msgs, true
+}
+
+// newMuxRequest returns a message with room for the given number of multiplexed calls.
+func newMuxRequest(s *orderstate.Source, calls int) *pb.AttachRequest {
+	return &pb.AttachRequest{CallEpoch: uint64(s.Epoch()), HeldUpTo: uint64(s.HeldUpTo()),
+		Frames: make([]*pb.Frame, 0, min(calls, maxBatch))}
+}
+
+// addMuxCall appends a multiplexed call to msg, and returns its approximate size in bytes.
+func addMuxCall(msg *pb.AttachRequest, f *pb.Frame, metadata []*pb.MetadataEntry) (size int) {
+	msg.Frames = append(msg.Frames, f)
+	if len(metadata) > 0 {
+		md := &pb.CallMetadata{CallId: wire.CallID(f), Entries: metadata}
+		msg.Metadata, size = append(msg.Metadata, md), proto.Size(md)
+	}
+	return size + len(f.Message) + frameOverhead
 }
 
 // newBatch returns an empty list with room for the frames from seqNum on.

@@ -55,6 +55,9 @@ func (l *Link) Take() []*pb.AttachRequest {
 		toPrimary = s.order
 	}
 	msgs, all := l.cursor.take(&s.frames, toPrimary)
+	if all && len(out.reads) > 0 {
+		msgs, all = l.takeReads(msgs)
+	}
 	if all {
 		out.queued, out.urgent = 0, false
 	}

@@ -17,7 +17,7 @@ func (l *Link) handleReplies(s *session, r *pb.Replies) {
 	sent := s.client.ticks.sentAt(common.GetTick())
 	headers := make([]wire.Header, len(r.Replies))
 	for i, one := range r.Replies {
-		c := s.frames.callOf(one.GetSeqNum())
+		c := s.callOf(one.GetCallId())
 		if c == nil || c.stream != nil || c.attempt.link != l { // canceled, or being retried as an RPC
 			continue
 		}
@@ -73,7 +73,7 @@ func (s *session) wakeHeldLater() {
 
 // withdrawCalls makes the multiplexed calls of an ended stream retry as RPCs.
 func (l *Link) withdrawCalls(s *session, graceful bool) {
-	for c := range s.frames.inFlight {
+	for c := range s.inFlight {
 		if c.attempt.link != l {
 			continue
 		}
@@ -82,6 +82,14 @@ func (l *Link) withdrawCalls(s *session, graceful bool) {
 		}
 		c.session.withdrawMux(c)
 	}
+}
+
+// callOf returns the call in flight with the given call ID, or nil.
+func (s *session) callOf(id uint64) *call {
+	if id >= wire.MinReadID {
+		return s.reads.open[id]
+	}
+	return s.frames.callOf(id)
 }
 
 // callOf returns the call in flight with the given seqNum, or nil.

@@ -23,7 +23,8 @@ type sender struct {
 	tick         bool               // send a tick, from which the primary measures its lease
 	lastTick     time.Duration      // when the last tick was sent
 	streams      bool               // send the list of open streaming calls
-	cancelled    []uint64           // seqNums of canceled multiplexed calls
+	cancelled    []uint64           // IDs of canceled multiplexed calls
+	reads        []*call            // multiplexed read-only calls that have not been sent
 	probes       []*pb.DeadlockProbe
 }
 

@@ -166,7 +166,7 @@ type requestKind uint8
 
 const (
 	kindCall        requestKind = iota
-	kindRead                    // a read-only call, which has no frame
+	kindRead                    // a read-only call, which is not retained
 	kindInput                   // a message of a streaming call
 	kindPoisonInput             // a message of a stream suspected of crashing primaries
 )
@@ -181,7 +181,7 @@ func (s *session) hasCapacity(size int, kind requestKind) bool {
 	case kindInput:
 		return fits && len(s.poison) == 0
 	default:
-		return fits && len(s.poison) == 0 && s.frames.unaryInFlight+len(s.reads) < maxInFlight
+		return fits && len(s.poison) == 0 && s.frames.unaryInFlight+len(s.reads.open) < maxInFlight
 	}
 }
 
@@ -247,7 +247,7 @@ func (c *call) endLocked(outcome callOutcome) {
 	}
 	switch {
 	case c.isReadOnly():
-		delete(s.reads, c)
+		s.reads.remove(c)
 		delete(s.calls.reads, c)
 		s.wakeNext()
 		return

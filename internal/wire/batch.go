@@ -77,6 +77,8 @@ func decodeFrame(f *pb.Frame, b []byte, method string) bool {
 			level, n = protowire.ConsumeVarint(value)
 		case 9<<3 | varint:
 			f.TimeoutUs, n = protowire.ConsumeVarint(value)
+		case 12<<3 | varint:
+			f.ReadId, n = protowire.ConsumeVarint(value)
 		}
 		if n < 0 {
 			return false

@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -35,7 +36,8 @@ func Chunks(f *pb.Frame) []*pb.Frame {
 
 func withoutMessage(f *pb.Frame) *pb.Frame {
 	return &pb.Frame{Group: f.Group, Session: f.Session, SeqNum: f.SeqNum, Outstanding: f.Outstanding, Method: f.Method,
-		RemainingBytes: f.RemainingBytes, Level: f.Level, TimeoutUs: f.TimeoutUs, Relay: f.Relay, After: f.After}
+		RemainingBytes: f.RemainingBytes, Level: f.Level, TimeoutUs: f.TimeoutUs, Relay: f.Relay, After: f.After,
+		ReadId: f.ReadId}
 }
 
 // minZeroCopy is the size from which a frame's message is sent without copying.
@@ -173,6 +175,23 @@ func CheckFrame(f *pb.Frame) error {
 	case uint64(len(f.GetMessage()))+uint64(f.GetRemainingBytes()) > MaxMessage:
 		return fmt.Errorf("wire: frame of %d bytes exceeds the limit of %d",
 			uint64(len(f.GetMessage()))+uint64(f.GetRemainingBytes()), MaxMessage)
+	}
+	return nil
+}
+
+// MinReadID is the lowest Frame.read_id. No session reaches it with its seqNums.
+const MinReadID = 1 << 62
+
+// CallID returns the number that identifies a multiplexed call in its session.
+func CallID(f *pb.Frame) uint64 { return cmp.Or(f.GetReadId(), f.GetSeqNum()) }
+
+// CheckCall validates the frame of a multiplexed call.
+func CheckCall(f *pb.Frame) error {
+	switch {
+	case f.GetReadId() == 0:
+		return CheckFrame(f)
+	case f.GetReadId() < MinReadID || f.GetSeqNum() != 0 || f.GetRelay() || len(f.GetMethod()) > MaxMethod:
+		return errors.New("wire: malformed frame of a read-only call")
 	}
 	return nil
 }

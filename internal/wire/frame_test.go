@@ -26,7 +26,7 @@ func pattern(n int) []byte {
 
 func goodFrame(n int) *pb.Frame {
 	return &pb.Frame{Group: 9, Session: 1, SeqNum: 7, Outstanding: 3, Method: "/m", Message: pattern(n),
-		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, Relay: true, After: 1}
+		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, Relay: true, After: 1, ReadId: 2}
 }
 
 func TestChunkedFrameRoundTrip(t *testing.T) {
@@ -81,14 +81,14 @@ func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 		AcknowledgedEpoch: 4, OrderRequest: &pb.OrderRequest{Epoch: 5, HeldUpTo: 6},
 		Completed: &pb.CompletedCalls{UpTo: 7, Above: pattern(3)}, KnownEpoch: 8, Ping: true, Tick: 9,
 		OpenStreams: &pb.OpenStreams{UpTo: 10, Open: []uint64{11}}, CallEpoch: 12, HeldUpTo: 13,
-		Cancelled: []uint64{14}, Metadata: []*pb.CallMetadata{{SeqNum: 15}}, Witness: 16,
+		Cancelled: []uint64{14}, Metadata: []*pb.CallMetadata{{CallId: 15}}, Witness: 16,
 		DeadlockProbes: []*pb.DeadlockProbe{{}},
 	}
 	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 16 {
 		t.Errorf("AttachRequest has %d fields, want 16; update this test", fields)
 	}
-	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 11 {
-		t.Errorf("Frame has %d fields, want 11; update withoutMessage", fields)
+	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 12 {
+		t.Errorf("Frame has %d fields, want 12; update withoutMessage", fields)
 	}
 	more := goodFrame(minZeroCopy)
 	more.RemainingBytes = 8

@@ -159,7 +159,7 @@ type AttachRequest struct {
 	CallEpoch uint64 `protobuf:"varint,11,opt,name=call_epoch,json=callEpoch,proto3" json:"call_epoch,omitempty"`
 	// See Header.held_up_to. Set together with call_epoch.
 	HeldUpTo uint64 `protobuf:"varint,12,opt,name=held_up_to,json=heldUpTo,proto3" json:"held_up_to,omitempty"`
-	// The seq_nums of cancelled multiplexed calls. The primary may skip any that are not yet ordered.
+	// The call IDs of cancelled multiplexed calls. The primary may skip any that are not yet ordered.
 	Cancelled []uint64 `protobuf:"varint,13,rep,packed,name=cancelled,proto3" json:"cancelled,omitempty"`
 	// The metadata of the multiplexed calls that have any, in frame order.
 	Metadata []*CallMetadata `protobuf:"bytes,14,rep,name=metadata,proto3" json:"metadata,omitempty"`
@@ -315,9 +315,10 @@ func (x *AttachRequest) GetDeadlockProbes() []*DeadlockProbe {
 
 // CallMetadata is the gRPC metadata of a multiplexed call, for the server's interceptors.
 type CallMetadata struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	SeqNum        uint64                 `protobuf:"varint,1,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
-	Entries       []*MetadataEntry       `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in Reply.
+	CallId        uint64           `protobuf:"varint,1,opt,name=call_id,json=callId,proto3" json:"call_id,omitempty"`
+	Entries       []*MetadataEntry `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -352,9 +353,9 @@ func (*CallMetadata) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *CallMetadata) GetSeqNum() uint64 {
+func (x *CallMetadata) GetCallId() uint64 {
 	if x != nil {
-		return x.SeqNum
+		return x.CallId
 	}
 	return 0
 }
@@ -706,7 +707,10 @@ type Frame struct {
 	// As in Header, for a multiplexed call.
 	Relay bool `protobuf:"varint,10,opt,name=relay,proto3" json:"relay,omitempty"`
 	// As in Header, for a multiplexed call.
-	After         uint64 `protobuf:"varint,11,opt,name=after,proto3" json:"after,omitempty"`
+	After uint64 `protobuf:"varint,11,opt,name=after,proto3" json:"after,omitempty"`
+	// Identifies a multiplexed read-only call, which has no seq_num and goes only to the primary. It
+	// is at least 2^62, so that it differs from every seq_num.
+	ReadId        uint64 `protobuf:"varint,12,opt,name=read_id,json=readId,proto3" json:"read_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -814,6 +818,13 @@ func (x *Frame) GetRelay() bool {
 func (x *Frame) GetAfter() uint64 {
 	if x != nil {
 		return x.After
+	}
+	return 0
+}
+
+func (x *Frame) GetReadId() uint64 {
+	if x != nil {
+		return x.ReadId
 	}
 	return 0
 }
@@ -1181,8 +1192,9 @@ func (x *Replies) GetReplies() []*Reply {
 
 // Reply is the result of one multiplexed call.
 type Reply struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	SeqNum uint64                 `protobuf:"varint,1,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The seq_num or the read_id of the call's frame.
+	CallId uint64 `protobuf:"varint,1,opt,name=call_id,json=callId,proto3" json:"call_id,omitempty"`
 	// As in Header.
 	OrderNum     uint64       `protobuf:"varint,2,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
 	RejectReason RejectReason `protobuf:"varint,3,opt,name=reject_reason,json=rejectReason,proto3,enum=understudy.v1.RejectReason" json:"reject_reason,omitempty"`
@@ -1192,7 +1204,7 @@ type Reply struct {
 	Status  []byte           `protobuf:"bytes,5,opt,name=status,proto3" json:"status,omitempty"`
 	Header  []*MetadataEntry `protobuf:"bytes,6,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,7,rep,name=trailer,proto3" json:"trailer,omitempty"`
-	// The response is too large for this stream. The client must fetch it with a separate RPC.
+	// The response is too large for this stream. The client must repeat the call as a separate RPC.
 	FetchByRpc bool `protobuf:"varint,8,opt,name=fetch_by_rpc,json=fetchByRpc,proto3" json:"fetch_by_rpc,omitempty"`
 	// An outer interceptor produced this result, so the call may or may not have been executed.
 	FromInterceptor bool `protobuf:"varint,9,opt,name=from_interceptor,json=fromInterceptor,proto3" json:"from_interceptor,omitempty"`
@@ -1232,9 +1244,9 @@ func (*Reply) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
 }
 
-func (x *Reply) GetSeqNum() uint64 {
+func (x *Reply) GetCallId() uint64 {
 	if x != nil {
-		return x.SeqNum
+		return x.CallId
 	}
 	return 0
 }
@@ -1986,7 +1998,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\awitness\x18\x0f \x01(\x04R\awitness\x12E\n" +
 	"\x0fdeadlock_probes\x18\x10 \x03(\v2\x1c.understudy.v1.DeadlockProbeR\x0edeadlockProbes\"_\n" +
 	"\fCallMetadata\x12\x17\n" +
-	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x126\n" +
+	"\acall_id\x18\x01 \x01(\x04R\x06callId\x126\n" +
 	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"P\n" +
 	"\vOpenStreams\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x12\n" +
@@ -2013,7 +2025,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x03mac\x18\x04 \x01(\fR\x03mac\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x05 \x01(\x03R\n" +
-	"generation\"\xc4\x02\n" +
+	"generation\"\xdd\x02\n" +
 	"\x05Frame\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x17\n" +
@@ -2027,7 +2039,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"timeout_us\x18\t \x01(\x04R\ttimeoutUs\x12\x14\n" +
 	"\x05relay\x18\n" +
 	" \x01(\bR\x05relay\x12\x14\n" +
-	"\x05after\x18\v \x01(\x04R\x05after\"Z\n" +
+	"\x05after\x18\v \x01(\x04R\x05after\x12\x17\n" +
+	"\aread_id\x18\f \x01(\x04R\x06readId\"Z\n" +
 	"\fOrderRequest\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +
@@ -2062,7 +2075,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x06common\x18\x01 \x01(\v2\x15.understudy.v1.HeaderR\x06common\x12.\n" +
 	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\x82\x03\n" +
 	"\x05Reply\x12\x17\n" +
-	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x12\x1b\n" +
+	"\acall_id\x18\x01 \x01(\x04R\x06callId\x12\x1b\n" +
 	"\torder_num\x18\x02 \x01(\x04R\borderNum\x12@\n" +
 	"\rreject_reason\x18\x03 \x01(\x0e2\x1b.understudy.v1.RejectReasonR\frejectReason\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x12\x16\n" +

@@ -18,15 +18,15 @@ func (cm *common) checkCalls(frames []*pb.Frame, metadata []*pb.CallMetadata) er
 		if f.GetRemainingBytes() > 0 || len(f.GetMessage()) > wire.MaxInMessage || f.GetGroup() != cm.group {
 			return errors.New("invalid multiplexed call: the frame is incomplete, too large, or for another group")
 		}
-		if err := wire.CheckFrame(f); err != nil {
+		if err := wire.CheckCall(f); err != nil {
 			return err
 		}
-		if len(metadata) > 0 && metadata[0].GetSeqNum() == f.GetSeqNum() {
+		if len(metadata) > 0 && metadata[0].GetCallId() == wire.CallID(f) {
 			metadata = metadata[1:]
 		}
 	}
 	if len(metadata) > 0 {
-		return fmt.Errorf("metadata for call %d is out of order or matches no call", metadata[0].GetSeqNum())
+		return fmt.Errorf("metadata for call %d is out of order or matches no call", metadata[0].GetCallId())
 	}
 	return nil
 }
@@ -42,27 +42,52 @@ func (cs *ClientStream) recordCalls(session orderstate.Session, calls []*pb.Fram
 	return nil
 }
 
-// Reply waits until the reply to a multiplexed call may be released, and queues it. It queues
-// nothing if ctx ends. logged means that the client can also fetch the reply with an RPC.
-func (cs *ClientStream) Reply(ctx context.Context, r *Request, reply *pb.Reply, logged bool) {
-	m := cs.m
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if pr, k := r.primary, orderstate.OrderNum(reply.OrderNum); pr != nil && k > 0 {
-		if (pendingOutput{pr, r.Session, k, r.stable, false}).awaitRelease(ctx, muxReply, r) != nil {
-			reply = &pb.Reply{SeqNum: reply.SeqNum, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
-		}
+// TryReply queues the reply to a multiplexed call if it may be released now. Otherwise it returns
+// false, and the caller must call Reply. It queues nothing if ctx has ended. fetchable means that
+// the client can also obtain the reply with an RPC.
+func (cs *ClientStream) TryReply(ctx context.Context, r *Request, reply *pb.Reply, fetchable bool) bool {
+	cs.m.mu.Lock()
+	defer cs.m.mu.Unlock()
+	var decision error
+	if r.primary != nil && reply.OrderNum > 0 {
+		decision = r.output(orderstate.OrderNum(reply.OrderNum)).release(muxReply)
 	}
-	m.clients.releaseQuota(r)
-	if !cs.closed && ctx.Err() == nil { // send nothing after a cancellation, which may have caused the reply's error
-		cs.queueReply(reply, logged)
+	if decision == errPending {
+		cs.m.clients.chargeQuota(r)
+		return false
 	}
+	cs.finishCall(ctx, r, reply, fetchable, decision)
+	return true
 }
 
-func (cs *ClientStream) queueReply(reply *pb.Reply, logged bool) {
+// Reply waits until the reply that TryReply has declined may be released, and queues it.
+func (cs *ClientStream) Reply(ctx context.Context, r *Request, reply *pb.Reply, fetchable bool) {
+	cs.m.mu.Lock()
+	defer cs.m.mu.Unlock()
+	decision := r.output(orderstate.OrderNum(reply.OrderNum)).awaitRelease(ctx, muxReply, r)
+	cs.finishCall(ctx, r, reply, fetchable, decision)
+}
+
+// finishCall queues the reply, or a rejection if decision is not nil.
+func (cs *ClientStream) finishCall(ctx context.Context, r *Request, reply *pb.Reply, fetchable bool, decision error) {
+	cs.m.clients.releaseQuota(r)
+	if cs.closed || ctx.Err() != nil { // send nothing after a cancellation, which may have caused the reply's error
+		return
+	}
+	if decision != nil {
+		reason := pb.RejectReason_REJECT_REASON_NOT_PRIMARY
+		if rejected, ok := decision.(*RejectedError); ok {
+			reason = rejected.Reason
+		}
+		reply = &pb.Reply{CallId: reply.CallId, RejectReason: reason}
+	}
+	cs.queueReply(reply, fetchable)
+}
+
+func (cs *ClientStream) queueReply(reply *pb.Reply, fetchable bool) {
 	size := sizeOfReply(reply)
-	if logged && cs.out.size+size > cs.m.Memory.ReplyQuota() {
-		reply, size = &pb.Reply{SeqNum: reply.SeqNum, FetchByRpc: true}, queuedOverhead // the queue is full
+	if fetchable && cs.out.size+size > cs.m.Memory.ReplyQuota() {
+		reply, size = &pb.Reply{CallId: reply.CallId, FetchByRpc: true}, queuedOverhead // the queue is full
 	}
 	if !cs.reserve(size, muxQueueReserve) {
 		return
@@ -84,7 +109,7 @@ type cork struct {
 }
 
 // Cork stops the session's calls from waking the goroutines that send replies and order entries,
-// until Uncork is called or a reply has to wait for replication.
+// until Uncork is called.
 func (cs *ClientStream) Cork() {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
@@ -95,19 +120,12 @@ func (cs *ClientStream) Cork() {
 func (cs *ClientStream) Uncork() {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
-	cs.uncork()
+	signal(cs.out.wake)
+	cs.m.notify(changes{Changes: orderstate.Changes{Push: cs.cork.push}})
+	cs.cork = cork{}
 }
 
-// uncork requires mu. cs may be nil.
-func (cs *ClientStream) uncork() {
-	if cs != nil && cs.cork.active {
-		signal(cs.out.wake)
-		cs.m.notify(changes{Changes: orderstate.Changes{Push: cs.cork.push}})
-		cs.cork = cork{}
-	}
-}
-
-// deferPush reports whether uncork will push the order entries to the backups. cs may be nil.
+// deferPush reports whether Uncork will push the order entries to the backups. cs may be nil.
 func (cs *ClientStream) deferPush() bool {
 	if cs == nil || !cs.cork.active {
 		return false
@@ -138,7 +156,7 @@ func (cs *ClientStream) releaseBatch(out *pb.AttachResponse) (r orderstate.Run) 
 	pr := cs.m.primary()
 	if (pendingOutput{Primary: pr}).release(muxBatch) != nil { // waiting would block the whole session stream
 		for i, r := range out.Replies.Replies {
-			out.Replies.Replies[i] = &pb.Reply{SeqNum: r.SeqNum,
+			out.Replies.Replies[i] = &pb.Reply{CallId: r.CallId,
 				RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
 		}
 		out.Replies.Common = &pb.Header{SourceEpoch: uint64(cs.m.role.epoch())}

@@ -17,6 +17,11 @@ type pendingOutput struct {
 	stable, needsStable bool
 }
 
+// output describes the reply to r, which depends on the entries up to k.
+func (r *Request) output(k orderstate.OrderNum) pendingOutput {
+	return pendingOutput{r.primary, r.Session, k, r.stable, r.SeqNum == 0}
+}
+
 // releaseKind identifies the point at which an output is checked.
 type releaseKind uint8
 
@@ -40,6 +45,8 @@ func (o pendingOutput) release(kind releaseKind) error {
 		return ErrNotPrimary
 	case kind != muxBatch && !o.isSafe():
 		return errPending
+	case kind == muxReply && o.needsStable && o.mayBeStale():
+		return errRetryOrdered // as for an RPC, below
 	case kind == muxReply:
 		return nil // the lease is checked once per batch
 	}
@@ -90,7 +97,6 @@ func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *
 	if decided() {
 		return decision
 	}
-	o.m.clients.bySession[o.session].uncork()
 	if req != nil {
 		o.m.clients.chargeQuota(req)
 		// Request no acknowledgements from backups while only the local journal is behind.
@@ -110,7 +116,7 @@ func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *
 func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wire.Header) error {
 	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
-	err := pendingOutput{pr, r.Session, h.OrderNum, r.stable, r.SeqNum == 0}.awaitRelease(ctx, rpcReply, r)
+	err := r.output(h.OrderNum).awaitRelease(ctx, rpcReply, r)
 	m.clients.releaseQuota(r)
 	if err != nil {
 		m.mu.Unlock()

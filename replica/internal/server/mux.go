@@ -27,7 +27,7 @@ import (
 
 // muxCarrier carries a unary call on its session's stream. Its methods do nothing, because their
 // work happens outside the interceptor chain: muxServer.dispatch decodes requests in batches, and
-// member.ClientStream.Reply checks and queues each reply under a single lock acquisition.
+// member.ClientStream.TryReply checks and queues each reply under a single lock acquisition.
 type muxCarrier struct{ server *Server }
 
 func (c muxCarrier) config() *Config { return &c.server.config }
@@ -71,20 +71,20 @@ type muxServer struct {
 	stream *member.ClientStream
 	runner *batchRunner
 
-	mu   sync.Mutex // guards open
-	open map[orderstate.SeqNum]*muxCall
+	mu   sync.Mutex          // guards open
+	open map[uint64]*muxCall // by call ID
 }
 
 func newMuxServer(ctx context.Context, s *Server, a *member.ClientStream) *muxServer {
 	return &muxServer{server: s, ctx: ctx, stream: a, runner: newBatchRunner(a),
-		open: map[orderstate.SeqNum]*muxCall{}}
+		open: map[uint64]*muxCall{}}
 }
 
 // dispatch applies the cancellations in a client's message and starts its calls.
 func (s *muxServer) dispatch(req *pb.AttachRequest) error {
-	for _, q := range req.GetCancelled() {
+	for _, id := range req.GetCancelled() {
 		s.mu.Lock()
-		c := s.open[orderstate.SeqNum(q)]
+		c := s.open[id]
 		s.mu.Unlock()
 		if c != nil {
 			c.finish()
@@ -100,13 +100,13 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 	now, calls := time.Now(), make([]task, 0, len(req.GetFrames()))
 	for _, f := range req.GetFrames() {
 		parent := s.ctx
-		if len(perCall) > 0 && perCall[0].GetSeqNum() == f.GetSeqNum() {
+		if len(perCall) > 0 && perCall[0].GetCallId() == wire.CallID(f) {
 			all, _ := metadata.FromIncomingContext(s.ctx)
 			parent = metadata.NewIncomingContext(s.ctx,
 				metadata.Join(all, wire.MetadataFromProto(perCall[0].GetEntries())))
 			perCall = perCall[1:]
 		}
-		c := &muxCall{mux: s, method: f.GetMethod(), parent: parent}
+		c := &muxCall{mux: s, id: wire.CallID(f), method: f.GetMethod(), parent: parent}
 		c.request = f.GetMessage()
 		c.header = wire.Header{
 			Session: orderstate.Session(f.GetSession()), SeqNum: orderstate.SeqNum(f.GetSeqNum()),
@@ -134,16 +134,16 @@ var errMuxDisabled = errors.New("multiplexing is not enabled on this stream")
 // register adds c to the open calls, and reports whether it must be served.
 func (s *muxServer) register(c *muxCall) (bool, error) {
 	s.mu.Lock()
-	if s.open[c.header.SeqNum] != nil {
+	if s.open[c.id] != nil {
 		s.mu.Unlock()
-		return false, fmt.Errorf("duplicate multiplexed call %d", c.header.SeqNum)
+		return false, fmt.Errorf("duplicate multiplexed call %d", c.id)
 	}
 	if len(s.open) >= member.MaxRPCsPerSession { // cancelled calls still count; make the client use an RPC
 		s.mu.Unlock()
-		s.stream.Reply(s.ctx, new(member.Request), &pb.Reply{SeqNum: c.SeqNum(), FetchByRpc: true}, false)
+		s.stream.TryReply(s.ctx, new(member.Request), &pb.Reply{CallId: c.id, FetchByRpc: true}, false)
 		return false, nil
 	}
-	s.open[c.header.SeqNum] = c
+	s.open[c.id] = c
 	s.mu.Unlock()
 	return true, nil
 }
@@ -152,6 +152,7 @@ func (s *muxServer) register(c *muxCall) (bool, error) {
 type muxCall struct {
 	call
 	mux      *muxServer
+	id       uint64 // see wire.CallID
 	method   string
 	parent   context.Context // the stream's, with the call's metadata
 	deadline time.Time       // zero if there is none
@@ -164,7 +165,7 @@ type muxCall struct {
 	head, trailer metadata.MD        // of the reply
 }
 
-// SeqNum returns the sequence number of the call in its session.
+// SeqNum returns the sequence number of the call in its session, for tests.
 func (c *muxCall) SeqNum() uint64 { return uint64(c.header.SeqNum) }
 
 // Method implements grpc.ServerTransportStream.
@@ -318,18 +319,18 @@ func (c *muxCall) handle() (any, error) {
 }
 
 // reply queues the call's result. A large reply would block the stream, so the client fetches it
-// from the reply log with an RPC. A reply replaced by an interceptor is not logged and is sent
-// inline.
+// with an RPC, which reads the reply log or repeats a read-only call. A write's reply that an
+// interceptor has replaced is not logged and is sent inline.
 func (c *muxCall) reply(value any, err error, inLog bool) {
 	c.finish()
 	h := &c.replyHeader
-	reply := &pb.Reply{SeqNum: c.SeqNum(), OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason, Moved: h.Moved,
+	reply := &pb.Reply{CallId: c.id, OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason, Moved: h.Moved,
 		FromInterceptor: h.OrderNum == 0 && h.SourceEpoch == 0 &&
 			h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED}
-	logged := false
+	fetchable := c.isReadOnly()
 	if err == nil {
 		if raw, ok := value.(*wire.Raw); ok {
-			reply.Message, logged = raw.Bytes, h.OrderNum > 0
+			reply.Message, fetchable = raw.Bytes, h.OrderNum > 0
 		} else {
 			reply.Message, err = executor.Marshal(value)
 		}
@@ -347,14 +348,22 @@ func (c *muxCall) reply(value any, err error, inLog bool) {
 		c.emitEnd(reply, err)
 	}
 	switch size := proto.Size(reply); {
-	case inLog || logged && size > wire.MaxInMessage:
-		reply = &pb.Reply{SeqNum: reply.SeqNum, FetchByRpc: true}
+	case inLog || fetchable && size > wire.MaxInMessage:
+		reply = &pb.Reply{CallId: c.id, FetchByRpc: true}
 	case size > maxMuxReply:
 		reply.Message, reply.Header, reply.Trailer = nil, nil, nil
 		reply.Status, _ = proto.Marshal(status.Convert(errMuxReplyTooLarge(size, maxMuxReply)).Proto())
 	}
 	c.mux.mu.Lock()
-	delete(c.mux.open, c.header.SeqNum)
+	delete(c.mux.open, c.id)
 	c.mux.mu.Unlock()
-	c.mux.stream.Reply(c.mux.ctx, &c.req, reply, logged)
+	c.mux.send(&c.req, reply, fetchable)
+}
+
+// send queues a reply. One that must wait for replication or the disk gets a goroutine, so that it
+// does not hold up the rest of its batch.
+func (s *muxServer) send(r *member.Request, reply *pb.Reply, fetchable bool) {
+	if !s.stream.TryReply(s.ctx, r, reply, fetchable) {
+		s.runner.workers.Go(func() { s.stream.Reply(s.ctx, r, reply, fetchable) })
+	}
 }

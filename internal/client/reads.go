@@ -1,0 +1,71 @@
+package client
+
+import (
+	"slices"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// reads tracks a session's unary read-only calls.
+type reads struct {
+	open   map[uint64]*call // by read ID
+	nextID uint64
+	// large holds the methods whose latest reply was too large for the session's stream. Such a
+	// reply is not logged, so a multiplexed call would run twice.
+	large map[string]bool
+}
+
+func newReads() reads {
+	return reads{open: map[uint64]*call{}, nextID: wire.MinReadID, large: map[string]bool{}}
+}
+
+func (r *reads) add(c *call) {
+	c.readID = r.nextID
+	r.nextID++
+	r.open[c.readID] = c
+}
+
+func (r *reads) remove(c *call) {
+	delete(r.open, c.readID)
+	switch {
+	case c.stream != nil:
+	case c.reply.size > wire.MaxInMessage:
+		r.large[c.Method] = true
+	case c.reply.err == nil && c.reply.header != nil:
+		delete(r.large, c.Method)
+	}
+}
+
+// canMultiplexRead reports whether a read-only call may use the session's stream. The read of a
+// stock client may not, because the primary derives its context from the metadata of an RPC.
+func (s *session) canMultiplexRead(method string) bool {
+	return !s.client.forwarding && !s.reads.large[method]
+}
+
+// takeReads adds the queued read-only calls to msgs, which is the result of cursor.take. It reports
+// whether none is left to send.
+func (l *Link) takeReads(msgs []*pb.AttachRequest) (_ []*pb.AttachRequest, all bool) {
+	s, queue := l.session, l.sender.reads
+	if len(msgs) == 0 {
+		msgs = append(msgs, newMuxRequest(s.order, len(queue)))
+	} else if msgs[0].CallEpoch == 0 {
+		return msgs, false
+	}
+	frames, n := make([]pb.Frame, len(queue)), 0
+	for size := 0; n < len(queue) && size < wire.ChunkSize; n++ {
+		c, f := queue[n], &frames[n]
+		f.Group, f.Session, f.ReadId = s.client.group.id, s.number, c.readID
+		f.Method, f.Message, f.Level, f.TimeoutUs = c.Method, c.Message, c.level, c.timeoutUs()
+		size += addMuxCall(msgs[0], f, c.Metadata)
+	}
+	l.sender.reads = slices.Delete(queue, 0, n)
+	return msgs, n == len(queue)
+}
+
+// dropRead removes c from the unsent read-only calls, if it is among them.
+func (s *sender) dropRead(c *call) {
+	if i := slices.Index(s.reads, c); i >= 0 {
+		s.reads = slices.Delete(s.reads, i, i+1)
+	}
+}
