@@ -61,6 +61,9 @@ func (a *adder) register(s grpc.ServiceRegistrar) {
 
 // Add implements counter.CounterServer.
 func (a *adder) Add(ctx context.Context, r *counter.AddRequest) (*counter.AddReply, error) {
+	if a.readOnly {
+		return &counter.AddReply{Value: a.value(r.GetKey())}, nil
+	}
 	if a.downstream != nil {
 		if _, err := a.downstream.Add(ctx, r); err != nil {
 			return nil, err

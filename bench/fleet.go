@@ -288,8 +288,10 @@ func (f *fleet) burst(ctx context.Context, callers int, d time.Duration) (loadRe
 	if e.Load == nil || e.Load.Calls == 0 {
 		return loadReport{}, nil, fmt.Errorf("%s: the callers made no call", f.client.Name)
 	}
-	f.expect.Adds += uint64(e.Load.Calls)
-	f.expect.Sum += e.Load.Sum
+	if !f.system.workload.readOnly {
+		f.expect.Adds += uint64(e.Load.Calls)
+		f.expect.Sum += e.Load.Sum
+	}
 	ctx, cancel := context.WithTimeoutCause(ctx, settleTimeout, errors.New("servers did not catch up"))
 	defer cancel()
 	if f.system.raft && f.cfg.Attempt > 0 {

@@ -16,6 +16,7 @@ import (
 type workload struct {
 	tables       bool // the values are in a table, and Add has a key
 	primaryOnly  bool
+	readOnly     bool // Add only returns the value
 	keyPerCaller bool // otherwise each call picks a random key
 	waiters      int  // the calls for this many keys wait for a side effect
 }
@@ -39,11 +40,26 @@ func keyedSystem(name string, w workload) system {
 	return s
 }
 
+// readSystem returns s with a read-only Add.
+func readSystem(s system) system {
+	newServer := s.server
+	s.workload.readOnly = true
+	s.server = func(cfg serverConfig, app *adder, m *meter) (server, error) {
+		app.readOnly = true
+		return newServer(cfg, app, m)
+	}
+	return s
+}
+
 // replication returns the kind of state and the method options of a's workload.
 func (a *adder) replication() (replica.Kind, []replica.Option) {
 	if !a.tables {
-		return replica.State(a), []replica.Option{
+		options := []replica.Option{
 			replica.WithOrdered(counter.Streams_AddEach_FullMethodName, counter.Streams_Repeat_FullMethodName)}
+		if a.readOnly {
+			options = append(options, replica.WithReadOnly(counter.Counter_Add_FullMethodName))
+		}
+		return replica.State(a), options
 	}
 	options := []replica.Option{replica.WithKey(counter.Counter_Add_FullMethodName, "key")}
 	if a.primaryOnly {

@@ -40,8 +40,8 @@ func quickMain(args []string, out, errOut io.Writer) error {
 
 func quickConfig() config {
 	return config{
-		Systems: append(levelNames(), "hashicorp", "shared", "shared-stable"), Callers: []int{1, 16, 64},
-		Rounds: 7, Bound: 90 * time.Second, Window: 250 * time.Millisecond,
+		Systems: append(levelNames(), "hashicorp", "shared", "shared-stable", "shared-read"),
+		Callers: []int{1, 16, 64}, Rounds: 7, Bound: 90 * time.Second, Window: 250 * time.Millisecond,
 		WarmUp: 50 * time.Millisecond, Replicas: 3, Request: 100, Deadline: 10 * time.Second,
 	}
 }

@@ -75,6 +75,7 @@ var systems = []system{
 	understudyAt(understudy.Reflected, "shared", transport.WithMultiplexing()),
 	understudyAt(understudy.Direct, "shared-direct", transport.WithMultiplexing()),
 	understudyAt(understudy.Stable, "shared-stable", transport.WithMultiplexing()),
+	readSystem(understudyAt(understudy.Stable, "shared-read", transport.WithMultiplexing())),
 	raftSystem("hashicorp", startHashicorp),
 	raftSystem("etcdraft", startEtcdraft),
 	raftSystem("dragonboat", startDragonboat),
