@@ -29,8 +29,8 @@ var (
 func TestMain(m *testing.M) {
 	began := time.Now()
 	code := hang.Run(m)
-	if *shardCount > 0 {
-		summary.save(*shardFile)
+	if *workerCount > 0 {
+		summary.save(*workerFile)
 	} else {
 		summary.report(os.Stdout, time.Since(began))
 	}
@@ -54,8 +54,13 @@ const seedTimeout = 5 * time.Minute
 // simulate runs a seed and reports its violations.
 func simulate(t *testing.T, seed uint64) {
 	defer hang.Watch(seedTimeout, fmt.Sprint("seed ", seed))()
+	if *workerCount > 0 {
+		summary.Running = seed
+		summary.save(*workerFile)
+	}
 	p := Draw(seed, isLivenessSeed(seed))
 	rec, found := runAndCheck(t, p, nil)
+	summary.Running = 0
 	result := totals{Seeds: 1, Calls: len(rec.Calls), Faults: rec.Faults, Virtual: rec.Virtual,
 		Coverage: rec.Coverage.Counts()}
 	if len(found) > 0 {
@@ -72,16 +77,16 @@ func TestSimulate(t *testing.T) {
 	if *seeds == 0 {
 		t.Skip("requires -seeds; use make simulate")
 	}
-	if *shardCount == 0 && *cores > 1 {
-		runShards(t, min(*cores, *seeds))
+	if *workerCount == 0 && *cores > 1 {
+		runWorkers(t, min(*cores, *seeds))
 	} else {
-		for k := uint64(0); k < uint64(*seeds); k += uint64(max(*shardCount, 1)) {
+		for k := uint64(0); k < uint64(*seeds); k += uint64(max(*workerCount, 1)) {
 			t.Run(fmt.Sprint(*first+k), func(t *testing.T) {
 				simulate(t, *first+k)
 			})
 		}
 	}
-	if *seeds < minCoverageSeeds || *shardCount > 0 {
+	if *seeds < minCoverageSeeds || *workerCount > 0 {
 		return
 	}
 	for _, event := range Rare {

@@ -16,11 +16,11 @@ import (
 )
 
 // A run uses one core and seeds the process-wide source of randomness, so seeds run in parallel
-// only in separate processes, called shards.
+// only in separate processes, called workers.
 
 var (
-	shardCount = flag.Int("shard.count", 0, "internal: run every n-th seed, as a shard of TestSimulate")
-	shardFile  = flag.String("shard.file", "", "internal: the file to which a shard writes its totals")
+	workerCount = flag.Int("worker.count", 0, "internal: run every n-th seed, as a worker of TestSimulate")
+	workerFile  = flag.String("worker.file", "", "internal: the file to which a worker writes its totals")
 )
 
 // totals aggregates the results of several seeds.
@@ -29,9 +29,10 @@ type totals struct {
 	Failed               []uint64
 	Virtual              time.Duration
 	Coverage             map[string]int
+	Running              uint64 // the seed in progress, which identifies the cause of a crash
 }
 
-// summary covers all seeds run by this process and its shards.
+// summary covers all seeds run by this process and its workers.
 var summary = totals{Coverage: map[string]int{}}
 
 // add is not safe for concurrent use.
@@ -71,8 +72,8 @@ func (s *totals) save(file string) {
 	}
 }
 
-// runShards distributes the seeds over n child processes of this test binary.
-func runShards(t *testing.T, n int) {
+// runWorkers distributes the seeds over n child processes of this test binary.
+func runWorkers(t *testing.T, n int) {
 	dir := t.TempDir()
 	type part struct {
 		totals
@@ -83,13 +84,13 @@ func runShards(t *testing.T, n int) {
 	for i := range parts {
 		wg.Go(func() {
 			p, file := &parts[i], filepath.Join(dir, fmt.Sprint(i))
-			shard := exec.CommandContext(t.Context(), os.Args[0], "-test.timeout=0",
+			worker := exec.CommandContext(t.Context(), os.Args[0], "-test.timeout=0",
 				"-test.run=^TestSimulate$",
 				fmt.Sprint("-first=", *first+uint64(i)), fmt.Sprint("-seeds=", *seeds-i),
-				fmt.Sprint("-check-timeout=", *checkTimeout), fmt.Sprint("-shard.count=", n),
-				"-shard.file="+file)
-			shard.Stdout, shard.Stderr = os.Stdout, os.Stderr
-			p.err = shard.Run()
+				fmt.Sprint("-check-timeout=", *checkTimeout), fmt.Sprint("-worker.count=", n),
+				"-worker.file="+file)
+			worker.Stdout, worker.Stderr = os.Stdout, os.Stderr
+			p.err = worker.Run()
 			b, err := os.ReadFile(file)
 			if err == nil {
 				err = json.Unmarshal(b, &p.totals)
@@ -101,9 +102,12 @@ func runShards(t *testing.T, n int) {
 	}
 	wg.Wait()
 	for _, p := range parts {
+		if p.Running != 0 {
+			p.Seeds, p.Failed = p.Seeds+1, append(p.Failed, p.Running)
+		}
 		summary.add(p.totals)
 		if p.err != nil {
-			t.Errorf("shard failed: %v", p.err)
+			t.Errorf("worker failed: %v", p.err)
 		}
 	}
 }
