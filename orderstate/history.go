@@ -197,6 +197,16 @@ func (h *History) Above(k OrderNum) []Ordered {
 	return h.order.all()[max(k, h.compacted)-h.compacted:]
 }
 
+// Between returns the uncompacted entries in (after, upTo]. The slice is read-only and valid until
+// the history changes.
+func (h *History) Between(after, upTo OrderNum) []Ordered {
+	after, upTo = max(after, h.compacted), min(upTo, h.Last())
+	if after >= upTo {
+		return nil
+	}
+	return h.Above(after)[:upTo-after]
+}
+
 // Newest returns up to n of the latest entries. The slice is read-only and valid until h changes.
 func (h *History) Newest(n int) []Ordered {
 	list := h.order.all()

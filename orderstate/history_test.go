@@ -2,6 +2,7 @@ package orderstate
 
 import (
 	"math"
+	"slices"
 	"testing"
 )
 
@@ -44,5 +45,25 @@ func TestSessionStatesExcludeLaterEntries(t *testing.T) {
 	if joiner.Last() != p.Last() {
 		t.Errorf("joiner with snapshot at %d: Last = %d, want %d; missing %v", k, joiner.Last(), p.Last(),
 			joiner.Missing(10))
+	}
+}
+
+func TestBetweenOmitsCompactedAndFutureEntries(t *testing.T) {
+	p := newPrimary(t, []Replica{"S2"}, 'a') // 1
+	for q := range SeqNum(4) {
+		order(t, p, message(1, q+1, 0)) // 2 to 5
+	}
+	p.h.compact(2)
+	for _, c := range []struct {
+		after, upTo OrderNum
+		want        []OrderNum
+	}{{0, 4, []OrderNum{3, 4}}, {3, 9, []OrderNum{4, 5}}, {0, 1, nil}, {4, 3, nil}, {7, 9, nil}} {
+		var got []OrderNum
+		for _, o := range p.h.Between(c.after, c.upTo) {
+			got = append(got, o.OrderNum)
+		}
+		if !slices.Equal(got, c.want) {
+			t.Errorf("Between(%d, %d) = %v, want %v", c.after, c.upTo, got, c.want)
+		}
 	}
 }

@@ -108,6 +108,7 @@ func (p *Primary) Epoch() Epoch { return p.epoch }
 func (p *Primary) First() OrderNum { return p.first }
 
 // Stable returns the order number up to which all required backups hold entries and messages.
+// Until they acknowledge the epoch, it may be below the history's CompactedTo.
 func (p *Primary) Stable() OrderNum { return p.stable }
 
 // Classify returns the verdict that Order would return, without ordering the message. It also
@@ -246,10 +247,10 @@ func (p *Primary) Unpushed() (Ordered, bool) { return p.h.at(p.pushedUpTo() + 1)
 func (p *Primary) run(above, upTo OrderNum, into []OrderInfo) Run {
 	above = min(max(above, p.h.compacted), p.Last())
 	r := Run{Envelope: Envelope{Epoch: p.epoch, EpochFirst: p.first, First: above + 1}}
-	if upTo = min(upTo, p.Last()); upTo <= above {
+	ordered := p.h.Between(above, upTo)
+	if len(ordered) == 0 {
 		return r
 	}
-	ordered := p.h.Above(above)[:upTo-above]
 	r.Count = len(ordered)
 	r.Entries = slices.Grow(into[:0], len(ordered))[:len(ordered)]
 	for i, o := range ordered {

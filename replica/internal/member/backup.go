@@ -212,10 +212,7 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 		return
 	}
 	bk.m.upstream.maybeScheduleAck(bk.state)
-	for _, o := range bk.state.History().Above(before) {
-		if o.OrderNum > last {
-			return
-		}
+	for _, o := range bk.state.History().Between(before, last) {
 		switch {
 		case !bk.isAwaited(o):
 		case o.Kind == orderstate.Open:

@@ -94,7 +94,7 @@ func (tr *Tracker) sendExpedited(bs *BackupStream) {
 		return
 	}
 	bs.expedited = upTo
-	for _, o := range p.History().Above(after)[:upTo-after] {
+	for _, o := range p.History().Between(after, upTo) {
 		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.id, o.Session) &&
 			!tr.m.clients.known[o.Session].shouldRelay(o.SeqNum)
 		if o.Kind == orderstate.EffectResult || fromClient && bs.out.size < bs.maxQueued/2 {
