@@ -88,6 +88,8 @@ const (
 	CallerGone Cause = iota
 	// ReplicaJoins means that the handler cannot be resumed on a joining replica.
 	ReplicaJoins
+	// SlotMoves means that the call's key is leaving the group.
+	SlotMoves
 )
 
 // Message returns the ID of the entry's message.

@@ -108,6 +108,7 @@ type Option func(*config)
 
 type config struct {
 	node.Config
+	shard   string
 	errs    []error              // from invalid options
 	replace string               // the argument of WithReplaceGroup, parsed into Replaces
 	etcd    *locator.Credentials // nil for plaintext without a user
@@ -129,6 +130,20 @@ func WithName(name string) Option {
 		err := election.ValidName(name)
 		c.check("WithName", err == nil, fmt.Sprint(err))
 		c.Name = name
+	}
+}
+
+// WithShard makes the replica a member of one shard of the service that the target names. The shard
+// is an ordinary group with the name "service.shard". Clients still dial the service.
+//
+// A new shard owns no keys until understudyctl shards assigns it some. The service must use
+// [Tables], and the keys of each call must be equal up to their first slash. A group that was
+// started without this option can become the first shard, and then keeps running without it.
+func WithShard(name string) Option {
+	return func(c *config) {
+		err := election.ValidName(name)
+		c.check("WithShard", err == nil, fmt.Sprint(err))
+		c.shard = name
 	}
 }
 

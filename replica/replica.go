@@ -67,6 +67,7 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	}
 	c.check("WithDevelopment", !c.Development || c.Journal.Durability() == journal.InMemory && c.RecoverFrom == nil,
 		"it discards the state, so it cannot be used with a journal")
+	c.check("WithShard", c.shard == "" || kind.tables != nil, "only a service with Tables can be sharded")
 	if err := errors.Join(c.errs...); err != nil {
 		return nil, err
 	}
@@ -205,7 +206,12 @@ func (c *config) complete(target string) error {
 	if err != nil {
 		return fmt.Errorf("replica: %w", err)
 	}
-	c.Group = t.Group
+	if c.Service, c.Group = t.Group, t.Group; c.shard != "" {
+		c.Group += "." + c.shard
+		if err := election.ValidName(c.Group); err != nil {
+			return fmt.Errorf("replica: WithShard: %w", err)
+		}
+	}
 	if c.Name == "" {
 		if c.Name, err = os.Hostname(); err != nil {
 			return fmt.Errorf("replica: get hostname: %w; set a name with replica.WithName", err)
@@ -223,7 +229,7 @@ func (c *config) complete(target string) error {
 		c.Log = logs.Default()
 	}
 	storeLog := c.Log.Logger // the store adds the group itself
-	c.Log = c.Log.With("group", t.Group)
+	c.Log = c.Log.With("group", c.Group)
 	if c.Clock == nil {
 		c.Clock = clock.System()
 	}

@@ -110,6 +110,18 @@ type PassiveStatus struct {
 	BlockedBy string
 }
 
+// ShardStatus counts the slots of a group of a sharded service, as far as the replica has executed
+// the log. See [WithShard].
+type ShardStatus struct {
+	Owned     int // served by this group
+	Released  int // handed to another group, but still stored here
+	Receiving int // being copied from another group
+	Suspended int // owned before the group was restored or recovered; they await an operator
+	// ReleasedFor is the longest time for which this replica has had one of the released slots.
+	// Calls for such a slot wait until a mover has installed it in the other group.
+	ReleasedFor time.Duration
+}
+
 // TransferPhase is a step of the state transfer to a joining replica.
 type TransferPhase string
 
@@ -215,6 +227,7 @@ type Status struct {
 	// Attempts are retried with a backoff of up to 12.8 s.
 	JoinFailure string
 	Passive     *PassiveStatus `json:",omitempty"` // nil unless the replica is passive
+	Shard       *ShardStatus   `json:",omitempty"` // nil unless the service is sharded
 	// Transfer is nil unless the replica is joining and connected to the primary.
 	Transfer *TransferStatus `json:",omitempty"`
 	// ThrottledBy names the replica for which the primary delays new calls so that it can catch up.
@@ -279,6 +292,7 @@ func (r *Replica) Status() Status {
 	for _, k := range st.BlockedKeys[:min(len(st.BlockedKeys), maxBlockedKeys)] {
 		s.BlockedKeys = append(s.BlockedKeys, BlockedKey(k))
 	}
+	s.Shard = (*ShardStatus)(st.Shard)
 	s.LastWarning.At, s.LastWarning.Text = r.config.Log.LastWarning()
 	if d := counts.FirstMismatch.Load(); d != nil {
 		s.FirstMismatch = &DigestMismatch{uint64(d.First), d.Method, d.Detail}

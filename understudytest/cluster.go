@@ -55,26 +55,27 @@ type Register func(grpc.ServiceRegistrar) replica.Snapshotter
 // Cluster is a simulated group with its clients and network. Call its methods from the test's
 // goroutine.
 type Cluster struct {
-	t            testing.TB
-	group        string
-	net          *simnet.Network
-	store        *memory.Store
-	register     Register
-	stateKind    *replica.Kind // nil if register returns the state
-	level        understudy.Level
-	server       []grpc.ServerOption
-	replica      []replica.Option
-	each         func(host string) []replica.Option
-	client       []transport.Option
-	log          *slog.Logger
-	wrapElection func(host string, e election.Election) election.Election
-	nodes        []*node
-	addrs        sync.Map // each replica's latest client address, by host
-	clock        func(host string) func() time.Duration
-	wall         func(host string) func() time.Time
-	monitors     map[string]*transport.Monitor
-	hooks        map[string]*replay.Hooks // by host; set only by Replay
-	durability   journal.Durability
+	t              testing.TB
+	service, shard string // shard is empty unless AddShard created the cluster
+	group          string
+	net            *simnet.Network
+	store          *memory.Store
+	register       Register
+	stateKind      *replica.Kind // nil if register returns the state
+	level          understudy.Level
+	server         []grpc.ServerOption
+	replica        []replica.Option
+	each           func(host string) []replica.Option
+	client         []transport.Option
+	log            *slog.Logger
+	wrapElection   func(host string, e election.Election) election.Election
+	nodes          []*node
+	addrs          sync.Map // each replica's latest client address, by host
+	clock          func(host string) func() time.Duration
+	wall           func(host string) func() time.Time
+	monitors       map[string]*transport.Monitor
+	hooks          map[string]*replay.Hooks // by host; set only by Replay
+	durability     journal.Durability
 }
 
 type node struct {
@@ -155,7 +156,29 @@ func New(t testing.TB, n int, register Register, opts ...Option) *Cluster {
 	for _, o := range opts {
 		o(c)
 	}
-	t.Cleanup(func() {
+	c.service = c.group
+	c.startReplicas(n)
+	return c
+}
+
+// AddShard starts n replicas with replica.WithShard(name), on the network and the store of c and
+// with its options, and waits until they are in-sync. The shard owns no keys yet. Its hosts are
+// name-replica0 and so on. c may have no replicas of its own.
+//
+// Dial on c reaches all shards. Dial on the result reaches only that shard.
+func (c *Cluster) AddShard(name string, n int) *Cluster {
+	c.t.Helper()
+	s := &Cluster{t: c.t, service: c.service, shard: name, group: c.service + "." + name, net: c.net, store: c.store,
+		register: c.register, stateKind: c.stateKind, level: c.level, server: c.server, each: c.each,
+		replica: append(slices.Clip(c.replica), replica.WithShard(name)), client: c.client, log: c.log,
+		wrapElection: c.wrapElection, clock: c.clock, wall: c.wall, monitors: c.monitors, durability: c.durability}
+	s.startReplicas(n)
+	return s
+}
+
+func (c *Cluster) startReplicas(n int) {
+	c.t.Helper()
+	c.t.Cleanup(func() {
 		for i, n := range c.nodes {
 			if !n.dead {
 				c.stop(i, false)
@@ -166,7 +189,6 @@ func New(t testing.TB, n int, register Register, opts ...Option) *Cluster {
 		c.Start(c.AddReplica())
 		c.AwaitInSync(i + 1) // start sequentially, so that replica 0 creates the group
 	}
-	return c
 }
 
 // Start starts replica i with a fresh service instance. The replica must not be running.
@@ -207,7 +229,7 @@ func (c *Cluster) Start(i int) {
 	if n.disk != nil {
 		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
-	n.r, err = replica.New(ctx, "etcd:///"+c.group, c.kind(late), append([]replica.Option{
+	n.r, err = replica.New(ctx, "etcd:///"+c.service, c.kind(late), append([]replica.Option{
 		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithStore(store),
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // independent of the test machine
@@ -241,6 +263,9 @@ type lateState struct{ replica.Snapshotter }
 func (c *Cluster) AddReplica() int {
 	i := len(c.nodes)
 	n := &node{host: fmt.Sprintf("replica%d", i), dead: true}
+	if c.shard != "" {
+		n.host = c.shard + "-" + n.host
+	}
 	if c.durability != journal.InMemory {
 		n.disk = fakedisk.New(c.durability, diskLatency)
 	}

@@ -64,6 +64,11 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 	return nil
 }
 
+// IsMultiKey reports whether a call can have several keys.
+func (o *Options) IsMultiKey() bool {
+	return len(o.paths) > 1 || len(o.paths) == 1 && slices.ContainsFunc(o.paths[0], protoreflect.FieldDescriptor.IsList)
+}
+
 func parsePath(request protoreflect.MessageDescriptor, dotted string) (fieldPath, error) {
 	var path fieldPath
 	message := request

@@ -45,6 +45,16 @@ func newRowID(table, key string) rowID {
 	return rowID(table + string([]byte{0, byte(s >> 8), byte(s)}) + key)
 }
 
+// firstRowID returns the common prefix of the rows of a table in a slot.
+func firstRowID(table string, s slot.ID) rowID {
+	return rowID(table + string([]byte{0, byte(s >> 8), byte(s)}))
+}
+
+func (id rowID) slot() slot.ID {
+	i := strings.IndexByte(string(id), 0)
+	return slot.ID(id[i+1])<<8 | slot.ID(id[i+2])
+}
+
 func (id rowID) split() (table, key string) {
 	table, rest, _ := strings.Cut(string(id), "\x00")
 	return table, rest[2:]

@@ -8,8 +8,11 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/tidwall/btree"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
 // tree maps rows to encoded values, which are never nil and never modified.
@@ -19,8 +22,9 @@ type tree = btree.Map[rowID, []byte]
 type Store struct {
 	tables []string // the tables that transactions may access; rows may belong to others
 
-	mu   sync.Mutex
-	rows *tree
+	mu    sync.Mutex
+	rows  *tree
+	owned atomic.Pointer[slot.Set] // changed under mu, so that a copy has the rows of its slots
 }
 
 // New returns an empty store with the given tables.
@@ -37,7 +41,18 @@ func New(tables ...string) (*Store, error) {
 }
 
 // Clone returns an independent copy of s in constant time.
-func (s *Store) Clone() *Store { return &Store{tables: s.tables, rows: s.cloneRows()} }
+func (s *Store) Clone() *Store {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.withRows(s.rows.Copy())
+}
+
+// withRows returns a store like s with other rows. The caller must hold s.mu.
+func (s *Store) withRows(rows *tree) *Store {
+	c := &Store{tables: s.tables, rows: rows}
+	c.owned.Store(s.Owned())
+	return c
+}
 
 func (s *Store) cloneRows() *tree {
 	s.mu.Lock()
@@ -59,7 +74,7 @@ func (s *Store) cloneKeys(keys []string) *Store {
 			}
 		}
 	}
-	return &Store{tables: s.tables, rows: rows}
+	return s.withRows(rows)
 }
 
 // get returns a row's value, or nil if the row does not exist.

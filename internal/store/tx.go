@@ -4,11 +4,13 @@ import (
 	"iter"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
@@ -19,6 +21,7 @@ type Tx struct {
 	store    *Store
 	keys     []string // the keys that may be accessed; nil allows all
 	readOnly bool
+	owned    atomic.Pointer[slot.Set] // the slots that may be accessed; nil allows all
 
 	mu     sync.Mutex
 	writes writeSet
@@ -30,14 +33,35 @@ type Tx struct {
 // prevent other writes to these keys until it has applied or dropped the transaction's writes.
 func (s *Store) Begin(keys []string) *Tx { return &Tx{store: s, keys: keys} }
 
-// BeginRead starts a read-only transaction on the given keys, or on all keys if keys is nil. The
-// transaction does not observe later writes, so it needs no locks.
-func (s *Store) BeginRead(keys []string) *Tx {
+// BeginIn is like Begin, but a transaction on all keys is limited to the given slots, unless they
+// are nil. It skips the rows of other slots in a scan, and fails if it accesses one.
+func (s *Store) BeginIn(keys []string, owned *slot.Set) *Tx {
+	tx := s.Begin(keys)
 	if keys == nil {
-		return &Tx{store: s.Clone(), readOnly: true}
+		tx.owned.Store(owned)
 	}
-	return &Tx{store: s.cloneKeys(keys), keys: keys, readOnly: true}
+	return tx
 }
+
+// BeginRead starts a read-only transaction on the given keys, or on all keys if keys is nil. The
+// transaction does not observe later writes, so it needs no locks. It is limited to the slots that
+// are owned now.
+func (s *Store) BeginRead(keys []string) *Tx {
+	tx := &Tx{keys: keys, readOnly: true}
+	if keys == nil {
+		tx.store = s.Clone()
+	} else {
+		tx.store = s.cloneKeys(keys)
+	}
+	tx.owned.Store(tx.store.Owned())
+	return tx
+}
+
+// Keys returns the keys to which tx is limited, or nil.
+func (tx *Tx) Keys() []string { return tx.keys }
+
+// Owned returns the slots to which tx is limited, or nil.
+func (tx *Tx) Owned() *slot.Set { return tx.owned.Load() }
 
 // Refresh lets a transaction from BeginRead observe the writes applied so far. A scan in progress
 // is not affected.
@@ -46,6 +70,7 @@ func (s *Store) Refresh(tx *Tx) {
 	tx.store.mu.Lock()
 	defer tx.store.mu.Unlock()
 	tx.store.rows = view.rows
+	tx.owned.Store(view.Owned())
 }
 
 // Err returns the status error of the first invalid operation, or nil.
@@ -55,8 +80,8 @@ func (tx *Tx) Err() error {
 	return tx.err
 }
 
-// fail records err unless the transaction has already failed.
-func (tx *Tx) fail(err error) {
+// Fail records err unless the transaction has already failed.
+func (tx *Tx) Fail(err error) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	if tx.err == nil {
@@ -79,13 +104,17 @@ func (tx *Tx) checkRow(table, key string) error {
 		return status.Errorf(codes.FailedPrecondition,
 			"understudy: table %q: key %q is not declared by the method's key option", table, key)
 	}
+	if owned := tx.Owned(); owned != nil && !owned.Has(slot.Of(key)) {
+		return status.Errorf(codes.FailedPrecondition,
+			"understudy: table %q: key %q belongs to another shard", table, key)
+	}
 	return tx.checkTable(table)
 }
 
 // Get decodes a row into m and reports whether the row exists.
 func (tx *Tx) Get(table, key string, m proto.Message) bool {
 	if err := tx.checkRow(table, key); err != nil {
-		tx.fail(err)
+		tx.Fail(err)
 		return false
 	}
 	value := tx.read(newRowID(table, key))
@@ -110,7 +139,7 @@ func (tx *Tx) unmarshal(table, key string, value []byte, m proto.Message) bool {
 		return true
 	}
 	proto.Reset(m)
-	tx.fail(status.Errorf(codes.Internal, "understudy: table %q: the stored value of key %q is not a valid %s",
+	tx.Fail(status.Errorf(codes.Internal, "understudy: table %q: the stored value of key %q is not a valid %s",
 		table, key, proto.MessageName(m)))
 	return false
 }
@@ -120,7 +149,7 @@ func (tx *Tx) Put(table, key string, m proto.Message) {
 	value, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	switch {
 	case err != nil || !m.ProtoReflect().IsValid():
-		tx.fail(status.Errorf(codes.InvalidArgument,
+		tx.Fail(status.Errorf(codes.InvalidArgument,
 			"understudy: table %q: value is nil, has invalid UTF-8 or lacks a required field", table))
 	case len(value) == 0:
 		tx.write(table, key, []byte{})
@@ -135,11 +164,11 @@ func (tx *Tx) Delete(table, key string) { tx.write(table, key, nil) }
 func (tx *Tx) write(table, key string, value []byte) {
 	switch err := tx.checkRow(table, key); {
 	case tx.readOnly:
-		tx.fail(status.Errorf(codes.FailedPrecondition, "understudy: table %q: write in a read-only method", table))
+		tx.Fail(status.Errorf(codes.FailedPrecondition, "understudy: table %q: write in a read-only method", table))
 	case err != nil:
-		tx.fail(err)
+		tx.Fail(err)
 	case len(value) > MaxValue:
-		tx.fail(status.Errorf(codes.InvalidArgument,
+		tx.Fail(status.Errorf(codes.InvalidArgument,
 			"understudy: table %q: value is too large: %d bytes, the maximum is %d", table, len(value), MaxValue))
 	default:
 		tx.buffer(record{newRowID(table, key), value})
@@ -166,15 +195,19 @@ func (tx *Tx) buffer(r record) {
 func (tx *Tx) Scan(table, after string, newValue func() proto.Message) iter.Seq2[string, proto.Message] {
 	return func(yield func(string, proto.Message) bool) {
 		if err := tx.checkScan(table); err != nil {
-			tx.fail(err)
+			tx.Fail(err)
 			return
 		}
 		first := rowID(table)
 		if after != "" {
 			first = newRowID(table, after) + "\x00"
 		}
-		tx.view().Ascend(first, func(id rowID, value []byte) bool {
+		rows, owned := tx.view()
+		rows.Ascend(first, func(id rowID, value []byte) bool {
 			rowTable, key := id.split()
+			if owned != nil && !owned.Has(id.slot()) {
+				return rowTable == table
+			}
 			m := newValue()
 			return rowTable == table && tx.Err() == nil && tx.unmarshal(table, key, value, m) && yield(key, m)
 		})
@@ -189,15 +222,17 @@ func (tx *Tx) checkScan(table string) error {
 	return tx.checkTable(table)
 }
 
-// view returns a copy of the rows with the buffered writes applied.
-func (tx *Tx) view() *tree {
+// view returns a copy of the rows with the buffered writes applied, and the slots to read.
+func (tx *Tx) view() (*tree, *slot.Set) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	rows := tx.store.cloneRows()
+	tx.store.mu.Lock()
+	rows, owned := tx.store.rows.Copy(), tx.Owned()
+	tx.store.mu.Unlock()
 	for id, value := range tx.writes.all {
 		record{id, value}.applyTo(rows)
 	}
-	return rows
+	return rows, owned
 }
 
 // TakeWrites removes and returns the buffered writes, for [Store.Apply]. It returns nil if there

@@ -19,7 +19,7 @@ const logPage, errorPage = "docs/reference/log-messages.md", "docs/reference/err
 // messageDirs lists the directories whose log messages and errors reach users.
 var messageDirs = []string{"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
 	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
-	"replica/internal/node", "replica/internal/server", "internal/store", "internal/method",
+	"replica/internal/node", "replica/internal/server", "internal/store", "internal/method", "internal/slot",
 	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor"}
 
 func TestErrorsAndWarningsAreDocumented(t *testing.T) {

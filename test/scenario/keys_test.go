@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"runtime"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -96,6 +97,15 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 	case "timer":
 		return understudy.Schedule(ctx, understudy.Now(ctx).Add(100*time.Millisecond), rowsRun,
 			&rowScript{Name: strings.ReplaceAll(arg, ",", " "), Oneofs: keys})
+	case "timerfor": // a timer with another key
+		return s.execute(ctx, "timer:add:t", []string{arg})
+	case "scan": // appends to every row
+		for key := range rowTable.All(ctx, "") {
+			_ = s.execute(ctx, "add:"+arg, []string{key})
+		}
+	case "fill": // appends that many bytes
+		n, _ := strconv.Atoi(arg)
+		return s.execute(ctx, "add:"+strings.Repeat("x", n), keys)
 	case "fail":
 		return status.Error(codes.NotFound, "injected error")
 	case "panic":
@@ -116,23 +126,28 @@ type rowGroup struct {
 	marks    sync.Map // by rowService.index
 }
 
+func newRowGroup(t *testing.T, n int, opts ...understudytest.Option) *rowGroup {
+	g, starts := &rowGroup{t: t, released: make(chan struct{})}, 0
+	g.release = sync.OnceFunc(func() { close(g.released) })
+	g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		r.RegisterService(&rowsDesc, &rowService{g, starts})
+		r.RegisterService(&rowStreamsDesc, &rowStreams{rowService: rowService{g, starts}})
+		starts++
+		return nil
+	}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
+		understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"), replica.WithKey(rowsGet, "oneofs"),
+			replica.WithKey(rowsEdit, "row"), replica.WithKey(rowsQuery, "row"),
+			replica.WithKey(rowsWatch, "value"), replica.WithPrincipal(replica.Anonymous),
+			replica.WithKey(rowsPrimary, "oneofs"), replica.WithPrimaryOnly(rowsPrimary))}, opts...)...)
+	return g
+}
+
 // withRows runs test in fake time against a group of two replicas.
 func withRows(t *testing.T, test func(*testing.T, *rowGroup), opts ...understudytest.Option) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		g, starts := &rowGroup{t: t, released: make(chan struct{})}, 0
-		g.release = sync.OnceFunc(func() { close(g.released) })
+		g := newRowGroup(t, 2, opts...)
 		defer g.release()
-		g.Cluster = understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			r.RegisterService(&rowsDesc, &rowService{g, starts})
-			r.RegisterService(&rowStreamsDesc, &rowStreams{rowService: rowService{g, starts}})
-			starts++
-			return nil
-		}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
-			understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"), replica.WithKey(rowsGet, "oneofs"),
-				replica.WithKey(rowsEdit, "row"), replica.WithKey(rowsQuery, "row"),
-				replica.WithKey(rowsWatch, "value"),
-				replica.WithKey(rowsPrimary, "oneofs"), replica.WithPrimaryOnly(rowsPrimary))}, opts...)...)
 		g.conn = g.Dial("client")
 		g.want(rowsRun, "a", "", "")
 		test(t, g)

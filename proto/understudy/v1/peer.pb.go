@@ -1430,6 +1430,8 @@ type ParkedTurn struct {
 	Step uint64 `protobuf:"varint,10,opt,name=step,proto3" json:"step,omitempty"`
 	// A digest of the side effects that the handler has started.
 	EffectsDigest uint32 `protobuf:"fixed32,11,opt,name=effects_digest,json=effectsDigest,proto3" json:"effects_digest,omitempty"`
+	// For a keyless turn of a shard: a bitmap of the slots that the group owned at the turn's entry.
+	OwnedSlots    []uint64 `protobuf:"fixed64,12,rep,packed,name=owned_slots,json=ownedSlots,proto3" json:"owned_slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1539,6 +1541,13 @@ func (x *ParkedTurn) GetEffectsDigest() uint32 {
 		return x.EffectsDigest
 	}
 	return 0
+}
+
+func (x *ParkedTurn) GetOwnedSlots() []uint64 {
+	if x != nil {
+		return x.OwnedSlots
+	}
+	return nil
 }
 
 type PrepareRequest struct {
@@ -3471,7 +3480,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\fR\x06writes\x12,\n" +
 	"\x06timers\x18\x03 \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12'\n" +
-	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\xc2\x02\n" +
+	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\xe3\x02\n" +
 	"\n" +
 	"ParkedTurn\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
@@ -3486,7 +3495,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05timer\x18\t \x01(\v2\x14.understudy.v1.TimerR\x05timer\x12\x12\n" +
 	"\x04step\x18\n" +
 	" \x01(\x04R\x04step\x12%\n" +
-	"\x0eeffects_digest\x18\v \x01(\aR\reffectsDigest\"\x9e\x01\n" +
+	"\x0eeffects_digest\x18\v \x01(\aR\reffectsDigest\x12\x1f\n" +
+	"\vowned_slots\x18\f \x03(\x06R\n" +
+	"ownedSlots\"\x9e\x01\n" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +

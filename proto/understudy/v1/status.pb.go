@@ -62,6 +62,7 @@ type ReplicaStatus struct {
 	BlockedKeys     []*BlockedKey          `protobuf:"bytes,34,rep,name=blocked_keys,json=blockedKeys,proto3" json:"blocked_keys,omitempty"`
 	OutboxCalls     int64                  `protobuf:"varint,35,opt,name=outbox_calls,json=outboxCalls,proto3" json:"outbox_calls,omitempty"`
 	ReplayLogBytes  int64                  `protobuf:"varint,36,opt,name=replay_log_bytes,json=replayLogBytes,proto3" json:"replay_log_bytes,omitempty"`
+	Shard           *ShardStatus           `protobuf:"bytes,40,opt,name=shard,proto3" json:"shard,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -348,6 +349,13 @@ func (x *ReplicaStatus) GetReplayLogBytes() int64 {
 	return 0
 }
 
+func (x *ReplicaStatus) GetShard() *ShardStatus {
+	if x != nil {
+		return x.Shard
+	}
+	return nil
+}
+
 // See replica.PassiveStatus.
 type PassiveStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -401,6 +409,83 @@ func (x *PassiveStatus) GetBlockedBy() string {
 	return ""
 }
 
+// See replica.ShardStatus.
+type ShardStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Owned         int64                  `protobuf:"varint,1,opt,name=owned,proto3" json:"owned,omitempty"`
+	Released      int64                  `protobuf:"varint,2,opt,name=released,proto3" json:"released,omitempty"`
+	Receiving     int64                  `protobuf:"varint,3,opt,name=receiving,proto3" json:"receiving,omitempty"`
+	Suspended     int64                  `protobuf:"varint,4,opt,name=suspended,proto3" json:"suspended,omitempty"`
+	ReleasedFor   *durationpb.Duration   `protobuf:"bytes,5,opt,name=released_for,json=releasedFor,proto3" json:"released_for,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardStatus) Reset() {
+	*x = ShardStatus{}
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardStatus) ProtoMessage() {}
+
+func (x *ShardStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
+func (*ShardStatus) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ShardStatus) GetOwned() int64 {
+	if x != nil {
+		return x.Owned
+	}
+	return 0
+}
+
+func (x *ShardStatus) GetReleased() int64 {
+	if x != nil {
+		return x.Released
+	}
+	return 0
+}
+
+func (x *ShardStatus) GetReceiving() int64 {
+	if x != nil {
+		return x.Receiving
+	}
+	return 0
+}
+
+func (x *ShardStatus) GetSuspended() int64 {
+	if x != nil {
+		return x.Suspended
+	}
+	return 0
+}
+
+func (x *ShardStatus) GetReleasedFor() *durationpb.Duration {
+	if x != nil {
+		return x.ReleasedFor
+	}
+	return nil
+}
+
 // See replica.TransferStatus.
 type TransferStatus struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -414,7 +499,7 @@ type TransferStatus struct {
 
 func (x *TransferStatus) Reset() {
 	*x = TransferStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -426,7 +511,7 @@ func (x *TransferStatus) String() string {
 func (*TransferStatus) ProtoMessage() {}
 
 func (x *TransferStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -439,7 +524,7 @@ func (x *TransferStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferStatus.ProtoReflect.Descriptor instead.
 func (*TransferStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *TransferStatus) GetPhase() string {
@@ -488,7 +573,7 @@ type MemoryStatus struct {
 
 func (x *MemoryStatus) Reset() {
 	*x = MemoryStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -500,7 +585,7 @@ func (x *MemoryStatus) String() string {
 func (*MemoryStatus) ProtoMessage() {}
 
 func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -513,7 +598,7 @@ func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemoryStatus.ProtoReflect.Descriptor instead.
 func (*MemoryStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *MemoryStatus) GetLimit() int64 {
@@ -602,7 +687,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -614,7 +699,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -627,7 +712,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Failover) GetGroup() string {
@@ -739,7 +824,7 @@ type Warning struct {
 
 func (x *Warning) Reset() {
 	*x = Warning{}
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +836,7 @@ func (x *Warning) String() string {
 func (*Warning) ProtoMessage() {}
 
 func (x *Warning) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +849,7 @@ func (x *Warning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Warning.ProtoReflect.Descriptor instead.
 func (*Warning) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Warning) GetAt() *timestamppb.Timestamp {
@@ -793,7 +878,7 @@ type PoisonEntry struct {
 
 func (x *PoisonEntry) Reset() {
 	*x = PoisonEntry{}
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -805,7 +890,7 @@ func (x *PoisonEntry) String() string {
 func (*PoisonEntry) ProtoMessage() {}
 
 func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -818,7 +903,7 @@ func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoisonEntry.ProtoReflect.Descriptor instead.
 func (*PoisonEntry) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PoisonEntry) GetId() string {
@@ -861,7 +946,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -873,7 +958,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -886,7 +971,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Counters) GetTurns() uint64 {
@@ -971,7 +1056,7 @@ type DigestMismatch struct {
 
 func (x *DigestMismatch) Reset() {
 	*x = DigestMismatch{}
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -983,7 +1068,7 @@ func (x *DigestMismatch) String() string {
 func (*DigestMismatch) ProtoMessage() {}
 
 func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -996,7 +1081,7 @@ func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestMismatch.ProtoReflect.Descriptor instead.
 func (*DigestMismatch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DigestMismatch) GetOrderNum() uint64 {
@@ -1033,7 +1118,7 @@ type BlockedKey struct {
 
 func (x *BlockedKey) Reset() {
 	*x = BlockedKey{}
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1045,7 +1130,7 @@ func (x *BlockedKey) String() string {
 func (*BlockedKey) ProtoMessage() {}
 
 func (x *BlockedKey) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1058,7 +1143,7 @@ func (x *BlockedKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedKey.ProtoReflect.Descriptor instead.
 func (*BlockedKey) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *BlockedKey) GetKey() string {
@@ -1105,7 +1190,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1117,7 +1202,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1130,7 +1215,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Event) GetAt() *timestamppb.Timestamp {
@@ -1193,7 +1278,7 @@ type Timeline struct {
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1205,7 +1290,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1218,7 +1303,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Timeline) GetEvents() []*Event {
@@ -1239,7 +1324,7 @@ var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x87\v\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb9\v\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1280,11 +1365,18 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\x06events\x18! \x03(\v2\x14.understudy.v1.EventR\x06events\x12<\n" +
 	"\fblocked_keys\x18\" \x03(\v2\x19.understudy.v1.BlockedKeyR\vblockedKeys\x12!\n" +
 	"\foutbox_calls\x18# \x01(\x03R\voutboxCalls\x12(\n" +
-	"\x10replay_log_bytes\x18$ \x01(\x03R\x0ereplayLogBytes\"a\n" +
+	"\x10replay_log_bytes\x18$ \x01(\x03R\x0ereplayLogBytes\x120\n" +
+	"\x05shard\x18( \x01(\v2\x1a.understudy.v1.ShardStatusR\x05shard\"a\n" +
 	"\rPassiveStatus\x121\n" +
 	"\x06behind\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06behind\x12\x1d\n" +
 	"\n" +
-	"blocked_by\x18\x02 \x01(\tR\tblockedBy\"\x8c\x01\n" +
+	"blocked_by\x18\x02 \x01(\tR\tblockedBy\"\xb9\x01\n" +
+	"\vShardStatus\x12\x14\n" +
+	"\x05owned\x18\x01 \x01(\x03R\x05owned\x12\x1a\n" +
+	"\breleased\x18\x02 \x01(\x03R\breleased\x12\x1c\n" +
+	"\treceiving\x18\x03 \x01(\x03R\treceiving\x12\x1c\n" +
+	"\tsuspended\x18\x04 \x01(\x03R\tsuspended\x12<\n" +
+	"\freleased_for\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\vreleasedFor\"\x8c\x01\n" +
 	"\x0eTransferStatus\x12\x14\n" +
 	"\x05phase\x18\x01 \x01(\tR\x05phase\x12)\n" +
 	"\x10checkpoint_bytes\x18\x02 \x01(\x03R\x0fcheckpointBytes\x12\x1f\n" +
@@ -1376,53 +1468,56 @@ func file_understudy_v1_status_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_status_proto_rawDescData
 }
 
-var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_understudy_v1_status_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),         // 0: understudy.v1.ReplicaStatus
 	(*PassiveStatus)(nil),         // 1: understudy.v1.PassiveStatus
-	(*TransferStatus)(nil),        // 2: understudy.v1.TransferStatus
-	(*MemoryStatus)(nil),          // 3: understudy.v1.MemoryStatus
-	(*Failover)(nil),              // 4: understudy.v1.Failover
-	(*Warning)(nil),               // 5: understudy.v1.Warning
-	(*PoisonEntry)(nil),           // 6: understudy.v1.PoisonEntry
-	(*Counters)(nil),              // 7: understudy.v1.Counters
-	(*DigestMismatch)(nil),        // 8: understudy.v1.DigestMismatch
-	(*BlockedKey)(nil),            // 9: understudy.v1.BlockedKey
-	(*Event)(nil),                 // 10: understudy.v1.Event
-	(*Timeline)(nil),              // 11: understudy.v1.Timeline
-	(*durationpb.Duration)(nil),   // 12: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
+	(*ShardStatus)(nil),           // 2: understudy.v1.ShardStatus
+	(*TransferStatus)(nil),        // 3: understudy.v1.TransferStatus
+	(*MemoryStatus)(nil),          // 4: understudy.v1.MemoryStatus
+	(*Failover)(nil),              // 5: understudy.v1.Failover
+	(*Warning)(nil),               // 6: understudy.v1.Warning
+	(*PoisonEntry)(nil),           // 7: understudy.v1.PoisonEntry
+	(*Counters)(nil),              // 8: understudy.v1.Counters
+	(*DigestMismatch)(nil),        // 9: understudy.v1.DigestMismatch
+	(*BlockedKey)(nil),            // 10: understudy.v1.BlockedKey
+	(*Event)(nil),                 // 11: understudy.v1.Event
+	(*Timeline)(nil),              // 12: understudy.v1.Timeline
+	(*durationpb.Duration)(nil),   // 13: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 14: google.protobuf.Timestamp
 }
 var file_understudy_v1_status_proto_depIdxs = []int32{
-	12, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
-	12, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
-	12, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
+	13, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
+	13, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
+	13, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
 	1,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
-	2,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
-	3,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
-	4,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
-	5,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
-	6,  // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
-	7,  // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
-	10, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
-	9,  // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
-	12, // 12: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	13, // 13: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
-	13, // 14: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
-	13, // 15: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
-	12, // 16: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
-	12, // 17: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
-	13, // 18: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
-	8,  // 19: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
-	12, // 20: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
-	13, // 21: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
-	12, // 22: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
-	10, // 23: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
-	24, // [24:24] is the sub-list for method output_type
-	24, // [24:24] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	3,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
+	4,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
+	5,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
+	6,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
+	7,  // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
+	8,  // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
+	11, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
+	10, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
+	2,  // 12: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
+	13, // 13: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
+	13, // 14: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	14, // 15: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
+	14, // 16: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
+	14, // 17: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
+	13, // 18: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
+	13, // 19: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
+	14, // 20: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
+	9,  // 21: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
+	13, // 22: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
+	14, // 23: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
+	13, // 24: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
+	11, // 25: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
+	26, // [26:26] is the sub-list for method output_type
+	26, // [26:26] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_status_proto_init() }
@@ -1436,7 +1531,7 @@ func file_understudy_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_status_proto_rawDesc), len(file_understudy_v1_status_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

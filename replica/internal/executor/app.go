@@ -40,6 +40,7 @@ type App struct {
 	hasReadOnly      bool
 	sessionsPerEpoch bool         // see UseSessionsPerEpoch
 	tables           *store.Store // the state, if the library manages it
+	slots            slotTable
 	history          *History     // the state, if the service joins by log replay
 	locks            *locks.Table // see the package documentation for the three locks
 	turns, steps     sequencer

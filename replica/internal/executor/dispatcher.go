@@ -133,7 +133,8 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 // prerequisite returns the entry up to which all steps must have ended before e starts.
 func (m *Machine) prerequisite(e *Entry) orderstate.OrderNum {
 	switch {
-	case m.guard.Isolates(e.Time):
+	case m.guard.Isolates(e.Time),
+		e.Kind == orderstate.EffectResult && IsShardUpdate(e.Logged.Body.(*Body).Payload): // instead of a fence
 		return e.OrderNum - 1
 	case e.Kind == orderstate.Timer:
 		return timerID(e.SeqNum).committedAt()
@@ -149,11 +150,14 @@ func (m *Machine) dispatchResult(ctx context.Context, e *Entry) error {
 	s.orderNum, s.replayed = e.OrderNum, true
 	r := decodeResult(e.Logged.Body.(*Body).Payload)
 	t := m.steps.claim(r.turn())
-	if t == nil && r.GetCaller() == nil && isFinal(m.Checksums.Get(e.OrderNum)) {
+	if t == nil && r.GetCaller() == nil && r.GetShard() == nil && isFinal(m.Checksums.Get(e.OrderNum)) {
 		m.Verify(Result{OrderNum: e.OrderNum, Defect: "a side effect that this replica did not request"})
 	}
 	if m.applyResult(t, s, r); t != nil && t.locksState() { // so that IsStateLocked is current when Replay returns
 		_ = m.steps.awaitSteps(e.OrderNum) // the entry has started even if the incarnation ends
+	}
+	if u := r.GetShard(); u != nil {
+		m.finishShardUpdate(s, u)
 	}
 	return nil
 }

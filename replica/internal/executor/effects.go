@@ -239,7 +239,11 @@ func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
 			&Body{Payload: r.encoded}, m.secret)
 	}
 	m.caller.Apply(r.EffectResult)
-	if !m.steps.resume(t, wakeup{step: s, result: r}) {
+	switch resumed := m.steps.resume(t, wakeup{step: s, result: r}); {
+	case resumed:
+	case r.GetShard() != nil: // the caller must call finishShardUpdate
+		m.beginShardUpdate(s.orderNum, r.GetShard())
+	default:
 		m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})
 		m.leaveStep(&s)
 	}

@@ -38,6 +38,10 @@ func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 	if f.library, err = Marshal(m.caller.Snapshot()); err != nil {
 		return nil, err
 	}
+	if s := m.app.slots.snapshot(); s != nil {
+		slots, _ := Marshal(s) // the primary has validated the names
+		f.library = fmt.Appendln(f.library, sha256.Sum256(slots))
+	}
 	var parked pb.History
 	if err := m.saveParked(&parked); err != nil {
 		return nil, err

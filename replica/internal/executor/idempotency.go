@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -42,6 +43,7 @@ func (t *Turn) bindIdempotencyKey() {
 	if t.idempotent == nil || t.keys == nil {
 		return
 	}
+	t.idempotent.SetSlot(slot.Of(t.keys[0]))
 	if key := t.idempotent.LockKey(); !slices.Contains(t.keys, key) {
 		t.lock.Keys = append(slices.Clip(t.keys), key)
 	}

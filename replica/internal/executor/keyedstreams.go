@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -157,7 +158,9 @@ func (t *Turn) runWaiters() {
 		t.runWaitersOf(t.m.streams.streamRuntime)
 	} else if t.step.running { // an interrupted turn has committed nothing
 		for _, rt := range t.m.streams.keyedRuntimes(t.keys) {
-			t.runWaitersOf(rt)
+			if t.owned == nil || t.owned.Has(slot.Of(rt.key)) {
+				t.runWaitersOf(rt)
+			}
 		}
 	}
 }

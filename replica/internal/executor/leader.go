@@ -209,6 +209,10 @@ func (m *Machine) orderResult(ctx context.Context, encoded []byte) (orderstate.O
 			})
 		}
 		if err == nil {
+			if u := r.GetShard(); u != nil {
+				m.finishShardUpdate(s, u)
+				m.OnExecuted()
+			}
 			return s.orderNum, nil
 		}
 		m.steps.unclaim(t)

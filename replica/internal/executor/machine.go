@@ -43,11 +43,12 @@ type Machine struct {
 	timers     timers
 	caller     nested.Caller
 
-	visible     atomic.Uint64 // the highest step that has changed the state
-	turnTime    atomic.Int64  // total execution time in nanoseconds
-	restoreTime atomic.Int64  // nanoseconds
-	resultBytes atomic.Int64  // total size of the effect results of the open turns
-	abandoned   atomic.Bool   // see Abandon
+	visible      atomic.Uint64 // the highest step that has changed the state
+	shardUpdated atomic.Uint64 // the last entry with a ShardUpdate, or 0
+	turnTime     atomic.Int64  // total execution time in nanoseconds
+	restoreTime  atomic.Int64  // nanoseconds
+	resultBytes  atomic.Int64  // total size of the effect results of the open turns
+	abandoned    atomic.Bool   // see Abandon
 }
 
 // New returns a machine that has executed nothing. It charges its buffers to memory.
@@ -157,6 +158,12 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *Rep
 	}
 	tx := m.app.BeginRead(keys)
 	reply.OrderNum = max(reply.OrderNum, orderstate.OrderNum(m.visible.Load()))
+	if tx != nil {
+		if err := m.app.checkSlot(tx.Owned(), keys); err != nil {
+			reply.setError(err)
+			return nil
+		}
+	}
 	t := turn.NewRead(i.Method.Name, orderstate.OrderInfo{OrderNum: reply.OrderNum, Time: now})
 	if t.Tx = tx; tx == nil || len(i.Caller[wire.ChainKey]) > 0 {
 		t.Group, t.Track = m.group(), m.tracker(nil)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -28,6 +29,9 @@ func (m *Machine) saveParked(h *pb.History) error {
 			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests}
 		if t.body != nil {
 			p.Method, p.Request = t.body.Method, t.body.Payload
+		}
+		if t.owned != nil && t.keys == nil {
+			p.OwnedSlots = t.owned[:]
 		}
 		h.ParkedTurns, h.ParkedResults = append(h.ParkedTurns, p), append(h.ParkedResults, t.effects.results...)
 	}
@@ -69,6 +73,9 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 		t = m.NewTurn(&orderstate.Message{MessageID: o.Message(), Body: &Body{p.GetMethod(), p.GetRequest()}})
 	}
 	t.entry, t.step.orderNum, t.fromLog, t.lock.Ordered = o, orderstate.OrderNum(p.GetStep()), true, true
+	if t.owned = m.app.owned(); len(p.GetOwnedSlots()) == len(slot.Set{}) {
+		t.owned = new(slot.Set(p.GetOwnedSlots()))
+	}
 	return t
 }
 

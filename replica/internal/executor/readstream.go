@@ -6,14 +6,13 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/understudy-rpc/understudy/internal/store"
 	"github.com/understudy-rpc/understudy/internal/turn"
 )
 
 // tableReader is a read-only stream whose handler sees the tables as of its latest request.
 type tableReader struct {
 	grpc.ServerStream
-	tables *store.Store
+	app    *App
 	method *Method
 	turn   *turn.Turn
 }
@@ -27,9 +26,29 @@ func (r tableReader) serve() (err error) {
 			return err
 		}
 	}
-	r.turn.Tx = r.tables.BeginRead(keys)
+	if err := r.begin(keys); err != nil {
+		return err
+	}
 	err = r.method.serve(r.method.instance(), r)
 	return cmp.Or(r.turn.Tx.Err(), err)
+}
+
+// begin gives the handler a view of the rows, which has failed unless the group owns their slot.
+func (r tableReader) begin(keys []string) error {
+	tx := r.app.tables.BeginRead(keys)
+	tx.Fail(r.app.checkSlot(tx.Owned(), keys))
+	r.turn.Tx = tx
+	return tx.Err()
+}
+
+// refresh updates the handler's view, and fails the call if its slot has left the group.
+func (r tableReader) refresh() error {
+	tx := r.turn.Tx
+	if r.app.tables.Refresh(tx); r.app.checkSlot(tx.Owned(), tx.Keys()) != nil {
+		tx.Fail(errSlotMoved)
+		return errSlotMoved
+	}
+	return nil
 }
 
 // RecvMsg implements grpc.ServerStream.
@@ -38,18 +57,17 @@ func (r tableReader) RecvMsg(v any) error {
 		return err
 	}
 	if r.method.ClientStreams || !r.method.IsKeyed() {
-		r.tables.Refresh(r.turn.Tx)
-		return nil
+		return r.refresh()
 	}
 	request, err := Marshal(v)
 	if err != nil {
 		return err
 	}
 	keys, err := r.method.Keys(request)
-	if err == nil { // generated code receives the only request before the handler can start goroutines
-		r.turn.Tx = r.tables.BeginRead(keys)
+	if err != nil {
+		return err
 	}
-	return err
+	return r.begin(keys) // generated code receives the only request before the handler can start goroutines
 }
 
 // SendMsg implements grpc.ServerStream.

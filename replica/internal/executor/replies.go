@@ -19,6 +19,7 @@ type Reply struct {
 	Payload         []byte // the marshaled response; nil on error
 	Header, Trailer metadata.MD
 	Discarded       bool // the contents were dropped; only OrderNum is valid
+	Moved           bool // no handler ran, because the group does not own the slot of the keys
 
 	parked bool        // see placeholder
 	st     *spb.Status // nil on success
@@ -143,7 +144,7 @@ func (l *replyLog) expire(n orderstate.Session) {
 func (l *replyLog) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
 	l.remove(s, q)
 	size := r.bytes()
-	if !r.Discarded && (s.completed.has(q) || !l.memory.FitsReply(size)) {
+	if !r.Discarded && (s.completed.has(q) || !r.Moved && !l.memory.FitsReply(size)) {
 		r, size = tombstone(r.OrderNum), replyOverhead
 	}
 	r.size = size

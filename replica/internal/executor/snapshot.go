@@ -66,7 +66,7 @@ func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 	_, sums := m.Digests.Newest(false, nil)
 	h.Digest, h.StoreVersion, h.Methods = sums[0], protocol.Store, protocol.Methods
 	h.Caller = m.caller.Snapshot()
-	h.Timers = m.timers.list()
+	h.Timers, h.Shard = m.timers.list(), m.app.slots.snapshot()
 	write, err := m.app.snapshot()
 	if err != nil {
 		return nil, err
@@ -113,6 +113,7 @@ type SavedState struct {
 	timers     []*pb.Timer
 	parked     []*pb.ParkedTurn
 	results    [][]byte // of the parked turns
+	shard      *pb.ShardState
 }
 
 // ReadHistory decodes the history of a checkpoint. orderstate.NewHistory checks its consistency.
@@ -156,7 +157,7 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 		return protocol, SavedState{}, err
 	}
 	return protocol, SavedState{log, idempotent, h.GetStreams(), decodeDigest(h.GetDigest()), h.GetCaller(),
-		h.GetTimers(), h.GetParkedTurns(), h.GetParkedResults()}, nil
+		h.GetTimers(), h.GetParkedTurns(), h.GetParkedResults(), h.GetShard()}, nil
 }
 
 // maxAbsentUs clamps decoded durations. It exceeds the session timeout.
@@ -182,6 +183,7 @@ func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved Sav
 	m.caller.Restore(saved.caller)
 	m.timers.restore(saved.timers)
 	m.idempotent.Restore(saved.idempotent)
+	m.restoreShard(saved.shard)
 	m.replies.restore(saved.log)
 	m.steps.executed.Store(uint64(executed))
 	m.visible.Store(0)
@@ -256,6 +258,9 @@ func split(h *pb.History) []*pb.History {
 		size += bytes
 		return parts[len(parts)-1]
 	}
+	if s := h.GetShard(); s != nil {
+		part(proto.Size(s) + 8).Shard = s
+	}
 	for _, s := range h.GetSessions() {
 		p := part(64)
 		p.Sessions = append(p.Sessions, s)
@@ -296,7 +301,7 @@ func split(h *pb.History) []*pb.History {
 
 func replyToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 	p := &pb.LoggedReply{Session: uint64(id.Session), SeqNum: uint64(id.SeqNum), OrderNum: uint64(r.OrderNum),
-		Message: r.Payload, Completed: r.Discarded,
+		Message: r.Payload, Completed: r.Discarded, Moved: r.Moved,
 		Header: wire.MetadataToProto(r.Header), Trailer: wire.MetadataToProto(r.Trailer)}
 	if r.st != nil {
 		var err error
@@ -310,7 +315,7 @@ func replyToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 func replyFromProto(p *pb.LoggedReply) (*Reply, error) {
 	r := &Reply{OrderNum: orderstate.OrderNum(p.GetOrderNum()), Payload: p.GetMessage(),
 		Header: wire.MetadataFromProto(p.GetHeader()), Trailer: wire.MetadataFromProto(p.GetTrailer()),
-		Discarded: p.GetCompleted()}
+		Discarded: p.GetCompleted(), Moved: p.GetMoved()}
 	if len(p.GetStatus()) > 0 {
 		r.st = new(spb.Status)
 		if err := proto.Unmarshal(p.GetStatus(), r.st); err != nil {

@@ -264,6 +264,8 @@ func abortError(o orderstate.OrderInfo) error {
 	switch {
 	case o.Kind == orderstate.Expire:
 		return status.Error(codes.Canceled, "understudy: client session has ended")
+	case o.Digest == uint64(orderstate.SlotMoves):
+		return errSlotMoved
 	case o.Digest == uint64(orderstate.ReplicaJoins):
 		return status.Error(codes.Aborted, "understudy: stream aborted so that a replica can join: "+
 			"its handler's understudy.StreamState is missing or too large; retry the call")

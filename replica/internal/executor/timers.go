@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -38,6 +39,13 @@ type timerID uint64
 const overQuota timerID = 1
 
 const timerStepShift = 17 // leaves 16 bits for the index; one session gets a third of maxTimers
+
+// maxStepTimers is the number of timers that one step can name.
+const maxStepTimers = 1 << (timerStepShift - 1)
+
+func newTimerID(k orderstate.OrderNum, index int) timerID {
+	return timerID(k)<<timerStepShift | timerID(index)<<1
+}
 
 func (id timerID) committedAt() orderstate.OrderNum { return orderstate.OrderNum(id >> timerStepShift) }
 
@@ -68,11 +76,13 @@ func (t *Turn) newTimer(earlier []*pb.Timer, at int64, method string, message []
 		return nil, status.Errorf(codes.ResourceExhausted,
 			"understudy: Schedule: message exceeds the limit of %d bytes (got %d)", maxTimerMessage, len(message))
 	}
-	if _, err := m.Keys(message); err != nil {
+	keys, err := m.Keys(message)
+	if err = cmp.Or(err, t.checkTimerKeys(keys)); err != nil {
 		return nil, err
 	}
 	timer := &pb.Timer{At: at, Method: method, Message: message, ScheduledBy: uint64(t.entry.OrderNum),
 		Session: cmp.Or(t.principal, uint64(t.entry.Session), t.timer.GetSession())}
+	timer.Slot = timerSlot(keys)
 	if t.locksState() {
 		return timer, t.m.timers.checkQuota(timer.Session, len(message))
 	}
@@ -95,7 +105,7 @@ func (t *Turn) checkTimerLimit(earlier []*pb.Timer, size int) error {
 }
 
 func (t *Turn) commitTimer(timer *pb.Timer) {
-	timer.Number = uint64(t.step.orderNum)<<timerStepShift | uint64(t.timersSet)<<1
+	timer.Number = uint64(newTimerID(t.step.orderNum, t.timersSet))
 	t.timersSet++
 	t.m.timers.add(timer, t.m.timers.hasMethod(timer))
 	if t.scope == scopeKeys {
@@ -178,6 +188,23 @@ func (ts *timers) hasMethod(t *pb.Timer) bool {
 	return m != nil && !m.IsStreaming() && !m.ReadOnly
 }
 
+// keys returns the timer's keys, or why this release cannot fire it. The key option may have
+// changed since the timer was set.
+func (ts *timers) keys(t *pb.Timer) ([]string, error) {
+	if !ts.hasMethod(t) {
+		return nil, errors.New("it lacks the method")
+	}
+	return ts.app.methods[t.GetMethod()].Keys(t.GetMessage())
+}
+
+// timerSlot returns the value of pb.Timer.Slot for a timer's keys.
+func timerSlot(keys []string) *uint32 {
+	if keys == nil {
+		return nil
+	}
+	return new(uint32(slot.Of(keys[0])))
+}
+
 // add stores a timer. If it is not callable, it stays pending until a release that can call it is
 // the primary.
 func (ts *timers) add(t *pb.Timer, callable bool) {
@@ -230,9 +257,9 @@ func (ts *timers) restore(all []*pb.Timer) {
 	ts.mu.Unlock()
 	logged := map[string]bool{}
 	for _, t := range all {
-		err := errors.New("it lacks the method")
-		if ts.hasMethod(t) { // its key option may have changed since the timer was set
-			_, err = ts.app.methods[t.GetMethod()].Keys(t.GetMessage())
+		keys, err := ts.keys(t)
+		if err == nil {
+			t.Slot = timerSlot(keys)
 		}
 		if ts.add(t, err == nil); err != nil && !logged[t.GetMethod()] {
 			logged[t.GetMethod()] = true

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -34,6 +35,8 @@ type Turn struct {
 	fromLog      bool      // another primary ordered the entry
 
 	keys       []string          // the rows that the handler may access; nil for all
+	owned      *slot.Set         // the group's slots at the turn's entry; nil unless the service is sharded
+	moved      error             // set by Begin if the keys are in none of them
 	idempotent *idempotency.Call // nil unless the request has an idempotency key
 	principal  uint64            // whose timer quota the turn uses; 0 for that of its session
 	input      *streamInput      // nil unless the entry is a valid stream message
@@ -152,6 +155,11 @@ func (t *Turn) Check(now int64) error {
 	if err := t.m.app.history.checkLimit(); err != nil && t.method != nil && !t.method.ReadOnly {
 		return err
 	}
+	if err := t.m.app.checkSlot(t.m.app.owned(), t.keys); isMoved(err) {
+		return nil // the reply must be logged, or a delayed copy could run once the slot has arrived
+	} else if err != nil {
+		return err
+	}
 	if t.idempotent != nil {
 		if err := t.m.idempotent.Admit(t.idempotent, now); err != nil {
 			return err
@@ -246,6 +254,8 @@ func (t *Turn) Enter(ctx context.Context) (err error) {
 // does not block.
 func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.entry, t.step.orderNum, t.step.replayed = o, o.OrderNum, t.fromLog
+	t.owned = t.m.app.owned()
+	t.moved = t.m.app.checkSlot(t.owned, t.keys)
 	t.m.steps.begin(t)
 	if h := t.m.app.history; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
 		h.record(o, t.answeredUpTo, t.body, t.m.secret)
@@ -331,6 +341,8 @@ func (t *Turn) runRequest() {
 		t.reply.setError(status.Error(codes.Unimplemented, "unknown method "+t.body.Method))
 	case t.invalid != nil:
 		t.reply.setError(t.invalid)
+	case t.moved != nil:
+		t.reply.setError(t.moved)
 	case t.method.ReadOnly: // the primary runs the handler separately, as for any other read
 		t.reply.setError(errReadNotLogged)
 		t.out.aborted = true
@@ -386,6 +398,8 @@ func (t *Turn) admitInput() {
 		t.out.method = st.method()
 		if t.fromLog && !t.admitCall(st.Method.Name) {
 			t.skipInput(st)
+		} else if t.moved != nil {
+			t.refuseInput(st)
 		} else if t.idempotent != nil {
 			t.openOnce(st)
 		}

@@ -77,7 +77,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	case t.scope == scopeState:
 		app.turns.setExecuting(t.name)
 	default:
-		env.Tx = app.tables.Begin(t.keys)
+		env.Tx = app.tables.BeginIn(t.keys, t.owned)
 	}
 	if t.method.PrimaryOnly {
 		t.runOnStorage(caller, call)

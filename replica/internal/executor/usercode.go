@@ -68,6 +68,7 @@ func (r *Reply) setError(err error) {
 		st = status.New(codes.Unknown, st.Message())
 	}
 	r.Payload, r.canonical, r.st = nil, nil, st.Proto()
+	r.Moved = isMoved(err)
 }
 
 // userMetadata returns md without the key that the protocol reserves.
@@ -94,7 +95,7 @@ func (a *App) ServeReadStream(m *Method, t *turn.Turn, stream grpc.ServerStream)
 		defer func() { result <- err }()
 		a.protect(t, &err, func() {
 			if a.HasTables() {
-				err = tableReader{stream, a.tables, m, t}.serve()
+				err = tableReader{stream, a, m, t}.serve()
 			} else {
 				err = m.serve(m.instance(), stream)
 			}

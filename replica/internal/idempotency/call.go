@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
@@ -22,8 +23,9 @@ const (
 
 // A Call identifies a request that has an idempotency key.
 type Call struct {
-	id        Hash   // of the principal and the key
-	principal uint64 // a hash, for quotas
+	id        Hash    // of the principal and the key
+	principal uint64  // a hash, for quotas
+	slot      slot.ID // of the first key, or noSlot
 	// raw and canonical are fingerprints of two encodings of the request. The raw one can differ
 	// between retries, and the canonical one between releases of the protobuf library.
 	raw, canonical Hash
@@ -44,7 +46,7 @@ func NewCall(method string, caller metadata.MD, request []byte) *Call {
 	if len(key) == 0 {
 		return nil
 	}
-	c, principal := &Call{raw: Fingerprint(method, request)}, ""
+	c, principal := &Call{raw: Fingerprint(method, request), slot: noSlot}, ""
 	if p := caller[wire.PrincipalKey]; len(p) > 0 {
 		principal, c.principal = p[0], PrincipalID(caller)
 	}

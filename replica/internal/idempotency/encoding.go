@@ -3,6 +3,7 @@ package idempotency
 import (
 	"errors"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -12,7 +13,10 @@ func ToProto(rows []*Row) []*pb.IdempotentCall {
 	all := make([]*pb.IdempotentCall, len(rows))
 	for i, r := range rows {
 		all[i] = &pb.IdempotentCall{Id: r.id[:], Principal: r.principal, Raw: r.raw[:], Canonical: r.canonical[:],
-			OrderNum: uint64(r.orderNum), Time: r.time, Reply: r.Reply, Dropped: r.Dropped}
+			OrderNum: uint64(r.orderNum), Time: r.time, Reply: r.Reply, Dropped: r.Dropped, Imported: r.imported}
+		if r.slot != noSlot {
+			all[i].Slot = new(uint32(r.slot))
+		}
 	}
 	return all
 }
@@ -27,6 +31,10 @@ func FromProto(all []*pb.IdempotentCall) ([]*Row, error) {
 		rows[i] = &Row{
 			Call:  Call{id: Hash(p.Id), principal: p.Principal, raw: Hash(p.Raw), canonical: Hash(p.Canonical)},
 			Reply: p.Reply, Dropped: p.Dropped, orderNum: orderstate.OrderNum(p.OrderNum), time: p.Time,
+			imported: p.Imported,
+		}
+		if rows[i].slot = noSlot; p.Slot != nil {
+			rows[i].slot = slot.ID(p.GetSlot() % slot.Count)
 		}
 	}
 	return rows, nil

@@ -42,6 +42,7 @@ type Row struct {
 
 	orderNum orderstate.OrderNum // the entry that completed the call
 	time     int64               // of the request, in Unix microseconds
+	imported bool                // from another group; it uses no quota, so that a move cannot block new calls
 }
 
 func (r *Row) size() int { return rowOverhead + len(r.Reply) }
@@ -62,7 +63,8 @@ type Table struct {
 	maxRows int
 
 	mu      sync.Mutex // guards the fields below
-	byID    map[Hash]*Row
+	sharded bool
+	byID    map[rowKey]*Row
 	rows    []*Row // in log order
 	settled int    // rows[:settled] take part in eviction; no row can be inserted among them
 	bytes   int    // size of rows[:settled]
@@ -76,7 +78,7 @@ type Table struct {
 
 // NewTable returns an empty table.
 func NewTable(log Log) *Table {
-	return &Table{log: log, limit: maxBytes, maxRows: maxRows, byID: map[Hash]*Row{}, young: map[uint64]int{}}
+	return &Table{log: log, limit: maxBytes, maxRows: maxRows, byID: map[rowKey]*Row{}, young: map[uint64]int{}}
 }
 
 // Admit returns ResourceExhausted if c has a new key and the table is full of rows that must be
@@ -90,7 +92,7 @@ func (t *Table) Admit(c *Call, now int64) error {
 		t.age()
 	}
 	own, free := t.young[c.principal], t.limit-t.youngBytes
-	if t.byID[c.id] != nil || free > 0 && (c.principal == anonymous || own < free) {
+	if t.byID[t.keyOf(c)] != nil || free > 0 && (c.principal == anonymous || own < free) {
 		return nil
 	}
 	return status.Errorf(codes.ResourceExhausted,
@@ -122,7 +124,7 @@ func (t *Table) find(c *Call) *Row {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.settle()
-	return t.byID[c.id]
+	return t.byID[t.keyOf(c)]
 }
 
 // Put stores the reply of c. o has the time of the request and the number of the entry that
@@ -134,17 +136,34 @@ func (t *Table) Put(c *Call, o orderstate.OrderInfo, reply []byte) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	i, _ := slices.BinarySearchFunc(t.rows[t.settled:], r, func(a, b *Row) int {
-		return cmp.Compare(a.orderNum, b.orderNum)
-	})
-	t.insert(t.settled+i, r)
+	t.insert(t.positionOf(o.OrderNum), r)
 }
 
-func (t *Table) insert(i int, r *Row) {
-	t.rows = slices.Insert(t.rows, i, r)
-	t.byID[r.id] = r
-	t.youngBytes += r.size()
-	t.young[r.principal] += r.size()
+// positionOf returns the index at which the rows of entry k, which is not executed, belong.
+func (t *Table) positionOf(k orderstate.OrderNum) int {
+	i, _ := slices.BinarySearchFunc(t.rows[t.settled:], k, func(r *Row, k orderstate.OrderNum) int {
+		return cmp.Compare(r.orderNum, k)
+	})
+	return t.settled + i
+}
+
+func (t *Table) insert(i int, rows ...*Row) {
+	t.rows = slices.Insert(t.rows, i, rows...)
+	for _, r := range rows {
+		t.byID[t.keyOf(&r.Call)] = r
+		t.charge(r, 1)
+	}
+}
+
+// charge adds r to the quota if sign is 1, and subtracts it if sign is -1.
+func (t *Table) charge(r *Row, sign int) {
+	if r.imported {
+		return
+	}
+	t.youngBytes += sign * r.size()
+	if t.young[r.principal] += sign * r.size(); t.young[r.principal] == 0 {
+		delete(t.young, r.principal)
+	}
 }
 
 // settle performs the evictions that the rows of executed entries cause. The result depends only
@@ -179,8 +198,8 @@ func (t *Table) dropReplies(now int64) {
 		marker.Reply, marker.Dropped = nil, true
 		t.rows[t.trimmed] = &marker
 		t.bytes -= len(r.Reply)
-		if t.byID[r.id] == r {
-			t.byID[r.id] = &marker
+		if t.byID[t.keyOf(&r.Call)] == r {
+			t.byID[t.keyOf(&r.Call)] = &marker
 		}
 	}
 }
@@ -190,8 +209,8 @@ func (t *Table) evictOldest() {
 		t.age()
 	}
 	r := t.rows[0]
-	if t.byID[r.id] == r { // otherwise the key expired and was used again
-		delete(t.byID, r.id)
+	if t.byID[t.keyOf(&r.Call)] == r { // otherwise the key expired and was used again
+		delete(t.byID, t.keyOf(&r.Call))
 	}
 	t.rows[0], t.rows = nil, t.rows[1:]
 	t.settled, t.aged, t.bytes = t.settled-1, t.aged-1, t.bytes-r.size()
@@ -200,12 +219,8 @@ func (t *Table) evictOldest() {
 
 // age removes the oldest row from the quota.
 func (t *Table) age() {
-	r := t.rows[t.aged]
+	t.charge(t.rows[t.aged], -1)
 	t.aged++
-	t.youngBytes -= r.size()
-	if t.young[r.principal] -= r.size(); t.young[r.principal] == 0 {
-		delete(t.young, r.principal)
-	}
 }
 
 // Rows returns the contents of the table, oldest first. No turn may be running.
@@ -223,8 +238,9 @@ func (t *Table) Restore(rows []*Row) {
 	clear(t.byID)
 	clear(t.young)
 	t.rows, t.trimmed, t.aged, t.youngBytes = nil, 0, 0, 0
-	for i, r := range rows {
-		t.insert(i, r)
+	t.insert(0, rows...)
+	t.settled, t.bytes = len(rows), 0
+	for _, r := range rows {
+		t.bytes += r.size()
 	}
-	t.settled, t.bytes = len(rows), t.youngBytes
 }

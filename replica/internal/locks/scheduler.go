@@ -11,6 +11,7 @@ type scheduler struct {
 	held      map[string]*Request // the holder of each key
 	exclusive *Request            // the keyless holder
 	holders   int
+	fences    []*fence // in order of arrival
 
 	waiters queue            // all requests in state awaitingKeys
 	keyless queue            // those without keys
@@ -41,6 +42,9 @@ func newScheduler(limits map[string]int) scheduler {
 }
 
 func (s *scheduler) keysAvailable(r *Request) bool {
+	if len(s.fences) > 0 && s.isFenced(r) {
+		return false
+	}
 	if r.isKeyless() {
 		return s.holders == 0 && !s.waiters.precedes(r)
 	}
@@ -151,6 +155,9 @@ func (s *scheduler) release(r *Request) {
 	s.holders--
 	for _, key := range r.Keys {
 		delete(s.held, key)
+	}
+	if len(s.fences) > 0 {
+		s.leaveFences(r)
 	}
 	s.returnPermit(r)
 	s.markSuccessors(r)

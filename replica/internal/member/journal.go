@@ -35,6 +35,7 @@ type journalWriter struct {
 	held    int           // size of the log in bytes at the last write
 
 	number       uint64              // of the last record
+	syncAt       uint64              // the record in flight if it must be synced even at journal.Async, or 0
 	checkpointAt orderstate.OrderNum // the journal's checkpoint includes at least this entry
 	logged       int                 // bytes written since that checkpoint
 
@@ -159,6 +160,9 @@ func (w *journalWriter) writeRecord(h *orderstate.History) {
 	}
 	w.since = max(w.Clock(), 1)
 	w.number = w.journal.Append(parts...)
+	if !w.survivesPowerLoss() && hasShardUpdate(h, grown) {
+		w.syncAt = w.number
+	}
 	w.journal.RequestSync()
 }
 

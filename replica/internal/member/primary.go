@@ -36,6 +36,7 @@ type Primary struct {
 
 	serving     bool                   // calls may be ordered
 	served      bool                   // it has started serving in this epoch
+	forced      bool                   // an operator accepted data loss, and the slots are not suspended yet
 	withheld    bool                   // only the quarantine keeps it from starting
 	leaseExpiry time.Duration          // clock reading until which it may send replies
 	wall        *clock.Steady          // provides the timestamps of entries
@@ -312,6 +313,9 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 		return pr.state.ReadyToServe() && pr.m.Executor.Executed() >= pr.state.First()-1 &&
 			!pr.m.standby.needsRestore()
 	})
+	if err == nil && pr.forced {
+		err = pr.suspendSlots(ctx)
+	}
 	if err != nil {
 		return 0, before, err
 	}

@@ -308,6 +308,7 @@ func (t *Takeover) complete() (*Primary, error) {
 	}
 	t.PeersAnswered = t.peers.count((*peer).isAvailable)
 	pr := newPrimary(t.m, primary, tail, t.peers)
+	pr.forced = t.former.recovering && (len(t.abandoned) > 0 || t.m.AcceptDataLoss)
 	pr.Tracker.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
 	pr.confirm(t.election.ReadAt) // saves the first replies an etcd read
 	for _, p := range t.peers {

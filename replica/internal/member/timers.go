@@ -89,6 +89,9 @@ func (t *Timers) fire(timer *pb.Timer) error {
 		return err
 	}
 	return pr.runTurn(pr.Ctx, turn, func(at int64) (orderstate.OrderInfo, bool) {
+		if !turn.CanFire() {
+			return orderstate.OrderInfo{}, false
+		}
 		o, ch := pr.state.OrderTimer(pr.m.Executor.TimerSeqNum(timer), at)
 		return o, ch.Push
 	})

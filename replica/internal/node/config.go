@@ -28,7 +28,8 @@ type Config struct {
 	Scheduling locks.Config
 	Callees    []turn.Callee
 
-	Group      string
+	Service    string         // the name that clients dial
+	Group      string         // Service, or the name of one of its shards
 	Groups     election.Store // opens any group; Store is the handle to this one
 	State      executor.State
 	Stateless  bool

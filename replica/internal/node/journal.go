@@ -145,7 +145,10 @@ func (in *incarnation) flushLoop() {
 func (in *incarnation) durabilityLoop() {
 	for upTo := uint64(0); ; {
 		var err error
-		if upTo, err = in.n.config.Journal.WaitDurable(in.ctx, upTo); err != nil {
+		if upTo, err = in.n.config.Journal.WaitDurable(in.ctx, upTo); err == nil && in.m.NeedsSync(upTo) {
+			err = in.n.config.Journal.AddIncarnation(in.self.Incarnation) // changes nothing, but syncs
+		}
+		if err != nil {
 			if in.ctx.Err() == nil {
 				in.end(journalError{fmt.Errorf("replica: journal: %w", err)})
 			}

@@ -247,6 +247,9 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	} else {
 		in.n.quarantine.Clear() // mismatches with the replaced group no longer matter
 	}
+	if err := in.bootstrapShard(view); err != nil {
+		return err
+	}
 	if err := in.initJournal(id, secret); err != nil {
 		return err
 	}

@@ -29,6 +29,7 @@ type Status struct {
 	NeverPrimary                            bool
 	Timeline                                *pb.Timeline // read-only; may be nil
 	BlockedKeys                             []locks.Blocked
+	Shard                                   *executor.ShardStatus
 }
 
 // Failover converts to replica.Failover, which documents the fields.
@@ -52,6 +53,7 @@ type PoisonEntry struct {
 func (n *Node) Status() Status {
 	s := Status{NotReadyReason: n.notReadyReason(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
 	s.NeverPrimary, s.Timeline, s.BlockedKeys = n.neverPrimary.Load(), n.timeline.Load(), n.app.BlockedKeys()
+	s.Shard = n.app.ShardStatus()
 	if f := n.failover.Load(); f != nil {
 		s.LastFailover = *f
 	}

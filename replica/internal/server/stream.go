@@ -597,7 +597,7 @@ func (c *serverStream) sendEnd(ctx context.Context, end *executor.Output) error 
 	}
 	c.endSent = true
 	final, h := end.End, &c.out.header
-	h.Code = wire.StatusCode(uint32(status.Code(final.Err())))
+	h.Code, h.Moved = wire.StatusCode(uint32(status.Code(final.Err()))), final.Moved
 	c.ServerStream.SetTrailer(metadata.Join(final.Trailer, metadata.Pairs(wire.HeaderKey, h.MetadataValue())))
 	return final.Err()
 }

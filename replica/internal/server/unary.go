@@ -275,7 +275,8 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 	if res.reply == nil {
 		err = c.reject(m, err)
 	} else {
-		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err)))}
+		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err))),
+			Moved: res.reply.Moved}
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
 			res.value, err = nil, c.reject(m, releaseErr)
 		} else {

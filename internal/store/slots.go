@@ -1,0 +1,115 @@
+package store
+
+import (
+	"fmt"
+	"iter"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+)
+
+// SetOwned limits later transactions to the given slots, which must not be modified afterwards. nil
+// removes the limit. Checkpoints contain the rows of all slots, but not the set.
+func (s *Store) SetOwned(owned *slot.Set) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.owned.Store(owned)
+}
+
+// Owned returns the argument of the last call to SetOwned, or nil.
+func (s *Store) Owned() *slot.Set { return s.owned.Load() }
+
+// rowsIn iterates over the rows of the given slots in all tables, including unknown ones. rows must
+// not change meanwhile.
+func rowsIn(rows *tree, slots *slot.Set) iter.Seq2[rowID, []byte] {
+	return func(yield func(rowID, []byte) bool) {
+		for table := range tablesOf(rows) {
+			for id := range slots.All() {
+				first, more := firstRowID(table, id), true
+				rows.Ascend(first, func(row rowID, value []byte) bool {
+					if !strings.HasPrefix(string(row), string(first)) {
+						return false
+					}
+					more = yield(row, value)
+					return more
+				})
+				if !more {
+					return
+				}
+			}
+		}
+	}
+}
+
+// tablesOf iterates over the names of the tables that have rows.
+func tablesOf(rows *tree) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		for table := ""; ; {
+			after, found := table, false
+			rows.Ascend(rowID(after+"\x01"), func(id rowID, _ []byte) bool {
+				table, _ = id.split()
+				found = true
+				return false
+			})
+			if !found || !yield(table) {
+				return
+			}
+		}
+	}
+}
+
+// Export captures the rows of the given slots in constant time. The iterator yields the encoding of
+// each, which is valid until the next. Any concatenation of them is a valid argument for Apply.
+func (s *Store) Export(slots *slot.Set) iter.Seq[Writes] {
+	rows := s.cloneRows()
+	return func(yield func(Writes) bool) {
+		var w Writes
+		for id, value := range rowsIn(rows, slots) {
+			if w = (record{id, value}).appendTo(w[:0]); !yield(w) {
+				return
+			}
+		}
+	}
+}
+
+// DeleteSlots deletes the rows of the given slots, which nothing may write meanwhile. It does not
+// block transactions on other slots.
+func (s *Store) DeleteSlots(slots *slot.Set) {
+	for id := range rowsIn(s.cloneRows(), slots) {
+		s.mu.Lock()
+		s.rows.Delete(id)
+		s.mu.Unlock()
+	}
+}
+
+// Sizes returns the bytes of keys and values in each slot.
+func (s *Store) Sizes() []uint64 {
+	sizes := make([]uint64, slot.Count)
+	for id, value := range s.cloneRows().Scan {
+		_, key := id.split()
+		sizes[id.slot()] += uint64(len(key) + len(value))
+	}
+	return sizes
+}
+
+// Len returns the number of rows in all tables and slots.
+func (s *Store) Len() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.rows.Len()
+}
+
+// Filter returns the writes in w that belong to the given slots, or an error if w is malformed.
+func Filter(w Writes, slots *slot.Set) (Writes, error) {
+	kept := make(Writes, 0, len(w))
+	for len(w) > 0 {
+		r, rest, err := cutRecord(w)
+		if err != nil {
+			return nil, fmt.Errorf("decode table writes: %w", err)
+		}
+		if w = rest; slots.Has(r.id.slot()) {
+			kept = r.appendTo(kept)
+		}
+	}
+	return kept, nil
+}

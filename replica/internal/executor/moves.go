@@ -1,0 +1,450 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+)
+
+// ShardLog is what a ShardAdmin needs from the primary of one epoch.
+type ShardLog interface {
+	// AwaitCapacity waits until the log has space, and fails if the group accepts no writes.
+	AwaitCapacity(ctx context.Context) error
+	// AwaitDurable waits until neither a failover nor a power failure can lose entry k.
+	AwaitDurable(ctx context.Context, k orderstate.OrderNum) error
+	// AbortStreams orders the abort of each stream, whose keys the caller has locked.
+	AbortStreams(ids []orderstate.MessageID) error
+	// Now returns the primary's time in Unix microseconds.
+	Now() int64
+}
+
+// ShardAdmin implements the calls that assign and move slots, which admin.proto documents. The
+// contexts must end with the primary's epoch.
+//
+// Each call fences its slots, compares their records with the request, and orders the resulting
+// ShardUpdate. It returns once the state that it has observed is durable, even if it changed
+// nothing: another caller's update may be in progress.
+type ShardAdmin struct {
+	m     *Machine
+	log   ShardLog
+	group string
+}
+
+// NewShardAdmin returns the ShardAdmin for the primary of the named group.
+func (m *Machine) NewShardAdmin(log ShardLog, group string) *ShardAdmin {
+	return &ShardAdmin{m, log, group}
+}
+
+var errNotSharded = status.Error(codes.FailedPrecondition,
+	"understudy: the group is not a shard; see understudyctl shards init")
+
+// parseSlots validates the slots of a request.
+func parseSlots(slots []*pb.Slot) (*slot.Set, error) {
+	set := new(slot.Set)
+	for _, s := range slots {
+		if s.GetId() >= slot.Count || set.Has(slot.ID(s.GetId())) {
+			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d is invalid or repeated", s.GetId())
+		}
+		set.Add(slot.ID(s.GetId()))
+	}
+	return set, nil
+}
+
+// fence calls f while no turn or other call can access the slots.
+func (a *ShardAdmin) fence(ctx context.Context, slots []*pb.Slot, f func() error) error {
+	set, err := parseSlots(slots)
+	if err != nil {
+		return err
+	}
+	lift, err := a.m.app.locks.Fence(ctx, set)
+	if err != nil {
+		return err
+	}
+	defer lift()
+	return f()
+}
+
+// transition returns the new record of a slot, given the requested and the current one. It returns
+// nil to leave the slot unchanged.
+type transition func(want *pb.Slot, have slotRecord) (*pb.Slot, error)
+
+// plan applies next to each of the fenced slots.
+func (a *ShardAdmin) plan(slots []*pb.Slot, next transition) (changed []*pb.Slot, err error) {
+	for _, want := range slots {
+		s, err := next(want, a.m.app.slots.get(slot.ID(want.GetId())))
+		if err != nil {
+			return nil, err
+		}
+		if s != nil {
+			changed = append(changed, s)
+		}
+	}
+	return changed, nil
+}
+
+// order aborts the streams of the fenced slots that the group will not own, and orders u unless it
+// is empty.
+func (a *ShardAdmin) order(ctx context.Context, u *pb.ShardUpdate) (orderstate.OrderNum, error) {
+	if len(u.GetSlots()) == 0 && u.GetData() == nil {
+		return 0, nil
+	}
+	var leaving slot.Set
+	for _, s := range u.GetSlots() {
+		if s.GetState() != slotOwned {
+			leaving.Add(slot.ID(s.GetId()))
+		}
+	}
+	if err := a.log.AwaitCapacity(ctx); err != nil {
+		return 0, err
+	}
+	if err := a.log.AbortStreams(a.m.streams.runningIn(&leaving)); err != nil {
+		return 0, err
+	}
+	return callerLog{a.m}.Append(ctx, &pb.EffectResult{Shard: u})
+}
+
+// update performs a call that consists of one transition of each slot.
+func (a *ShardAdmin) update(ctx context.Context, slots []*pb.Slot, check func() error, next transition) error {
+	err := a.fence(ctx, slots, func() error {
+		if err := check(); err != nil {
+			return err
+		}
+		changed, err := a.plan(slots, next)
+		if err == nil {
+			_, err = a.order(ctx, &pb.ShardUpdate{Slots: changed})
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return a.awaitDurable(ctx)
+}
+
+// awaitDurable waits until all updates so far are durable.
+func (a *ShardAdmin) awaitDurable(ctx context.Context) error {
+	return a.log.AwaitDurable(ctx, orderstate.OrderNum(a.m.shardUpdated.Load()))
+}
+
+func (a *ShardAdmin) checkSharded() error {
+	if a.m.app.owned() == nil {
+		return errNotSharded
+	}
+	return nil
+}
+
+func withState(s *pb.Slot, state pb.SlotState, to string) *pb.Slot {
+	return &pb.Slot{Id: s.GetId(), Generation: s.GetGeneration(), State: state, To: to}
+}
+
+func errSlotState(code codes.Code, action string, want *pb.Slot, have slotRecord) error {
+	return status.Errorf(code, "understudy: cannot %s slot %d at generation %d: it is %v at generation %d",
+		action, want.GetId(), want.GetGeneration(), have.state, have.generation)
+}
+
+// Get implements Admin.GetShard.
+func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse, error) {
+	m := a.m
+	s := m.app.slots.snapshot()
+	resp := &pb.GetShardResponse{Sharded: s != nil, Slots: s.GetSlots(), HasTables: m.HasTables(),
+		OutboxCalls: uint64(m.OutboxCalls()), KeylessTimers: uint64(len(m.timers.filter(isKeyless)))}
+	for name, method := range m.app.methods {
+		if !method.IsKeyed() {
+			resp.KeylessMethods = append(resp.KeylessMethods, name)
+		} else if method.IsMultiKey() {
+			resp.MultiKeyMethods = append(resp.MultiKeyMethods, name)
+		}
+	}
+	slices.Sort(resp.KeylessMethods)
+	slices.Sort(resp.MultiKeyMethods)
+	if sizes && m.HasTables() {
+		resp.Sizes = m.app.tables.Sizes()
+	}
+	return resp, a.awaitDurable(ctx)
+}
+
+// Adopt implements Admin.AdoptSlots.
+func (a *ShardAdmin) Adopt(ctx context.Context, slots []*pb.Slot) error {
+	check := func() error { return a.checkAdoption(len(slots)) }
+	return a.update(ctx, slots, check, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
+		switch {
+		case want.GetGeneration() == 0:
+			return nil, status.Error(codes.InvalidArgument, "understudy: generations start at 1")
+		case want.GetGeneration() <= have.generation:
+			return nil, nil
+		}
+		return withState(want, slotOwned, ""), nil
+	})
+}
+
+// checkAdoption returns an error if the group is not a shard and cannot become one with n slots.
+func (a *ShardAdmin) checkAdoption(n int) error {
+	switch {
+	case !a.m.HasTables():
+		return status.Error(codes.FailedPrecondition, "understudy: only a service with replica.Tables can be sharded")
+	case a.checkSharded() == nil:
+		return nil
+	case n != slot.Count:
+		return status.Error(codes.FailedPrecondition,
+			"understudy: an unsharded group has data in any slot, so it must adopt all of them")
+	}
+	for _, timer := range a.m.timers.list() {
+		if keys, _ := a.m.timers.keys(timer); keys != nil {
+			if _, err := slot.OfKeys(keys); err != nil {
+				return status.Errorf(codes.FailedPrecondition, "%s; wait until the pending timer of %s has fired",
+					status.Convert(err).Message(), timer.GetMethod())
+			}
+		}
+	}
+	return nil
+}
+
+// Release implements Admin.ReleaseSlots.
+func (a *ShardAdmin) Release(ctx context.Context, slots []*pb.Slot, to string) error {
+	if to == a.group {
+		return status.Error(codes.InvalidArgument, "understudy: a group cannot release slots to itself")
+	}
+	return a.update(ctx, slots, a.checkSharded, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
+		isNext := want.GetGeneration() > 0 && have.generation == want.GetGeneration()-1
+		switch {
+		case have.state == slotOwned && isNext:
+			return withState(want, slotReleased, to), nil
+		case have.state == slotReleased && have.generation == want.GetGeneration() && have.to == to:
+			return nil, nil
+		}
+		return nil, errSlotState(codes.Aborted, "release", want, have)
+	})
+}
+
+// Drop implements Admin.DropSlots.
+func (a *ShardAdmin) Drop(ctx context.Context, slots []*pb.Slot) error {
+	return a.update(ctx, slots, a.checkSharded, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
+		if have.state != slotReleased && have.state != slotSuspended || have.generation != want.GetGeneration() {
+			return nil, nil
+		}
+		return withState(want, slotAbsent, have.to), nil
+	})
+}
+
+// SuspendSlots makes a new primary that may have lost a move stop serving its slots. It does not
+// wait for parked turns, which need the primary to serve.
+func (m *Machine) SuspendSlots(ctx context.Context) (suspendedSlots int, err error) {
+	slots := suspended(m.app.slots.snapshot())
+	if len(slots) > 0 {
+		_, err = callerLog{m}.Append(ctx, &pb.EffectResult{Shard: &pb.ShardUpdate{Slots: slots}})
+	}
+	return len(slots), err
+}
+
+// Export implements Admin.ExportSlots.
+func (a *ShardAdmin) Export(ctx context.Context, slots []*pb.Slot, send func(*pb.SlotChunk) error) error {
+	m, w := a.m, chunkWriter{send: send}
+	var write func()
+	err := a.fence(ctx, slots, func() (err error) {
+		w.chunk.Slots, err = a.plan(slots, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
+			if have.state != slotReleased || have.generation != want.GetGeneration() {
+				return nil, errSlotState(codes.Aborted, "export", want, have)
+			}
+			return withState(want, slotReleased, have.to), nil
+		})
+		if err = cmp.Or(a.checkSharded(), err); err == nil {
+			set, _ := parseSlots(slots)
+			write = m.captureSlots(set, &w)
+		}
+		return err
+	})
+	if err == nil {
+		err = a.awaitDurable(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	write()
+	w.flush(true)
+	return w.err
+}
+
+// captureSlots returns a function that writes the current data of slots to w.
+func (m *Machine) captureSlots(slots *slot.Set, w *chunkWriter) (write func()) {
+	rows, calls, timers := m.app.tables.Export(slots), m.idempotent.Export(slots), m.timers.filter(isIn(slots))
+	return func() {
+		for row := range rows {
+			if w.reserve(len(row)); w.err != nil {
+				return
+			}
+			w.data.Rows = append(w.data.Rows, row...)
+		}
+		// The target numbers the timers in this order, which breaks ties between their due times.
+		slices.SortFunc(timers, func(a, b *pb.Timer) int { return cmp.Compare(a.GetNumber(), b.GetNumber()) })
+		for _, timer := range timers {
+			w.reserve(proto.Size(timer) + 8)
+			w.data.Timers = append(w.data.Timers, timer)
+		}
+		for _, call := range idempotency.ToProto(calls) {
+			w.reserve(proto.Size(call) + 8)
+			w.data.IdempotentCalls = append(w.data.IdempotentCalls, call)
+		}
+	}
+}
+
+// maxChunk limits SlotChunk.data. A chunk exceeds wire.ChunkSize only if it holds a single row.
+const maxChunk = store.MaxValue + wire.ChunkSize
+
+// chunkWriter divides the data of an export into chunks.
+type chunkWriter struct {
+	send  func(*pb.SlotChunk) error
+	chunk pb.SlotChunk // the index and the slots of the next chunk
+	data  pb.SlotData
+	size  int
+	err   error // the first error of send
+}
+
+// reserve makes room in w.data for an item of the given size.
+func (w *chunkWriter) reserve(size int) {
+	if w.size > 0 && w.size+size > wire.ChunkSize {
+		w.flush(false)
+	}
+	w.size += size
+}
+
+func (w *chunkWriter) flush(last bool) {
+	data, err := Marshal(&w.data)
+	if w.err = cmp.Or(w.err, err); w.err == nil {
+		w.err = w.send(&pb.SlotChunk{Index: w.chunk.Index, Slots: w.chunk.Slots, Data: data, Last: last})
+	}
+	w.chunk.Index, w.chunk.Slots, w.size = w.chunk.Index+1, nil, 0
+	w.data.Reset()
+}
+
+// Install implements Admin.InstallSlots. recv returns the chunks that follow first.
+//
+// All entries of one call are ordered in one epoch. A log that has the last, which makes the group
+// the owner, therefore has all the data.
+func (a *ShardAdmin) Install(ctx context.Context, first *pb.SlotChunk, recv func() (*pb.SlotChunk, error)) error {
+	in := &installation{ShardAdmin: a}
+	if err := a.fence(ctx, first.GetSlots(), func() error { return in.begin(ctx, first) }); err != nil {
+		return err
+	}
+	for chunk, previous := first, in.began; len(in.slots) > 0 && !chunk.GetLast(); {
+		var err error
+		if chunk, err = recv(); errors.Is(err, io.EOF) {
+			return errChunk(errors.New("the last one is missing"))
+		} else if err != nil {
+			return err
+		}
+		data, err := in.decode(chunk)
+		if err == nil {
+			err = a.log.AwaitDurable(ctx, previous) // bounds the unacknowledged part of the log
+		}
+		if err == nil {
+			previous, err = in.proceed(ctx, &pb.ShardUpdate{Data: data})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	installed := new(pb.ShardUpdate)
+	for _, s := range in.slots {
+		installed.Slots = append(installed.Slots, withState(s, slotOwned, ""))
+	}
+	if _, err := in.proceed(ctx, installed); err != nil {
+		return err
+	}
+	return a.awaitDurable(ctx)
+}
+
+// installation is the state of one call of Install.
+type installation struct {
+	*ShardAdmin
+	slots []*pb.Slot          // those that are not installed yet
+	began orderstate.OrderNum // the entry that made them RECEIVING
+	index uint64              // of the next chunk
+}
+
+// begin discards the data of any earlier attempt and stores the first chunk.
+func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err error) {
+	in.slots, err = in.plan(first.GetSlots(), func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
+		isRepeated := have.generation > want.GetGeneration() ||
+			have.generation == want.GetGeneration() && have.state != slotReceiving
+		switch {
+		case want.GetTo() != in.group:
+			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d was released to %q, not to %q",
+				want.GetId(), want.GetTo(), in.group)
+		case isRepeated:
+			return nil, nil
+		case have.state == slotOwned:
+			return nil, errSlotState(codes.FailedPrecondition, "install", want, have)
+		}
+		return withState(want, slotReceiving, ""), nil
+	})
+	if err = cmp.Or(in.checkSharded(), err); err != nil {
+		return err
+	}
+	data, err := in.decode(first)
+	if err == nil && len(in.slots) > 0 {
+		in.began, err = in.order(ctx, &pb.ShardUpdate{Slots: in.slots, Data: data})
+	}
+	return err
+}
+
+// proceed orders u, unless another call has changed one of the slots since begin.
+func (in *installation) proceed(ctx context.Context, u *pb.ShardUpdate) (k orderstate.OrderNum, err error) {
+	err = in.fence(ctx, in.slots, func() error {
+		for _, s := range in.slots {
+			if in.m.app.slots.get(slot.ID(s.GetId())).entry != in.began {
+				return status.Errorf(codes.Aborted, "understudy: another call has taken over slot %d", s.GetId())
+			}
+		}
+		k, err = in.order(ctx, u)
+		return err
+	})
+	return k, err
+}
+
+func errChunk(err error) error {
+	return status.Errorf(codes.InvalidArgument, "understudy: invalid chunk of slot data: %v", err)
+}
+
+// decode validates the next chunk, and returns the data that belongs to in.slots.
+func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
+	if chunk.GetIndex() != in.index || len(chunk.GetData()) > maxChunk {
+		return nil, errChunk(fmt.Errorf("got number %d with %d bytes, want number %d with at most %d",
+			chunk.GetIndex(), len(chunk.GetData()), in.index, maxChunk))
+	}
+	in.index++
+	var all pb.SlotData
+	if err := proto.Unmarshal(chunk.GetData(), &all); err != nil {
+		return nil, errChunk(err)
+	}
+	set, _ := parseSlots(in.slots)
+	rows, rowsErr := store.Filter(all.GetRows(), set)
+	calls, callsErr := idempotency.FromProto(all.GetIdempotentCalls())
+	if err := cmp.Or(rowsErr, callsErr); err != nil {
+		return nil, errChunk(err)
+	}
+	calls = slices.DeleteFunc(calls, func(r *idempotency.Row) bool { return !r.IsIn(set) })
+	data := &pb.SlotData{Rows: rows, IdempotentCalls: idempotency.ToProto(calls),
+		Timers: slices.DeleteFunc(all.GetTimers(), func(t *pb.Timer) bool { return !isIn(set)(t) })}
+	if len(data.GetTimers()) > maxStepTimers {
+		return nil, errChunk(errors.New("too many timers"))
+	}
+	now := in.log.Now()
+	for _, call := range data.GetIdempotentCalls() {
+		call.Time = min(call.GetTime(), now) // a later time would evict other records too early
+	}
+	return data, nil
+}

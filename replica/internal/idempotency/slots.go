@@ -1,0 +1,98 @@
+package idempotency
+
+import (
+	"slices"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// noSlot is the slot of a call without keys. Its row never moves.
+const noSlot = slot.Count
+
+// rowKey is the scope in which an idempotency key is unique.
+type rowKey struct {
+	id   Hash
+	slot slot.ID // noSlot unless the service is sharded
+}
+
+func (t *Table) keyOf(c *Call) rowKey {
+	if t.sharded {
+		return rowKey{c.id, c.slot}
+	}
+	return rowKey{c.id, noSlot}
+}
+
+// SetSlot assigns c to the slot of its keys.
+func (c *Call) SetSlot(id slot.ID) { c.slot = id }
+
+// IsIn reports whether c belongs to one of the slots.
+func (c *Call) IsIn(slots *slot.Set) bool { return c.slot != noSlot && slots.Has(c.slot) }
+
+// SetSharded selects whether keys are unique per slot, so that the result of a call does not depend
+// on which slots share a group. No turn may be running if that changes.
+func (t *Table) SetSharded(sharded bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.sharded != sharded {
+		t.sharded = sharded
+		t.reindex()
+	}
+}
+
+// reindex rebuilds byID. A later row replaces an expired one with the same key.
+func (t *Table) reindex() {
+	t.byID = make(map[rowKey]*Row, len(t.rows))
+	for _, r := range t.rows {
+		t.byID[t.keyOf(&r.Call)] = r
+	}
+}
+
+// Export returns the rows of slots in which no turn is open, oldest first.
+func (t *Table) Export(slots *slot.Set) (rows []*Row) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, r := range t.rows {
+		if r.IsIn(slots) {
+			rows = append(rows, r)
+		}
+	}
+	return rows
+}
+
+// Import adds rows from another group in entry k, which must not count as executed yet. They keep
+// their age. It takes ownership of them.
+func (t *Table) Import(rows []*Row, k orderstate.OrderNum) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, r := range rows {
+		r.orderNum, r.imported = k, true
+	}
+	t.insert(t.positionOf(k), rows...)
+}
+
+// DeleteSlots removes the rows of slots. The number of rows determines evictions, so it must be
+// called by the entry that follows the last executed one.
+func (t *Table) DeleteSlots(slots *slot.Set) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.settle()
+	settled, aged, trimmed := t.settled, t.aged, t.trimmed
+	for i, r := range t.rows[:settled] { // later entries add no rows to the slots
+		if !r.IsIn(slots) {
+			continue
+		}
+		delete(t.byID, t.keyOf(&r.Call))
+		t.settled, t.bytes = t.settled-1, t.bytes-r.size()
+		if i < trimmed {
+			t.trimmed--
+		}
+		if i < aged {
+			t.aged--
+		} else {
+			t.charge(r, -1)
+		}
+		t.rows[i] = nil
+	}
+	t.rows = slices.DeleteFunc(t.rows, func(r *Row) bool { return r == nil })
+}

@@ -1,0 +1,101 @@
+package member
+
+import (
+	"context"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+)
+
+// NewShardAdmin returns the implementation of the calls that move slots. group is the group's name.
+func (pr *Primary) NewShardAdmin(group string) *executor.ShardAdmin {
+	return pr.m.Executor.NewShardAdmin(shardLog{pr}, group)
+}
+
+// shardLog implements executor.ShardLog.
+type shardLog struct{ pr *Primary }
+
+// AwaitCapacity implements executor.ShardLog.
+func (l shardLog) AwaitCapacity(ctx context.Context) error {
+	l.pr.m.mu.Lock()
+	defer l.pr.m.mu.Unlock()
+	if l.pr.isOver() {
+		return ErrNotPrimary
+	}
+	if err := l.pr.Tracker.floorError(); err != nil {
+		return status.Error(codes.Unavailable, status.Convert(err).Message())
+	}
+	return l.pr.awaitLogSpace(ctx, 0)
+}
+
+// AwaitDurable implements executor.ShardLog. A replica acknowledges a ShardUpdate only after it has
+// synced its journal, so it suffices that k is stable. The lease rules out a newer primary.
+func (l shardLog) AwaitDurable(ctx context.Context, k orderstate.OrderNum) error {
+	pr, m := l.pr, l.pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	k = max(k, pr.state.First()-1)
+	err := m.awaitReplication(ctx, func() bool {
+		return pr.isOver() || pr.state.Stable() >= k && pr.Tracker.floorAllows(k, true) && m.Clock() < pr.leaseExpiry
+	})
+	if err != nil || pr.isOver() {
+		return ErrNotPrimary
+	}
+	return nil
+}
+
+// AbortStreams implements executor.ShardLog.
+func (l shardLog) AbortStreams(ids []orderstate.MessageID) error {
+	return l.pr.Reaper.abortEach(ids, orderstate.SlotMoves)
+}
+
+// Now implements executor.ShardLog.
+func (l shardLog) Now() int64 {
+	l.pr.m.mu.Lock()
+	defer l.pr.m.mu.Unlock()
+	return l.pr.now()
+}
+
+// suspendSlots suspends the group's slots after a forced recovery, whose log may lack a move. It
+// releases mu meanwhile.
+func (pr *Primary) suspendSlots(ctx context.Context) error {
+	pr.m.mu.Unlock()
+	n, err := pr.m.Executor.SuspendSlots(ctx)
+	pr.m.mu.Lock()
+	if pr.forced = err != nil; err == nil && n > 0 {
+		pr.m.Log.Warn("suspended the group's slots after a forced recovery", "slots", n)
+	}
+	if err == nil && pr.isOver() {
+		return ErrNotPrimary
+	}
+	return err
+}
+
+// hasShardUpdate reports whether one of the entries changes the group's slots.
+func hasShardUpdate(h *orderstate.History, entries []orderstate.Ordered) bool {
+	for _, o := range entries {
+		if o.Kind != orderstate.EffectResult {
+			continue
+		}
+		if msg, ok := h.Lookup(o.Message()); ok && executor.IsShardUpdate(msg.Body.(*executor.Body).Payload) {
+			return true
+		}
+	}
+	return false
+}
+
+// NeedsSync reports whether the journal must be synced before SetDurable(upTo), although it is
+// asynchronous. A power failure that undid a move would leave a slot with two owners or none.
+func (m *Member) NeedsSync(upTo uint64) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	w := &m.writer
+	needed := w.syncAt != 0 && w.syncAt <= upTo
+	if needed {
+		w.syncAt = 0
+	}
+	return needed
+}

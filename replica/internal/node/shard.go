@@ -1,0 +1,118 @@
+package node
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// bootstrapShard makes a new group a shard without slots if its service is sharded. The group that
+// has the service's own name learns that from the store.
+func (in *incarnation) bootstrapShard(view election.State) error {
+	if err := in.machine.AcquireTurn(in.ctx); err != nil {
+		return err
+	}
+	defer in.machine.ReleaseTurn()
+	in.machine.BootstrapShard(in.n.config.Service != in.n.group || view.ShardMap.Version != 0)
+	return nil
+}
+
+var errNotServing = status.Error(codes.Unavailable, "understudy: this replica is not the serving primary")
+
+// administerShard calls f if this replica is the serving primary of the named group.
+func (a *adminServer) administerShard(
+	ctx context.Context, group string, f func(context.Context, *executor.ShardAdmin) error,
+) error {
+	m, err := a.member(group)
+	if err != nil {
+		return err
+	}
+	primary := m.ServingPrimary()
+	if primary == nil {
+		return errNotServing
+	}
+	epoch, cancel := context.WithCancel(primary.Ctx) // ends with the epoch, so no entry is ordered in a later one
+	defer cancel()
+	defer context.AfterFunc(ctx, cancel)()
+	switch err := f(epoch, primary.NewShardAdmin(group)); {
+	case err == nil:
+		return nil
+	case ctx.Err() != nil:
+		return status.FromContextError(ctx.Err()).Err()
+	case epoch.Err() != nil || errors.As(err, new(*member.RejectedError)):
+		return errNotServing
+	default:
+		return err
+	}
+}
+
+// GetShard implements pb.AdminServer.
+func (a *adminServer) GetShard(ctx context.Context, req *pb.GetShardRequest) (resp *pb.GetShardResponse, err error) {
+	err = a.administerShard(ctx, req.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
+		resp, err = s.Get(ctx, req.GetSizes())
+		return err
+	})
+	return resp, err
+}
+
+// AdoptSlots implements pb.AdminServer.
+func (a *adminServer) AdoptSlots(ctx context.Context, req *pb.AdoptSlotsRequest) (*pb.AdoptSlotsResponse, error) {
+	adopt := func(ctx context.Context, s *executor.ShardAdmin) error { return s.Adopt(ctx, req.GetSlots()) }
+	return new(pb.AdoptSlotsResponse), a.administerShard(ctx, req.GetGroup(), adopt)
+}
+
+// ReleaseSlots implements pb.AdminServer.
+func (a *adminServer) ReleaseSlots(ctx context.Context, req *pb.ReleaseSlotsRequest) (*pb.ReleaseSlotsResponse, error) {
+	if err := election.ValidName(req.GetTo()); err != nil {
+		return nil, status.Errorf(codes.InvalidArgument, "understudy: release slots: %v", err)
+	}
+	release := func(ctx context.Context, s *executor.ShardAdmin) error {
+		return s.Release(ctx, req.GetSlots(), req.GetTo())
+	}
+	return new(pb.ReleaseSlotsResponse), a.administerShard(ctx, req.GetGroup(), release)
+}
+
+// ExportSlots implements pb.AdminServer.
+func (a *adminServer) ExportSlots(
+	req *pb.ExportSlotsRequest, stream grpc.ServerStreamingServer[pb.ExportSlotsResponse],
+) error {
+	return a.administerShard(stream.Context(), req.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
+		return s.Export(ctx, req.GetSlots(), func(chunk *pb.SlotChunk) error {
+			return stream.Send(&pb.ExportSlotsResponse{Chunk: chunk})
+		})
+	})
+}
+
+// InstallSlots implements pb.AdminServer.
+func (a *adminServer) InstallSlots(
+	stream grpc.ClientStreamingServer[pb.InstallSlotsRequest, pb.InstallSlotsResponse],
+) error {
+	first, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	install := func(ctx context.Context, s *executor.ShardAdmin) error {
+		return s.Install(ctx, first.GetChunk(), func() (*pb.SlotChunk, error) {
+			req, err := stream.Recv()
+			return req.GetChunk(), err
+		})
+	}
+	if err := a.administerShard(stream.Context(), first.GetGroup(), install); err != nil {
+		return err
+	}
+	return stream.SendAndClose(new(pb.InstallSlotsResponse))
+}
+
+// DropSlots implements pb.AdminServer.
+func (a *adminServer) DropSlots(ctx context.Context, req *pb.DropSlotsRequest) (*pb.DropSlotsResponse, error) {
+	drop := func(ctx context.Context, s *executor.ShardAdmin) error { return s.Drop(ctx, req.GetSlots()) }
+	return new(pb.DropSlotsResponse), a.administerShard(ctx, req.GetGroup(), drop)
+}
