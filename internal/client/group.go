@@ -55,6 +55,7 @@ func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 
 func (cl *Client) applyView(view election.State) error {
 	g := &cl.group
+	inherited := g.epoch == 0 // a calling group's session, whose group this client has never seen
 	switch current := view.Group; {
 	case current.ID == 0:
 	case !wire.Supports(cl.protocol, current.Protocol) && (current.ID == g.id || !g.hadSession):
@@ -62,7 +63,7 @@ func (cl *Client) applyView(view election.State) error {
 	case current.ID == g.id:
 	case g.id == 0:
 		g.id = current.ID
-	case current.Development && g.development && g.hadSession && cl.callerEpoch == 0 && g.replacedErr == nil:
+	case current.Development && (g.development || inherited) && g.hadSession && g.replacedErr == nil:
 		cl.log.Info("switching to the restarted development group", "group", fmt.Sprintf("%x", current.ID))
 		cl.switchGroup(current.ID, &replacedError{old: g.id, by: current.ID})
 		cl.methods.byName.Store(nil) // the service may have been edited

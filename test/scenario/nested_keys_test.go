@@ -103,7 +103,7 @@ func wantRow(t *testing.T, want string, conn *grpc.ClientConn, key string, scrip
 
 // newInterpreters returns the groups x and y, which can call each other. Replica i of x has the
 // host "xi" on y's network.
-func newInterpreters(t *testing.T, multiplex bool) (x, y *understudytest.Cluster) {
+func newInterpreters(t *testing.T, multiplex bool, calleeOpts ...replica.Option) (x, y *understudytest.Cluster) {
 	start := func(
 		name string, register func() *interpreter, each func(string) []replica.Option,
 	) *understudytest.Cluster {
@@ -123,7 +123,7 @@ func newInterpreters(t *testing.T, multiplex bool) (x, y *understudytest.Cluster
 	}
 	var toX [2]*grpc.ClientConn
 	y = start("y", func() *interpreter { return &interpreter{func() [2]*grpc.ClientConn { return toX }} },
-		func(string) []replica.Option { return nil })
+		func(string) []replica.Option { return calleeOpts })
 	var toY [][2]*grpc.ClientConn
 	dial := func(i int) [2]*grpc.ClientConn {
 		if host := fmt.Sprint("x", i); i == len(toY) {
@@ -292,4 +292,25 @@ func TestCrossingCalls(t *testing.T) {
 			t.Errorf("cycle in one chain returned %v, want an error that names both groups", err)
 		}
 	})
+}
+
+// A service in development keeps calling another one that is restarted, also after a failover.
+func TestHandlersFollowARestartedDevelopmentGroup(t *testing.T) {
+	for _, failover := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			x, y := newInterpreters(t, false, replica.WithDevelopment())
+			toX := x.Dial("client")
+			wantRow(t, "old,", toX, "key", "call row add old", "post log add old")
+			time.Sleep(time.Second)
+			y.Kill(0)
+			y.Kill(1)
+			y.Start(0)
+			if time.Sleep(5 * time.Second); failover {
+				x.Kill(0)
+			}
+			wantRow(t, "new,", toX, "key", "call row add new", "post log add new")
+			time.Sleep(time.Second)
+			wantRow(t, "new,", y.Dial("client"), "log")
+		})
+	}
 }
