@@ -166,7 +166,11 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 		}
 		return view, fmt.Errorf("read group: %w", err)
 	}
-	if view.Group.IsZero() {
+	switch {
+	case view.Group.IsZero() && len(view.Replicas) > 0:
+		return view, fmt.Errorf("%w: etcd has no group %q, but replica %s is registered; if etcd has lost its data, "+
+			"keep the replicas running and use understudyctl reattach", errNoPrimary, g.name, view.Replicas[0].Name)
+	case view.Group.IsZero():
 		return view, fmt.Errorf("%w: etcd has no group %q", errNoPrimary, g.name)
 	}
 	return view, nil

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 	"time"
 
@@ -32,8 +33,8 @@ func (q *statusQuery) registerAddress(cmd *cobra.Command) {
 func (q *statusQuery) run(ctx context.Context, g *group) (s *groupStatus, err error) {
 	if len(q.addresses) > 0 {
 		s, err = g.collectByAddress(ctx, q.addresses)
-	} else {
-		s, err = g.collectStatus(ctx)
+	} else if s, err = g.collectStatus(ctx); err != nil && !errors.Is(err, errNoPrimary) {
+		err = fmt.Errorf("%w; to query the replicas directly, pass a peer address in --address", err)
 	}
 	if err == nil {
 		s.expect(q.expect)

@@ -64,6 +64,7 @@ type groupStatus struct {
 	Replicas       []replicaStatus
 	Skipped        []string // the poison entries that an operator has skipped
 	Development    bool
+	Reserved       bool // the group is a placeholder that snapshot restore will replace
 	Health         health
 	Problems       []string // why Health is not healthy
 	Available      int      // in-sync replicas that are not known to have failed
@@ -103,6 +104,7 @@ func (g *group) queryReplicas(ctx context.Context, view election.State) *groupSt
 		Group: g.name, ID: strconv.FormatUint(view.Group.ID, 16), Level: view.Group.Level,
 		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, Epoch: view.Epoch,
 		Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped, Development: view.Group.Development,
+		Reserved: view.Group.Reserved,
 	}
 	replicas := view.Addressable()
 	for _, r := range replicas {

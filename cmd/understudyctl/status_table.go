@@ -42,7 +42,10 @@ func (s *groupStatus) table(w *strings.Builder) {
 	}
 	align(w, rows)
 	fmt.Fprintln(w)
-	if s.Down {
+	if s.Reserved {
+		fmt.Fprintln(w, "the name is reserved for snapshot restore: start the replicas, and repeat that command "+
+			"if it has ended")
+	} else if s.Down {
 		fmt.Fprintln(w, "the group is down: all in-sync replicas have stopped or cannot reach etcd; if none "+
 			"of them\ncomes back, pass the newest journal (see inspect) or snapshot to snapshot restore;\n"+
 			"only if neither is left, discard the data with understudyctl replace-group")

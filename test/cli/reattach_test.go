@@ -5,6 +5,7 @@ package cli
 import (
 	"fmt"
 	"testing"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -31,6 +32,12 @@ func TestReattach(t *testing.T) {
 	if _, err := client.Delete(t.Context(), election.DefaultPrefix, clientv3.WithPrefix()); err != nil {
 		t.Fatal(err)
 	}
+	for now := (election.State{}); len(now.Replicas) == 0; time.Sleep(50 * time.Millisecond) {
+		if now, err = election.NewEtcd(client, "test").Read(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	wantOutput(t, exitNoPrimary, "use understudyctl reattach", "status", "test")
 	waitForOutput(t, "re-attached", "reattach", "test", "--without", "c")
 
 	env.startEtcd()

@@ -114,6 +114,7 @@ func TestSnapshotCommands(t *testing.T) {
 		}
 	})
 	<-prompted.Done()
+	wantOutput(t, exitNoPrimary, `reserved for snapshot restore`, "status", "test")
 	stop = env.startOnDisk("a", dir, replica.WithVersion("1"), replica.WithoutBootstrap(),
 		replica.WithLevel(understudy.Stable))
 	restore.Wait()
