@@ -121,6 +121,18 @@ func (r LocalRead) AwaitStable(ctx context.Context) error {
 	return err
 }
 
+// AwaitStreamStable is like AwaitStable for a stream. Its handler runs during turns, so it may also
+// have read recorded writes that are not in the log yet.
+func (r LocalRead) AwaitStreamStable(ctx context.Context) error {
+	if err := r.Member.Executor.AwaitOrdered(ctx); err != nil {
+		return err
+	}
+	if r.Member.ctx.Err() != nil { // the writes will never be ordered
+		return ErrNoLocalRead
+	}
+	return r.AwaitStable(ctx)
+}
+
 // advance obtains a read index, and verifies that this replica's log contains that entry.
 func (r LocalRead) advance(ctx context.Context) (orderstate.OrderNum, error) {
 	const attempts = 3 // the epoch may change while the index is in transit

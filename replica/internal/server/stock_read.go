@@ -72,7 +72,7 @@ func (c *stockStream) readLocally() error {
 		grpc.ServerTransportStreamFromContext(c.ctx))
 	select {
 	case result := <-c.server.app.ServeReadStream(c.method, t, l):
-		if err := read.AwaitStable(c.ctx); err != nil {
+		if err := read.AwaitStreamStable(c.ctx); err != nil {
 			return err
 		}
 		return cmp.Or(c.ctx.Err(), result) // a canceled handler may return nil
@@ -94,7 +94,7 @@ func (l *localStream) RecvMsg(v any) error {
 
 // SendMsg implements grpc.ServerStream.
 func (l *localStream) SendMsg(v any) error {
-	if err := l.read.AwaitStable(l.ctx); err != nil {
+	if err := l.read.AwaitStreamStable(l.ctx); err != nil {
 		return err
 	}
 	return l.stockStream.SendMsg(v)
