@@ -31,8 +31,9 @@
 // A registration lease is only a liveness hint. Safety depends on the epoch that every message
 // carries and on the primary's lease, which its backups or a read of `primary` renew.
 //
-// [NewEtcd] is the production implementation, and package memory is for tests in virtual time.
-// Package electiontest checks both against the same contract.
+// [NewEtcd] is the default implementation. Package kubernetes uses the Kubernetes API instead, and
+// package memory is for tests in virtual time. Package electiontest checks all three against the
+// same contract. Epochs of different groups are not comparable.
 package election
 
 import (
@@ -536,7 +537,7 @@ var (
 	// ErrOutdated is wrapped by an error that lists the replicas blocking a protocol upgrade.
 	ErrOutdated = errors.New("election: replicas do not support protocol")
 	// ErrAccessDenied means that Read failed because of the credentials or their permissions.
-	ErrAccessDenied = errors.New("election: etcd denied access")
+	ErrAccessDenied = errors.New("election: the store denied access")
 	// ErrUnsupported means that the server implements only a part of the etcd API.
 	ErrUnsupported = errors.New("election: the store lacks etcd's transactions; kine is not supported, use etcd")
 	// ErrClosed means that the registration was closed.

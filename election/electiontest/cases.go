@@ -25,7 +25,7 @@ var contract = []testCase{
 	{"elect needs a live registration", electNeedsLiveRegistration},
 	{"elect needs the lease of this registration", electNeedsThisLease},
 	{"elect removes only the incarnation that was primary", electRemovesOnlyFormer},
-	{"epochs are increasing store revisions", epochsGrow},
+	{"epochs grow within a group", epochsGrow},
 	{"add and remove in-sync members", inSync},
 	{"deposed primary cannot change the in-sync set", inSyncDeposed},
 	{"concurrent in-sync changes", inSyncConcurrently},
@@ -304,15 +304,12 @@ func epochsGrow(t *testing.T, h *harness) {
 		t.Fatal(err)
 	}
 	closeLater(t, r)
-	theirs, err := other.Create(h.ctx, election.Group{ID: 1}, r)
-	if err != nil {
+	if _, err := other.Create(h.ctx, election.Group{ID: 1}, r); err != nil {
 		t.Fatal(err)
 	}
-	if theirs <= epoch {
-		t.Errorf("the second group's epoch is %d, want it above the first's %d", theirs, epoch)
-	}
-	if second := nodes[1].elect(epoch); second <= theirs {
-		t.Errorf("the first group's new epoch is %d, want it above the other group's %d", second, theirs)
+	before := nodes[0].read()
+	if second := nodes[1].elect(epoch); before.Epoch != epoch || second <= max(epoch, uint64(before.Revision)) {
+		t.Errorf("epoch %d follows epoch %d at revision %d, want it above both", second, before.Epoch, before.Revision)
 	}
 	s := nodes[0].read()
 	if m, e, err := nodes[0].Primary(h.ctx); err != nil || m != s.Primary || e != s.Epoch {

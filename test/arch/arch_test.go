@@ -87,6 +87,7 @@ var layers = []layer{
 		"it runs a whole group in one process"},
 	{"internal/testutil/fakedisk", []string{"journal"},
 		"a journal for tests in fake time"},
+	{"internal/testutil/apiserver", []string{"internal/testutil/process"}, "it runs Kubernetes' API server"},
 	{"internal/testutil/fakestore", []string{"election"}, "it adapts fake elections"},
 	{"internal/testutil/testservice", []string{".", "proto/understudy/v1"},
 		"test services use only the public handler API"},
@@ -128,6 +129,8 @@ var bans = []ban{
 		reason: "these APIs are experimental, so their use is confined to one package"},
 	{imports: []string{"go.etcd.io/etcd/client/v3/concurrency"}, tests: true,
 		reason: "its Election can win without a lease (etcd#19597) and lose its key (etcd#22123)"},
+	{imports: []string{"k8s.io"}, tests: true,
+		reason: "only users of the module election/kubernetes should depend on client-go"},
 	{imports: []string{"go.etcd.io/etcd/server", "go.etcd.io/etcd/tests"}, tests: true,
 		reason: "an embedded etcd would add 40 modules to users' dependencies"},
 }

@@ -17,7 +17,8 @@ import (
 const logPage, errorPage = "docs/reference/log-messages.md", "docs/reference/errors.md"
 
 // messageDirs lists the directories whose log messages and errors reach users.
-var messageDirs = []string{"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
+var messageDirs = []string{"election/kubernetes",
+	"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
 	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
 	"replica/internal/node", "replica/internal/server", "internal/store", "internal/method", "internal/slot",
 	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor"}
@@ -81,7 +82,7 @@ func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 	lines, texts := map[string]string{}, map[string]string{} // message to file name
 	errs := map[string]string{}                              // error variable to message
 	var files []file
-	for _, f := range parse(t, fsys, false) {
+	for _, f := range parse(t, fsys, true) {
 		if f.test || !slices.Contains(messageDirs, f.dir) {
 			continue
 		}

@@ -160,7 +160,7 @@ func (n *Node) checkStore(ctx context.Context) error {
 		return nil
 	}
 	if errors.Is(err, election.ErrAccessDenied) {
-		return fmt.Errorf("replica: %w; check the user, password and role (replica.WithEtcd)", err)
+		return fmt.Errorf("replica: %w; check the user, password and role (replica.WithEtcd), or RBAC", err)
 	}
 	if p, ok := n.config.Store.(interface{ Problem(context.Context) error }); ok {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)

@@ -1,0 +1,133 @@
+package kubernetes
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"time"
+
+	"k8s.io/apimachinery/pkg/util/wait"
+	"k8s.io/apimachinery/pkg/watch"
+
+	"github.com/understudy-rpc/understudy/election"
+)
+
+// watchTimeout is the minimum lifetime of a watch request. It limits the effect of a watch that has
+// stalled on a healthy connection.
+const watchTimeout = 2 * time.Minute
+
+// Watch implements election.Election.
+func (g *group) Watch(ctx context.Context) <-chan election.State {
+	w := &watcher{g: g, out: make(chan election.State, 1)}
+	go func() {
+		defer close(w.out)
+		if g.invalid != nil {
+			<-ctx.Done()
+			return
+		}
+		if g.replica { // a new replica may be waiting for dead ones to expire
+			defer g.startMonitor("")()
+		}
+		for delay := newBackoff(); ctx.Err() == nil; sleep(ctx, delay.Step()) {
+			start := time.Now()
+			if err := w.watch(ctx); err != nil && ctx.Err() == nil && !w.failing {
+				w.failing = true
+				g.log.Warn("Kubernetes watch failed; restarting", "err", err)
+			}
+			if time.Since(start) > time.Second {
+				delay = newBackoff()
+			}
+		}
+	}()
+	return w.out
+}
+
+// A watcher is the state of one Watch call, owned by its goroutine.
+type watcher struct {
+	g       *group
+	out     chan election.State // capacity 1
+	last    *record             // the last record that was sent
+	failing bool                // a failure was logged, and no record has been received since
+}
+
+// watch runs one watch request. It starts wherever the API server's cache is. Resuming from an idle
+// object's resourceVersion fails with 410 Gone after the server restarts, and a watch without one
+// fails if the server's etcd cannot report progress.
+func (w *watcher) watch(parent context.Context) error {
+	ctx, cancel := context.WithTimeout(parent, wait.Jitter(watchTimeout, 1))
+	defer cancel()
+	body, err := w.g.store.request(http.MethodGet, configMaps).Param("watch", "true").
+		Param("resourceVersion", "0").Param("fieldSelector", "metadata.name="+w.g.object).Stream(ctx)
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	// The cache may be behind, and no event reports a ConfigMap that does not exist. Read it now
+	// that no change can be missed.
+	if err := w.refresh(ctx); err != nil {
+		return err
+	}
+	events := bufio.NewScanner(body)
+	events.Buffer(nil, maxResponse)
+	for events.Scan() && ctx.Err() == nil {
+		if err := w.handle(ctx, events.Bytes()); err != nil && ctx.Err() == nil {
+			return err
+		}
+	}
+	if ctx.Err() != nil {
+		return nil
+	}
+	return events.Err()
+}
+
+func (w *watcher) handle(ctx context.Context, line []byte) error {
+	var event struct {
+		Type   watch.EventType `json:"type"`
+		Object configMap       `json:"object"`
+	}
+	if err := json.Unmarshal(line, &event); err != nil {
+		return err
+	}
+	if event.Type == watch.Error {
+		return fmt.Errorf("error event: %.500s", line)
+	}
+	// An event can be older than the first read, so confirm anything that looks like a rollback.
+	r, err := w.g.decode(event.Object)
+	if err != nil || event.Type == watch.Deleted || w.last == nil || r.Revision < w.last.Revision ||
+		r.object.UID != w.last.object.UID {
+		return w.refresh(ctx)
+	}
+	w.send(r)
+	return nil
+}
+
+// refresh reads the record and sends it. If it is malformed, the watch waits for the next change.
+func (w *watcher) refresh(ctx context.Context) error {
+	r, err := w.g.load(ctx)
+	if bad, ok := errors.AsType[*election.MalformedError](err); ok {
+		w.g.log.Warn("ignoring malformed ConfigMap key", "key", bad.Key, "err", bad.Reason)
+		return nil
+	}
+	if err == nil {
+		w.send(r)
+	}
+	return err
+}
+
+// send replaces the buffered State, unless only the ConfigMap's metadata has changed.
+func (w *watcher) send(r *record) {
+	w.failing = false
+	unchanged := w.last != nil && maps.Equal(w.last.object.Data, r.object.Data)
+	if w.last = r; unchanged {
+		return
+	}
+	select {
+	case <-w.out:
+	default:
+	}
+	w.out <- r.State
+}
