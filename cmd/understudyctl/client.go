@@ -14,7 +14,6 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -22,13 +21,15 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/kubernetes"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// globalFlags holds the settings for connecting to etcd and the replicas.
+// globalFlags holds the settings for connecting to the store and the replicas.
 type globalFlags struct {
 	etcd               []string // host:port
 	prefix             string
+	namespace          string // selects the Kubernetes API instead of etcd
 	etcdTLS            tlsFiles
 	user, passwordFile string
 	peersTLS           tlsFiles
@@ -43,6 +44,8 @@ func (flags *globalFlags) register(f *pflag.FlagSet) {
 	flags.etcdTLS.register(f, "etcd", "etcd")
 	f.StringVar(&flags.user, "etcd-user", "", "`name` of an etcd user with read access to the group's keys")
 	f.StringVar(&flags.passwordFile, "etcd-password-file", "", "`file` containing the etcd user's password")
+	f.StringVar(&flags.namespace, "kubernetes", "",
+		"use the groups in this Kubernetes `namespace` instead of etcd; connects like kubectl")
 	flags.peersTLS.register(f, "peers", "the replicas' peer port")
 	f.BoolVar(&flags.insecurePeers, "insecure-peers", false,
 		"allow plaintext connections to replicas on non-loopback addresses")
@@ -79,15 +82,15 @@ func (c *tlsFiles) config() (*tls.Config, error) {
 	return config, err
 }
 
-// cluster holds the connection to etcd and the credentials for the replicas.
+// cluster holds the connection to the store and the credentials for the replicas.
 type cluster struct {
 	*globalFlags
 	groups election.Store
-	etcd   *clientv3.Client
+	close  func()                           // closes the connection to the store
 	peers  credentials.TransportCredentials // nil if no certificates were given
 }
 
-// group is a client for one group's etcd records and replicas.
+// group is a client for one group's record and replicas.
 type group struct {
 	cluster
 	name  string
@@ -113,18 +116,7 @@ func (c cluster) group(name string) *group {
 
 // connect returns a client for all groups. The caller must close it.
 func (flags *globalFlags) connect() (*cluster, error) {
-	if err := election.ValidPrefix(flags.prefix); err != nil {
-		return nil, usageError{err}
-	}
 	c := &cluster{globalFlags: flags}
-	var etcdTLS *tls.Config
-	var password []byte
-	var err error
-	if flags.etcdTLS.isSet() {
-		if etcdTLS, err = flags.etcdTLS.config(); err != nil {
-			return nil, usageError{fmt.Errorf("load etcd certificates: %w", err)}
-		}
-	}
 	if flags.peersTLS.isSet() {
 		peersTLS, err := flags.peersTLS.config()
 		if err != nil {
@@ -132,22 +124,50 @@ func (flags *globalFlags) connect() (*cluster, error) {
 		}
 		c.peers = credentials.NewTLS(peersTLS)
 	}
-	if flags.passwordFile != "" {
-		if password, err = os.ReadFile(flags.passwordFile); err != nil {
-			return nil, usageError{err}
-		}
+	connect := c.connectEtcd
+	if flags.namespace != "" {
+		connect = c.connectKubernetes
 	}
-	c.etcd, err = election.DialAs(flags.etcd, etcdTLS, flags.user, strings.TrimRight(string(password), "\r\n"))
-	if err != nil {
+	if err := connect(); err != nil {
 		return nil, usageError{err}
 	}
-	c.groups = election.NewEtcdStore(c.etcd, election.WithPrefix(flags.prefix))
 	return c, nil
 }
 
-func (c cluster) close() { _ = c.etcd.Close() }
+func (c *cluster) connectKubernetes() error {
+	store, err := kubernetes.Connect(c.namespace)
+	if err == nil {
+		c.groups, c.close = store, store.Close
+	}
+	return err
+}
 
-// read returns the group's state in etcd. It fails if the group does not exist.
+func (c *cluster) connectEtcd() (err error) {
+	if err := election.ValidPrefix(c.prefix); err != nil {
+		return err
+	}
+	var etcdTLS *tls.Config
+	var password []byte
+	if c.etcdTLS.isSet() {
+		if etcdTLS, err = c.etcdTLS.config(); err != nil {
+			return fmt.Errorf("load etcd certificates: %w", err)
+		}
+	}
+	if c.passwordFile != "" {
+		if password, err = os.ReadFile(c.passwordFile); err != nil {
+			return err
+		}
+	}
+	client, err := election.DialAs(c.etcd, etcdTLS, c.user, strings.TrimRight(string(password), "\r\n"))
+	if err != nil {
+		return err
+	}
+	c.groups = election.NewEtcdStore(client, election.WithPrefix(c.prefix))
+	c.close = func() { _ = client.Close() }
+	return nil
+}
+
+// read returns the group's record. It fails if the group does not exist.
 func (g *group) read(ctx context.Context) (election.State, error) {
 	// Diagnose the connection concurrently with the read, so that both finish within --timeout.
 	ctx, cancel := context.WithCancel(ctx)
@@ -168,10 +188,10 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 	}
 	switch {
 	case view.Group.IsZero() && len(view.Replicas) > 0:
-		return view, fmt.Errorf("%w: etcd has no group %q, but replica %s is registered; if etcd has lost its data, "+
+		return view, fmt.Errorf("%w: the store has no group %q, but replica %s is registered; if it has lost data, "+
 			"keep the replicas running and use understudyctl reattach", errNoPrimary, g.name, view.Replicas[0].Name)
 	case view.Group.IsZero():
-		return view, fmt.Errorf("%w: etcd has no group %q", errNoPrimary, g.name)
+		return view, fmt.Errorf("%w: the store has no group %q", errNoPrimary, g.name)
 	}
 	return view, nil
 }

@@ -23,7 +23,8 @@ It then deletes etcd's data. Start replicas with replica.WithDevelopment to edit
 service while its clients keep running.`,
 		Args: usage(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if len(flags.etcd) != 1 || !isLoopback(flags.etcd[0]) || flags.etcdTLS.isSet() || flags.user != "" {
+			if len(flags.etcd) != 1 || !isLoopback(flags.etcd[0]) || flags.etcdTLS.isSet() || flags.user != "" ||
+				flags.namespace != "" {
 				return usageError{errors.New("dev requires one loopback address in --etcd, and no etcd credentials")}
 			}
 			if startEtcd == nil {

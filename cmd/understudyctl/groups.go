@@ -13,7 +13,7 @@ func newGroups(flags *globalFlags) *cobra.Command {
 	p := &printer{}
 	cmd := &cobra.Command{
 		Use:   "groups",
-		Short: "List the groups in etcd and their health",
+		Short: "List the groups and their health",
 		Args:  usage(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := p.check(); err != nil {

@@ -79,13 +79,21 @@ It reads a group's membership from etcd, and queries the replicas on their peer 
 memory usage and warnings. That port requires a replica certificate: see --peers-cert. Without one,
 status and watch show only the data in etcd, and commands such as handover and replace-group fail.
 
+With --kubernetes, it uses the Kubernetes API wherever this help mentions etcd.
+
 Every flag can be set in the environment, for example --peers-cert as UNDERSTUDYCTL_PEERS_CERT.
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary, 4 it is degraded.`,
 		SilenceErrors: true, SilenceUsage: true,
-		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return fromEnvironment(cmd.Flags()) },
-		Args:              usage(cobra.NoArgs),
-		RunE:              func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
+			err := fromEnvironment(cmd.Flags())
+			if err == nil && a.namespace != "" && cmd.Flags().Changed("etcd") {
+				return usageError{errors.New("--etcd and --kubernetes are mutually exclusive")}
+			}
+			return err
+		},
+		Args: usage(cobra.NoArgs),
+		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return usageError{err} })
 	a.register(root.PersistentFlags())

@@ -62,7 +62,7 @@ func (g *group) moveReplicas(ctx context.Context, addrs []string) (moved []elect
 	for _, addr := range addrs {
 		r := election.Replica{Member: election.Member{Name: "the replica"}, PeerAddr: addr}
 		if err := g.mutate(ctx, r, func(c pb.AdminClient) error {
-			_, err := c.SetEtcdEndpoints(ctx, &pb.SetEtcdEndpointsRequest{Group: g.name, Endpoints: g.etcd.Endpoints()})
+			_, err := c.SetEtcdEndpoints(ctx, &pb.SetEtcdEndpointsRequest{Group: g.name, Endpoints: g.etcd})
 			return err
 		}); err != nil {
 			return nil, err

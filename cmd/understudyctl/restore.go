@@ -160,7 +160,8 @@ func (r *restorer) upload(send func(*pb.RestoreSnapshotRequest) error, source re
 // reserve creates a placeholder group, so that replicas wait instead of serving an empty state.
 func (r *restorer) reserve(ctx context.Context, view election.State, protocol uint32) error {
 	if len(view.Replicas) > 0 {
-		return fmt.Errorf("etcd has no group, but replica %s is running; keep its state with reattach, or stop it",
+		return fmt.Errorf(
+			"the store has no group, but replica %s is running; keep its state with reattach, or stop it",
 			view.Replicas[0].Name)
 	}
 	const unreachable = "restore.invalid:1"
@@ -198,7 +199,7 @@ func (r *restorer) awaitReplica(ctx context.Context) (election.Replica, error) {
 				"start them with empty directories and without WithDevelopment, and pass --replaces %[1]x",
 				view.Group.ID)
 		case view.Group.ID != r.replaces:
-			return election.Replica{}, fmt.Errorf("etcd has group %x; to discard it, pass --replaces %[1]x",
+			return election.Replica{}, fmt.Errorf("the store has group %x; to discard it, pass --replaces %[1]x",
 				view.Group.ID)
 		case view.IsDown():
 			for _, p := range view.Replicas {

@@ -11,6 +11,6 @@ func TestKeyPrefix(t *testing.T) {
 	env.start("a")
 	env.call(1)
 	waitForOutput(t, "primary", "status", "test", "--etcd-prefix", "/team/")
-	wantOutput(t, exitNoPrimary, "etcd has no group", "status", "test")
+	wantOutput(t, exitNoPrimary, "the store has no group", "status", "test")
 	wantOutput(t, exitUsage, "invalid prefix", "status", "test", "--etcd-prefix", "/team")
 }
