@@ -4,7 +4,7 @@ SHELL := bash
 MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
-export PUBLIC_MODULES := . journal/disk understudyotel cmd/understudyctl cmd/understudyvet
+export PUBLIC_MODULES := . election/kubernetes journal/disk understudyotel cmd/understudyctl cmd/understudyvet
 # test/conformance is omitted because it only builds during make conformance, and test/services
 # because its dependencies take minutes to compile.
 MODULES := $(PUBLIC_MODULES) examples test bench tools
@@ -50,6 +50,7 @@ help: ## list the targets
 # binaries that the test builds.
 test: ## test every public package and one failover of real processes; RACE=-race detects data races
 	@$(GOTEST) $(RACE) ./...
+	@cd election/kubernetes && $(GOTEST) $(RACE) ./...
 	@cd journal/disk && $(GOTEST) $(RACE) ./...
 	@cd understudyotel && $(GOTEST) $(RACE) -count=1 ./...
 	@cd cmd/understudyctl && $(GOTEST) $(RACE) -tags noetcd ./...
@@ -76,10 +77,9 @@ check: ## run everything that CI runs: test with -race, lint, check-generated, c
 	@$(MAKE) check-install PLATFORMS=
 	@$(MAKE) test-slow SEEDS=1
 
-race: ## run the tests that check omits: bench, the manifests, and the slow suites with -race (20 minutes)
+race: ## run the tests that check omits: bench, and the slow suites with -race (20 minutes)
 	cd bench && $(GOTEST) -race ./...
 	cd examples && $(GOTEST) -race ./...
-	cd tools && go test -count=1 ./manifests
 	cd test && $(GOTEST) -race -timeout 60m $(NO_RACE:%=./%/...)
 	UNDERSTUDY_SHARED=1 $(GOTEST) -race -timeout 60m ./replica
 
@@ -103,6 +103,10 @@ ETCD ?= etcd
 test-etcd: ## test passwords, learners, a gateway and namespaces against the program ETCD (etcd)
 	go -C test test -count=1 -v ./etcdcompat -etcd $(ETCD)
 	go -C test test -count=1 -run TestElectionContract ./e2e -etcd-latency 150ms
+
+.PHONY: test-kubernetes
+test-kubernetes: ## test the Kubernetes store and the Helm chart against a real API server; needs micromamba
+	@test/kubernetes/run.sh
 
 .PHONY: drills
 drills: ## run the availability drills with real processes; DRILLS="freeze reset" selects drills

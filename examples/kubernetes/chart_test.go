@@ -1,0 +1,247 @@
+//go:build kubernetes
+
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
+)
+
+const twoShards = `shards=[{"name": "", "bootstrap": false}, {"name": "s1", "bootstrap": true}]`
+
+// TestDryRun also checks the pods against the restricted Pod Security Standard.
+func TestDryRun(t *testing.T) {
+	c := newCluster(t)
+	var most []string
+	for i := range 64 {
+		most = append(most, fmt.Sprintf(`{"name": "s%d", "bootstrap": true}`, i))
+	}
+	for _, values := range [][]string{
+		nil,
+		{"shards=[" + strings.Join(most, ",") + "]"},
+		{twoShards, `job.args=["shards", "balance", "greeter"]`, `journal.storageClassName="fast"`, `args=["-v"]`,
+			`env=[{"name": "A", "value": "1"}]`, `nodeSelector={"disk": "ssd"}`, `tolerations=[{"operator": "Exists"}]`,
+			`imagePullSecrets=[{"name": "registry"}]`, `operators=[{"kind": "Group", "name": "sre"}]`,
+			`clients=[{"kind": "ServiceAccount", "name": "shop", "namespace": "web"}]`},
+		{`etcd={"endpoints": ["a:2379", "b:2379"], "secretName": "etcd"}`, `job.args=["groups"]`,
+			"journal.enabled=false"},
+	} {
+		file := filepath.Join(c.dir, "rendered.yaml")
+		c.check(os.WriteFile(file, []byte(c.run(append([]string{"helm", "template"}, release(values)...)...)), 0o600))
+		out := c.run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f", file)
+		t.Logf("%d objects passed", strings.Count(out, "\n"))
+	}
+	for _, invalid := range []string{
+		`shards=[{"name": "S.1", "bootstrap": true}]`,
+		`shards=[{"name": "s1", "bootstrap": true}, {"name": "s1", "bootstrap": true}]`,
+		fmt.Sprintf(`service=%q`, strings.Repeat("x", 53)),
+	} {
+		args := release([]string{invalid})
+		if _, err := c.try(c.admin, append([]string{"helm", "template"}, args...)...); err == nil {
+			t.Errorf("the chart accepted %s", invalid)
+		}
+	}
+}
+
+func TestPermissions(t *testing.T) {
+	c := newCluster(t)
+	c.install(twoShards)
+	configMaps := "/api/v1/namespaces/" + c.namespace + "/configmaps"
+	leases := "/apis/coordination.k8s.io/v1/namespaces/" + c.namespace + "/leases"
+	for account, denied := range map[string][]string{
+		"greeter-client": {"PUT " + configMaps + "/understudy-greeter", "GET " + configMaps, "GET " + leases + "/a"},
+		"greeter-s1-replica": {"PUT " + configMaps + "/understudy-greeter", "GET " + configMaps,
+			"PATCH " + leases + "/understudy-greeter.greeter-0"},
+		"greeter-operator": {"PUT " + configMaps + "/understudy-bank"},
+	} {
+		token := c.token(account)
+		for _, request := range append(denied, "POST "+configMaps, "DELETE "+configMaps+"/understudy-greeter.s1",
+			"GET "+configMaps+"/other", "PATCH "+leases+"/other", "GET /api/v1/namespaces/"+c.namespace+"/secrets") {
+			method, path, _ := strings.Cut(request, " ")
+			if _, _, err := server.Do(token, method, path, "{}"); err == nil || !strings.Contains(err.Error(), "403") {
+				t.Errorf("%s: %s: %v, want 403", account, request, err)
+			}
+		}
+	}
+
+	// Without the FlowSchema, the replicas would share a queue with all other service accounts.
+	want := c.run("kubectl", "get", "prioritylevelconfiguration", "understudy."+c.namespace+"."+service,
+		"-o", "jsonpath={.metadata.uid}")
+	token := c.token("greeter-s1-replica")
+	c.poll(func() error {
+		_, header, _ := server.Do(token, http.MethodGet, configMaps+"/understudy-greeter.s1", "")
+		if got := header.Get("X-Kubernetes-PF-PriorityLevel-UID"); got != want {
+			return fmt.Errorf("a replica's request has priority level %q, want the chart's, %q", got, want)
+		}
+		return nil
+	})
+}
+
+// A load increments several counters and checks each reply.
+type load struct {
+	c       *cluster
+	calls   [8]atomic.Int64
+	slowest atomic.Int64 // nanoseconds, since the last step
+}
+
+func (c *cluster) startLoad() *load {
+	c.t.Setenv("KUBECONFIG", c.kubeconfig("greeter-client"))
+	c.t.Setenv("UNDERSTUDY_SERVICE", service)
+	c.t.Setenv("UNDERSTUDY_TLS", c.secretDir(service+"-tls"))
+	conn, err := dial()
+	c.check(err)
+	l, client := &load{c: c}, helloworld.NewGreeterClient(conn)
+	var callers sync.WaitGroup
+	for i := range l.calls {
+		callers.Go(func() {
+			for range time.Tick(50 * time.Millisecond) {
+				ctx, cancel := context.WithTimeout(c.t.Context(), timeout)
+				name, start := fmt.Sprint("caller", i), time.Now()
+				reply, err := client.SayHello(ctx, &helloworld.HelloRequest{Name: name})
+				cancel()
+				if c.t.Context().Err() != nil {
+					return
+				}
+				l.slowest.Store(max(l.slowest.Load(), int64(time.Since(start))))
+				if want := fmt.Sprintf("Hello %s, greeting %d", name, l.calls[i].Add(1)); reply.GetMessage() != want {
+					c.t.Errorf("SayHello = %q, %v; want %q", reply.GetMessage(), err, want)
+					return
+				}
+			}
+		})
+	}
+	c.t.Cleanup(func() { callers.Wait(); conn.Close() })
+	return l
+}
+
+// await waits until each caller has completed n more calls.
+func (l *load) await(n int64, step string) {
+	l.c.t.Helper()
+	var before [len(l.calls)]int64
+	for i := range before {
+		before[i] = l.calls[i].Load()
+	}
+	l.c.poll(func() error {
+		if l.c.t.Failed() {
+			l.c.t.FailNow()
+		}
+		for i := range before {
+			if l.calls[i].Load() < before[i]+n {
+				return fmt.Errorf("%s: caller %d makes no progress", step, i)
+			}
+		}
+		return nil
+	})
+	l.c.t.Logf("%s: no failed call; slowest %v", step, time.Duration(l.slowest.Swap(0)).Round(time.Millisecond))
+}
+
+// understudyctl returns a function that runs understudyctl in the environment of the release's Job.
+func (c *cluster) understudyctl() func(args ...string) string {
+	job := c.job()
+	job = job[:slices.Index(job, "understudyctl")+1]
+	return func(args ...string) (out string) {
+		c.t.Helper()
+		c.poll(func() (err error) { // like the Job, retry while the group is degraded
+			if out, err = c.try(c.admin, slices.Concat(job, args)...); err != nil {
+				time.Sleep(500 * time.Millisecond)
+			}
+			return err
+		})
+		return out
+	}
+}
+
+func TestFailover(t *testing.T) {
+	c := newCluster(t)
+	c.install(`job.args=["groups"]`)
+	all := []string{"greeter-0", "greeter-1", "greeter-2"}
+	c.start(all...)
+	ctl, l := c.understudyctl(), c.startLoad()
+	primary := func() string {
+		var status struct{ Primary string }
+		c.check(json.Unmarshal([]byte(ctl("status", service, "-o", "json")), &status))
+		return status.Primary
+	}
+	l.await(10, "start")
+	if out := c.run("greeter", "hello", "Ada"); out != "Hello Ada, greeting 1\n" {
+		t.Errorf("greeter hello printed %q", out)
+	}
+	if out := c.run(c.job()...); !strings.Contains(out, "3/3") {
+		t.Errorf("the Job printed %q, want a group with three replicas", out)
+	}
+
+	name := primary()
+	c.pods[name].KillAndWait()
+	l.await(10, "primary killed")
+	c.start(name)
+
+	name = primary()
+	c.check(c.pods[name].Terminate())
+	<-c.pods[name].Done
+	c.check(c.pods[name].Err)
+	l.await(10, "primary terminated")
+	c.start(name)
+
+	ctl("handover", service)
+	l.await(10, "handover")
+
+	// Each outage lasts 5 s or more, longer than a registration's TTL and the primary's lease.
+	c.check(server.Process.Stop())
+	l.await(100, "API server frozen")
+	c.check(server.Process.Continue())
+	server.Process.KillAndWait()
+	l.await(100, "API server killed")
+	c.check(server.Restart())
+	l.await(10, "API server restarted")
+
+	name = primary()
+	c.pods[name].KillAndWait()
+	l.await(10, "primary killed after the restart")
+	c.start(name)
+
+	record := func() string {
+		return c.run("kubectl", "get", "configmap", "understudy-"+service,
+			"-o", "jsonpath={.metadata.uid} {.data.group}")
+	}
+	before := record()
+	c.install(twoShards)
+	c.run("helm", "rollback", service, "1")
+	l.await(10, "helm upgrade and rollback")
+	if after := record(); after != before {
+		t.Errorf("helm changed the record from %s to %s", before, after)
+	}
+
+	// The new pods have new addresses, so they must wait for the old registrations to expire.
+	for _, name := range all {
+		c.pods[name].Kill()
+	}
+	for _, name := range all {
+		<-c.pods[name].Done
+	}
+	c.start(all...)
+	l.await(10, "all pods replaced")
+
+	primary()
+	c.run("kubectl", "delete", "configmap", "understudy-"+service)
+	ctl("reattach", service)
+	name = primary()
+	c.pods[name].KillAndWait()
+	l.await(10, "record deleted and re-attached, primary killed")
+
+	before = record()
+	if c.run("helm", "uninstall", service); record() != before {
+		t.Error("helm uninstall changed the record")
+	}
+}
