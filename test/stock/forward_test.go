@@ -382,3 +382,17 @@ func TestReadsDoNotFillTheReplayLog(t *testing.T) {
 		expect(t, call(conn, "Add", "c"), "3")
 	})
 }
+
+// The primary keeps serving after its registration has expired.
+func TestForwardingReachesAPrimaryThatLostEtcd(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newLedgers(t)
+		expect(t, call(c.DialStock("client", []int{1}), "Add", "a"), "1")
+		c.Link(0).Partition()
+		defer c.Link(0).Heal()
+		time.Sleep(10 * time.Second)
+		for entry := range 3 {
+			expect(t, call(c.DialStock("client", []int{entry}), "Add", "a"), fmt.Sprint(entry+2))
+		}
+	})
+}

@@ -126,9 +126,11 @@ func (s peerStore) Watch(ctx context.Context) <-chan election.State {
 }
 
 func withPeerAddrs(view election.State) election.State {
-	view.Replicas = slices.Clone(view.Replicas)
-	for i, r := range view.Replicas {
-		view.Replicas[i].Addr = r.PeerAddr
+	view.Replicas, view.Unregistered = slices.Clone(view.Replicas), slices.Clone(view.Unregistered)
+	for _, replicas := range [][]election.Replica{view.Replicas, view.Unregistered} {
+		for i, r := range replicas {
+			replicas[i].Addr = r.PeerAddr
+		}
 	}
 	return view
 }
