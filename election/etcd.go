@@ -23,7 +23,7 @@ import (
 // with its default settings.
 const DefaultTTL = 2 * time.Second
 
-// An EtcdOption configures NewEtcd or NewEtcdStore.
+// An EtcdOption configures NewEtcd, NewEtcdStore or Connect.
 type EtcdOption func(*etcd)
 
 // WithTTL sets the lease's time to live, rounded up to seconds; at least 1 s. Etcd may grant more:
@@ -46,6 +46,10 @@ func WithLogger(log *slog.Logger) EtcdOption {
 // To tolerate a hung etcd member, a request is sent again if it takes more than 100 ms. At most one
 // copy of a transaction commits; if that cannot be confirmed, the outcome is unknown.
 func NewEtcd(client *clientv3.Client, group string, opts ...EtcdOption) Election {
+	return openEtcd(func() *clientv3.Client { return client }, group, opts)
+}
+
+func openEtcd(client func() *clientv3.Client, group string, opts []EtcdOption) Election {
 	e := newEtcd(client, opts)
 	e.keys = keysOf(e.prefix, group)
 	if err := ValidName(group); err != nil {
@@ -55,7 +59,7 @@ func NewEtcd(client *clientv3.Client, group string, opts ...EtcdOption) Election
 	return e
 }
 
-func newEtcd(client *clientv3.Client, opts []EtcdOption) *etcd {
+func newEtcd(client func() *clientv3.Client, opts []EtcdOption) *etcd {
 	e := &etcd{client: client, prefix: DefaultPrefix, ttl: DefaultTTL, log: logs.New(nil)}
 	for _, opt := range opts {
 		opt(e)
@@ -65,7 +69,7 @@ func newEtcd(client *clientv3.Client, opts []EtcdOption) *etcd {
 }
 
 type etcd struct {
-	client  *clientv3.Client
+	client  func() *clientv3.Client // changes with EtcdConn.SetEndpoints
 	prefix  string
 	keys    keys
 	ttl     time.Duration
@@ -96,12 +100,12 @@ func (e *etcd) Read(ctx context.Context) (State, error) {
 // endpoints and the connection or server error, for use in diagnostics.
 func (e *etcd) Problem(ctx context.Context) error {
 	// clientv3's methods wait for a connection and discard the connection error.
-	kv := pb.NewKVClient(e.client.ActiveConnection())
+	kv := pb.NewKVClient(e.client().ActiveConnection())
 	_, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte(e.keys.id())}, grpc.WaitForReady(false))
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("etcd at %s: %s", strings.Join(e.client.Endpoints(), ", "), status.Convert(err).Message())
+	return fmt.Errorf("etcd at %s: %s", strings.Join(e.client().Endpoints(), ", "), status.Convert(err).Message())
 }
 
 func (e *etcd) Primary(ctx context.Context) (Member, uint64, error) {
@@ -491,7 +495,7 @@ func (e *etcd) commit(ctx context.Context, op string, txn clientv3.Op) (*clientv
 	}
 	ifs, thens, elses := txn.Txn()
 	resp, counts, err := hedge(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
-		return e.client.Txn(ctx).If(ifs...).Then(thens...).Else(elses...).Commit()
+		return e.client().Txn(ctx).If(ifs...).Then(thens...).Else(elses...).Commit()
 	}, func(resp *clientv3.TxnResponse, err error) attemptOutcome {
 		switch {
 		case err == nil && resp.Succeeded:
@@ -521,7 +525,7 @@ func (e *etcd) commit(ctx context.Context, op string, txn clientv3.Op) (*clientv
 func (e *etcd) conditionsHold(ctx context.Context, ifs []clientv3.Cmp) bool {
 	resp, err := hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		// Without a read in the transaction, etcd would let a lagging member serve it.
-		return e.client.Txn(ctx).If(ifs...).Else(clientv3.OpGet(e.keys.id(), clientv3.WithCountOnly())).Commit()
+		return e.client().Txn(ctx).If(ifs...).Else(clientv3.OpGet(e.keys.id(), clientv3.WithCountOnly())).Commit()
 	})
 	return err == nil && resp.Succeeded
 }

@@ -164,7 +164,7 @@ func hedgeIdempotent[T any](ctx context.Context, request func(context.Context) (
 // get performs a linearizable read.
 func (e *etcd) get(ctx context.Context, key string, opts ...clientv3.OpOption) (*clientv3.GetResponse, error) {
 	return hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.GetResponse, error) {
-		return e.client.Get(ctx, key, opts...)
+		return e.client().Get(ctx, key, opts...)
 	})
 }
 
@@ -197,13 +197,13 @@ func (e *etcd) commitFenced(
 // grant creates a lease. Extra leases created by hedged attempts are left to expire.
 func (e *etcd) grant(ctx context.Context) (*clientv3.LeaseGrantResponse, error) {
 	return hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.LeaseGrantResponse, error) {
-		return e.client.Grant(ctx, int64(e.ttl/time.Second))
+		return e.client().Grant(ctx, int64(e.ttl/time.Second))
 	})
 }
 
 func (e *etcd) revoke(ctx context.Context, id clientv3.LeaseID) error {
 	_, err := hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.LeaseRevokeResponse, error) {
-		return e.client.Revoke(ctx, id)
+		return e.client().Revoke(ctx, id)
 	})
 	return err
 }
@@ -211,7 +211,7 @@ func (e *etcd) revoke(ctx context.Context, id clientv3.LeaseID) error {
 // renew extends a lease by one TTL. It avoids clientv3's KeepAlive, which pins all leases to one
 // member, and KeepAliveOnce, which retries without backoff.
 func (e *etcd) renew(ctx context.Context, id clientv3.LeaseID) error {
-	leases := pb.NewLeaseClient(e.client.ActiveConnection())
+	leases := pb.NewLeaseClient(e.client().ActiveConnection())
 	_, err := hedgeIdempotent(ctx, func(ctx context.Context) (*pb.LeaseKeepAliveResponse, error) {
 		ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 		defer cancel()

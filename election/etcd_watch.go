@@ -68,9 +68,10 @@ func (w *watcher) follow(ctx context.Context, all entries, revision *int64) erro
 	round, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), relistInterval)
 	defer cancel()
 	// A new Watcher opens a new stream, which moves the watch off a hung etcd member.
-	watcher := clientv3.NewWatcher(w.e.client)
+	client := w.e.client()
+	watcher := clientv3.NewWatcher(client)
 	defer watcher.Close()
-	if own := w.e.client.Watcher; reflect.TypeOf(own) != reflect.TypeOf(watcher) {
+	if own := client.Watcher; reflect.TypeOf(own) != reflect.TypeOf(watcher) {
 		watcher = own // do not bypass a wrapper, such as that of etcd's namespace package
 	}
 	createTimer := time.AfterFunc(watchTimeout, cancel) // Watch blocks until etcd has created the watch

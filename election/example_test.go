@@ -72,3 +72,18 @@ func ExampleParseEntryID() {
 	fmt.Println(election.ParseEntryID("call-42-9f3a61c0"))
 	// Output: 42 <nil>
 }
+
+// Connections with equal arguments share one etcd client. Like DialAs, Connect does not need etcd
+// to be running.
+func ExampleConnect() {
+	conn, err := election.Connect([]string{"127.0.0.1:2379"}, nil, "", "")
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	defer conn.Close()
+
+	_ = conn.Open("greeter", election.Config{}) // or pass conn to replica.WithStore
+	fmt.Println(conn.SetEndpoints([]string{"127.0.0.2:2379"}))
+	// Output: <nil>
+}

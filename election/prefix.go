@@ -38,11 +38,11 @@ func ValidPrefix(prefix string) error {
 // NewEtcdStore returns a Store that opens groups with [NewEtcd]. A Config overrides opts. The
 // caller owns client. ListGroups needs read permission on the whole prefix.
 func NewEtcdStore(client *clientv3.Client, opts ...EtcdOption) Store {
-	return &etcdStore{client, slices.Clip(opts)}
+	return &etcdStore{func() *clientv3.Client { return client }, slices.Clip(opts)}
 }
 
 type etcdStore struct {
-	client *clientv3.Client
+	client func() *clientv3.Client
 	opts   []EtcdOption
 }
 
@@ -54,7 +54,7 @@ func (s *etcdStore) Open(group string, c Config) Election {
 	if c.Logger != nil {
 		opts = append(opts, WithLogger(c.Logger))
 	}
-	return NewEtcd(s.client, group, opts...)
+	return openEtcd(s.client, group, opts)
 }
 
 func (s *etcdStore) ListGroups(ctx context.Context) ([]string, error) {

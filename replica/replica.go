@@ -243,10 +243,12 @@ func (c *config) complete(target string) error {
 			return fmt.Errorf("replica: target %q has no etcd endpoint; use etcd://host:port[,host:port]/group", target)
 		}
 		creds := cmp.Or(c.etcd, &locator.Credentials{})
-		if c.EtcdClient, err = election.DialAs(t.Endpoints, creds.TLS, creds.Username, creds.Password); err != nil {
+		c.Etcd, err = election.Connect(t.Endpoints, creds.TLS, creds.Username, creds.Password,
+			election.WithPrefix(t.Prefix))
+		if err != nil {
 			return err
 		}
-		c.Groups = election.NewEtcdStore(c.EtcdClient, election.WithPrefix(t.Prefix))
+		c.Groups = c.Etcd
 	}
 	c.Store = c.Groups.Open(c.Group,
 		election.Config{TTL: timeouts.From(c.FailureTimeout).Registration(), Logger: storeLog})

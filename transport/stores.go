@@ -8,8 +8,6 @@ import (
 	"strings"
 	"sync"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
@@ -32,55 +30,12 @@ func dialEtcd(t locator.Target, creds locator.Credentials, log *logs.Logger) (el
 	if len(t.Endpoints) == 0 {
 		return nil, nil, errors.New("transport: the target has no etcd endpoints; add them or use WithSeeds")
 	}
-	client, release, err := etcdClients.acquire(t.Endpoints, creds)
+	conn, err := election.Connect(t.Endpoints, creds.TLS, creds.Username, creds.Password,
+		election.WithPrefix(t.Prefix))
 	if err != nil {
 		return nil, nil, err
 	}
-	e := election.NewEtcd(client, t.Group, election.WithPrefix(t.Prefix), election.WithLogger(log.Logger))
-	return e, release, nil
-}
-
-// etcdClients lets the groups in one etcd cluster, such as a service's shards, share a connection.
-var etcdClients = clientPool{open: map[storeKey]*pooledClient{}}
-
-type clientPool struct {
-	mu   sync.Mutex // guards open and pooledClient.users
-	open map[storeKey]*pooledClient
-}
-
-type pooledClient struct {
-	*clientv3.Client
-	users int
-}
-
-// acquire returns the client for the endpoints, dialing it if necessary, and its Closer.
-func (p *clientPool) acquire(endpoints []string, creds locator.Credentials) (*clientv3.Client, io.Closer, error) {
-	key := storeKey{strings.Join(endpoints, ","), creds}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	c := p.open[key]
-	if c == nil {
-		client, err := election.DialAs(endpoints, creds.TLS, creds.Username, creds.Password)
-		if err != nil {
-			return nil, nil, err
-		}
-		c = &pooledClient{Client: client}
-		p.open[key] = c
-	}
-	c.users++
-	return c.Client, closer(func() error {
-		p.mu.Lock()
-		c.users--
-		last := c.users == 0
-		if last {
-			delete(p.open, key)
-		}
-		p.mu.Unlock()
-		if !last {
-			return nil
-		}
-		return c.Close()
-	}), nil
+	return conn.Open(t.Group, election.Config{Logger: log.Logger}), conn, nil
 }
 
 type storeKey struct {

@@ -6,7 +6,6 @@ import (
 	"strings"
 	"time"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 
@@ -28,14 +27,14 @@ type Config struct {
 	Scheduling locks.Config
 	Callees    []turn.Callee
 
-	Service    string         // the name that clients dial
-	Group      string         // Service, or the name of one of its shards
-	Groups     election.Store // opens any group; Store is the handle to this one
-	State      executor.State
-	Stateless  bool
-	Server     server.Config
-	Status     func() any       // returns the replica.Status
-	EtcdClient *clientv3.Client // closed by the node; nil if the user supplied Store
+	Service   string         // the name that clients dial
+	Group     string         // Service, or the name of one of its shards
+	Groups    election.Store // opens any group; Store is the handle to this one
+	State     executor.State
+	Stateless bool
+	Server    server.Config
+	Status    func() any         // returns the replica.Status
+	Etcd      *election.EtcdConn // closed by the node; nil if the user supplied Store
 
 	StockClients bool
 	DrainDelay   time.Duration

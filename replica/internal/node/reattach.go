@@ -162,7 +162,7 @@ func (a *adminServer) SetEtcdEndpoints(
 
 func (n *Node) setEtcdEndpoints(endpoints []string) error {
 	switch {
-	case n.config.EtcdClient == nil:
+	case n.config.Etcd == nil:
 		return errors.New("the service provides its own client with WithStore")
 	case len(endpoints) == 0:
 		return errors.New("the list is empty")
@@ -172,7 +172,9 @@ func (n *Node) setEtcdEndpoints(endpoints []string) error {
 			return err
 		}
 	}
-	n.config.EtcdClient.SetEndpoints(endpoints...)
+	if err := n.config.Etcd.SetEndpoints(endpoints); err != nil {
+		return err
+	}
 	n.log.Warn("operator changed the etcd endpoints; update the target before the next restart", "endpoints", endpoints)
 	return nil
 }

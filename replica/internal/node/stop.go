@@ -73,8 +73,8 @@ func (n *Node) release() {
 	if n.config.PeerListener != nil {
 		_ = n.config.PeerListener.Close()
 	}
-	if n.config.EtcdClient != nil {
-		_ = n.config.EtcdClient.Close()
+	if n.config.Etcd != nil {
+		_ = n.config.Etcd.Close()
 	}
 }
 
