@@ -9,6 +9,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
 )
 
 func (e *etcd) Register(ctx context.Context, replica Replica, displaces Member) (Registration, error) {
@@ -224,14 +226,17 @@ func (r *registration) loseIfNameTaken(err error) bool {
 	return true
 }
 
+// renewalsPerKeyCheck is the number of successful renewals between two reads of the key.
+const renewalsPerKeyCheck = 3
+
 // keepAlive renews the lease until it expires or the key is deleted or taken (*NameTakenError), and
 // returns the cause. It polls the key, because a watch could be stuck on a hung etcd member.
+// The registrations of a process are renewed together, so that their requests share wake-ups.
 func (r *registration) keepAlive(ctx context.Context, l *lease) error {
-	t := time.NewTicker(min(l.ttl/3, time.Second))
-	defer t.Stop()
-	for {
+	interval, now := min(l.ttl/3, time.Second).Round(100*time.Millisecond), clock.System()
+	for renewals := 1; ; renewals++ {
 		select {
-		case <-t.C:
+		case <-time.After(now.UntilTick(interval)):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -240,6 +245,10 @@ func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 		err := r.e.renew(attempt, l.id)
 		if err == nil {
 			l.renewed = start
+			if renewals%renewalsPerKeyCheck != 0 {
+				done()
+				continue
+			}
 		}
 		holder, held, keyErr := r.e.readReplica(attempt, r.key(), r.replica.Name)
 		done()

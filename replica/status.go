@@ -214,7 +214,7 @@ type Status struct {
 	// calls until etcd is back. It does not take the number of remaining copies into account.
 	UnsafeToRestart bool
 	// StoreReadAge is the time since the last successful read of etcd started. By default the
-	// primary reads it every 250 ms, and a backup every 5 s.
+	// primary reads it about every 2 s, and a backup every 5 s.
 	StoreReadAge   time.Duration
 	FailureTimeout time.Duration // the group's; see [WithFailureTimeout]
 	// Quarantine describes how this replica's output differed from the primary's, if it is

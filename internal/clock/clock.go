@@ -8,6 +8,18 @@ import "time"
 // same Clock is meaningful. It is safe for concurrent use.
 type Clock func() time.Duration
 
+// UntilTick returns the time until the clock next reads a multiple of period. Periodic tasks that
+// sleep for this long wake together, and an idle process spends most of its CPU time on wake-ups.
+// A tick that is less than an eighth of the period away is skipped, because a timer that runs
+// slightly faster than the clock would otherwise reach the same tick twice.
+func (c Clock) UntilTick(period time.Duration) time.Duration {
+	d := period - c()%period
+	if d < period/8 {
+		d += period
+	}
+	return d
+}
+
 // Monotonic returns Go's monotonic clock. It works under testing/synctest, but unlike System it may
 // stop while the machine is suspended.
 func Monotonic() Clock {

@@ -1,13 +1,15 @@
 package clock
 
 import (
+	"math/rand/v2"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
 )
 
-// System returns a clock that follows CLOCK_BOOTTIME, which includes time spent suspended.
+// System returns a clock that follows CLOCK_BOOTTIME, which includes time spent suspended. All
+// results in a process have the same origin.
 //
 // Reading CLOCK_BOOTTIME is a system call, about ten times slower than time.Now. The clock
 // therefore caches its offset from the monotonic clock. A suspend shifts the wall clock by the same
@@ -31,8 +33,11 @@ func System() Clock {
 		return Monotonic()
 	}
 	c.last.Store(c.measure())
-	return c.elapsed
+	return func() time.Duration { return c.elapsed() + phase }
 }
+
+// phase keeps the processes of a host from all contacting etcd and their peers at the same tick.
+var phase = rand.N(2 * time.Second)
 
 const tolerance = time.Millisecond
 

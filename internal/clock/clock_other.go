@@ -2,5 +2,7 @@
 
 package clock
 
-// System returns Go's monotonic clock.
-func System() Clock { return Monotonic() }
+var system = Monotonic()
+
+// System returns Go's monotonic clock. All results in a process have the same origin.
+func System() Clock { return system }

@@ -77,8 +77,15 @@ func (s Set) Step() time.Duration { return max(s.Failure(), Default) }
 // Confirmation is how long a primary may change the group's record after starting to read it.
 func (s Set) Confirmation() time.Duration { return 2 * s.Step() }
 
-// StorePoll is the interval between the primary's reads of etcd.
+// StorePoll is the interval between the primary's reads of etcd, unless its group is steady.
 func (s Set) StorePoll() time.Duration { return s.Confirmation() / 4 }
+
+// SteadyStorePoll is that interval while the backups renew the lease and no member is changing.
+func (s Set) SteadyStorePoll() time.Duration { return 4 * s.Step() }
+
+// LateEcho is the age of a member's newest echo at which the group stops being steady. The primary
+// then has half a failure timeout to read etcd before it may have to evict that member.
+func (s Set) LateEcho() time.Duration { return s.Failure() / 2 }
 
 // Registration is the time to live of a replica's registration in etcd.
 func (s Set) Registration() time.Duration { return 4 * s.Step() }

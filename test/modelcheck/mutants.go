@@ -141,6 +141,7 @@ var Tested = [][2]string{
 	{"R10 primary lease: an echo counts from its stamp", "TestLeaseCountsFromStamp"},
 	{"R10 primary lease: a joiner being added must echo", "TestLeaseNeedsEchoOfPossibleMembers"},
 	{"R10 primary lease: a member being evicted must echo", "TestLeaseNeedsEchoOfPossibleMembers"},
+	{"R10 primary lease: echoes do not resume interrupted reads", "TestEchoesReplaceOnlyUnbrokenReads"},
 	{"R10 primary lease: a successor waits for the group's lease", "TestSuccessorUsesGroupTimeout"},
 	{"N3 stable ticket", "TestUnstableTicketIsNotSent"},
 	{"N3 inherited ticket", "TestSuccessorResendsTheSameTickets"},

@@ -57,7 +57,7 @@ func New(app *App, memory *budget.Budget) *Machine {
 		Digests: new(Digests), Checksums: new(ChecksumLog),
 		Verify: func(Result) {}, OnExecuted: func() {}, Respawn: func() {},
 		app: app, memory: memory, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
-		replies: newReplyLog(memory), timers: timers{app: app, memory: &memory.Timers},
+		replies: newReplyLog(memory), timers: timers{app: app, memory: &memory.Timers, added: make(chan struct{}, 1)},
 	}
 	m.dispatcher.m, m.streams = m, newStreams(m)
 	m.steps.init(m.Digests, m.Checksums)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"container/heap"
 	"errors"
+	"math"
 	"slices"
 	"sync"
 
@@ -117,6 +118,7 @@ func (t *Turn) commitTimer(timer *pb.Timer) {
 type timers struct {
 	app    *App
 	memory *budget.Account
+	added  chan struct{} // capacity 1; signalled when a new timer is the first in queue
 
 	mu    sync.Mutex                // guards the fields below
 	all   map[timerID]*pendingTimer // part of the replicated state
@@ -215,6 +217,12 @@ func (ts *timers) add(t *pb.Timer, callable bool) {
 	if ts.charge(t, 1); callable {
 		heap.Push(&ts.queue, p)
 	}
+	if p.index == 0 {
+		select {
+		case ts.added <- struct{}{}:
+		default:
+		}
+	}
 }
 
 // get returns the timer that a log entry names, or nil.
@@ -268,6 +276,21 @@ func (ts *timers) restore(all []*pb.Timer) {
 		}
 	}
 }
+
+// NextTimer returns when the earliest unclaimed timer is due, in Unix microseconds, or MaxInt64 if
+// all are claimed. It returns false if there are no timers.
+func (m *Machine) NextTimer() (at int64, ok bool) {
+	ts := &m.timers
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	if len(ts.queue) == 0 {
+		return math.MaxInt64, len(ts.all) > 0
+	}
+	return ts.queue[0].GetAt(), true
+}
+
+// TimerAdded returns a channel that is signalled when a new timer is the earliest.
+func (m *Machine) TimerAdded() <-chan struct{} { return m.timers.added }
 
 // ClaimTimer returns the earliest unclaimed timer that is due at now, or nil. The caller must fire
 // it or call ReleaseTimer.

@@ -175,6 +175,7 @@ func (pr *Primary) addStream(
 	p.stream, p.lost = bs, 0
 	bs.relayed = m.clients.relayedMessages(pr.state.PendingSourceOrder()) // the old stream may have lost them
 	tr.catchUp(bs)
+	m.notify(changes{state: true}) // a joiner ends the steady state
 	return bs
 }
 
@@ -195,6 +196,9 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 	if bs.restoredAt == 0 && req.GetRestored() {
 		bs.restoredAt, bs.progressAt = bs.lastRecv, bs.lastRecv
 		p.stage = max(p.stage, stageRestored)
+	}
+	if req.GetLogFull() && !bs.full { // it may have to be evicted
+		m.notify(changes{state: true})
 	}
 	bs.recordProgress(m.Executor.Executed(), req)
 	bs.recordPause(req.GetPaused(), req.GetWantsPause())

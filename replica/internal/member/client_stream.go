@@ -302,6 +302,13 @@ func (cs *ClientStream) dropQueuedRuns() {
 	}
 }
 
+// AttachedSessions returns the number of sessions that have a stream to this replica.
+func (m *Member) AttachedSessions() int {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return len(m.clients.bySession)
+}
+
 // SendPeriodicUpdates sends non-urgent acknowledgements to the sessions whose number modulo parts
 // is part. Updating all sessions at once would delay calls.
 func (m *Member) SendPeriodicUpdates(part, parts orderstate.Session) {

@@ -13,6 +13,11 @@ func (m *Member) Tick() {
 	}
 }
 
+// UntilTick returns the time until the next tick, at which the periodic tasks of the process run.
+func (cm *common) UntilTick() time.Duration { return cm.Clock.UntilTick(cm.tickInterval()) }
+
+func (cm *common) tickInterval() time.Duration { return min(cm.Timeouts().Heartbeat(), PollInterval) }
+
 // detectorTime returns the clock's reading for a failure detector. If this process was paused, it
 // first excludes the pause from the silence of peers and clients, whose messages may be waiting.
 // Leases, and a successor's wait for the old one, always count pauses.

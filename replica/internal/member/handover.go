@@ -262,7 +262,7 @@ func (h *Handover) stepDown() {
 	if m.standby.reset(b.Last(), nil); m.standby != nil {
 		m.standby.executing = m.Executor.IsStateLocked()
 	}
-	m.role, pr.serving, pr.leaseExpiry, pr.confirmedUntil = f, false, 0, 0
+	m.role, pr.serving, pr.leaseExpiry, pr.confirmedUntil, pr.trustedUntil = f, false, 0, 0, 0
 	for _, p := range pr.Tracker.peers {
 		if f := p.stream; f != nil {
 			p.stream = nil

@@ -15,24 +15,29 @@ import (
 //     messages with its clock, and each backup echoes the newest stamp.
 //
 // Changes of the group's record need the first proof. Otherwise a handover begun during an outage
-// of the store would block calls until the outage ends.
+// of the store would block calls until the outage ends. See steady.go for when the primary reads.
 
 // Confirm renews the lease from start, the beginning of a read of the store that named this
-// primary. It returns false if the last confirmation has lapsed and peersPolled is not set.
+// primary. It returns false if the primary's trust in the store has lapsed and peersPolled is not
+// set.
 func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
-	lapsed := !pr.isConfirmed(pr.m.Clock())
-	if lapsed && !peersPolled {
+	now := pr.m.Clock()
+	if !pr.trustsStore(now) && !peersPolled {
 		return false
 	}
-	pr.confirm(start)
-	pr.m.notify(changes{state: lapsed})
+	awaited := !pr.isConfirmed(now) && pr.steadyFor(now) <= 0
+	if pr.confirm(start); awaited {
+		pr.m.notify(changes{state: true})
+		signal(pr.Tracker.Departures)
+	}
 	return true
 }
 
 func (pr *Primary) confirm(start time.Duration) {
 	pr.confirmedUntil = max(pr.confirmedUntil, start+pr.timeouts.Confirmation())
+	pr.trustedUntil = max(pr.trustedUntil, pr.confirmedUntil)
 	pr.extendLease(start)
 }
 
@@ -74,6 +79,7 @@ func (pr *Primary) renewFromEchoes(now time.Duration) {
 	}
 	if oldest != 0 && !pr.mayHaveRival() {
 		pr.extendLease(oldest)
+		pr.substituteForRead(oldest, now)
 	}
 }
 
@@ -121,9 +127,14 @@ func (bs *BackupStream) receiveEcho(req *pb.ReplicateRequest, now time.Duration)
 	bs.Primary.renewFromEchoes(now)
 }
 
-// receiveStamp is the backup's side of sendStamp.
+// receiveStamp is the backup's side of sendStamp. It echoes about one stamp per heartbeat at once,
+// so that the primary receives the echoes while it is still awake from sending.
 func (u *Upstream) receiveStamp(resp *pb.ReplicateResponse) {
 	u.stamp, u.stampedAt = time.Duration(resp.GetStamp()), u.lastRecv
+	if u.stampedAt-u.promptedAt >= u.m.Timeouts().Heartbeat()*3/4 {
+		u.promptedAt = u.stampedAt
+		signal(u.due)
+	}
 	u.m.rtt = min(time.Duration(resp.GetRttNs()), timeouts.Max)
 	u.m.contact.observePrimary(resp.GetStoreUnavailable(), resp.GetLeaseExpired())
 }

@@ -6,6 +6,7 @@ import "time"
 const (
 	PollInterval       = 100 * time.Millisecond // between checks of a condition that has no signal
 	RetryInterval      = 50 * time.Millisecond  // pause before a failed operation is retried
+	timerSlack         = time.Millisecond       // makes a timer for a deadline fire after it
 	storeCheckInterval = 5 * time.Second        // between a backup's reads of a healthy store
 	FetchDelay         = 20 * time.Millisecond  // wait for a missing request before fetching it
 	maxFetchDelay      = 10 * FetchDelay        // the same wait if the request is in transit

@@ -122,6 +122,9 @@ func (m *Member) notify(ch changes) {
 	if ch.Push && pr != nil {
 		signal(pr.push)
 	}
+	if pr != nil && !pr.checkingIdle {
+		pr.signalUnsent()
+	}
 	if ch.runnable || ch.Appended > 0 {
 		signal(m.signals.work)
 	}

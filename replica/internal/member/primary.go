@@ -34,14 +34,22 @@ type Primary struct {
 	timeouts       timeouts.Set  // of its epoch
 	confirmedUntil time.Duration // clock reading until which it may change the group's record
 
-	serving     bool                   // calls may be ordered
-	served      bool                   // it has started serving in this epoch
-	forced      bool                   // an operator accepted data loss, and the slots are not suspended yet
-	withheld    bool                   // only the quarantine keeps it from starting
-	leaseExpiry time.Duration          // clock reading until which it may send replies
-	wall        *clock.Steady          // provides the timestamps of entries
-	push        chan struct{}          // capacity 1; signalled when SendNull is due
-	idleChecks  [2]orderstate.OrderNum // end of the log at the last two calls of SendNullIfIdle
+	// See steady.go.
+	trustedUntil      time.Duration // like confirmedUntil, but echoes extend it too
+	checkedAt         time.Duration // the end of the last read of the store, or the echo that replaced it
+	recentGapUntil    time.Duration // until then, the last gap between reads counts as recent
+	confirmationUsers int           // unreleased calls of KeepConfirmed
+
+	serving      bool                   // calls may be ordered
+	served       bool                   // it has started serving in this epoch
+	forced       bool                   // an operator accepted data loss, and the slots are not suspended yet
+	withheld     bool                   // only the quarantine keeps it from starting
+	leaseExpiry  time.Duration          // clock reading until which it may send replies
+	wall         *clock.Steady          // provides the timestamps of entries
+	push         chan struct{}          // capacity 1; signalled when SendNull is due
+	idleChecks   [2]orderstate.OrderNum // end of the log at the last two calls of SendNullIfIdle
+	unsent       chan struct{}          // capacity 1; signalled when checkingIdle becomes true
+	checkingIdle bool                   // SendNullIfIdle is being called periodically
 
 	// arriving holds the admitted, unexecuted requests. The channel is nil unless a retry waits.
 	arriving      map[orderstate.MessageID]chan struct{}
@@ -67,8 +75,8 @@ type CatchUp struct {
 // newPrimary switches the member to the primary role.
 func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers peerSet) *Primary {
 	pr := &Primary{
-		Epoch: p.Epoch(), m: m, state: p, tail: tail, timeouts: m.Timeouts(),
-		wall: clock.NewSteady(m.Wall, m.Clock), push: make(chan struct{}, 1),
+		Epoch: p.Epoch(), m: m, state: p, tail: tail, timeouts: m.Timeouts(), checkedAt: m.Clock(),
+		wall: clock.NewSteady(m.Wall, m.Clock), push: make(chan struct{}, 1), unsent: make(chan struct{}, 1),
 		start: &pb.EpochStart{
 			Epoch: uint64(p.Epoch()), FirstOrderNum: uint64(p.First()), Stable: uint64(p.Stable()),
 			Earlier: wire.StartsToProto(p.History().Starts()), Level: pb.Level(m.level() + 1),
@@ -377,17 +385,31 @@ func (pr *Primary) SendNull() {
 	}
 }
 
+// Unsent returns a channel that is signalled when periodic calls of SendNullIfIdle must begin.
+func (pr *Primary) Unsent() <-chan struct{} { return pr.unsent }
+
+// signalUnsent signals Unsent if the log has an entry that the backups have not been sent.
+func (pr *Primary) signalUnsent() {
+	if _, pr.checkingIdle = pr.state.Unpushed(); pr.checkingIdle {
+		signal(pr.unsent)
+	}
+}
+
 // SendNullIfIdle sends the backups the pending order entries if one has stayed unsent for two calls
 // of this method. It counts calls because entry timestamps come from a wall clock that can jump.
-func (pr *Primary) SendNullIfIdle() {
+// It returns false once no further call is needed until Unsent is signalled.
+func (pr *Primary) SendNullIfIdle() (again bool) {
 	pr.m.mu.Lock()
 	o, ok := pr.state.Unpushed()
 	idle := ok && o.OrderNum <= pr.idleChecks[1]
+	again = ok || pr.state.Last() != pr.idleChecks[0]
+	pr.checkingIdle = again
 	pr.idleChecks = [2]orderstate.OrderNum{pr.state.Last(), pr.idleChecks[0]}
 	pr.m.mu.Unlock()
 	if idle {
 		pr.SendNull()
 	}
+	return again
 }
 
 // TakeExpiredSessions returns the sessions that have been disconnected for too long; the caller

@@ -45,6 +45,19 @@ func (tr *Tracker) checkProgress(bs *BackupStream, now time.Duration) error {
 	return bs.checkAckLag(tr.pr, held, now)
 }
 
+// needsChecks reports whether checkProgress may soon fail, or has something to record.
+func (bs *BackupStream) needsChecks(now time.Duration) bool {
+	pr := bs.Primary
+	held, _ := pr.state.Acknowledged(bs.peer.id)
+	stalled := now-bs.progressAt > pr.timeouts.Stall()/2 && !pr.Tracker.isPassive(bs)
+	return stalled || bs.full || bs.resyncing || held > bs.executed+maxLog || bs.ackTarget != 0 ||
+		pr.Tracker.draining != nil || pr.isLogNearlyFull()
+}
+
+func (pr *Primary) isLogNearlyFull() bool {
+	return pr.state.History().Logged() >= pr.m.Memory.LogLimit()/4*3
+}
+
 // checkAckLag returns an error if a backup's acknowledgements are overdue while the log is three
 // quarters full. It also detects a passive backup that keeps a new primary from serving: its
 // missing entries may be compacted, and it cannot fetch a checkpoint until serving starts.
@@ -55,7 +68,7 @@ func (bs *BackupStream) checkAckLag(pr *Primary, held orderstate.OrderNum, now t
 		target, limit, cause = min(held+1, target), bs.Primary.m.Timeouts().Stall(), errCatchUpStalled
 	}
 	switch {
-	case !bs.peer.stage.isRequired() || !blocking && pr.state.History().Logged() < pr.m.Memory.LogLimit()/4*3:
+	case !bs.peer.stage.isRequired() || !blocking && !pr.isLogNearlyFull():
 		bs.ackTarget = 0
 	case bs.ackTarget == 0 || held >= bs.ackTarget:
 		bs.ackTarget, bs.ackTargetAt = target, now
@@ -121,10 +134,7 @@ func (tr *Tracker) CheckMembers() []FailedMember {
 		case p.stage != stageInSync: // an eviction must not overtake the write that adds the member
 		case p.hasLeft(tr.m.view):
 			failed = append(failed, FailedMember{p.member, errDeregistered})
-		case bs != nil && now-bs.lastRecv > tr.m.Timeouts().Failure(),
-			bs == nil && p.retained,
-			bs == nil && p.lost != 0 && now-p.lost > tr.m.Timeouts().Reconnect(p.rtt),
-			bs == nil && p.lost == 0 && now-tr.began > tr.m.Timeouts().Failure():
+		case now > tr.heartbeatDeadline(p), bs == nil && p.retained:
 			failed = append(failed, FailedMember{p.member, errHeartbeatTimeout})
 		case bs != nil:
 			if err := tr.checkProgress(bs, now); err != nil {
@@ -140,6 +150,32 @@ func (tr *Tracker) CheckMembers() []FailedMember {
 		}
 	}
 	return failed
+}
+
+// heartbeatDeadline returns the time after which a member has failed unless it sends a message.
+func (tr *Tracker) heartbeatDeadline(p *peer) time.Duration {
+	switch t := tr.m.Timeouts(); {
+	case p.stream != nil:
+		return p.stream.lastRecv + t.Failure()
+	case p.lost != 0:
+		return p.lost + t.Reconnect(p.rtt)
+	default:
+		return tr.began + t.Failure()
+	}
+}
+
+// UntilNextCheck returns when CheckMembers is due in a group that is not steady: after interval, or
+// earlier if a member's heartbeat times out.
+func (tr *Tracker) UntilNextCheck(interval time.Duration) time.Duration {
+	tr.m.mu.Lock()
+	defer tr.m.mu.Unlock()
+	now := tr.m.Clock()
+	for _, p := range tr.peers {
+		if left := tr.heartbeatDeadline(p) - now; left >= 0 {
+			interval = min(interval, left+timerSlack)
+		}
+	}
+	return interval
 }
 
 // DropFailedJoiners disconnects unreachable or stalled joiners. A joiner in the required set has a

@@ -9,4 +9,5 @@ const (
 	ruleJoinerEchoes  rule = "R10 primary lease: a joiner being added must echo"
 	ruleEvicteeEchoes rule = "R10 primary lease: a member being evicted must echo"
 	ruleGroupTimeout  rule = "R10 primary lease: a successor waits for the group's lease"
+	ruleUnbrokenReads rule = "R10 primary lease: echoes do not resume interrupted reads"
 )

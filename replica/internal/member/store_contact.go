@@ -13,7 +13,8 @@ import (
 // general outage causes no failover.
 type storeContact struct {
 	lastRead time.Duration // start of the last successful read; 0 if none
-	err      error         // why reads are failing; nil if they succeed
+	failedAt time.Duration // start of the first read that has failed since then; 0 if none
+	err      error         // why reads have been failing for some time; nil otherwise
 
 	primaryCutOff   bool          // the primary reports that its reads are failing
 	primaryStranded bool          // it also reports that its lease has expired
@@ -33,12 +34,15 @@ func (m *Member) RecordStoreRead(start time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	c, now := &m.contact, m.Clock()
+	if pr := m.primary(); pr != nil && err == nil {
+		pr.recordRead(now)
+	}
 	if start < c.lastRead { // a later read has succeeded
 		return
 	}
 	if err != nil {
-		c.strandedAt = 0
-		if now-c.lastRead < m.Timeouts().Confirmation() {
+		c.strandedAt, c.failedAt = 0, min(cmp.Or(c.failedAt, start), start)
+		if now-c.failedAt < m.Timeouts().Confirmation()-m.Timeouts().StorePoll() { // tolerate a brief failure
 			return
 		}
 		if c.err == nil && m.storeErr == nil {
@@ -50,7 +54,7 @@ func (m *Member) RecordStoreRead(start time.Duration, err error) {
 	if c.err != nil {
 		m.Log.Info("etcd is readable again", "outage", now-c.lastRead)
 	}
-	c.lastRead, c.err = start, nil
+	c.lastRead, c.failedAt, c.err = start, 0, nil
 	if c.primaryStranded && c.strandedAt == 0 {
 		c.strandedAt = now
 	}

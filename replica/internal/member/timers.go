@@ -3,6 +3,7 @@ package member
 import (
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -46,6 +47,30 @@ func (t *Timers) Fire() {
 			t.spawn(func() { t.runLane(key) })
 		}
 	}
+}
+
+// Await waits until a timer may be due. It returns false if the epoch has ended.
+func (t *Timers) Await() bool {
+	m := t.pr.m
+	var due <-chan time.Time
+	if at, ok := m.Executor.NextTimer(); ok {
+		m.mu.Lock()
+		now := t.pr.now()
+		m.mu.Unlock()
+		wait := m.UntilTick() // the wall clock can jump
+		if at <= now {        // Fire could not start it
+			wait = RetryInterval / 2
+		} else if at-now < wait.Microseconds() {
+			wait = time.Duration(at-now) * time.Microsecond
+		}
+		due = time.After(wait)
+	}
+	select {
+	case <-due:
+	case <-m.Executor.TimerAdded():
+	case <-t.pr.Ctx.Done():
+	}
+	return t.pr.Ctx.Err() == nil
 }
 
 func (t *Timers) runLane(key string) {

@@ -374,9 +374,9 @@ func (tr *Tracker) expectsSuccessor() bool {
 		return p.isConnected(now) && (p.stream.isJoining() || p.mayBeEvicted())
 	})
 	if tr.m.writer.journal != nil {
-		return joining && tr.pr.isConfirmed(now)
+		return joining && tr.pr.trustsStore(now)
 	}
-	return (joining || now < tr.rejoinBy) && now < tr.pr.confirmedUntil+tr.m.Timeouts().Reconcile()
+	return (joining || now < tr.rejoinBy) && now < tr.pr.trustedUntil+tr.m.Timeouts().Reconcile()
 }
 
 // wantsBarrier reports whether streaming calls block a backup's snapshot.

@@ -21,14 +21,15 @@ type Upstream struct {
 	m       *Member
 
 	// The member's mu guards the fields up to detach.
-	cancel    context.CancelCauseFunc
-	lastRecv  time.Duration // initially the time when the stream was opened
-	connected bool          // a message has arrived on this stream
-	serving   bool          // the primary has sent digests, so it has started serving
-	incoming  messageAssembler
-	turnTime  time.Duration // the primary's cumulative execution time
-	stamp     time.Duration // the primary's newest stamp
-	stampedAt time.Duration // when that arrived
+	cancel     context.CancelCauseFunc
+	lastRecv   time.Duration // initially the time when the stream was opened
+	connected  bool          // a message has arrived on this stream
+	serving    bool          // the primary has sent digests, so it has started serving
+	incoming   messageAssembler
+	turnTime   time.Duration // the primary's cumulative execution time
+	stamp      time.Duration // the primary's newest stamp
+	stampedAt  time.Duration // when that arrived
+	promptedAt time.Duration // when a stamp last triggered a message to the primary
 
 	lag             lagMeter
 	spooled         spoolProgress
@@ -109,9 +110,10 @@ func (u *Upstream) Close() {
 	u.m.upstream = nil
 }
 
-// TimedOut reports whether the primary's heartbeat has timed out. A joiner has a longer timeout
-// while the primary is unchanged: it cannot be elected, and restarting a transfer adds load.
-func (u *Upstream) TimedOut() bool {
+// CheckTimeout reports whether the primary's heartbeat has timed out, and if not, when to check
+// again. A joiner has a longer timeout while the primary is unchanged: it cannot be elected, and
+// restarting a transfer adds load.
+func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
 	limit := u.m.Timeouts().Failure()
@@ -119,7 +121,11 @@ func (u *Upstream) TimedOut() bool {
 		limit = u.m.Timeouts().Stall()
 	}
 	now := u.m.detectorTime()
-	return now-u.lastRecv > limit
+	left := u.lastRecv + limit - now
+	if next = u.m.UntilTick(); limit == u.m.Timeouts().Failure() && !u.m.contact.primaryCutOff && left > next {
+		next += (left - next).Truncate(u.m.tickInterval()) // the last tick before the timeout
+	}
+	return left < 0, min(left+timerSlack, next)
 }
 
 // Receive processes a message from the primary. A joiner spools it until it has caught up.
@@ -181,8 +187,9 @@ func (u *Upstream) Next() *pb.ReplicateRequest {
 }
 
 // Tick closes stalled client streams, reattaches sessions whose suspension for late requests has
-// ended, and aborts a resync if the log is half full. Call it once per heartbeat.
-func (u *Upstream) Tick() {
+// ended, and aborts a resync if the log is half full. Call it once per heartbeat. It reports
+// whether a heartbeat is due, because the primary's own have not triggered one.
+func (u *Upstream) Tick() (heartbeatDue bool) {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
 	if bk := u.m.backup(); bk != nil {
@@ -191,6 +198,7 @@ func (u *Upstream) Tick() {
 		u.measureLag(bk)
 		bk.resync.abortIfBacklogged()
 	}
+	return u.m.Clock()-u.promptedAt >= u.m.Timeouts().Heartbeat()
 }
 
 // AwaitLate waits until ordered requests are missing, and returns those to fetch now (¶47). The

@@ -156,20 +156,16 @@ var errPrimaryStranded = errors.New("replica: the primary has lost both etcd and
 
 // watchHeartbeats closes the stream when the primary's heartbeat times out or it cannot serve.
 func (in *incarnation) watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u *member.Upstream) {
-	t := time.NewTicker(min(in.m.Timeouts().Heartbeat(), member.PollInterval) / 2)
-	defer t.Stop()
 	for {
-		select {
-		case <-t.C:
-			if in.m.ShouldReplacePrimary() {
-				closeStream(errPrimaryStranded)
-				return
-			}
-			if u.TimedOut() {
-				closeStream(errHeartbeatTimeout)
-				return
-			}
-		case <-ctx.Done():
+		timedOut, next := u.CheckTimeout()
+		switch {
+		case in.m.ShouldReplacePrimary():
+			closeStream(errPrimaryStranded)
+			return
+		case timedOut:
+			closeStream(errHeartbeatTimeout)
+			return
+		case closedWithin(next, ctx.Done()):
 			return
 		}
 	}
@@ -270,22 +266,25 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member.Upstream) {
 	in.spawn(func() {
 		interval := in.m.Timeouts().Heartbeat()
-		t := time.NewTicker(interval)
+		t := time.NewTimer(in.n.clock.UntilTick(interval))
 		defer t.Stop()
-		for {
+		for send := true; ; {
 			if current := in.m.Timeouts().Heartbeat(); current != interval { // the epoch started after the stream
 				interval = current
-				t.Reset(interval)
+				t.Reset(in.n.clock.UntilTick(interval))
 			}
-			req := u.Next()
-			if req == nil || stream.Send(req) != nil {
-				return // Recv returns the stream's error
+			if send {
+				if req := u.Next(); req == nil || stream.Send(req) != nil {
+					return // Recv returns the stream's error
+				}
 			}
 			select {
 			case <-u.Due():
 				runtime.Gosched() // let more entries arrive, to batch acknowledgements
+				send = true
 			case <-t.C:
-				u.Tick()
+				t.Reset(in.n.clock.UntilTick(interval))
+				send = u.Tick()
 			case <-ctx.Done():
 				return
 			}

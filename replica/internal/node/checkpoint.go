@@ -90,16 +90,9 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 
 // checkpointLoop writes a checkpoint when the journal's log is large or old, or the disk is full.
 func (in *incarnation) checkpointLoop() {
-	t := time.NewTicker(member.PollInterval)
-	defer t.Stop()
 	age := checkpointTimer{since: in.n.clock()}
 	yielded := false // hand over only once, because the peers' disks may be full too
-	for nextFullCheck := time.Duration(0); ; {
-		select {
-		case <-t.C:
-		case <-in.ctx.Done():
-			return
-		}
+	for nextFullCheck := time.Duration(0); in.awaitTick(member.PollInterval) == nil; {
 		at, due := in.m.CheckpointDue()
 		full := false
 		if now := in.n.clock(); now >= nextFullCheck && in.isDiskFull() {

@@ -124,11 +124,12 @@ func (v *Versions) String() string {
 
 // Timeouts and intervals; see docs/reference/limits-and-timeouts.md. Package member has the others.
 const (
-	idleInterval        = 50 * time.Millisecond  // longest delay before order entries are sent to backups
-	relayDelay          = 3 * time.Millisecond   // batching delay for relayed requests
-	lazyUpdateInterval  = 250 * time.Millisecond // between progress updates to each client
-	lazyUpdateShards    = 10                     // spreads those updates over the interval
-	slowTurnThreshold   = time.Second            // the watchdog logs handlers that run longer
-	maxBackoffDoublings = 8                      // caps the rejoin backoff at 12.8 s
-	joinErrorThreshold  = 5                      // failed joins before logging at Error instead of Warn
+	idleInterval         = 50 * time.Millisecond  // longest delay before order entries are sent to backups
+	relayDelay           = 3 * time.Millisecond   // batching delay for relayed requests
+	lazyUpdateInterval   = 200 * time.Millisecond // between progress updates to each client
+	lazyUpdateBatch      = 32                     // sessions that receive those updates together
+	maxLazyUpdateBatches = 10                     // per interval; beyond that the batches grow
+	slowTurnThreshold    = time.Second            // the watchdog logs handlers that run longer
+	maxBackoffDoublings  = 8                      // caps the rejoin backoff at 12.8 s
+	joinErrorThreshold   = 5                      // failed joins before logging at Error instead of Warn
 )

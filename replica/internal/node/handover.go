@@ -47,6 +47,7 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 	if err := p.primary.Handover.CheckProtocolUpgrade(raise.Protocol); err != nil {
 		return err
 	}
+	defer p.primary.KeepConfirmed()()
 	to, err := p.primary.Handover.AwaitSuccessor(ctx, name)
 	if err != nil {
 		return err

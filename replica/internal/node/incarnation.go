@@ -41,7 +41,6 @@ type incarnation struct {
 
 	fetchedBytes atomic.Int64 // total size of the checkpoint chunks received
 
-	storeReads gapDetector   // used while the replica is primary
 	recovering atomic.Bool   // the journal of WithRecoverFrom is being replayed
 	recordLock chan struct{} // a cancelable mutex; see lockRecord
 }
@@ -146,6 +145,12 @@ func (in *incarnation) pauseBeforeRetry(epoch orderstate.Epoch, err error) error
 		return context.Cause(in.ctx)
 	}
 	return nil
+}
+
+// awaitTick sleeps until the next multiple of period, so that the periodic tasks of the process
+// wake together. It returns an error if the incarnation ends first.
+func (in *incarnation) awaitTick(period time.Duration) error {
+	return in.pause(in.n.clock.UntilTick(period))
 }
 
 // pause sleeps for d. It returns an error if the incarnation ends first.

@@ -160,15 +160,8 @@ func (in *incarnation) durabilityLoop() {
 
 // diskWatchdog detects a stalled disk. checkpointLoop cannot do so, because it blocks on the disk.
 func (in *incarnation) diskWatchdog() {
-	t := time.NewTicker(member.PollInterval)
-	defer t.Stop()
-	for {
-		select {
-		case <-t.C:
-			in.m.CheckDiskStall()
-		case <-in.ctx.Done():
-			return
-		}
+	for in.awaitTick(member.PollInterval) == nil {
+		in.m.CheckDiskStall()
 	}
 }
 

@@ -9,16 +9,15 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
 // maxPendingRenewals limits concurrent renewals. Each times out after one confirmation.
 const maxPendingRenewals = 4
 
-// leaseLoop confirms the primary with linearizable reads of the store. It is independent of the
-// backups' echoes, so that each renews the lease when the other stalls. Reads may overlap, so that
-// a slow store causes no lapse. A failed read is retried sooner.
-func (p *primaryLoop) leaseLoop() {
+// leaseLoop confirms the primary with linearizable reads of the store. While the group is steady,
+// the backups' echoes renew the lease, and rare reads only detect an outage. Reads may overlap, so
+// that a slow store causes no lapse. A failed read is retried sooner.
+func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 	outstanding := make(chan struct{}, maxPendingRenewals)
 	failed := make(chan struct{}, 1)
 	for {
@@ -45,6 +44,13 @@ func (p *primaryLoop) leaseLoop() {
 		case <-p.primary.Ctx.Done():
 		}
 		next.Stop()
+		if p.primary.IsSteady() {
+			select {
+			case <-time.After(p.in.n.clock.UntilTick(p.in.m.Timeouts().SteadyStorePoll())):
+			case <-unsteady:
+			case <-p.primary.Ctx.Done():
+			}
+		}
 		if p.primary.Ctx.Err() != nil {
 			return
 		}
@@ -55,16 +61,15 @@ func (p *primaryLoop) leaseLoop() {
 // returns false if the attempt should be retried. Of overlapping reads, the one that started last
 // determines the lease.
 //
-// After a lapse of these reads, the primary may have been deposed, and a rolled-back store could
-// still name it. Any successor is an in-sync replica, so the lease is renewed only after each of
-// those has reported its store version or is no longer registered.
+// After a lapse of these reads that echoes did not cover, the primary may have been deposed, and a
+// rolled-back store could still name it. Any successor is an in-sync replica, so the lease is
+// renewed only after each of those has reported its store version or is no longer registered.
 func (p *primaryLoop) renewLease() bool {
 	start, known := p.in.n.clock(), p.in.n.store.Known()
 	current, e, err := p.in.readPrimaryKey(p.primary.Ctx)
 	if err != nil {
 		return false
 	}
-	p.in.storeReads.record(p.in.n.clock())
 	if current != p.in.self || e != uint64(p.primary.Epoch) {
 		p.primary.Handover.StepDown()
 		return true
@@ -94,19 +99,19 @@ func (in *incarnation) readPrimaryKey(ctx context.Context) (election.Member, uin
 	return primary, epoch, err
 }
 
-// storeCheckLoop checks a backup's access to the store. A watch would not report an outage.
-func (in *incarnation) storeCheckLoop() {
-	for in.pause(in.m.Timeouts().StorePoll()) == nil {
-		if in.m.StoreCheckDue() {
-			_, _, _ = in.readPrimaryKey(in.ctx)
-		}
-	}
-}
-
-// tickLoop calls Member.Tick. It does no I/O, so it is late only if the process is not running.
+// tickLoop calls Member.Tick. It does no I/O, so it is late only if the process is not running. It
+// also starts a backup's checks of its access to the store; a watch would not report an outage.
 func (in *incarnation) tickLoop() {
-	for in.pause(min(in.m.Timeouts().Heartbeat(), member.PollInterval)) == nil {
+	var checking atomic.Bool
+	for in.pause(in.m.UntilTick()) == nil {
 		in.m.Tick()
+		if in.m.StoreCheckDue() && !checking.Swap(true) {
+			in.spawn(func() {
+				defer checking.Store(false)
+				_, _, _ = in.readPrimaryKey(in.ctx)
+				_ = in.pause(in.m.Timeouts().StorePoll() / 2)
+			})
+		}
 	}
 }
 

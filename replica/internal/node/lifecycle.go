@@ -58,7 +58,6 @@ func (in *incarnation) run() error {
 	in.m.RecordStoreRead(in.n.clock(), nil) // registering has read the store
 	in.warnIfTimeoutDiffers(view.Group)
 	in.spawn(in.watchStore)
-	in.spawn(in.storeCheckLoop)
 	in.spawn(in.tickLoop)
 	in.spawn(in.executeLoop)
 	in.spawn(in.watchdog)
@@ -90,21 +89,18 @@ func (in *incarnation) watchStore() {
 	}
 }
 
-// lazyUpdateLoop sends periodic updates to one shard of the sessions per tick, and prunes unused
-// peer connections.
+// lazyUpdateLoop sends periodic updates to the sessions, and prunes unused peer connections. It
+// spreads the updates over the interval if there are many sessions.
 func (in *incarnation) lazyUpdateLoop() {
-	t := time.NewTicker(lazyUpdateInterval / lazyUpdateShards)
-	defer t.Stop()
-	for shard := orderstate.Session(0); ; shard = (shard + 1) % lazyUpdateShards {
-		select {
-		case <-t.C:
-			in.m.SendPeriodicUpdates(shard, lazyUpdateShards)
-			if shard == 0 {
-				in.peers.prune(in.m.View())
+	for {
+		batches := min(1+in.m.AttachedSessions()/lazyUpdateBatch, maxLazyUpdateBatches)
+		for i := range batches {
+			if in.awaitTick(lazyUpdateInterval/time.Duration(batches)) != nil {
+				return
 			}
-		case <-in.ctx.Done():
-			return
+			in.m.SendPeriodicUpdates(orderstate.Session(i), orderstate.Session(batches))
 		}
+		in.peers.prune(in.m.View())
 	}
 }
 

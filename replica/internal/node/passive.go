@@ -13,16 +13,9 @@ import (
 // refreshLoop periodically fetches a peer's checkpoint, to limit the log that a passive backup must
 // retain and replay at a takeover.
 func (in *incarnation) refreshLoop() {
-	t := time.NewTicker(member.PollInterval)
-	defer t.Stop()
 	var notBefore time.Duration // the earliest time for a routine refresh
 	avoid := ""
-	for {
-		select {
-		case <-t.C:
-		case <-in.ctx.Done():
-			return
-		}
+	for in.awaitTick(member.PollInterval) == nil {
 		donor, req, due := in.m.RefreshDue(in.n.clock() >= notBefore, avoid)
 		if !due {
 			continue

@@ -236,13 +236,15 @@ func (in *incarnation) sendToBackup(
 	ctx context.Context, bs *member.BackupStream,
 	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) error {
-	t := time.NewTicker(in.m.Timeouts().Heartbeat())
+	interval := in.m.Timeouts().Heartbeat()
+	t := time.NewTimer(in.n.clock.UntilTick(interval))
 	defer t.Stop()
 	for {
 		select {
 		case <-bs.Ready():
 			runtime.Gosched() // let more entries arrive, to batch them
 		case <-t.C:
+			t.Reset(in.n.clock.UntilTick(interval))
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}

@@ -22,11 +22,12 @@ type primaryLoop struct {
 // returns member.ErrHandedOver if the incarnation continues as a backup. event is the start of the
 // epoch, for the timeline.
 func (p *primaryLoop) run(began time.Duration, event *pb.Event, report Failover) error {
-	p.in.storeReads.reset(p.in.n.clock(), p.in.m.Timeouts())
-	p.in.spawn(p.leaseLoop)
-	p.in.spawn(p.membershipLoop)
+	readDue, checkDue := make(chan struct{}, 1), make(chan struct{}, 1)
+	p.in.spawn(func() { p.leaseLoop(readDue) })
+	p.in.spawn(func() { p.membershipLoop(checkDue) })
 	p.in.spawn(p.nullMessageLoop)
-	p.in.spawn(func() { p.maintenanceLoop(began) })
+	p.in.spawn(p.timerLoop)
+	p.in.spawn(func() { p.maintenanceLoop(began, readDue, checkDue) })
 	first, before, err := p.startServing()
 	if err != nil {
 		return err
@@ -54,8 +55,8 @@ func (p *primaryLoop) run(began time.Duration, event *pb.Event, report Failover)
 func (p *primaryLoop) nullMessageLoop() {
 	linger := time.NewTimer(relayDelay)
 	defer linger.Stop()
-	t := time.NewTicker(idleInterval / 2)
-	defer t.Stop()
+	idle := time.NewTimer(0)
+	defer idle.Stop()
 	for {
 		select {
 		case <-p.primary.NullDue():
@@ -66,8 +67,12 @@ func (p *primaryLoop) nullMessageLoop() {
 			linger.Reset(relayDelay)
 		case <-linger.C:
 			p.primary.SendNull()
-		case <-t.C:
-			p.primary.SendNullIfIdle()
+		case <-p.primary.Unsent():
+			idle.Reset(0)
+		case <-idle.C:
+			if p.primary.SendNullIfIdle() {
+				idle.Reset(idleInterval / 2)
+			}
 		case <-p.primary.Ctx.Done():
 			return
 		}
@@ -111,13 +116,11 @@ func (p *primaryLoop) addInSync(m election.Member) error {
 }
 
 // membershipLoop evicts failed backups and repairs the store. It may block on the store.
-func (p *primaryLoop) membershipLoop() {
-	t := time.NewTicker(min(member.RetryInterval, p.in.m.Timeouts().Heartbeat()) / 2)
-	defer t.Stop()
+func (p *primaryLoop) membershipLoop(due <-chan struct{}) {
 	repairer := storeRepairer{in: p.in, primary: p.primary}
 	for {
 		select {
-		case <-t.C:
+		case <-due:
 		case <-p.primary.Tracker.Departures:
 		case <-p.primary.Ctx.Done():
 			return
@@ -135,7 +138,7 @@ func (p *primaryLoop) membershipLoop() {
 // evictFailed evicts the failed backups, and cancels the pending evictions of the others.
 func (p *primaryLoop) evictFailed() {
 	for _, failed := range p.primary.Tracker.CheckMembers() {
-		if p.in.storeReads.isInGap(p.in.n.clock()) { // evict only after contact with the store has resumed
+		if p.primary.IsInGap() { // evict only after contact with the store has resumed
 			break
 		}
 		if err := p.evict(failed); err != nil {
@@ -147,30 +150,45 @@ func (p *primaryLoop) evictFailed() {
 	}
 }
 
-// maintenanceLoop aborts abandoned streams, fires timers and expires sessions, none of which needs
-// the store. began is the start time of the epoch.
-func (p *primaryLoop) maintenanceLoop(began time.Duration) {
-	t := time.NewTicker(member.RetryInterval / 2)
-	defer t.Stop()
-	timers := p.primary.NewTimers(p.in.spawn)
+// mayBeDeposed reports whether neither echoes nor the store have confirmed this primary recently.
+func (p *primaryLoop) mayBeDeposed() bool {
+	return !p.primary.HasLease() && p.primary.ConfirmedFor() <= 0
+}
+
+// timerLoop fires the group's replicated timers when they are due.
+func (p *primaryLoop) timerLoop() {
+	for timers := p.primary.NewTimers(p.in.spawn); timers.Await(); {
+		if !p.mayBeDeposed() {
+			timers.Fire()
+		}
+	}
+}
+
+// maintenanceLoop drops failed joiners, aborts abandoned streams and expires sessions, none of
+// which needs the store. While the group is not steady, it runs more often and wakes the loops that
+// do. began is the start time of the epoch.
+func (p *primaryLoop) maintenanceLoop(began time.Duration, readDue, checkDue chan struct{}) {
+	interval := min(member.RetryInterval, p.in.m.Timeouts().Heartbeat()) / 2
 	for {
-		select {
-		case <-t.C:
-		case <-p.primary.Ctx.Done():
+		if !p.primary.SleepIfSteady() {
+			signal(readDue)
+			signal(checkDue)
+			closedWithin(p.primary.Tracker.UntilNextCheck(interval), p.primary.Ctx.Done())
+		}
+		if p.primary.Ctx.Err() != nil {
 			return
 		}
 		p.primary.Tracker.WarnIfUnprotected(began)
 		if p.primary.StepDownIfStalled() {
 			return
 		}
-		if !p.primary.HasLease() && p.primary.ConfirmedFor() <= 0 { // possibly deposed
+		if p.mayBeDeposed() {
 			continue
 		}
 		p.primary.Tracker.DropFailedJoiners()
 		if due := p.primary.Reaper.Due(); !due.IsEmpty() {
 			p.in.spawn(func() { p.primary.Reaper.Abort(due, p.in.spawn) })
 		}
-		timers.Fire()
 		if overdue := p.primary.TakeExpiredSessions(); len(overdue) > 0 {
 			p.in.spawn(func() {
 				for _, s := range overdue {
@@ -190,7 +208,7 @@ func (p *primaryLoop) evict(failed member.FailedMember) error {
 		return err
 	}
 	defer unlock()
-	if err := p.in.checkEpoch(p.primary.Ctx, uint64(p.primary.Epoch)); err != nil {
+	if err := p.checkEpoch(); err != nil {
 		return err
 	}
 	ctx, cancel := p.whileConfirmed(p.primary.Ctx)
@@ -201,7 +219,7 @@ func (p *primaryLoop) evict(failed member.FailedMember) error {
 	}()
 	err = p.in.removeInSync(ctx, p.primary.Epoch, failed.Member)
 	if err == nil { // contact with the store may have been interrupted during the request
-		err = p.in.checkEpoch(p.primary.Ctx, uint64(p.primary.Epoch))
+		err = p.checkEpoch()
 	}
 	switch {
 	case err == nil:

@@ -12,7 +12,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
-	"github.com/understudy-rpc/understudy/internal/timeouts"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -142,55 +141,16 @@ func (in *incarnation) pollReplicas(
 	return responses
 }
 
-// checkEpoch returns an error if this replica knows of a later epoch than e. After a gap in its
+// checkEpoch returns an error if this replica knows of a later epoch. After a gap in its
 // reads of the store it asks the other replicas first: an election and a rollback that both fall
 // into the gap leave no trace in the store. Without a gap it does not wait.
-func (in *incarnation) checkEpoch(ctx context.Context, e uint64) error {
-	if in.storeReads.hasRecentGap(in.n.clock()) {
-		in.exchangeStoreVersions(ctx, in.m.View().Addressable(), in.m.PreVoteTimeout())
+func (p *primaryLoop) checkEpoch() error {
+	in, e := p.in, uint64(p.primary.Epoch)
+	if p.primary.HasRecentGap() {
+		in.exchangeStoreVersions(p.primary.Ctx, in.m.View().Addressable(), in.m.PreVoteTimeout())
 	}
 	if latest := in.n.store.Known().Epoch; latest > e {
 		return fmt.Errorf("replica: epoch %d was superseded by epoch %d", e, latest)
 	}
 	return nil
-}
-
-// gapDetector finds interruptions in the primary's periodic reads of the store.
-type gapDetector struct {
-	mu       sync.Mutex
-	timeouts timeouts.Set
-	last     time.Duration // when the last read completed
-	recent   time.Duration // until this time, the last interruption of etcd reads counts as recent
-}
-
-// maxGap is the longest interval between two reads that counts as uninterrupted contact.
-func (g *gapDetector) maxGap() time.Duration { return g.timeouts.StorePoll() * 3 / 2 }
-
-// reset starts a new sequence of reads.
-func (g *gapDetector) reset(now time.Duration, t timeouts.Set) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.last, g.recent, g.timeouts = now, 0, t
-}
-
-// record notes that a read has completed.
-func (g *gapDetector) record(now time.Duration) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if now-g.last > g.maxGap() {
-		g.recent = now + g.timeouts.Confirmation() // long enough to detect a backup that left meanwhile
-	}
-	g.last = now
-}
-
-func (g *gapDetector) isInGap(now time.Duration) bool {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return now-g.last > g.maxGap()
-}
-
-func (g *gapDetector) hasRecentGap(now time.Duration) bool {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return now-g.last > g.maxGap() || now < g.recent
 }

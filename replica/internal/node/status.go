@@ -135,16 +135,12 @@ func (n *Node) reportHealth() *healthReporter {
 	p.set(false)
 	go func() {
 		defer close(p.ended)
-		t := time.NewTicker(member.PollInterval)
-		defer t.Stop()
 		for was := false; ; {
 			if ready := n.notReadyReason() == ""; ready != was {
 				p.set(ready)
 				was = ready
 			}
-			select {
-			case <-t.C:
-			case <-ctx.Done():
+			if closedWithin(n.clock.UntilTick(member.PollInterval), ctx.Done()) {
 				return
 			}
 		}

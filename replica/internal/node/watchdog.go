@@ -20,20 +20,13 @@ type slowHandler struct {
 
 // watchdog reports slow handlers in the log and to clients, and fails readiness while one is stuck.
 func (in *incarnation) watchdog() {
-	t := time.NewTicker(slowTurnThreshold)
-	defer t.Stop()
 	if methods := in.n.app.KeylessWrites(); len(methods) > 0 {
 		in.log.Info("methods without a key wait for all other calls and block them", "methods", methods)
 	}
 	pollTurn := in.n.app.WatchTurns()
 	var previous slowHandler
 	var blocked time.Duration // counted in ticks, so that a pause of the process does not add to it
-	for {
-		select {
-		case <-t.C:
-		case <-in.ctx.Done():
-			return
-		}
+	for in.awaitTick(slowTurnThreshold) == nil {
 		slow := in.logSlowHandlers(pollTurn)
 		if slow.method != "" || previous.method != "" {
 			in.m.AnnounceSlowHandler(slow.method)

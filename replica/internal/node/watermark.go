@@ -41,7 +41,7 @@ func (in *incarnation) maintainWatermark() {
 		isPrimary bool
 	}
 	var recorded membership
-	for in.pause(member.PollInterval) == nil {
+	for in.awaitTick(member.PollInterval) == nil {
 		view := in.m.View()
 		current := membership{view.Epoch, view.InSyncRevision, in.m.ServingPrimary() != nil}
 		if current != recorded && in.recordWatermark(in.ctx, view) == nil {
