@@ -201,6 +201,10 @@ bench-keys: ## print the cost of tables, keys and primary-only handlers as name=
 bench-stock: ## print a stock client's CPU per call and failover pause as name=value lines
 	@go -C bench run . stock $(BENCHFLAGS)
 
+.PHONY: bench-idle
+bench-idle: ## print the CPU use of 1 and 50 idle groups relative to BASE=<commit> (5cf3076) as name=value lines
+	@go -C bench run . idle $(if $(BASE),-base $(BASE)) $(BENCHFLAGS)
+
 bench-streams: ## compare streaming calls with plain gRPC (4 minutes)
 	@go -C bench run . streams $(BENCHFLAGS)
 

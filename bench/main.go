@@ -7,8 +7,8 @@
 // that changes in machine speed cancel out of the ratios.
 //
 // README.md describes the method and the subcommands: quick, streams, revisions, peers, passive,
-// keys, stock, nested, disks, scale, failover, hung, joins, soak and breakdown. To add a system,
-// extend the systems table in system.go.
+// keys, stock, nested, disks, scale, idle, ycsb, failover, hung, joins, soak and breakdown. To add
+// a system, extend the systems table in system.go.
 package main
 
 import (
@@ -61,6 +61,10 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		err = scaleMain(args[1:], errOut)
 	case "revisions":
 		err = revisionsMain(args[1:], out, errOut)
+	case "idle":
+		err = idleMain(args[1:], out, errOut)
+	case "idle-etcd":
+		err = idleEtcdMain(in, out)
 	case "failover":
 		err = failoverMain(args[1:], errOut)
 	case "hung":
