@@ -30,6 +30,7 @@ type request struct {
 	client.Request
 	message, response any
 	conn              *grpc.ClientConn
+	group             int // groupConn.id
 	invoker           grpc.UnaryInvoker
 	opts              []grpc.CallOption
 	canonical         bool      // a retry by another process must have the same bytes
@@ -90,7 +91,7 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 	if r.first = nil; a == nil {
 		a = new(attempt)
 	}
-	a.request, a.Replica = r, replica
+	a.request, a.Group, a.Replica = r, r.group, replica
 	if a.OnPick = r.Queued; a.OnPick != nil { // run Queued as soon as gRPC has picked a connection
 		defer a.OnPick()
 	}

@@ -18,20 +18,28 @@ import (
 )
 
 // routeUnreplicated returns a context that routes a call to the primary, or else to any replica.
-func (c *groupConn) routeUnreplicated(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
+// Without CallGroup, a sharded service is represented by its first group.
+func (c *serviceConn) routeUnreplicated(
+	ctx context.Context, method string, conn *grpc.ClientConn, opts []grpc.CallOption,
+) (context.Context, error) {
 	connecting, stop := c.withDefaultTimeout(ctx)
 	defer stop()
 	if err := c.connect(connecting, conn); err != nil {
 		return nil, err
 	}
-	c.lifecycle.markCalled()
-	return (&route.Choice{Replica: c.client.Primary(), Any: true}).WithParent(ctx), nil
+	d := newDestination(method, opts)
+	d.slot = slotUnknown
+	g, err := d.locate(connecting, c)
+	if err != nil {
+		return nil, err
+	}
+	g.markCalled()
+	return (&route.Choice{Group: g.id, Replica: g.client.Primary(), Any: true}).WithParent(ctx), nil
 }
 
 // caller describes the origin of a call: the application, or a handler on behalf of its group.
 // client.Request documents the fields.
 type caller struct {
-	client     *client.Client
 	ticket     *turn.Ticket // nil unless the call is made in a calling group's session
 	nested     bool
 	readOnly   bool // even if the descriptor does not declare it
@@ -41,7 +49,7 @@ type caller struct {
 }
 
 // invoke makes a replicated unary call.
-func (c *groupConn) invoke(
+func (c *serviceConn) invoke(
 	ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption, from caller,
 ) (err error) {
@@ -61,9 +69,6 @@ func (c *groupConn) invoke(
 	if err := c.connect(ctx, conn); err != nil {
 		return err
 	}
-	if from.client == c.client {
-		c.lifecycle.markCalled()
-	}
 	config := conn.GetMethodConfig(method)
 	if timeout := config.Timeout; timeout != nil && from.oneWay == nil { // one timeout covers all attempts
 		var cancel context.CancelFunc
@@ -71,7 +76,7 @@ func (c *groupConn) invoke(
 		defer cancel()
 	}
 	// Another connection's stream has other credentials.
-	ownStream := from.ticket == nil || from.ticket.Channel.(*channel).to.c == c
+	ownStream := from.ticket == nil || from.ticket.Channel.(*channel).to.c.serviceConn == c
 	multiplex := c.cfg.multiplex && ownStream && c.prober.IsFinalInvoker(invoker)
 	r := newRequest(multiplex)
 	r.message, r.response, r.conn, r.invoker, r.opts = req, resp, conn, invoker, opts
@@ -88,12 +93,11 @@ func (c *groupConn) invoke(
 	if err := r.encode(limits); err != nil {
 		return err
 	}
-	if multiplex {
-		r.enableMux(ctx, c, from.client)
-	}
-	r.MayMove = from.client == c.client
-	if err = from.client.Call(ctx, &r.Request, r); err == client.ErrPinned {
-		err = c.overflow(&r.Request, func(cl *client.Client) error { return cl.CallMoved(ctx, &r.Request, r) })
+	if from.ticket == nil {
+		err = c.callOwner(ctx, r, multiplex)
+	} else {
+		ch := from.ticket.Channel.(*channel)
+		err = ch.to.c.call(ctx, ch.client, r, multiplex)
 	}
 	if errors.Is(err, client.ErrOneWay) { // the queued call is counted and finished instead
 		c.calls.Add(^uint64(0))
@@ -104,6 +108,66 @@ func (c *groupConn) invoke(
 		err = c.statusOf(ctx, err)
 	}
 	return r.unpack(err, limits.receive)
+}
+
+// callOwner sends r in this process's session with the group that owns its keys.
+func (c *serviceConn) callOwner(ctx context.Context, r *request, multiplex bool) error {
+	d := newDestination(r.Method, r.opts)
+	d.message = r.Message
+	for oneWay := r.OneWay; ; r.OneWay = oneWay {
+		// A one-way call of an unsharded service is sent from the queue that accepted it.
+		diverted := oneWay != nil && (d.moves > 0 || c.isSharded())
+		if diverted {
+			c.home.client.AwaitTurn(oneWay, r.Queued)
+		}
+		g := c.home
+		if oneWay == nil || diverted || d.group != "" {
+			var err error
+			if g, err = d.locate(ctx, c); err != nil {
+				return err
+			}
+		}
+		g.markCalled()
+		var err error
+		if diverted {
+			err = g.divertOneWay(ctx, r, multiplex)
+		} else {
+			err = g.call(ctx, g.client, r, multiplex)
+		}
+		moved, ok := err.(*client.MovedError)
+		if !ok {
+			return err
+		}
+		r.stats.end(r.muxReply, nil, moved.Status)
+		r.muxReply = nil
+		d.redirect(c, moved.Status)
+	}
+}
+
+// call sends r to the group in a session of cl, and retries it there until it ends.
+func (c *groupConn) call(ctx context.Context, cl *client.Client, r *request, multiplex bool) error {
+	if c != c.home {
+		c.began.Add(1)
+		defer c.ended.Add(1)
+	}
+	if multiplex {
+		r.enableMux(ctx, c.serviceConn, cl)
+	}
+	r.group, r.MayMove = c.id, cl == c.client
+	err := cl.Call(ctx, &r.Request, r)
+	if err == client.ErrPinned {
+		err = c.overflow(&r.Request, func(cl *client.Client) error { return cl.CallDiverted(ctx, &r.Request, r) })
+	}
+	return err
+}
+
+// divertOneWay sends a one-way call that keeps its place in the home group's queue.
+func (c *groupConn) divertOneWay(ctx context.Context, r *request, multiplex bool) error {
+	cl := c.client
+	if c == c.home { // the call cannot be in one queue twice
+		cl = c.overflowClient(0)
+	}
+	return cl.WithOneWay(ctx, &r.Request, func() error { return c.call(ctx, cl, r, multiplex) })
 }
 
 // encode marshals the request, and returns a status if it can never be sent.
@@ -141,7 +205,10 @@ func splitOnFinish(opts []grpc.CallOption) (others []grpc.CallOption, finish []f
 }
 
 // statusOf converts a call's error to the status that the application receives.
-func (c *groupConn) statusOf(ctx context.Context, err error) error {
+func (c *serviceConn) statusOf(ctx context.Context, err error) error {
+	if moved, ok := err.(*client.MovedError); ok && moved.Status == nil {
+		return errJustSharded
+	}
 	if c.cfg.forwarding { // the replica chooses the status for its stock client
 		return err
 	}
@@ -176,7 +243,7 @@ func metadataPrefix(ctx context.Context, keys []string) []byte {
 	return b
 }
 
-func (c *groupConn) levelOf(opts []grpc.CallOption) pb.Level {
+func (c *serviceConn) levelOf(opts []grpc.CallOption) pb.Level {
 	level := c.cfg.level
 	for _, o := range opts {
 		if o, ok := o.(levelOption); ok {

@@ -3,6 +3,7 @@ package transport
 import (
 	"cmp"
 	"context"
+	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -23,7 +24,7 @@ import (
 // callee is a connection on which replicated handlers call a group. It implements turn.Callee.
 type callee struct {
 	c       *groupConn
-	name    string
+	name    string // that of the home group, followed for a shard by shardSeparator and its group
 	conn    *grpc.ClientConn
 	invoker grpc.UnaryInvoker // the rest of the interceptor chain, for calls from the outbox
 
@@ -31,10 +32,13 @@ type callee struct {
 	informed atomic.Pointer[client.Client]
 }
 
-// asCallee returns the connection's callee. It connects early, because a backup may have to make
-// calls after a takeover.
-func (c *groupConn) asCallee(conn *grpc.ClientConn, invoker grpc.UnaryInvoker) (*callee, error) {
-	if to := c.callee.Load(); to != nil {
+// shardSeparator cannot occur in the name of a group or in a prefix.
+const shardSeparator = "#"
+
+// asCallee returns the callee of the home group. It connects early, because a backup may have to
+// make calls after a takeover.
+func (c *serviceConn) asCallee(conn *grpc.ClientConn, invoker grpc.UnaryInvoker) (*callee, error) {
+	if to := c.home.callee.Load(); to != nil {
 		return to, nil
 	}
 	target, err := locator.Parse(route.Scheme, conn.Target())
@@ -44,8 +48,9 @@ func (c *groupConn) asCallee(conn *grpc.ClientConn, invoker grpc.UnaryInvoker) (
 	if _, err := c.lifecycle.bind(conn); err == nil { // otherwise the primary logs the error as the result
 		conn.Connect()
 	}
-	c.callee.CompareAndSwap(nil, &callee{c: c, name: target.Prefix + target.Group, conn: conn, invoker: invoker})
-	return c.callee.Load(), nil
+	c.home.callee.CompareAndSwap(nil,
+		&callee{c: c.home, name: target.Prefix + target.Group, conn: conn, invoker: invoker})
+	return c.home.callee.Load(), nil
 }
 
 // methodOptions returns the group's options for a method. Until the group has sent any, it returns
@@ -54,7 +59,11 @@ func (to *callee) methodOptions(method string) (_ client.MethodOptions, final bo
 	own := client.MethodOptions{ReadOnly: wire.ReadOnly(method), OneWay: wire.OneWay(method)}
 	cl := to.informed.Load()
 	o, known := cmp.Or(cl, to.c.client).MethodOptions(method)
-	if !known {
+	if !known && to.c.isSharded() { // Plan has waited for the options of some shard
+		if o, known = to.c.methodOptions(method); !known {
+			return own, true
+		}
+	} else if !known {
 		return own, cl != nil
 	}
 	o.OneWay = o.OneWay || own.OneWay
@@ -63,6 +72,71 @@ func (to *callee) methodOptions(method string) (_ client.MethodOptions, final bo
 
 // Name implements turn.Callee.
 func (to *callee) Name() string { return to.name }
+
+// Shard implements turn.Callee.
+func (to *callee) Shard(name string) turn.Callee {
+	service, group, isShard := strings.Cut(name, shardSeparator)
+	switch home := to.c.home.callee.Load(); {
+	case service != home.name:
+		return nil
+	case !isShard || home.IsClosed():
+		return home
+	}
+	g := to.c.group(group)
+	g.start()
+	return g.asShardCallee()
+}
+
+// asShardCallee returns the callee of a group. That of the home group must exist.
+func (c *groupConn) asShardCallee() *callee {
+	if c.callee.Load() == nil {
+		home := c.home.callee.Load()
+		c.callee.CompareAndSwap(nil,
+			&callee{c: c, name: home.name + shardSeparator + c.name, conn: home.conn, invoker: home.invoker})
+	}
+	return c.callee.Load()
+}
+
+// Connect implements turn.Callee.
+func (to *callee) Connect(ctx context.Context) (sharded bool, err error) {
+	err = to.c.connect(ctx, to.conn)
+	return to.c.isSharded(), err
+}
+
+// RouteOneWay implements turn.Callee.
+func (to *callee) RouteOneWay(call *pb.OneWayCall) turn.Route {
+	r := &outboxRoute{c: to.c.serviceConn, keylessGroup: cmp.Or(call.GetGroup(), to.c.home.name),
+		destination: newDestination(call.GetMethod(), nil)}
+	r.message = call.GetMessage()
+	return r
+}
+
+// outboxRoute implements turn.Route for a call in the outbox, which cannot fail any longer.
+type outboxRoute struct {
+	destination
+	c            *serviceConn
+	keylessGroup string
+}
+
+// Locate implements turn.Route.
+func (r *outboxRoute) Locate(ctx context.Context) (_ turn.Callee, slot int, err error) {
+	if err := r.resolve(ctx, r.c); err != nil {
+		return nil, 0, err
+	}
+	if r.table = r.c.currentTable(); r.slot == slotNone {
+		r.last = r.c.group(r.keylessGroup)
+	} else if r.last, err = r.choose(ctx, r.c); err != nil {
+		return nil, 0, err
+	}
+	r.last.start()
+	return r.last.asShardCallee(), r.slot, nil
+}
+
+// Redirect implements turn.Route.
+func (r *outboxRoute) Redirect(moved turn.EffectResult) { r.redirect(r.c, moved.Err) }
+
+// IsDue implements turn.Route.
+func (r *outboxRoute) IsDue() bool { return r.isDue() }
 
 // Group implements turn.Callee.
 func (to *callee) Group() uint64 {
@@ -74,13 +148,13 @@ func (to *callee) Group() uint64 {
 
 // IsClosed implements turn.Callee.
 func (to *callee) IsClosed() bool {
-	return to.c.lifecycle.ctx.Err() != nil || to.conn.GetState() == connectivity.Shutdown
+	return to.c.ctx.Err() != nil || to.conn.GetState() == connectivity.Shutdown
 }
 
 // NewChannel implements turn.Callee.
 func (to *callee) NewChannel(epochCtx context.Context, epoch uint64, s turn.Session) turn.Channel {
 	c := to.c
-	ctx, cancel := context.WithCancel(c.lifecycle.ctx)
+	ctx, cancel := context.WithCancel(c.ctx)
 	stop := context.AfterFunc(epochCtx, cancel)
 	cl := client.NewGroupClient(ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix, epoch, sessionOf(s))
 	c.mu.Lock()
@@ -135,7 +209,7 @@ func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket) []turn
 			defer sending.Done()
 			defer ch.client.Finish(entry, nil)
 			res.Err = statusExited(call.GetMethod()) // remains only if an interceptor calls runtime.Goexit
-			ch.setResult(res, tickets[i], ch.send(call, caller{client: ch.client, ticket: &tickets[i], oneWay: entry}))
+			ch.setResult(res, tickets[i], ch.send(call, caller{ticket: &tickets[i], oneWay: entry}))
 		}
 		sending.Add(1)
 		if _, err := ch.client.Enqueue(ch.ctx, entry); err != nil { // closed, or the group was replaced
@@ -158,6 +232,9 @@ func (ch *channel) send(call *pb.OneWayCall, from caller) error {
 // setResult records the error of the call with ticket t, and whether its session has ended.
 func (ch *channel) setResult(res *turn.EffectResult, t turn.Ticket, err error) {
 	res.Err, res.NotExecuted = err, err == errSessionExpired
+	if moved, ok := err.(*client.MovedError); ok {
+		res.Err, res.NotExecuted, res.Moved = moved.Status, true, true
+	}
 	if res.SessionEnded = !ch.HasSession(t.Session); err == nil {
 		ch.to.informed.Store(ch.client)
 	}

@@ -11,9 +11,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // maxChain is the maximum depth of nested calls across groups.
@@ -56,9 +56,9 @@ func (ch chain) attach(ctx context.Context) context.Context {
 	return metadata.NewOutgoingContext(ctx, md)
 }
 
-// outgoing describes the chain's last call, which cl sends.
-func (ch chain) outgoing(to *callee, cl *client.Client) turn.Outgoing {
-	o := turn.Outgoing{ID: ch[len(ch)-1], Target: to.name, Probe: cl.SendDeadlockProbe}
+// outgoing describes the chain's last call.
+func (ch chain) outgoing(to *callee, probe func(*pb.DeadlockProbe)) turn.Outgoing {
+	o := turn.Outgoing{ID: ch[len(ch)-1], Target: to.name, Probe: probe}
 	if len(ch) > 1 {
 		o.Parent = ch[len(ch)-2]
 	}
@@ -67,7 +67,7 @@ func (ch chain) outgoing(to *callee, cl *client.Client) turn.Outgoing {
 
 // beginReadCall returns the context for a call made by a read-only handler. Such a handler can
 // block its group's writes, so its calls can deadlock too. Call done when the call has ended.
-func (c *groupConn) beginReadCall(
+func (c *serviceConn) beginReadCall(
 	ctx context.Context, t *turn.Turn, method string, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 ) (_ context.Context, done func(), err error) {
 	to, err := c.asCallee(conn, invoker)
@@ -80,8 +80,25 @@ func (c *groupConn) beginReadCall(
 		return nil, nil, err
 	}
 	calls := newChain(ctx, fmt.Sprintf("%x-read-%x", t.Group, rand.Uint64()), to)
-	if err := calls.check(method, c.client.Group()); err != nil {
+	if err := calls.check(method, c.soleGroupID()); err != nil {
 		return nil, nil, err
 	}
-	return calls.attach(ctx), t.Track(calls.outgoing(to, c.client)), nil
+	return calls.attach(ctx), t.Track(calls.outgoing(to, c.sendProbe)), nil
+}
+
+// sendProbe sends a deadlock probe in each of this process's sessions. A group ignores a probe for
+// a call that it does not have.
+func (c *serviceConn) sendProbe(p *pb.DeadlockProbe) {
+	for _, g := range c.openGroups() {
+		g.client.SendDeadlockProbe(p)
+	}
+}
+
+// soleGroupID returns the ID of the group that receives every call, or 0 if it is unknown or there
+// are several.
+func (c *serviceConn) soleGroupID() uint64 {
+	if g := c.currentTable().soleOwner(); g != nil {
+		return g.client.Group()
+	}
+	return 0
 }

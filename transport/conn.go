@@ -3,8 +3,8 @@ package transport
 import (
 	"context"
 	"errors"
-	"fmt"
-	"io"
+	"maps"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -12,48 +12,51 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
-	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/locator"
-	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// groupConn connects one ClientConn to a group and is closed with it. It is safe for concurrent
-// use.
+// serviceConn connects one ClientConn to the groups of a service and is closed with it. It is safe
+// for concurrent use.
 //
-// It runs one goroutine that watches the store (replicas.go) and two per replica that receive and
-// send on the session's stream (stream.go). Each streaming or one-way call in flight has another.
-// close stops them and waits for them.
-type groupConn struct {
+// For each group in use it runs one goroutine that watches the store (replicas.go) and two per
+// replica that receive and send on the session's stream (stream.go). Each streaming or one-way call
+// in flight has another. close stops them and waits for them.
+type serviceConn struct {
 	cfg       config
 	manual    bool          // the user installs the resolver and the interceptors separately
 	calls     atomic.Uint64 // calls started
 	lifecycle *lifecycle
-	client    *client.Client
-	callee    atomic.Pointer[callee] // nil until a replica uses the connection
 	prober    grpcprobe.Prober
-	seeds     seedStore // unused without WithSeeds
+	addresses addressPublisher
 	work      sync.WaitGroup
 
-	mu        sync.Mutex // guards the fields below
-	store     io.Closer
-	guard     *storeguard.Store           // nil until opened
-	groups    map[*client.Client]struct{} // clients for nested calls by primaries in this process
-	overflows []*client.Client            // for calls that avoid a slow one; see overflow
-	addresses addressPublisher
-	redials   *redials // shared by all connections that share the store
+	// home is the group that has the target's name. Its record holds the shard map and its client
+	// queues the one-way calls, so a sharded service needs it even if no such group exists.
+	home      *groupConn
+	unsharded *routingTable
+	table     atomic.Pointer[routingTable] // nil until the service is known to be sharded; written under mu
+	keys      sync.Map                     // method name to *method.Options; see keyOptions
+
+	mu          sync.Mutex // guards the fields below and those of groupConn
+	target      locator.Target
+	byName      map[string]*groupConn // the groups that new calls may use
+	open        map[int]*groupConn    // also those that have left the map and are not closed yet
+	nextID      int
+	closedStats Stats // of the groups that were closed
 }
 
-func newGroupConn(opts ...Option) *groupConn {
-	c := &groupConn{cfg: newConfig(opts), redials: new(redials), groups: map[*client.Client]struct{}{}}
+func newServiceConn(opts ...Option) *serviceConn {
+	c := &serviceConn{cfg: newConfig(opts), byName: map[string]*groupConn{}, open: map[int]*groupConn{}}
 	c.prober.Warn = c.cfg.log.Warn
 	c.lifecycle = newLifecycle(c.cfg.log)
 	if c.cfg.forwarding {
 		c.lifecycle.ctx = client.WithForwarding(c.lifecycle.ctx)
 	}
-	c.client = client.New(c.lifecycle.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
+	c.home = c.addGroup()
+	c.unsharded = newUnshardedTable(c.home)
 	if err := errors.Join(c.cfg.errs...); err != nil {
 		c.lifecycle.fail(err)
 	}
@@ -61,7 +64,7 @@ func newGroupConn(opts ...Option) *groupConn {
 }
 
 // connect binds c to conn and waits for the first list of replicas. Only ctx limits the wait.
-func (c *groupConn) connect(ctx context.Context, conn *grpc.ClientConn) error {
+func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error {
 	if ready, err := c.lifecycle.bind(conn); ready || err != nil {
 		return err
 	}
@@ -98,9 +101,9 @@ func (c *groupConn) connect(ctx context.Context, conn *grpc.ClientConn) error {
 }
 
 // diagnoseStore returns the reason why the store is unreachable, or "" if it finds none quickly.
-func (c *groupConn) diagnoseStore(ctx context.Context) string {
+func (c *serviceConn) diagnoseStore(ctx context.Context) string {
 	c.mu.Lock()
-	guard := c.guard
+	guard := c.home.guard
 	c.mu.Unlock()
 	if guard == nil {
 		return ""
@@ -119,7 +122,7 @@ func (c *groupConn) diagnoseStore(ctx context.Context) string {
 
 // withDefaultTimeout applies the default timeout to a call without a deadline. It uses
 // cancellation, because a deadline would be sent to the server.
-func (c *groupConn) withDefaultTimeout(ctx context.Context) (context.Context, func()) {
+func (c *serviceConn) withDefaultTimeout(ctx context.Context) (context.Context, func()) {
 	if _, ok := ctx.Deadline(); ok || c.cfg.timeout <= 0 {
 		return ctx, func() {}
 	}
@@ -129,40 +132,58 @@ func (c *groupConn) withDefaultTimeout(ctx context.Context) (context.Context, fu
 }
 
 // routes returns the callbacks for the resolver and the balancer.
-func (c *groupConn) routes() *route.Client {
+func (c *serviceConn) routes() *route.Client {
 	return &route.Client{
-		Open: c.open, Fail: c.lifecycle.fail,
+		Open: c.openTarget, Fail: c.lifecycle.fail,
 		OnBalanced: func() {
 			if c.addresses.hasReplicas.Load() {
 				c.lifecycle.markReady()
 			}
 		},
 		OnDisconnect: func(addr string, connect func()) { c.sharedRedials().handleDisconnect(addr, connect) },
-		OnDial: func(name, addr string, err error) {
-			c.seeds.recordDial(name, err)
+		OnDial: func(a route.Address, err error) {
 			if err == nil {
-				c.sharedRedials().handleConnect(addr)
+				c.sharedRedials().handleConnect(a.Addr)
 			}
-			for _, cl := range c.clients() {
-				cl.RecordDial(name, addr, err)
+			if g := c.groupByID(a.Group); g != nil {
+				g.seeds.recordDial(a.Name, err)
+				for _, cl := range g.clients() {
+					cl.RecordDial(a.Name, a.Addr, err)
+				}
 			}
 		},
-		OnReconnect: func(name string) {
-			for _, cl := range c.clients() {
-				cl.HandleReconnect(name)
+		OnReconnect: func(a route.Address) {
+			if g := c.groupByID(a.Group); g != nil {
+				for _, cl := range g.clients() {
+					cl.HandleReconnect(a.Name)
+				}
 			}
 		},
 	}
 }
 
-func (c *groupConn) sharedRedials() *redials {
+func (c *serviceConn) groupByID(id int) *groupConn {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.redials
+	return c.open[id]
 }
 
-// open starts to watch the group. publish passes the replicas' addresses to the ClientConn.
-func (c *groupConn) open(target string, publish func([]route.Address) error) error {
+// openGroups returns the connections to groups that have not been closed.
+func (c *serviceConn) openGroups() []*groupConn {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Collect(maps.Values(c.open))
+}
+
+func (c *serviceConn) sharedRedials() *redials {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.home.redials
+}
+
+// openTarget starts to watch the target's record. publish passes the replicas' addresses to the
+// ClientConn.
+func (c *serviceConn) openTarget(target string, publish func([]route.Address) error) error {
 	t, err := locator.Parse(route.Scheme, target)
 	if err != nil {
 		c.lifecycle.fail(err)
@@ -171,60 +192,56 @@ func (c *groupConn) open(target string, publish func([]route.Address) error) err
 	if err := c.lifecycle.open(); err != nil {
 		return err
 	}
-	elect, use, err := c.openStore(t)
-	if err != nil {
-		err = fmt.Errorf("transport: %w", err)
-		c.lifecycle.fail(err)
-		return err
-	}
-	trusted := storeguard.New(elect)
-	c.client.SetGuard(trusted)
 	c.mu.Lock()
-	c.store, c.guard, c.addresses.publish = use, trusted, publish
-	if shared, ok := elect.(*store); ok {
-		c.redials = &shared.redials
-	}
+	c.target, c.addresses.publish = t, publish
+	c.home.name, c.byName[t.Group] = t.Group, c.home
 	c.mu.Unlock()
-	c.work.Go(func() { c.watchGroup(c.lifecycle.ctx, c.client, trusted) })
+	if c.home.start(); c.home.startErr != nil {
+		return c.home.startErr
+	}
 	if c.manual {
 		c.work.Go(c.preventIdle)
 	}
 	return nil
 }
 
-// openStore returns the source of the group's record. The Closer may be nil.
-func (c *groupConn) openStore(t locator.Target) (election.Election, io.Closer, error) {
-	if c.cfg.seeds == nil {
-		return c.cfg.openElection(t)
-	}
-	c.seeds.c, c.seeds.group = c, t.Group
-	return &store{Election: &c.seeds, watchers: map[chan election.State]struct{}{}}, nil, nil
-}
-
 // close fails the calls in flight as gRPC does, and waits for all goroutines.
-func (c *groupConn) close() {
+func (c *serviceConn) close() {
 	defer c.cfg.log.Flush(closeTimeout)
 	c.drainOneWay()
-	c.closeSession()
+	var closing sync.WaitGroup
+	for _, g := range c.openGroups() {
+		closing.Go(g.closeSession)
+	}
+	closing.Wait()
 	c.mu.Lock()
 	c.lifecycle.cancel(nil) // cancel under mu, so that nothing is added to c.work after this point
 	c.mu.Unlock()
-	oneWayClients.CompareAndDelete(c.lifecycle.clientConn(), c)
+	serviceConns.CompareAndDelete(c.lifecycle.clientConn(), c)
 	c.drainOneWay() // returns at once, unless an interceptor ignores the cancellation
 	c.work.Wait()
-	c.mu.Lock()
-	store := c.store
-	c.store = nil
-	c.mu.Unlock()
-	if store != nil {
-		if err := store.Close(); err != nil {
-			c.cfg.log.Warn("failed to close store client", "err", err)
-		}
+	for _, g := range c.openGroups() {
+		g.closeStore()
 	}
 }
 
+// serviceConns maps each open *grpc.ClientConn to its *serviceConn. gRPC offers no path from a
+// ClientConn to its interceptors other than an RPC.
+var serviceConns sync.Map
+
+// register adds c to serviceConns.
+func (c *serviceConn) register(conn *grpc.ClientConn) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err := c.lifecycle.err(); err != nil { // close may have removed the entry already
+		return err
+	}
+	serviceConns.LoadOrStore(conn, c)
+	return nil
+}
+
 // addWork makes close wait until done is called. Work that starts after close is not waited for.
-func (c *groupConn) addWork() (done func()) {
+func (c *serviceConn) addWork() (done func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.lifecycle.ctx.Err() != nil {
@@ -232,32 +249,4 @@ func (c *groupConn) addWork() (done func()) {
 	}
 	c.work.Add(1)
 	return c.work.Done
-}
-
-// closeSession waits until the backups hold the acknowledged calls, and then ends the session.
-func (c *groupConn) closeSession() {
-	if !c.client.AwaitStable(closeStableTimeout) {
-		c.cfg.log.Warn("closed connection before backups confirmed its calls")
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
-	defer cancel()
-	for _, cl := range c.ownClients() {
-		if closed := cl.CloseSession(); closed != nil {
-			select {
-			case <-closed:
-			case <-ctx.Done():
-			}
-		}
-	}
-}
-
-// clients returns all clients that use the ClientConn.
-func (c *groupConn) clients() []*client.Client {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	all := append([]*client.Client{c.client}, c.overflows...)
-	for groupClient := range c.groups {
-		all = append(all, groupClient)
-	}
-	return all
 }

@@ -11,13 +11,13 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// connSet gives each ClientConn that uses one set of dial options its own groupConn. It is safe for
-// concurrent use.
+// connSet gives each ClientConn that uses one set of dial options its own serviceConn. It is safe
+// for concurrent use.
 type connSet struct {
 	opts   []Option
-	manual bool       // see groupConn.manual
-	first  *groupConn // serves the first ClientConn
-	conns  sync.Map   // *grpc.ClientConn to *groupConn, until the ClientConn is closed
+	manual bool         // see serviceConn.manual
+	first  *serviceConn // serves the first ClientConn
+	conns  sync.Map     // *grpc.ClientConn to *serviceConn, until the ClientConn is closed
 
 	mu        sync.Mutex // serializes additions to conns and guards firstUsed
 	firstUsed bool
@@ -29,21 +29,21 @@ func newConnSet(opts []Option, manual bool) *connSet {
 	return s
 }
 
-func (s *connSet) newConn() *groupConn {
-	c := newGroupConn(s.opts...)
+func (s *connSet) newConn() *serviceConn {
+	c := newServiceConn(s.opts...)
 	c.manual = s.manual
 	return c
 }
 
-// get returns the groupConn of conn, creating it if necessary.
-func (s *connSet) get(conn *grpc.ClientConn) *groupConn {
+// get returns the serviceConn of conn, creating it if necessary.
+func (s *connSet) get(conn *grpc.ClientConn) *serviceConn {
 	if c, ok := s.conns.Load(conn); ok {
-		return c.(*groupConn)
+		return c.(*serviceConn)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if c, ok := s.conns.Load(conn); ok {
-		return c.(*groupConn)
+		return c.(*serviceConn)
 	}
 	c := s.first
 	if s.firstUsed {
@@ -64,6 +64,7 @@ func (s *connSet) routes(resolverConn any) *route.Client {
 	if conn != nil {
 		c = s.get(conn)
 		_, _ = c.lifecycle.bind(conn) // Open and every call report the error
+		_ = c.register(conn)
 	}
 	routes := c.routes()
 	if config := c.serviceConfig(); s.manual {

@@ -43,7 +43,7 @@ func ConnOptions() []grpc.DialOption {
 }
 
 // serviceConfig returns the connection's service config. An invalid one fails the client.
-func (c *groupConn) serviceConfig() string {
+func (c *serviceConn) serviceConfig() string {
 	json, err := route.ServiceConfig(c.cfg.serviceConfig)
 	if err != nil {
 		c.lifecycle.fail(err)
@@ -92,7 +92,7 @@ func (r *Resolver) connsOrFailed() *connSet {
 // preventIdle keeps an RPC pending until the client closes, because gRPC closes the resolver of an
 // idle ClientConn. The RPC names no replica, so it is never sent. A backup needs this: it opens no
 // stream on a connection for nested calls until it becomes the primary.
-func (c *groupConn) preventIdle() {
+func (c *serviceConn) preventIdle() {
 	select {
 	case <-c.lifecycle.bound:
 		ctx := (&route.Choice{Wait: true}).WithParent(c.lifecycle.ctx)

@@ -23,7 +23,7 @@ var errInstalledTwice = status.Error(codes.FailedPrecondition,
 	"understudy: a client interceptor is installed twice; interceptor.DialOptions already includes both")
 
 // unary is a grpc.UnaryClientInterceptor.
-func (c *groupConn) unary(
+func (c *serviceConn) unary(
 	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
 ) error {
@@ -54,17 +54,17 @@ func (c *groupConn) unary(
 	switch {
 	case c.cfg.isUnreplicated(method):
 	case c.cfg.forwarding: // a stock client waits for one-way methods too
-		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{client: c.client})
+		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{})
 	case c.isOneWay(method):
 		return c.invokeOneWay(ctx, method, req, conn, invoker, opts)
 	default:
-		from := caller{client: c.client, nested: t != nil, mayEnqueue: true}
+		from := caller{nested: t != nil, mayEnqueue: true}
 		if err := c.invoke(ctx, method, req, reply, conn, invoker, opts, from); !errors.Is(err, client.ErrOneWay) {
 			return err
 		}
 		return c.invokeOneWay(ctx, method, req, conn, invoker, opts) // the option arrived with the session
 	}
-	ctx, err := c.routeUnreplicated(ctx, conn)
+	ctx, err := c.routeUnreplicated(ctx, method, conn, opts)
 	if err != nil {
 		return err
 	}
@@ -72,13 +72,13 @@ func (c *groupConn) unary(
 }
 
 // isOneWay reports whether the group or this program's descriptor declares method as one-way.
-func (c *groupConn) isOneWay(method string) bool {
-	o, _ := c.client.MethodOptions(method)
+func (c *serviceConn) isOneWay(method string) bool {
+	o, _ := c.home.client.MethodOptions(method) // invoke reports a shard's option
 	return o.OneWay || wire.OneWay(method)
 }
 
 // stream is a grpc.StreamClientInterceptor.
-func (c *groupConn) stream(
+func (c *serviceConn) stream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
@@ -98,7 +98,7 @@ func (c *groupConn) stream(
 	if !c.cfg.isUnreplicated(method) {
 		return c.newStream(c.cfg.declarePrincipal(ctx), desc, conn, method, streamer, opts)
 	}
-	ctx, err := c.routeUnreplicated(ctx, conn)
+	ctx, err := c.routeUnreplicated(ctx, method, conn, opts)
 	if err != nil {
 		return nil, err
 	}

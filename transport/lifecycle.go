@@ -13,10 +13,9 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// lifecycle tracks the one-time events of a groupConn:
+// lifecycle tracks the one-time events of a serviceConn:
 //
 //	bound    the resolver or the first call has identified the ClientConn
-//	called   a call has needed this process's own session, rather than a calling group's
 //	opened   gRPC has built the resolver
 //	ready    our balancer has received the first list of replicas
 //	failed   a configuration error fails every call
@@ -24,13 +23,11 @@ import (
 //
 // Its methods are safe for concurrent use and do not block.
 type lifecycle struct {
-	ctx        context.Context // done once failed or closed
-	cancel     context.CancelCauseFunc
-	bound      chan struct{} // closed when conn is set
-	called     chan struct{} // closed by markCalled
-	ready      chan struct{} // closed once ready or failed
-	log        *logs.Logger
-	calledOnce sync.Once // ensures that the channel named called is closed only once
+	ctx    context.Context // done once failed or closed
+	cancel context.CancelCauseFunc
+	bound  chan struct{} // closed when conn is set
+	ready  chan struct{} // closed once ready or failed
+	log    *logs.Logger
 
 	mu     sync.Mutex       // guards the fields below
 	conn   *grpc.ClientConn // nil until bound
@@ -39,7 +36,7 @@ type lifecycle struct {
 }
 
 func newLifecycle(log *logs.Logger) *lifecycle {
-	l := &lifecycle{bound: make(chan struct{}), called: make(chan struct{}), ready: make(chan struct{}), log: log}
+	l := &lifecycle{bound: make(chan struct{}), ready: make(chan struct{}), log: log}
 	l.ctx, l.cancel = context.WithCancelCause(context.Background())
 	return l
 }
@@ -81,9 +78,6 @@ func (l *lifecycle) clientConn() *grpc.ClientConn {
 	defer l.mu.Unlock()
 	return l.conn
 }
-
-// markCalled records that a call needs this process's session, which is not opened until then.
-func (l *lifecycle) markCalled() { l.calledOnce.Do(func() { close(l.called) }) }
 
 // open records that gRPC has built the resolver. A second call fails the client.
 func (l *lifecycle) open() error {

@@ -40,7 +40,7 @@ func WithMultiplexing(handlers ...stats.Handler) Option {
 }
 
 // enableMux marks the call as eligible for multiplexing, unless it needs an RPC.
-func (r *request) enableMux(ctx context.Context, c *groupConn, cl *client.Client) {
+func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Client) {
 	if len(r.Message) > wire.MaxInMessage {
 		return
 	}
@@ -69,7 +69,7 @@ func canMultiplex(opts []grpc.CallOption) (failFast, multiplex bool) {
 		switch o := o.(type) {
 		case grpc.FailFastCallOption:
 			failFast = o.FailFast
-		case grpc.StaticMethodCallOption, levelOption, grpc.HeaderCallOption, grpc.TrailerCallOption,
+		case grpc.StaticMethodCallOption, levelOption, groupOption, grpc.HeaderCallOption, grpc.TrailerCallOption,
 			grpc.MaxRecvMsgSizeCallOption, grpc.MaxSendMsgSizeCallOption:
 		case grpc.ForceCodecCallOption, grpc.ForceCodecV2CallOption: // see hasCustomCodec
 		default:

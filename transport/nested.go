@@ -26,7 +26,7 @@ const nestedCallTimeout = 10 * time.Second
 
 // invokeNested makes a call from a replicated handler (FIG. 1). The handler runs on every replica,
 // but only the primary sends the call; the backups receive its result through the log.
-func (c *groupConn) invokeNested(
+func (c *serviceConn) invokeNested(
 	ctx context.Context, t *turn.Turn, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
 ) error {
@@ -52,7 +52,7 @@ func (g *groupCall) Callee() turn.Callee { return g.to }
 
 // Plan implements turn.NestedCall.
 func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan, err error) {
-	c := g.to.c
+	c := g.to.c.serviceConn
 	if g.ctx.Err() == context.Canceled {
 		return p, status.FromContextError(context.Canceled).Err()
 	}
@@ -61,18 +61,85 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 			return p, err
 		}
 	}
+	if c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions() {
+		if err := g.whenConnected(ctx, c.awaitMethods); err != nil {
+			return p, err
+		}
+	}
 	switch o, final := g.to.methodOptions(g.method); {
 	case c.cfg.isUnreplicated(g.method), o.ReadOnly:
 	case o.OneWay:
-		p.OneWay, err = g.toOneWay()
+		p.OneWay, err = g.toOneWay(ctx)
 		return p, err
 	case !final: // the method may be one-way, and then it cannot form a cycle
 		return turn.Plan{Tentative: true}, nil
 	default:
 		p.NeedsTicket = true
 	}
-	return p, newChain(g.ctx, info.ID, g.to).check(g.method, c.client.Group())
+	return p, newChain(g.ctx, info.ID, g.to).check(g.method, c.soleGroupID())
 }
+
+// Route implements turn.NestedCall.
+func (g *groupCall) Route() turn.Route {
+	return &callRoute{call: g, destination: newDestination(g.method, g.opts)}
+}
+
+// callRoute implements turn.Route for a call that a handler waits for.
+type callRoute struct {
+	destination
+	call       *groupCall
+	firstMoved time.Time
+}
+
+// Locate implements turn.Route.
+func (r *callRoute) Locate(ctx context.Context) (to turn.Callee, slot int, err error) {
+	c := r.call.to.c.serviceConn
+	if !c.isSharded() && r.moves == 0 && r.group == "" {
+		return r.call.to, slotNone, nil
+	}
+	if r.call.ctx.Err() == context.Canceled {
+		return nil, 0, status.FromContextError(context.Canceled).Err()
+	}
+	if limit := r.movedTimeout(); r.moves > 0 && limit > 0 && time.Since(r.firstMoved) >= limit {
+		return nil, 0, statusSlotUnavailable(ctx, r.method, r.slot)
+	}
+	if r.message == nil {
+		r.message, _ = proto.Marshal(messageOf(r.call.req)) // the call itself reports any error
+	}
+	err = r.call.whenConnected(ctx, func(ctx context.Context) error {
+		_, err := r.locate(ctx, c)
+		return err
+	})
+	if err != nil {
+		return nil, 0, err
+	}
+	return r.last.asShardCallee(), r.slot, nil
+}
+
+// movedTimeout returns how long the call may be redirected, or 0 for no limit of its own. Only the
+// handler's deadline spans the steps of a call; the other timeouts restart with each step.
+func (r *callRoute) movedTimeout() time.Duration {
+	to := r.call.to
+	if timeout := to.conn.GetMethodConfig(r.method).Timeout; timeout != nil {
+		return *timeout
+	} else if _, ok := r.call.ctx.Deadline(); ok {
+		return 0
+	} else if to.c.cfg.timeoutSet {
+		return to.c.cfg.timeout
+	}
+	return nestedCallTimeout
+}
+
+// Redirect implements turn.Route.
+func (r *callRoute) Redirect(moved turn.EffectResult) {
+	if r.moves == 0 {
+		r.firstMoved = time.Now()
+	}
+	r.redirect(r.call.to.c.serviceConn, moved.Err)
+}
+
+// IsDue implements turn.Route.
+func (r *callRoute) IsDue() bool { return r.isDue() }
 
 // Open implements turn.NestedCall.
 func (g *groupCall) Open(ctx context.Context, ch turn.Channel) (s turn.Session, err error) {
@@ -96,7 +163,7 @@ func (g *groupCall) whenConnected(ctx context.Context, f func(context.Context) e
 }
 
 // toOneWay validates the call and encodes it for the outbox.
-func (g *groupCall) toOneWay() (*pb.OneWayCall, error) {
+func (g *groupCall) toOneWay(ctx context.Context) (*pb.OneWayCall, error) {
 	r := request{Request: client.Request{Method: g.method}, message: g.req, opts: g.opts}
 	if err := r.encode(limitsOf(g.opts, g.to.conn.GetMethodConfig(g.method).MaxReqSize, nil)); err != nil {
 		return nil, err
@@ -106,8 +173,17 @@ func (g *groupCall) toOneWay() (*pb.OneWayCall, error) {
 	if err := turn.CheckMetadata(md); err != nil {
 		return nil, err
 	}
-	return &pb.OneWayCall{Target: g.to.name, Method: g.method, Message: r.Message,
-		Metadata: wire.MetadataToProto(md)}, nil
+	call := &pb.OneWayCall{Target: g.to.name, Method: g.method, Message: r.Message, Metadata: wire.MetadataToProto(md)}
+	if c := g.to.c.serviceConn; c.isSharded() || groupOf(g.opts) != "" {
+		d := newDestination(g.method, g.opts)
+		d.message = r.Message
+		to, err := d.locate(ctx, c) // does not wait, because Plan has the method's options
+		if err != nil {
+			return nil, err
+		}
+		call.Group = to.name
+	}
+	return call, nil
 }
 
 // send is the call's invokeFunc.
@@ -125,17 +201,22 @@ func (g *groupCall) send(
 	opts = append(opts, CallLevel(understudy.Stable)) // a handler cannot recover from DataLoss
 	switch ch, _ := info.Ticket.Channel.(*channel); {
 	case ch != nil:
-		defer info.Track(calls.outgoing(g.to, ch.client))()
+		if c.isSharded() && !info.Ticket.MaybeExecuted { // Plan could not know the group
+			if o.Err = calls.check(g.method, info.Ticket.Session.Group); o.Err != nil {
+				return
+			}
+		}
+		defer info.Track(calls.outgoing(g.to, ch.client.SendDeadlockProbe))()
 		ch.setResult(o, info.Ticket, c.invoke(ctx, g.method, g.req, resp, conn, g.invoker, opts,
-			caller{client: ch.client, ticket: &info.Ticket}))
+			caller{ticket: &info.Ticket}))
 	case c.cfg.isUnreplicated(g.method):
-		if ctx, o.Err = c.routeUnreplicated(ctx, conn); o.Err == nil {
+		if ctx, o.Err = c.routeUnreplicated(ctx, g.method, conn, opts); o.Err == nil {
 			o.Err = g.invoker(ctx, g.method, g.req, resp, conn, opts...)
 		}
 	default: // a read-only call needs no deduplication, so it uses this process's session
-		defer info.Track(calls.outgoing(g.to, c.client))()
+		defer info.Track(calls.outgoing(g.to, c.sendProbe))()
 		o.Err = c.invoke(ctx, g.method, g.req, resp, conn, g.invoker, opts,
-			caller{client: c.client, nested: true, readOnly: true})
+			caller{nested: true, readOnly: true})
 	}
 }
 
@@ -174,7 +255,7 @@ func ExternalDialOptions() []grpc.DialOption {
 
 // connectNested connects, and returns the context for a handler's call. A timeout in the service
 // config, which gRPC provides only once it is connected, replaces the default one.
-func (c *groupConn) connectNested(
+func (c *serviceConn) connectNested(
 	ctx context.Context, conn *grpc.ClientConn, method string,
 ) (_ context.Context, stop func(), err error) {
 	limited, stop := c.withNestedTimeout(ctx)
@@ -187,7 +268,7 @@ func (c *groupConn) connectNested(
 }
 
 // withNestedTimeout is withDefaultTimeout for a nested call.
-func (c *groupConn) withNestedTimeout(ctx context.Context) (context.Context, func()) {
+func (c *serviceConn) withNestedTimeout(ctx context.Context) (context.Context, func()) {
 	if _, ok := ctx.Deadline(); ok || c.cfg.timeoutSet {
 		return c.withDefaultTimeout(ctx)
 	}

@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -29,15 +30,22 @@ import (
 // Do not call Flush in a replicated handler. A handler's one-way calls go through its group's
 // replicated outbox, not through this queue.
 func Flush(ctx context.Context, conn *grpc.ClientConn) error {
-	found, ok := oneWayClients.Load(conn)
+	found, ok := serviceConns.Load(conn)
 	if conn.GetState() == connectivity.Shutdown {
 		return statusClosing()
 	}
 	if !ok {
 		return nil
 	}
-	c := found.(*groupConn)
-	failed, err := c.client.Flush(ctx)
+	c := found.(*serviceConn)
+	failed, err := c.home.client.Flush(ctx)
+	if c.isSharded() && ctx.Err() == nil {
+		for _, g := range c.openGroups() {
+			for _, cl := range g.ownClients() {
+				err = cmp.Or(cl.TakeOneWayLoss(), err)
+			}
+		}
+	}
 	err = c.statusOf(ctx, err)
 	if failed > 0 {
 		return &FlushError{Failed: failed, Err: err}
@@ -63,12 +71,8 @@ func (e *FlushError) Error() string {
 // Unwrap returns Err.
 func (e *FlushError) Unwrap() error { return e.Err }
 
-// oneWayClients maps each open *grpc.ClientConn that has made a one-way call to its *groupConn.
-// gRPC offers no path from a ClientConn to its interceptors other than an RPC.
-var oneWayClients sync.Map
-
 // invokeOneWay accepts a one-way call into the queue. ctx limits only the wait for capacity.
-func (c *groupConn) invokeOneWay(
+func (c *serviceConn) invokeOneWay(
 	ctx context.Context, method string, req any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
 ) (err error) {
@@ -109,11 +113,12 @@ func (c *groupConn) invokeOneWay(
 		defer cancel()
 		defer context.AfterFunc(c.lifecycle.ctx, cancel)()
 		err = c.invoke(ctx, method, req, new(emptypb.Empty), conn, invoker, opts,
-			caller{client: c.client, oneWay: call, queued: release})
+			caller{oneWay: call, queued: release})
 	}
-	c.lifecycle.markCalled()
-	c.client.AwaitFirstSession(ctx)
-	started, err := c.client.Enqueue(ctx, call)
+	if err := c.prepareOneWay(ctx, call, &r); err != nil {
+		return err
+	}
+	started, err := c.home.client.Enqueue(ctx, call)
 	if started && c.lifecycle.isReady() {
 		// gRPC starts no RPC during Close. If the call can be sent now, hand it to gRPC before
 		// returning, so that a Close that follows still delivers it.
@@ -125,8 +130,33 @@ func (c *groupConn) invokeOneWay(
 	return c.statusOf(ctx, err)
 }
 
+// prepareOneWay waits briefly for a first session, and assigns the call to the lane of its slot.
+func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r *request) error {
+	if !c.isSharded() {
+		c.home.markCalled()
+		if c.home.client.AwaitFirstSession(ctx, c.unsharded.replaced); !c.isSharded() {
+			return nil
+		}
+	}
+	limited, stop := c.withDefaultTimeout(ctx)
+	defer stop()
+	d := newDestination(r.Method, r.opts)
+	d.message = r.Message
+	if err := d.resolve(limited, c); err != nil {
+		return err
+	}
+	g, err := d.locate(limited, c)
+	if err != nil {
+		return err
+	}
+	call.Routed, call.Lane = true, d.slot
+	g.markCalled()
+	g.client.AwaitFirstSession(ctx, nil)
+	return nil
+}
+
 // registerOneWay starts to connect, without waiting, and lets Flush find the client.
-func (c *groupConn) registerOneWay(conn *grpc.ClientConn) error {
+func (c *serviceConn) registerOneWay(conn *grpc.ClientConn) error {
 	if _, err := c.lifecycle.bind(conn); err != nil {
 		return err
 	}
@@ -136,29 +166,23 @@ func (c *groupConn) registerOneWay(conn *grpc.ClientConn) error {
 	if conn.GetState() == connectivity.Shutdown {
 		return statusClosing()
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if err := c.lifecycle.err(); err != nil { // close may have removed the entry already
-		return err
-	}
-	oneWayClients.LoadOrStore(conn, c)
-	return nil
+	return c.register(conn)
 }
 
 // finishOneWay records the result of an accepted call.
-func (c *groupConn) finishOneWay(call *client.OneWay, method string, err error) {
+func (c *serviceConn) finishOneWay(call *client.OneWay, method string, err error) {
 	if err != nil {
 		c.cfg.log.RateLimited(c.cfg.elapsed(), slog.LevelWarn, "one-way call failed", "method", method, "err", err)
 		err = fmt.Errorf("%s: %w", method, err)
 	}
-	c.client.Finish(call, err)
+	c.home.client.Finish(call, err)
 }
 
 // drainOneWay waits briefly for the one-way calls of a connection that is closing.
-func (c *groupConn) drainOneWay() {
+func (c *serviceConn) drainOneWay() {
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	c.client.Drain(ctx)
+	c.home.client.Drain(ctx)
 }
 
 func metadataSize(md metadata.MD) (size int) {

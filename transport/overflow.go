@@ -32,9 +32,9 @@ func (c *groupConn) overflowClient(i int) *client.Client {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if i == len(c.overflows) {
-		cl := client.New(c.lifecycle.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
+		cl := client.New(c.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
 		c.overflows = append(c.overflows, cl)
-		c.startClient(c.lifecycle.ctx, cl)
+		c.startClient(c.ctx, cl)
 	}
 	return c.overflows[i]
 }
@@ -43,7 +43,14 @@ func (c *groupConn) overflowClient(i int) *client.Client {
 func (c *groupConn) startClient(ctx context.Context, cl *client.Client) {
 	if guard := c.guard; ctx.Err() == nil && guard != nil {
 		cl.SetGuard(guard)
-		c.work.Go(func() { c.watchGroup(ctx, cl, guard) })
+		if c != c.home {
+			cl.SetSharded()
+		}
+		c.watchers.Add(1)
+		c.work.Go(func() {
+			defer c.watchers.Done()
+			c.watchGroup(ctx, cl, guard)
+		})
 	}
 }
 

@@ -24,50 +24,90 @@ type addressPublisher struct {
 	publish     func([]route.Address) error
 	hasReplicas atomic.Bool // a list of replicas, not only a seed, is being or has been published
 
-	mu             sync.Mutex // guards the fields below; held during publish
+	mu     sync.Mutex // guards groups; held during publish
+	groups map[int]*groupAddresses
+}
+
+type groupAddresses struct {
 	all            map[*client.Client]map[string]client.Address
 	replicas, seed []route.Address // as last published
 }
 
-// setSeed replaces the connection on which the group's record arrives.
+func (p *addressPublisher) group(id int) *groupAddresses {
+	if p.groups == nil {
+		p.groups = map[int]*groupAddresses{}
+	}
+	if p.groups[id] == nil {
+		p.groups[id] = &groupAddresses{all: map[*client.Client]map[string]client.Address{}}
+	}
+	return p.groups[id]
+}
+
+func (p *addressPublisher) publishAll() error {
+	var all []route.Address
+	for _, id := range slices.Sorted(maps.Keys(p.groups)) {
+		all = append(append(all, p.groups[id].replicas...), p.groups[id].seed...)
+	}
+	return p.publish(all)
+}
+
+// setSeed replaces the connection on which a group's record arrives.
 func (p *addressPublisher) setSeed(a route.Address) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.seed = []route.Address{a}
-	return p.publish(slices.Concat(p.replicas, p.seed))
+	p.group(a.Group).seed = []route.Address{a}
+	return p.publishAll()
 }
 
-// update publishes cl's addresses, each with the highest generation that any client has requested.
-// A nil addrs unregisters cl.
-func (p *addressPublisher) update(cl *client.Client, addrs map[string]client.Address) error {
+// replicaAddrs returns the published addresses of the replicas of all groups.
+func (p *addressPublisher) replicaAddrs() (addrs []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.all == nil {
-		p.all = map[*client.Client]map[string]client.Address{}
+	for _, id := range slices.Sorted(maps.Keys(p.groups)) {
+		for _, a := range p.groups[id].replicas {
+			addrs = append(addrs, a.Addr)
+		}
 	}
+	return addrs
+}
+
+// remove closes the connections to a group.
+func (p *addressPublisher) remove(id int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	delete(p.groups, id)
+	_ = p.publishAll() // the next update reports an error
+}
+
+// update publishes cl's addresses, each with the highest generation that any client of its group
+// has requested. A nil addrs unregisters cl.
+func (p *addressPublisher) update(id int, cl *client.Client, addrs map[string]client.Address) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	g := p.group(id)
 	if addrs == nil {
-		delete(p.all, cl)
+		delete(g.all, cl)
 		return nil
 	}
-	p.all[cl] = addrs
-	var all []route.Address
+	g.all[cl], g.replicas = addrs, nil
 	for name, a := range addrs {
-		for _, others := range p.all {
+		for _, others := range g.all {
 			if b := others[name]; b.Addr == a.Addr {
 				a.Generation = max(a.Generation, b.Generation)
 			}
 		}
-		all = append(all, route.Address(a))
+		g.replicas = append(g.replicas, route.Address{Group: id, Name: name, Addr: a.Addr, Generation: a.Generation})
 	}
-	slices.SortFunc(all, func(a, b route.Address) int { return cmp.Compare(a.Name, b.Name) })
-	p.replicas = all
-	p.hasReplicas.Store(true)
-	return p.publish(slices.Concat(all, p.seed))
+	slices.SortFunc(g.replicas, func(a, b route.Address) int { return cmp.Compare(a.Name, b.Name) })
+	if id == homeID { // a call needs the shard map before it can be routed
+		p.hasReplicas.Store(true)
+	}
+	return p.publishAll()
 }
 
 // watchGroup publishes the group's replicas and keeps a stream from cl to each, until ctx ends.
 func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect election.Election) {
-	defer func() { _ = c.addresses.update(cl, nil) }()
+	defer func() { _ = c.addresses.update(c.id, cl, nil) }()
 	var seen election.State
 	var published map[string]client.Address
 	var publishedGroup uint64
@@ -78,6 +118,9 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect ele
 			if !ok {
 				views = nil
 				continue
+			}
+			if cl == c.home.client {
+				c.observeMap(view.ShardMap)
 			}
 			trusted, err := cl.ObserveView(view)
 			if err != nil {
@@ -100,10 +143,10 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect ele
 		if seen.Revision == 0 || published != nil && maps.Equal(addrs, published) && group == publishedGroup {
 			continue
 		}
-		if err := c.addresses.update(cl, addrs); err != nil {
+		if err := c.addresses.update(c.id, cl, addrs); err != nil {
 			c.cfg.log.Error("gRPC rejected replica addresses", "err", err)
 		}
-		if !c.lifecycle.hasPolicy() {
+		if c == c.home && !c.lifecycle.hasPolicy() {
 			c.lifecycle.fail(errPolicy)
 			continue
 		}
@@ -111,7 +154,7 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect ele
 			c.work.Go(func() {
 				if cl == c.client {
 					select {
-					case <-c.lifecycle.called: // wait for a call: even an unused session can delay a failover
+					case <-c.called: // wait for a call: even an unused session can delay a failover
 					case <-l.Ctx.Done():
 						return
 					}

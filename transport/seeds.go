@@ -27,7 +27,8 @@ import (
 //
 // One reachable seed is enough, even while etcd is down. The client learns the other replicas from
 // it, connects to them directly, and uses them as further seeds. Discovery uses the connection's
-// credentials and is subject to replica.WithSessionAuth.
+// credentials and is subject to replica.WithSessionAuth. For a sharded service, a seed may belong
+// to any shard.
 func WithSeeds(addrs ...string) Option {
 	addrs = slices.Clone(addrs)
 	return func(c *config) {
@@ -54,7 +55,6 @@ var (
 type seedStore struct {
 	election.Election // nil: clients only read and watch
 	c                 *groupConn
-	group             string
 
 	mu      sync.Mutex // guards the fields below
 	current *seed      // nil before Watch
@@ -76,7 +76,7 @@ func (s *seedStore) Watch(ctx context.Context) <-chan election.State {
 		backoff := client.Backoff{Base: 10 * time.Millisecond, Max: time.Second}
 		for n := 0; ctx.Err() == nil; n++ {
 			addrs := s.candidates(newest)
-			to := route.Address{Name: "seed/" + strconv.Itoa(n), Addr: addrs[n%len(addrs)]}
+			to := route.Address{Group: s.c.id, Name: "seed/" + strconv.Itoa(n), Addr: addrs[n%len(addrs)]}
 			err := s.follow(ctx, to, func(view election.State, cached bool) {
 				if !cached {
 					backoff.Reset()
@@ -104,6 +104,13 @@ func (s *seedStore) candidates(view election.State) []string {
 	for _, r := range view.Addressable() {
 		if !slices.Contains(addrs, r.Addr) {
 			addrs = append(addrs, r.Addr)
+		}
+	}
+	if s.c.isSharded() { // any replica of the service supplies the record of any of its groups
+		for _, addr := range s.c.addresses.replicaAddrs() {
+			if !slices.Contains(addrs, addr) {
+				addrs = append(addrs, addr)
+			}
 		}
 	}
 	return addrs
@@ -148,12 +155,12 @@ func (s *seedStore) open(ctx context.Context, name string) (pb.Connection_ViewCl
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	to := &route.Choice{Replica: name, Wait: true}
+	to := &route.Choice{Group: s.c.id, Replica: name, Wait: true}
 	stream, err := pb.NewConnectionClient(s.c.lifecycle.clientConn()).View(to.WithParent(ctx),
 		grpc.MaxCallRecvMsgSize(groupview.MaxSize), grpc.MaxCallSendMsgSize(groupview.MaxSize),
 		grpc.CallContentSubtype(wire.CodecName), grpc.ForceCodecV2(wire.Codec{}))
 	if err == nil {
-		_ = stream.Send(&pb.ViewRequest{Group: s.group}) // Recv returns the status
+		_ = stream.Send(&pb.ViewRequest{Group: s.c.name}) // Recv returns the status
 	}
 	return stream, err
 }

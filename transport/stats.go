@@ -1,10 +1,16 @@
 package transport
 
 import (
+	"maps"
+	"slices"
 	"sync/atomic"
+
+	"github.com/understudy-rpc/understudy/internal/client"
 )
 
-// Stats is a snapshot of a connection's state and its cumulative counters.
+// Stats is a snapshot of a connection's state and its cumulative counters. For a sharded service
+// the counters cover all groups, and Primary, Epoch and Session are those of the group that has the
+// target's name, if there is one.
 type Stats struct {
 	// Primary is the name of the current primary, or "" if it is unknown.
 	Primary string
@@ -35,7 +41,7 @@ type Stats struct {
 // A Monitor reads the statistics of one connection; pass it to [WithMonitor]. The zero value is
 // ready to use. It is safe for concurrent use, even after the connection is closed.
 type Monitor struct {
-	client atomic.Pointer[groupConn]
+	client atomic.Pointer[serviceConn]
 }
 
 // Stats returns the current statistics, or the zero value if m is not attached to a connection.
@@ -44,10 +50,27 @@ func (m *Monitor) Stats() Stats {
 	if c == nil {
 		return Stats{}
 	}
-	n := &c.client.Counts
-	s := Stats{Calls: c.calls.Load(), Retries: n.Retries.Load(), Fenced: n.Fenced.Load(), Expired: n.Expired.Load(),
-		Failovers: n.Failovers.Load(), Malformed: n.Malformed.Load(), Lost: n.Lost.Load()}
-	s.Primary, s.Epoch, s.Session = c.client.Current()
-	s.Retained, s.OneWayQueued, s.OneWayFailed = c.client.Backlog()
+	c.mu.Lock()
+	s, groups := c.closedStats, slices.Collect(maps.Values(c.open))
+	c.mu.Unlock()
+	s.Calls = c.calls.Load()
+	s.Primary, s.Epoch, s.Session = c.home.client.Current()
+	_, s.OneWayQueued, s.OneWayFailed = c.home.client.Backlog()
+	for _, g := range groups {
+		s.add(g.client)
+		retained, _, _ := g.client.Backlog()
+		s.Retained += retained
+	}
 	return s
+}
+
+// add adds the counters of cl.
+func (s *Stats) add(cl *client.Client) {
+	n := &cl.Counts
+	s.Retries += n.Retries.Load()
+	s.Fenced += n.Fenced.Load()
+	s.Expired += n.Expired.Load()
+	s.Failovers += n.Failovers.Load()
+	s.Malformed += n.Malformed.Load()
+	s.Lost += n.Lost.Load()
 }

@@ -144,3 +144,32 @@ func statusOf(ctx context.Context, e *client.Error) error {
 	}
 	return status.Error(codeOf[e.Kind], e.Error())
 }
+
+// errJustSharded fails a nested call that was waiting for a group when its name became that of a
+// sharded service.
+var errJustSharded = status.Error(codes.Unavailable, "understudy: the service has just been sharded; nothing was sent")
+
+func statusKeyless(method string) error {
+	return status.Errorf(codes.FailedPrecondition,
+		"understudy: call %s: the method has no key and the service has several shards; name a group with "+
+			"transport.CallGroup, or with %s metadata in a stock client", method, wire.GroupKey)
+}
+
+func statusNoSuchGroup(method, group string) error {
+	return status.Errorf(codes.FailedPrecondition,
+		"understudy: call %s: %.200q is not a group of this service; see transport.Groups", method, group)
+}
+
+// statusSlotUnavailable ends a call that has received only Moved replies. Its code is Unavailable
+// unless the caller's context has ended.
+func statusSlotUnavailable(ctx context.Context, method string, slot int) error {
+	code := status.FromContextError(ctx.Err()).Code()
+	if ctx.Err() == nil || errors.Is(context.Cause(ctx), errDefaultTimeout) {
+		code = codes.Unavailable
+	}
+	return status.Errorf(code, "understudy: no group serves the slot of the call; %s was not executed; "+
+		"run understudyctl shards list to see slot %d", method, slot)
+}
+
+// errStreamMoved ends a read-only stream that cannot resume, because its slot has moved.
+var errStreamMoved = status.Error(codes.Aborted, "understudy: the stream's slot has moved; open the stream again")

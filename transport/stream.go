@@ -69,7 +69,7 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 		})
 	}()
 
-	to := &route.Choice{Replica: l.Name, Wait: true}
+	to := &route.Choice{Group: c.id, Replica: l.Name, Wait: true}
 	stream, err := pb.NewConnectionClient(c.lifecycle.conn).Attach(to.WithParent(ctx),
 		grpc.MaxCallRecvMsgSize(maxStreamMessage),
 		grpc.MaxCallSendMsgSize(maxStreamMessage), grpc.CallContentSubtype(wire.CodecName),

@@ -24,7 +24,7 @@ import (
 // streamingCall is a grpc.ClientStream that survives failovers. Each attempt is a separate gRPC
 // stream. One goroutine per call makes the attempts and receives their messages.
 type streamingCall struct {
-	c        *groupConn
+	c        *serviceConn
 	ctx      context.Context // the caller's context, with the call's timeouts
 	cancel   context.CancelCauseFunc
 	desc     *grpc.StreamDesc
@@ -35,10 +35,12 @@ type streamingCall struct {
 	limits   limits
 	timeout  *time.Timer // default timeout; nil if it does not apply
 
-	request client.Request
-	call    *client.Stream // nil until the call begins
-	begun   chan struct{}  // closed when the call has begun or failed to begin
-	failed  error          // why the call failed to begin
+	request          client.Request
+	to               destination
+	leg              *leg          // the one that makes attempts; nil until the call begins
+	sendLeg, recvLeg *leg          // the ones that the sending and the receiving goroutine have reached
+	begun            chan struct{} // closed when the call has begun or failed to begin
+	failed           error         // why the call failed to begin
 
 	closed    bool          // CloseSend was called
 	receiving chan struct{} // semaphore for the receiving goroutine; guards recvState
@@ -47,6 +49,34 @@ type streamingCall struct {
 	mu      sync.Mutex // guards the fields below
 	claimed bool       // a goroutine is responsible for beginning or failing the call
 	trailer metadata.MD
+}
+
+// A leg is the part of a streaming call that one group serves. A call has several only if groups
+// answer its opening with Moved.
+type leg struct {
+	*client.Stream
+	group *groupConn
+
+	// next and err are set before ended is closed.
+	next   *leg
+	err    error         // why there is no next leg after Moved
+	ended  chan struct{} // closed when no further leg can be added after this one
+	resent chan struct{} // closed when next has the messages of this leg
+}
+
+// send passes a message to the first leg, from l on, that has not ended, and returns that leg.
+func (l *leg) send(f func(*client.Stream) error) (*leg, error) {
+	for {
+		err := f(l.Stream)
+		if !errors.Is(err, client.ErrEnded) {
+			return l, err
+		}
+		if <-l.ended; l.next == nil {
+			return l, err
+		}
+		<-l.resent
+		l = l.next
+	}
 }
 
 // recvState is the receive side of a streamingCall.
@@ -66,7 +96,7 @@ func newRecvState() recvState {
 }
 
 // newStream creates a streaming call. Without client streaming, the call begins only in SendMsg.
-func (c *groupConn) newStream(
+func (c *serviceConn) newStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts []grpc.CallOption,
 ) (grpc.ClientStream, error) {
@@ -83,7 +113,8 @@ func (c *groupConn) newStream(
 		FanOut: c.cfg.fanOut}
 	err := c.connect(s.ctx, conn)
 	if err == nil { // the service config is available only after connecting
-		c.lifecycle.markCalled()
+		s.to = newDestination(method, opts)
+		s.to.stream = desc
 		err = s.configure(opts)
 	}
 	if err == nil && desc.ClientStreams {
@@ -162,36 +193,91 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 
 // begin starts the call. message is the only request of a method without client streaming.
 func (s *streamingCall) begin(message []byte) error {
-	s.request.Message, s.request.MayMove = message, true
-	call, err := s.c.client.Stream(s.ctx, &s.request)
-	if err == client.ErrPinned {
-		err = s.c.overflow(&s.request, func(cl *client.Client) (err error) {
-			call, err = cl.Stream(s.ctx, &s.request)
-			return err
-		})
-	}
+	s.request.Message, s.to.message = message, message
+	l, err := s.open()
 	if err != nil {
 		err = s.statusOf(err)
 		s.failed = err
 		close(s.begun)
 		return err
 	}
-	s.call = call
+	s.sendLeg, s.recvLeg = l, l
 	close(s.begun)
-	done := s.c.addWork()
-	go s.run(done)
+	go s.run(l, s.c.addWork())
 	return nil
 }
 
-// run drives the call to its end. It calls done before the finish callbacks, because they may close
-// the ClientConn, which waits for done.
-func (s *streamingCall) run(done func()) {
+// open begins a leg at the group that owns the call's key.
+func (s *streamingCall) open() (*leg, error) {
+	for {
+		g, err := s.to.locate(s.ctx, s.c)
+		if err != nil {
+			return nil, err
+		}
+		g.markCalled()
+		g.began.Add(1)
+		s.request.MayMove = true
+		call, err := g.client.Stream(s.ctx, &s.request)
+		if err == client.ErrPinned {
+			err = g.overflow(&s.request, func(cl *client.Client) (err error) {
+				call, err = cl.Stream(s.ctx, &s.request)
+				return err
+			})
+		}
+		if err == nil {
+			return &leg{Stream: call, group: g, ended: make(chan struct{})}, nil
+		}
+		g.ended.Add(1)
+		moved, ok := err.(*client.MovedError)
+		if !ok {
+			return nil, err
+		}
+		s.to.redirect(s.c, moved.Status)
+	}
+}
+
+// run drives a leg to its end, and ends the call unless another leg follows. It calls done before
+// the finish callbacks, because they may close the ClientConn, which waits for done.
+func (s *streamingCall) run(l *leg, done func()) {
 	err := statusExited(s.request.Method) // reported only if an interceptor calls runtime.Goexit
 	defer func() {
-		done()
-		s.end(err)
+		l.group.ended.Add(1)
+		if done(); l.next == nil {
+			close(l.ended)
+			s.end(err)
+		}
 	}()
-	err = s.call.Run(s)
+	s.leg = l
+	err = l.Run(s)
+	if moved, ok := err.(*client.MovedError); ok {
+		err = s.reopen(l, moved)
+	}
+}
+
+// reopen continues the call in a new leg, to which it resends the messages of l. If that fails, it
+// records and returns the error.
+func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
+	messages, closed, ok := l.Unreceived()
+	if !ok {
+		l.err = errStreamMoved
+		return l.err
+	}
+	s.to.redirect(s.c, moved.Status)
+	if l.next, l.err = s.open(); l.err != nil {
+		return l.err
+	}
+	l.resent = make(chan struct{})
+	defer close(l.resent)
+	close(l.ended)
+	go s.run(l.next, s.c.addWork())
+	to := l.next
+	for _, message := range messages { // if the call has ended, the receiver gets the reason
+		to, _ = to.send(func(st *client.Stream) error { return st.Send(s.ctx, message) })
+	}
+	if closed {
+		_, _ = to.send((*client.Stream).Close)
+	}
+	return nil
 }
 
 // statusOf converts the call's error to a status. Errors from gRPC and interceptors are unchanged,
@@ -220,7 +306,7 @@ func (s *streamingCall) end(err error) {
 
 // Invoke implements client.Attempt. It runs one gRPC stream until it breaks or the call ends.
 func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
-	to := &route.Choice{Replica: replica}
+	to := &route.Choice{Group: s.leg.group.id, Replica: replica}
 	config := s.conn.GetMethodConfig(s.request.Method)
 	l := limitsOf(nil, config.MaxReqSize, config.MaxRespSize)
 	h.BodyFollows = min(l.send, l.receive) < maxSizeWithHeader // the header could push a message over a limit
@@ -231,7 +317,7 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 	if err != nil {
 		return client.AttemptResult{Err: err, Failure: failureOf(err), Sent: to.Picked()}
 	}
-	s.call.SetCarrier(&carrier{call: s, stream: stream, separateBody: h.BodyFollows})
+	s.leg.SetCarrier(&carrier{call: s, stream: stream, separateBody: h.BodyFollows})
 	if header, err := stream.Header(); err == nil && header != nil { // a serving replica sends it immediately
 		select {
 		case <-s.served:
@@ -269,7 +355,7 @@ func (s *streamingCall) receive(stream grpc.ClientStream, replica string, raw *w
 		}
 		raw.Header = h
 	}
-	if !s.call.HandleOutput(h, raw.Bytes, replica) {
+	if !s.leg.HandleOutput(h, raw.Bytes, replica) {
 		return errAttemptAbandoned
 	}
 	return nil
@@ -367,7 +453,8 @@ func (s *streamingCall) SendMsg(v any) error {
 	case s.closed:
 		return s.abort(status.Error(codes.Internal, "understudy: SendMsg was called after CloseSend"))
 	case s.desc.ClientStreams:
-		if s.call.Send(s.ctx, message) != nil {
+		s.sendLeg, err = s.sendLeg.send(func(st *client.Stream) error { return st.Send(s.ctx, message) })
+		if err != nil {
 			return io.EOF
 		}
 		return nil
@@ -395,7 +482,7 @@ func (s *streamingCall) abort(err error) error {
 func (s *streamingCall) CloseSend() error {
 	if s.desc.ClientStreams {
 		s.closed = true
-		s.call.Close()
+		s.sendLeg, _ = s.sendLeg.send((*client.Stream).Close)
 	} else {
 		s.failBeforeStart(status.Errorf(codes.Internal,
 			"understudy: %s takes one message; call SendMsg exactly once", s.request.Method))
@@ -545,9 +632,22 @@ func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte
 	if s.failed != nil {
 		return part, nil, s.failed
 	}
-	part, message, err = s.call.Receive()
+	part, message, err = s.receiveFromLegs()
 	if err != nil && !errors.Is(err, io.EOF) {
 		err = s.statusOf(err)
 	}
 	return part, message, err
+}
+
+// receiveFromLegs returns the next output, skipping the legs that ended with Moved.
+func (s *streamingCall) receiveFromLegs() (part pb.StreamMessageType, message []byte, err error) {
+	for ; ; s.recvLeg = s.recvLeg.next {
+		part, message, err = s.recvLeg.Receive()
+		if _, moved := err.(*client.MovedError); !moved {
+			return part, message, err
+		}
+		if <-s.recvLeg.ended; s.recvLeg.next == nil {
+			return part, nil, s.recvLeg.err
+		}
+	}
 }

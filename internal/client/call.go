@@ -25,7 +25,8 @@ type Attempt interface {
 
 // Call sends a request (FIG. 8) and processes the reply (FIG. 9), retrying as needed. It returns
 // nil if the last attempt's response may be delivered. Otherwise it returns that attempt's error,
-// an *Error or ErrClosed. r.Message must never be modified: it may be resent after Call returns.
+// an *Error, a *MovedError or ErrClosed. r.Message must never be modified: it may be resent after
+// Call returns.
 func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	var first prepared
 	for mayRead := true; ; {
@@ -283,7 +284,7 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 			c.end(endRejected)
 			return v, nil
 		case verdictAccept:
-			return v, c.reply.err
+			return v, c.reply.result()
 		case verdictRejected:
 			c.end(endRejected)
 			return v, c.reply.err

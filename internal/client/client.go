@@ -70,6 +70,8 @@ type group struct {
 	inSync      []election.Member // from the last trusted view
 	hadSession  bool
 	development bool
+	sharded     bool  // the group may answer Moved
+	absent      bool  // the name is that of a sharded service, and of no group
 	replacedErr error // set once the group was replaced; fails every call
 
 	// epoch is the group's epoch in the last store record that was not stale. minEpoch is the

@@ -77,6 +77,8 @@ func (cl *Client) applyView(view election.State) error {
 	}
 	g.observeTimeout(view.Epoch, view.Group.FailureTimeout)
 	g.development = view.Group.Development
+	g.sharded = g.sharded || !view.ShardMap.IsZero()
+	g.absent = g.id == 0 && !view.ShardMap.IsZero()
 	g.unregistered = nil
 	for _, r := range view.Addressable()[len(view.Replicas):] {
 		g.unregistered = append(g.unregistered, r.Name)
@@ -131,6 +133,8 @@ func (cl *Client) checkAvailable() error {
 	switch {
 	case g.replacedErr != nil:
 		return g.replacedErr
+	case g.absent:
+		return errNoGroup
 	case g.storeErr != nil:
 		return cl.checkRecreated()
 	case g.downSince.IsZero() || slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up }):

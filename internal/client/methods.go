@@ -17,7 +17,10 @@ var ErrOneWay = errors.New("the method is one-way")
 const maxMethods = 1 << 14
 
 // MethodOptions are the options of a method that affect its callers.
-type MethodOptions struct{ ReadOnly, OneWay bool }
+type MethodOptions struct {
+	ReadOnly, OneWay bool
+	Key              []string // must not be modified
+}
 
 // methodTable holds the options that replicas have sent. Readers need no lock.
 type methodTable struct {
@@ -33,7 +36,7 @@ func (t *methodTable) merge(methods []*pb.MethodOptions) {
 	}
 	for _, m := range methods[:min(len(methods), maxMethods)] {
 		if wire.ValidMethod(m.GetMethod()) {
-			merged[m.GetMethod()] = MethodOptions{m.GetReadOnly(), m.GetOneWay()}
+			merged[m.GetMethod()] = MethodOptions{m.GetReadOnly(), m.GetOneWay(), m.GetKey()}
 		}
 	}
 	t.byName.Store(&merged)
@@ -46,6 +49,9 @@ func (cl *Client) MethodOptions(fullMethod string) (o MethodOptions, known bool)
 	}
 	return o, known
 }
+
+// HasMethodOptions reports whether a replica has sent the options of its methods.
+func (cl *Client) HasMethodOptions() bool { return cl.methods.byName.Load() != nil }
 
 // applyMethodOptions overrides the options from the caller's descriptor with the group's. Nested
 // and queued calls keep theirs, which have already determined how they are deduplicated.

@@ -37,6 +37,8 @@ type oneWayQueue struct {
 	accepted uint64        // number of the newest call
 	progress chan struct{} // closed when a call finishes; nil without a waiter
 
+	lanes map[int]chan struct{} // OneWay.finished of the newest call in each lane
+
 	failed, reported uint64 // failed calls: all of them, and those that Flush has returned
 	lastErr          error  // of the most recent failure
 	loss             error  // data loss that may include finished calls, until Flush returns it
@@ -52,6 +54,12 @@ type OneWay struct {
 	// Send runs once, in its own goroutine. It must pass the entry to Call in Request.OneWay, and
 	// then to Finish.
 	Send func()
+	// Routed is set if the call only holds its place in this queue, and is sent to a shard through
+	// another Client. Send must then call AwaitTurn, which orders the calls with the same Lane.
+	Routed bool
+	Lane   int
+
+	previous, finished chan struct{} // closed when the lane's previous call, and this one, finish
 
 	number  uint64
 	started bool
@@ -66,8 +74,8 @@ type OneWay struct {
 
 // AwaitFirstSession gives a new client time to connect before it accepts its first one-way call,
 // because Close can deliver only calls that were already sent. It uses at most half of the time
-// that ctx has left, and does not wait once a call has been accepted.
-func (cl *Client) AwaitFirstSession(ctx context.Context) {
+// that ctx has left, and does not wait once a call has been accepted or stop is closed.
+func (cl *Client) AwaitFirstSession(ctx context.Context, stop <-chan struct{}) {
 	cl.mu.Lock()
 	accepted, begun := cl.oneWay.accepted, cl.session.begun
 	cl.mu.Unlock()
@@ -80,6 +88,7 @@ func (cl *Client) AwaitFirstSession(ctx context.Context) {
 	}
 	select {
 	case <-begun:
+	case <-stop:
 	case <-time.After(timeout):
 	case <-ctx.Done():
 	case <-cl.ctx.Done():
@@ -115,6 +124,9 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 	if n := len(q.calls); n > 0 {
 		o.predecessorTried = q.calls[n-1].tried
 	}
+	if o.Routed {
+		q.joinLane(o)
+	}
 	q.accepted++
 	o.number, o.wake = q.accepted, make(chan struct{}, 1)
 	q.calls, q.bytes = append(q.calls, o), q.bytes+o.Size
@@ -140,6 +152,9 @@ func (cl *Client) Finish(o *OneWay, err error) {
 		q.stall(o)
 	}
 	i := q.index(o)
+	if o.Routed {
+		q.leaveLane(o)
+	}
 	copy(q.calls[1:], q.calls[:i])
 	q.calls[0] = nil
 	q.calls, q.bytes = q.calls[1:], q.bytes-o.Size
@@ -147,6 +162,10 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	q.resume(i)
 	q.resume(q.window - 2)
 	q.resume(q.window - 1)
+	for o.Routed && q.window < maxOneWayWindow { // each shard has its own window
+		q.window++
+		q.resume(q.window - 1)
+	}
 	if q.progress != nil {
 		close(q.progress)
 		q.progress = nil
@@ -170,6 +189,14 @@ func (cl *Client) Flush(ctx context.Context) (failed int, err error) {
 		err = q.lastErr
 	}
 	return failed, err
+}
+
+// TakeOneWayLoss returns the DataLoss error that Flush would return, once, without waiting.
+func (cl *Client) TakeOneWayLoss() (err error) {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	err, cl.oneWay.loss = cl.oneWay.loss, nil
+	return err
 }
 
 // Drain waits like Flush, but leaves failures unreported.
@@ -240,6 +267,8 @@ func (q *oneWayQueue) stall(o *OneWay) {
 func (cl *Client) admitOneWay(size int) (until admissionWait, err error) {
 	if cl.group.replacedErr != nil {
 		return until, cl.group.replacedErr
+	} else if cl.group.absent {
+		return until, errNoGroup
 	}
 	return admissionWait{ready: cl.session.begun, changed: cl.changed}, cl.checkSize(size)
 }
@@ -330,6 +359,8 @@ func (s *session) awaitOutcome(seqNum uint64) verdict {
 		return verdictUnknown
 	case !wasOrdered(s.outcome, seqNum):
 		return verdictNewSession
+	case cl.group.sharded: // the reply may have been Moved
+		return verdictUnknown
 	}
 	return verdictAccept
 }

@@ -31,17 +31,24 @@ func (cl *Client) divert(r *Request) (admissionWait, error) {
 	return admissionWait{}, ErrPinned
 }
 
-// CallMoved is like Call, for a request that another Client has returned with ErrPinned.
-func (cl *Client) CallMoved(ctx context.Context, r *Request, a Attempt) error {
+// CallDiverted is like Call, but r.OneWay may be in the queue of another Client.
+func (cl *Client) CallDiverted(ctx context.Context, r *Request, a Attempt) error {
 	if r.OneWay == nil {
 		return cl.Call(ctx, r, a)
 	}
+	return cl.WithOneWay(ctx, r, func() error { return cl.Call(ctx, r, a) })
+}
+
+// WithOneWay replaces r.OneWay with a new entry of cl's queue, and runs send when that may start.
+func (cl *Client) WithOneWay(ctx context.Context, r *Request, send func() error) error {
 	started := make(chan struct{})
 	r.OneWay = &OneWay{Size: r.OneWay.Size, Send: func() { close(started) }}
-	if _, err := cl.Enqueue(ctx, r.OneWay); err != nil {
+	if now, err := cl.Enqueue(ctx, r.OneWay); err != nil {
 		return err
+	} else if !now {
+		r.notifyQueued()
 	}
 	<-started
 	defer cl.Finish(r.OneWay, nil) // the queue that accepted the call reports its failure
-	return cl.Call(ctx, r, a)
+	return send()
 }

@@ -279,15 +279,19 @@ func (st *Stream) addInput(part pb.StreamMessageType, message []byte, size int) 
 	}
 }
 
-// Close half-closes the stream without waiting for capacity. It is idempotent.
-func (st *Stream) Close() {
+// Close half-closes the stream without waiting for capacity. It is idempotent. It returns ErrEnded
+// if the call had ended before.
+func (st *Stream) Close() (err error) {
 	st.client.mu.Lock()
-	if !st.ended && !st.closed {
+	if st.ended && !st.closed {
+		err = ErrEnded
+	} else if !st.closed {
 		st.closed = true
 		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, nil, 0)
 	}
 	st.client.mu.Unlock()
 	st.flush()
+	return err
 }
 
 // HandleOutput blocks until an output from the named replica is accepted or dropped. If it returns

@@ -59,6 +59,20 @@ func (d Declarations) Resolve(fullMethod string, stream *grpc.StreamDesc) (Optio
 	return o, nil
 }
 
+// ResolveKey returns options that only extract a method's keys, for a client. If key is empty, it
+// uses that of the method's descriptor.
+func ResolveKey(fullMethod string, key []string, stream *grpc.StreamDesc) (*Options, error) {
+	desc := descriptor(fullMethod)
+	o := &Options{ReadOnly: true, Key: slices.Clone(key)} // a read-only method may have any keys
+	if len(key) == 0 {
+		o.Key = fromDescriptor(desc).Key
+	}
+	if err := o.resolveKey(desc, stream); err != nil {
+		return nil, err
+	}
+	return o, nil
+}
+
 func (d Declarations) allPrimaryOnly(fullMethod string, desc protoreflect.MethodDescriptor) bool {
 	service, _, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
 	return d[service].PrimaryOnly ||

@@ -57,7 +57,8 @@ type EffectResult struct {
 	Err             error
 	Header, Trailer metadata.MD
 	SessionEnded    bool // the next call needs a new session
-	NotExecuted     bool // the callee will never execute this call; retry it in a new session
+	NotExecuted     bool // the callee will never execute this call; retry it with a new ticket
+	Moved           bool // the callee does not own the call's slot; implies NotExecuted
 }
 
 // effectGuard rejects a unary handler's side effect if another is running or the handler has

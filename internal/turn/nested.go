@@ -15,6 +15,8 @@ type NestedCall interface {
 	Callee() Callee
 	// Plan decides at the primary how to make the call. After an error nothing is sent.
 	Plan(ctx context.Context, info EffectInfo) (Plan, error)
+	// Route returns the call's route. Its Locate waits for IsDue, within the call's timeout.
+	Route() Route
 	// Open is Channel.Open, limited by the call's timeout.
 	Open(ctx context.Context, ch Channel) (Session, error)
 }
@@ -26,10 +28,29 @@ type Plan struct {
 	OneWay      *pb.OneWayCall // if set, add this call to the outbox instead of sending it
 }
 
-// A Callee is one ClientConn to a group. Callees are comparable, and their methods do not block.
+// A Route selects the group for the next ticket of one call. It is not safe for concurrent use.
+type Route interface {
+	// Locate returns the group, and the call's slot or a negative number if it has none. After an
+	// error nothing is sent.
+	Locate(ctx context.Context) (to Callee, slot int, err error)
+	// Redirect records that the group has answered Moved.
+	Redirect(moved EffectResult)
+	// IsDue reports whether the backoff after Redirect has ended.
+	IsDue() bool
+}
+
+// A Callee is one ClientConn to a group. That of a sharded service provides another Callee for each
+// shard. Callees are comparable, and their methods do not block unless they take a context.
 type Callee interface {
 	// Name returns the group's name.
 	Name() string
+	// Shard returns the same connection's Callee with the given Name, or nil.
+	Shard(name string) Callee
+	// Connect waits for the first record from the store, and reports whether the service is
+	// sharded.
+	Connect(ctx context.Context) (sharded bool, err error)
+	// RouteOneWay returns the route of a call in the outbox.
+	RouteOneWay(call *pb.OneWayCall) Route
 	// Group returns the group's ID, or 0 if it is unknown or the group was replaced.
 	Group() uint64
 	// IsClosed reports whether the connection is closed.

@@ -15,6 +15,9 @@ const (
 // understudy.IdempotencyKey.
 const CallIDKey = "understudy-call-id"
 
+// GroupKey is the metadata key in which a stock client names the group for a call without keys.
+const GroupKey = "understudy-group"
+
 // ReadIndexMethod is a read-only method that only forwarding sessions can call. Its response is an
 // Acknowledgement of a stable entry that was ordered after the call began.
 const ReadIndexMethod = "/understudy.v1.Forwarding/ReadIndex"

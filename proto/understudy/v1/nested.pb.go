@@ -170,7 +170,8 @@ func (x *CallID) GetEffectIndex() uint64 {
 // GroupSession is a session that a group uses for nested calls to another group.
 type GroupSession struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name by which handlers address the called group.
+	// The name by which handlers address the called group. For a shard of that name's service, it is
+	// followed by '#' and the shard's group.
 	Name    string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Group   uint64 `protobuf:"fixed64,2,opt,name=group,proto3" json:"group,omitempty"`
 	Session uint64 `protobuf:"varint,3,opt,name=session,proto3" json:"session,omitempty"`
@@ -344,7 +345,9 @@ type OneWayCall struct {
 	Message  []byte           `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	Metadata []*MetadataEntry `protobuf:"bytes,5,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	// In a checkpoint: the turn has committed, so the call may be sent.
-	Committed     bool `protobuf:"varint,6,opt,name=committed,proto3" json:"committed,omitempty"`
+	Committed bool `protobuf:"varint,6,opt,name=committed,proto3" json:"committed,omitempty"`
+	// If the target is a sharded service and the method has no keys: the group that receives the call.
+	Group         string `protobuf:"bytes,7,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -419,6 +422,13 @@ func (x *OneWayCall) GetCommitted() bool {
 		return x.Committed
 	}
 	return false
+}
+
+func (x *OneWayCall) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
 }
 
 // DeadlockProbe travels along nested calls that wait for each other. If it returns to the waiting
@@ -531,7 +541,7 @@ const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\x04call\x18\x01 \x01(\v2\x15.understudy.v1.CallIDR\x04call\x12\x18\n" +
 	"\asession\x18\x02 \x01(\fR\asession\x12\x17\n" +
 	"\aseq_num\x18\x03 \x01(\x04R\x06seqNum\x12\x1b\n" +
-	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\xd9\x01\n" +
+	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\xef\x01\n" +
 	"\n" +
 	"OneWayCall\x12)\n" +
 	"\x04call\x18\x01 \x01(\v2\x15.understudy.v1.CallIDR\x04call\x12\x16\n" +
@@ -539,7 +549,8 @@ const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\x06method\x18\x03 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x128\n" +
 	"\bmetadata\x18\x05 \x03(\v2\x1c.understudy.v1.MetadataEntryR\bmetadata\x12\x1c\n" +
-	"\tcommitted\x18\x06 \x01(\bR\tcommitted\"\x7f\n" +
+	"\tcommitted\x18\x06 \x01(\bR\tcommitted\x12\x14\n" +
+	"\x05group\x18\a \x01(\tR\x05group\"\x7f\n" +
 	"\rDeadlockProbe\x12\x12\n" +
 	"\x04call\x18\x01 \x01(\tR\x04call\x12\x16\n" +
 	"\x06origin\x18\x02 \x01(\x06R\x06origin\x12\x14\n" +

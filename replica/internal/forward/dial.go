@@ -17,14 +17,14 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// Config specifies how a replica reaches its group.
+// Config specifies how a replica reaches the groups of its service.
 type Config struct {
-	Group string
-	Store election.Store
-	View  func() election.State // the replica's latest view; zero if it has none
-	Clock clock.Clock
-	Creds credentials.TransportCredentials                // nil for plaintext
-	Dial  func(context.Context, string) (net.Conn, error) // nil for TCP
+	Service, Group string
+	Store          election.Store
+	View           func(group string) election.State // the replica's latest view; zero if it has none
+	Clock          clock.Clock
+	Creds          credentials.TransportCredentials                // nil for plaintext
+	Dial           func(context.Context, string) (net.Conn, error) // nil for TCP
 }
 
 func (c Config) dial() (*grpc.ClientConn, error) {
@@ -34,7 +34,7 @@ func (c Config) dial() (*grpc.ClientConn, error) {
 	}
 	opts := transport.DialOptions(transport.WithStore(client.ForwardingStore{Store: peerStores{c.Store, c}}),
 		transport.WithLevel(understudy.Stable), transport.WithMultiplexing(), transport.WithClock(c.Clock))
-	return grpc.NewClient("replicated:///"+c.Group, append(opts,
+	return grpc.NewClient("replicated:///"+c.Service, append(opts,
 		grpc.WithTransportCredentials(peerCreds{creds}), grpc.WithContextDialer(c.dialPeer),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))...)
 }
@@ -87,11 +87,7 @@ type peerStores struct {
 
 // Open implements election.Store.
 func (s peerStores) Open(group string, c election.Config) election.Election {
-	view := s.own.View
-	if group != s.own.Group {
-		view = func() election.State { return election.State{} }
-	}
-	return peerStore{s.Store.Open(group, c), view}
+	return peerStore{s.Store.Open(group, c), func() election.State { return s.own.View(group) }}
 }
 
 // peerStore lists the replicas under their peer addresses.

@@ -1,6 +1,7 @@
 // Package forward passes the calls of stock gRPC clients from the replica that received them, the
-// entry replica, to the primary. It is an ordinary client of the group, so its calls survive a
-// failover. It connects to the peer listeners, where the user's interceptors do not run again.
+// entry replica, to the primary. It is an ordinary client of the service, so its calls survive a
+// failover and follow slots. It connects to the peer listeners, where the user's interceptors do
+// not run again.
 package forward
 
 import (
@@ -16,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/transport"
 )
 
 // ErrStopping fails the calls that a replica no longer serves because it is shutting down.
@@ -25,6 +27,7 @@ var ErrStopping = status.Error(codes.Unavailable, "understudy: this replica is s
 type Forwarder struct {
 	Conns Conns
 
+	group    string
 	pool     *pool
 	draining context.Context
 	drain    context.CancelFunc
@@ -32,7 +35,7 @@ type Forwarder struct {
 
 // New returns a Forwarder, which connects when it is first used.
 func New(c Config) *Forwarder {
-	f := &Forwarder{pool: newPool(c.dial)}
+	f := &Forwarder{group: c.Group, pool: newPool(c.dial)}
 	f.draining, f.drain = context.WithCancel(context.Background())
 	return f
 }
@@ -40,6 +43,7 @@ func New(c Config) *Forwarder {
 // Request describes a call to forward.
 type Request struct {
 	Method    string
+	Group     string // for a method without keys; may be empty
 	Principal string
 	Caller    metadata.MD // embedded in the request, for the handler
 	Metadata  metadata.MD // of the forwarded RPC, for a read-only handler
@@ -76,12 +80,15 @@ func (c *Call) End() { c.f.pool.release(c.conn, c.Principal) }
 // Invoke forwards a unary call and returns the status for the stock client.
 func (c *Call) Invoke(ctx context.Context, request, reply any, opts ...grpc.CallOption) error {
 	ctx = c.outgoing(ctx, c.Metadata)
+	if c.Group != "" {
+		opts = append(opts, transport.CallGroup(c.Group))
+	}
 	return c.Status(ctx, c.conn.Invoke(ctx, c.Method, request, reply, opts...))
 }
 
 // NewStream forwards a streaming call. Errors of the stream must be passed to Status.
 func (c *Call) NewStream(ctx context.Context, desc *grpc.StreamDesc) (grpc.ClientStream, error) {
-	stream, err := c.conn.NewStream(c.outgoing(ctx, c.Metadata), desc, c.Method)
+	stream, err := c.conn.NewStream(c.outgoing(ctx, c.Metadata), desc, c.Method, transport.CallGroup(c.Group))
 	return stream, c.Status(ctx, err)
 }
 
@@ -91,10 +98,12 @@ func (c *Call) outgoing(ctx context.Context, md metadata.MD) context.Context {
 	return client.WithPrefix(metadata.NewOutgoingContext(ctx, md), c.prefix)
 }
 
-// ReadIndex returns a stable entry that follows every write that was acknowledged before the call.
+// ReadIndex returns a stable entry of the replica's group that follows every write that was
+// acknowledged before the call.
 func (c *Call) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
 	index := new(pb.Acknowledgement)
-	return index, c.Status(ctx, c.conn.Invoke(c.outgoing(ctx, nil), wire.ReadIndexMethod, nil, index))
+	err := c.conn.Invoke(c.outgoing(ctx, nil), wire.ReadIndexMethod, nil, index, transport.CallGroup(c.f.group))
+	return index, c.Status(ctx, err)
 }
 
 // Status converts the error of a forwarded call for the stock client. Retry policies act on

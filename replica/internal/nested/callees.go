@@ -42,13 +42,16 @@ func (cs *Callees) Add(c turn.Callee) {
 	}
 }
 
-// find returns the oldest open connection to a group, or nil.
+// find returns the oldest open connection to a group or shard, or nil.
 func (cs *Callees) find(name string) turn.Callee {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	for _, c := range cs.all {
-		if c.Name() == name && !c.IsClosed() {
-			return c
+		if c.IsClosed() {
+			continue
+		}
+		if shard := c.Shard(name); shard != nil {
+			return shard
 		}
 	}
 	return nil

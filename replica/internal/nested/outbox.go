@@ -44,7 +44,7 @@ type message struct {
 func (m *message) toProto() *pb.OneWayCall {
 	c := m.call
 	return &pb.OneWayCall{Call: c.GetCall(), Target: c.GetTarget(), Method: c.GetMethod(), Message: c.GetMessage(),
-		Metadata: c.GetMetadata(), Committed: m.committed}
+		Metadata: c.GetMetadata(), Committed: m.committed, Group: c.GetGroup()}
 }
 
 // checkQuota returns an error if call does not fit. Only the primary checks, because the usage

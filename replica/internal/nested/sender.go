@@ -144,15 +144,21 @@ func (s *Sender) Plan(ctx context.Context, call turn.NestedCall, info turn.Effec
 }
 
 // sendTicketed sends a call with the ticket in g, or with a new one if g is empty. It repeats the
-// call in another session only if the callee is certain never to execute it in this one.
+// call in another session, which may be with another shard, only if the callee is certain never to
+// execute it in this one.
 func (s *Sender) sendTicketed(
 	ctx context.Context, id CallID, e *turn.Effect, info turn.EffectInfo, g grant,
 ) (res turn.EffectResult, err error) {
 	open := func(ch turn.Channel) (turn.Session, error) { return e.Call.Open(ctx, ch) }
-	for range maxSessionAttempts {
+	way := e.Call.Route()
+	for attempts := 0; attempts < maxSessionAttempts; {
 		if len(g.tickets) == 0 {
-			if g, err = s.issue(route{callee: e.Call.Callee()}, open, id); err != nil {
-				break
+			to, _, err := way.Locate(ctx)
+			if err == nil {
+				g, err = s.issue(route{callee: to}, open, id)
+			}
+			if err != nil {
+				return turn.EffectResult{}, err
 			}
 		}
 		if res, err = s.send(ctx, e, info, g); err == nil && res.SessionEnded {
@@ -160,6 +166,11 @@ func (s *Sender) sendTicketed(
 		}
 		if g = (grant{}); err != nil || !res.NotExecuted {
 			break
+		}
+		if res.Moved {
+			way.Redirect(res)
+		} else {
+			attempts++
 		}
 	}
 	return res, err

@@ -65,6 +65,10 @@ func (*fakePrimary) Group() uint64                { return 1 }
 func (*fakePrimary) IsClosed() bool               { return false }
 func (*fakePrimary) HasSession(turn.Session) bool { return true }
 
+func (p *fakePrimary) Shard(string) turn.Callee              { return p }
+func (*fakePrimary) Connect(context.Context) (bool, error)   { return false, nil }
+func (p *fakePrimary) RouteOneWay(*pb.OneWayCall) turn.Route { return fakeCall{callee: p} }
+
 func (p *fakePrimary) NewChannel(context.Context, uint64, turn.Session) turn.Channel { return p }
 
 func (p *fakePrimary) Open(context.Context) (turn.Session, error) {
@@ -103,6 +107,11 @@ type fakeCall struct {
 func (c fakeCall) Callee() turn.Callee                                           { return c.callee }
 func (c fakeCall) Plan(context.Context, turn.EffectInfo) (turn.Plan, error)      { return c.plan, nil }
 func (fakeCall) Open(ctx context.Context, ch turn.Channel) (turn.Session, error) { return ch.Open(ctx) }
+
+func (c fakeCall) Route() turn.Route                                { return c }
+func (c fakeCall) Locate(context.Context) (turn.Callee, int, error) { return c.callee, -1, nil }
+func (fakeCall) Redirect(turn.EffectResult)                         {}
+func (fakeCall) IsDue() bool                                        { return true }
 
 // sentAs is the identity under which a call was sent.
 type sentAs struct{ session, seqNum, lowWater uint64 }

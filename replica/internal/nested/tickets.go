@@ -68,7 +68,9 @@ func (s *Sender) inherit(callee turn.Callee, ids ...CallID) grant {
 	g := grant{loggedBy: s.cfg.Last}
 	for _, id := range ids {
 		if t := s.caller.tickets[id]; t != nil && s.ctx.Err() == nil {
-			s.claim(t.session, callee) // if another connection has the session, the call shares its channel
+			// The ticket determines the shard, wherever the call's slot is now. If another
+			// connection has the session, the call shares its channel.
+			s.claim(t.session, cmp.Or(callee.Shard(t.session.target), callee))
 			g.add(t)
 		}
 	}

@@ -16,13 +16,8 @@ const drainTimeout = 10 * time.Second
 
 func (n *Node) newForwarder() *forward.Forwarder {
 	c := &n.config
-	return forward.New(forward.Config{Group: c.Group, Store: c.Groups, Clock: c.Clock, Creds: c.PeerCreds, Dial: c.Dial,
-		View: func() (view election.State) {
-			if in := n.current(); in != nil {
-				view = in.m.View()
-			}
-			return view
-		}})
+	return forward.New(forward.Config{Service: c.Service, Group: c.Group, Store: c.Groups, View: n.latestView,
+		Clock: c.Clock, Creds: c.PeerCreds, Dial: c.Dial})
 }
 
 // startForwarding returns the listener to serve, and a function that ends forwarding.
@@ -31,6 +26,7 @@ func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
 	if f == nil {
 		return lis, func() {}
 	}
+	n.latestView(n.config.Service) // have the shard map before the store can fail
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

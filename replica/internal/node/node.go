@@ -65,6 +65,8 @@ type Node struct {
 
 	behind member.BehindError // why the last takeover yielded to a peer; passed between incarnations
 
+	directories directories
+
 	incarnation atomic.Pointer[incarnation] // the current incarnation; nil before Serve
 	stopped     chan struct{}               // closed when Serve returns, or by a Stop before Serve
 
@@ -100,7 +102,7 @@ func New(ctx context.Context, c Config) *Node {
 	if test := replay.FromContext(ctx); test != nil {
 		n.app.SetHooks(test)
 	}
-	c.Server.Group, c.Server.Directory = c.Group, n.store
+	c.Server.Service, c.Server.Group, c.Server.Directory = c.Service, c.Group, n.directory
 	if c.StockClients {
 		n.forwarder = n.newForwarder()
 		c.Server.Forwarder = n.forwarder

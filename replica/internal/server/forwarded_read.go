@@ -15,8 +15,9 @@ import (
 )
 
 // A passive or joining entry replica cannot run a read that needs context values, nor forward the
-// values. The primary then runs its own interceptors, with the stock client's metadata and peer, to
-// derive them again. Only the entry replica's interceptors affect the response.
+// values. Neither can a shard, which may lack the keys. The primary then runs its own interceptors,
+// with the stock client's metadata and peer, to derive them again. Only the entry replica's
+// interceptors affect the response.
 
 // peerKey is the metadata key that requests this. Its value is from forward.EncodePeer.
 const peerKey = "understudy-peer-bin"
@@ -25,7 +26,7 @@ const peerKey = "understudy-peer-bin"
 // r the peer and metadata of ctx, the context before the interceptors, which may remove tokens.
 func (s *Server) routeRead(ctx context.Context, r *forward.Request) (local bool) {
 	p, ok := peer.FromContext(ctx)
-	if m := s.member.Load(); !ok || m != nil && m.CanReadLocally() {
+	if m := s.member.Load(); !ok || m != nil && m.CanReadLocally() && !s.isSharded(ctx) {
 		return true
 	}
 	r.Metadata = withValues(clientMetadata(ctx), wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)

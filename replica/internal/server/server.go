@@ -45,8 +45,8 @@ type Config struct {
 	forwarded  bool // see NewForwarded
 
 	// Set by the node.
-	Group     string
-	Directory Directory
+	Service, Group string
+	Directory      func(ctx context.Context, name string) Directory // nil if the name is not the service's
 }
 
 // Server serves a replica's clients, across all its incarnations.

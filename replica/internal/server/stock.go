@@ -43,12 +43,18 @@ func (s *Server) admitStock(ctx context.Context) error {
 // after the server's interceptors.
 func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forward.Request, err error) {
 	r.Method, r.Retryable = m.Name, m.ReadOnly
+	if names := metadata.ValueFromIncomingContext(ctx, wire.GroupKey); len(names) > 0 {
+		r.Group = names[0]
+	}
 	if r.Principal, r.Caller, err = s.config.identify(ctx); err != nil {
 		return r, err
 	}
 	if m.ReadOnly { // a streaming handler starts before its first message brings the principal
 		r.Metadata = withValues(clientMetadata(ctx), wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
 		return r, nil
+	}
+	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata
+		r.Metadata = withValues(nil, m.Key[0], r.Caller[m.Key[0]]...)
 	}
 	key := r.Caller[wire.IdempotencyKey]
 	if len(key) == 0 {

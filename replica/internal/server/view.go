@@ -14,7 +14,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A Directory supplies the group's record to clients that have no access to the election store.
+// A Directory supplies a group's record to clients that have no access to the election store.
 type Directory interface {
 	// Read returns the current record.
 	Read(context.Context) (election.State, error)
@@ -35,27 +35,29 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 	switch {
 	case err != nil:
 		return err
-	case req.GetGroup() != s.config.Group:
-		return status.Errorf(codes.FailedPrecondition, "understudy: the seed belongs to group %q", s.config.Group)
 	case m == nil:
 		return errNoView
 	}
 	reading, cancel := context.WithTimeout(ctx, groupview.ReadTimeout)
-	view, err := s.config.Directory.Read(reading)
-	cancel()
-	return s.sendViews(stream, view, err != nil, m.Context().Done())
+	defer cancel()
+	directory := s.config.Directory(reading, req.GetGroup())
+	if directory == nil {
+		return status.Errorf(codes.FailedPrecondition, "understudy: the seed belongs to group %q", s.config.Group)
+	}
+	view, err := directory.Read(reading)
+	return sendViews(stream, directory, view, err != nil, m.Context().Done())
 }
 
 // sendViews sends the record, then its changes and heartbeats. It ends the stream after a cached
 // record, so that the client looks for a replica that can reach the store.
-func (s *Server) sendViews(
-	stream pb.Connection_ViewServer, view election.State, cached bool, stopped <-chan struct{},
+func sendViews(
+	stream pb.Connection_ViewServer, directory Directory, view election.State, cached bool, stopped <-chan struct{},
 ) error {
 	heartbeat := time.NewTicker(groupview.HeartbeatInterval)
 	defer heartbeat.Stop()
 	var sent []byte
 	for {
-		latest, changed := s.config.Directory.Latest()
+		latest, changed := directory.Latest()
 		if latest.Revision > view.Revision {
 			view = latest
 		}
@@ -78,4 +80,10 @@ func (s *Server) sendViews(
 			return status.FromContextError(stream.Context().Err()).Err()
 		}
 	}
+}
+
+// isSharded reports whether the replica's group is a shard, or is about to become one.
+func (s *Server) isSharded(ctx context.Context) bool {
+	view, _ := s.config.Directory(ctx, s.config.Group).Latest()
+	return s.config.Service != s.config.Group || !view.ShardMap.IsZero()
 }

@@ -15,15 +15,15 @@ type policyBuilder struct{}
 func (policyBuilder) Name() string { return policy }
 
 func (policyBuilder) Build(cc balancer.ClientConn, _ balancer.BuildOptions) balancer.Balancer {
-	return &replicaBalancer{cc: cc, conns: map[string]*replicaConn{}, next: map[string]*replicaConn{}}
+	return &replicaBalancer{cc: cc, conns: map[replicaID]*replicaConn{}, next: map[replicaID]*replicaConn{}}
 }
 
 // replicaBalancer keeps one connection to each replica. gRPC calls it from one goroutine at a time.
 type replicaBalancer struct {
 	cc     balancer.ClientConn
 	client *Client // from the resolver state
-	conns  map[string]*replicaConn
-	next   map[string]*replicaConn // pending replacements for unresponsive connections
+	conns  map[replicaID]*replicaConn
+	next   map[replicaID]*replicaConn // pending replacements for unresponsive connections
 }
 
 func (b *replicaBalancer) UpdateClientConnState(s balancer.ClientConnState) error {
@@ -32,16 +32,16 @@ func (b *replicaBalancer) UpdateClientConnState(s balancer.ClientConnState) erro
 		return errors.New("transport: the load-balancing policy " + policy + " serves interceptor.DialOptions only")
 	}
 	b.client = r.client
-	listed := map[string]bool{}
+	listed := map[replicaID]bool{}
 	for i, a := range r.all {
-		listed[a.Name] = true
+		listed[replicaID{a.Group, a.Name}] = true
 		if err := b.connect(a, s.ResolverState.Endpoints[i].Addresses[0]); err != nil {
 			return err
 		}
 	}
-	for name, conn := range b.conns {
-		if !listed[name] {
-			b.drop(name, conn)
+	for id, conn := range b.conns {
+		if !listed[id] {
+			b.drop(id, conn)
 		}
 	}
 	b.publish()
@@ -52,14 +52,14 @@ func (b *replicaBalancer) UpdateClientConnState(s balancer.ClientConnState) erro
 // connect creates or replaces the connection to a replica. A changed address takes effect at once.
 // An unresponsive connection may still recover, so it stays in use until its replacement is ready.
 func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
-	name, in := a.Name, b.conns
-	if old := b.conns[name]; old != nil {
+	id, in := replicaID{a.Group, a.Name}, b.conns
+	if old := b.conns[id]; old != nil {
 		switch {
 		case old.Addr != a.Addr:
-			b.drop(name, old)
+			b.drop(id, old)
 		case old.Generation == a.Generation:
 			return nil
-		case b.next[name] != nil || old.state != connectivity.Ready: // already connecting
+		case b.next[id] != nil || old.state != connectivity.Ready: // already connecting
 			old.Generation = a.Generation
 			return nil
 		default:
@@ -69,41 +69,41 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 	conn := &replicaConn{Address: a, state: connectivity.Connecting}
 	//lint:ignore SA1019 only multiple addresses per SubConn are deprecated
 	sub, err := b.cc.NewSubConn([]resolver.Address{addr}, balancer.NewSubConnOptions{
-		StateListener: func(s balancer.SubConnState) { b.handleStateChange(name, conn, s) },
+		StateListener: func(s balancer.SubConnState) { b.handleStateChange(id, conn, s) },
 	})
 	if err != nil {
 		return err
 	}
 	conn.sub = sub
-	in[name] = conn
+	in[id] = conn
 	sub.Connect()
 	return nil
 }
 
 // drop shuts down the connections to a replica. RPCs in flight continue.
-func (b *replicaBalancer) drop(name string, conn *replicaConn) {
+func (b *replicaBalancer) drop(id replicaID, conn *replicaConn) {
 	conn.sub.Shutdown()
-	delete(b.conns, name)
-	if next := b.next[name]; next != nil {
+	delete(b.conns, id)
+	if next := b.next[id]; next != nil {
 		next.sub.Shutdown()
-		delete(b.next, name)
+		delete(b.next, id)
 	}
 }
 
 // replace switches to a replica's pending connection.
-func (b *replicaBalancer) replace(name string) {
-	old, next := b.conns[name], b.next[name]
-	delete(b.next, name)
+func (b *replicaBalancer) replace(id replicaID) {
+	old, next := b.conns[id], b.next[id]
+	delete(b.next, id)
 	next.Generation = old.Generation
-	b.conns[name] = next
+	b.conns[id] = next
 	old.sub.Shutdown()
 	b.publish()
 }
 
 // handleStateChange reconnects idle connections and updates the picker. gRPC makes a connection
 // idle when it is lost or its backoff ends.
-func (b *replicaBalancer) handleStateChange(name string, conn *replicaConn, s balancer.SubConnState) {
-	if s.ConnectivityState == connectivity.Shutdown || b.conns[name] != conn && b.next[name] != conn {
+func (b *replicaBalancer) handleStateChange(id replicaID, conn *replicaConn, s balancer.SubConnState) {
+	if s.ConnectivityState == connectivity.Shutdown || b.conns[id] != conn && b.next[id] != conn {
 		return
 	}
 	before := conn.state
@@ -112,7 +112,7 @@ func (b *replicaBalancer) handleStateChange(name string, conn *replicaConn, s ba
 		conn.err = s.ConnectionError
 	}
 	if s.ConnectionError != nil || conn.state == connectivity.Ready {
-		b.client.OnDial(name, conn.Addr, s.ConnectionError)
+		b.client.OnDial(conn.Address, s.ConnectionError)
 	}
 	if conn.state == connectivity.Idle {
 		if before == connectivity.Ready {
@@ -123,15 +123,15 @@ func (b *replicaBalancer) handleStateChange(name string, conn *replicaConn, s ba
 		conn.state = connectivity.Connecting
 	}
 	switch {
-	case b.next[name] == conn:
+	case b.next[id] == conn:
 		if conn.state == connectivity.Ready {
-			b.replace(name)
-			b.client.OnReconnect(name)
+			b.replace(id)
+			b.client.OnReconnect(conn.Address)
 		}
 		return
-	case b.next[name] != nil && conn.state != connectivity.Ready: // no replacement needed: conn is redialing
-		b.next[name].sub.Shutdown()
-		delete(b.next, name)
+	case b.next[id] != nil && conn.state != connectivity.Ready: // no replacement needed: conn is redialing
+		b.next[id].sub.Shutdown()
+		delete(b.next, id)
 	}
 	if conn.state != before || s.ConnectionError != nil { // publish only changes: it wakes all blocked RPCs
 		b.publish()
@@ -139,13 +139,13 @@ func (b *replicaBalancer) handleStateChange(name string, conn *replicaConn, s ba
 }
 
 func (b *replicaBalancer) publish() {
-	p := picker{conns: make(map[string]replicaConn, len(b.conns))}
+	p := picker{conns: make(map[replicaID]replicaConn, len(b.conns))}
 	overall := connectivity.TransientFailure
 	if len(b.conns) == 0 {
 		overall = connectivity.Connecting
 	}
-	for name, conn := range b.conns {
-		p.conns[name] = *conn
+	for id, conn := range b.conns {
+		p.conns[id] = *conn
 		switch {
 		case conn.state == connectivity.Ready:
 			overall = connectivity.Ready

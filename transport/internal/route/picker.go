@@ -14,9 +14,11 @@ import (
 // A Choice is a context that selects the replica for an RPC.
 type Choice struct {
 	context.Context
+	// Group is the number that the Client has given to the replica's group.
+	Group int
 	// Replica is the replica's name.
 	Replica string
-	// Any lets the RPC go to any connected replica if Replica is not connected.
+	// Any lets the RPC go to any connected replica of the group if Replica is not connected.
 	Any bool
 	// Wait blocks the RPC until the replica is connected, instead of failing it.
 	Wait bool
@@ -67,7 +69,7 @@ type replicaConn struct {
 }
 
 // picker is one immutable view of the connections.
-type picker struct{ conns map[string]replicaConn }
+type picker struct{ conns map[replicaID]replicaConn }
 
 func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 	ch := choiceOf(info.Ctx)
@@ -76,7 +78,7 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 			status.Error(codes.Internal, "understudy: the call bypassed the client interceptor; install "+
 				"interceptor.UnaryClientInterceptor and StreamClientInterceptor, or use interceptor.DialOptions")
 	}
-	conn, known := p.conns[ch.Replica]
+	conn, known := p.conns[replicaID{ch.Group, ch.Replica}]
 	switch {
 	case conn.state == connectivity.Ready && known:
 	case ch.Any:
@@ -99,16 +101,17 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 // connection is being established, and otherwise fails unless it has WaitForReady.
 func (p picker) pickAny(ch *Choice) (balancer.PickResult, error) {
 	err := balancer.ErrNoSubConnAvailable
-	if len(p.conns) > 0 {
-		err = errors.New("understudy: no connection to any replica")
-	}
-	for _, conn := range p.conns {
-		switch conn.state {
-		case connectivity.Ready:
+	connecting := false
+	for id, conn := range p.conns {
+		switch {
+		case id.group != ch.Group:
+		case conn.state == connectivity.Ready:
 			ch.markPicked()
 			return balancer.PickResult{SubConn: conn.sub}, nil
-		case connectivity.Connecting:
-			err = balancer.ErrNoSubConnAvailable
+		case conn.state == connectivity.Connecting:
+			err, connecting = balancer.ErrNoSubConnAvailable, true
+		case !connecting:
+			err = errors.New("understudy: no connection to any replica")
 		}
 	}
 	return balancer.PickResult{}, err

@@ -1,5 +1,5 @@
-// Package route keeps one connection to each replica of a group, and routes each RPC to the replica
-// named by the Choice in its context.
+// Package route keeps one connection to each replica of a service's groups, and routes each RPC to
+// the replica named by the Choice in its context.
 //
 // It is the only package that uses gRPC's experimental packages resolver and balancer.
 package route
@@ -29,9 +29,9 @@ type Client struct {
 	// OnDisconnect is called when a connection is lost. It must call connect, now or later.
 	OnDisconnect func(addr string, connect func())
 	// OnDial reports the result of a connection attempt.
-	OnDial func(name, addr string, err error)
+	OnDial func(a Address, err error)
 	// OnReconnect is called once a new connection, requested through Address.Generation, is in use.
-	OnReconnect func(name string)
+	OnReconnect func(a Address)
 	// Close is called when the ClientConn is closed.
 	Close func()
 	// ServiceConfig, if not empty, is published with the replicas. Fail is called if it is invalid.
@@ -42,8 +42,15 @@ type Client struct {
 // Address is a replica's name and network address. Incrementing Generation requests a new
 // connection to the same address.
 type Address struct {
+	Group      int // as in Choice
 	Name, Addr string
 	Generation int
+}
+
+// replicaID identifies a replica. Those of different groups may have the same name.
+type replicaID struct {
+	group int
+	name  string
 }
 
 // ServiceConfig adds our load-balancing policy to the user's service config. It exempts the

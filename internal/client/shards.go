@@ -1,0 +1,92 @@
+package client
+
+import (
+	"context"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A MovedError reports that the group does not own the slot of a call's keys. The call was not
+// executed and never will be, so the caller may send it to another group as a new call.
+type MovedError struct {
+	// Status is the group's reply, or nil if the call was not sent.
+	Status error
+}
+
+func (e *MovedError) Error() string { return "the group does not own the slot" }
+
+// errNoGroup fails the calls that wait for a group whose name turns out to be that of a sharded
+// service.
+var errNoGroup = new(MovedError)
+
+// result returns the error of an accepted reply.
+func (r *reply) result() error {
+	if r.header != nil && r.header.Moved {
+		return &MovedError{r.err}
+	}
+	return r.err
+}
+
+// SetSharded records that the group is a shard, although its own record has no shard map.
+func (cl *Client) SetSharded() {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	cl.group.sharded = true
+}
+
+// joinLane makes a routed call wait for the previous one in its lane.
+func (q *oneWayQueue) joinLane(o *OneWay) {
+	if q.lanes == nil {
+		q.lanes = map[int]chan struct{}{}
+	}
+	o.previous, o.finished = q.lanes[o.Lane], make(chan struct{})
+	q.lanes[o.Lane] = o.finished
+}
+
+// leaveLane lets the next call in the lane proceed.
+func (q *oneWayQueue) leaveLane(o *OneWay) {
+	if close(o.finished); q.lanes[o.Lane] == o.finished {
+		delete(q.lanes, o.Lane)
+	}
+}
+
+// AwaitTurn blocks until a one-way call may be sent through another Client without overtaking an
+// earlier call of its slot. It calls waiting first if it has to block.
+//
+// Calls of one slot cannot be pipelined, because a group that is about to install the slot could
+// answer the first with Moved and execute the second. A call that was accepted before the service
+// was known to be sharded has no lane, so it excludes all others.
+func (cl *Client) AwaitTurn(o *OneWay, waiting func()) {
+	o.markTried()
+	if o.previous != nil {
+		waiting()
+		<-o.previous
+	}
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	q := &cl.oneWay
+	if isTurn := func() bool { return q.calls[0] == o || o.Routed && q.calls[0].Routed }; !isTurn() {
+		waiting()
+		cl.awaitOneWay(context.Background(), isTurn) // the earlier calls finish if the Client is closed
+	}
+}
+
+// Unreceived returns the messages that the caller has sent on a stream that ended with a
+// MovedError, and whether it has called Close. ok is false if a handler has served the call, as
+// that of a read-only call may have before a failover.
+func (st *Stream) Unreceived() (messages [][]byte, closed, ok bool) {
+	st.client.mu.Lock()
+	defer st.client.mu.Unlock()
+	const afterOpening = 2
+	if st.accepted > 0 || st.lowest > afterOpening {
+		return nil, false, false
+	}
+	for _, sent := range st.inputs {
+		in, message, err := wire.ParseInput(sent.frame.Message)
+		if err == nil && in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
+			messages = append(messages, message)
+		}
+	}
+	return messages, st.closed, true
+}

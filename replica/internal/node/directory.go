@@ -1,0 +1,84 @@
+package node
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/replica/internal/server"
+)
+
+// directories holds the records of the service's other groups, and the one with its shard map. The
+// replica watches a record from its first use, and keeps it through outages of the store.
+type directories struct {
+	mu      sync.Mutex
+	watched map[string]*watchedRecord
+}
+
+type watchedRecord struct {
+	*storeguard.Store
+	stop context.CancelFunc
+}
+
+// directory returns the record with the given name, or nil if it does not belong to the service.
+func (n *Node) directory(ctx context.Context, name string) server.Directory {
+	if name == n.group {
+		return n.store
+	}
+	if name == n.config.Service {
+		return n.watchRecord(name, nil)
+	}
+	service := n.directory(ctx, n.config.Service)
+	view, _ := service.Latest()
+	if !slices.Contains(view.ShardMap.Groups, name) { // the client may have a later map
+		if view, _ = service.Read(ctx); !slices.Contains(view.ShardMap.Groups, name) {
+			return nil
+		}
+	}
+	return n.watchRecord(name, view.ShardMap.Groups)
+}
+
+// watchRecord returns a record that is watched until the replica stops. If shards is not nil, it
+// stops watching the groups that are not listed.
+func (n *Node) watchRecord(name string, shards []string) *storeguard.Store {
+	d := &n.directories
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for other, r := range d.watched {
+		if shards != nil && other != n.config.Service && !slices.Contains(shards, other) {
+			r.stop()
+			delete(d.watched, other)
+		}
+	}
+	if r := d.watched[name]; r != nil {
+		return r.Store
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	r := &watchedRecord{storeguard.New(n.config.Groups.Open(name, election.Config{})), stop}
+	if d.watched == nil {
+		d.watched = map[string]*watchedRecord{}
+	}
+	d.watched[name] = r
+	r.Watch(ctx) // updates Latest, whether or not the channel is read
+	go func() {
+		defer stop()
+		select {
+		case <-n.stopped:
+		case <-ctx.Done():
+		}
+	}()
+	return r.Store
+}
+
+// latestView returns the replica's latest view of its group or of the shard map, and otherwise
+// zero.
+func (n *Node) latestView(name string) (view election.State) {
+	if in := n.current(); name == n.group && in != nil {
+		view = in.m.View()
+	} else if name != n.group && name == n.config.Service {
+		view, _ = n.watchRecord(name, nil).Latest()
+	}
+	return view
+}

@@ -1,0 +1,229 @@
+package transport
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Values of destination.slot other than slots.
+const (
+	slotUnresolved = -1 - iota // the request has not been examined
+	slotNone                   // the method has no keys
+	slotUnknown                // the client cannot extract the keys; any group responds with the slot or an error
+)
+
+// Delays between the attempts of a call whose slot is moving. A new map ends a delay early.
+const (
+	minMovedBackoff = 2 * time.Millisecond
+	maxMovedBackoff = 100 * time.Millisecond
+)
+
+// A destination selects the group for one call. The call stays with that group through failovers,
+// outages and changes of the map, because only that group can deduplicate it. It is sent elsewhere,
+// as a new call, only after the group has answered Moved.
+type destination struct {
+	method  string
+	stream  *grpc.StreamDesc // nil for a unary call
+	message []byte           // the request; nil for a client-streaming method
+	group   string           // from CallGroup
+
+	slot    int
+	table   *routingTable // with which last was selected
+	last    *groupConn
+	moves   int // Moved replies
+	backoff client.Backoff
+	retryAt time.Time // zero if the call may be sent now
+}
+
+func newDestination(method string, opts []grpc.CallOption) destination {
+	return destination{method: method, group: groupOf(opts), slot: slotUnresolved}
+}
+
+// locate returns the group to which the call is sent next. It waits for the backoff after a Moved
+// reply. The connection must be ready.
+func (d *destination) locate(ctx context.Context, c *serviceConn) (_ *groupConn, err error) {
+	if d.moves > 0 {
+		if err := d.awaitRetry(ctx, c); err != nil {
+			return nil, err
+		}
+	}
+	d.table = c.currentTable()
+	if d.last, err = d.choose(ctx, c); err != nil {
+		return nil, err
+	}
+	d.last.start()
+	return d.last, nil
+}
+
+func (d *destination) choose(ctx context.Context, c *serviceConn) (*groupConn, error) {
+	t := d.table
+	if d.group != "" && d.moves == 0 {
+		i := slices.IndexFunc(t.groups, func(g *groupConn) bool { return g.name == d.group })
+		switch {
+		case i >= 0:
+			return t.groups[i], nil
+		case d.method == wire.ReadIndexMethod: // a replica calls its own group, which need not be in the map
+			return c.group(d.group), nil
+		}
+		return nil, statusNoSuchGroup(d.method, d.group)
+	}
+	if g := t.soleOwner(); g != nil {
+		return g, nil
+	}
+	switch err := d.resolve(ctx, c); {
+	case err != nil:
+		return nil, err
+	case d.slot == slotNone:
+		return nil, statusKeyless(d.method)
+	case d.slot == slotUnknown:
+		return t.owners[0], nil
+	}
+	return t.owner(d.slot), nil
+}
+
+// resolve determines the call's slot from its request.
+func (d *destination) resolve(ctx context.Context, c *serviceConn) error {
+	if d.slot != slotUnresolved {
+		return nil
+	}
+	o, err := c.keyOptions(ctx, d.method, d.stream)
+	if err != nil {
+		return err
+	}
+	var keys []string
+	switch d.slot = slotUnknown; {
+	case o == nil:
+	case !o.IsKeyed():
+		d.slot = slotNone
+	case d.stream != nil && d.stream.ClientStreams:
+		md, _ := metadata.FromOutgoingContext(ctx)
+		keys, _ = o.MetadataKeys(md)
+	default:
+		keys, _ = o.Keys(d.message)
+	}
+	if len(keys) > 0 { // the group rejects keys with different prefixes
+		d.slot = int(slot.Of(keys[0]))
+	}
+	return nil
+}
+
+// redirect records that the last group has answered Moved with the given status.
+func (d *destination) redirect(c *serviceConn, moved error) {
+	for _, detail := range status.Convert(moved).Details() {
+		if s, ok := detail.(*pb.Slot); ok && s.GetId() < election.Slots {
+			d.slot = int(s.GetId())
+			c.addHint(cmp.Or(d.table, c.currentTable()), d.slot, s.GetTo(), s.GetGeneration())
+		}
+	}
+	const maxImmediate = 2 // from a guess to the former owner, and from there to the new one
+	d.moves++
+	d.retryAt = time.Time{}
+	if t := c.currentTable(); d.moves > maxImmediate || d.slot < 0 || t.owner(d.slot) == d.last {
+		d.backoff.Base, d.backoff.Max = minMovedBackoff, maxMovedBackoff
+		d.retryAt = time.Now().Add(d.backoff.Next())
+	}
+}
+
+// isDue reports whether locate would return without waiting for the backoff.
+func (d *destination) isDue() bool { return !time.Now().Before(d.retryAt) }
+
+func (d *destination) awaitRetry(ctx context.Context, c *serviceConn) error {
+	if !d.isDue() {
+		timer := time.NewTimer(time.Until(d.retryAt))
+		defer timer.Stop()
+		select {
+		case <-timer.C:
+		case <-cmp.Or(d.table, c.currentTable()).replaced:
+		case <-ctx.Done():
+		case <-c.lifecycle.ctx.Done():
+		}
+	}
+	if ctx.Err() != nil {
+		return statusSlotUnavailable(ctx, d.method, d.slot)
+	}
+	return c.lifecycle.err()
+}
+
+// keyOptions returns the options with which to extract a method's keys, or nil if the groups or
+// this program do not know the method. A replica can declare keys in Go, so only a group can
+// confirm that a method has none.
+func (c *serviceConn) keyOptions(ctx context.Context, name string, stream *grpc.StreamDesc) (*method.Options, error) {
+	if o, ok := c.keys.Load(name); ok {
+		return o.(*method.Options), nil
+	}
+	declared, known := c.methodOptions(name)
+	if !known {
+		if o, err := method.ResolveKey(name, nil, stream); err == nil && o.IsKeyed() {
+			return o, nil
+		}
+		if err := c.awaitMethods(ctx); err != nil {
+			return nil, err
+		}
+		if declared, known = c.methodOptions(name); !known {
+			return nil, nil
+		}
+	}
+	o := new(method.Options)
+	if len(declared.Key) > 0 {
+		o, _ = method.ResolveKey(name, declared.Key, stream)
+	}
+	c.keys.Store(name, o) // bounded by the groups' lists; the keys of a method never change
+	return o, nil
+}
+
+// methodOptions returns a method's options, and false if no group has sent any.
+func (c *serviceConn) methodOptions(name string) (o client.MethodOptions, known bool) {
+	if o, known = c.home.client.MethodOptions(name); known || !c.isSharded() {
+		return o, known
+	}
+	for _, g := range c.table.Load().groups {
+		if o, known = g.client.MethodOptions(name); known {
+			break
+		}
+	}
+	return o, known
+}
+
+func (c *serviceConn) hasMethodOptions() bool {
+	return slices.ContainsFunc(c.currentTable().groups, func(g *groupConn) bool { return g.client.HasMethodOptions() })
+}
+
+// methodsInterval is how long awaitMethods waits for one group before it tries the next.
+const methodsInterval = 250 * time.Millisecond
+
+// awaitMethods opens sessions until some group has sent the options of its methods. It fails if
+// every group is down or rejects the client.
+func (c *serviceConn) awaitMethods(ctx context.Context) error {
+	for n, failures := 0, 0; ; n++ {
+		if c.hasMethodOptions() {
+			return nil
+		}
+		t := c.currentTable()
+		g := t.owners[n%len(t.owners)]
+		g.start()
+		g.markCalled()
+		step, cancel := context.WithTimeout(ctx, methodsInterval)
+		_, err := g.client.Open(step)
+		if failures++; err == nil || step.Err() != nil {
+			failures = 0
+		}
+		if cancel(); err == nil {
+			return nil
+		} else if ctx.Err() != nil || failures >= len(t.owners) {
+			return c.statusOf(ctx, err)
+		}
+	}
+}

@@ -1,0 +1,134 @@
+package transport
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"sync"
+	"sync/atomic"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
+)
+
+// groupConn is the part of a serviceConn that belongs to one group. It watches the store from its
+// first use, and opens a session for its first call.
+type groupConn struct {
+	*serviceConn
+	id     int    // identifies the group in package route
+	name   string // for the home group, set when the resolver is built
+	ctx    context.Context
+	cancel context.CancelFunc
+	client *client.Client
+	callee atomic.Pointer[callee] // nil until a replica uses the connection
+	seeds  seedStore              // unused without WithSeeds
+
+	start      func() // connects to the store and the replicas once, without blocking
+	startErr   error
+	called     chan struct{} // closed when a call needs this process's session, rather than a calling group's
+	markCalled func()
+
+	began, ended atomic.Int64   // count the calls, for closeWhenIdle
+	watchers     sync.WaitGroup // calls of watchGroup
+
+	// Guarded by serviceConn.mu.
+	store     io.Closer
+	guard     *storeguard.Store           // nil until started
+	groups    map[*client.Client]struct{} // clients for nested calls by primaries in this process
+	overflows []*client.Client            // for calls that avoid a slow one; see overflow
+	redials   *redials                    // shared by all connections that share the store
+}
+
+// homeID is the ID of serviceConn.home.
+const homeID = 0
+
+// addGroup returns a connection that has not been started. The caller must hold c.mu.
+func (c *serviceConn) addGroup() *groupConn {
+	g := &groupConn{serviceConn: c, id: c.nextID, called: make(chan struct{}), redials: new(redials),
+		groups: map[*client.Client]struct{}{}}
+	g.ctx, g.cancel = context.WithCancel(c.lifecycle.ctx)
+	g.client = client.New(g.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
+	g.markCalled = sync.OnceFunc(func() { close(g.called) })
+	g.start = sync.OnceFunc(func() {
+		if err := g.watchStore(); err != nil {
+			g.startErr = fmt.Errorf("transport: %w", err)
+			c.lifecycle.fail(g.startErr)
+		}
+	})
+	c.open[g.id] = g
+	c.nextID++
+	return g
+}
+
+// watchStore starts to watch the group's record.
+func (c *groupConn) watchStore() error {
+	elect, use, err := c.openStore()
+	if err != nil {
+		return err
+	}
+	c.mu.Lock()
+	c.store, c.guard = use, storeguard.New(elect)
+	if shared, ok := elect.(*store); ok {
+		c.redials = &shared.redials
+	}
+	c.startClient(c.ctx, c.client)
+	c.mu.Unlock()
+	if c.ctx.Err() != nil { // close may have missed the store
+		c.closeStore()
+	}
+	return nil
+}
+
+// openStore returns the source of the group's record. The Closer may be nil.
+func (c *groupConn) openStore() (election.Election, io.Closer, error) {
+	if c.cfg.seeds != nil {
+		c.seeds.c = c
+		return &store{Election: &c.seeds, watchers: map[chan election.State]struct{}{}}, nil, nil
+	}
+	c.mu.Lock()
+	t := c.target
+	c.mu.Unlock()
+	t.Group = c.name
+	return c.cfg.openElection(t)
+}
+
+func (c *groupConn) closeStore() {
+	c.mu.Lock()
+	store := c.store
+	c.store = nil
+	c.mu.Unlock()
+	if store != nil {
+		if err := store.Close(); err != nil {
+			c.cfg.log.Warn("failed to close store client", "err", err)
+		}
+	}
+}
+
+// closeSession waits until the backups hold the acknowledged calls, and then ends the session.
+func (c *groupConn) closeSession() {
+	if !c.client.AwaitStable(closeStableTimeout) {
+		c.cfg.log.Warn("closed connection before backups confirmed its calls")
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
+	defer cancel()
+	for _, cl := range c.ownClients() {
+		if closed := cl.CloseSession(); closed != nil {
+			select {
+			case <-closed:
+			case <-ctx.Done():
+			}
+		}
+	}
+}
+
+// clients returns all clients of the group.
+func (c *groupConn) clients() []*client.Client {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	all := append([]*client.Client{c.client}, c.overflows...)
+	for groupClient := range c.groups {
+		all = append(all, groupClient)
+	}
+	return all
+}

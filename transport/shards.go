@@ -1,0 +1,224 @@
+package transport
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/transport/internal/route"
+)
+
+// CallGroup sends a call without keys to the named group of a sharded service; see [Groups]. Such a
+// call sees only that group's keys. Without the option it fails with FailedPrecondition, unless one
+// group owns all slots. It also fails if the service has no such group.
+//
+// A call with keys needs no option, and is always executed by the group that owns them.
+func CallGroup(name string) grpc.CallOption { return groupOption{name: name} }
+
+type groupOption struct {
+	grpc.EmptyCallOption
+	name string
+}
+
+// groupOf returns the argument of CallGroup, or "".
+func groupOf(opts []grpc.CallOption) (name string) {
+	for _, o := range opts {
+		if o, ok := o.(groupOption); ok {
+			name = o.name
+		}
+	}
+	return name
+}
+
+// Groups returns the names of the groups that own slots of conn's service, for use with
+// [CallGroup]. An unsharded service has one group, with the name in the target. Groups connects if
+// necessary, and returns the errors of a call.
+//
+// The result is the connection's latest view. Calls to all groups do not form a snapshot: they can
+// miss a slot that moves meanwhile, or see it twice. Do not call Groups in a replicated handler,
+// because the result may differ between replicas.
+func Groups(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
+	conn.Connect()
+	found, ok := serviceConns.Load(conn)
+	if conn.GetState() == connectivity.Shutdown {
+		return nil, statusClosing()
+	} else if !ok {
+		return nil, statusMisused(route.ErrNoResolver)
+	}
+	c := found.(*serviceConn)
+	ctx, stop := c.withDefaultTimeout(ctx)
+	defer stop()
+	if err := c.connect(ctx, conn); err != nil {
+		return nil, err
+	}
+	var names []string
+	for _, g := range c.currentTable().owners {
+		names = append(names, g.name)
+	}
+	return names, nil
+}
+
+// A routingTable is a connection's immutable view of where the slots are. It only selects a call's
+// next destination: the groups decide whether they own a slot.
+type routingTable struct {
+	*shardMap
+	// hints holds the moves that groups have reported since the map was received, by slot. They
+	// keep a slot available while the map cannot be read or written.
+	hints map[int]hint
+}
+
+// shardMap is an election.ShardMap with the connections to its groups.
+type shardMap struct {
+	election.ShardMap
+	groups   []*groupConn  // parallel to ShardMap.Groups
+	owners   []*groupConn  // the groups that have slots
+	replaced chan struct{} // closed when another map arrives
+}
+
+type hint struct {
+	to         *groupConn
+	generation uint64
+}
+
+// owner returns the group to which calls for a slot are sent.
+func (t *routingTable) owner(slot int) *groupConn {
+	if h, ok := t.hints[slot]; ok {
+		return h.to
+	}
+	return t.groups[t.Owners[slot]]
+}
+
+// soleOwner returns the group that has all slots, or nil.
+func (t *routingTable) soleOwner() *groupConn {
+	if len(t.owners) == 1 && len(t.hints) == 0 {
+		return t.owners[0]
+	}
+	return nil
+}
+
+// isSharded reports whether the connection has received a shard map or a Moved reply. Once true,
+// it stays true.
+func (c *serviceConn) isSharded() bool { return c.table.Load() != nil }
+
+// currentTable returns the routing table. In that of an unsharded service, one group has all slots.
+func (c *serviceConn) currentTable() *routingTable {
+	if t := c.table.Load(); t != nil {
+		return t
+	}
+	return c.unsharded
+}
+
+// noOwners assigns every slot to the first group. It is never modified.
+var noOwners = make([]uint8, election.Slots)
+
+func newUnshardedTable(home *groupConn) *routingTable {
+	only := []*groupConn{home}
+	return &routingTable{shardMap: &shardMap{ShardMap: election.ShardMap{Owners: noOwners}, groups: only, owners: only,
+		replaced: make(chan struct{})}}
+}
+
+// observeMap adopts the store's map, whatever its version: one that was rebuilt after the loss of
+// the store starts from 1 again. A store without a map leaves the last one in use.
+func (c *serviceConn) observeMap(m election.ShardMap) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	old := c.currentTable()
+	if m.IsZero() || m.Equal(old.ShardMap) {
+		return
+	}
+	next := &shardMap{ShardMap: m, replaced: make(chan struct{})}
+	for i, name := range m.Groups {
+		next.groups = append(next.groups, c.groupLocked(name))
+		if slices.Contains(m.Owners, uint8(i)) {
+			next.owners = append(next.owners, next.groups[i])
+		}
+	}
+	c.table.Store(&routingTable{shardMap: next})
+	close(old.replaced)
+	for name, g := range c.byName {
+		if slices.Contains(m.Groups, name) {
+			continue
+		}
+		// A group that is added again may have been re-created, so it gets a new connection.
+		if delete(c.byName, name); g != c.home && c.lifecycle.ctx.Err() == nil {
+			c.work.Go(g.closeWhenIdle)
+		}
+	}
+}
+
+// addHint records that a group has released a slot, unless the map has changed since the call was
+// routed with seen, or a later move is known.
+func (c *serviceConn) addHint(seen *routingTable, slot int, to string, generation uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	t := c.currentTable()
+	if t.shardMap != seen.shardMap || generation <= t.hints[slot].generation || !c.isServiceGroup(to) ||
+		c.byName[to] == nil && len(c.byName) >= maxGroupConns {
+		return
+	}
+	next := &routingTable{shardMap: t.shardMap, hints: map[int]hint{}}
+	maps.Copy(next.hints, t.hints)
+	next.hints[slot] = hint{c.groupLocked(to), generation}
+	c.table.Store(next)
+}
+
+// maxGroupConns bounds the groups to which hints can lead a connection.
+const maxGroupConns = 2 * election.MaxShards
+
+// isServiceGroup reports whether a group of this name can be a shard of the service.
+func (c *serviceConn) isServiceGroup(name string) bool {
+	return name == c.home.name || strings.HasPrefix(name, c.home.name+".") && election.ValidName(name) == nil
+}
+
+// group returns the connection to the named group, which need not be in the map.
+func (c *serviceConn) group(name string) *groupConn {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.groupLocked(name)
+}
+
+func (c *serviceConn) groupLocked(name string) *groupConn {
+	g := c.byName[name]
+	if g == nil {
+		g = c.addGroup()
+		g.name, c.byName[name] = name, g
+		g.client.SetSharded()
+	}
+	return g
+}
+
+// idleGroupTimeout is how long the connection to a group that has left the map stays open after
+// its last call.
+const idleGroupTimeout = 10 * time.Second
+
+// closeWhenIdle closes the connection to a group that has left the map. Calls that were sent to the
+// group keep it open, because they must not go elsewhere without its reply.
+func (c *groupConn) closeWhenIdle() {
+	for seen := int64(-1); ; {
+		select {
+		case <-time.After(idleGroupTimeout):
+		case <-c.ctx.Done():
+			return
+		}
+		began := c.began.Load()
+		if began == seen && c.ended.Load() == began {
+			break
+		}
+		seen = began
+	}
+	c.closeSession()
+	c.mu.Lock()
+	c.cancel()
+	c.closedStats.add(c.client)
+	delete(c.open, c.id)
+	c.mu.Unlock()
+	c.watchers.Wait()
+	c.addresses.remove(c.id)
+	c.closeStore()
+}
