@@ -1,0 +1,222 @@
+package mover
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// PlanInit returns the layout of a service with the map that Init would store, if it has none.
+// groups lists the shards; if it is empty, they are all those in the store.
+//
+// An unsharded group with the service's name keeps all slots, because it has the data. New shards
+// get equal ranges. If the groups already have slots, the store has lost the map, and the result
+// is rebuilt from their records.
+func (m *Mover) PlanInit(ctx context.Context, groups ...string) (l *Layout, first election.ShardMap, err error) {
+	if l, err = m.Survey(ctx, false, groups...); err != nil {
+		return nil, first, err
+	}
+	if !l.Map.IsZero() {
+		return l, l.Map, l.CheckComplete()
+	}
+	var existing []string
+	if err := m.retry(ctx, func() (err error) {
+		ctx, cancel := context.WithTimeout(ctx, scanTimeout)
+		defer cancel()
+		existing, err = m.cfg.Store.ListGroups(ctx)
+		return storeError(err)
+	}); err != nil {
+		return nil, first, err
+	}
+	// Read the groups that were not named too: one of them may own slots.
+	existing = slices.DeleteFunc(existing, func(name string) bool { return !l.IsShardName(name) })
+	if l, err = m.Survey(ctx, false, slices.Concat(groups, existing)...); err != nil {
+		return nil, first, err
+	}
+	l.Groups = slices.DeleteFunc(l.Groups, func(g *Group) bool {
+		needed := g.Name == l.Service || slices.Contains(groups, g.Name) || g.Err != nil ||
+			slices.ContainsFunc(g.Slots[:], func(s *pb.Slot) bool { return s.GetState() != 0 })
+		return !needed && (len(groups) > 0 || !g.Info.GetSharded())
+	})
+	if !l.Map.IsZero() {
+		return l, l.Map, l.CheckComplete()
+	}
+	first, err = l.firstMap()
+	return l, first, err
+}
+
+func (l *Layout) firstMap() (election.ShardMap, error) {
+	first := election.ShardMap{Version: 1, Owners: make([]uint8, election.Slots)}
+	if err := l.CheckComplete(); err != nil {
+		return first, err
+	} else if len(l.Groups) == 0 {
+		return first, fmt.Errorf("the store has no group named %s or %[1]s.SHARD", l.Service)
+	}
+	isNew := true
+	for _, g := range l.Groups {
+		switch {
+		case !g.Info.GetHasTables():
+			return first, fmt.Errorf("%s cannot be sharded, because it does not use replica.Tables", g.Name)
+		case !g.Info.GetSharded() && g.Name != l.Service:
+			return first, l.errNotAShard(g)
+		}
+		first.Groups, isNew = append(first.Groups, g.Name), isNew && len(g.Info.GetSlots()) == 0
+	}
+	unsharded := l.Unsharded()
+	if unsharded != nil && !isNew {
+		return first, fmt.Errorf("%s is not a shard, but other groups own slots of that service", l.Service)
+	}
+	for id := range first.Owners {
+		i := id * len(l.Groups) / election.Slots
+		if unsharded != nil {
+			i = slices.Index(l.Groups, unsharded)
+		} else if !isNew {
+			i = slices.Index(first.Groups, l.Holder(id))
+		}
+		if i < 0 {
+			return first, fmt.Errorf("rebuild the shard map: the group of slot %d is missing; start it", id)
+		}
+		first.Owners[id] = uint8(i)
+	}
+	return first, first.Validate()
+}
+
+// Unsharded returns the group with the service's name if it still serves all keys, or nil.
+func (l *Layout) Unsharded() *Group {
+	if g := l.Group(l.Service); g != nil && g.Err == nil && !g.Info.GetSharded() {
+		return g
+	}
+	return nil
+}
+
+// Init stores the map of PlanInit unless there is one, and then gives each slot that no group has
+// ever had to its group in the map. Repeating it is harmless.
+func (m *Mover) Init(ctx context.Context, groups ...string) error {
+	_, first, err := m.PlanInit(ctx, groups...)
+	if err != nil {
+		return err
+	}
+	// The map comes first. It decides between concurrent calls, and makes a replacement of the
+	// unsharded group start as a shard.
+	if err := m.updateMap(ctx, func(next *election.ShardMap) error {
+		if next.IsZero() {
+			next.Groups, next.Owners = first.Groups, first.Owners
+		}
+		return nil
+	}); err != nil {
+		return err
+	}
+	l, err := m.Survey(ctx, false)
+	if err != nil {
+		return err
+	} else if err := l.CheckComplete(); err != nil {
+		return err
+	}
+	for _, g := range l.Groups {
+		unused := slices.DeleteFunc(l.Unowned(g.Name), func(id int) bool {
+			_, record := l.latest(id)
+			return record != nil
+		})
+		if !g.Info.GetSharded() && len(unused) < election.Slots {
+			return fmt.Errorf("%s is not a shard, but other groups own slots of that service", g.Name)
+		}
+		if err := m.adopt(ctx, g.Name, unused, 1); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (m *Mover) adopt(ctx context.Context, group string, ids []int, generation uint64) error {
+	if len(ids) == 0 {
+		return nil
+	}
+	req := &pb.AdoptSlotsRequest{Group: group}
+	for _, id := range ids {
+		req.Slots = append(req.Slots, &pb.Slot{Id: uint32(id), Generation: generation})
+	}
+	return m.call(ctx, group, scanTimeout, func(ctx context.Context, admin pb.AdminClient) error {
+		_, err := admin.AdoptSlots(ctx, req)
+		return err
+	})
+}
+
+// An Adoption gives a restored or replaced group its slots back.
+type Adoption struct {
+	// Adopt lists the slots that the group will serve, with whatever data it has.
+	Adopt []int
+	// Drop lists the slots of which it has an outdated copy, because another group serves them.
+	Drop []int
+
+	layout *Layout
+}
+
+// PlanAdopt returns what Adopt would do. Every group must respond: a silent one may own any slot.
+func (m *Mover) PlanAdopt(ctx context.Context, group string) (Adoption, error) {
+	var l, before *Layout
+	// Records only advance, so two equal surveys show them as they were at one instant. A single
+	// survey could see a moving slot in neither its source nor its target.
+	for n := 0; before == nil || !l.hasSameRecords(before); n++ {
+		if n > maxConflicts {
+			return Adoption{}, errConflict
+		}
+		next, err := m.Survey(ctx, false, group)
+		if err != nil {
+			return Adoption{}, err
+		} else if next.Map.IsZero() {
+			return Adoption{}, next.errNotSharded()
+		} else if err := next.CheckComplete(); err != nil {
+			return Adoption{}, err
+		}
+		l, before = next, l
+	}
+	g := l.Group(group)
+	if !g.Info.GetSharded() {
+		return Adoption{}, l.errNotAShard(g)
+	}
+	suspended := g.In(pb.SlotState_SLOT_STATE_SUSPENDED)
+	outdated := slices.DeleteFunc(suspended, func(id int) bool { return l.Owner(id) == nil })
+	return Adoption{Adopt: l.Unowned(group), Drop: outdated, layout: l}, nil
+}
+
+func (l *Layout) hasSameRecords(other *Layout) bool {
+	return slices.EqualFunc(l.Groups, other.Groups, func(a, b *Group) bool {
+		return a.Name == b.Name &&
+			slices.EqualFunc(a.Slots[:], b.Slots[:], func(a, b *pb.Slot) bool { return proto.Equal(a, b) })
+	})
+}
+
+// generationsPerAdoption is the unit to which Adopt rounds generations up. The group has lost its
+// latest records, and a drained group that returns may have later ones than any that is known.
+const generationsPerAdoption = 1 << 32
+
+// Adopt performs the result of PlanAdopt, and returns it.
+func (m *Mover) Adopt(ctx context.Context, group string) (Adoption, error) {
+	a, err := m.PlanAdopt(ctx, group)
+	if err != nil {
+		return a, err
+	}
+	var highest uint64
+	for id := range election.Slots {
+		_, record := a.layout.latest(id)
+		highest = max(highest, record.GetGeneration())
+	}
+	err = m.adopt(ctx, group, a.Adopt, (highest/generationsPerAdoption+1)*generationsPerAdoption)
+	if err == nil {
+		err = m.updateMap(ctx, func(next *election.ShardMap) error { return assign(next, group, a.Adopt) })
+	}
+	if err != nil || len(a.Drop) == 0 {
+		return a, err
+	}
+	var outdated []*pb.Slot
+	for _, id := range a.Drop {
+		generation := a.layout.Group(group).Slots[id].GetGeneration()
+		outdated = append(outdated, &pb.Slot{Id: uint32(id), Generation: generation})
+	}
+	return a, m.drop(ctx, group, outdated)
+}

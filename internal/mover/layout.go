@@ -1,0 +1,267 @@
+package mover
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A Layout holds the map and the groups' records of the slots. The groups are read at different
+// times, so a concurrent mover can make it inconsistent.
+type Layout struct {
+	Service string
+	Map     election.ShardMap // zero if the store has none
+	Groups  []*Group          // those of the map first
+}
+
+// A Group is one group's response to a survey.
+type Group struct {
+	Name string
+	// Err is the reason why the group did not respond. The other fields are then empty.
+	Err   error
+	Info  *pb.GetShardResponse
+	Slots [election.Slots]*pb.Slot // nil if the group has no record of the slot
+}
+
+// In returns the slots that are in the given state in g.
+func (g *Group) In(state pb.SlotState) (slots []int) {
+	for id, s := range g.Slots {
+		if s != nil && s.GetState() == state {
+			slots = append(slots, id)
+		}
+	}
+	return slots
+}
+
+// Owned returns the slots that g serves.
+func (g *Group) Owned() []int { return g.In(pb.SlotState_SLOT_STATE_OWNED) }
+
+// Size returns the bytes of keys and values that g has in the slots, if the survey requested sizes.
+func (g *Group) Size(slots ...int) (bytes uint64) {
+	for _, id := range slots {
+		if sizes := g.Info.GetSizes(); id < len(sizes) {
+			bytes += sizes[id]
+		}
+	}
+	return bytes
+}
+
+// Survey reads the map, and then its groups, the additional ones, and any other to which the last
+// known move of a slot leads. It fails if the map cannot be read or an additional group does not
+// respond. sizes requests the sizes of the slots, which takes time in proportion to the rows.
+func (m *Mover) Survey(ctx context.Context, sizes bool, additional ...string) (*Layout, error) {
+	l := &Layout{Service: m.cfg.Service}
+	for _, name := range additional {
+		if !l.IsShardName(name) {
+			return nil, fmt.Errorf("%q is not a group of this service, whose groups are named %s or %[2]s.SHARD",
+				name, l.Service)
+		}
+	}
+	if err := m.retry(ctx, func() error {
+		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+		defer cancel()
+		record, err := m.service.Read(ctx)
+		l.Map = record.ShardMap
+		return storeError(err)
+	}); err != nil {
+		return nil, fmt.Errorf("read the shard map: %w", err)
+	}
+	for names := slices.Concat(l.Map.Groups, additional); len(names) > 0; names = l.unsurveyed() {
+		var wg sync.WaitGroup
+		for _, name := range names {
+			if l.Group(name) == nil {
+				g := &Group{Name: name}
+				l.Groups = append(l.Groups, g)
+				wg.Go(func() { g.Err = m.readGroup(ctx, g, sizes) })
+			}
+		}
+		wg.Wait()
+	}
+	for _, name := range additional {
+		if err := l.Group(name).Err; err != nil {
+			return nil, err
+		}
+	}
+	return l, nil
+}
+
+func (m *Mover) readGroup(ctx context.Context, g *Group, sizes bool) error {
+	timeout := requestTimeout
+	if sizes {
+		timeout = scanTimeout
+	}
+	err := m.call(ctx, g.Name, timeout, func(ctx context.Context, admin pb.AdminClient) (err error) {
+		g.Info, err = admin.GetShard(ctx, &pb.GetShardRequest{Group: g.Name, Sizes: sizes})
+		return err
+	})
+	for _, s := range g.Info.GetSlots() {
+		if s.GetId() < election.Slots {
+			g.Slots[s.GetId()] = s
+		}
+	}
+	return err
+}
+
+// IsShardName reports whether a group of this name can belong to the service.
+func (l *Layout) IsShardName(name string) bool {
+	return election.ValidName(name) == nil && (name == l.Service || strings.HasPrefix(name, l.Service+"."))
+}
+
+// unsurveyed returns the groups that hold slots and are not in l.
+func (l *Layout) unsurveyed() (names []string) {
+	if slices.ContainsFunc(l.Groups, func(g *Group) bool { return g.Err != nil }) {
+		return nil // a group that has not responded may have the later record
+	}
+	for id := range election.Slots {
+		if name := l.Holder(id); l.IsShardName(name) && l.Group(name) == nil && !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// Group returns the named group, or nil.
+func (l *Layout) Group(name string) *Group {
+	for _, g := range l.Groups {
+		if g.Name == name {
+			return g
+		}
+	}
+	return nil
+}
+
+// latest returns the record of a slot with the highest generation and its group, or nil. The source
+// and the target of a move have the same generation, and the target's record counts.
+func (l *Layout) latest(id int) (holder *Group, record *pb.Slot) {
+	for _, g := range l.Groups {
+		s := g.Slots[id]
+		if s.GetGeneration() > record.GetGeneration() ||
+			s != nil && s.GetGeneration() == record.GetGeneration() && record.GetTo() == g.Name {
+			holder, record = g, s
+		}
+	}
+	return holder, record
+}
+
+// Holder returns the group to which a slot was last given, whether or not it serves the slot. It
+// returns "" if neither the groups nor the map know the slot.
+func (l *Layout) Holder(id int) string {
+	switch g, record := l.latest(id); {
+	case record == nil && l.Map.IsZero():
+		return ""
+	case record == nil:
+		return l.Map.Owner(id)
+	case record.GetState() == pb.SlotState_SLOT_STATE_RELEASED,
+		record.GetState() == pb.SlotState_SLOT_STATE_UNSPECIFIED && record.GetTo() != "":
+		return record.GetTo()
+	default:
+		return g.Name
+	}
+}
+
+// Owner returns the group that serves a slot, or nil.
+func (l *Layout) Owner(id int) *Group {
+	if g, record := l.latest(id); record.GetState() == pb.SlotState_SLOT_STATE_OWNED {
+		return g
+	}
+	return nil
+}
+
+// isClaimed reports whether any group serves a slot, or keeps it for the target of a move.
+func (l *Layout) isClaimed(id int) bool {
+	return slices.ContainsFunc(l.Groups, func(g *Group) bool {
+		state := g.Slots[id].GetState()
+		return state == pb.SlotState_SLOT_STATE_OWNED || state == pb.SlotState_SLOT_STATE_RELEASED
+	})
+}
+
+// Unowned returns the slots of a group that it does not serve, and that no move will bring to it.
+// Only Adopt can make them available.
+func (l *Layout) Unowned(group string) (slots []int) {
+	for id := range election.Slots {
+		if !l.isClaimed(id) && l.Holder(id) == group {
+			slots = append(slots, id)
+		}
+	}
+	return slots
+}
+
+// Interrupted returns the moves that have begun and not ended. Their mover may still be running.
+func (l *Layout) Interrupted() (moves []Move) {
+	for _, g := range l.Groups {
+		for _, id := range g.In(pb.SlotState_SLOT_STATE_RELEASED) {
+			moves = addMove(moves, g, g.Slots[id].GetTo(), id)
+		}
+	}
+	return moves
+}
+
+// addMove adds a slot to the move between two groups.
+func addMove(moves []Move, from *Group, to string, id int) []Move {
+	i := slices.IndexFunc(moves, func(m Move) bool { return m.From == from.Name && m.To == to })
+	if i < 0 {
+		i, moves = len(moves), append(moves, Move{From: from.Name, To: to})
+	}
+	moves[i].Slots, moves[i].Bytes = append(moves[i].Slots, id), moves[i].Bytes+from.Size(id)
+	return moves
+}
+
+// split divides a move into batches.
+func (l *Layout) split(move Move) (batches []Move) {
+	from := l.Group(move.From)
+	var b *Move
+	for _, id := range move.Slots {
+		if b == nil || len(b.Slots) == maxBatchSlots || b.Bytes+from.Size(id) > maxBatchBytes {
+			batches = append(batches, Move{From: move.From, To: move.To})
+			b = &batches[len(batches)-1]
+		}
+		b.Slots, b.Bytes = append(b.Slots, id), b.Bytes+from.Size(id)
+	}
+	return batches
+}
+
+// applyTo adds the responding groups to m, and assigns them the slots that they serve.
+func (l *Layout) applyTo(m *election.ShardMap) error {
+	for _, g := range l.Groups {
+		if g.Err != nil {
+			continue
+		}
+		if !g.Info.GetSharded() {
+			return l.errNotAShard(g)
+		}
+		owned := slices.DeleteFunc(g.Owned(), func(id int) bool { return l.Owner(id) != g })
+		if err := assign(m, g.Name, owned); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// CheckComplete returns an error unless every group has responded.
+func (l *Layout) CheckComplete() error {
+	var errs []error
+	for _, g := range l.Groups {
+		errs = append(errs, g.Err)
+	}
+	if err := errors.Join(errs...); err != nil {
+		return fmt.Errorf("every group must respond: %w", err)
+	}
+	return nil
+}
+
+func (l *Layout) errNotSharded() error {
+	return fmt.Errorf("the store has no shard map for %q; run understudyctl shards init", l.Service)
+}
+
+func (l *Layout) errNotAShard(g *Group) error {
+	if g.Name == l.Service {
+		return fmt.Errorf("%s is not a shard yet; run understudyctl shards init", g.Name)
+	}
+	return fmt.Errorf("%s is not a shard; start its replicas with replica.WithShard", g.Name)
+}

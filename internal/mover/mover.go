@@ -1,0 +1,382 @@
+// Package mover assigns the slots of a sharded service to its groups, and moves them.
+//
+// A Mover keeps no state: it reads the groups' records of the slots before it acts, and every step
+// names the generation that it expects. It may therefore crash at any point, or run concurrently
+// with another Mover. Any later operation first completes the moves that were interrupted.
+//
+// A move takes four steps. The source releases the slots, the target installs their data, the map
+// is updated, and the source drops the data. It never goes back, because a timeout does not prove
+// that the target has not installed the slots.
+package mover
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+const (
+	// DefaultRetryTimeout is the default of Config.RetryTimeout.
+	DefaultRetryTimeout = 30 * time.Second
+	// The slots of a batch pause together. A larger slot is a batch of its own.
+	maxBatchBytes = 1 << 20
+	maxBatchSlots = 64
+	// requestTimeout limits one attempt of a request. It is short, because the calls of a batch
+	// queue while its release waits for running handlers.
+	requestTimeout = 2 * time.Second
+	// scanTimeout limits an attempt that reads all rows, and the transfer of one chunk.
+	scanTimeout = 10 * time.Second
+	// retryInterval is the delay between attempts.
+	retryInterval = 20 * time.Millisecond
+	// maxConflicts is how often in succession an operation starts over without having moved a slot.
+	maxConflicts = 20
+	// maxChunkSize limits a received chunk, in bytes.
+	maxChunkSize = 64 << 20
+)
+
+// Config configures a Mover.
+type Config struct {
+	Service string
+	Store   election.Store
+	// Dial returns a connection to a replica's peer address, without blocking.
+	Dial func(election.Replica) (*grpc.ClientConn, error)
+	// RetryTimeout is how long a request to a group or the store is retried.
+	RetryTimeout time.Duration
+	// OnMoved, if not nil, is called after each batch. remaining counts the slots still to be
+	// moved.
+	OnMoved func(batch Move, remaining int)
+}
+
+// A Mover manages the slots of one service. Its operations must not be called concurrently.
+type Mover struct {
+	cfg     Config
+	service election.Election
+
+	mu        sync.Mutex // guards primaries
+	primaries map[string]*grpc.ClientConn
+}
+
+// New returns a Mover, which the caller must close.
+func New(cfg Config) *Mover {
+	cfg.RetryTimeout = cmp.Or(cfg.RetryTimeout, DefaultRetryTimeout)
+	return &Mover{cfg: cfg, service: cfg.Store.Open(cfg.Service, election.Config{}),
+		primaries: map[string]*grpc.ClientConn{}}
+}
+
+// Close closes the connections to the replicas.
+func (m *Mover) Close() {
+	for _, conn := range m.primaries {
+		_ = conn.Close()
+	}
+}
+
+// A Move takes slots from one group to another.
+type Move struct {
+	From, To string
+	Slots    []int  // ascending
+	Bytes    uint64 // of the slots' keys and values
+}
+
+// A Planner returns the moves that achieve a goal, given a layout in which no slot is moving.
+type Planner func(*Layout) ([]Move, error)
+
+// errConflict means that a group's records have changed since the layout was read.
+var errConflict = errors.New("the slots were changed concurrently; is another mover running?")
+
+// Run completes interrupted moves, and then performs those of plan until it returns none. It adds
+// the given groups to the map, and leaves the map in agreement with the groups. plan may be nil.
+func (m *Mover) Run(ctx context.Context, plan Planner, groups ...string) error {
+	for conflicts := 0; ; {
+		l, err := m.Survey(ctx, true, groups...)
+		if err != nil {
+			return err
+		}
+		moved, err := m.step(ctx, l, plan)
+		if moved > 0 {
+			conflicts = 0
+		}
+		if conflicts++; err == nil && moved == 0 || err != nil && !errors.Is(err, errConflict) ||
+			conflicts > maxConflicts {
+			return err
+		}
+		if err != nil {
+			sleep(ctx, time.Duration(conflicts)*retryInterval)
+		}
+	}
+}
+
+// step performs the moves that follow from one layout, and returns the number of slots moved.
+func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, err error) {
+	if l.Map.IsZero() {
+		return 0, l.errNotSharded()
+	}
+	moves, resumed := l.Interrupted(), true
+	if len(moves) == 0 && plan != nil {
+		if moves, err = plan(l); err != nil {
+			return 0, err
+		}
+		resumed = false
+	}
+	if err := m.repairMap(ctx, l); err != nil {
+		return 0, err
+	}
+	remaining := 0
+	for _, move := range moves {
+		remaining += len(move.Slots)
+	}
+	for _, move := range moves {
+		for _, batch := range l.split(move) {
+			if err := m.moveBatch(ctx, l, batch, resumed); err != nil {
+				return moved, err
+			}
+			if moved += len(batch.Slots); m.cfg.OnMoved != nil {
+				m.cfg.OnMoved(batch, remaining-moved)
+			}
+		}
+	}
+	return moved, nil
+}
+
+// moveBatch moves slots that the source owns or, if released is set, has already released.
+func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool) error {
+	from, to := l.Group(b.From), l.Group(b.To)
+	slots := make([]*pb.Slot, len(b.Slots))
+	for i, id := range b.Slots {
+		slots[i] = &pb.Slot{Id: uint32(id), Generation: from.Slots[id].GetGeneration()}
+		if released {
+			continue
+		}
+		// A target that has seen the generation would report the slot as installed without storing
+		// it.
+		if slots[i].Generation++; to.Slots[id].GetGeneration() >= slots[i].Generation {
+			return fmt.Errorf("%s has a later record of slot %d than its owner %s: %w", b.To, id, b.From, errConflict)
+		}
+	}
+	if !released {
+		if err := m.call(ctx, b.From, requestTimeout, func(ctx context.Context, admin pb.AdminClient) error {
+			_, err := admin.ReleaseSlots(ctx, &pb.ReleaseSlotsRequest{Group: b.From, Slots: slots, To: b.To})
+			return err
+		}); err != nil {
+			return fmt.Errorf("release slots: %w", err)
+		}
+	}
+	if err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots) }); err != nil {
+		return fmt.Errorf("copy slots from %s to %s, which are unavailable until a mover completes this: %w",
+			b.From, b.To, err)
+	}
+	if err := m.updateMap(ctx, func(next *election.ShardMap) error { return assign(next, b.To, b.Slots) }); err != nil {
+		return err
+	}
+	return m.drop(ctx, b.From, slots)
+}
+
+func (m *Mover) drop(ctx context.Context, group string, slots []*pb.Slot) error {
+	return m.call(ctx, group, scanTimeout, func(ctx context.Context, admin pb.AdminClient) error {
+		_, err := admin.DropSlots(ctx, &pb.DropSlotsRequest{Group: group, Slots: slots})
+		return err
+	})
+}
+
+// transfer makes one attempt to pass the data of released slots to the target.
+func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stalled := time.AfterFunc(scanTimeout, cancel)
+	defer stalled.Stop()
+	var export pb.Admin_ExportSlotsClient
+	if err := m.attempt(ctx, b.From, func(admin pb.AdminClient) (err error) {
+		export, err = admin.ExportSlots(ctx, &pb.ExportSlotsRequest{Group: b.From, Slots: slots},
+			grpc.MaxCallRecvMsgSize(maxChunkSize))
+		return err
+	}); err != nil {
+		return err
+	}
+	var exportErr error
+	err := m.attempt(ctx, b.To, func(admin pb.AdminClient) error {
+		install, err := admin.InstallSlots(ctx)
+		for last := false; err == nil && !last; {
+			var next *pb.ExportSlotsResponse
+			if next, exportErr = export.Recv(); exportErr != nil {
+				return nil
+			}
+			stalled.Reset(scanTimeout)
+			last = next.GetChunk().GetLast()
+			err = install.Send(&pb.InstallSlotsRequest{Group: b.To, Chunk: next.GetChunk()})
+		}
+		if err == nil || errors.Is(err, io.EOF) { // the target responds early if it has the slots already
+			_, err = install.CloseAndRecv()
+		}
+		return err
+	})
+	if exportErr != nil {
+		return m.checkResult(b.From, exportErr)
+	}
+	return err
+}
+
+// repairMap makes the map list the groups of l, and assign each slot to its owner.
+func (m *Mover) repairMap(ctx context.Context, l *Layout) error {
+	return m.updateMap(ctx, func(next *election.ShardMap) error {
+		if !next.Equal(l.Map) {
+			return errConflict
+		}
+		return l.applyTo(next)
+	})
+}
+
+// updateMap applies change to the stored map, or to a zero one, and stores the result if it
+// differs.
+func (m *Mover) updateMap(ctx context.Context, change func(*election.ShardMap) error) error {
+	var changeErr error
+	err := m.retry(ctx, func() error {
+		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+		defer cancel()
+		record, err := m.service.Read(ctx)
+		if err != nil {
+			return storeError(err)
+		}
+		next := record.ShardMap.Clone()
+		if changeErr = change(&next); changeErr != nil || next.Equal(record.ShardMap) {
+			return nil
+		}
+		next.Version++
+		return storeError(m.service.SetShardMap(ctx, next))
+	})
+	if err != nil {
+		return fmt.Errorf("update the shard map: %w", err)
+	}
+	return changeErr
+}
+
+// assign gives slots to a group, which it adds to the map if necessary.
+func assign(m *election.ShardMap, group string, slots []int) error {
+	if len(m.Owners) == 0 {
+		return errors.New("the store has lost the shard map; run understudyctl shards init to rebuild it")
+	}
+	i := slices.Index(m.Groups, group)
+	if i < 0 {
+		if i = len(m.Groups); i >= election.MaxShards {
+			return fmt.Errorf("cannot add %s: a service has at most %d groups", group, election.MaxShards)
+		}
+		m.Groups = append(m.Groups, group)
+	}
+	for _, id := range slots {
+		m.Owners[id] = uint8(i)
+	}
+	return nil
+}
+
+// temporaryError wraps the error of an attempt that is worth repeating.
+type temporaryError struct{ error }
+
+func (e temporaryError) Unwrap() error { return e.error }
+
+func storeError(err error) error {
+	if err == nil || errors.Is(err, election.ErrAccessDenied) || errors.As(err, new(*election.InvalidError)) {
+		return err
+	}
+	return temporaryError{err}
+}
+
+// retry repeats f while it returns a temporaryError, for at most RetryTimeout after the first.
+func (m *Mover) retry(ctx context.Context, f func() error) error {
+	var deadline time.Time
+	for {
+		err := f()
+		if deadline.IsZero() {
+			deadline = time.Now().Add(m.cfg.RetryTimeout)
+		}
+		if !errors.As(err, new(temporaryError)) || !sleep(ctx, retryInterval) || time.Now().After(deadline) {
+			return err
+		}
+	}
+}
+
+// call sends a request to a group's primary, and retries it through failovers.
+func (m *Mover) call(
+	ctx context.Context, group string, timeout time.Duration, f func(context.Context, pb.AdminClient) error,
+) error {
+	return m.retry(ctx, func() error {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return m.attempt(ctx, group, func(admin pb.AdminClient) error { return f(ctx, admin) })
+	})
+}
+
+// attempt calls f with a client of the group's primary.
+func (m *Mover) attempt(ctx context.Context, group string, f func(pb.AdminClient) error) error {
+	m.mu.Lock()
+	conn := m.primaries[group]
+	m.mu.Unlock()
+	if conn == nil {
+		var err error
+		if conn, err = m.dialPrimary(ctx, group); err != nil {
+			return err
+		}
+		m.mu.Lock()
+		m.primaries[group] = conn
+		m.mu.Unlock()
+	}
+	return m.checkResult(group, f(pb.NewAdminClient(conn)))
+}
+
+func (m *Mover) dialPrimary(ctx context.Context, group string) (*grpc.ClientConn, error) {
+	record, err := m.cfg.Store.Open(group, election.Config{}).Read(ctx)
+	if err != nil {
+		return nil, storeError(err)
+	}
+	if record.Group.IsZero() {
+		return nil, temporaryError{fmt.Errorf("the store has no group %q", group)}
+	}
+	primary, ok := record.Locate(record.Primary)
+	if !ok {
+		return nil, temporaryError{fmt.Errorf("%s has no primary", group)}
+	}
+	return m.cfg.Dial(primary)
+}
+
+// checkResult classifies a group's response. After a failure, the next attempt looks up the
+// primary.
+func (m *Mover) checkResult(group string, err error) error {
+	if err == nil {
+		return nil
+	}
+	st := status.Convert(err)
+	err = fmt.Errorf("%s: %s", group, st.Message())
+	switch st.Code() {
+	case codes.Aborted:
+		return fmt.Errorf("%w: %w", errConflict, err)
+	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled,
+		codes.NotFound: // a replica of another group has taken the address
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		if conn := m.primaries[group]; conn != nil {
+			_ = conn.Close()
+			delete(m.primaries, group)
+		}
+		return temporaryError{err}
+	}
+	return err
+}
+
+// sleep reports whether d passed before ctx ended.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
