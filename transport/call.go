@@ -158,7 +158,7 @@ func (c *groupConn) call(ctx context.Context, cl *client.Client, r *request, mul
 	if err == client.ErrPinned {
 		err = c.overflow(&r.Request, func(cl *client.Client) error { return cl.CallDiverted(ctx, &r.Request, r) })
 	}
-	return err
+	return c.checkMoved(err)
 }
 
 // divertOneWay sends a one-way call that keeps its place in the home group's queue.

@@ -122,11 +122,9 @@ func (d *destination) resolve(ctx context.Context, c *serviceConn) error {
 
 // redirect records that the last group has answered Moved with the given status.
 func (d *destination) redirect(c *serviceConn, moved error) {
-	for _, detail := range status.Convert(moved).Details() {
-		if s, ok := detail.(*pb.Slot); ok && s.GetId() < election.Slots {
-			d.slot = int(s.GetId())
-			c.addHint(cmp.Or(d.table, c.currentTable()), d.slot, s.GetTo(), s.GetGeneration())
-		}
+	if s := movedSlot(moved); s != nil {
+		d.slot = int(s.GetId())
+		c.addHint(cmp.Or(d.table, c.currentTable()), d.slot, s.GetTo(), s.GetGeneration())
 	}
 	const maxImmediate = 2 // from a guess to the former owner, and from there to the new one
 	d.moves++
@@ -135,6 +133,26 @@ func (d *destination) redirect(c *serviceConn, moved error) {
 		d.backoff.Base, d.backoff.Max = minMovedBackoff, maxMovedBackoff
 		d.retryAt = time.Now().Add(d.backoff.Next())
 	}
+}
+
+// movedSlot returns the group's record of the slot from the status of a Moved reply, or nil.
+func movedSlot(moved error) *pb.Slot {
+	for _, detail := range status.Convert(moved).Details() {
+		if s, ok := detail.(*pb.Slot); ok && s.GetId() < election.Slots {
+			return s
+		}
+	}
+	return nil
+}
+
+// checkMoved replaces a MovedError with its status if there is nowhere else to send the call, as
+// when the target names one shard and not the service.
+func (c *serviceConn) checkMoved(err error) error {
+	moved, ok := err.(*client.MovedError)
+	if ok && !c.isSharded() && !c.isServiceGroup(movedSlot(moved.Status).GetTo()) {
+		return moved.Status
+	}
+	return err
 }
 
 // isDue reports whether locate would return without waiting for the backoff.

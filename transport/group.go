@@ -19,7 +19,7 @@ type groupConn struct {
 	id     int    // identifies the group in package route
 	name   string // for the home group, set when the resolver is built
 	ctx    context.Context
-	cancel context.CancelFunc
+	cancel context.CancelFunc // nil for the home group, which is closed only with the ClientConn
 	client *client.Client
 	callee atomic.Pointer[callee] // nil until a replica uses the connection
 	seeds  seedStore              // unused without WithSeeds
@@ -47,7 +47,9 @@ const homeID = 0
 func (c *serviceConn) addGroup() *groupConn {
 	g := &groupConn{serviceConn: c, id: c.nextID, called: make(chan struct{}), redials: new(redials),
 		groups: map[*client.Client]struct{}{}}
-	g.ctx, g.cancel = context.WithCancel(c.lifecycle.ctx)
+	if g.ctx = c.lifecycle.ctx; g.id != homeID {
+		g.ctx, g.cancel = context.WithCancel(g.ctx)
+	}
 	g.client = client.New(g.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
 	g.markCalled = sync.OnceFunc(func() { close(g.called) })
 	g.start = sync.OnceFunc(func() {

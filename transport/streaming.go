@@ -257,6 +257,9 @@ func (s *streamingCall) run(l *leg, done func()) {
 // reopen continues the call in a new leg, to which it resends the messages of l. If that fails, it
 // records and returns the error.
 func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
+	if l.err = s.c.checkMoved(moved); l.err != moved {
+		return l.err
+	}
 	messages, closed, ok := l.Unreceived()
 	if !ok {
 		l.err = errStreamMoved

@@ -1,6 +1,7 @@
 package mover
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -150,6 +151,8 @@ func (m *Mover) adopt(ctx context.Context, group string, ids []int, generation u
 type Adoption struct {
 	// Adopt lists the slots that the group will serve, with whatever data it has.
 	Adopt []int
+	// Empty counts those of them that it did not own when its state was saved.
+	Empty int
 	// Drop lists the slots of which it has an outdated copy, because another group serves them.
 	Drop []int
 
@@ -161,16 +164,14 @@ func (m *Mover) PlanAdopt(ctx context.Context, group string) (Adoption, error) {
 	var l, before *Layout
 	// Records only advance, so two equal surveys show them as they were at one instant. A single
 	// survey could see a moving slot in neither its source nor its target.
-	for n := 0; before == nil || !l.hasSameRecords(before); n++ {
+	for n := 0; before == nil || !l.HasSameRecords(before); n++ {
 		if n > maxConflicts {
 			return Adoption{}, errConflict
 		}
 		next, err := m.Survey(ctx, false, group)
 		if err != nil {
 			return Adoption{}, err
-		} else if next.Map.IsZero() {
-			return Adoption{}, next.errNotSharded()
-		} else if err := next.CheckComplete(); err != nil {
+		} else if err := cmp.Or(next.CheckSharded(), next.CheckComplete()); err != nil {
 			return Adoption{}, err
 		}
 		l, before = next, l
@@ -181,10 +182,17 @@ func (m *Mover) PlanAdopt(ctx context.Context, group string) (Adoption, error) {
 	}
 	suspended := g.In(pb.SlotState_SLOT_STATE_SUSPENDED)
 	outdated := slices.DeleteFunc(suspended, func(id int) bool { return l.Owner(id) == nil })
-	return Adoption{Adopt: l.Unowned(group), Drop: outdated, layout: l}, nil
+	a := Adoption{Adopt: l.Unowned(group), Drop: outdated, layout: l}
+	for _, id := range a.Adopt {
+		if g.Slots[id].GetState() != pb.SlotState_SLOT_STATE_SUSPENDED {
+			a.Empty++
+		}
+	}
+	return a, nil
 }
 
-func (l *Layout) hasSameRecords(other *Layout) bool {
+// HasSameRecords reports whether no slot has changed between two surveys.
+func (l *Layout) HasSameRecords(other *Layout) bool {
 	return slices.EqualFunc(l.Groups, other.Groups, func(a, b *Group) bool {
 		return a.Name == b.Name &&
 			slices.EqualFunc(a.Slots[:], b.Slots[:], func(a, b *pb.Slot) bool { return proto.Equal(a, b) })

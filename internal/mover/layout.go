@@ -181,6 +181,16 @@ func (l *Layout) isClaimed(id int) bool {
 	})
 }
 
+// wasInstalled reports whether a group other than source has completed the given move of a slot,
+// or a later one.
+func (l *Layout) wasInstalled(source *Group, move *pb.Slot) bool {
+	return slices.ContainsFunc(l.Groups, func(g *Group) bool {
+		s := g.Slots[move.GetId()]
+		return g != source && s.GetGeneration() >= move.GetGeneration() &&
+			s.GetState() != pb.SlotState_SLOT_STATE_RECEIVING
+	})
+}
+
 // Unowned returns the slots of a group that it does not serve, and that no move will bring to it.
 // Only Adopt can make them available.
 func (l *Layout) Unowned(group string) (slots []int) {
@@ -232,9 +242,6 @@ func (l *Layout) applyTo(m *election.ShardMap) error {
 		if g.Err != nil {
 			continue
 		}
-		if !g.Info.GetSharded() {
-			return l.errNotAShard(g)
-		}
 		owned := slices.DeleteFunc(g.Owned(), func(id int) bool { return l.Owner(id) != g })
 		if err := assign(m, g.Name, owned); err != nil {
 			return err
@@ -255,7 +262,11 @@ func (l *Layout) CheckComplete() error {
 	return nil
 }
 
-func (l *Layout) errNotSharded() error {
+// CheckSharded returns an error if the store has no map.
+func (l *Layout) CheckSharded() error {
+	if !l.Map.IsZero() {
+		return nil
+	}
 	return fmt.Errorf("the store has no shard map for %q; run understudyctl shards init", l.Service)
 }
 

@@ -117,17 +117,36 @@ func (m *Mover) Run(ctx context.Context, plan Planner, groups ...string) error {
 	}
 }
 
+// Preview returns the moves with which Run would begin, and whether they are interrupted ones.
+func (m *Mover) Preview(ctx context.Context, plan Planner, groups ...string) (_ []Move, interrupted bool, _ error) {
+	l, err := m.Survey(ctx, true, groups...)
+	if err != nil {
+		return nil, false, err
+	}
+	return l.nextMoves(plan)
+}
+
+func (l *Layout) nextMoves(plan Planner) (moves []Move, interrupted bool, err error) {
+	if err := l.CheckSharded(); err != nil {
+		return nil, false, err
+	}
+	for _, g := range l.Groups {
+		if g.Err == nil && !g.Info.GetSharded() {
+			return nil, false, l.errNotAShard(g)
+		}
+	}
+	if moves = l.Interrupted(); len(moves) > 0 || plan == nil {
+		return moves, len(moves) > 0, nil
+	}
+	moves, err = plan(l)
+	return moves, false, err
+}
+
 // step performs the moves that follow from one layout, and returns the number of slots moved.
 func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, err error) {
-	if l.Map.IsZero() {
-		return 0, l.errNotSharded()
-	}
-	moves, resumed := l.Interrupted(), true
-	if len(moves) == 0 && plan != nil {
-		if moves, err = plan(l); err != nil {
-			return 0, err
-		}
-		resumed = false
+	moves, resumed, err := l.nextMoves(plan)
+	if err != nil {
+		return 0, err
 	}
 	if err := m.repairMap(ctx, l); err != nil {
 		return 0, err
@@ -172,14 +191,27 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 			return fmt.Errorf("release slots: %w", err)
 		}
 	}
+	// A target that was replaced has forgotten that it installed a slot and passed it on.
+	missing := slices.DeleteFunc(slices.Clone(slots), func(s *pb.Slot) bool { return l.wasInstalled(from, s) })
+	if len(missing) > 0 {
+		if err := m.install(ctx, b, missing); err != nil {
+			return err
+		}
+	}
+	return m.drop(ctx, b.From, slots)
+}
+
+// install makes the target the owner of released slots, and updates the map.
+func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot) error {
 	if err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots) }); err != nil {
 		return fmt.Errorf("copy slots from %s to %s, which are unavailable until a mover completes this: %w",
 			b.From, b.To, err)
 	}
-	if err := m.updateMap(ctx, func(next *election.ShardMap) error { return assign(next, b.To, b.Slots) }); err != nil {
-		return err
+	var ids []int
+	for _, s := range slots {
+		ids = append(ids, int(s.GetId()))
 	}
-	return m.drop(ctx, b.From, slots)
+	return m.updateMap(ctx, func(next *election.ShardMap) error { return assign(next, b.To, ids) })
 }
 
 func (m *Mover) drop(ctx context.Context, group string, slots []*pb.Slot) error {

@@ -90,10 +90,10 @@ func Balance(drain ...string) Planner {
 // Drain moves all slots out of the given groups and removes the groups from the map. It returns the
 // last layout that includes them.
 func (m *Mover) Drain(ctx context.Context, groups ...string) (*Layout, error) {
-	if err := m.Run(ctx, Balance(groups...)); err != nil {
+	if err := m.Run(ctx, Balance(groups...), groups...); err != nil {
 		return nil, err
 	}
-	l, err := m.Survey(ctx, false)
+	l, err := m.Survey(ctx, false, groups...)
 	if err != nil {
 		return nil, err
 	}

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/typepb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -32,13 +33,15 @@ type rowScript = typepb.Type
 const (
 	rowsRun, rowsAll     = "/test.Rows/Run", "/test.Rows/All" // with and without keys
 	rowsGet, rowsPrimary = "/test.Rows/Get", "/test.Rows/Primary"
+	rowsPost             = "/test.Rows/Post"
 )
 
 var (
 	rowTable = understudy.NewTable[*script]("rows")
 	rowsDesc = testservice.Describe("test.Rows",
 		testservice.Unary("Run", (*rowService).run), testservice.Unary("All", (*rowService).run),
-		testservice.Unary("Get", (*rowService).run).ReadOnly(), testservice.Unary("Primary", (*rowService).run))
+		testservice.Unary("Get", (*rowService).run).ReadOnly(), testservice.Unary("Primary", (*rowService).run),
+		testservice.Unary("Post", (*rowService).post).OneWay())
 )
 
 type rowService struct {
@@ -59,6 +62,11 @@ func (s *rowService) run(ctx context.Context, in *rowScript) (*script, error) {
 		out.Value += row.GetValue()
 	}
 	return out, nil
+}
+
+func (s *rowService) post(ctx context.Context, in *rowScript) (*emptypb.Empty, error) {
+	_, err := s.run(ctx, in)
+	return new(emptypb.Empty), err
 }
 
 func (s *rowService) execute(ctx context.Context, op string, keys []string) error {
@@ -136,7 +144,7 @@ func newRowGroup(t *testing.T, n int, opts ...understudytest.Option) *rowGroup {
 		return nil
 	}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
 		understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"), replica.WithKey(rowsGet, "oneofs"),
-			replica.WithKey(rowsEdit, "row"), replica.WithKey(rowsQuery, "row"),
+			replica.WithKey(rowsEdit, "row"), replica.WithKey(rowsQuery, "row"), replica.WithKey(rowsPost, "oneofs"),
 			replica.WithKey(rowsWatch, "value"), replica.WithPrincipal(replica.Anonymous),
 			replica.WithKey(rowsPrimary, "oneofs"), replica.WithPrimaryOnly(rowsPrimary))}, opts...)...)
 	return g

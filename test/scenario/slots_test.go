@@ -444,7 +444,7 @@ func TestSlotsFirstShardKeepsItsData(t *testing.T) {
 		first, b := shard{g, "test"}, g.addShard("b")
 		if s := first.get(); s.GetSharded() || !s.GetHasTables() ||
 			fmt.Sprint(s.GetMultiKeyMethods(), s.GetKeylessMethods()) !=
-				fmt.Sprint([]string{rowsGet, rowsPrimary, rowsRun}, []string{rowsAll}) {
+				fmt.Sprint([]string{rowsGet, rowsPost, rowsPrimary, rowsRun}, []string{rowsAll}) {
 			t.Errorf("GetShard lists %q and %q", s.GetMultiKeyMethods(), s.GetKeylessMethods())
 		}
 		wantStatus(t, first.releaseTo(b, slotsOf("k", 1)), codes.FailedPrecondition)
