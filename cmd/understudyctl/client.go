@@ -199,16 +199,21 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 var errNoCertificate = errors.New(
 	"was not contacted: a replica certificate is required; set --peers-cert, --peers-key and --peers-ca")
 
-// callAdmin connects to the Admin service of r and calls do.
-func (g *group) callAdmin(r election.Replica, do func(pb.AdminClient) error) error {
-	creds := g.peers
+// dialPeer returns a connection to the peer port of r.
+func (c cluster) dialPeer(r election.Replica) (*grpc.ClientConn, error) {
+	creds := c.peers
 	if creds == nil {
-		if !g.insecurePeers && !isLoopback(r.PeerAddr) {
-			return fmt.Errorf("%s at %s %w", r.Name, r.PeerAddr, errNoCertificate)
+		if !c.insecurePeers && !isLoopback(r.PeerAddr) {
+			return nil, fmt.Errorf("%s at %s %w", r.Name, r.PeerAddr, errNoCertificate)
 		}
 		creds = insecure.NewCredentials()
 	}
-	conn, err := grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy())
+	return grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy())
+}
+
+// callAdmin connects to the Admin service of r and calls do.
+func (g *group) callAdmin(r election.Replica, do func(pb.AdminClient) error) error {
+	conn, err := g.dialPeer(r)
 	if err != nil {
 		return err
 	}

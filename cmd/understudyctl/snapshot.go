@@ -50,19 +50,8 @@ It contains the service's data and the group's secret, unencrypted.
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Group = args[0]
 			return flags.withTransfer(cmd, args[0], func(ctx context.Context, g *group) error {
-				source, err := g.snapshotSource(ctx, from)
+				info, err := g.saveSnapshot(ctx, from, req, args[1], cmd.ErrOrStderr())
 				if err != nil {
-					return err
-				}
-				var info *snapshotInfo
-				if err := writeAtomically(args[1], func(f *os.File) error {
-					bar := newProgressBar(cmd.ErrOrStderr(), "saving", -1)
-					defer bar.Close()
-					if err = g.download(ctx, source, req, io.MultiWriter(f, bar)); err == nil {
-						info, err = readSnapshotInfo(f)
-					}
-					return err
-				}); err != nil {
 					return err
 				}
 				return (&printer{output: "table"}).write(cmd.OutOrStdout(), info, "")
@@ -73,6 +62,25 @@ It contains the service's data and the group's secret, unencrypted.
 	cmd.Flags().BoolVar(&req.AbortStreams, "abort-streams", false,
 		"abort streams that block the snapshot for 10 s, instead of failing")
 	return cmd
+}
+
+// saveSnapshot writes a verified snapshot to path. from is as for snapshotSource.
+func (g *group) saveSnapshot(
+	ctx context.Context, from string, req *pb.SaveSnapshotRequest, path string, progress io.Writer,
+) (info *snapshotInfo, err error) {
+	source, err := g.snapshotSource(ctx, from)
+	if err != nil {
+		return nil, err
+	}
+	err = writeAtomically(path, func(f *os.File) (err error) {
+		bar := newProgressBar(progress, "saving", -1)
+		defer bar.Close()
+		if err = g.download(ctx, source, req, io.MultiWriter(f, bar)); err == nil {
+			info, err = readSnapshotInfo(f)
+		}
+		return err
+	})
+	return info, err
 }
 
 func newSnapshotStatus() *cobra.Command {
@@ -157,7 +165,11 @@ func writeAtomically(path string, write func(*os.File) error) error {
 	if err := errors.Join(write(f), f.Sync(), f.Close()); err != nil {
 		return err
 	}
-	if err := os.Rename(f.Name(), path); err != nil || runtime.GOOS == "windows" { // Windows cannot sync a directory
+	return renameDurably(f.Name(), path)
+}
+
+func renameDurably(old, path string) error {
+	if err := os.Rename(old, path); err != nil || runtime.GOOS == "windows" { // Windows cannot sync a directory
 		return err
 	}
 	dir, err := os.Open(filepath.Dir(path))

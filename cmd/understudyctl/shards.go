@@ -1,0 +1,343 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/mover"
+	"github.com/understudy-rpc/understudy/internal/slot"
+)
+
+func newShards(flags *globalFlags) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "shards",
+		Short: "Divide a service among several groups",
+		Long: `A sharded service divides its keys into 4,096 slots, and each slot belongs to one group. Replicas
+that are started with replica.WithShard("s1") for the service bank form the group bank.s1.
+
+These commands keep no state. If one is interrupted, run it again: until then, the slots that it was
+moving are unavailable. They need a replica certificate (see --peers-cert) and, except for list and
+save, write access to the store. They wait 30 s for a group that does not respond; see --timeout.`,
+		Args: usage(cobra.NoArgs),
+		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+	}
+	cmd.AddCommand(newShardsInit(flags), newShardsList(flags), newShardsMove(flags), newShardsBalance(flags),
+		newShardsDrain(flags), newShardsAdopt(flags), newShardsSave(flags))
+	return cmd
+}
+
+// shardsRun is one run of a shards command.
+type shardsRun struct {
+	*mover.Mover
+	service *group
+	in      io.Reader
+	out     io.Writer
+}
+
+// withMover calls f with a mover for the service. retryTimeout applies unless --timeout is set.
+func (flags *globalFlags) withMover(
+	cmd *cobra.Command, service string, retryTimeout time.Duration, f func(context.Context, *shardsRun) error,
+) error {
+	g, err := flags.open(service)
+	if err != nil {
+		return err
+	}
+	defer g.close()
+	if cmd.Flags().Changed("timeout") {
+		retryTimeout = flags.timeout
+	}
+	r := &shardsRun{service: g, in: cmd.InOrStdin(), out: cmd.OutOrStdout()}
+	r.Mover = mover.New(mover.Config{Service: service, Store: g.groups, Dial: g.dialPeer, RetryTimeout: retryTimeout,
+		OnMoved: func(b mover.Move, remaining int) {
+			fmt.Fprintf(cmd.ErrOrStderr(), "moved %s; %d left\n", describeMove(b), remaining)
+		}})
+	defer r.Close()
+	return f(cmd.Context(), r)
+}
+
+func describeMove(m mover.Move) string {
+	return oneLine(fmt.Sprintf("%d slots (%s) from %s to %s", len(m.Slots), formatBytes(m.Bytes), m.From, m.To))
+}
+
+func formatBytes(n uint64) string {
+	if n < 1<<20 {
+		return fmt.Sprintf("%.1f KiB", float64(n)/(1<<10))
+	}
+	return fmt.Sprintf("%.1f MiB", float64(n)/(1<<20))
+}
+
+// consent holds the flags of a command that asks before it acts.
+type consent struct{ dryRun, yes bool }
+
+func (c *consent) register(cmd *cobra.Command) {
+	registerDryRun(cmd, &c.dryRun)
+	cmd.Flags().BoolVar(&c.yes, "yes", false, "do not ask for confirmation")
+}
+
+func registerDryRun(cmd *cobra.Command, dryRun *bool) {
+	cmd.Flags().BoolVar(dryRun, "dry-run", false, "print what the command would do, and change nothing")
+}
+
+// ask reports whether to proceed. It returns an error if the operator declines.
+func (c consent) ask(r *shardsRun) (bool, error) {
+	if c.dryRun || c.yes {
+		return !c.dryRun, nil
+	}
+	fmt.Fprint(r.out, "Continue? [y/N] ")
+	answer, _ := bufio.NewReader(r.in).ReadString('\n')
+	if answer = strings.ToLower(strings.TrimSpace(answer)); answer != "y" && answer != "yes" {
+		return false, errors.New("not confirmed, so nothing was changed; pass --yes in scripts")
+	}
+	return true, nil
+}
+
+func newShardsInit(flags *globalFlags) *cobra.Command {
+	var c consent
+	cmd := &cobra.Command{
+		Use:   "init SERVICE [GROUP...]",
+		Short: "Create the shard map of a service",
+		Long: `init assigns every slot to a group. Without arguments it uses all shards of SERVICE in the store.
+
+A running unsharded service keeps all slots and serves meanwhile; use balance to spread them. New
+shards get equal shares. If the store has lost the map, init rebuilds it from the groups. Running it
+again changes nothing. A service cannot become unsharded again.
+
+init lists the methods that behave differently in a sharded service, and asks for confirmation.`,
+		Example: `  understudyctl shards init bank
+  understudyctl shards init bank bank.s1 bank.s2 --yes`,
+		Args: usage(cobra.MinimumNArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return flags.withMover(cmd, args[0], 0, func(ctx context.Context, r *shardsRun) error {
+				l, first, err := r.PlanInit(ctx, args[1:]...)
+				if err != nil {
+					return err
+				}
+				describeInit(r.out, l, first)
+				if ok, err := c.ask(r); !ok {
+					return err
+				}
+				if err := r.Init(ctx, args[1:]...); err != nil {
+					return err
+				}
+				return r.printLayout(ctx)
+			})
+		},
+	}
+	c.register(cmd)
+	return cmd
+}
+
+func describeInit(w io.Writer, l *mover.Layout, first election.ShardMap) {
+	if !l.Map.IsZero() {
+		fmt.Fprintf(w, "%s already has a shard map, which stays as it is; use balance to add groups.\n", l.Service)
+	}
+	counts := make([]int, len(first.Groups))
+	for _, i := range first.Owners {
+		counts[i]++
+	}
+	for i, name := range first.Groups {
+		fmt.Fprintf(w, "%s: %d slots\n", name, counts[i])
+	}
+	var multiKey, keyless []string
+	for _, g := range l.Groups {
+		multiKey = append(multiKey, g.Info.GetMultiKeyMethods()...)
+		keyless = append(keyless, g.Info.GetKeylessMethods()...)
+	}
+	list := func(heading string, methods []string) {
+		if len(methods) > 0 {
+			fmt.Fprintf(w, "\n%s:\n", heading)
+		}
+		for _, name := range slices.Compact(slices.Sorted(slices.Values(methods))) {
+			fmt.Fprintln(w, " ", oneLine(name))
+		}
+	}
+	list("These methods can have several keys. A call fails unless they are equal up to the first slash", multiKey)
+	list("These methods have no key. Once several groups own slots, a call must name one and sees only its keys",
+		keyless)
+	fmt.Fprintln(w)
+}
+
+func newShardsMove(flags *globalFlags) *cobra.Command {
+	var dryRun bool
+	var ranges, keys []string
+	cmd := &cobra.Command{
+		Use:   "move SERVICE [GROUP]",
+		Short: "Move slots to a group, or complete interrupted moves",
+		Long: `move gives the selected slots to GROUP, and adds it to the map if necessary. Calls for a slot wait
+while it moves, and its streams end with Aborted. Without GROUP it only completes interrupted moves,
+which move, balance and drain always do first.`,
+		Example: `  understudyctl shards move bank bank.s2 --slots 0-99,512
+  understudyctl shards move bank bank.s2 --key alice
+  understudyctl shards move bank`,
+		Args: usage(cobra.RangeArgs(1, 2)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			slots, err := parseSlots(ranges)
+			if err != nil {
+				return usageError{err}
+			}
+			for _, key := range keys {
+				slots = append(slots, int(slot.Of(key)))
+			}
+			var plan mover.Planner
+			if (len(args) == 2) != (len(slots) > 0) {
+				return usageError{errors.New("GROUP and --slots or --key must be given together")}
+			} else if len(slots) > 0 {
+				plan = mover.To(args[1], slots)
+			}
+			return flags.withMover(cmd, args[0], 0, func(ctx context.Context, r *shardsRun) error {
+				return r.run(ctx, dryRun, plan, args[1:])
+			})
+		},
+	}
+	cmd.Flags().StringSliceVar(&ranges, "slots", nil, "comma-separated slots or `ranges` of slots, from 0 to 4095")
+	cmd.Flags().StringArrayVar(&keys, "key", nil, "move the slot of this `key`; may be repeated")
+	registerDryRun(cmd, &dryRun)
+	return cmd
+}
+
+// parseSlots expands numbers and inclusive ranges such as 7-9.
+func parseSlots(ranges []string) (slots []int, err error) {
+	for _, text := range ranges {
+		from, to, isRange := strings.Cut(text, "-")
+		if !isRange {
+			to = from
+		}
+		first, err1 := strconv.Atoi(from)
+		last, err2 := strconv.Atoi(to)
+		if err1 != nil || err2 != nil || first > last || last >= election.Slots {
+			return nil, fmt.Errorf("--slots: %q is not a slot or a range within 0-%d", text, election.Slots-1)
+		}
+		for id := first; id <= last; id++ {
+			slots = append(slots, id)
+		}
+	}
+	return slots, nil
+}
+
+func newShardsBalance(flags *globalFlags) *cobra.Command {
+	var dryRun bool
+	cmd := &cobra.Command{
+		Use:   "balance SERVICE [GROUP...]",
+		Short: "Give all groups the same number of slots",
+		Long: `balance adds the given groups to the map, and moves as few slots as possible until all groups have the
+same number. It does not consider their sizes or load. Every group must respond.`,
+		Example: `  understudyctl shards balance bank bank.s3 bank.s4 --dry-run`,
+		Args:    usage(cobra.MinimumNArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return flags.withMover(cmd, args[0], 0, func(ctx context.Context, r *shardsRun) error {
+				return r.run(ctx, dryRun, mover.Balance(), args[1:])
+			})
+		},
+	}
+	registerDryRun(cmd, &dryRun)
+	return cmd
+}
+
+func newShardsDrain(flags *globalFlags) *cobra.Command {
+	var dryRun bool
+	cmd := &cobra.Command{
+		Use:   "drain SERVICE GROUP...",
+		Short: "Move all slots out of groups, and remove them from the map",
+		Long: `drain spreads the slots of the given groups over the others. Every group must respond.
+
+Keep a drained group running for as long as the clients' longest timeout: only it can answer a call
+that was sent to it. Timers of methods without keys and one-way calls in its outbox do not move.
+drain reports them, and its exit code is then 4; run it again until it is 0.`,
+		Example: `  understudyctl shards drain bank bank.s3 bank.s4`,
+		Args:    usage(cobra.MinimumNArgs(2)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return flags.withMover(cmd, args[0], 0, func(ctx context.Context, r *shardsRun) error {
+				if dryRun {
+					return r.run(ctx, true, mover.Balance(args[1:]...), args[1:])
+				}
+				return r.drain(ctx, args[1:])
+			})
+		},
+	}
+	registerDryRun(cmd, &dryRun)
+	return cmd
+}
+
+func (r *shardsRun) drain(ctx context.Context, groups []string) error {
+	l, err := r.Drain(ctx, groups...)
+	if err == nil {
+		err = r.printLayout(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	for _, name := range groups {
+		if info := l.Group(name).Info; info.GetKeylessTimers()+info.GetOutboxCalls() > 0 {
+			err = errors.Join(err, fmt.Errorf("%w: stopping %s would lose %d timers without keys and %d one-way calls",
+				errDegraded, name, info.GetKeylessTimers(), info.GetOutboxCalls()))
+		}
+	}
+	return err
+}
+
+// run performs or prints a plan, which may be nil.
+func (r *shardsRun) run(ctx context.Context, dryRun bool, plan mover.Planner, groups []string) error {
+	if !dryRun {
+		if err := r.Run(ctx, plan, groups...); err != nil {
+			return err
+		}
+		return r.printLayout(ctx)
+	}
+	moves, interrupted, err := r.Preview(ctx, plan, groups...)
+	if err != nil {
+		return err
+	}
+	verb := "move"
+	if interrupted {
+		verb = "first complete the move of"
+	} else if len(moves) == 0 {
+		fmt.Fprintln(r.out, "no slot would move")
+	}
+	for _, m := range moves {
+		fmt.Fprintf(r.out, "would %s %s\n", verb, describeMove(m))
+	}
+	return nil
+}
+
+func newShardsAdopt(flags *globalFlags) *cobra.Command {
+	var c consent
+	cmd := &cobra.Command{
+		Use:   "adopt SERVICE GROUP",
+		Short: "Give a restored or replaced group its slots back",
+		Long: `A group that was restored, replaced or recovered by force serves no slot, because it cannot know which
+have moved. adopt gives it those that were last assigned to it and that no other group owns, with
+whatever data it has, and deletes its copies of slots that others serve. Every group must respond.
+If several groups were restored, restore all of them first.`,
+		Example: `  understudyctl shards adopt bank bank.s2`,
+		Args:    usage(cobra.ExactArgs(2)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return flags.withMover(cmd, args[0], 0, func(ctx context.Context, r *shardsRun) error {
+				a, err := r.PlanAdopt(ctx, args[1])
+				if err != nil {
+					return err
+				}
+				fmt.Fprintf(r.out, "%s will adopt %d slots, %d of them without data, and delete %d outdated ones\n",
+					args[1], len(a.Adopt), a.Empty, len(a.Drop))
+				if ok, err := c.ask(r); !ok {
+					return err
+				}
+				if _, err := r.Adopt(ctx, args[1]); err != nil {
+					return err
+				}
+				return r.printLayout(ctx)
+			})
+		},
+	}
+	c.register(cmd)
+	return cmd
+}
