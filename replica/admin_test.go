@@ -136,7 +136,9 @@ func TestAdminRaiseLevel(t *testing.T) {
 			s.wrote = append(s.wrote, v)
 			return time.Since(start)
 		}
-		s.c.Network().Slow(simnet.Link{From: "replica2", To: "good"}, 100*time.Millisecond)
+		for _, to := range []string{"good", "replica0", "replica1"} { // a primary also reports what is stable
+			s.c.Network().Slow(simnet.Link{From: "replica2", To: to}, 100*time.Millisecond)
+		}
 		if d := took(); d > 50*time.Millisecond {
 			t.Errorf("call at Reflected took %v, want no wait for the slow backup", d)
 		}
