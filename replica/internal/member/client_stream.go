@@ -230,6 +230,12 @@ func (cs *ClientStream) announce(r orderstate.Run) {
 	}
 }
 
+// scheduleOrder makes the next message carry all order entries that the client lacks.
+func (cs *ClientStream) scheduleOrder() {
+	cs.orderDue = true
+	signal(cs.out.wake)
+}
+
 func (cs *ClientStream) addRun(run orderstate.Announcement) {
 	if cs.reserve(len(run.Sealed), 0) {
 		out := cs.out.enqueue()
@@ -362,6 +368,11 @@ func (cs *ClientStream) Next() *pb.AttachResponse {
 		cs.out.message().FramesUpTo = uint64(cs.frames)
 		cs.framesAcked = cs.frames
 	}
+	if pr := cs.m.primary(); pr != nil && cs.orderDue {
+		cs.announce(pr.state.Multicast(cs.session, cs.announced, pr.state.Last(), nil))
+		cs.sendStable(pr.state)
+	}
+	cs.orderDue = false
 	later, remaining := new(pb.Replies), 0
 	if now := cs.out.next.GetReplies(); now != nil {
 		now.Replies, later.Replies, remaining = splitBatch(now.Replies, sizeOfReply)
@@ -370,6 +381,7 @@ func (cs *ClientStream) Next() *pb.AttachResponse {
 		}
 	}
 	out := cs.out.take()
+	cs.out.clearWake() // the additions above are in out; a wakeup for them would split the next batch
 	if len(later.Replies) > 0 {
 		cs.out.enqueue().Replies = later
 	}

@@ -86,6 +86,7 @@ type ClientStream struct {
 	seenAt     time.Duration       // when seen last changed
 
 	announced orderstate.OrderNum // at the primary: the last order entry queued on this stream
+	orderDue  bool                // the next message must carry the later entries, because replies have omitted them
 }
 
 // checkIdle reports whether no reply has been sent for idleStableDelay.

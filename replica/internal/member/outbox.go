@@ -53,6 +53,14 @@ func (o *outbox[M]) take() (out *M) {
 	return out
 }
 
+// clearWake withdraws a pending wakeup of the sender.
+func (o *outbox[M]) clearWake() {
+	select {
+	case <-o.wake:
+	default:
+	}
+}
+
 // signal performs a non-blocking send on a channel of capacity 1.
 func signal(c chan struct{}) {
 	select {

@@ -124,12 +124,21 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 	}
 	h.SetLeaseRemaining(pr.leaseExpiry - r.received)
 	client := m.clients.bySession[r.Session]
+	if client != nil && h.OrderNum > client.announced && (client.orderDue || r.SeqNum-r.AnsweredUpTo > maxHeaderCalls) {
+		client.scheduleOrder()
+		heldUpTo = h.OrderNum
+	}
 	run, scratch := pr.prepareHeader(r.Session, client, heldUpTo, h)
 	m.mu.Unlock()
 	pr.sealHeader(client, run, h)
 	entryPool.Put(scratch)
 	return nil
 }
+
+// maxHeaderCalls is the number of a session's outstanding calls up to which replies carry order
+// entries (the header limit rule). Concurrent replies repeat each other's entries, which costs more
+// in HPACK and base64 than one message on the session stream.
+const maxHeaderCalls = 8
 
 // prepareHeader fills in h and returns the entries that the client is missing (first loop of FIG.
 // 8). The caller must pass run to sealHeader and then return scratch to entryPool.
