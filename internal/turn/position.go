@@ -2,6 +2,7 @@ package turn
 
 import (
 	"crypto/hmac"
+	crand "crypto/rand"
 	"crypto/sha256"
 	"encoding/binary"
 	"math/rand/v2"
@@ -15,11 +16,12 @@ import (
 type Position struct {
 	secret []byte // the group secret
 
-	mu       sync.Mutex // guards the fields below, because a handler may start goroutines
-	order    orderstate.OrderInfo
-	rand     *rand.Rand
-	effects  int  // number of side effects started
-	wallTime bool // Now returns the wall clock; set for read-only streams
+	mu        sync.Mutex // guards the fields below, because a handler may start goroutines
+	order     orderstate.OrderInfo
+	rand      *rand.Rand
+	effects   int  // number of side effects started
+	wallTime  bool // Now returns the wall clock; set for read-only streams
+	unordered bool // Rand is seeded randomly; set for read-only calls
 }
 
 // Reset moves p to the start of another turn.
@@ -70,11 +72,18 @@ func (p *Position) Now() time.Time {
 	return time.UnixMicro(p.order.Time).UTC()
 }
 
-// Rand returns a generator seeded from the group secret and the entry's epoch and order number.
+// Rand returns a generator seeded from the group secret and the entry's epoch and order number,
+// or randomly in a read-only call.
 func (p *Position) Rand() *rand.Rand {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.rand == nil {
+	switch {
+	case p.rand != nil:
+	case p.unordered:
+		var seed [32]byte
+		_, _ = crand.Read(seed[:]) // documented never to fail
+		p.rand = rand.New(rand.NewChaCha8(seed))
+	default:
 		h := hmac.New(sha256.New, p.secret)
 		b := binary.AppendUvarint([]byte("rand"), uint64(p.order.First))
 		h.Write(binary.AppendUvarint(b, uint64(p.order.OrderNum)))

@@ -4,8 +4,6 @@ package turn
 
 import (
 	"context"
-	crand "crypto/rand"
-	"math/rand/v2"
 	"strings"
 	"sync"
 	"time"
@@ -89,9 +87,7 @@ func (t *Turn) Streaming() Streaming { return t.stream }
 // visible to the call. Rand is seeded randomly.
 func NewRead(method string, seen orderstate.OrderInfo) *Turn {
 	t := New(method, seen, nil)
-	var seed [32]byte
-	_, _ = crand.Read(seed[:]) // documented never to fail
-	t.position.rand = rand.New(rand.NewChaCha8(seed))
+	t.position.unordered = true
 	return t
 }
 

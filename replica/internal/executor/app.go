@@ -157,7 +157,7 @@ func (m *Method) Service() any { return m.service }
 // IsStreaming reports whether m is a streaming method.
 func (m *Method) IsStreaming() bool { return m.serve != nil }
 
-// NewMethod returns a unary method. interceptor wraps the handler on every replica.
+// NewMethod returns a unary method. interceptor, unless nil, wraps the handler on every replica.
 func NewMethod(name string, service any, handle grpc.MethodHandler, interceptor grpc.UnaryServerInterceptor) *Method {
 	request, reply := wire.Messages(name)
 	return &Method{Name: name, service: service, handle: handle, request: request, reply: reply,
@@ -226,12 +226,11 @@ func unmarshal(b []byte) func(any) error {
 	}
 }
 
-// ChainInterceptors combines replicated interceptors into one, the first outermost.
+// ChainInterceptors combines replicated interceptors into one, the first outermost. It returns nil
+// if there are none, because generated handlers then allocate less.
 func ChainInterceptors(all []grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
-	if len(all) == 0 { // fast path
-		return func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-			return handler(ctx, req)
-		}
+	if len(all) == 0 {
+		return nil
 	}
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 		next := handler

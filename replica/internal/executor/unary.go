@@ -29,13 +29,23 @@ type Invocation struct {
 func (i *Invocation) run(ctx context.Context) (any, error) {
 	m := i.Method
 	if m.rebuilt.Load() == nil {
-		return m.interceptor(ctx, i.Req, &m.info, i.Handler)
+		return m.intercept(ctx, i.Req, &m.info, i.Handler)
 	}
 	// Handler may belong to an instance that was replaced while the call waited for a takeover.
 	return m.Invoke(ctx, i.Message,
 		func(ctx context.Context, _ any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-			return m.interceptor(ctx, i.Req, info, handler)
+			return m.intercept(ctx, i.Req, info, handler)
 		})
+}
+
+// intercept calls handler through the replicated interceptors, if any.
+func (m *Method) intercept(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
+	if m.interceptor == nil {
+		return handler(ctx, req)
+	}
+	return m.interceptor(ctx, req, info, handler)
 }
 
 // replayedCall invokes a handler with a request from the log.

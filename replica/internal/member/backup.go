@@ -212,13 +212,15 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 		return
 	}
 	bk.m.upstream.maybeScheduleAck(bk.state)
+	var acknowledged orderstate.Session // an acknowledgement is cumulative
 	for _, o := range bk.state.History().Between(before, last) {
 		switch {
-		case !bk.isAwaited(o):
+		case o.Session == acknowledged || !bk.isAwaited(o):
 		case o.Kind == orderstate.Open:
 			bk.m.upstream.scheduleAck()
 		default:
 			bk.m.clients.bySession[o.Session].acknowledge(bk.state)
+			acknowledged = o.Session
 		}
 	}
 }
