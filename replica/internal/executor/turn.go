@@ -45,7 +45,7 @@ type Turn struct {
 	scope  scope
 	lock   locks.Request
 	held   heldLocks
-	waited bool
+	waited time.Duration
 
 	env       turn.Turn       // what a unary handler sees
 	live      *Invocation     // the decoded request, at the primary that received it
@@ -218,11 +218,12 @@ func (t *Turn) tryLock() bool {
 	return t.held.keys
 }
 
-// Waited reports whether Lock had to wait for another turn.
-func (t *Turn) Waited() bool { return t.waited }
+// Waited returns how long Lock has waited for other turns.
+func (t *Turn) Waited() time.Duration { return t.waited }
 
 func (t *Turn) awaitLock(ctx, epoch context.Context) error {
-	t.waited = true
+	began := time.Now()
+	defer func() { t.waited += time.Since(began) }()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(epoch, cancel)()

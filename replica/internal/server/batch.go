@@ -13,15 +13,16 @@ const (
 	// stallInterval is how often a batch is checked for progress. A call that blocks unexpectedly
 	// delays the others by at most two intervals.
 	stallInterval = time.Millisecond
-	// stallBackoff is how long calls run concurrently after a stall. A stream that mixes fast and
-	// blocking calls would otherwise stall again after each series of fast ones.
+	// stallBackoff is how long calls run concurrently after repeated stalls. A stream that mixes
+	// fast and blocking calls would otherwise stall again after each series of fast ones. A single
+	// stall usually means that the operating system has preempted the thread.
 	stallBackoff = 50 * stallInterval
 )
 
 // task is a multiplexed call.
 type task interface {
-	// serve reports whether the call waited for its keys. It may block or call runtime.Goexit.
-	serve() (waited bool)
+	// serve returns how long the call waited for its keys. It may block or call runtime.Goexit.
+	serve() (waited time.Duration)
 }
 
 // corker holds back a stream's output between Cork and Uncork.
@@ -38,10 +39,11 @@ type batchRunner struct {
 	workers work.Pool
 	speed   work.Predictor
 
-	mu      sync.Mutex // guards the fields below and the batches; acquired before the corker's lock
-	queue   []task     // empty if current is nil
-	current *batch
-	retryAt time.Time // no batch starts earlier
+	mu        sync.Mutex // guards the fields below and the batches; acquired before the corker's lock
+	queue     []task     // empty if current is nil
+	current   *batch
+	retryAt   time.Time // no batch starts earlier
+	stalledAt time.Time
 }
 
 // batch is one goroutine's claim on the head of the queue.
@@ -85,8 +87,10 @@ func (r *batchRunner) startNext() {
 	for _, t := range r.queue {
 		r.workers.Go(func() {
 			began := time.Now()
-			if waited := t.serve(); !waited { // a batch would have avoided the contention
-				r.speed.Observe(time.Since(began))
+			waited := t.serve() // a batch would have avoided the contention
+			// Concurrent calls also wait for the scheduler, so a moderate run time proves nothing.
+			if took := time.Since(began) - waited; took <= work.SlowTask || took > 2*stallInterval {
+				r.speed.Observe(took)
 			}
 		})
 	}
@@ -131,7 +135,11 @@ func (r *batchRunner) check(b *batch) {
 		b.timer.Reset(stallInterval)
 	default:
 		r.speed.SetSlow()
-		r.retryAt = time.Now().Add(stallBackoff)
+		now := time.Now()
+		if now.Sub(r.stalledAt) < 2*stallBackoff {
+			r.retryAt = now.Add(stallBackoff)
+		}
+		r.stalledAt = now
 		r.end()
 	}
 }

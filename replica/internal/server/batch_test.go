@@ -12,7 +12,7 @@ import (
 
 type taskFunc func()
 
-func (f taskFunc) serve() bool { f(); return false }
+func (f taskFunc) serve() time.Duration { f(); return 0 }
 
 // batchTrace records calls as dots, and batches as brackets.
 type batchTrace struct {
@@ -30,7 +30,7 @@ func (b *batchTrace) record(event string) string {
 func (b *batchTrace) Cork()   { b.record("[") }
 func (b *batchTrace) Uncork() { b.record("]") }
 
-func (b *batchTrace) serve() bool { b.record("."); return false }
+func (b *batchTrace) serve() time.Duration { b.record("."); return 0 }
 
 func (b *batchTrace) want(t *testing.T, events string) {
 	t.Helper()
@@ -80,20 +80,43 @@ func TestStalledCallEndsItsBatch(t *testing.T) {
 	}
 }
 
-func TestBatchesBackOffAfterStall(t *testing.T) {
+func TestBatchesBackOffAfterRepeatedStalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
-		r.add([]task{taskFunc(runtime.Goexit), trace})
-		time.Sleep(2 * stallInterval)
-		trace.want(t, "[].")
-		for r.speed.IsSlow() {
-			r.add([]task{taskFunc(func() {})})
-			synctest.Wait()
+		for range 2 {
+			r.add([]task{taskFunc(runtime.Goexit), trace})
+			time.Sleep(2 * stallInterval)
+			for synctest.Wait(); r.speed.IsSlow(); synctest.Wait() {
+				r.add([]task{taskFunc(func() {})})
+			}
 		}
+		trace.want(t, "[].[].")
 		r.add([]task{trace, trace})
-		trace.want(t, "[]...")
+		trace.want(t, "[].[]...")
 		time.Sleep(stallBackoff)
 		r.add([]task{trace, trace})
-		trace.want(t, "[]...[..]")
+		trace.want(t, "[].[]...[..]")
+	})
+}
+
+// contendedTask spends all of its time waiting for its keys.
+type contendedTask time.Duration
+
+func (d contendedTask) serve() time.Duration {
+	time.Sleep(time.Duration(d))
+	return time.Duration(d)
+}
+
+// Concurrent calls for the same keys wait for each other, which must not keep them out of batches.
+func TestContendedCallsCountAsFast(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newBatchRunner(new(batchTrace))
+		defer r.close()
+		for i := range 64 {
+			r.add([]task{contendedTask(time.Duration(i+1) * time.Millisecond)})
+		}
+		if time.Sleep(time.Second); r.speed.IsSlow() {
+			t.Error("the runner predicts slow calls")
+		}
 	})
 }

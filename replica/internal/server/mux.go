@@ -287,7 +287,7 @@ func (c *muxCall) emitEnd(r *pb.Reply, err error) {
 }
 
 // serve runs the method's handler inside the server's interceptor chain, as gRPC would.
-func (c *muxCall) serve() (waited bool) {
+func (c *muxCall) serve() (waited time.Duration) {
 	if len(c.mux.server.config.StatsHandlers) > 0 {
 		c.emitBegin()
 	}
@@ -302,7 +302,7 @@ func (c *muxCall) serve() (waited bool) {
 	}()
 	value, err = c.handle()
 	returned = true
-	return c.waited.Load()
+	return time.Duration(c.waited.Load()) * time.Microsecond
 }
 
 // maxMuxReply is the size limit in bytes for a multiplexed reply that an interceptor has replaced.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -39,7 +40,7 @@ type call struct {
 	header  wire.Header                 // the request's
 	chain   grpc.UnaryServerInterceptor // the server's
 	entered atomic.Bool                 // interceptUnary is running
-	waited  atomic.Bool                 // another call held its keys
+	waited  atomic.Uint32               // microseconds for which other calls held its keys
 
 	// invocation holds the user's handler and the request as decoded before any interceptor ran.
 	invocation executor.Invocation
@@ -214,7 +215,7 @@ func (c *call) order(ctx context.Context) (any, error) {
 		}
 		return nil, err
 	}
-	c.waited.Store(t.Waited())
+	c.waited.Store(uint32(min(t.Waited(), time.Hour).Microseconds()))
 	c.turnResult.reply = new(executor.Reply)
 	defer func() { // even if the handler panics or exits the goroutine
 		c.result.Store(&c.turnResult)

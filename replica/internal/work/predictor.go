@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// slowTask is the run time above which a task is worth a goroutine of its own.
-const slowTask = 100 * time.Microsecond
+// SlowTask is the run time above which a task is worth a goroutine of its own.
+const SlowTask = 100 * time.Microsecond
 
 // A slow task adds slowPenalty to the score and a fast one subtracts 1. One slow task does not
 // reach slowScore, because any task can be preempted.
@@ -22,7 +22,7 @@ type Predictor struct{ score atomic.Int32 }
 
 // Observe records the run time of a task.
 func (p *Predictor) Observe(took time.Duration) {
-	if score := p.score.Load(); took > slowTask {
+	if score := p.score.Load(); took > SlowTask {
 		p.score.Store(min(score+slowPenalty, maxScore))
 	} else if score > 0 {
 		p.score.Store(score - 1)
