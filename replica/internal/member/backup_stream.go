@@ -397,14 +397,20 @@ func (bs *BackupStream) sendOpenStreams(open map[orderstate.Session]*pb.OpenStre
 // maxStreamReports limits the reports per message. Each can list wire.MaxStreams calls.
 const maxStreamReports = 64
 
-// enqueue accounts for more bytes and returns the pending message to add them to. It closes the
-// stream if the queue overflows, so that a slow backup cannot delay calls.
+// enqueue is like reserve, and also wakes the sender.
 func (bs *BackupStream) enqueue(bytes int) *pb.ReplicateResponse {
+	signal(bs.out.wake)
+	return bs.reserve(bytes)
+}
+
+// reserve accounts for more bytes and returns the pending message to add them to. It closes the
+// stream if the queue overflows, so that a slow backup cannot delay calls.
+func (bs *BackupStream) reserve(bytes int) *pb.ReplicateResponse {
 	bs.out.addSize(bytes)
 	if bs.out.size > bs.maxQueued && !bs.catchingUp {
 		bs.out.cancel(errors.New("replica: the backup's send queue is full"))
 	}
-	return bs.out.enqueue()
+	return bs.out.message()
 }
 
 func (bs *BackupStream) enqueueRun(sealed *pb.Run) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -42,46 +43,69 @@ func (cs *ClientStream) recordCalls(session orderstate.Session, calls []*pb.Fram
 	return nil
 }
 
-// TryReply queues the reply to a multiplexed call if it may be released now. Otherwise it returns
-// false, and the caller must call Reply. It queues nothing if ctx has ended. fetchable means that
-// the client can also obtain the reply with an RPC.
-func (cs *ClientStream) TryReply(ctx context.Context, r *Request, reply *pb.Reply, fetchable bool) bool {
+// MuxReply is the reply to a multiplexed call.
+type MuxReply struct {
+	Request   *Request
+	Reply     *pb.Reply
+	Fetchable bool // the client can also obtain the reply with an RPC
+}
+
+func (r MuxReply) output() pendingOutput {
+	return r.Request.output(orderstate.OrderNum(r.Reply.OrderNum))
+}
+
+// TryReply queues r if it may be released now. Otherwise it returns false, and the caller must pass
+// r to AwaitReplies. It queues nothing if ctx has ended.
+func (cs *ClientStream) TryReply(ctx context.Context, r MuxReply) bool {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
-	var decision error
-	if r.primary != nil && reply.OrderNum > 0 {
-		decision = r.output(orderstate.OrderNum(reply.OrderNum)).release(muxReply)
+	return cs.tryReply(ctx, r)
+}
+
+// AwaitReplies queues each reply as soon as it may be released. It modifies held.
+func (cs *ClientStream) AwaitReplies(ctx context.Context, held []MuxReply) {
+	cs.m.mu.Lock()
+	defer cs.m.mu.Unlock()
+	released := func() bool {
+		held = slices.DeleteFunc(held, func(r MuxReply) bool { return cs.tryReply(ctx, r) })
+		return len(held) == 0
 	}
-	if decision == errPending {
-		cs.m.clients.chargeQuota(r)
+	needsBackups := func() bool {
+		return slices.ContainsFunc(held, func(r MuxReply) bool { return !r.output().isReplicated() })
+	}
+	if cs.m.awaitCopies(ctx, released, needsBackups) != nil {
+		for _, r := range held {
+			cs.finishCall(ctx, r, ErrNotPrimary)
+		}
+	}
+}
+
+func (cs *ClientStream) tryReply(ctx context.Context, r MuxReply) bool {
+	var decision error
+	if r.Request.primary != nil && r.Reply.OrderNum > 0 {
+		decision = r.output().release(muxReply)
+	}
+	if errors.Is(decision, errPending) {
+		cs.m.clients.chargeQuota(r.Request)
 		return false
 	}
-	cs.finishCall(ctx, r, reply, fetchable, decision)
+	cs.finishCall(ctx, r, decision)
 	return true
 }
 
-// Reply waits until the reply that TryReply has declined may be released, and queues it.
-func (cs *ClientStream) Reply(ctx context.Context, r *Request, reply *pb.Reply, fetchable bool) {
-	cs.m.mu.Lock()
-	defer cs.m.mu.Unlock()
-	decision := r.output(orderstate.OrderNum(reply.OrderNum)).awaitRelease(ctx, muxReply, r)
-	cs.finishCall(ctx, r, reply, fetchable, decision)
-}
-
 // finishCall queues the reply, or a rejection if decision is not nil.
-func (cs *ClientStream) finishCall(ctx context.Context, r *Request, reply *pb.Reply, fetchable bool, decision error) {
-	cs.m.clients.releaseQuota(r)
+func (cs *ClientStream) finishCall(ctx context.Context, r MuxReply, decision error) {
+	cs.m.clients.releaseQuota(r.Request)
 	if cs.closed || ctx.Err() != nil { // send nothing after a cancellation, which may have caused the reply's error
 		return
 	}
 	if decision != nil {
-		reason := pb.RejectReason_REJECT_REASON_NOT_PRIMARY
+		r.Reply = &pb.Reply{CallId: r.Reply.CallId, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
 		if rejected, ok := decision.(*RejectedError); ok {
-			reason = rejected.Reason
+			r.Reply.RejectReason = rejected.Reason
 		}
-		reply = &pb.Reply{CallId: reply.CallId, RejectReason: reason}
 	}
-	cs.queueReply(reply, fetchable)
+	cs.queueReply(r.Reply, r.Fetchable)
 }
 
 func (cs *ClientStream) queueReply(reply *pb.Reply, fetchable bool) {

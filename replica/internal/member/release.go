@@ -99,15 +99,20 @@ func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *
 	}
 	if req != nil {
 		o.m.clients.chargeQuota(req)
-		// Request no acknowledgements from backups while only the local journal is behind.
-		if o.m.awaitDisk(ctx, func() bool { return decided() || !o.isReplicated() }) != nil {
-			return WaitError(ctx)
-		}
 	}
-	if o.m.awaitReplication(ctx, decided) != nil {
+	if o.m.awaitCopies(ctx, decided, func() bool { return req == nil || !o.isReplicated() }) != nil {
 		return WaitError(ctx)
 	}
 	return decision
+}
+
+// awaitCopies waits for the local journal and the backups until done is true. It requests no
+// acknowledgements from the backups until needsBackups is true.
+func (m *Member) awaitCopies(ctx context.Context, done, needsBackups func() bool) error {
+	if err := m.awaitDisk(ctx, func() bool { return done() || needsBackups() }); err != nil {
+		return err
+	}
+	return m.awaitReplication(ctx, done)
 }
 
 // Reply waits until the reply may be released, and adds to h the lease and the order entries after

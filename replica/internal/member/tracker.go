@@ -193,10 +193,16 @@ func (tr *Tracker) catchUp(bs *BackupStream) {
 	signal(bs.out.wake)
 }
 
-// sendMessage queues a request if it is in the log.
+// sendMessage is like queueMessage, and also wakes the sender.
 func (tr *Tracker) sendMessage(bs *BackupStream, id orderstate.MessageID) {
+	tr.queueMessage(bs, id)
+	signal(bs.out.wake)
+}
+
+// queueMessage queues a request if it is in the log.
+func (tr *Tracker) queueMessage(bs *BackupStream, id orderstate.MessageID) {
 	if m, ok := tr.pr.state.History().Lookup(id); ok {
-		out := bs.enqueue(m.Size)
+		out := bs.reserve(m.Size)
 		out.Messages = append(out.Messages, loggedMessage(m))
 	}
 }
@@ -214,11 +220,11 @@ func (tr *Tracker) sendMessages(bs *BackupStream, of func(orderstate.Session) bo
 }
 
 // sendToDetached sends a newly ordered request to the backups that its client cannot reach.
-// SendNull later sends its order entry, and also sends the request to joiners.
+// SendNull later wakes the senders, adds the order entry, and also sends the request to joiners.
 func (tr *Tracker) sendToDetached(id orderstate.MessageID) {
 	for _, detached := range tr.pr.state.DetachedAt(id.Session) {
 		if p := tr.peers[detached]; p != nil && p.stream != nil && !p.stream.isJoining() {
-			tr.sendMessage(p.stream, id)
+			tr.queueMessage(p.stream, id)
 		}
 	}
 }

@@ -71,13 +71,16 @@ type muxServer struct {
 	stream *member.ClientStream
 	runner *batchRunner
 
-	mu   sync.Mutex          // guards open
-	open map[uint64]*muxCall // by call ID
+	mu     sync.Mutex          // guards the fields below
+	open   map[uint64]*muxCall // by call ID
+	corked bool                // a batch is running
+	held   []member.MuxReply   // of that batch
 }
 
 func newMuxServer(ctx context.Context, s *Server, a *member.ClientStream) *muxServer {
-	return &muxServer{server: s, ctx: ctx, stream: a, runner: newBatchRunner(a),
-		open: map[uint64]*muxCall{}}
+	mux := &muxServer{server: s, ctx: ctx, stream: a, open: map[uint64]*muxCall{}}
+	mux.runner = newBatchRunner(mux)
+	return mux
 }
 
 // dispatch applies the cancellations in a client's message and starts its calls.
@@ -140,7 +143,7 @@ func (s *muxServer) register(c *muxCall) (bool, error) {
 	}
 	if len(s.open) >= member.MaxRPCsPerSession { // cancelled calls still count; make the client use an RPC
 		s.mu.Unlock()
-		s.stream.TryReply(s.ctx, new(member.Request), &pb.Reply{CallId: c.id, FetchByRpc: true}, false)
+		s.send(member.MuxReply{Request: &c.req, Reply: &pb.Reply{CallId: c.id, FetchByRpc: true}})
 		return false, nil
 	}
 	s.open[c.id] = c
@@ -357,13 +360,43 @@ func (c *muxCall) reply(value any, err error, inLog bool) {
 	c.mux.mu.Lock()
 	delete(c.mux.open, c.id)
 	c.mux.mu.Unlock()
-	c.mux.send(&c.req, reply, fetchable)
+	c.mux.send(member.MuxReply{Request: &c.req, Reply: reply, Fetchable: fetchable})
 }
 
-// send queues a reply. One that must wait for replication or the disk gets a goroutine, so that it
-// does not hold up the rest of its batch.
-func (s *muxServer) send(r *member.Request, reply *pb.Reply, fetchable bool) {
-	if !s.stream.TryReply(s.ctx, r, reply, fetchable) {
-		s.runner.workers.Go(func() { s.stream.Reply(s.ctx, r, reply, fetchable) })
+// send queues a reply. One that must wait for replication or the disk is held, so that it does not
+// delay the rest of its batch.
+func (s *muxServer) send(r member.MuxReply) {
+	if s.stream.TryReply(s.ctx, r) {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.held = append(s.held, r); !s.corked {
+		s.awaitHeld()
+	}
+}
+
+// Cork implements corker.
+func (s *muxServer) Cork() {
+	s.stream.Cork()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.corked = true
+}
+
+// Uncork implements corker.
+func (s *muxServer) Uncork() {
+	s.stream.Uncork()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.corked = false
+	s.awaitHeld()
+}
+
+// awaitHeld passes the held replies to a goroutine. The caller must hold s.mu.
+func (s *muxServer) awaitHeld() {
+	if held := s.held; len(held) > 0 {
+		s.held = nil
+		s.runner.workers.Go(func() { s.stream.AwaitReplies(s.ctx, held) })
 	}
 }
