@@ -12,7 +12,7 @@ import (
 // exact bytes of a message. Raw passes through gRPC's proto codec, so compression and size limits
 // still apply.
 type Raw struct {
-	protoreflect.Message
+	*unusedMethods
 	// Header, if not nil, is encoded and decoded as a prefix of Bytes. After marshalling it must
 	// not change until the next Init.
 	Header *Header
@@ -25,10 +25,13 @@ type Raw struct {
 }
 
 // Init resets r to hold b, without a header.
-func (r *Raw) Init(b []byte) { *r = Raw{Message: noMessage, Bytes: b} }
+func (r *Raw) Init(b []byte) { *r = Raw{unusedMethods: noMessage, Bytes: b} }
 
-// noMessage supplies the protoreflect.Message methods that are never called on a Raw.
-var noMessage = (*emptypb.Empty)(nil).ProtoReflect()
+// unusedMethods supplies the protoreflect.Message methods that are never called on a Raw. A pointer
+// to it is half the size of the interface.
+type unusedMethods struct{ protoreflect.Message }
+
+var noMessage = &unusedMethods{(*emptypb.Empty)(nil).ProtoReflect()}
 
 // ProtoReflect implements proto.Message.
 func (r *Raw) ProtoReflect() protoreflect.Message { return r }
