@@ -75,9 +75,10 @@ func (f *frames) skipTo(seqNum uint64) {
 }
 
 // fits reports whether a request of size bytes can be added. An empty buffer accepts any size.
-func (f *frames) fits(size int) bool {
-	return f.next()-f.lowWater <= maxOutstanding && !f.isFull(size)
-}
+func (f *frames) fits(size int) bool { return f.hasSeqNum() && !f.isFull(size) }
+
+// hasSeqNum reports whether the next seqNum is within the window that replicas accept.
+func (f *frames) hasSeqNum() bool { return f.next()-f.lowWater <= maxOutstanding }
 
 // isFull reports whether size more bytes would exceed the byte limit.
 func (f *frames) isFull(size int) bool { return f.bytes > 0 && f.bytes+size+frameOverhead > f.maxBytes }

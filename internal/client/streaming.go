@@ -279,6 +279,36 @@ func (st *Stream) addInput(part pb.StreamMessageType, message []byte, size int) 
 	}
 }
 
+// addControl queues a half-close or a credit without blocking. If the session has no free seqNum,
+// it does so later, because the primary would reject the input and fail the call.
+func (st *Stream) addControl(part pb.StreamMessageType) {
+	if st.call.isReadOnly() || st.call.session.frames.hasSeqNum() {
+		st.addInput(part, nil, 0)
+		return
+	}
+	go st.sendControl(part)
+}
+
+// sendControl waits for capacity and sends a control input, unless the call ends first.
+func (st *Stream) sendControl(part pb.StreamMessageType) {
+	cl, s := st.client, st.call.session
+	var p waiter
+	defer st.flush()
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	defer p.release()
+	for err := error(nil); err == nil && !st.ended && s.endErr == nil; {
+		until := p.acquire(s, 0, kindPoisonInput) // like any control input, it ignores suspected calls
+		if !until.full {
+			st.addInput(part, nil, 0)
+			return
+		}
+		cl.mu.Unlock()
+		err = cl.awaitAdmission(st.call.ctx, until, false)
+		cl.mu.Lock()
+	}
+}
+
 // Close half-closes the stream without waiting for capacity. It is idempotent. It returns ErrEnded
 // if the call had ended before.
 func (st *Stream) Close() (err error) {
@@ -287,7 +317,7 @@ func (st *Stream) Close() (err error) {
 		err = ErrEnded
 	} else if !st.closed {
 		st.closed = true
-		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, nil, 0)
+		st.addControl(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE)
 	}
 	st.client.mu.Unlock()
 	st.flush()
@@ -520,7 +550,8 @@ func (st *Stream) take() (o output, ok bool, err error) {
 	st.windowUsed += wire.WindowCost(len(o.message))
 	credits := st.windowUsed >= wire.Window/2 && !st.ended
 	if credits {
-		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, nil, 0)
+		st.windowUsed = 0
+		st.addControl(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT)
 	}
 	st.client.mu.Unlock()
 	if credits {

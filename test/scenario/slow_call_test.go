@@ -3,14 +3,18 @@ package scenario
 import (
 	"context"
 	"fmt"
+	"io"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -61,5 +65,36 @@ func TestSlowCallDoesNotStopConnection(t *testing.T) {
 				t.Fatalf("entry %d is %q", i, e.Name)
 			}
 		}
+	})
+}
+
+// Once a slow call has used up the session's window, credits and half-closes wait like messages.
+func TestSlowCallFailsNoStream(t *testing.T) {
+	withRows(t, func(t *testing.T, g *rowGroup) {
+		const n = 8300
+		busy, closing := g.open(g.conn, rowsEdit, "busy"), g.open(g.conn, rowsEdit, "closing")
+		wait := g.start(rowsRun, "a", "hold", "")
+		var wg sync.WaitGroup
+		wg.Go(func() {
+			for i := 0; i < n && testservice.Send(busy, "") == nil; i++ {
+			}
+		})
+		wg.Go(func() {
+			for range n {
+				if _, err := testservice.Receive(busy); err != nil {
+					t.Errorf("busy stream: %v", err)
+					return
+				}
+			}
+		})
+		time.Sleep(3 * time.Second)
+		_ = closing.CloseSend()
+		time.Sleep(time.Second)
+		g.release()
+		wait()
+		if _, err := testservice.Receive(closing); status.Convert(err).Message() != io.EOF.Error() {
+			t.Errorf("half-closed stream: %v, want the handler's EOF", err)
+		}
+		wg.Wait()
 	})
 }
