@@ -5,6 +5,7 @@
 package forward
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -52,6 +53,18 @@ type Request struct {
 	Size      int         // of a unary request, in bytes
 }
 
+// owner names the calls with which r may share a session. It is empty for the common sessions.
+// Streams avoid those, because an open stream cannot leave a session that a slow call has blocked.
+func (r *Request) owner() string {
+	switch {
+	case r.Streaming:
+		return cmp.Or(r.Principal, "\x00anonymous streams")
+	case r.Size > maxSharedRequest:
+		return r.Principal
+	}
+	return ""
+}
+
 // A Call is a stock client's call that has been admitted. Its owner must call End.
 type Call struct {
 	Request
@@ -68,7 +81,7 @@ func (f *Forwarder) Begin(r Request) (c *Call, err error) {
 			return nil, err
 		}
 	}
-	if c.conn, err = f.pool.acquire(r.Principal, r.Streaming || r.Size > maxSharedRequest); err != nil {
+	if c.conn, err = f.pool.acquire(r.Principal, r.owner()); err != nil {
 		return nil, err
 	}
 	return c, nil

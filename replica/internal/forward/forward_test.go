@@ -15,7 +15,7 @@ func TestPoolLimits(t *testing.T) {
 	p := newPool(func() (*grpc.ClientConn, error) { return nil, nil })
 	fill := func(principal string) (n int) {
 		for ; ; n++ {
-			if _, err := p.acquire(principal, false); status.Code(err) == codes.ResourceExhausted {
+			if _, err := p.acquire(principal, ""); status.Code(err) == codes.ResourceExhausted {
 				return n
 			}
 		}
@@ -70,6 +70,9 @@ func TestPrincipalsDoNotShareMemoryQuotas(t *testing.T) {
 	}
 	if begin(Request{Principal: "eve", Streaming: true}).conn != large.conn {
 		t.Error("an idle session was not reused")
+	}
+	if begin(Request{Streaming: true}).conn == begin(Request{}).conn {
+		t.Error("an anonymous stream shares its session with unary calls")
 	}
 	for i := range 100 {
 		begin(Request{Principal: strconv.Itoa(i), Streaming: true})

@@ -29,7 +29,7 @@ type conn struct {
 
 	// Guarded by pool.mu.
 	calls int
-	owner string // the principal that the session is dedicated to, if any
+	owner string // see Request.owner
 }
 
 // pool spreads calls over as few sessions as their limits allow, which keeps batches large.
@@ -48,8 +48,8 @@ func newPool(dial func() (*grpc.ClientConn, error)) *pool {
 	return &pool{dial: dial, byPrincipal: map[string]int{}}
 }
 
-// acquire charges a call to principal and returns the connection for it.
-func (p *pool) acquire(principal string, dedicated bool) (*conn, error) {
+// acquire charges a call to principal and returns a connection of the given owner.
+func (p *pool) acquire(principal, owner string) (*conn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch own := p.byPrincipal[principal]; {
@@ -59,10 +59,6 @@ func (p *pool) acquire(principal string, dedicated bool) (*conn, error) {
 		return nil, status.Errorf(codes.ResourceExhausted,
 			"understudy: too many calls of stock clients: the principal has %d and the replica %d; "+
 				"the limits are %d and %d", own, p.calls, maxPrincipalCalls, maxCalls)
-	}
-	owner := ""
-	if dedicated {
-		owner = principal
 	}
 	c := p.find(owner)
 	if c == nil {
