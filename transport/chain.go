@@ -80,7 +80,8 @@ func (c *serviceConn) beginReadCall(
 		return nil, nil, err
 	}
 	calls := newChain(ctx, fmt.Sprintf("%x-read-%x", t.Group, rand.Uint64()), to)
-	if err := calls.check(method, c.soleGroupID()); err != nil {
+	c.startGroups()
+	if err := c.checkChain(calls, method); err != nil {
 		return nil, nil, err
 	}
 	return calls.attach(ctx), t.Track(calls.outgoing(to, c.sendProbe)), nil
@@ -94,11 +95,20 @@ func (c *serviceConn) sendProbe(p *pb.DeadlockProbe) {
 	}
 }
 
-// soleGroupID returns the ID of the group that receives every call, or 0 if it is unknown or there
-// are several.
-func (c *serviceConn) soleGroupID() uint64 {
-	if g := c.currentTable().soleOwner(); g != nil {
-		return g.client.Group()
+// checkChain is chain.check for a call to the service. A cycle through any shard counts, so that
+// the result does not depend on where the slots are.
+func (c *serviceConn) checkChain(ch chain, method string) error {
+	for _, g := range c.currentTable().groups {
+		if err := ch.check(method, g.client.Group()); err != nil {
+			return err
+		}
 	}
-	return 0
+	return nil
+}
+
+// startGroups starts to read the IDs of all groups, for checkChain.
+func (c *serviceConn) startGroups() {
+	for _, g := range c.currentTable().groups {
+		g.start()
+	}
 }

@@ -61,7 +61,7 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 			return p, err
 		}
 	}
-	if c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions() {
+	if c.startGroups(); c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions() {
 		if err := g.whenConnected(ctx, c.awaitMethods); err != nil {
 			return p, err
 		}
@@ -76,7 +76,7 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 	default:
 		p.NeedsTicket = true
 	}
-	return p, newChain(g.ctx, info.ID, g.to).check(g.method, c.soleGroupID())
+	return p, c.checkChain(newChain(g.ctx, info.ID, g.to), g.method)
 }
 
 // Route implements turn.NestedCall.
@@ -201,7 +201,7 @@ func (g *groupCall) send(
 	opts = append(opts, CallLevel(understudy.Stable)) // a handler cannot recover from DataLoss
 	switch ch, _ := info.Ticket.Channel.(*channel); {
 	case ch != nil:
-		if c.isSharded() && !info.Ticket.MaybeExecuted { // Plan could not know the group
+		if c.isSharded() && !info.Ticket.MaybeExecuted { // Plan may have lacked the group's ID
 			if o.Err = calls.check(g.method, info.Ticket.Session.Group); o.Err != nil {
 				return
 			}

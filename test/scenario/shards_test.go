@@ -338,6 +338,69 @@ func TestShardsKeepTheOrderOfTheOutboxPerSlot(t *testing.T) {
 		time.Sleep(time.Second)
 		g.want(rowsGet, "a", "", row)
 		g.want(rowsGet, "b", "", row)
+		install := b.releaseKey("a", shard{g, "test"})
+		front.want(relayPost, "a", "add:first", "")
+		time.Sleep(time.Second) // the call is retried with the longest backoff
+		install()
+		front.want(relayPost, "a", "add:second", "")
+		time.Sleep(time.Second)
+		g.want(rowsGet, "a", "", row+"firstsecond")
+	})
+}
+
+func TestShardsCallTheirOwnServiceOnlyOneWay(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := &rowGroup{t: t}
+		g.Cluster = understudytest.New(t, 0, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			r.RegisterService(&rowsDesc, &rowService{group: g})
+			r.RegisterService(&relayDesc, &relay{g.Dial("self")})
+			return nil
+		}, understudytest.Tables(rowTable), understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"),
+			replica.WithKey(rowsGet, "oneofs"), replica.WithKey(rowsPost, "oneofs"),
+			replica.WithKey(relayRun, "name"), replica.WithKey(relayPost, "name")))
+		a, b := g.AddShard("a", 1), g.AddShard("b", 1)
+		g.InitShards()
+		a.TakeKeys("add:1", "a") // the relay's key is the script
+		b.TakeKeys("b")
+		g.conn = g.Dial("client")
+		for _, key := range []string{"b", "a"} {
+			_, err := g.call(time.Minute, relayRun, key, "add:1")
+			wantStatus(t, err, codes.FailedPrecondition)
+			g.want(relayPost, key, "add:1", "")
+			time.Sleep(time.Second)
+			g.want(rowsGet, key, "", "1")
+		}
+	})
+}
+
+func TestShardsTolerateConcurrentMovers(t *testing.T) {
+	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
+		c := g.addShard("c")
+		stop := g.keepAdding("a", "b", "k1", "k2")
+		defer stop()
+		a.releaseKey("a", b)
+		var movers sync.WaitGroup
+		for i := range 2 {
+			movers.Go(func() { g.Balance(c.Cluster) })
+			time.Sleep(time.Duration(i+1) * 3 * time.Millisecond)
+		}
+		movers.Wait()
+		m := g.View().ShardMap
+		for _, s := range []shard{a, b, c} {
+			owned := 0
+			for _, record := range s.get().GetSlots() {
+				state, mapped := record.GetState(), m.Owner(int(record.GetId()))
+				if state == pb.SlotState_SLOT_STATE_OWNED && mapped == s.name {
+					owned++
+				} else if state != pb.SlotState_SLOT_STATE_UNSPECIFIED {
+					t.Fatalf("%s has %v, and the map has %s", s.name, record, mapped)
+				}
+			}
+			if owned != slot.Count/3 && owned != slot.Count/3+1 {
+				t.Errorf("%s owns %d slots", s.name, owned)
+			}
+		}
 	})
 }
 

@@ -11,7 +11,8 @@ const (
 	blocksOnlyItsKeys = "TestKeysWaitingHandlerBlocksOnlyItsKeys/hold"
 )
 
-// patches has the mutants of concurrent turns. modelcheck.Tested has six more for tickets.
+// patches has the mutants of concurrent turns and of routing. modelcheck.Tested has six more for
+// tickets.
 var patches = []patch{
 	{"keys: writes are buffered", scenario, "TestKeysFailedCallRollsBackAllButSideEffects", []edit{
 		{executor + "/effects.go", "m.steps.park(t, summary)",
@@ -40,7 +41,7 @@ var patches = []patch{
 		{member + "/primary.go", "return pr.state.ReadyToServe() &&",
 			`if MUTANT && pr.m.Executor.HasOpenTurns() { return false }`}}},
 	{"keys: a seqNum comes from the ticket, not from a counter", nested, "TestSuccessorResendsTheSameTickets", []edit{
-		{nested + "/tickets.go", "s.claim(t.session, callee)",
+		{nested + "/tickets.go", "s.claim(t.session, ",
 			`for _, next := range t.session.open { if MUTANT && !next.sent { t = next; break } }`}}},
 	{"keys: the low-water mark ignores unlogged replies", nested, "TestSuccessorResendsTheSameTickets", []edit{
 		{nested + "/caller.go", "// lowWater returns", `var received uint64`},
@@ -69,4 +70,19 @@ var patches = []patch{
 		{executor + "/primaryonly.go", "st := &r.t.m.steps", `if MUTANT { return nil }`}}},
 	{"keys: a primary-only effect waits for its request", scenario, "TestKeysPrimaryOnlyEffectWaitsForRequest", []edit{
 		{executor + "/primaryonly.go", "if err := r.t.m.log.AwaitEffect(", `if MUTANT {} else`}}},
+	{"M4 a call stays with its group", scenario, "TestShardsCallStaysWithItsGroup", []edit{
+		{"transport/call.go", "if diverted {\n\t\t\terr = g.divertOneWay(", `if MUTANT && d.table != nil {
+			attempt, cancel := context.WithCancel(ctx)
+			replaced := d.table.replaced
+			go func() { select { case <-replaced: cancel(); case <-attempt.Done(): } }()
+			err = g.call(attempt, g.client, r, multiplex)
+			mapChanged := attempt.Err() != nil && ctx.Err() == nil
+			if cancel(); mapChanged { continue }
+		} else`}}},
+	{"M4 a nested call stays with the group of its ticket", scenario, "TestShardsNestedCallIsResent", []edit{
+		{"replica/internal/nested/sender.go", "if g := s.inherit(callee, id);", `if MUTANT {} else`}}},
+	{"M4 one-way calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfOneWay", []edit{
+		{"internal/client/shards.go", "if o.previous != nil {", `if MUTANT {} else`}}},
+	{"M4 outbox calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfTheOutbox", []edit{
+		{"replica/internal/nested/delivery.go", "blocked[slot] = true", `if MUTANT { return to, waits, nil }`}}},
 }
