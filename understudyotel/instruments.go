@@ -84,6 +84,12 @@ var replicaMetrics = []metricDef[replica.Status]{
 		}},
 	{"understudy.replica.memory.limit", upDownCounter, "By", "Limit on the memory used for replication.",
 		scalar(func(s replica.Status) int64 { return int64(s.Memory.Limit) })},
+	{"understudy.replica.slots.owned", gauge, "{slot}", "Slots that the group serves, or 0 if it is not a shard.",
+		ofShard(func(s replica.ShardStatus) int64 { return int64(s.Owned) })},
+	{"understudy.replica.slots.suspended", gauge, "{slot}", "Slots that await an operator after a restore.",
+		ofShard(func(s replica.ShardStatus) int64 { return int64(s.Suspended) })},
+	{"understudy.replica.slots.move_age", durationGauge, "s", "Age of the oldest unfinished move out of the group.",
+		ofShard(func(s replica.ShardStatus) int64 { return int64(s.ReleasedFor) })},
 	{"understudy.replica.turns", counter, "{turn}", "Log entries executed by this process.",
 		scalar(func(s replica.Status) int64 { return int64(s.Turns) })},
 	{"understudy.replica.duplicates", counter, "{call}", "Retried calls answered from the reply log.",
@@ -96,6 +102,15 @@ var replicaMetrics = []metricDef[replica.Status]{
 		scalar(func(s replica.Status) int64 { return int64(s.Dropped) })},
 	{"understudy.replica.digest_mismatches", counter, "{turn}", "Outputs that differed from the primary's.",
 		scalar(func(s replica.Status) int64 { return int64(s.Mismatches) })},
+}
+
+func ofShard(read func(replica.ShardStatus) int64) func(replica.Status, func(int64, ...attribute.KeyValue)) {
+	return scalar(func(s replica.Status) int64 {
+		if s.Shard == nil {
+			return 0
+		}
+		return read(*s.Shard)
+	})
 }
 
 var statsMetrics = []metricDef[replica.Stats]{

@@ -190,11 +190,25 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 	case view.Group.IsZero() && len(view.Replicas) > 0:
 		return view, fmt.Errorf("%w: the store has no group %q, but replica %s is registered; if it has lost data, "+
 			"keep the replicas running and use understudyctl reattach", errNoPrimary, g.name, view.Replicas[0].Name)
+	case view.Group.IsZero() && !view.ShardMap.IsZero():
+		return view, &shardedError{g.name, view.ShardMap.Groups}
 	case view.Group.IsZero():
 		return view, fmt.Errorf("%w: the store has no group %q", errNoPrimary, g.name)
 	}
 	return view, nil
 }
+
+// shardedError reports that a name belongs to a sharded service and to no group.
+type shardedError struct {
+	service string
+	groups  []string
+}
+
+func (e *shardedError) Error() string {
+	return fmt.Sprintf("%s is a sharded service; name one of its groups: %s", e.service, strings.Join(e.groups, ", "))
+}
+
+func (*shardedError) Unwrap() error { return errNoPrimary }
 
 var errNoCertificate = errors.New(
 	"was not contacted: a replica certificate is required; set --peers-cert, --peers-key and --peers-ca")

@@ -3,6 +3,8 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strconv"
 	"strings"
 	"sync"
 
@@ -80,6 +82,16 @@ func (l groupList) table(w *strings.Builder) {
 		}
 		inSync := fmt.Sprintf("%d/%d", s.Available, s.Expected)
 		rows = append(rows, []string{s.Group, string(s.Health), inSync, primary, s.Level, s.ID})
+	}
+	if slices.ContainsFunc(l, func(s *groupStatus) bool { return s.Shard != nil }) {
+		rows[0] = append(rows[0], "SLOTS")
+		for i, s := range l {
+			slots := "-"
+			if s.Shard != nil {
+				slots = strconv.Itoa(s.Shard.Owned)
+			}
+			rows[i+1] = append(rows[i+1], slots)
+		}
 	}
 	align(w, rows)
 }

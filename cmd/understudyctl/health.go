@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/understudy-rpc/understudy/replica"
 )
@@ -37,6 +38,7 @@ func (s *groupStatus) assess() {
 	} else {
 		s.Events, s.Expected = newest.Events, len(newest.Expected)
 		s.addMissing(newest.Expected)
+		s.assessSlots(newest.Shard)
 	}
 	if !s.HasPrimary {
 		s.Health = unavailable
@@ -58,6 +60,24 @@ func (s *groupStatus) assess() {
 	}
 	if s.Health != unknown && !s.Development && !slices.ContainsFunc(s.Replicas, canTakeOver) {
 		s.addProblem("no backup is ready to take over")
+	}
+}
+
+// stuckMoveTimeout is how long a slot may be released before its group counts as degraded. The
+// alert UnderstudySlotUnavailable has the same threshold.
+const stuckMoveTimeout = 10 * time.Second
+
+func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
+	if s.Shard = shard; shard == nil {
+		return
+	}
+	if shard.ReleasedFor > stuckMoveTimeout {
+		s.addProblem(fmt.Sprintf("a move of %d slots has not finished in %v; see understudyctl shards list",
+			shard.Released, shard.ReleasedFor.Round(time.Second)))
+	}
+	if shard.Suspended > 0 {
+		s.addProblem(fmt.Sprintf("%d slots are suspended after a restore or recovery; see understudyctl shards adopt",
+			shard.Suspended))
 	}
 }
 

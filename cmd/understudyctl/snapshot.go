@@ -54,6 +54,9 @@ It contains the service's data and the group's secret, unencrypted.
 				if err != nil {
 					return err
 				}
+				if info.IsShard {
+					fmt.Fprintln(cmd.ErrOrStderr(), "this is one shard of a service; shards save backs up all of them")
+				}
 				return (&printer{output: "table"}).write(cmd.OutOrStdout(), info, "")
 			})
 		},
@@ -198,7 +201,8 @@ type snapshotInfo struct {
 	SavedAt     time.Time
 	LastEntry   uint64
 	Timers      int
-	ParkedTurns int // calls that were waiting for a side effect
+	ParkedTurns int  // calls that were waiting for a side effect
+	IsShard     bool `json:",omitempty"`
 	Bytes       int64
 	Checksum    string // SHA-256 of the file without its last 32 bytes
 }
@@ -218,7 +222,7 @@ func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
 		Group: h.GetGroup(), ID: fmt.Sprintf("%x", h.GetGroupId()), Versions: h.GetVersions(),
 		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(), LastEntry: a.History.GetExecuted(),
 		Timers: len(a.History.GetTimers()), ParkedTurns: len(a.History.GetParkedTurns()),
-		Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),
+		IsShard: a.History.GetShard() != nil, Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),
 	}, nil
 }
 

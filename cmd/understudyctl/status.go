@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -23,7 +24,8 @@ func newStatus(flags *globalFlags) *cobra.Command {
 		Short: "Show a group and its replicas",
 		Long: `status shows a group and its replicas. Its exit code is 3 if the group has no primary, or if the
 primary is waiting in a crash loop, and 4 if the group is degraded or no replica could be queried.
-If etcd is down, pass the peer address of any replica in --address.
+If etcd is down, pass the peer address of any replica in --address. For a sharded service that has
+no group of its own name, it lists the shards.
 
 ` + columns,
 		Example: `  understudyctl status greeter
@@ -36,7 +38,9 @@ If etcd is down, pass the peer address of any replica in --address.
 			}
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				st, err := query.run(ctx, g)
-				if err != nil {
+				if sharded := new(shardedError); errors.As(err, &sharded) {
+					return g.printShards(cmd, p, sharded.groups, *query)
+				} else if err != nil {
 					return err
 				}
 				if err := p.write(cmd.OutOrStdout(), st, "  "); err != nil {
@@ -49,6 +53,20 @@ If etcd is down, pass the peer address of any replica in --address.
 	p.register(cmd)
 	query.register(cmd)
 	return cmd
+}
+
+// printShards lists the groups of a sharded service, and returns the error for the worst health.
+func (c cluster) printShards(cmd *cobra.Command, p *printer, groups []string, q statusQuery) error {
+	list := collectGroups(groups, func(name string) (*groupStatus, error) {
+		return c.queryGroup(cmd.Context(), name, q)
+	})
+	err := p.write(cmd.OutOrStdout(), list, "  ")
+	for _, s := range list {
+		if unhealthy := s.Health.err(); unhealthy != nil {
+			err = errors.Join(err, fmt.Errorf("%s: %w", s.Group, unhealthy))
+		}
+	}
+	return err
 }
 
 // groupStatus is the output of the status and watch commands.
@@ -64,7 +82,8 @@ type groupStatus struct {
 	Replicas       []replicaStatus
 	Skipped        []string // the poison entries that an operator has skipped
 	Development    bool
-	Reserved       bool // the group is a placeholder that snapshot restore will replace
+	Shard          *replica.ShardStatus `json:",omitempty"` // nil unless the group is a shard
+	Reserved       bool                 // the group is a placeholder that snapshot restore will replace
 	Health         health
 	Problems       []string // why Health is not healthy
 	Available      int      // in-sync replicas that are not known to have failed

@@ -29,6 +29,9 @@ func (s *groupStatus) table(w *strings.Builder) {
 	if s.Version != "" {
 		fmt.Fprintf(w, ", version %s", oneLine(s.Version))
 	}
+	if s.Shard != nil {
+		fmt.Fprintf(w, ", %d slots", s.Shard.Owned)
+	}
 	fmt.Fprintf(w, ", epoch %d\n%s: %d of %d replicas in-sync\n\n", s.Epoch, s.Health, s.Available, s.Expected)
 	rows := [][]string{{"REPLICA", "ROLE", "IN-SYNC", "READY", "EXECUTED", "LAG", "MEMORY", "SESSIONS"}}
 	for _, r := range s.Replicas {

@@ -84,6 +84,15 @@ groups:
           summary: Group {{ $labels.understudy_group }} received ordering information with an invalid MAC.
           runbook: docs/operations/tls.md
 
+      - alert: UnderstudySlotUnavailable
+        expr: >-
+          max by (understudy_group) (understudy_replica_slots_move_age_seconds) > 10
+          or max by (understudy_group) (understudy_replica_slots_suspended) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Slots of group {{ $labels.understudy_group }} are stuck in a move or suspended.
+          runbook: docs/operations/runbooks/slot-unavailable.md
+
       # etcd, disks and handlers. Adjust the thresholds to your service.
       - alert: UnderstudyEtcdUnreachable
         expr: >-

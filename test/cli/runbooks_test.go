@@ -58,6 +58,8 @@ func runbookCommands(t *testing.T) (commands []string) {
 		}
 	}
 	slices.Sort(commands)
+	// TestProcedures in package shards runs these.
+	commands = slices.DeleteFunc(commands, func(c string) bool { return strings.HasPrefix(c, "understudyctl shards") })
 	return slices.Compact(commands)
 }
 

@@ -123,8 +123,14 @@ function timelineItem(event) {
     el('div', {}, title, el('small', {}, detail)), el('time', { datetime: event.At }, clockTime(event.At)));
 }
 
+function slotSummary({ Owned, Released, Receiving }) {
+  return [`${number(Owned)} slots`, Released && `${number(Released)} leaving`,
+    Receiving && `${number(Receiving)} arriving`].filter(Boolean).join(', ');
+}
+
 function groupView(group) {
   const facts = [`${group.Available} of ${group.Expected} in-sync`, group.Level, `epoch ${group.Epoch}`, group.ID];
+  if (group.Shard) facts.unshift(slotSummary(group.Shard));
   return [
     el('header', {}, el('h1', {}, group.Group), badge(group.Health), group.Development && badge('development'),
       muted(group.ID && facts.join(' · '))),
