@@ -108,6 +108,17 @@ test-etcd: ## test passwords, learners, a gateway and namespaces against the pro
 test-kubernetes: ## test the Kubernetes store and the Helm chart against a real API server; needs micromamba
 	@test/kubernetes/run.sh
 
+.PHONY: test-shards bench-shards
+test-shards: SHARDS_TESTS = TestProcedures|TestResize
+bench-shards: SHARDS_TESTS = TestMeasure
+test-shards: ## grow a service to 4 shards and shrink it to 2, while primaries and the mover are killed
+bench-shards: ## print the pause of a move, the cost of routing and the memory per shard as name=value lines
+test-shards bench-shards:
+	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
+	go -C cmd/understudyctl build -tags noetcd -o "$$dir/understudyctl" . && \
+	go -C test test -c -o "$$dir/shards.test" ./shards && \
+	cd test/shards && "$$dir/shards.test" -test.run '$(SHARDS_TESTS)' -understudyctl "$$dir/understudyctl"
+
 .PHONY: drills
 drills: ## run the availability drills with real processes; DRILLS="freeze reset" selects drills
 	@cd test/drills && go test -count=1 -timeout 30m -parallel 4 -drills "$(or $(DRILLS),all)"

@@ -1,0 +1,167 @@
+//go:build unix
+
+package shards
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+var ctlPath = flag.String("understudyctl", "", "path of understudyctl; without it the tests are skipped")
+
+// summary is printed after the results of the tests.
+var summary string
+
+func TestMain(m *testing.M) {
+	if len(os.Args) == 5 && os.Args[1] == "replica" {
+		runReplica(os.Args[2], os.Args[3], os.Args[4])
+		return
+	}
+	m.Run()
+	fmt.Print(summary)
+}
+
+// cluster is an etcd with any number of groups. Only the test's goroutine may use it.
+type cluster struct {
+	t        *testing.T
+	etcd     *etcdproc.Server
+	store    election.Store
+	replicas map[string]map[string]*process.Child[command, usage] // by group and name
+}
+
+func newCluster(t *testing.T) *cluster {
+	if *ctlPath == "" {
+		t.Skip("takes a minute: run make test-shards or make bench-shards")
+	}
+	c := &cluster{t: t, etcd: etcdproc.Start(t), replicas: map[string]map[string]*process.Child[command, usage]{}}
+	client, err := election.Dial([]string{c.etcd.Addr()})
+	c.must(err)
+	c.store = election.NewEtcdStore(client)
+	t.Cleanup(func() {
+		for group := range c.replicas {
+			c.killGroup(group)
+		}
+		_ = client.Close()
+	})
+	return c
+}
+
+func (c *cluster) must(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+var replicaNames = []string{"a", "b", "c"}
+
+// startGroups starts three replicas of each group, and waits until they are in-sync.
+func (c *cluster) startGroups(groups ...string) {
+	c.t.Helper()
+	for _, group := range groups {
+		for _, name := range replicaNames {
+			c.start(group, name)
+		}
+	}
+	for _, group := range groups {
+		c.awaitInSync(group)
+	}
+}
+
+func (c *cluster) start(group, name string) {
+	service, shard, _ := strings.Cut(group, ".")
+	p, err := process.StartChild[command](process.Spec{Name: group + "/" + name,
+		Args: []string{"replica", "etcd://" + c.etcd.Addr() + "/" + service, shard, name}}, func(usage) {})
+	c.must(err)
+	if c.replicas[group] == nil {
+		c.replicas[group] = map[string]*process.Child[command, usage]{}
+	}
+	c.replicas[group][name] = p
+}
+
+func (c *cluster) killGroup(group string) {
+	for _, p := range c.replicas[group] {
+		if p.Exited() {
+			c.t.Error(p.ExitError())
+		} else if c.t.Failed() {
+			c.t.Logf("%s:\n%s", p.Name, p.Log())
+		}
+		p.KillAndWait()
+	}
+	delete(c.replicas, group)
+}
+
+func (c *cluster) read(group string) election.State {
+	c.t.Helper()
+	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
+	defer cancel()
+	s, err := c.store.Open(group, election.Config{}).Read(ctx)
+	c.must(err)
+	return s
+}
+
+// awaitInSync waits until all replicas of a group are in-sync and ready.
+func (c *cluster) awaitInSync(group string) {
+	c.t.Helper()
+	c.must(process.Poll(c.t.Context(), time.Minute, func() error {
+		if s := c.read(group); len(s.InSync) < len(replicaNames) || len(s.Unregistered) > 0 {
+			return fmt.Errorf("%s has the in-sync replicas %v", group, s.InSync)
+		}
+		if out, code := c.run("status " + group); code != 0 {
+			return errors.New(out)
+		}
+		return nil
+	}))
+}
+
+func (c *cluster) command(args string) *exec.Cmd {
+	return exec.CommandContext(c.t.Context(), *ctlPath, append(strings.Fields(args), "--etcd", c.etcd.Addr())...)
+}
+
+// run runs understudyctl, and returns its output and exit code.
+func (c *cluster) run(args string) (string, int) {
+	cmd := c.command(args)
+	out, _ := cmd.CombinedOutput()
+	return string(out), cmd.ProcessState.ExitCode()
+}
+
+// want runs understudyctl, and checks its exit code and that its output matches pattern.
+func (c *cluster) want(code int, pattern, args string) {
+	c.t.Helper()
+	if out, got := c.run(args); got != code || !regexp.MustCompile("(?s)"+pattern).MatchString(out) {
+		c.t.Fatalf("understudyctl %s: exit code %d, want %d and output that matches %q:\n%s",
+			args, got, code, pattern, out)
+	}
+}
+
+// dial connects to a service through etcd, unless opts include transport.WithSeeds.
+func (c *cluster) dial(service string, opts ...transport.Option) *grpc.ClientConn {
+	conn, err := grpc.NewClient("replicated://"+c.etcd.Addr()+"/"+service,
+		append(interceptor.DialOptions(opts...), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	c.must(err)
+	c.t.Cleanup(func() { _ = conn.Close() })
+	return conn
+}
+
+func call(conn *grpc.ClientConn, method, key, argument string) (string, error) {
+	reply := new(row)
+	err := conn.Invoke(context.Background(), method, &request{Name: key, DefaultValue: argument}, reply)
+	return reply.GetValue(), err
+}
