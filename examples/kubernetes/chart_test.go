@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 const twoShards = `shards=[{"name": "", "bootstrap": false}, {"name": "s1", "bootstrap": true}]`
@@ -96,10 +97,15 @@ type load struct {
 	slowest atomic.Int64 // nanoseconds, since the last step
 }
 
-func (c *cluster) startLoad() *load {
+// configureClient gives this process and its children the environment of a client.
+func (c *cluster) configureClient() {
 	c.t.Setenv("KUBECONFIG", c.kubeconfig("greeter-client"))
 	c.t.Setenv("UNDERSTUDY_SERVICE", service)
 	c.t.Setenv("UNDERSTUDY_TLS", c.secretDir(service+"-tls"))
+}
+
+func (c *cluster) startLoad() *load {
+	c.configureClient()
 	conn, err := dial()
 	c.check(err)
 	l, client := &load{c: c}, helloworld.NewGreeterClient(conn)
@@ -243,5 +249,87 @@ func TestFailover(t *testing.T) {
 	before = record()
 	if c.run("helm", "uninstall", service); record() != before {
 		t.Error("helm uninstall changed the record")
+	}
+}
+
+func TestShards(t *testing.T) {
+	c := newCluster(t)
+	c.install("replicas=2")
+	c.start("greeter-0", "greeter-1")
+	l := c.startLoad()
+	l.await(10, "unsharded")
+
+	template := func() string { return c.run("kubectl", "get", "sts", service, "-o", "jsonpath={.spec.template}") }
+	before := template()
+	const shards = `shards=[{"name": "", "bootstrap": true}, {"name": "s1", "bootstrap": true}]`
+	c.install("replicas=2", shards, `job.args=["shards", "init", "greeter", "--yes"]`)
+	if template() != before {
+		t.Error("adding a shard would restart the pods of another")
+	}
+	c.start("greeter-s1-0", "greeter-s1-1")
+	c.run(c.job()...)
+	c.install("replicas=2", shards, `job.args=["shards", "balance", "greeter", "greeter.s1"]`)
+	if out := c.run(c.job()...); strings.Count(out, "2048") != 2 {
+		t.Errorf("shards balance printed %q, want two groups with 2048 slots", out)
+	}
+	l.await(10, "balanced")
+
+	c.pods["greeter-s1-0"].KillAndWait()
+	l.await(10, "a pod of the new shard killed")
+	c.start("greeter-s1-0")
+
+	// The map stays in the first group's ConfigMap, which the roles must still cover.
+	c.understudyctl()("shards", "drain", service, service)
+	l.await(10, "first group drained")
+	c.install("replicas=2", `shards=[{"name": "s1", "bootstrap": true}]`)
+	c.pods["greeter-0"].KillAndWait()
+	c.pods["greeter-1"].KillAndWait()
+	l.await(10, "first group removed")
+	if out := c.run("greeter", "hello", "Ada"); out != "Hello Ada, greeting 1\n" {
+		t.Errorf("a new client printed %q", out)
+	}
+}
+
+// TestRestore restores a snapshot after the record and the volume were lost.
+func TestRestore(t *testing.T) {
+	c := newCluster(t)
+	c.install("replicas=1", "journal.enabled=false", `job.args=["groups"]`)
+	c.start("greeter-0")
+	c.configureClient()
+	c.run("greeter", "hello", "Ada")
+	file := filepath.Join(c.dir, "snapshot")
+	c.understudyctl()("snapshot", "save", service, file)
+	c.pods["greeter-0"].KillAndWait()
+	c.run("kubectl", "delete", "configmap", "understudy-"+service)
+
+	job := c.job()
+	restored := make(chan error, 1)
+	go func() {
+		_, err := c.try(c.admin, append(job[:len(job)-1], "snapshot", "restore", service, file)...)
+		restored <- err
+	}()
+	c.run("kubectl", "wait", "--for=create", "--for=jsonpath={.data.group}", "configmap/understudy-"+service)
+	c.start("greeter-0")
+	c.check(<-restored)
+	if out := c.run("greeter", "hello", "Ada"); out != "Hello Ada, greeting 2\n" {
+		t.Errorf("after the restore: %q, want greeting 2", out)
+	}
+}
+
+func TestOwnEtcd(t *testing.T) {
+	c := newCluster(t)
+	etcd, err := process.Start(process.Spec{Name: "etcd", Program: "etcd", Args: []string{"-dir", t.TempDir()}})
+	c.check(err)
+	defer etcd.KillAndWait()
+	c.check(etcd.AwaitStart(t.Context(), timeout))
+	endpoint := strings.Fields(etcd.FirstLine())[1]
+	c.install("replicas=1", fmt.Sprintf("etcd.endpoints=[%q]", endpoint), `job.args=["groups"]`)
+	c.start("greeter-0")
+	c.configureClient()
+	if out := c.run("UNDERSTUDY_ETCD="+endpoint, "greeter", "hello", "Ada"); out != "Hello Ada, greeting 1\n" {
+		t.Errorf("greeter hello printed %q", out)
+	}
+	if out := c.run(c.job()...); !strings.Contains(out, "greeter-0") {
+		t.Errorf("the Job printed %q, want the group", out)
 	}
 }
