@@ -95,6 +95,7 @@ type load struct {
 	c       *cluster
 	calls   [8]atomic.Int64
 	slowest atomic.Int64 // nanoseconds, since the last step
+	paused  sync.RWMutex // each call holds a read lock
 }
 
 // configureClient gives this process and its children the environment of a client.
@@ -113,10 +114,12 @@ func (c *cluster) startLoad() *load {
 	for i := range l.calls {
 		callers.Go(func() {
 			for range time.Tick(50 * time.Millisecond) {
+				l.paused.RLock()
 				ctx, cancel := context.WithTimeout(c.t.Context(), timeout)
 				name, start := fmt.Sprint("caller", i), time.Now()
 				reply, err := client.SayHello(ctx, &helloworld.HelloRequest{Name: name})
 				cancel()
+				l.paused.RUnlock()
 				if c.t.Context().Err() != nil {
 					return
 				}
@@ -230,13 +233,18 @@ func TestFailover(t *testing.T) {
 	}
 
 	// The new pods have new addresses, so they must wait for the old registrations to expire.
-	for _, name := range all {
-		c.pods[name].Kill()
-	}
-	for _, name := range all {
-		<-c.pods[name].Done
-	}
-	c.start(all...)
+	// Calls fail fast while a group is down, so the callers pause. Their counts must survive.
+	func() {
+		l.paused.Lock()
+		defer l.paused.Unlock()
+		for _, name := range all {
+			c.pods[name].Kill()
+		}
+		for _, name := range all {
+			<-c.pods[name].Done
+		}
+		c.start(all...)
+	}()
 	l.await(10, "all pods replaced")
 
 	primary()
@@ -269,7 +277,7 @@ func TestShards(t *testing.T) {
 	c.start("greeter-s1-0", "greeter-s1-1")
 	c.run(c.job()...)
 	c.install("replicas=2", shards, `job.args=["shards", "balance", "greeter", "greeter.s1"]`)
-	if out := c.run(c.job()...); strings.Count(out, "2048") != 2 {
+	if out := c.run(c.job()...); strings.Count(out, " 2048 ") != 2 {
 		t.Errorf("shards balance printed %q, want two groups with 2048 slots", out)
 	}
 	l.await(10, "balanced")
