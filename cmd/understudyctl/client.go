@@ -21,7 +21,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/election/kubernetes"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -132,14 +131,6 @@ func (flags *globalFlags) connect() (*cluster, error) {
 		return nil, usageError{err}
 	}
 	return c, nil
-}
-
-func (c *cluster) connectKubernetes() error {
-	store, err := kubernetes.Connect(c.namespace)
-	if err == nil {
-		c.groups, c.close = store, store.Close
-	}
-	return err
 }
 
 func (c *cluster) connectEtcd() (err error) {
