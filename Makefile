@@ -217,6 +217,10 @@ bench-stock: ## print a stock client's CPU per call and failover pause as name=v
 bench-idle: ## print the CPU use of 1 and 50 idle groups relative to BASE=<commit> (5cf3076) as name=value lines
 	@go -C bench run . idle $(if $(BASE),-base $(BASE)) $(BENCHFLAGS)
 
+.PHONY: bench-ycsb
+bench-ycsb: ## run YCSB A and B beside hashicorp/raft and etcd; writes bench/RESULTS.md and a plot (5 minutes)
+	@go -C bench run . ycsb $(BENCHFLAGS)
+
 bench-streams: ## compare streaming calls with plain gRPC (4 minutes)
 	@go -C bench run . streams $(BENCHFLAGS)
 

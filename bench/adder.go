@@ -16,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/bench/counter"
+	"github.com/understudy-rpc/understudy/bench/kv"
 )
 
 // adder is the replicated application: a map of counters that implements both benchmark services.
@@ -53,6 +54,10 @@ func (a *adder) fill(keys int) {
 }
 
 func (a *adder) register(s grpc.ServiceRegistrar) {
+	if a.kv {
+		kv.RegisterKVServer(s, tableKV{app: a})
+		return
+	}
 	counter.RegisterCounterServer(s, a)
 	if !a.tables {
 		counter.RegisterStreamsServer(s, a)

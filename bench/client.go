@@ -27,6 +27,9 @@ const (
 func clientMain(cfg clientConfig, in io.Reader, out io.Writer) error {
 	signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
 	s, _ := findSystem(cfg.system)
+	if s.workload.kv {
+		return ycsbClientMain(s, cfg, in, out)
+	}
 	m := newMeter(cfg.delay)
 	var clients []counter.CounterClient
 	var streams []counter.StreamsClient

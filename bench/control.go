@@ -42,6 +42,7 @@ type command struct {
 	Path    string        `json:"path,omitempty"`    // file name prefix for doStartProfile
 	Peers   []peer        `json:"peers,omitempty"`   // cluster members for doJoin
 	At      time.Time     `json:"at,omitzero"`       // fault time for doSetFaultTime
+	YCSB    ycsbLoad      `json:"ycsb,omitzero"`     // for doFill, and doLoad with a YCSB client
 }
 
 func (c command) String() string { return c.Do }
@@ -54,6 +55,7 @@ const (
 	doStatus       = "standing" // server: return a serverReport
 	doJoin         = "join"     // Raft server: start the node
 	doLoad         = "load"     // client: generate load, then return a loadReport
+	doFill         = "fill"     // YCSB client: write all records
 	doGap          = "gap"      // client: generate load across a fault, then return a gapReport
 	doSetFaultTime = "mark"     // client: record when the fault occurred
 	doProgress     = "progress" // client: return the number of calls completed in doGap
@@ -67,6 +69,7 @@ type event struct {
 	Usage  *usage        `json:"usage,omitempty"`
 	Server *serverReport `json:"server,omitempty"`
 	Load   *loadReport   `json:"load,omitempty"`
+	YCSB   *ycsbReport   `json:"ycsb,omitempty"`
 	Gap    *gapReport    `json:"gap,omitempty"`
 	Calls  int           `json:"calls,omitempty"` // reply to doProgress
 	Memory uint64        `json:"memory,omitempty"`

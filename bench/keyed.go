@@ -15,6 +15,7 @@ import (
 // workload varies the handler of Add for the keys subcommand.
 type workload struct {
 	tables       bool // the values are in a table, and Add has a key
+	kv           bool // the servers implement the KV service instead; see ycsbSystems
 	primaryOnly  bool
 	readOnly     bool // Add only returns the value
 	keyPerCaller bool // otherwise each call picks a random key
@@ -31,6 +32,10 @@ func keyedSystem(name string, w workload) system {
 	if w.tables {
 		s = understudyAt(understudy.Reflected, name, transport.WithMultiplexing())
 	}
+	return withWorkload(s, w)
+}
+
+func withWorkload(s system, w workload) system {
 	newServer := s.server
 	s.workload, s.unary, s.passive = w, true, w.primaryOnly
 	s.server = func(cfg serverConfig, app *adder, m *meter) (server, error) {
@@ -53,6 +58,9 @@ func readSystem(s system) system {
 
 // replication returns the kind of state and the method options of a's workload.
 func (a *adder) replication() (replica.Kind, []replica.Option) {
+	if a.kv {
+		return replica.Tables(recordTable), tableKVOptions()
+	}
 	if !a.tables {
 		options := []replica.Option{
 			replica.WithOrdered(counter.Streams_AddEach_FullMethodName, counter.Streams_Repeat_FullMethodName)}

@@ -61,6 +61,8 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		err = scaleMain(args[1:], errOut)
 	case "revisions":
 		err = revisionsMain(args[1:], out, errOut)
+	case "ycsb":
+		err = ycsbMain(args[1:], out, errOut)
 	case "idle":
 		err = idleMain(args[1:], out, errOut)
 	case "idle-etcd":

@@ -49,6 +49,41 @@ func (c chart) writeFile(path string) error {
 	if err := c.draw(draw.New(canvas)); err != nil {
 		return err
 	}
+	return saveSVG(path, canvas)
+}
+
+// writeGrid saves charts that have the same lines as one SVG file, with a common legend on top.
+func writeGrid(path string, columns int, charts []chart) error {
+	const rowHeight, legendHeight = 8 * vg.Centimeter, vg.Centimeter
+	rows := (len(charts) + columns - 1) / columns
+	height := vg.Length(rows)*rowHeight + legendHeight
+	svg := vgsvg.New(chartWidth, height)
+	canvas := draw.New(svg)
+	canvas.SetColor(color.White)
+	canvas.Fill(canvas.Rectangle.Path())
+	tiles := draw.Tiles{Rows: rows, Cols: columns, PadTop: legendHeight, PadX: chartMargin, PadY: chartMargin,
+		PadLeft: chartMargin / 2, PadRight: chartMargin, PadBottom: chartMargin / 2}
+	for i, c := range charts {
+		p, err := c.plot()
+		if err != nil {
+			return err
+		}
+		p.X.Min, p.Legend = 0, plot.NewLegend()
+		p.Draw(tiles.At(canvas, i%columns, i/columns))
+	}
+	entries := draw.Tiles{Rows: 1, Cols: len(charts[0].lines), PadLeft: 3 * chartMargin, PadTop: chartMargin / 2}
+	for i, l := range charts[0].lines {
+		p := plot.New()
+		p.Legend.Top, p.Legend.Left = true, true
+		if err := charts[0].add(p, i, l); err != nil {
+			return err
+		}
+		p.Legend.Draw(entries.At(canvas, i, 0))
+	}
+	return saveSVG(path, svg)
+}
+
+func saveSVG(path string, canvas *vgsvg.Canvas) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
@@ -62,6 +97,20 @@ func (c chart) writeFile(path string) error {
 
 // draw renders the chart with the legend beside the plot, where it cannot cover data.
 func (c chart) draw(canvas draw.Canvas) error {
+	p, err := c.plot()
+	if err != nil {
+		return err
+	}
+	canvas.SetColor(color.White) // give the legend an opaque background too
+	canvas.Fill(canvas.Rectangle.Path())
+	legend := p.Legend
+	p.Legend = plot.NewLegend()
+	p.Draw(draw.Crop(canvas, 0, -legendWidth, 0, 0))
+	legend.Draw(draw.Crop(canvas, chartWidth-legendWidth+chartMargin, 0, 0, -2*chartMargin))
+	return nil
+}
+
+func (c chart) plot() (*plot.Plot, error) {
 	p := plot.New()
 	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = c.title, c.x, c.y
 	p.BackgroundColor = color.White
@@ -72,12 +121,10 @@ func (c chart) draw(canvas draw.Canvas) error {
 	if c.logY {
 		p.Y.Scale, p.Y.Tick.Marker = plot.LogScale{}, plot.TickerFunc(logTicks)
 	}
-	canvas.SetColor(color.White) // give the legend an opaque background too
-	canvas.Fill(canvas.Rectangle.Path())
 	p.Add(plotter.NewGrid())
 	for i, l := range c.lines {
 		if err := c.add(p, i, l); err != nil {
-			return err
+			return nil, err
 		}
 	}
 	if c.logX {
@@ -86,11 +133,7 @@ func (c chart) draw(canvas draw.Canvas) error {
 	if c.logY {
 		p.Y.Min, p.Y.Max = logRange(p.Y.Min, p.Y.Max)
 	}
-	legend := p.Legend
-	p.Legend = plot.NewLegend()
-	p.Draw(draw.Crop(canvas, 0, -legendWidth, 0, 0))
-	legend.Draw(draw.Crop(canvas, chartWidth-legendWidth+chartMargin, 0, 0, -2*chartMargin))
-	return nil
+	return p, nil
 }
 
 // add adds a line, dropping points that a logarithmic axis cannot show.

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/bench/counter"
+	"github.com/understudy-rpc/understudy/bench/kv"
 )
 
 // The Raft systems replicate the same adder as Understudy. Clients call the leader over plain gRPC.
@@ -61,6 +62,9 @@ func raftSystem(name string, starter nodeStarter) system {
 			}
 			s := &consensusServer{adder: app, server: grpc.NewServer(), name: cfg.name, addr: addr, start: start}
 			counter.RegisterCounterServer(s.server, s)
+			if app.kv {
+				kv.RegisterKVServer(s.server, raftKV{server: s})
+			}
 			return s, nil
 		},
 	}

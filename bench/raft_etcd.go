@@ -47,15 +47,15 @@ type cachedKey struct {
 
 const memberPrefix = "counter/"
 
-func startEtcdMember(cfg serverConfig, _ *adder, m *meter) (string, startNode, error) {
-	return newEtcdMember(cfg, m, false)
+func startEtcdMember(cfg serverConfig, app *adder, m *meter) (string, startNode, error) {
+	return newEtcdMember(cfg, app, m, false)
 }
 
-func startEtcdMemberOnDisk(cfg serverConfig, _ *adder, m *meter) (string, startNode, error) {
-	return newEtcdMember(cfg, m, true)
+func startEtcdMemberOnDisk(cfg serverConfig, app *adder, m *meter) (string, startNode, error) {
+	return newEtcdMember(cfg, app, m, true)
 }
 
-func newEtcdMember(cfg serverConfig, m *meter, fsync bool) (string, startNode, error) {
+func newEtcdMember(cfg serverConfig, app *adder, m *meter, fsync bool) (string, startNode, error) {
 	listen, err := process.FreeAddr()
 	if err != nil {
 		return "", nil, err
@@ -91,6 +91,9 @@ func newEtcdMember(cfg serverConfig, m *meter, fsync bool) (string, startNode, e
 		select {
 		case <-n.etcd.Server.ReadyNotify():
 			n.client = v3client.New(n.etcd.Server)
+			if app.kv {
+				return etcdKV{n}, nil
+			}
 			return n, nil
 		case err = <-n.etcd.Err():
 		case <-n.etcd.Server.StopNotify():

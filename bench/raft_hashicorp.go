@@ -81,6 +81,9 @@ func newHashicorp(cfg serverConfig, app *adder, m *meter, onDisk bool) (string, 
 			return nil, err
 		}
 		n.nodes = len(all)
+		if app.kv {
+			return n.startKV(c, store, snapshots)
+		}
 		n.raft, err = raft.NewRaft(c, hashicorpFSM{app}, store, store, snapshots, n.transport)
 		return n, err
 	}, nil

@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
@@ -108,7 +109,7 @@ func onDisk(s system) system {
 }
 
 func findSystem(name string) (system, bool) {
-	for _, s := range systems {
+	for _, s := range slices.Concat(systems, ycsbSystems) {
 		if s.name == name {
 			return s, true
 		}
