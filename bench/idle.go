@@ -104,10 +104,10 @@ func writeIdle(out io.Writer, groups int, samples [][2]idleUsage) {
 // compareIdle returns the rates of both revisions in cfg.rounds undisturbed windows.
 func compareIdle(ctx context.Context, cfg idleConfig, groups int, progress io.Writer) ([][2]idleUsage, error) {
 	var sides [2]idleSide
-	for i := range sides {
+	for _, i := range []int{atTree, atBase} { // the base's idle load would slow down the other start
 		defer sides[i].stop()
 		if err := sides[i].start(ctx, cfg.programs[i], groups); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("start %s: %w", [2]string{atBase: cfg.base, atTree: "the working tree"}[i], err)
 		}
 	}
 	var samples [][2]idleUsage
