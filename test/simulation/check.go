@@ -121,6 +121,11 @@ func (v *verifier) checkLedger() {
 		gone := strings.HasPrefix(e.Request.ID, goneID)
 		// A chat handler that was blocked executes all queued messages under one order number.
 		follows := e.OrderNum > last.OrderNum || e.Request.Chat && e.OrderNum == last.OrderNum
+		if v.rec.Plan.Shards != nil { // each group has its own order numbers and clock
+			if follows = true; e.Request.Cell != last.Request.Cell || v.hasClockJump() {
+				last = Entry{}
+			}
+		}
 		switch {
 		case v.index[e.Request.ID] != 0:
 			v.failf("at-most-once: %s was executed twice, as entries %d and %d",
@@ -273,7 +278,7 @@ func (v *verifier) position(c Call) int {
 // serving. That epoch is the first later one that starts at or below the entry's order number. For
 // a read, the entry is the last one that it saw, because a deposed primary may read at any time.
 func (v *verifier) checkFenced(c Call) {
-	if v.hasClockJump() {
+	if v.hasClockJump() || v.rec.Plan.Shards != nil { // a reply does not name its shard
 		return
 	}
 	replied := Seen{c.Reply.OrderNum, c.Reply.Now, 0}
@@ -319,7 +324,7 @@ func (v *verifier) checkNow(c Call) {
 func (v *verifier) checkStaleStore() {
 	for _, s := range v.rec.StalePeriods {
 		for _, f := range v.rec.Failovers {
-			if f.Epoch == s.epoch {
+			if f.Epoch == s.epoch || f.Group != group {
 				// This election committed before the store became stale. ElectedAt is when the
 				// replica received the response, which can be later.
 				continue
@@ -383,12 +388,13 @@ func (v *verifier) checkRealTime(kept []Call) {
 
 // checkEpochs checks that at most one takeover was reported per epoch.
 func (v *verifier) checkEpochs() {
-	seen := map[uint64]string{}
+	seen := map[string]string{}
 	for _, f := range v.rec.Failovers {
-		if other, twice := seen[f.Epoch]; twice {
+		epoch := fmt.Sprint(f.Group, " ", f.Epoch)
+		if other, twice := seen[epoch]; twice {
 			v.failf("single primary: %s and %s were both primary in epoch %d", other, f.To, f.Epoch)
 		}
-		seen[f.Epoch] = f.To
+		seen[epoch] = f.To
 	}
 }
 

@@ -218,7 +218,7 @@ func (p Plan) deadline(d rng) time.Duration {
 
 // read returns a random read-only request.
 func (p Plan) read(d rng, id string) Request {
-	if p.Workload == "bank" {
+	if p.Workload == "bank" && p.Shards == nil {
 		return p.vary(d, Request{ID: id, Read: true, Op: "audit"})
 	}
 	return p.vary(d, Request{ID: id, Read: true, Op: "read", Cell: d.IntN(len(Cells{}))})
@@ -249,7 +249,7 @@ func (p Plan) request(d rng, id string, last int64) Request {
 	if d.percent(p.LargePct) {
 		r.Pad = strings.Repeat("x", 50_000+int(unique%300_000))
 	}
-	return r
+	return p.route(r)
 }
 
 // call makes one call, and records it.

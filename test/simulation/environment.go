@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -89,15 +90,20 @@ func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	store := n.r.cluster.Store()
-	if n.original != nil || n.holding {
+	if n.original != nil {
 		return nil
 	}
-	original := &originalStore{backup: store.Backup(), view: n.r.cluster.View(), from: n.r.elapsed()}
+	original := &originalStore{backup: store.Backup(), views: map[*run]election.State{}, from: n.r.elapsed()}
 	original.groupless = f.Kind == "store emptied" || f.Kind == "keys deleted" && (f.Mode == "all" || f.Mode == "id")
-	for i := range n.r.plan.Replicas {
-		if !n.crashed[i] && original.groupless && len(n.r.cluster.Replica(i).Status().InSync) == 0 {
-			n.r.trace("      skipped: replica%d has not seen the group yet and would bootstrap a new one", i)
+	for _, g := range n.r.groups {
+		if original.views[g] = g.cluster.View(); g.nemesis.holding {
 			return nil
+		}
+		for i := range n.r.plan.Replicas {
+			if !g.nemesis.crashed[i] && original.groupless && len(g.cluster.Replica(i).Status().InSync) == 0 {
+				n.r.trace("      skipped: %s has not seen the group yet and would bootstrap a new one", g.replicaHost(i))
+				return nil
+			}
 		}
 	}
 	switch f.Kind {
@@ -113,7 +119,7 @@ func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
 		if old == nil {
 			return nil
 		}
-		if old.view.Epoch == original.view.Epoch && old.view.InSyncRevision == original.view.InSyncRevision {
+		if view := original.views[n.r]; old.view.Epoch == view.Epoch && old.view.InSyncRevision == view.InSyncRevision {
 			n.r.trace("      skipped: the backup is missing only registrations, which replicas renew")
 			return nil
 		}
@@ -126,7 +132,7 @@ func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
 // originalStore holds the undamaged contents of the store.
 type originalStore struct {
 	backup    *memory.Backup
-	view      election.State
+	views     map[*run]election.State // by group
 	from      time.Duration
 	groupless bool // the damage removed the group ID, so a new process would bootstrap a new group
 }
@@ -158,7 +164,7 @@ func (n *nemesis) restoreStore() {
 	}
 	original, store := n.original, n.r.cluster.Store()
 	n.original = nil
-	if now := n.r.cluster.View(); now.Epoch > original.view.Epoch {
+	if now := n.r.cluster.View(); now.Epoch > original.views[n.r].Epoch {
 		n.r.coverage.add("the group continued in a rolled-back store", 1)
 		n.r.trace("store not restored: the group has reached epoch %d in the rolled-back store", now.Epoch)
 		return
@@ -168,7 +174,8 @@ func (n *nemesis) restoreStore() {
 	for store.Restore(original.backup); store.Revision() < seen; {
 		store.Tamper("another", func(*election.State) {})
 	}
-	n.stalePeriods = append(n.stalePeriods, stalePeriod{span{original.from, n.r.elapsed()}, original.view.Epoch})
+	n.stalePeriods = append(n.stalePeriods, stalePeriod{span{original.from, n.r.elapsed()},
+		original.views[n.r].Epoch})
 }
 
 // view returns the group's state in the store. While the store is stale, roles do not change, so it
@@ -181,7 +188,7 @@ func (n *nemesis) view() election.State {
 
 func (n *nemesis) lockedView() election.State {
 	if n.original != nil {
-		return n.original.view
+		return n.original.views[n.r]
 	}
 	return n.r.cluster.View()
 }
@@ -193,7 +200,7 @@ func (n *nemesis) restoreStoreBeforeStart() {
 	groupless := n.original != nil && n.original.groupless
 	n.mu.Unlock()
 	if groupless {
-		n.restoreStore()
+		cmp.Or(n.r.root, n.r).nemesis.restoreStore()
 	}
 }
 

@@ -79,7 +79,8 @@ func (c *copyCounter) count(orderNum uint64, since time.Time) (n int) {
 
 // needsCopies reports whether c is a write that was acknowledged at Stable with MinInSync above 1.
 func (p Plan) needsCopies(c Call) bool {
-	return p.MinInSync > 1 && c.Stable && c.Outcome == Accepted && c.Reply != nil && !c.Request.Read
+	return p.MinInSync > 1 && p.Shards == nil && c.Stable && c.Outcome == Accepted && c.Reply != nil &&
+		!c.Request.Read
 }
 
 // checkCopies checks that each write had MinInSync copies when it was acknowledged at Stable.

@@ -35,6 +35,9 @@ func (n *nemesis) handOver(i int, to string) func() {
 		return nil
 	}
 	r := n.r.cluster.Replica(i)
+	if to != "" {
+		to = n.r.prefix + to
+	}
 	n.r.group.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 		defer cancel()

@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"slices"
 	"strconv"
 	"time"
 
@@ -25,6 +26,7 @@ type Variant struct {
 	Effects  int           `json:",omitempty"` // number of consecutive side effects
 	Timer    time.Duration `json:",omitempty"` // delay of a timer for another key
 	Rollback bool          `json:",omitempty"` // the handler fails after its writes
+	OneKey   bool          `json:",omitempty"` // the timer has the same key, as a sharded service requires
 }
 
 // Values of Variant.Method.
@@ -49,10 +51,12 @@ func (p *Plan) drawKeys() {
 	if p.Second != nil {
 		p.Second.drawKeys()
 	}
-	d := newRNG(p.Seed, 2800)
-	if !d.percent(50) {
-		return
+	if d := newRNG(p.Seed, 2800); d.percent(50) {
+		p.useKeys(d)
 	}
+}
+
+func (p *Plan) useKeys(d rng) {
 	p.Keys = &Keys{
 		Policy: oneOf(d, "reception", "priority", "deadline", "fair share"), Limit: oneOf(d, 0, 0, 2),
 		Jitter: oneOf[time.Duration](d, 150, 400, 1000) * time.Microsecond, KeylessPct: oneOf(d, 0, 5, 20),
@@ -149,14 +153,16 @@ func keyOf(cell int) string { return strconv.Itoa(cell) }
 
 // timer returns the request that r's timer executes.
 func (r Request) timer() Request {
-	return Request{ID: "timer of " + r.ID, Op: "read", Cell: (r.Cell + 1) % len(Cells{}),
+	return Request{ID: "timer of " + r.ID, Op: "read", Cell: (r.Cell + boolToInt(!r.OneKey)) % len(Cells{}),
 		Variant: Variant{Method: keyedDo, Effects: r.Effects}}
 }
 
 // awaitBackground waits until all timers have fired and the outbox is empty.
 func (r *run) awaitBackground() {
 	for until := r.elapsed() + recoveryTimeout; r.elapsed() < until; time.Sleep(20 * time.Millisecond) {
-		if r.cluster.Replica(r.cluster.Primary()).Status().OutboxCalls == 0 {
+		if !slices.ContainsFunc(r.groups, func(g *run) bool {
+			return g.cluster.Replica(g.cluster.Primary()).Status().OutboxCalls > 0
+		}) {
 			break
 		}
 	}

@@ -21,14 +21,26 @@ type nemesis struct {
 	injected        int
 	storePartitions []int // per replica, the active faults that disconnect it from the store
 
-	mu           sync.Mutex               // guards the fields below
-	crashed      []bool                   // by replica index
-	gone         map[election.Member]bool // crashed incarnations, which the store may still list
-	holding      bool                     // a store transaction is being delayed
-	original     *originalStore           // non-nil while the store is stale
-	stalePeriods []stalePeriod            // when the store was stale
-	trap         *trap
-	disks        disks
+	*sharedFaults                          // its mu guards the fields below
+	crashed       []bool                   // by replica index
+	gone          map[election.Member]bool // crashed incarnations, which the store may still list
+	holding       bool                     // a store transaction is being delayed
+	trap          *trap
+	disks         disks
+}
+
+// sharedFaults is the state that the nemeses of a service's groups share.
+type sharedFaults struct {
+	mu           sync.Mutex
+	original     *originalStore // non-nil while the store is stale
+	stalePeriods []stalePeriod  // when the store was stale
+}
+
+func newNemesis(r *run, shared *sharedFaults) *nemesis {
+	n := r.plan.Replicas
+	return &nemesis{r: r, crashed: make([]bool, n), storePartitions: make([]int, n),
+		sharedFaults: shared, gone: map[election.Member]bool{},
+		disks: disks{lost: map[election.Member]bool{}, pending: make([]string, n), runs: make([]process, n)}}
 }
 
 // trap crashes a replica after a given number of messages on a link.
@@ -59,14 +71,15 @@ func (n *nemesis) injectAll() {
 	}
 	for _, f := range n.r.plan.Faults {
 		var old *storeBackup
+		target := n.r.groups[f.Shard].nemesis
 		if f.Kind == "store rollback" {
 			add(f.At-f.Extra, func() { old = n.backup() })
 		}
 		if f.Kind == staleDirectory {
-			add(f.At-f.Extra, n.snapshotDisks)
+			add(f.At-f.Extra, target.snapshotDisks)
 		}
 		add(f.At, func() {
-			undo := n.inject(f, old)
+			undo := target.inject(f, old)
 			if undo == nil {
 				return
 			}
@@ -95,7 +108,9 @@ func (n *nemesis) injectAll() {
 // heal ends all faults, restarts crashed replicas and waits until the group is up.
 func (n *nemesis) heal() {
 	n.r.trace("heal")
-	n.setTrap(nil)
+	for _, g := range n.r.groups {
+		g.nemesis.setTrap(nil)
+	}
 	n.restoreStore() // before any replica restarts
 	for _, undo := range slices.Backward(n.undo) {
 		undo()
@@ -180,7 +195,7 @@ func (n *nemesis) host(role string) string {
 	}
 	k := hostIndex(role)
 	for i := range n.r.plan.Replicas {
-		name := fmt.Sprintf("replica%d", i)
+		name := n.r.replicaHost(i)
 		if name == primary {
 			continue
 		}
@@ -194,7 +209,7 @@ func (n *nemesis) host(role string) string {
 
 // hostIndex returns the number in a host name or role, such as 2 for "replica2".
 func hostIndex(name string) (i int) {
-	_, _ = fmt.Sscanf(strings.TrimLeft(name, "abcdefghijklmnopqrstuvwxyz"), "%d", &i)
+	_, _ = fmt.Sscanf(strings.TrimLeft(name, "abcdefghijklmnopqrstuvwxyz-"), "%d", &i)
 	return i
 }
 
@@ -208,7 +223,7 @@ func (n *nemesis) mayCrash(i int) bool {
 // mayStop reports whether the group keeps its state if an eviction that replica i has already sent
 // commits during its graceful stop. n.mu must be held.
 func (n *nemesis) mayStop(i int) bool {
-	m := n.r.env[fmt.Sprintf("replica%d", i)].evicting.Load()
+	m := n.r.env[n.r.replicaHost(i)].evicting.Load()
 	return m == nil || n.r.plan.Disks != journal.InMemory || n.hasOtherInSync(i, *m)
 }
 
@@ -240,7 +255,7 @@ func (n *nemesis) recordCrash(i int) {
 
 // incarnations returns the incarnations of replica i that the store lists. n.mu must be held.
 func (n *nemesis) incarnations(i int) (members []election.Member) {
-	view, name := n.lockedView(), fmt.Sprintf("replica%d", i)
+	view, name := n.lockedView(), n.r.replicaHost(i)
 	for _, m := range view.InSync {
 		if m.Name == name {
 			members = append(members, m)
@@ -287,7 +302,7 @@ func (n *nemesis) stopAsync(i int) {
 		_ = r.Stop(ctx)
 		nested.inject((*simnet.Network).Kill)
 		now := n.r.cluster.View()
-		if before.Primary.Name == fmt.Sprintf("replica%d", i) && now.Epoch > before.Epoch && now.FirstOrderNum > 0 {
+		if before.Primary.Name == n.r.replicaHost(i) && now.Epoch > before.Epoch && now.FirstOrderNum > 0 {
 			n.r.coverage.add(handedOverOnStop, 1)
 		}
 	})
@@ -356,7 +371,7 @@ func (n *nemesis) onWrite(l simnet.Link, _ int) bool {
 		return false
 	}
 	n.recordCrash(t.victim)
-	n.r.trace("trap   %s crashes at a message on %v, before=%v", fmt.Sprintf("replica%d", t.victim), l, t.before)
+	n.r.trace("trap   %s crashes at a message on %v, before=%v", n.r.replicaHost(t.victim), l, t.before)
 	close(t.fired)
 	if t.before {
 		n.kill(t.victim)
@@ -415,7 +430,7 @@ func (n *nemesis) storePartition(hosts []string) (start, heal func()) {
 	each := func(by int, do func(i int)) func() {
 		return func() {
 			for _, h := range hosts {
-				if !strings.HasPrefix(h, "replica") {
+				if !isReplica(h) {
 					continue
 				}
 				i := hostIndex(h)

@@ -59,6 +59,8 @@ type Plan struct {
 	Keys *Keys `json:",omitempty"`
 	// Stock adds a client that does not use the library.
 	Stock bool `json:",omitempty"`
+	// Shards divides the service among several groups, or is nil.
+	Shards *Shards `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -82,10 +84,14 @@ type Fault struct {
 	Extra   time.Duration // a delay, a clock offset, or the age of a restored copy
 	Mode    string        // a direction ("both", "out", "in"), an isolation mode, a store key or a successor
 	Store   bool          // "partition": Hosts are also disconnected from the store
+	Shard   int           `json:",omitempty"` // the index of the group whose replicas the roles name
 }
 
 func (f Fault) String() string {
 	s := fmt.Sprintf("%v +%v %s %s", f.At, f.For, f.Kind, strings.Join(f.Hosts, " "))
+	if f.Shard > 0 {
+		s += fmt.Sprint(" in shard ", f.Shard)
+	}
 	switch f.Kind {
 	case "crash at message":
 		s += fmt.Sprintf(" k=%d before=%v", f.K, f.Before)
@@ -125,6 +131,9 @@ func (p Plan) String() string {
 	}
 	if p.Keys != nil {
 		fmt.Fprintf(&b, "  keys %+v\n", *p.Keys)
+	}
+	if p.Shards != nil {
+		fmt.Fprintf(&b, "  shards %+v\n", *p.Shards)
 	}
 	if p.Stock {
 		b.WriteString("  a stock client\n")
@@ -188,6 +197,9 @@ func Draw(seed uint64, live bool) Plan {
 	p.drawOutage(newRNG(seed, 301))
 	p.drawKeys()
 	p.drawStock()
+	if d := newRNG(seed, 3200); p.Scope != Backup && !p.Hostile && !p.OutageOnly && p.Upgrade == nil && d.percent(20) {
+		p.drawShards(d)
+	}
 	return p
 }
 

@@ -109,6 +109,12 @@ type Loss struct {
 	Damaged  bool            // a disk lost power or was lost; otherwise only processes crashed
 }
 
+// with returns the loss that either group's faults allow.
+func (l Loss) with(other Loss) Loss {
+	return Loss{Since: slices.Concat(l.Since, other.Since), Disks: l.Disks + other.Disks, Hung: l.Hung || other.Hung,
+		Possible: l.Possible || other.Possible, Damaged: l.Damaged || other.Damaged}
+}
+
 func (n *nemesis) loss() Loss {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -16,12 +16,13 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 
-	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 // Record is the result of a run. Check verifies it outside the synctest bubble.
@@ -71,6 +72,11 @@ type run struct {
 	alive    time.Duration // when the group was up again after the last fault
 	leaked   int           // stream handlers still running at the end
 	defect   string        // Upgrade.Defect for replicas that start from now on
+
+	groups []*run        // this run, followed by those of the service's further shards
+	root   *run          // for a further shard: the run that has the workload
+	prefix string        // of the replicas' hosts
+	layout *mover.Layout // the shards' slots after the last move
 
 	first, second         *run          // the other group, if there is one
 	started, healed, over phase         // points of this run that the other group's run waits for
@@ -135,7 +141,9 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 				c.leave(false)
 			}
 		}
-		r.group.Wait()
+		for _, g := range r.groups {
+			g.group.Wait()
+		}
 		rec = r.record(failures)
 	}()
 	r.start(failures, log)
@@ -160,6 +168,8 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	if p.Hostile {
 		r.group.Go(r.runHostile)
 	}
+	crashMovers := r.startMovers()
+	defer crashMovers()
 	r.nemesis.injectAll()
 	if p.HealAt < p.Load { // in a liveness run the workload continues after the faults
 		r.heal()
@@ -169,6 +179,8 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		close(stop)
 		r.heal()
 	}
+	crashMovers()
+	r.settleShards()
 	healed := r.elapsed()
 	workers.Wait()
 	if p.Upgrade != nil {
@@ -176,10 +188,10 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		healed = r.elapsed()
 	}
 	if p.MinInSync > 1 {
-		r.cluster.AwaitInSync(p.Replicas)
+		r.awaitInSync()
 	}
 	r.makeFinalCalls(healed)
-	r.cluster.AwaitInSync(p.Replicas)
+	r.awaitInSync()
 	if r.first != nil { // the first group may call this one until it finishes
 		<-r.first.over.reached
 	}
@@ -187,8 +199,19 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.awaitBackground()
 	}
 	r.awaitHandlers()
-	r.cluster.AwaitExecuted()
+	if p.Shards != nil {
+		r.checkLayout()
+	}
+	for _, g := range r.groups {
+		g.cluster.AwaitExecuted()
+	}
 	return rec
+}
+
+func (r *run) awaitInSync() {
+	for _, g := range r.groups {
+		g.cluster.AwaitInSync(r.plan.Replicas)
+	}
 }
 
 // heal ends the faults of both groups.
@@ -206,8 +229,10 @@ func (r *run) awaitHandlers() {
 	until := r.elapsed() + recoveryTimeout
 	for {
 		r.leaked = 0
-		for i := range r.plan.Replicas {
-			r.leaked += r.cluster.State(i).(*Service).handlers()
+		for _, g := range r.groups {
+			for i := range r.plan.Replicas {
+				r.leaked += g.cluster.State(i).(*Service).handlers()
+			}
 		}
 		if r.leaked == 0 || r.elapsed() > until {
 			return
@@ -225,17 +250,18 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	}
 	r.began = time.Now()
 	r.env = map[string]*hostEnv{}
-	for i := range p.Replicas {
-		r.env[fmt.Sprintf("replica%d", i)] = new(hostEnv)
-	}
-	for range p.Replicas {
-		r.disks = append(r.disks, fakedisk.New(p.Disks, syncLatency))
-	}
-	t.Cleanup(func() { // runs after the replicas have stopped
-		for _, d := range r.disks {
-			d.Crash()
+	r.addShards()
+	for _, g := range r.groups {
+		for i := range p.Replicas {
+			r.env[g.replicaHost(i)] = new(hostEnv)
+			g.disks = append(g.disks, fakedisk.New(p.Disks, syncLatency))
 		}
-	})
+		t.Cleanup(func() { // runs after the replicas have stopped
+			for _, d := range g.disks {
+				d.Crash()
+			}
+		})
+	}
 	opts := []understudytest.Option{
 		understudytest.Level(p.Level), understudytest.Logger(slog.New(r.coverage.handler(handler))),
 		understudytest.Clocks(r.clock),
@@ -252,6 +278,9 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	for i := range p.Replicas {
 		r.copies.track(i, r.cluster.Replica(i))
 	}
+	if p.Shards != nil {
+		r.startShards()
+	}
 	clients := p.Clients
 	if p.Reader {
 		clients++
@@ -261,11 +290,16 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		r.clients = append(r.clients, c)
 		c.dial()
 	}
-	r.nemesis = &nemesis{r: r, crashed: make([]bool, p.Replicas), storePartitions: make([]int, p.Replicas),
-		gone: map[election.Member]bool{},
-		disks: disks{lost: map[election.Member]bool{}, pending: make([]string, p.Replicas),
-			runs: make([]process, p.Replicas)}}
-	r.cluster.Network().OnWrite(r.nemesis.onWrite)
+	shared := new(sharedFaults)
+	for _, g := range r.groups {
+		g.clients, g.nemesis = r.clients, newNemesis(g, shared)
+	}
+	r.cluster.Network().OnWrite(func(l simnet.Link, k int) (drop bool) {
+		for _, g := range r.groups {
+			drop = g.nemesis.onWrite(l, k) || drop
+		}
+		return drop
+	})
 	r.started.signal()
 	if r.first != nil {
 		<-r.first.started.reached
@@ -293,6 +327,9 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	if r.plan.Keys != nil {
 		opts = append(opts, r.plan.keyOptions()...)
 	}
+	if r.plan.Shards != nil && r.first != nil && r.first.plan.Keys != nil {
+		opts = append(opts, replica.WithKey(fullMethod(oneWay), keysField))
+	}
 	if r.plan.Stock {
 		opts = append(opts, replica.WithStockClients(replica.Anonymous))
 	}
@@ -300,9 +337,9 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 		opts = append(opts, replica.WithPassive(replica.Warm))
 	}
 	if r.plan.Disks != journal.InMemory {
-		opts = append(opts, replica.WithJournal(r.disks[hostIndex(host)].Open()))
+		opts = append(opts, replica.WithJournal(r.groupOf(host).disks[hostIndex(host)].Open()))
 	}
-	if r.nemesis.needsForceRecovery() {
+	if r.groupOf(host).nemesis.needsForceRecovery() {
 		opts = append(opts, replica.WithForceRecovery())
 	}
 	return append(opts, r.releaseOptions()...)
@@ -343,6 +380,9 @@ func (r *run) makeFinalCalls(healed time.Duration) {
 				r.call(conn, Call{Worker: -1 - i, Host: host, Final: true, Request: request},
 					healed+recoveryTimeout+r.plan.IdleTime-r.elapsed())
 			}
+			if r.plan.Shards != nil {
+				r.collectDataLoss(conn, host)
+			}
 			for k := range finalCalls {
 				call(r.plan.request(d, fmt.Sprintf("last%d.%d", i, k), 0))
 			}
@@ -367,7 +407,7 @@ func (r *run) makeFinalCalls(healed time.Duration) {
 // renewed.
 func (r *run) awaitAlive(until time.Duration) {
 	for down := true; down && r.elapsed() < until; {
-		down = r.cluster.View().IsDown()
+		down = slices.ContainsFunc(r.groups, func(g *run) bool { return g.cluster.View().IsDown() })
 		time.Sleep(10 * time.Millisecond)
 	}
 }
@@ -385,7 +425,7 @@ func (r *run) failover(f replica.Failover) {
 	r.failovers = append(r.failovers, f)
 }
 
-func (r *run) elapsed() time.Duration { return time.Since(r.began) }
+func (r *run) elapsed() time.Duration { return time.Since(cmp.Or(r.root, r).began) }
 
 func (r *run) recordClientExit(host string) {
 	r.mu.Lock()
@@ -396,8 +436,13 @@ func (r *run) recordClientExit(host string) {
 // hosts returns the current names of all hosts on the group's network.
 func (r *run) hosts() []string {
 	var hosts []string
-	for i := range r.plan.Replicas {
-		hosts = append(hosts, fmt.Sprintf("replica%d", i))
+	for _, g := range cmp.Or(r.root, r).groups {
+		for i := range r.plan.Replicas {
+			hosts = append(hosts, g.replicaHost(i))
+		}
+	}
+	if r.plan.Shards != nil {
+		hosts = append(hosts, moverHost)
 	}
 	for _, c := range r.clients {
 		hosts = append(hosts, c.host())
@@ -411,6 +456,7 @@ func (r *run) hosts() []string {
 }
 
 func (r *run) trace(format string, args ...any) {
+	r = cmp.Or(r.root, r)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.events = append(r.events, TraceEvent{r.elapsed(), fmt.Sprintf(format, args...)})
@@ -421,11 +467,13 @@ func (r *run) record(failures *failureRecorder) Record {
 	rec := Record{Plan: r.plan, Began: r.began, Problems: failures.all()}
 	if r.nemesis != nil {
 		rec.Faults, rec.StalePeriods, rec.Loss = r.nemesis.injected, r.nemesis.stalePeriods, r.nemesis.loss()
+		for _, g := range r.groups[1:] {
+			rec.Loss = rec.Loss.with(g.nemesis.loss())
+		}
 	}
 	if r.cluster != nil && len(rec.Problems) == 0 {
 		for i := range r.plan.Replicas {
-			rows := r.cluster.Replica(i).ReadContext(context.Background())
-			rec.Replicas = append(rec.Replicas, r.cluster.State(i).(*Service).dump(rows))
+			rec.Replicas = append(rec.Replicas, r.dump(i))
 			r.coverage.replica(r.cluster.Replica(i).Status())
 		}
 		if r.second == nil && r.plan.Keys == nil && !r.plan.Stock { // their extra entries would inflate this count
@@ -454,6 +502,14 @@ func (r *run) record(failures *failureRecorder) Record {
 	rec.Virtual, rec.Coverage, rec.LeakedHandlers, rec.Alive = r.elapsed(), r.coverage, r.leaked, r.alive
 	rec.Moves = maps.Clone(r.moves)
 	return rec
+}
+
+// dump returns the final state of replica i.
+func (r *run) dump(i int) snapshot {
+	if r.plan.Shards != nil {
+		return r.dumpShards(i)
+	}
+	return r.cluster.State(i).(*Service).dump(r.cluster.Replica(i).ReadContext(context.Background()))
 }
 
 // failureRecorder is a testing.TB that records failures instead of failing the test.

@@ -224,7 +224,7 @@ func (v *verifier) checkSecondGroup(timeout time.Duration) {
 
 // nestedClientOf is like nestedClient but takes a host name. It returns nil for a client host.
 func (r *run) nestedClientOf(host string) *nestedClient {
-	if !strings.HasPrefix(host, "replica") {
+	if !isReplica(host) {
 		return nil
 	}
 	return r.nestedClient(hostIndex(host))

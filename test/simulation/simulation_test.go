@@ -23,6 +23,7 @@ var (
 	seed         = flag.Uint64("seed", 0, "TestSeed: seed to replay")
 	save         = flag.String("save", "", "TestSeed: save the plan to this file, for use as a regression test")
 	verbose      = flag.Bool("log", false, "TestSeed: also print the logs of replicas and clients")
+	sharded      = flag.Bool("sharded", false, "make every seed move slots between shards")
 	checkTimeout = flag.Duration("check-timeout", 20*time.Second, "time limit for each linearizability check")
 )
 
@@ -39,6 +40,13 @@ func TestMain(m *testing.M) {
 
 // isLivenessSeed reports whether a seed tests liveness, as every third one does.
 func isLivenessSeed(seed uint64) bool { return seed%3 == 0 }
+
+func planOf(seed uint64) Plan {
+	if *sharded {
+		return DrawSharded(seed, isLivenessSeed(seed))
+	}
+	return Draw(seed, isLivenessSeed(seed))
+}
 
 // runAndCheck runs a plan in a synctest bubble and returns its record and violations.
 func runAndCheck(t *testing.T, p Plan, log io.Writer) (rec Record, found []string) {
@@ -58,7 +66,7 @@ func simulate(t *testing.T, seed uint64) {
 		summary.Running = seed
 		summary.save(*workerFile)
 	}
-	p := Draw(seed, isLivenessSeed(seed))
+	p := planOf(seed)
 	rec, found := runAndCheck(t, p, nil)
 	summary.Running = 0
 	result := totals{Seeds: 1, Calls: len(rec.Calls), Faults: rec.Faults, Virtual: rec.Virtual,
@@ -66,7 +74,8 @@ func simulate(t *testing.T, seed uint64) {
 	if len(found) > 0 {
 		result.Failed = []uint64{seed}
 		// The testing package would hold this back until all seeds have run.
-		fmt.Printf("seed %d; to reproduce: make simulate SEED=%d\n%v%s\n", seed, seed, p, strings.Join(found, "\n"))
+		fmt.Printf("seed %d; to reproduce: make simulate SEED=%d SIMULATEFLAGS=-sharded=%v\n%v%s\n", seed, seed,
+			*sharded, p, strings.Join(found, "\n"))
 		t.Fail()
 	}
 	summary.add(result)
@@ -89,7 +98,11 @@ func TestSimulate(t *testing.T) {
 	if *seeds < minCoverageSeeds || *workerCount > 0 {
 		return
 	}
-	for _, event := range Rare {
+	events := Rare
+	if *sharded {
+		events = shardEvents
+	}
+	for _, event := range events {
 		if summary.Coverage[event] == 0 {
 			t.Errorf("none of %d seeds covered the event %q", *seeds, event)
 		}
@@ -124,7 +137,7 @@ func TestSeed(t *testing.T) {
 	if *verbose {
 		log = os.Stdout
 	}
-	p := Draw(*seed, isLivenessSeed(*seed))
+	p := planOf(*seed)
 	if *save != "" {
 		b, err := json.MarshalIndent(p, "", "\t")
 		if err == nil {

@@ -257,6 +257,9 @@ func (s *activeStream) finish() {
 		switch {
 		case s.Err == nil:
 			c.Outcome = Unexpected
+		case c.Code == codes.Aborted && s.r.plan.Shards != nil:
+			c.Outcome, c.Overrun = Unknown, true
+			s.r.coverage.add(streamOutmoved, 1)
 		case s.isOverrun(), c.Code == codes.Aborted && s.Method == "Upload": // a joining replica aborts uploads
 			c.Outcome, c.Overrun = Unknown, true
 		}

@@ -88,6 +88,7 @@ func runWorkers(t *testing.T, n int) {
 				"-test.run=^TestSimulate$",
 				fmt.Sprint("-first=", *first+uint64(i)), fmt.Sprint("-seeds=", *seeds-i),
 				fmt.Sprint("-check-timeout=", *checkTimeout), fmt.Sprint("-worker.count=", n),
+				fmt.Sprint("-sharded=", *sharded),
 				"-worker.file="+file)
 			worker.Stdout, worker.Stderr = os.Stdout, os.Stderr
 			p.err = worker.Run()

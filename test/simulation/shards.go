@@ -1,0 +1,291 @@
+package simulation
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/mover"
+	"github.com/understudy-rpc/understudy/internal/slot"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+// Shards configures a service whose cells move between groups. The groups have the same size and
+// options, and share the network, the store and the clients.
+type Shards struct {
+	Groups   int // including the first, which starts unsharded
+	Movers   int // running concurrently
+	CrashPct int // percentage of moves during which the mover crashes
+}
+
+const (
+	slotMoved      = "a slot was moved"
+	moverCrashed   = "a mover crashed"
+	slotsAdopted   = "a recovered shard adopted its slots"
+	streamOutmoved = "a move aborted a stream"
+
+	moverHost = "mover"
+)
+
+// shardEvents lists the events that a long run of sharded plans must cover.
+var shardEvents = []string{slotMoved, moverCrashed, slotsAdopted, streamOutmoved}
+
+// DrawSharded is like Draw, but the service or the one that it calls is always sharded.
+func DrawSharded(seed uint64, live bool) Plan {
+	p := Draw(seed, live)
+	if !p.isSharded() {
+		p.drawShards(newRNG(seed, 3201))
+	}
+	return p
+}
+
+func (p Plan) isSharded() bool { return p.Shards != nil || p.Second != nil && p.Second.Shards != nil }
+
+// drawShards divides the service, or the one that it calls, among several groups. Each further
+// group gets the first one's faults, at the same time or shifted.
+func (p *Plan) drawShards(d rng) {
+	if p.Second != nil && d.percent(50) {
+		p.Second.drawShards(d)
+		return
+	}
+	p.Shards = &Shards{Groups: oneOf(d, 2, 2, 3), Movers: oneOf(d, 1, 1, 2), CrashPct: oneOf(d, 0, 30)}
+	p.Hostile, p.OutageOnly, p.Upgrade = false, false, nil // their checks assume one group
+	if p.Scope == Backup {
+		p.Scope = Replicas
+	}
+	if p.Keys == nil {
+		p.useKeys(d)
+	}
+	p.Keys.KeylessPct, p.Stock = 0, p.Stock || d.percent(30)
+	for i, f := range p.Faults {
+		if f.Kind == "keys deleted" { // restoring the store afterwards would roll back the other groups
+			p.Faults[i].Kind = "store emptied"
+		}
+	}
+	own := slices.DeleteFunc(slices.Clone(p.Faults), func(f Fault) bool {
+		return slices.Contains([]string{"store down", "store emptied", "store rollback", "client crash", "client close"},
+			f.Kind)
+	})
+	for shard := 1; shard < p.Shards.Groups; shard++ {
+		shift := oneOf(d, 0, d.between(0, 5*time.Millisecond), d.between(0, p.HealAt/2))
+		for _, f := range own {
+			f.Shard, f.At = shard, f.At+shift
+			p.Faults = append(p.Faults, f)
+		}
+	}
+	slices.SortStableFunc(p.Faults, func(a, b Fault) int { return cmp.Compare(a.At, b.At) })
+}
+
+// route gives a request one key, if its service is sharded, and likewise its nested call.
+func (p Plan) route(r Request) Request {
+	if r.Op == "move" && p.Second.Shards != nil {
+		r.Nested = keyedDo
+	}
+	if p.Shards == nil {
+		return r
+	}
+	if r.Op == "transfer" || r.Op == "audit" {
+		r.Op = "read"
+	}
+	r.Method, r.OneKey = keyedDo, true
+	return r
+}
+
+// addShards creates the runs of the further groups. They have no workload of their own.
+func (r *run) addShards() {
+	r.groups = []*run{r}
+	for i := 1; r.plan.Shards != nil && i < r.plan.Shards.Groups; i++ {
+		r.groups = append(r.groups, &run{plan: r.plan, root: r, prefix: string(rune('a'+i)) + "-", env: r.env,
+			coverage: r.coverage, first: r.first})
+	}
+}
+
+// startShards starts the further groups, and gives each of them a cell.
+func (r *run) startShards() {
+	for _, g := range r.groups[1:] {
+		g.cluster = r.cluster.AddShard(strings.TrimSuffix(g.prefix, "-"), r.plan.Replicas)
+	}
+	r.cluster.InitShards()
+	for cell, g := range r.groups[1:] {
+		g.cluster.TakeKeys(keyOf(cell + 1))
+	}
+}
+
+// groupOf returns the run of the group to which a replica's host belongs.
+func (r *run) groupOf(host string) *run {
+	return r.groups[slices.IndexFunc(r.groups, func(g *run) bool { return g.replicaHost(hostIndex(host)) == host })]
+}
+
+func (r *run) replicaHost(i int) string { return fmt.Sprint(r.prefix, "replica", i) }
+
+func isReplica(host string) bool { return strings.Contains(host, "replica") }
+
+func (r *run) newMover() *mover.Mover {
+	return mover.New(mover.Config{Service: group, Store: r.cluster.Store(),
+		Dial: func(to election.Replica) (*grpc.ClientConn, error) {
+			return grpc.NewClient("passthrough:///"+to.PeerAddr, r.dialOptions()[0],
+				grpc.WithContextDialer(r.cluster.Network().Dialer(moverHost)),
+				grpc.WithTransportCredentials(insecure.NewCredentials()))
+		},
+		OnMoved: func(m mover.Move, _ int) {
+			r.coverage.add(slotMoved, 1)
+			r.trace("moved  %v", m)
+		}})
+}
+
+// startMovers moves cells until the returned function is called, which crashes the movers.
+func (r *run) startMovers() (crash func()) {
+	ctx, cancel := context.WithCancel(r.ctx)
+	var movers sync.WaitGroup
+	for i := 0; r.plan.Shards != nil && i < r.plan.Shards.Movers; i++ {
+		movers.Go(func() { r.runMover(ctx, newRNG(r.plan.Seed, uint64(3210+i))) })
+	}
+	return func() {
+		cancel()
+		movers.Wait()
+	}
+}
+
+func (r *run) runMover(ctx context.Context, d rng) {
+	for {
+		select {
+		case <-time.After(r.plan.pauseBeforeMove(d, r.elapsed())):
+		case <-ctx.Done():
+			return
+		}
+		to, slots := oneOf(d, r.groups...).cluster.Group(), []int(nil)
+		for _, cell := range d.Perm(len(Cells{}))[:1+d.IntN(3)] {
+			slots = append(slots, int(slot.Of(keyOf(cell))))
+		}
+		lifetime := 2 * time.Second
+		if d.percent(r.plan.Shards.CrashPct) {
+			lifetime = d.between(0, 2*moveDuration)
+		}
+		running, crash := context.WithTimeout(ctx, lifetime)
+		m := r.newMover()
+		r.trace("mover  starts to move slots %v to %s", slots, to)
+		if err := m.Run(running, mover.To(to, slots), to); err != nil {
+			r.coverage.add(moverCrashed, boolToInt(running.Err() != nil))
+			r.trace("mover  failed: %v", err)
+		}
+		crash()
+		m.Close()
+	}
+}
+
+// moveDuration is roughly how long a mover needs without faults.
+const moveDuration = 6 * time.Millisecond
+
+// pauseBeforeMove makes most moves overlap with the start of a fault.
+func (p Plan) pauseBeforeMove(d rng, now time.Duration) time.Duration {
+	pause := d.between(p.Load/20, p.Load/5)
+	for _, f := range p.Faults {
+		if early := f.At - now - moveDuration; early > 0 && early < pause {
+			return early + d.between(0, moveDuration)
+		}
+	}
+	return pause
+}
+
+// settleShards does what an operator would after the faults: it completes interrupted moves, and
+// lets recovered groups adopt their slots.
+func (r *run) settleShards() {
+	if r.plan.Shards == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(r.ctx, recoveryTimeout)
+	defer cancel()
+	m := r.newMover()
+	defer m.Close()
+	for err := r.settleOnce(ctx, m); err != nil; err = r.settleOnce(ctx, m) {
+		if r.trace("mover  failed: %v", err); ctx.Err() != nil {
+			r.t.Fatalf("liveness: the moves did not complete: %v", err)
+		}
+		time.Sleep(500 * time.Millisecond)
+	}
+}
+
+func (r *run) settleOnce(ctx context.Context, m *mover.Mover) error {
+	layout, err := m.Survey(ctx, false)
+	if err != nil {
+		return err
+	}
+	for _, g := range layout.Groups {
+		if len(g.In(pb.SlotState_SLOT_STATE_SUSPENDED)) == 0 {
+			continue
+		}
+		if _, err := m.Adopt(ctx, g.Name); err != nil {
+			return err
+		}
+		r.coverage.add(slotsAdopted, 1)
+	}
+	if err := m.Run(ctx, nil); err != nil {
+		return err
+	}
+	if r.layout, err = m.Survey(ctx, true); err != nil {
+		return err
+	}
+	if err := r.layout.CheckComplete(); err != nil {
+		return err
+	}
+	for id := range slot.Count {
+		if r.layout.Owner(id) == nil {
+			return fmt.Errorf("slot %d has no owner", id)
+		}
+	}
+	return nil
+}
+
+// checkLayout reports slots that are in more than one group after all moves have completed.
+func (r *run) checkLayout() {
+	for _, g := range r.layout.Groups {
+		for id, s := range g.Slots {
+			hasData := s.GetState() != pb.SlotState_SLOT_STATE_UNSPECIFIED || g.Size(id) > 0
+			if owner := r.layout.Owner(id); hasData && owner != g {
+				r.t.Fatalf("ownership: %s owns slot %d, but %s has %v and %d bytes", owner.Name, id, g.Name, s, g.Size(id))
+			}
+		}
+	}
+}
+
+// collectDataLoss calls each group, because a client learns of a loss only from the group that had
+// it, and that group may no longer own any cell. The calls have no effect.
+func (r *run) collectDataLoss(conn *grpc.ClientConn, host string) {
+	for _, g := range r.groups {
+		c := Call{Host: host, Request: Request{ID: "probe", Op: "read", Variant: Variant{Rollback: true}},
+			Began: r.elapsed(), Outcome: Unknown}
+		ctx, cancel := context.WithTimeout(r.ctx, recoveryTimeout)
+		_, c.Err = Invoke(ctx, conn, c.Request, transport.CallGroup(g.cluster.Group()))
+		cancel()
+		if c.Ended, c.Code = r.elapsed(), status.Code(c.Err); c.Code == codes.DataLoss {
+			r.recordCall(c)
+		}
+	}
+}
+
+// dumpShards returns each cell as replica i of its owner has it. Cells are independent, so the
+// concatenation of their ledgers is a serial order.
+func (r *run) dumpShards(i int) (state snapshot) {
+	for cell := range state.byCell {
+		owner := r.layout.Owner(int(slot.Of(keyOf(cell)))).Name
+		c := r.groups[slices.IndexFunc(r.groups, func(g *run) bool { return g.cluster.Group() == owner })].cluster
+		rows, s := c.Replica(i).ReadContext(context.Background()), c.State(i).(*Service)
+		state.Cells[cell] = s.readRows(rows, []int{cell})[cell]
+		for k := range s.length(rows, cell) {
+			state.byCell[cell] = append(state.byCell[cell], s.entry(rows, cell, k))
+		}
+		state.Ledger = append(state.Ledger, state.byCell[cell]...)
+	}
+	return state
+}
