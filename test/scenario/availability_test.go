@@ -67,7 +67,7 @@ func failureTimeout(d time.Duration) understudytest.Option {
 
 func (d drill) admin(i int) pb.AdminClient { return adminOf(d.t, d.Cluster, i) }
 
-func adminOf(t *testing.T, c *understudytest.Cluster, i int) pb.AdminClient {
+func adminOf(t testing.TB, c *understudytest.Cluster, i int) pb.AdminClient {
 	r, _ := c.View().Replica(c.Replica(i).Status().Name)
 	conn, err := grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithContextDialer(c.Network().Dialer("operator")),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))

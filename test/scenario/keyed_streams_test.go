@@ -91,7 +91,7 @@ func (*rowStreams) watch(stream grpc.ServerStream) error {
 // rowStream is the client's end of a stream.
 type rowStream struct {
 	grpc.ClientStream
-	t      *testing.T
+	t      testing.TB
 	cancel func()
 }
 

@@ -126,7 +126,7 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 
 type rowGroup struct {
 	*understudytest.Cluster
-	t        *testing.T
+	t        testing.TB
 	conn     *grpc.ClientConn
 	released chan struct{}
 	release  func()
@@ -134,7 +134,7 @@ type rowGroup struct {
 	marks    sync.Map // by rowService.index
 }
 
-func newRowGroup(t *testing.T, n int, opts ...understudytest.Option) *rowGroup {
+func newRowGroup(t testing.TB, n int, opts ...understudytest.Option) *rowGroup {
 	g, starts := &rowGroup{t: t, released: make(chan struct{})}, 0
 	g.release = sync.OnceFunc(func() { close(g.released) })
 	g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {

@@ -46,7 +46,7 @@ func withShards(t *testing.T, test func(t *testing.T, a, b shard), opts ...under
 	})
 }
 
-func mustSucceed(t *testing.T, err error) {
+func mustSucceed(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)

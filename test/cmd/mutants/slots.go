@@ -14,57 +14,57 @@ func init() { patches = append(patches, slotPatches...) }
 
 // slotPatches has the mutants of the rules that replicas follow in a sharded service.
 var slotPatches = []patch{
-	{"M1 one prefix", scenario, "TestSlotsRequireOnePrefix", []edit{
+	{"shards: M1 one prefix", scenario, "TestSlotsRequireOnePrefix", []edit{
 		{"internal/slot/slot.go", "if Prefix(key) != Prefix(keys[0]) {", `if MUTANT { break }`}}},
-	{"M2 ownership: it is checked in the turn, not on arrival", scenario, releaseWaits, []edit{
+	{"shards: M2 ownership: it is checked in the turn, not on arrival", scenario, releaseWaits, []edit{
 		{executor + "/turn.go", "if t.isInput() {\n\t\tt.bindInput()", `if MUTANT { t.owned = m.app.owned() }`},
 		{executor + "/turn.go", "t.owned = t.m.app.owned()", `if !MUTANT {`},
 		{executor + "/turn.go", "t.moved = t.m.app.checkSlot(", `}`}}},
-	{"M2 ownership: reads check it", scenario, ownerServes, []edit{
+	{"shards: M2 ownership: reads check it", scenario, ownerServes, []edit{
 		{"internal/store/tx.go", "tx.owned.Store(tx.store.Owned())", `if MUTANT { return tx }`}}},
-	{"M2 ownership: timers check it", scenario, "TestSlotsReleasedDataIsFrozen", []edit{
+	{"shards: M2 ownership: timers check it", scenario, "TestSlotsReleasedDataIsFrozen", []edit{
 		{executor + "/shard.go", "return isPending &&", `if MUTANT { return isPending }`}}},
-	{"M2 ownership: keyless calls see only owned slots", scenario, "TestSlotsLimitKeylessCalls", []edit{
+	{"shards: M2 ownership: keyless calls see only owned slots", scenario, "TestSlotsLimitKeylessCalls", []edit{
 		{"internal/store/tx.go", "tx := s.Begin(keys)", `if MUTANT { owned = nil }`}}},
-	{"M3 logged Moved: it is not a rejection", scenario, "TestSlotsRetryGetsTheLoggedReply/moved", []edit{
+	{"shards: M3 logged Moved: it is not a rejection", scenario, "TestSlotsRetryGetsTheLoggedReply/moved", []edit{
 		{executor + "/turn.go", "return nil // the reply must be logged", `if MUTANT { return err }`}}},
-	{"M3 logged Moved: duplicates are recognized first", scenario, "TestSlotsRetryGetsTheLoggedReply/executed", []edit{
+	{"shards: M3 logged Moved: duplicates are recognized first", scenario, "TestSlotsRetryGetsTheLoggedReply/executed", []edit{
 		{executor + "/shard.go", "func isMoved(", `func (a *App) CheckOwner(m *Method, request []byte) error {
 			keys, _ := m.Keys(request); return a.checkSlot(a.owned(), keys) }
 			func (m *Machine) App() *App { return m.app }`},
 		{"replica/internal/server/unary.go", "m.Stats.Duplicates.Add(1)",
 			`if err := m.Executor.App().CheckOwner(method, payload); MUTANT && err != nil { return result{}, err }`}}},
-	{"M5 durable move: Release waits for parked turns", scenario, releaseWaits, []edit{
+	{"shards: M5 durable move: Release waits for parked turns", scenario, releaseWaits, []edit{
 		{moves, "lift, err := a.m.app.locks.Fence(", `if MUTANT { return f() }`}}},
-	{"M5 durable move: Release aborts streams", scenario, "TestSlotsReleaseAbortsItsStreams", []edit{
+	{"shards: M5 durable move: Release aborts streams", scenario, "TestSlotsReleaseAbortsItsStreams", []edit{
 		{moves, "if err := a.log.AbortStreams(", `if MUTANT {} else`}}},
-	{"M5 durable move: Release is stable", scenario, "TestSlotsCallsWaitForTheBackups/release", []edit{
+	{"shards: M5 durable move: Release is stable", scenario, "TestSlotsCallsWaitForTheBackups/release", []edit{
 		{moves, "return a.log.AwaitDurable(ctx, orderstate.",
 			`if MUTANT && a.m.app.ShardStatus().Released > 0 { return nil }`}}},
-	{"M5 durable move: Install is stable", scenario, "TestSlotsCallsWaitForTheBackups/install", []edit{
+	{"shards: M5 durable move: Install is stable", scenario, "TestSlotsCallsWaitForTheBackups/install", []edit{
 		{moves, "if _, err := in.proceed(ctx, installed);",
 			`if MUTANT { _, err := in.proceed(ctx, installed); return err }`}}},
-	{"M5 durable move: an asynchronous journal syncs it", scenario, "TestSlotsSurviveFaultAfterEachStep/^async", []edit{
+	{"shards: M5 durable move: an asynchronous journal syncs it", scenario, "TestSlotsSurviveFaultAfterEachStep/^async", []edit{
 		{member + "/shard.go", "return needed", `if MUTANT { return false }`}}},
-	{"M5 durable move: timers move", scenario, "TestSlotsTimersFireOnceAtTheOwner", []edit{
+	{"shards: M5 durable move: timers move", scenario, "TestSlotsTimersFireOnceAtTheOwner", []edit{
 		{moves, "for _, timer := range timers {", `if MUTANT { timers = nil }`}}},
-	{"M5 durable move: one Install call at a time writes a slot", scenario, "TestSlotsInstallIsAllOrNothing", []edit{
+	{"shards: M5 durable move: one Install call at a time writes a slot", scenario, "TestSlotsInstallIsAllOrNothing", []edit{
 		{moves, "if in.m.app.slots.get(", `if MUTANT { break }`}}},
-	{"M6 generations: Release checks them", scenario, earlierMoves, []edit{
+	{"shards: M6 generations: Release checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase have.state == slotOwned && isNext:", `isNext = isNext || MUTANT`}}},
-	{"M6 generations: Install checks them", scenario, earlierMoves, []edit{
+	{"shards: M6 generations: Install checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase want.GetTo() != in.group:", `if MUTANT { isRepeated = have.state == slotOwned }`}}},
-	{"M6 generations: Drop checks them", scenario, earlierMoves, []edit{
+	{"shards: M6 generations: Drop checks them", scenario, earlierMoves, []edit{
 		{moves, "if have.state != slotReleased && have.state != slotSuspended",
 			`if MUTANT { have.generation = want.GetGeneration() }`}}},
-	{"M6 generations: Drop keeps them", scenario, earlierMoves, []edit{
+	{"shards: M6 generations: Drop keeps them", scenario, earlierMoves, []edit{
 		{moves, "return withState(want, slotAbsent,", `if MUTANT { want.Generation = 0 }`}}},
-	{"M6 generations: Adopt checks them", scenario, earlierMoves, []edit{
+	{"shards: M6 generations: Adopt checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase want.GetGeneration() == 0:", `if MUTANT { have.generation = 0 }`}}},
-	{"M7 idempotency records move", scenario, "TestSlotsIdempotencyRecordsMove", []edit{
+	{"shards: M7 idempotency records move", scenario, "TestSlotsIdempotencyRecordsMove", []edit{
 		{moves, "for _, call := range idempotency.ToProto(calls)", `if MUTANT { calls = nil }`}}},
-	{"M8 suspension: a restored group owns no slot", scenario, "TestSlotsAreSuspendedByRestore", []edit{
+	{"shards: M8 suspension: a restored group owns no slot", scenario, "TestSlotsAreSuspendedByRestore", []edit{
 		{executor + "/shard.go", "m.app.setSlots(slots, 0, false)", `if MUTANT { slots = nil }`}}},
-	{"M8 suspension: a forced recovery suspends the slots", scenario, "TestSlotsAreSuspendedByForcedRecovery", []edit{
+	{"shards: M8 suspension: a forced recovery suspends the slots", scenario, "TestSlotsAreSuspendedByForcedRecovery", []edit{
 		{member + "/takeover.go", "pr.Tracker.lastLoss =", `if MUTANT { pr.forced = false }`}}},
 }
