@@ -138,7 +138,9 @@ func (s *Service) chat(stream grpc.ServerStream) error {
 			return nil
 		}
 		if err != nil {
-			r = Request{ID: fmt.Sprint(goneID, id), Op: "read", Cell: cell, Chat: true}
+			// Streams of different shards can have the same ID.
+			r = Request{ID: fmt.Sprint(goneID, id, "@", understudy.Now(ctx).UnixMicro()), Op: "read", Cell: cell,
+				Chat: true}
 		}
 		pending.Value = text(s.execute(ctx, r))
 		s.mu.Lock()
