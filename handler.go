@@ -220,7 +220,8 @@ func LastDelivered(ctx context.Context, m proto.Message) (resumed bool) {
 }
 
 // StreamID returns an identifier of the streaming call that is the same on every replica and is
-// never reused within the group. It returns 0 outside a streaming handler's turn.
+// never reused within the group; different shards may use the same one. It returns 0 outside a
+// streaming handler's turn.
 func StreamID(ctx context.Context) uint64 {
 	if s := streaming(ctx); s != nil {
 		return s.ID()

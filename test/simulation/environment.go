@@ -101,7 +101,8 @@ func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
 		}
 		for i := range n.r.plan.Replicas {
 			if !g.nemesis.crashed[i] && original.groupless && len(g.cluster.Replica(i).Status().InSync) == 0 {
-				n.r.trace("      skipped: %s has not seen the group yet and would bootstrap a new one", g.replicaHost(i))
+				n.r.trace("      skipped: %s has not seen the group yet and would bootstrap a new one",
+					g.replicaHost(i))
 				return nil
 			}
 		}

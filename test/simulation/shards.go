@@ -74,8 +74,8 @@ func (p *Plan) drawShards(d rng) {
 		}
 	}
 	own := slices.DeleteFunc(slices.Clone(p.Faults), func(f Fault) bool {
-		return slices.Contains([]string{"store down", "store emptied", "store rollback", "client crash", "client close"},
-			f.Kind)
+		return slices.Contains(
+			[]string{"store down", "store emptied", "store rollback", "client crash", "client close"}, f.Kind)
 	})
 	for shard := 1; shard < p.Shards.Groups; shard++ {
 		shift := oneOf(d, 0, d.between(0, 5*time.Millisecond), d.between(0, p.HealAt/2))
@@ -253,7 +253,8 @@ func (r *run) checkLayout() {
 		for id, s := range g.Slots {
 			hasData := s.GetState() != pb.SlotState_SLOT_STATE_UNSPECIFIED || g.Size(id) > 0
 			if owner := r.layout.Owner(id); hasData && owner != g {
-				r.t.Fatalf("ownership: %s owns slot %d, but %s has %v and %d bytes", owner.Name, id, g.Name, s, g.Size(id))
+				r.t.Fatalf("ownership: %s owns slot %d, but %s has %v and %d bytes",
+					owner.Name, id, g.Name, s, g.Size(id))
 			}
 		}
 	}

@@ -62,6 +62,7 @@ func checkCounters(t *testing.T, table *Table) {
 		}
 	}
 	if bytes != table.bytes || young != table.youngBytes || table.settled != len(table.rows) {
-		t.Fatalf("the table counts %d bytes, %d of them young; want %d and %d", table.bytes, table.youngBytes, bytes, young)
+		t.Fatalf("the table counts %d bytes, %d of them young; want %d and %d",
+			table.bytes, table.youngBytes, bytes, young)
 	}
 }

@@ -28,12 +28,13 @@ var slotPatches = []patch{
 		{"internal/store/tx.go", "tx := s.Begin(keys)", `if MUTANT { owned = nil }`}}},
 	{"shards: M3 logged Moved: it is not a rejection", scenario, "TestSlotsRetryGetsTheLoggedReply/moved", []edit{
 		{executor + "/turn.go", "return nil // the reply must be logged", `if MUTANT { return err }`}}},
-	{"shards: M3 logged Moved: duplicates are recognized first", scenario, "TestSlotsRetryGetsTheLoggedReply/executed", []edit{
-		{executor + "/shard.go", "func isMoved(", `func (a *App) CheckOwner(m *Method, request []byte) error {
+	{"shards: M3 logged Moved: duplicates are recognized first", scenario,
+		"TestSlotsRetryGetsTheLoggedReply/executed", []edit{
+			{executor + "/shard.go", "func isMoved(", `func (a *App) CheckOwner(m *Method, request []byte) error {
 			keys, _ := m.Keys(request); return a.checkSlot(a.owned(), keys) }
 			func (m *Machine) App() *App { return m.app }`},
-		{"replica/internal/server/unary.go", "m.Stats.Duplicates.Add(1)",
-			`if err := m.Executor.App().CheckOwner(method, payload); MUTANT && err != nil { return result{}, err }`}}},
+			{"replica/internal/server/unary.go", "m.Stats.Duplicates.Add(1)",
+				`if err := m.Executor.App().CheckOwner(method, payload); MUTANT && err != nil { return result{}, err }`}}},
 	{"shards: M5 durable move: Release waits for parked turns", scenario, releaseWaits, []edit{
 		{moves, "lift, err := a.m.app.locks.Fence(", `if MUTANT { return f() }`}}},
 	{"shards: M5 durable move: Release aborts streams", scenario, "TestSlotsReleaseAbortsItsStreams", []edit{
@@ -44,12 +45,14 @@ var slotPatches = []patch{
 	{"shards: M5 durable move: Install is stable", scenario, "TestSlotsCallsWaitForTheBackups/install", []edit{
 		{moves, "if _, err := in.proceed(ctx, installed);",
 			`if MUTANT { _, err := in.proceed(ctx, installed); return err }`}}},
-	{"shards: M5 durable move: an asynchronous journal syncs it", scenario, "TestSlotsSurviveFaultAfterEachStep/^async", []edit{
-		{member + "/shard.go", "return needed", `if MUTANT { return false }`}}},
+	{"shards: M5 durable move: an asynchronous journal syncs it", scenario,
+		"TestSlotsSurviveFaultAfterEachStep/^async", []edit{
+			{member + "/shard.go", "return needed", `if MUTANT { return false }`}}},
 	{"shards: M5 durable move: timers move", scenario, "TestSlotsTimersFireOnceAtTheOwner", []edit{
 		{moves, "for _, timer := range timers {", `if MUTANT { timers = nil }`}}},
-	{"shards: M5 durable move: one Install call at a time writes a slot", scenario, "TestSlotsInstallIsAllOrNothing", []edit{
-		{moves, "if in.m.app.slots.get(", `if MUTANT { break }`}}},
+	{"shards: M5 durable move: one Install call at a time writes a slot", scenario,
+		"TestSlotsInstallIsAllOrNothing", []edit{
+			{moves, "if in.m.app.slots.get(", `if MUTANT { break }`}}},
 	{"shards: M6 generations: Release checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase have.state == slotOwned && isNext:", `isNext = isNext || MUTANT`}}},
 	{"shards: M6 generations: Install checks them", scenario, earlierMoves, []edit{
@@ -65,6 +68,7 @@ var slotPatches = []patch{
 		{moves, "for _, call := range idempotency.ToProto(calls)", `if MUTANT { calls = nil }`}}},
 	{"shards: M8 suspension: a restored group owns no slot", scenario, "TestSlotsAreSuspendedByRestore", []edit{
 		{executor + "/shard.go", "m.app.setSlots(slots, 0, false)", `if MUTANT { slots = nil }`}}},
-	{"shards: M8 suspension: a forced recovery suspends the slots", scenario, "TestSlotsAreSuspendedByForcedRecovery", []edit{
-		{member + "/takeover.go", "pr.Tracker.lastLoss =", `if MUTANT { pr.forced = false }`}}},
+	{"shards: M8 suspension: a forced recovery suspends the slots", scenario,
+		"TestSlotsAreSuspendedByForcedRecovery", []edit{
+			{member + "/takeover.go", "pr.Tracker.lastLoss =", `if MUTANT { pr.forced = false }`}}},
 }

@@ -1,4 +1,4 @@
-// Package moves model-checks the protocol that moves a slot between the groups of a sharded service.
+// Package moves model-checks the protocol that moves a slot between the shards of a service.
 //
 // One slot moves back and forth between two groups. A group has the state of its primary and a
 // stable state, to which a failover reverts it. Every message that was ever sent can arrive again
