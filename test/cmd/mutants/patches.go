@@ -70,7 +70,7 @@ var patches = []patch{
 		{executor + "/primaryonly.go", "st := &r.t.m.steps", `if MUTANT { return nil }`}}},
 	{"keys: a primary-only effect waits for its request", scenario, "TestKeysPrimaryOnlyEffectWaitsForRequest", []edit{
 		{executor + "/primaryonly.go", "if err := r.t.m.log.AwaitEffect(", `if MUTANT {} else`}}},
-	{"M4 a call stays with its group", scenario, "TestShardsCallStaysWithItsGroup", []edit{
+	{"shards: M4 a call stays with its group", scenario, "TestShardsCallStaysWithItsGroup", []edit{
 		{"transport/call.go", "if diverted {\n\t\t\terr = g.divertOneWay(", `if MUTANT && d.table != nil {
 			attempt, cancel := context.WithCancel(ctx)
 			replaced := d.table.replaced
@@ -79,10 +79,10 @@ var patches = []patch{
 			mapChanged := attempt.Err() != nil && ctx.Err() == nil
 			if cancel(); mapChanged { continue }
 		} else`}}},
-	{"M4 a nested call stays with the group of its ticket", scenario, "TestShardsNestedCallIsResent", []edit{
+	{"shards: M4 a nested call stays with the group of its ticket", scenario, "TestShardsNestedCallIsResent", []edit{
 		{"replica/internal/nested/sender.go", "if g := s.inherit(callee, id);", `if MUTANT {} else`}}},
-	{"M4 one-way calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfOneWay", []edit{
+	{"shards: M4 one-way calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfOneWay", []edit{
 		{"internal/client/shards.go", "if o.previous != nil {", `if MUTANT {} else`}}},
-	{"M4 outbox calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfTheOutbox", []edit{
+	{"shards: M4 outbox calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfTheOutbox", []edit{
 		{"replica/internal/nested/delivery.go", "blocked[slot] = true", `if MUTANT { return to, waits, nil }`}}},
 }

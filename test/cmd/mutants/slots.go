@@ -34,7 +34,8 @@ var slotPatches = []patch{
 			keys, _ := m.Keys(request); return a.checkSlot(a.owned(), keys) }
 			func (m *Machine) App() *App { return m.app }`},
 			{"replica/internal/server/unary.go", "m.Stats.Duplicates.Add(1)",
-				`if err := m.Executor.App().CheckOwner(method, payload); MUTANT && err != nil { return result{}, err }`}}},
+				`if err := m.Executor.App().CheckOwner(method, payload); MUTANT && err != nil {
+				return result{}, err }`}}},
 	{"shards: M5 durable move: Release waits for parked turns", scenario, releaseWaits, []edit{
 		{moves, "lift, err := a.m.app.locks.Fence(", `if MUTANT { return f() }`}}},
 	{"shards: M5 durable move: Release aborts streams", scenario, "TestSlotsReleaseAbortsItsStreams", []edit{
