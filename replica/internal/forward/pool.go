@@ -28,8 +28,9 @@ type conn struct {
 	*grpc.ClientConn
 
 	// Guarded by pool.mu.
-	calls int
-	owner string // see Request.owner
+	calls   int
+	owner   string // see Request.owner
+	retired bool   // it gets no new calls, and is closed after its last
 }
 
 // pool spreads calls over as few sessions as their limits allow, which keeps batches large.
@@ -82,6 +83,9 @@ func (p *pool) find(owner string) *conn {
 	var leastBusy *conn
 	dedicated := 0
 	for _, c := range p.conns {
+		if c.retired {
+			continue
+		}
 		if c.owner == owner && c.calls < maxSessionCalls {
 			return c
 		}
@@ -101,7 +105,9 @@ func (p *pool) find(owner string) *conn {
 func (p *pool) release(c *conn, principal string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	c.calls--
+	if c.calls--; c.calls == 0 && c.retired {
+		p.remove(c)
+	}
 	p.calls--
 	if p.byPrincipal[principal]--; p.byPrincipal[principal] == 0 {
 		delete(p.byPrincipal, principal)
@@ -114,10 +120,18 @@ func (p *pool) isBusy() bool {
 	return p.calls > 0
 }
 
-// retire closes a connection that has failed permanently. The next call opens another.
+// retire makes new calls use another connection, because a group has failed permanently for c. Its
+// calls to other shards continue.
 func (p *pool) retire(c *conn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if c.retired = true; c.calls == 0 {
+		p.remove(c)
+	}
+}
+
+// remove closes a connection, unless it is closed. The caller must hold p.mu.
+func (p *pool) remove(c *conn) {
 	if i := slices.Index(p.conns, c); i >= 0 {
 		p.conns = slices.Delete(p.conns, i, i+1)
 		p.closing.Go(func() { _ = c.Close() })
@@ -126,11 +140,9 @@ func (p *pool) retire(c *conn) {
 
 func (p *pool) close() {
 	p.mu.Lock()
-	p.closed = true
-	conns := slices.Clone(p.conns)
-	p.mu.Unlock()
-	for _, c := range conns {
-		p.retire(c)
+	for p.closed = true; len(p.conns) > 0; {
+		p.remove(p.conns[0])
 	}
+	p.mu.Unlock()
 	p.closing.Wait()
 }
