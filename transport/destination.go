@@ -124,7 +124,7 @@ func (d *destination) resolve(ctx context.Context, c *serviceConn) error {
 func (d *destination) redirect(c *serviceConn, moved error) {
 	if s := movedSlot(moved); s != nil {
 		d.slot = int(s.GetId())
-		// Any other group may report an old move, to a group that has since been drained and stopped.
+		// Any other group may report an old move, whose target has since been drained and stopped.
 		if t := cmp.Or(d.table, c.currentTable()); cmp.Or(d.last, c.home) == t.owner(d.slot) {
 			c.addHint(t, d.slot, s.GetTo(), s.GetGeneration())
 		}

@@ -57,7 +57,9 @@ func (flags *globalFlags) withMover(
 		retryTimeout = flags.timeout
 	}
 	r := &shardsRun{service: g, in: cmd.InOrStdin(), out: cmd.OutOrStdout()}
+	drained, _ := cmd.Flags().GetStringSlice("drained") // only adopt has the flag
 	r.Mover = mover.New(mover.Config{Service: service, Store: g.groups, Dial: g.dialPeer, RetryTimeout: retryTimeout,
+		Drained: drained,
 		OnMoved: func(b mover.Move, remaining int) {
 			fmt.Fprintf(cmd.ErrOrStderr(), "moved %s; %d left\n", describeMove(b), remaining)
 		}})
@@ -317,7 +319,10 @@ func newShardsAdopt(flags *globalFlags) *cobra.Command {
 		Long: `A group that was restored, replaced or recovered by force serves no slot, because it cannot know which
 have moved. adopt gives it those that were last assigned to it and that no other group owns, with
 whatever data it has, and deletes its copies of slots that others serve. Every group must respond.
-If several groups were restored, restore all of them first.`,
+If several groups were restored, restore all of them first.
+
+The last known move of a slot may lead to a group that was drained and stopped since. Name it with
+--drained. If that group does own slots, they get two owners.`,
 		Example: `  understudyctl shards adopt bank bank.s2`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -338,6 +343,7 @@ If several groups were restored, restore all of them first.`,
 			})
 		},
 	}
+	cmd.Flags().StringSlice("drained", nil, "comma-separated `groups` that own no slots and need not respond")
 	c.register(cmd)
 	return cmd
 }

@@ -141,7 +141,7 @@ func (m *Mover) adopt(ctx context.Context, group string, ids []int, generation u
 	for _, id := range ids {
 		req.Slots = append(req.Slots, &pb.Slot{Id: uint32(id), Generation: generation})
 	}
-	return m.call(ctx, group, scanTimeout, func(ctx context.Context, admin pb.AdminClient) error {
+	return m.callExclusive(ctx, group, func(ctx context.Context, admin pb.AdminClient) error {
 		_, err := admin.AdoptSlots(ctx, req)
 		return err
 	})
@@ -184,7 +184,8 @@ func (m *Mover) PlanAdopt(ctx context.Context, group string) (Adoption, error) {
 	outdated := slices.DeleteFunc(suspended, func(id int) bool { return l.Owner(id) == nil })
 	a := Adoption{Adopt: l.Unowned(group), Drop: outdated, layout: l}
 	for _, id := range a.Adopt {
-		if g.Slots[id].GetState() != pb.SlotState_SLOT_STATE_SUSPENDED {
+		state := g.Slots[id].GetState()
+		if state != pb.SlotState_SLOT_STATE_SUSPENDED && state != pb.SlotState_SLOT_STATE_RELEASED {
 			a.Empty++
 		}
 	}
@@ -205,18 +206,32 @@ const generationsPerAdoption = 1 << 32
 
 // Adopt performs the result of PlanAdopt, and returns it.
 func (m *Mover) Adopt(ctx context.Context, group string) (Adoption, error) {
-	a, err := m.PlanAdopt(ctx, group)
-	if err != nil {
-		return a, err
+	var a Adoption
+	var err error
+	for n, found := 0, true; found; n++ { // plan again after a drop, which an installation may have preceded
+		if n > maxConflicts {
+			return a, errConflict
+		}
+		if a, err = m.PlanAdopt(ctx, group); err == nil {
+			found, err = m.dropPartialCopies(ctx, a, group)
+		}
+		if err != nil {
+			return a, err
+		}
 	}
 	var highest uint64
-	for id := range election.Slots {
-		_, record := a.layout.latest(id)
-		highest = max(highest, record.GetGeneration())
+	for _, g := range a.layout.Groups {
+		for _, record := range g.Info.GetSlots() {
+			highest = max(highest, record.GetGeneration())
+		}
 	}
 	err = m.adopt(ctx, group, a.Adopt, (highest/generationsPerAdoption+1)*generationsPerAdoption)
 	if err == nil {
-		err = m.updateMap(ctx, func(next *election.ShardMap) error { return assign(next, group, a.Adopt) })
+		// Store a new version even if the owners are the same, so that clients discard the
+		// outdated moves that restored groups have reported.
+		err = m.storeMap(ctx, len(a.Adopt) > 0, func(next *election.ShardMap) error {
+			return assign(next, group, a.Adopt)
+		})
 	}
 	if err != nil || len(a.Drop) == 0 {
 		return a, err
@@ -227,4 +242,25 @@ func (m *Mover) Adopt(ctx context.Context, group string) (Adoption, error) {
 		outdated = append(outdated, &pb.Slot{Id: uint32(id), Generation: generation})
 	}
 	return a, m.drop(ctx, group, outdated)
+}
+
+// dropPartialCopies ends the installations of the slots that group will adopt, whose source is
+// lost. Otherwise the group could serve part of a slot, or another could become a second owner.
+func (m *Mover) dropPartialCopies(ctx context.Context, a Adoption, group string) (found bool, err error) {
+	for _, g := range a.layout.Groups {
+		var partial []*pb.Slot
+		for _, id := range a.Adopt {
+			if s := g.Slots[id]; s.GetState() == pb.SlotState_SLOT_STATE_RECEIVING {
+				partial = append(partial, &pb.Slot{Id: s.GetId(), Generation: s.GetGeneration(), To: group})
+			}
+		}
+		if len(partial) == 0 {
+			continue
+		}
+		if err := m.drop(ctx, g.Name, partial); err != nil {
+			return false, err
+		}
+		found = true
+	}
+	return found, nil
 }

@@ -18,6 +18,8 @@ type Layout struct {
 	Service string
 	Map     election.ShardMap // zero if the store has none
 	Groups  []*Group          // those of the map first
+
+	drained []string // see Config.Drained
 }
 
 // A Group is one group's response to a survey.
@@ -56,7 +58,7 @@ func (g *Group) Size(slots ...int) (bytes uint64) {
 // known move of a slot leads. It fails if the map cannot be read or an additional group does not
 // respond. sizes requests the sizes of the slots, which takes time in proportion to the rows.
 func (m *Mover) Survey(ctx context.Context, sizes bool, additional ...string) (*Layout, error) {
-	l := &Layout{Service: m.cfg.Service}
+	l := &Layout{Service: m.cfg.Service, drained: m.cfg.Drained}
 	for _, name := range additional {
 		if !l.IsShardName(name) {
 			return nil, fmt.Errorf("%q is not a group of this service, whose groups are named %s or %[2]s.SHARD",
@@ -72,6 +74,11 @@ func (m *Mover) Survey(ctx context.Context, sizes bool, additional ...string) (*
 	}); err != nil {
 		return nil, fmt.Errorf("read the shard map: %w", err)
 	}
+	for _, name := range l.drained {
+		if slices.Contains(l.Map.Groups, name) {
+			return nil, fmt.Errorf("%s is in the shard map, so it was not drained and must respond", name)
+		}
+	}
 	for names := slices.Concat(l.Map.Groups, additional); len(names) > 0; names = l.unsurveyed() {
 		var wg sync.WaitGroup
 		for _, name := range names {
@@ -86,6 +93,13 @@ func (m *Mover) Survey(ctx context.Context, sizes bool, additional ...string) (*
 	for _, name := range additional {
 		if err := l.Group(name).Err; err != nil {
 			return nil, err
+		}
+	}
+	for _, g := range l.Groups {
+		// The map may have been rolled back, so its lack of a group does not prove a drain.
+		if g.Err != nil && !slices.Contains(l.Map.Groups, g.Name) {
+			g.Err = fmt.Errorf("%w; it is not in the shard map, but the last known move of a slot leads to it: "+
+				"start it or, if it was drained, pass --drained %s to understudyctl shards adopt", g.Err, g.Name)
 		}
 	}
 	return l, nil
@@ -137,10 +151,14 @@ func (l *Layout) Group(name string) *Group {
 }
 
 // latest returns the record of a slot with the highest generation and its group, or nil. The source
-// and the target of a move have the same generation, and the target's record counts.
+// and the target of a move have the same generation. The target's record counts once it has all the
+// data.
 func (l *Layout) latest(id int) (holder *Group, record *pb.Slot) {
 	for _, g := range l.Groups {
 		s := g.Slots[id]
+		if s.GetState() == pb.SlotState_SLOT_STATE_RECEIVING {
+			continue
+		}
 		if s.GetGeneration() > record.GetGeneration() ||
 			s != nil && s.GetGeneration() == record.GetGeneration() && record.GetTo() == g.Name {
 			holder, record = g, s
@@ -155,7 +173,7 @@ func (l *Layout) Holder(id int) string {
 	switch g, record := l.latest(id); {
 	case record == nil && l.Map.IsZero():
 		return ""
-	case record == nil:
+	case record == nil, !l.Map.IsZero() && slices.Contains(l.drained, record.GetTo()):
 		return l.Map.Owner(id)
 	case record.GetState() == pb.SlotState_SLOT_STATE_RELEASED,
 		record.GetState() == pb.SlotState_SLOT_STATE_UNSPECIFIED && record.GetTo() != "":
@@ -176,10 +194,16 @@ func (l *Layout) Owner(id int) *Group {
 // isClaimed reports whether any group serves a slot, or keeps it for the target of a move.
 func (l *Layout) isClaimed(id int) bool {
 	return slices.ContainsFunc(l.Groups, func(g *Group) bool {
-		state := g.Slots[id].GetState()
-		return state == pb.SlotState_SLOT_STATE_OWNED || state == pb.SlotState_SLOT_STATE_RELEASED
+		s := g.Slots[id]
+		return s.GetState() == pb.SlotState_SLOT_STATE_OWNED ||
+			s.GetState() == pb.SlotState_SLOT_STATE_RELEASED && !l.wasInstalled(g, s) &&
+				!slices.Contains(l.drained, s.GetTo())
 	})
 }
+
+// isStranded reports whether a slot that g has released belongs to g again. That happens if g was
+// restored to a time during a move that was later reversed, and g then has the only copy.
+func (l *Layout) isStranded(g *Group, id int) bool { return l.Holder(id) == g.Name }
 
 // wasInstalled reports whether a group other than source has completed the given move of a slot,
 // or a later one.
@@ -206,7 +230,9 @@ func (l *Layout) Unowned(group string) (slots []int) {
 func (l *Layout) Interrupted() (moves []Move) {
 	for _, g := range l.Groups {
 		for _, id := range g.In(pb.SlotState_SLOT_STATE_RELEASED) {
-			moves = addMove(moves, g, g.Slots[id].GetTo(), id)
+			if !l.isStranded(g, id) {
+				moves = addMove(moves, g, g.Slots[id].GetTo(), id)
+			}
 		}
 	}
 	return moves

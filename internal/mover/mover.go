@@ -34,7 +34,7 @@ const (
 	maxBatchBytes = 1 << 20
 	maxBatchSlots = 64
 	// requestTimeout limits one attempt of a request. It is short, because the calls of a batch
-	// queue while its release waits for running handlers.
+	// queue while its release waits for running handlers. See also callExclusive.
 	requestTimeout = 2 * time.Second
 	// scanTimeout limits an attempt that reads all rows, and the transfer of one chunk.
 	scanTimeout = 10 * time.Second
@@ -54,6 +54,8 @@ type Config struct {
 	Dial func(election.Replica) (*grpc.ClientConn, error)
 	// RetryTimeout is how long a request to a group or the store is retried.
 	RetryTimeout time.Duration
+	// Drained lists groups that have left the map and own no slots, so that they need not respond.
+	Drained []string
 	// OnMoved, if not nil, is called after each batch. remaining counts the slots still to be
 	// moved.
 	OnMoved func(batch Move, remaining int)
@@ -184,7 +186,7 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 		}
 	}
 	if !released {
-		if err := m.call(ctx, b.From, requestTimeout, func(ctx context.Context, admin pb.AdminClient) error {
+		if err := m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
 			_, err := admin.ReleaseSlots(ctx, &pb.ReleaseSlotsRequest{Group: b.From, Slots: slots, To: b.To})
 			return err
 		}); err != nil {
@@ -193,6 +195,12 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 	}
 	// A target that was replaced has forgotten that it installed a slot and passed it on.
 	missing := slices.DeleteFunc(slices.Clone(slots), func(s *pb.Slot) bool { return l.wasInstalled(from, s) })
+	for _, s := range missing {
+		if g := l.Group(l.Map.Owner(int(s.GetId()))); g.Err != nil && g != from && g != to {
+			return fmt.Errorf("cannot complete the move of slot %d to %s, because the shard map assigns it to a "+
+				"group that does not respond: %w", s.GetId(), b.To, g.Err)
+		}
+	}
 	if len(missing) > 0 {
 		if err := m.install(ctx, b, missing); err != nil {
 			return err
@@ -271,6 +279,11 @@ func (m *Mover) repairMap(ctx context.Context, l *Layout) error {
 // updateMap applies change to the stored map, or to a zero one, and stores the result if it
 // differs.
 func (m *Mover) updateMap(ctx context.Context, change func(*election.ShardMap) error) error {
+	return m.storeMap(ctx, false, change)
+}
+
+// storeMap is like updateMap, but if always is set it stores a new version even of an equal map.
+func (m *Mover) storeMap(ctx context.Context, always bool, change func(*election.ShardMap) error) error {
 	var changeErr error
 	err := m.retry(ctx, func() error {
 		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -280,7 +293,7 @@ func (m *Mover) updateMap(ctx context.Context, change func(*election.ShardMap) e
 			return storeError(err)
 		}
 		next := record.ShardMap.Clone()
-		if changeErr = change(&next); changeErr != nil || next.Equal(record.ShardMap) {
+		if changeErr = change(&next); changeErr != nil || !always && next.Equal(record.ShardMap) {
 			return nil
 		}
 		next.Version++
@@ -344,6 +357,23 @@ func (m *Mover) call(
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		return m.attempt(ctx, group, func(admin pb.AdminClient) error { return f(ctx, admin) })
+	})
+}
+
+// callExclusive is like call for a request that waits until no handler uses its slots. New handlers
+// start between attempts, so the timeout doubles until it exceeds their duration.
+func (m *Mover) callExclusive(ctx context.Context, group string, f func(context.Context, pb.AdminClient) error) error {
+	timeout := requestTimeout
+	return m.retry(ctx, func() error {
+		limited, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		err := m.attempt(limited, group, func(admin pb.AdminClient) error { return f(limited, admin) })
+		if deadline, _ := limited.Deadline(); err != nil && !time.Now().Before(deadline) {
+			err = fmt.Errorf("%w; its primary is unreachable, or has waited %v for the running handlers of the slots",
+				err, timeout)
+			timeout = min(2*timeout, max(m.cfg.RetryTimeout/2, requestTimeout))
+		}
+		return err
 	})
 }
 

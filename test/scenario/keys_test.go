@@ -92,6 +92,13 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 			return nil, nil
 		})
 		return err
+	case "sleep": // in a side effect
+		d, _ := time.ParseDuration(arg)
+		_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+			time.Sleep(d)
+			return nil, nil
+		})
+		return err
 	case "block": // without parking
 		<-s.group.released
 	case "mark":

@@ -233,10 +233,14 @@ func (a *ShardAdmin) Release(ctx context.Context, slots []*pb.Slot, to string) e
 // Drop implements Admin.DropSlots.
 func (a *ShardAdmin) Drop(ctx context.Context, slots []*pb.Slot) error {
 	return a.update(ctx, slots, a.checkSharded, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
-		if have.state != slotReleased && have.state != slotSuspended || have.generation != want.GetGeneration() {
-			return nil, nil
+		switch {
+		case have.generation != want.GetGeneration():
+		case have.state == slotReleased, have.state == slotSuspended:
+			return withState(want, slotAbsent, have.to), nil
+		case have.state == slotReceiving && want.GetTo() != "":
+			return withState(want, slotAbsent, want.GetTo()), nil
 		}
-		return withState(want, slotAbsent, have.to), nil
+		return nil, nil
 	})
 }
 

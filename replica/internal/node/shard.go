@@ -113,6 +113,11 @@ func (a *adminServer) InstallSlots(
 
 // DropSlots implements pb.AdminServer.
 func (a *adminServer) DropSlots(ctx context.Context, req *pb.DropSlotsRequest) (*pb.DropSlotsResponse, error) {
+	for _, s := range req.GetSlots() {
+		if err := election.ValidName(s.GetTo()); err != nil && s.GetTo() != "" {
+			return nil, status.Errorf(codes.InvalidArgument, "understudy: drop slots: %v", err)
+		}
+	}
 	drop := func(ctx context.Context, s *executor.ShardAdmin) error { return s.Drop(ctx, req.GetSlots()) }
 	return new(pb.DropSlotsResponse), a.administerShard(ctx, req.GetGroup(), drop)
 }
