@@ -59,10 +59,10 @@ var slotPatches = []patch{
 	{"shards: M6 generations: Install checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase want.GetTo() != in.group:", `if MUTANT { isRepeated = have.state == slotOwned }`}}},
 	{"shards: M6 generations: Drop checks them", scenario, earlierMoves, []edit{
-		{moves, "if have.state != slotReleased && have.state != slotSuspended",
+		{moves, "switch {\n\t\tcase have.generation != want.GetGeneration():",
 			`if MUTANT { have.generation = want.GetGeneration() }`}}},
 	{"shards: M6 generations: Drop keeps them", scenario, earlierMoves, []edit{
-		{moves, "return withState(want, slotAbsent,", `if MUTANT { want.Generation = 0 }`}}},
+		{moves, "return withState(want, slotAbsent, have.to)", `if MUTANT { want.Generation = 0 }`}}},
 	{"shards: M6 generations: Adopt checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase want.GetGeneration() == 0:", `if MUTANT { have.generation = 0 }`}}},
 	{"shards: M7 idempotency records move", scenario, "TestSlotsIdempotencyRecordsMove", []edit{
