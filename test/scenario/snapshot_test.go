@@ -24,7 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-func saveSnapshot(t *testing.T, c *understudytest.Cluster, abortStreams bool) ([]byte, error) {
+func saveSnapshot(t testing.TB, c *understudytest.Cluster, abortStreams bool) ([]byte, error) {
 	var b bytes.Buffer
 	stream, err := adminOf(t, c, c.Primary()).SaveSnapshot(t.Context(),
 		&pb.SaveSnapshotRequest{Group: c.Replica(0).Status().Group, AbortStreams: abortStreams})
@@ -35,7 +35,7 @@ func saveSnapshot(t *testing.T, c *understudytest.Cluster, abortStreams bool) ([
 }
 
 // restoreSnapshot sends file to replica 0.
-func restoreSnapshot(t *testing.T, c *understudytest.Cluster, file []byte) error {
+func restoreSnapshot(t testing.TB, c *understudytest.Cluster, file []byte) error {
 	stream, err := adminOf(t, c, 0).RestoreSnapshot(t.Context())
 	if err == nil {
 		_ = stream.Send(&pb.RestoreSnapshotRequest{Group: c.Replica(0).Status().Group, Replaces: c.View().Group.ID})
