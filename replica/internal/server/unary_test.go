@@ -67,9 +67,10 @@ func BenchmarkUnaryProcess(b *testing.B) {
 	}
 	app.Register(invocation.Method)
 	payload := make([]byte, 100)
+	carrier := rpcCarrier{new(Server)}
 	b.ReportAllocs()
 	for n := uint64(1); b.Loop(); n++ {
-		c := &call{invocation: invocation}
+		c := &call{carrier: carrier, invocation: invocation}
 		c.header = wire.Header{Session: orderstate.Session(welcome.GetSession()), SeqNum: orderstate.SeqNum(n),
 			Outstanding: 1, DestEpoch: 1,
 			Token: welcome.GetToken(), HeldUpTo: orderstate.OrderNum(n)}
