@@ -766,7 +766,8 @@ func (*InstallSlotsResponse) Descriptor() ([]byte, []int) {
 type DropSlotsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// A slot is skipped unless it is released or suspended at this generation.
+	// A slot is skipped unless it is released or suspended at this generation. If `to` is set, a slot
+	// that is being received is dropped too, and its record then names that group.
 	Slots         []*Slot `protobuf:"bytes,2,rep,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
