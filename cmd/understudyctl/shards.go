@@ -321,8 +321,8 @@ have moved. adopt gives it those that were last assigned to it and that no other
 whatever data it has, and deletes its copies of slots that others serve. Every group must respond.
 If several groups were restored, restore all of them first.
 
-The last known move of a slot may lead to a group that was drained and stopped since. Name it with
---drained. If that group does own slots, they get two owners.`,
+Every group of the service in the store must respond, even if the map omits it. Name those that were
+drained and stopped with --drained. If such a group does own slots, they get two owners.`,
 		Example: `  understudyctl shards adopt bank bank.s2`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {

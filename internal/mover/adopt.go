@@ -25,17 +25,10 @@ func (m *Mover) PlanInit(ctx context.Context, groups ...string) (l *Layout, firs
 	if !l.Map.IsZero() {
 		return l, l.Map, l.CheckComplete()
 	}
-	var existing []string
-	if err := m.retry(ctx, func() (err error) {
-		ctx, cancel := context.WithTimeout(ctx, scanTimeout)
-		defer cancel()
-		existing, err = m.cfg.Store.ListGroups(ctx)
-		return storeError(err)
-	}); err != nil {
+	existing, err := m.listGroups(ctx) // one that was not named may own slots
+	if err != nil {
 		return nil, first, err
 	}
-	// Read the groups that were not named too: one of them may own slots.
-	existing = slices.DeleteFunc(existing, func(name string) bool { return !l.IsShardName(name) })
 	if l, err = m.Survey(ctx, false, slices.Concat(groups, existing)...); err != nil {
 		return nil, first, err
 	}
@@ -49,6 +42,18 @@ func (m *Mover) PlanInit(ctx context.Context, groups ...string) (l *Layout, firs
 	}
 	first, err = l.firstMap()
 	return l, first, err
+}
+
+// listGroups returns the groups in the store whose names can belong to the service.
+func (m *Mover) listGroups(ctx context.Context) (names []string, err error) {
+	err = m.retry(ctx, func() (err error) {
+		ctx, cancel := context.WithTimeout(ctx, scanTimeout)
+		defer cancel()
+		names, err = m.cfg.Store.ListGroups(ctx)
+		return storeError(err)
+	})
+	l := Layout{Service: m.cfg.Service}
+	return slices.DeleteFunc(names, func(name string) bool { return !l.IsShardName(name) }), err
 }
 
 func (l *Layout) firstMap() (election.ShardMap, error) {
@@ -96,9 +101,10 @@ func (l *Layout) Unsharded() *Group {
 }
 
 // Init stores the map of PlanInit unless there is one, and then gives each slot that no group has
-// ever had to its group in the map. Repeating it is harmless.
+// ever had to its group in the map. Repeating it is harmless: it fails rather than give a
+// replaced group its predecessor's slots.
 func (m *Mover) Init(ctx context.Context, groups ...string) error {
-	_, first, err := m.PlanInit(ctx, groups...)
+	before, first, err := m.PlanInit(ctx, groups...)
 	if err != nil {
 		return err
 	}
@@ -126,11 +132,33 @@ func (m *Mover) Init(ctx context.Context, groups ...string) error {
 		if !g.Info.GetSharded() && len(unused) < election.Slots {
 			return fmt.Errorf("%s is not a shard, but other groups own slots of that service", g.Name)
 		}
+		if len(unused) > 0 && g.Info.GetSharded() && !before.Map.IsZero() {
+			if err := m.checkNotReplaced(ctx, g.Name); err != nil {
+				return err
+			}
+		}
 		if err := m.adopt(ctx, g.Name, unused, 1); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// checkNotReplaced returns an error if a group has a predecessor, which may have had data in slots
+// of which no group has a record.
+func (m *Mover) checkNotReplaced(ctx context.Context, group string) error {
+	var record election.State
+	err := m.retry(ctx, func() (err error) {
+		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+		defer cancel()
+		record, err = m.cfg.Store.Open(group, election.Config{}).Read(ctx)
+		return storeError(err)
+	})
+	if err == nil && record.Group.Replaces != "" {
+		err = fmt.Errorf("%s has replaced a group that may have had data; restore that group's snapshot if there "+
+			"is one, and then run understudyctl shards adopt", group)
+	}
+	return err
 }
 
 func (m *Mover) adopt(ctx context.Context, group string, ids []int, generation uint64) error {
@@ -161,6 +189,12 @@ type Adoption struct {
 
 // PlanAdopt returns what Adopt would do. Every group must respond: a silent one may own any slot.
 func (m *Mover) PlanAdopt(ctx context.Context, group string) (Adoption, error) {
+	// A map that was rolled back can omit an owner, and a replaced group has no record of it.
+	existing, err := m.listGroups(ctx)
+	if err != nil {
+		return Adoption{}, err
+	}
+	existing = slices.DeleteFunc(existing, func(name string) bool { return slices.Contains(m.cfg.Drained, name) })
 	var l, before *Layout
 	// Records only advance, so two equal surveys show them as they were at one instant. A single
 	// survey could see a moving slot in neither its source nor its target.
@@ -168,7 +202,7 @@ func (m *Mover) PlanAdopt(ctx context.Context, group string) (Adoption, error) {
 		if n > maxConflicts {
 			return Adoption{}, errConflict
 		}
-		next, err := m.Survey(ctx, false, group)
+		next, err := m.survey(ctx, false, []string{group}, existing)
 		if err != nil {
 			return Adoption{}, err
 		} else if err := cmp.Or(next.CheckSharded(), next.CheckComplete()); err != nil {

@@ -58,6 +58,11 @@ func (g *Group) Size(slots ...int) (bytes uint64) {
 // known move of a slot leads. It fails if the map cannot be read or an additional group does not
 // respond. sizes requests the sizes of the slots, which takes time in proportion to the rows.
 func (m *Mover) Survey(ctx context.Context, sizes bool, additional ...string) (*Layout, error) {
+	return m.survey(ctx, sizes, additional, nil)
+}
+
+// survey is like Survey, but also reads the optional groups and records their failures in Group.Err.
+func (m *Mover) survey(ctx context.Context, sizes bool, additional, optional []string) (*Layout, error) {
 	l := &Layout{Service: m.cfg.Service, drained: m.cfg.Drained}
 	for _, name := range additional {
 		if !l.IsShardName(name) {
@@ -79,7 +84,7 @@ func (m *Mover) Survey(ctx context.Context, sizes bool, additional ...string) (*
 			return nil, fmt.Errorf("%s is in the shard map, so it was not drained and must respond", name)
 		}
 	}
-	for names := slices.Concat(l.Map.Groups, additional); len(names) > 0; names = l.unsurveyed() {
+	for names := slices.Concat(l.Map.Groups, additional, optional); len(names) > 0; names = l.unsurveyed() {
 		var wg sync.WaitGroup
 		for _, name := range names {
 			if l.Group(name) == nil {
@@ -98,7 +103,7 @@ func (m *Mover) Survey(ctx context.Context, sizes bool, additional ...string) (*
 	for _, g := range l.Groups {
 		// The map may have been rolled back, so its lack of a group does not prove a drain.
 		if g.Err != nil && !slices.Contains(l.Map.Groups, g.Name) {
-			g.Err = fmt.Errorf("%w; it is not in the shard map, but the last known move of a slot leads to it: "+
+			g.Err = fmt.Errorf("%w; it is not in the shard map, but may own slots: "+
 				"start it or, if it was drained, pass --drained %s to understudyctl shards adopt", g.Err, g.Name)
 		}
 	}

@@ -284,3 +284,29 @@ func TestShardsForwardToOthersWhileOneIsReplaced(t *testing.T) {
 		edit.send("add:2").want("12")
 	}, withDisks, eachReplica(replica.WithStockClients(replica.Anonymous)))
 }
+
+// A deployment may repeat shards init, which must not pre-empt the restore of a lost group.
+func TestShardsInitGivesAReplacedGroupNoSlots(t *testing.T) {
+	withRouting(t, func(t *testing.T, g *rowGroup, _, b shard) {
+		b.replace()
+		wantErrorText(t, g.newMover().Init(t.Context()), "understudyctl shards adopt")
+		if slots := b.get().GetSlots(); len(slots) > 0 {
+			t.Errorf("the empty group has %d slots", len(slots))
+		}
+	}, withDisks)
+}
+
+func TestShardsAdoptFindsAnOwnerThatTheMapOmits(t *testing.T) {
+	withRouting(t, func(t *testing.T, g *rowGroup, _, b shard) {
+		outdated := g.Store().State("test").ShardMap
+		c := g.addShard("c")
+		c.TakeKeys("b")
+		outdated.Version = g.Store().State("test").ShardMap.Version + 1
+		mustSucceed(t, g.Store().Client("test").SetShardMap(t.Context(), outdated))
+		b.replace()
+		b.adoptAll()
+		if record := b.recordOf("b"); record != nil {
+			t.Errorf("b has %v, although c owns the slot", record)
+		}
+	}, withDisks)
+}
