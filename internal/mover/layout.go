@@ -61,7 +61,7 @@ func (m *Mover) Survey(ctx context.Context, sizes bool, additional ...string) (*
 	return m.survey(ctx, sizes, additional, nil)
 }
 
-// survey is like Survey, but also reads the optional groups and records their failures in Group.Err.
+// survey is like Survey, but also reads the optional groups, which need not respond.
 func (m *Mover) survey(ctx context.Context, sizes bool, additional, optional []string) (*Layout, error) {
 	l := &Layout{Service: m.cfg.Service, drained: m.cfg.Drained}
 	for _, name := range additional {
