@@ -19,6 +19,8 @@ GOTEST = UNDERSTUDY_SEEDS=$(SEEDS) UNDERSTUDY_EVERY=$(EVERY) go test $(TESTFLAGS
 
 # The end-to-end test that make test runs. make test-slow runs the others.
 FAILOVER_TEST := ^TestPrimaryKilled$$
+# The end-to-end tests that make check omits. They mostly wait for the timeouts of etcd.
+SLOW_E2E := ^Test(Etcd|Election(Etcd|Member|Under|Aband|Leaks)|IdleClient|RollingLibrary|.*Etcd(Outage|IsStale|Hangs))
 # The packages in test/ that are CPU-bound. The race detector slows them about tenfold,
 # so make test-slow runs them without it.
 NO_RACE := stock scenario simulation modelcheck arch
@@ -63,7 +65,7 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 	@echo "test-slow: replica with multiplexing"
 	@UNDERSTUDY_SHARED=1 $(GOTEST) ./replica
 	@cd test && UNDERSTUDY_SHARED=1 $(GOTEST) -run 'Reads' ./scenario
-	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)' ./e2e/... ./chaos/...
+	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)$(if $(QUICK),|$(SLOW_E2E))' ./e2e/... ./chaos/...
 	@cd test && $(GOTEST) -race -count=1 $$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
 	@cd examples && $(GOTEST) ./...
 
@@ -75,7 +77,7 @@ check: ## run everything that CI runs: test with -race, lint, check-generated, c
 	@$(MAKE) lint LINTTAGS=noetcd LINTED="$(PUBLIC_MODULES) $(NO_RACE:%=test/%)"
 	@$(MAKE) check-generated
 	@$(MAKE) check-install PLATFORMS=
-	@$(MAKE) test-slow SEEDS=1
+	@$(MAKE) test-slow SEEDS=1 QUICK=1
 
 race: ## run the tests that check omits: bench, and the slow suites with -race (20 minutes)
 	cd bench && $(GOTEST) -race ./...
