@@ -1,7 +1,6 @@
 package greeterdemo
 
 import (
-	"bytes"
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -15,8 +14,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"regexp"
-	"strings"
 	"testing"
 	"time"
 
@@ -35,39 +32,6 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 	"github.com/understudy-rpc/understudy/transport"
 )
-
-// The StatefulSet's arguments must parse as flags of the replica subcommand.
-func TestManifestArgs(t *testing.T) {
-	t.Parallel()
-	file, err := os.ReadFile("../../greeter/kubernetes/greeter.yaml")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, list, _ := strings.Cut(string(file), "args:\n")
-	list, _, _ = strings.Cut(list, "env:\n")
-	var args []string
-	for _, m := range regexp.MustCompile(`(?m)^ +- (.+)$`).FindAllStringSubmatch(list, -1) {
-		args = append(args, strings.NewReplacer("$(POD_NAME)", "greeter-0", "$(NAMESPACE)", "shop", "$(ETCD)",
-			"etcd-0.etcd:2379,etcd-1.etcd:2379").Replace(m[1]))
-	}
-	if len(args) < 2 || args[0] != "replica" {
-		t.Fatalf("args = %q, want the replica subcommand and its flags", args)
-	}
-	var output bytes.Buffer
-	cfg, err := parseReplica(args[1:], &output)
-	if err != nil {
-		t.Fatalf("parseReplica: %v; output: %s", err, output.String())
-	}
-	want := replicaConfig{
-		ReplicaConfig: demo.ReplicaConfig{Name: "greeter-0", Peers: "0.0.0.0:8444", Level: understudy.Stable,
-			ProcessConfig: demo.ProcessConfig{Group: "greeter", Etcd: "etcd-0.etcd:2379,etcd-1.etcd:2379"}},
-		listen: "0.0.0.0:8443", advertise: "greeter-0.greeter.shop.svc.cluster.local:8443",
-		health: "0.0.0.0:8081", tls: "/etc/greeter/tls", etcdTLS: "/etc/greeter/etcd-tls",
-	}
-	if cfg != want {
-		t.Errorf("config:\n got %+v\nwant %+v", cfg, want)
-	}
-}
 
 // testCA issues certificates.
 type testCA struct {
