@@ -114,7 +114,7 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 			{"session ID of a request entry", []string{marshal(func(h *pb.Header) {
 				h.Session = 2
 			})}, codes.FailedPrecondition, "the session is unknown", unknown},
-			{"no token", []string{tokenless}, codes.PermissionDenied, "belongs to another client", 0},
+			{"no token", []string{tokenless}, codes.PermissionDenied, "belongs to another client", unknown},
 			{"empty run", []string{marshal(func(h *pb.Header) {
 				h.DestOrderInfo = []*pb.Run{{}}
 			})}, codes.InvalidArgument, "has a zero field", 0},

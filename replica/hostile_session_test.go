@@ -73,9 +73,9 @@ func TestRequestWithWrongSessionTokenIsRejected(t *testing.T) {
 				what := fmt.Sprintf("%s, with the token: %s", name, what)
 				got, err := s.call(0, h, "hostile")
 				wantStatus(t, what, err, codes.PermissionDenied, "session 1 belongs to another client")
-				if got.GetRejectReason() != 0 || got.GetOrderNum() != 0 || got.GetSourceEpoch() != s.epoch ||
-					len(got.GetSourceOrderInfo()) > 0 {
-					t.Errorf("%s: reply header = %v, want only the current epoch", what, got)
+				if got.GetRejectReason() != pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION || got.GetOrderNum() != 0 ||
+					got.GetSourceEpoch() != s.epoch || len(got.GetSourceOrderInfo()) > 0 {
+					t.Errorf("%s: reply header = %v, want only UNKNOWN_SESSION and the current epoch", what, got)
 				}
 			}
 			s.checkServing()

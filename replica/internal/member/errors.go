@@ -72,9 +72,11 @@ func errSessionLost(format string, s orderstate.Session) *RejectedError {
 	return &RejectedError{pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION, codes.NotFound, fmt.Sprintf(format, s)}
 }
 
-func errWrongToken(s orderstate.Session) error {
-	return status.Errorf(codes.PermissionDenied,
-		"understudy: session %d belongs to another client: invalid session token", s)
+// errWrongToken also reaches honest clients: if a failover loses the entry that opened a session,
+// the new primary can give its number to another client.
+func errWrongToken(s orderstate.Session, reason pb.RejectReason) error {
+	return &RejectedError{reason, codes.PermissionDenied,
+		fmt.Sprintf("understudy: session %d belongs to another client: invalid session token", s)}
 }
 
 func errMinInSync(have, want int) *RejectedError {

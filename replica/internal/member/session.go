@@ -235,7 +235,10 @@ func (cl *clients) checkToken(h *wire.Header) error {
 	}
 	if d := h.Token ^ cl.token(h.Session, nonce); subtle.ConstantTimeEq(int32(d), 0)&subtle.ConstantTimeEq(int32(d>>32),
 		0) == 0 {
-		return errWrongToken(h.Session)
+		if cl.m.primary() == nil { // the takeover may still replace the session's entry
+			return errWrongToken(h.Session, pb.RejectReason_REJECT_REASON_NOT_PRIMARY)
+		}
+		return errWrongToken(h.Session, pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION)
 	}
 	return nil
 }
