@@ -193,7 +193,7 @@ func (r *registration) run(ctx context.Context, l *lease) {
 // reregister retries registration under a new lease. It returns nil if the registration has ended.
 func (r *registration) reregister(ctx context.Context) *lease {
 	for delay := (retryBackoff{}); ; delay.wait(ctx) {
-		attempt, cancel := context.WithTimeout(ctx, r.e.ttl)
+		attempt, cancel := context.WithTimeout(ctx, 2*r.e.ttl) // for three requests in sequence
 		l, err := r.e.publish(attempt, r.replica, Member{})
 		cancel()
 		if err == nil {
@@ -234,14 +234,15 @@ const renewalsPerKeyCheck = 3
 // The registrations of a process are renewed together, so that their requests share wake-ups.
 func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 	interval, now := min(l.ttl/3, time.Second).Round(100*time.Millisecond), clock.System()
-	for renewals := 1; ; renewals++ {
+	for renewals, start := 1, l.renewed; ; renewals++ {
 		select {
-		case <-time.After(now.UntilTick(interval)):
+		case <-time.After(min(now.UntilTick(interval), interval-time.Since(start))): // skip no tick if etcd is slow
 		case <-ctx.Done():
 			return ctx.Err()
 		}
-		start := time.Now()
-		attempt, done := context.WithDeadline(ctx, l.renewed.Add(l.ttl))
+		start = time.Now()
+		// A late renewal may still succeed, because etcd received the previous one after l.renewed.
+		attempt, done := context.WithTimeout(ctx, max(l.ttl-time.Since(l.renewed), l.ttl/2))
 		err := r.e.renew(attempt, l.id)
 		if err == nil {
 			l.renewed = start
