@@ -322,3 +322,27 @@ func TestStateComparisonWaitsForSlowSnapshot(t *testing.T) {
 		log.wantNone(t, "evicted", "cannot resynchronise")
 	})
 }
+
+// A restarted replica replays its journal far more slowly than the group orders new entries.
+func TestSlowReplayOfOldEntriesIsNotInterrupted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var slowEntries atomic.Int32
+		slowEntries.Store(100)
+		log := &logRecorder{}
+		c := understudytest.New(t, 3, registerDelayed(t, func(host int) delays {
+			if host == 3 && slowEntries.Add(-1) >= 0 { // the fourth process
+				return delays{handle: 150 * time.Millisecond}
+			}
+			return delays{}
+		}), understudytest.Journals(journal.Async), log.option())
+		l := startLoad(t, c, 1, 50*time.Millisecond)
+		time.Sleep(6 * time.Second)
+		c.Kill(2)
+		time.Sleep(time.Second)
+		c.Start(2)
+		awaitStatus(t, c, 2, time.Minute, ready)
+		log.wantNone(t, "disconnected joiner")
+		l.settle(allExcept(3))
+		l.wantPrompt()
+	})
+}

@@ -51,6 +51,7 @@ type BackupStream struct {
 	receivedAt    time.Duration // when the joiner last received more of the log or was up to date
 	receivedBytes uint64
 	pace          pace
+	lastAtConnect orderstate.OrderNum // the primary's last entry when the joiner connected
 
 	turns    turnTimer // since the peer was last up to date
 	paused   bool      // its Snapshot or Restore is running
@@ -163,7 +164,7 @@ func (pr *Primary) addStream(
 			bs.sent = pr.state.Last()
 		}
 		bs.keptAbove, bs.catchingUp, bs.receivedAt = bs.sent, !p.stage.isMember(), m.Clock()
-		bs.pace = pace{at: m.Clock(), last: pr.state.Last()}
+		bs.pace, bs.lastAtConnect = pace{at: m.Clock(), last: pr.state.Last()}, pr.state.Last()
 		w.RetainedAbove = uint64(bs.keptAbove)
 		w.Donor, w.DonorAddr = tr.donor(hello)
 	}

@@ -45,6 +45,9 @@ func (bs *BackupStream) samplePace(now time.Duration) pace {
 	case now-bs.receivedAt <= timeout &&
 		(bs.pinsLog(4) || bs.pace.bottleneck == bottleneckReceive && bs.pinsLog(16)):
 		p.bottleneck, p.done = bottleneckReceive, bs.keptAbove
+	case bs.executed < bs.lastAtConnect:
+		// The speed of old entries does not predict that of new ones, and a disconnected joiner
+		// would replay them again.
 	case bs.peer.stage == stageRestored && now-bs.progressAt <= timeout+bs.turns.longest && !bs.paused:
 		p.bottleneck, p.done = bottleneckReplay, bs.executed
 	}
