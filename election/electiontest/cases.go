@@ -789,14 +789,13 @@ func watchCoalesced(t *testing.T, h *harness) {
 		a.add(epoch, b.me)
 	}
 	a.remove(epoch, b.me)
-	// Give the slow watch time to catch up by waiting on a second one.
-	await(t, h.ctx, a, "b's removal", func(s election.State) bool { return !s.IsInSync(b.me) })
 	received := 0
 	for s := range states {
 		received++
 		if !s.IsInSync(b.me) && s.Revision == a.read().Revision {
 			break
 		}
+		time.Sleep(100 * time.Millisecond) // the receiver must be slower than the watch
 	}
 	if received > 10 {
 		t.Errorf("received %d states for 41 changes, want at most 10", received)
