@@ -120,6 +120,7 @@ type (
 		Recovered   bool   `json:"recovered,omitempty"`
 		Reserved    bool   `json:"reserved,omitempty"`
 		Development bool   `json:"development,omitempty"`
+		Forced      bool   `json:"forced,omitempty"`
 
 		FailureTimeout time.Duration `json:"failureTimeoutNs,omitempty"`
 	}
@@ -154,7 +155,7 @@ type (
 func encodeGroup(g Group) string {
 	return encode(groupJSON{ID: encodeHex(g.ID), Protocol: g.Protocol, Level: g.Level,
 		Durability: g.Durability, Replaces: g.Replaces, Recovered: g.Recovered, FailureTimeout: g.FailureTimeout,
-		Development: g.Development, Reserved: g.Reserved})
+		Development: g.Development, Reserved: g.Reserved, Forced: g.Forced})
 }
 
 func decodeGroup(value []byte) (Group, error) {
@@ -167,7 +168,8 @@ func decodeGroup(value []byte) (Group, error) {
 		return Group{}, err
 	}
 	g := Group{ID: id, Protocol: j.Protocol, Level: j.Level, Durability: j.Durability, Replaces: j.Replaces,
-		Recovered: j.Recovered, FailureTimeout: j.FailureTimeout, Development: j.Development, Reserved: j.Reserved}
+		Recovered: j.Recovered, FailureTimeout: j.FailureTimeout, Development: j.Development, Reserved: j.Reserved,
+		Forced: j.Forced}
 	return g, g.Validate()
 }
 

@@ -5,9 +5,9 @@
 // across restarts. Each group has these keys under /understudy/<group>/ (see [WithPrefix]):
 //
 //	key              content                             written by
-//	id               the Group record                    Create, AddInSync, RemoveInSync, Handover
+//	id               the Group record                    Create, SetForced, the in-sync changes
 //	primary          the primary; ModRevision = epoch    Create, Elect, Handover
-//	insync/<name>    a member eligible for election      all of the above
+//	insync/<name>    a member eligible for election      Create, Elect, AddInSync, RemoveInSync, Handover
 //	address/<name>   that member's last registration     the same transactions
 //	replicas/<name>  a live replica's address (leased)   Register
 //	skip/<entry>     a poison entry to skip              Skip
@@ -132,7 +132,7 @@ func (r Replica) Validate() error {
 	return validText("peer address", r.PeerAddr, maxAddr)
 }
 
-// A Group holds the settings fixed when a group is created. Only a handover can change some.
+// A Group holds the settings chosen when a group is created. Only Handover and SetForced change it.
 type Group struct {
 	// ID is random and nonzero. A different ID under the same name means the group was re-created.
 	ID uint64
@@ -157,6 +157,9 @@ type Group struct {
 	// Development reports whether the group's state is disposable: any other development group of
 	// the same name may take its place.
 	Development bool
+	// Forced reports whether a forced recovery is incomplete. The log may then lack acknowledged
+	// entries, so a primary must suspend the group's slots before it serves.
+	Forced bool
 }
 
 // maxReplaces is the maximum number of IDs in Group.Replaces.
@@ -236,7 +239,7 @@ type State struct {
 	// Versions is the primary's Replica.Versions.
 	Versions string
 	// InSyncRevision is the ModRevision of `id`, or 0 if there is no group. It increases with every
-	// AddInSync, RemoveInSync and Handover.
+	// AddInSync, RemoveInSync, Handover and SetForced.
 	InSyncRevision int64
 	// InSync lists the primary and the members eligible for election, sorted by name.
 	InSync []Member
@@ -472,6 +475,12 @@ type Election interface {
 	// SetWatermark replaces State.Watermark without changing Epoch or InSyncRevision. It returns
 	// ErrNotInSync unless w.Member is in sync. Retry it after an unknown outcome.
 	SetWatermark(ctx context.Context, w Watermark) error
+
+	// SetForced sets Group.Forced and increases InSyncRevision, even if the value does not change,
+	// so that a delayed earlier call cannot commit. It returns ErrStaleView if there is no group,
+	// or if Epoch or InSyncRevision has changed since seen. After an unknown outcome, call Read and
+	// retry.
+	SetForced(ctx context.Context, seen State, forced bool) error
 
 	// SetShardMap replaces State.ShardMap without changing Epoch or InSyncRevision. The group need
 	// not exist, and replacing the group keeps the map. It returns ErrStaleView unless m.Version is

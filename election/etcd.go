@@ -333,6 +333,23 @@ func (e *etcd) Handover(
 	}
 }
 
+// SetForced implements Election.
+func (e *etcd) SetForced(ctx context.Context, seen State, forced bool) error {
+	if e.invalid != nil {
+		return e.invalid
+	}
+	if seen.Group.IsZero() {
+		return ErrStaleView
+	}
+	seen.Group.Forced = forced
+	put := clientv3.OpPut(e.keys.id(), encodeGroup(seen.Group))
+	resp, err := e.commit(ctx, "set forced", clientv3.OpTxn(e.recordUnchanged(seen), []clientv3.Op{put}, nil))
+	if err == nil && !resp.Succeeded {
+		return ErrStaleView
+	}
+	return err
+}
+
 // addInSyncOp writes r to insync/, and keeps its registration under a key that does not expire.
 func (e *etcd) addInSyncOp(r Replica) clientv3.Op {
 	return clientv3.OpTxn(nil, []clientv3.Op{

@@ -37,6 +37,7 @@ var contract = []testCase{
 	{"recovered replica is elected", electRecoveredReplica},
 	{"skipped entries are stored", skippedEntries},
 	{"only an in-sync member sets the watermark", watermark},
+	{"the mark of a forced recovery outlasts its primary", forcedRecovery},
 	{"the shard map is compared and swapped", shardMap},
 	{"a delayed shard map is rejected", delayedShardMap},
 	{"the shard map outlives the group", shardMapOutlivesGroup},

@@ -285,6 +285,20 @@ func (g *group) Handover(
 	})
 }
 
+// SetForced implements election.Election.
+func (g *group) SetForced(ctx context.Context, seen election.State, forced bool) error {
+	return g.update(ctx, "set forced", func(r *record) error {
+		if r.Group.IsZero() || r.Epoch != seen.Epoch || r.InSyncRevision != seen.InSyncRevision {
+			return election.ErrStaleView
+		}
+		changed := r.Group
+		changed.Forced = forced
+		r.set(groupKey, groupJSON(changed))
+		r.advanceFence()
+		return nil
+	})
+}
+
 // Skip implements election.Election.
 func (g *group) Skip(ctx context.Context, entry string, skip bool) error {
 	if _, err := election.ParseEntryID(entry); err != nil {

@@ -67,6 +67,7 @@ type groupJSON struct {
 	Recovered      bool          `json:"recovered,omitempty"`
 	Reserved       bool          `json:"reserved,omitempty"`
 	Development    bool          `json:"development,omitempty"`
+	Forced         bool          `json:"forced,omitempty"`
 }
 
 type memberJSON struct {

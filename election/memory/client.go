@@ -310,6 +310,19 @@ func (c *Client) Handover(
 	return epoch, nil
 }
 
+// SetForced implements election.Election.
+func (c *Client) SetForced(ctx context.Context, seen election.State, forced bool) error {
+	return c.do(ctx, "set forced", true, func(g *group) error {
+		if g.record.IsZero() || uint64(g.epoch) != seen.Epoch || g.inSyncRevision != seen.InSyncRevision {
+			return election.ErrStaleView
+		}
+		g.record.Forced = forced
+		g.inSyncRevision = c.store.rev + 1
+		c.store.commit(g)
+		return nil
+	})
+}
+
 // Skip implements election.Election.
 func (c *Client) Skip(ctx context.Context, entry string, skip bool) error {
 	if _, err := election.ParseEntryID(entry); err != nil {

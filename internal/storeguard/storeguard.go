@@ -244,6 +244,13 @@ func (g *Store) Handover(
 	return epoch, g.confirm(ctx, "handover", err)
 }
 
+// SetForced implements election.Election.
+func (g *Store) SetForced(ctx context.Context, seen election.State, forced bool) error {
+	return g.change(ctx, "set forced", func(ctx context.Context) error {
+		return g.Election.SetForced(ctx, seen, forced)
+	})
+}
+
 // change runs the write f and validates the store before and after. If the store is stale
 // afterwards, the outcome is unknown, because the repaired store may or may not contain the write.
 func (g *Store) change(ctx context.Context, op string, f func(context.Context) error) error {

@@ -232,6 +232,69 @@ func TestSlotsAreSuspendedByForcedRecovery(t *testing.T) {
 	}, understudytest.Journals(disks.Async))
 }
 
+// The power fails again as soon as the store has lost its evidence that the journal is stale, which
+// is before the primary has suspended its slots.
+func TestSlotsAreSuspendedByInterruptedForcedRecovery(t *testing.T) {
+	for name, force := range map[string]func(shard){
+		"without a peer": func(a shard) {
+			a.PowerCut(0, 1)
+			time.Sleep(5 * time.Second) // the registrations expire
+			a.Start(1)
+			for a.Replica(1).Status().Role != replica.RoleTakingOver {
+				time.Sleep(100 * time.Millisecond)
+			}
+			admin := adminOf(a.t, a.Cluster, 1)
+			go admin.ForceRecover(a.t.Context(), &pb.ForceRecoverRequest{Group: a.name, Replica: "a-replica0"})
+			a.awaitView(func(s election.State) bool { return len(s.InSync) == 1 })
+		},
+		"below the watermark": func(a shard) {
+			a.Kill(0)
+			time.Sleep(5 * time.Second)
+			a.PowerCut(1)
+			stale := a.View()
+			stale.Watermark.OrderNum += 100
+			mustSucceed(a.t, a.Store().Client(a.name).SetWatermark(a.t.Context(), stale.Watermark))
+			time.Sleep(5 * time.Second)
+			a.Start(1)
+			time.Sleep(2 * time.Second)
+			admin := adminOf(a.t, a.Cluster, 1)
+			go admin.ForceRecover(a.t.Context(), &pb.ForceRecoverRequest{Group: a.name, AcceptStale: true})
+			a.awaitView(func(s election.State) bool { return s.Epoch > stale.Epoch })
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withShards(t, func(t *testing.T, a, _ shard) {
+				a.want(rowsRun, "k", "add:1", "1")
+				time.Sleep(time.Second)
+				force(a)
+				a.PowerCut(1)
+				time.Sleep(5 * time.Second)
+				a.Start(1)
+				a.wantSuspended("1")
+
+				// The recovery is over, so the next primary keeps the slots.
+				a.PowerCut(1)
+				a.Start(1)
+				a.admin()
+				a.conn = a.Dial("last-client")
+				a.want(rowsGet, "k", "", "1")
+			}, understudytest.Journals(disks.Async))
+		})
+	}
+}
+
+// awaitView returns as soon as the group's record satisfies cond.
+func (s shard) awaitView(cond func(election.State) bool) {
+	ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
+	defer cancel()
+	for view := range s.Store().Client(s.name).Watch(ctx) {
+		if cond(view) {
+			return
+		}
+	}
+	s.t.Fatalf("the group's record stayed at %+v", s.View())
+}
+
 // The first shard runs without WithShard, so only the store shows that its successor is a shard.
 func TestSlotsReplacedFirstShardOwnsNothing(t *testing.T) {
 	for name, row := range map[string]string{"replaced": "", "restored": "1"} {

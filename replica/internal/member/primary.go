@@ -25,6 +25,7 @@ type Primary struct {
 	Tracker  *Tracker
 	Reaper   *StreamReaper
 	Handover *Handover
+	Forced   bool // the epoch is part of a forced recovery; see election.Group.Forced
 
 	m     *Member
 	state *orderstate.Primary
@@ -42,7 +43,7 @@ type Primary struct {
 
 	serving      bool                   // calls may be ordered
 	served       bool                   // it has started serving in this epoch
-	forced       bool                   // an operator accepted data loss, and the slots are not suspended yet
+	suspendedAt  orderstate.OrderNum    // the end of the log when suspendSlots returned
 	withheld     bool                   // only the quarantine keeps it from starting
 	leaseExpiry  time.Duration          // clock reading until which it may send replies
 	wall         *clock.Steady          // provides the timestamps of entries
@@ -321,7 +322,7 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 		return pr.state.ReadyToServe() && pr.m.Executor.Executed() >= pr.state.First()-1 &&
 			!pr.m.standby.needsRestore()
 	})
-	if err == nil && pr.forced {
+	if err == nil && pr.Forced {
 		err = pr.suspendSlots(ctx)
 	}
 	if err != nil {

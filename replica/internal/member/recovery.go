@@ -277,6 +277,19 @@ func (t *Takeover) PeerTimeout(peer election.Member) time.Duration {
 	return t.m.Timeouts().Recovery()
 }
 
+// BeginForcing reports whether only an operator's consent lets the takeover continue without peer.
+// The caller must then set election.Group.Forced before it retains or evicts the peer.
+func (t *Takeover) BeginForcing(peer election.Member) bool {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	if p := t.peers[replicaID(peer)]; t.isOver() || p == nil || p.retained {
+		return false
+	}
+	forces := t.former.recovering && (t.m.AcceptDataLoss || slices.Contains(t.abandoned, peer.Name))
+	t.forced = t.forced || forces
+	return forces
+}
+
 // RecoveredIncarnation returns the registered incarnation that has recovered the journal of peer.
 func (t *Takeover) RecoveredIncarnation(peer election.Member) (election.Member, bool) {
 	t.m.mu.Lock()

@@ -65,14 +65,19 @@ func (pr *Primary) suspendSlots(ctx context.Context) error {
 	pr.m.mu.Unlock()
 	n, err := pr.m.Executor.SuspendSlots(ctx)
 	pr.m.mu.Lock()
-	if pr.forced = err != nil; err == nil && n > 0 {
+	if err == nil && n > 0 {
 		pr.m.Log.Warn("suspended the group's slots after a forced recovery", "slots", n)
 	}
 	if err == nil && pr.isOver() {
 		return ErrNotPrimary
 	}
+	pr.suspendedAt = pr.state.Last()
 	return err
 }
+
+// AwaitSuspended waits until every future primary will have the suspension that StartServing has
+// logged. It fails if the epoch ends first.
+func (pr *Primary) AwaitSuspended() error { return shardLog{pr}.AwaitDurable(pr.Ctx, pr.suspendedAt) }
 
 // hasShardUpdate reports whether one of the entries changes the group's slots.
 func hasShardUpdate(h *orderstate.History, entries []orderstate.Ordered) bool {

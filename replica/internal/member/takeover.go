@@ -27,6 +27,7 @@ type Takeover struct {
 	peers     peerSet                     // in-sync, and not evicted
 	peerLogs  []peerLog                   // of the peers that have answered
 	abandoned []string                    // names passed to ForceRecover
+	forced    bool                        // see BeginForcing
 	resending map[orderstate.Session]bool // sessions asked to resend their requests; false once done
 	awaited   int                         // session acknowledgements left before Reconcile is woken
 }
@@ -308,7 +309,7 @@ func (t *Takeover) complete() (*Primary, error) {
 	}
 	t.PeersAnswered = t.peers.count((*peer).isAvailable)
 	pr := newPrimary(t.m, primary, tail, t.peers)
-	pr.forced = t.former.recovering && (len(t.abandoned) > 0 || t.m.AcceptDataLoss)
+	pr.Forced = t.forced || t.election.View.Group.Forced
 	pr.Tracker.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
 	pr.confirm(t.election.ReadAt) // saves the first replies an etcd read
 	for _, p := range t.peers {

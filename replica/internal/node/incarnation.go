@@ -31,8 +31,9 @@ type incarnation struct {
 	serveCtx context.Context // canceled when Serve ends
 	goroutines
 
-	plan         *startPlan
-	staleJournal atomic.Bool // the journal was rejected because of its watermark
+	plan           *startPlan
+	staleJournal   atomic.Bool // the journal was rejected because of its watermark
+	belowWatermark atomic.Bool // it was accepted in spite of its watermark
 
 	reg           election.Registration
 	recovery      *member.Recovery // set if the journal of in-sync incarnation recoveredFrom was restored

@@ -32,6 +32,9 @@ func (p *primaryLoop) run(began time.Duration, event *pb.Event, report Failover)
 	if err != nil {
 		return err
 	}
+	if p.primary.Forced {
+		p.in.spawn(p.finishForcedRecovery)
+	}
 	p.primary.RecordStart(event, report.SuspectedAt)
 	if report.Epoch != 0 {
 		report.FirstOrderNum, report.ServingAt = uint64(first), time.Now()

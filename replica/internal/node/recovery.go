@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -233,4 +234,31 @@ func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverReq
 		in.log.Warn("operator forced recovery without a replica; its writes may be lost", "peer", req.GetReplica())
 	}
 	return missing, err
+}
+
+// setForced writes election.Group.Forced. It retries until ctx is done or the store has another
+// epoch.
+func (in *incarnation) setForced(ctx context.Context, epoch orderstate.Epoch, forced bool) error {
+	for {
+		view, err := in.n.store.ReadOnce(ctx)
+		if err == nil && view.Epoch != uint64(epoch) {
+			return election.ErrDeposed
+		} else if err == nil {
+			err = in.n.store.SetForced(ctx, view, forced)
+		}
+		if err == nil {
+			return nil
+		}
+		if closedWithin(member.RetryInterval, ctx.Done()) {
+			return context.Cause(ctx)
+		}
+	}
+}
+
+// finishForcedRecovery clears election.Group.Forced once no successor needs it. If the epoch ends
+// first, the successor suspends the slots again.
+func (p *primaryLoop) finishForcedRecovery() {
+	if p.primary.AwaitSuspended() == nil {
+		_ = p.in.setForced(p.primary.Ctx, p.primary.Epoch, false)
+	}
 }

@@ -67,6 +67,12 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 			to.in.end(member.ErrDeposed)
 			return
 		}
+		if waited > timeout && to.t.BeginForcing(m) {
+			if to.in.setForced(to.in.ctx, to.epoch, true) != nil {
+				to.in.end(member.ErrDeposed)
+				return
+			}
+		}
 		// A peer kept in-sync for MinInSync is retried until it answers, so that it keeps its
 		// state.
 		if behind := errors.Is(err, member.ErrPeerBehind); behind || waited > timeout && !to.t.Retain(m) {

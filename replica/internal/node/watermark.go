@@ -23,10 +23,14 @@ func isOnlyInSync(view election.State, m election.Member) bool {
 }
 
 // checkWatermark returns errBelowWatermark if the journal of the only in-sync replica, which ends
-// at last, is missing entries that were durable.
+// at last, is missing entries that were durable, unless an operator has accepted their loss.
 func (in *incarnation) checkWatermark(view election.State, last orderstate.OrderNum) error {
 	w := view.Watermark
-	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum || in.plan.acceptStale {
+	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum {
+		return nil
+	}
+	if in.plan.acceptStale {
+		in.belowWatermark.Store(true)
 		return nil
 	}
 	return fmt.Errorf("%w: entries %d to %d are missing", errBelowWatermark, last+1, w.OrderNum)

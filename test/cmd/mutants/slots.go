@@ -71,5 +71,8 @@ var slotPatches = []patch{
 		{executor + "/shard.go", "m.app.setSlots(slots, 0, false)", `if MUTANT { slots = nil }`}}},
 	{"shards: M8 suspension: a forced recovery suspends the slots", scenario,
 		"TestSlotsAreSuspendedByForcedRecovery", []edit{
-			{member + "/takeover.go", "pr.Tracker.lastLoss =", `if MUTANT { pr.forced = false }`}}},
+			{member + "/takeover.go", "pr.Tracker.lastLoss =", `if MUTANT { pr.Forced = false }`}}},
+	{"shards: M8 suspension: the store marks a forced recovery", scenario,
+		"TestSlotsAreSuspendedByInterruptedForcedRecovery", []edit{
+			{member + "/takeover.go", "pr.Tracker.lastLoss =", `if MUTANT { pr.Forced = t.forced }`}}},
 }
