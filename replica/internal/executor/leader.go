@@ -22,8 +22,8 @@ type EffectLog interface {
 	// AwaitEffect waits until no failover can lose entry k and results can be ordered.
 	AwaitEffect(ctx context.Context, k orderstate.OrderNum) error
 	// OrderEffect appends a result to the log, unless ctx is done. It calls apply before it orders
-	// any other entry.
-	OrderEffect(ctx context.Context, result []byte, apply func(orderstate.OrderNum)) error
+	// any other entry. s is the session of the call that waits for the result, or 0.
+	OrderEffect(ctx context.Context, s orderstate.Session, result []byte, apply func(orderstate.OrderNum)) error
 	// AwaitLogSpace waits until the log is below its memory limit, but only for a limited time: a
 	// checkpoint that would free the log may need the waiting turn to end.
 	AwaitLogSpace(ctx context.Context)
@@ -202,8 +202,12 @@ func (m *Machine) orderResult(ctx context.Context, encoded []byte) (orderstate.O
 			return 0, err
 		}
 		t := m.steps.claim(r.turn())
+		var session orderstate.Session
+		if t != nil {
+			session = t.entry.Session
+		}
 		if err = errHandlerReturned; t != nil || r.turn() == 0 {
-			err = m.log.OrderEffect(ctx, encoded, func(k orderstate.OrderNum) {
+			err = m.log.OrderEffect(ctx, session, encoded, func(k orderstate.OrderNum) {
 				s.orderNum = k
 				m.applyResult(t, s, r)
 			})

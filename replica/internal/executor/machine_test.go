@@ -287,7 +287,9 @@ type soloEffectLog struct{ last orderstate.OrderNum }
 func (*soloEffectLog) AwaitEffect(context.Context, orderstate.OrderNum) error { return nil }
 func (*soloEffectLog) AwaitLogSpace(context.Context)                          {}
 
-func (l *soloEffectLog) OrderEffect(_ context.Context, _ []byte, apply func(orderstate.OrderNum)) error {
+func (l *soloEffectLog) OrderEffect(
+	_ context.Context, _ orderstate.Session, _ []byte, apply func(orderstate.OrderNum),
+) error {
 	l.last++
 	apply(l.last)
 	return nil

@@ -24,18 +24,20 @@ const primaryOnlyTimeout = 10 * time.Second
 // timers and the reply. Every replica commits that result. A new primary that finds none runs the
 // handler again.
 func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
-	var response atomic.Pointer[any] // for the server's interceptors
+	var finished atomic.Pointer[primaryRun]
+	began := time.Now()
 	effect := &turn.Effect{Name: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true,
 		Do: func(ctx context.Context, info turn.EffectInfo) (res turn.EffectResult) {
 			run := &primaryRun{t: t, info: info, caller: caller, call: call}
 			if res.Message, res.Err = run.execute(ctx); res.Err == nil {
-				response.Store(&run.value)
+				finished.Store(run)
 			}
 			return res
 		}}
 	logged, err := t.perform(context.Background(), &t.env, effect)
-	if v := response.Load(); v != nil {
-		t.value = *v
+	if run := finished.Load(); run != nil {
+		t.value = run.value // for the server's interceptors
+		t.waited += time.Since(began) - run.took
 	}
 	if err == nil {
 		err = t.applyHandlerResult(logged, false)
@@ -76,6 +78,7 @@ type primaryRun struct {
 	env     turn.Turn
 	reply   Reply
 	value   any
+	took    time.Duration // the handler's run time
 	spawned sync.WaitGroup
 
 	mu       sync.Mutex // guards the fields below
@@ -116,8 +119,12 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 	}
 	done := make(chan struct{})
 	t.m.workers.Go(func() {
-		defer close(done)
-		defer r.spawned.Wait()
+		began := time.Now()
+		defer func() {
+			r.spawned.Wait()
+			r.took = time.Since(began)
+			close(done)
+		}()
 		r.value = app.call(WithCaller(r.env.ReadContext(ctx), r.caller), &r.env, &r.reply, r.call)
 	})
 	return done, cancel

@@ -218,7 +218,8 @@ func (t *Turn) tryLock() bool {
 	return t.held.keys
 }
 
-// Waited returns how long Lock has waited for other turns.
+// Waited returns how long the turn has been delayed by other turns: in Lock, and while a
+// primary-only handler waited for a processor.
 func (t *Turn) Waited() time.Duration { return t.waited }
 
 func (t *Turn) awaitLock(ctx, epoch context.Context) error {

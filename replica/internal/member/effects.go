@@ -40,7 +40,9 @@ func (cm *common) effectWaitError(ctx context.Context) error {
 }
 
 // OrderEffect implements executor.EffectLog.
-func (m *Member) OrderEffect(ctx context.Context, payload []byte, apply func(orderstate.OrderNum)) error {
+func (m *Member) OrderEffect(
+	ctx context.Context, s orderstate.Session, payload []byte, apply func(orderstate.OrderNum),
+) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
@@ -53,7 +55,7 @@ func (m *Member) OrderEffect(ctx context.Context, payload []byte, apply func(ord
 	logged := m.Message(orderstate.MessageID{Session: orderstate.Session(pr.state.Last() + 1)}, 0, "", payload)
 	o, ch := pr.state.OrderEffect(logged.Digest, logged.Body, logged.Size, pr.now())
 	apply(o.OrderNum)
-	pr.Tracker.expedite(o.OrderNum)
+	pr.Tracker.expedited, ch.Push = o.OrderNum, !m.clients.bySession[s].deferPush()
 	m.notify(changes{Changes: ch, executed: true})
 	return nil
 }
@@ -80,8 +82,8 @@ func (m *Member) Group() uint64 { return m.group }
 // expedite makes the entries up to k stable as soon as possible: the next SendNull sends their
 // messages too. Backups would otherwise wait for the clients, which batch their copies.
 func (tr *Tracker) expedite(k orderstate.OrderNum) {
-	if k > tr.expedited {
-		tr.expedited = k
+	if k > tr.pr.state.Stable() {
+		tr.expedited = max(tr.expedited, k)
 		signal(tr.pr.push)
 	}
 }

@@ -193,8 +193,7 @@ func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
 		return nil
 	}
 	m.signals.ackWaiters++
-	m.signals.waiting++
-	defer func() { m.signals.ackWaiters, m.signals.waiting = m.signals.ackWaiters-1, m.signals.waiting-1 }()
+	defer func() { m.signals.ackWaiters-- }()
 	pr := m.primary()
 	if pr == nil || pr.Tracker.expedited < pr.state.Last() { // otherwise SendNull requests the acknowledgements
 		m.role.peerSet().wake()

@@ -98,7 +98,9 @@ func (r *GroupRecovery) AwaitEffect(ctx context.Context, _ orderstate.OrderNum) 
 }
 
 // OrderEffect implements executor.EffectLog. It applies the result once it is durable.
-func (r *GroupRecovery) OrderEffect(ctx context.Context, outcome []byte, apply func(orderstate.OrderNum)) error {
+func (r *GroupRecovery) OrderEffect(
+	ctx context.Context, _ orderstate.Session, outcome []byte, apply func(orderstate.OrderNum),
+) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if ctx.Err() != nil || r.m.ctx.Err() != nil {

@@ -21,7 +21,7 @@ const (
 
 // task is a multiplexed call.
 type task interface {
-	// serve returns how long the call waited for its keys. It may block or call runtime.Goexit.
+	// serve returns how long other calls delayed the call. It may block or call runtime.Goexit.
 	serve() (waited time.Duration)
 }
 

@@ -40,7 +40,7 @@ type call struct {
 	header  wire.Header                 // the request's
 	chain   grpc.UnaryServerInterceptor // the server's
 	entered atomic.Bool                 // interceptUnary is running
-	waited  atomic.Uint32               // microseconds for which other calls held its keys
+	waited  atomic.Uint32               // microseconds for which other calls delayed it
 
 	// invocation holds the user's handler and the request as decoded before any interceptor ran.
 	invocation executor.Invocation
@@ -215,9 +215,9 @@ func (c *call) order(ctx context.Context) (any, error) {
 		}
 		return nil, err
 	}
-	c.waited.Store(uint32(min(t.Waited(), time.Hour).Microseconds()))
 	c.turnResult.reply = new(executor.Reply)
 	defer func() { // even if the handler panics or exits the goroutine
+		c.waited.Store(uint32(min(t.Waited(), time.Hour).Microseconds()))
 		c.result.Store(&c.turnResult)
 		c.req.EndTurn(t)
 	}()
