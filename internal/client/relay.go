@@ -30,6 +30,9 @@ func (c *call) chooseRelay(size int) bool {
 		return true
 	}
 	lowRate := s.frames.rate.record(cl.elapsed(), c.isStable())
+	if o, _ := cl.MethodOptions(c.Method); o.PrimaryOnly {
+		lowRate = true // the primary sends the backups such a request together with its result
+	}
 	if !lowRate || c.FanOut || cl.callerEpoch != 0 || c.level != 0 || size > wire.MaxInMessage {
 		return false
 	}

@@ -33,6 +33,7 @@ type dispatcher struct {
 	armed  atomic.Bool          // a timer will detach that turn
 
 	// The batch belongs to the dispatching goroutine, or to the one that clears inline.
+	ctx     context.Context
 	entries *[]Entry
 	started int
 	report  func([]Entry)
@@ -45,7 +46,7 @@ type dispatcher struct {
 // neither use *entries nor call Replay again.
 func (m *Machine) Replay(ctx context.Context, entries *[]Entry, report func([]Entry)) bool {
 	d := &m.dispatcher
-	d.entries, d.report = entries, report
+	d.ctx, d.entries, d.report = ctx, entries, report
 	for began := m.app.clock(); d.started < len(*entries) && ctx.Err() == nil; {
 		e := (*entries)[d.started]
 		t, err := m.dispatch(ctx, &e, d.flush)
@@ -164,18 +165,11 @@ func (m *Machine) dispatchResult(ctx context.Context, e *Entry) error {
 
 // run runs or starts a turn, and reports whether the calling goroutine still dispatches.
 func (d *dispatcher) run(t *Turn) (dispatching bool) {
-	keyed := t.lock.Keys != nil
-	if keyed && t.method.speed.IsSlow() {
+	if t.lock.Keys != nil && t.method.speed.IsSlow() && !d.resultFollows(t) {
 		d.m.workers.Go(t.runDetached)
 		return true
 	}
-	d.inline.Store(t)
-	if keyed && d.armed.CompareAndSwap(false, true) { // a timer per turn would cost too much
-		time.AfterFunc(maxInlineTime, func() {
-			d.armed.Store(false)
-			d.detach(d.inline.Load())
-		})
-	}
+	d.setInline(t)
 	defer func() {
 		if t.Unlock(); !dispatching && !d.detach(t) {
 			d.m.OnExecuted()
@@ -183,6 +177,42 @@ func (d *dispatcher) run(t *Turn) (dispatching bool) {
 	}()
 	t.Run()
 	return d.inline.CompareAndSwap(t, nil)
+}
+
+// setInline lets t use the dispatching goroutine, a keyed turn for at most maxInlineTime.
+func (d *dispatcher) setInline(t *Turn) {
+	d.inline.Store(t)
+	if t.lock.Keys != nil && d.armed.CompareAndSwap(false, true) { // a timer per turn would cost too much
+		time.AfterFunc(maxInlineTime, func() {
+			d.armed.Store(false)
+			d.detach(d.inline.Load())
+		})
+	}
+}
+
+// resultFollows reports whether the next entry is probably the result of a keyed primary-only turn,
+// as it is when the primary has run the handler in a batch. The caller must own the batch.
+func (d *dispatcher) resultFollows(t *Turn) bool {
+	return t.lock.Keys != nil && t.method.PrimaryOnly && d.started < len(*d.entries) &&
+		(*d.entries)[d.started].Kind == orderstate.EffectResult
+}
+
+// resumeInline dispatches the result that follows a turn that has just parked, and reports whether
+// the turn can continue. It then needs no goroutine of its own.
+func (d *dispatcher) resumeInline(t *Turn) bool {
+	if !d.inline.CompareAndSwap(t, nil) {
+		return false
+	}
+	defer d.setInline(t)
+	if !d.resultFollows(t) {
+		return false
+	}
+	e := (*d.entries)[d.started]
+	if _, err := d.m.dispatch(d.ctx, &e, d.flush); err != nil {
+		return false
+	}
+	d.started++
+	return len(t.effects.wake) > 0
 }
 
 // detach leaves the dispatching goroutine to t, reports progress and starts another dispatcher. It

@@ -154,7 +154,7 @@ func (t *Turn) park(ctx context.Context) wakeup {
 	t.out.method, t.out.aborted = method, aborted
 	m.steps.park(t, summary)
 	m.leaveStep(&t.step)
-	if summary.ended && !m.dispatcher.detach(t) {
+	if summary.ended && !m.dispatcher.resumeInline(t) && !m.dispatcher.detach(t) {
 		m.OnExecuted()
 	}
 	select {
