@@ -49,7 +49,7 @@ type tableKV struct {
 // tableKVOptions keep every acknowledged write on at least two replicas, as Raft does.
 func tableKVOptions() []replica.Option {
 	return []replica.Option{replica.WithMinInSync(2), replica.WithReadOnly(kv.KV_Get_FullMethodName),
-		replica.WithKey(kv.KV_Put_FullMethodName, "key")}
+		replica.WithKey(kv.KV_Put_FullMethodName, "key"), replica.WithKey(kv.KV_Get_FullMethodName, "key")}
 }
 
 // Get implements kv.KVServer.
