@@ -2,6 +2,7 @@ package server
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-rpc/understudy/replica/internal/work"
@@ -13,10 +14,15 @@ const (
 	// stallInterval is how often a batch is checked for progress. A call that blocks unexpectedly
 	// delays the others by at most two intervals.
 	stallInterval = time.Millisecond
-	// stallBackoff is how long calls run concurrently after repeated stalls. A stream that mixes
-	// fast and blocking calls would otherwise stall again after each series of fast ones. A single
-	// stall usually means that the operating system has preempted the thread.
-	stallBackoff = 50 * stallInterval
+	// goodRun is the number of batched calls that outweigh a stall. Occasional stalls usually mean
+	// that the operating system has preempted the thread.
+	goodRun = 8 * maxBatch
+	// Batches are suspended after a shorter run. The suspension doubles each time, because a stream
+	// that mixes fast and blocking calls would stall again and again.
+	minSuspension, maxSuspension = 4 * stallInterval, time.Second
+	// minFastCalls is the number of concurrent calls that must be fast before a batch is tried. Slow
+	// ones are ignored: under load, any call can wait long for a processor or a mutex.
+	minFastCalls = 24
 )
 
 // task is a multiplexed call.
@@ -35,15 +41,17 @@ type corker interface {
 // batches: they do not contend for locks, and their order entries and replies are sealed, sent and
 // acknowledged together. Otherwise each call gets a goroutine.
 type batchRunner struct {
-	out     corker
-	workers work.Pool
-	speed   work.Predictor
+	out       corker
+	workers   work.Pool
+	speed     work.Predictor // of the batched calls
+	fastCalls atomic.Int64   // concurrent calls since batches were last suspended
 
-	mu        sync.Mutex // guards the fields below and the batches; acquired before the corker's lock
-	queue     []task     // empty if current is nil
-	current   *batch
-	retryAt   time.Time // no batch starts earlier
-	stalledAt time.Time
+	mu         sync.Mutex // guards the fields below and the batches; acquired before the corker's lock
+	queue      []task     // empty if current is nil
+	current    *batch
+	served     int           // batched calls since the last stall or suspension
+	retryAt    time.Time     // no batch starts earlier
+	suspension time.Duration // the length of the last one; 0 after a good run
 }
 
 // batch is one goroutine's claim on the head of the queue.
@@ -53,11 +61,7 @@ type batch struct {
 	timer   *time.Timer
 }
 
-func newBatchRunner(out corker) *batchRunner {
-	r := &batchRunner{out: out}
-	r.speed.SetSlow()
-	return r
-}
+func newBatchRunner(out corker) *batchRunner { return &batchRunner{out: out} }
 
 // close releases the idle goroutines. Calls that were added are still served.
 func (r *batchRunner) close() { r.workers.Close() }
@@ -76,7 +80,7 @@ func (r *batchRunner) add(calls []task) {
 
 // startNext starts the queued calls. The caller must hold r.mu, and no batch may be running.
 func (r *batchRunner) startNext() {
-	if len(r.queue) > 1 && !r.speed.IsSlow() && !time.Now().Before(r.retryAt) {
+	if len(r.queue) > 1 && r.fastCalls.Load() >= minFastCalls && !time.Now().Before(r.retryAt) {
 		b := new(batch)
 		r.current = b
 		r.out.Cork()
@@ -88,9 +92,8 @@ func (r *batchRunner) startNext() {
 		r.workers.Go(func() {
 			began := time.Now()
 			waited := t.serve() // a batch would have avoided the contention
-			// Concurrent calls also wait for the scheduler, so a moderate run time proves nothing.
-			if took := time.Since(began) - waited; took <= work.SlowTask || took > 2*stallInterval {
-				r.speed.Observe(took)
+			if time.Since(began)-waited <= work.SlowTask {
+				r.fastCalls.Add(1)
 			}
 		})
 	}
@@ -114,13 +117,20 @@ func (r *batchRunner) next(b *batch) task {
 	if r.current != b {
 		return nil
 	}
-	if len(r.queue) == 0 || b.started == maxBatch || r.speed.IsSlow() {
+	slow := r.speed.IsSlow()
+	if slow {
+		r.suspend()
+	}
+	if slow || len(r.queue) == 0 || b.started == maxBatch {
 		r.end()
 		return nil
 	}
 	t := r.queue[0]
 	r.queue[0], r.queue = nil, r.queue[1:]
 	b.started++
+	if r.served++; r.served == goodRun {
+		r.suspension = 0
+	}
 	return t
 }
 
@@ -134,14 +144,20 @@ func (r *batchRunner) check(b *batch) {
 		b.checked = b.started
 		b.timer.Reset(stallInterval)
 	default:
-		r.speed.SetSlow()
-		now := time.Now()
-		if now.Sub(r.stalledAt) < 2*stallBackoff {
-			r.retryAt = now.Add(stallBackoff)
+		if r.served < goodRun {
+			r.suspend()
 		}
-		r.stalledAt = now
+		r.served = 0
 		r.end()
 	}
+}
+
+// suspend makes calls run concurrently for a while. The caller must hold r.mu.
+func (r *batchRunner) suspend() {
+	r.suspension = min(max(2*r.suspension, minSuspension), maxSuspension)
+	r.retryAt, r.served = time.Now().Add(r.suspension), 0
+	r.fastCalls.Store(0)
+	r.speed.Reset()
 }
 
 // end sends the output of the current batch and passes the queue on. The caller must hold r.mu.

@@ -8,6 +8,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
 type taskFunc func()
@@ -45,11 +47,16 @@ func warmRunner(t *testing.T) (*batchRunner, *batchTrace) {
 	trace := new(batchTrace)
 	r := newBatchRunner(trace)
 	t.Cleanup(r.close)
-	for r.speed.IsSlow() {
-		r.add([]task{taskFunc(func() {})})
-		synctest.Wait()
-	}
+	warm(r)
 	return r, trace
+}
+
+// warm serves as many fast calls as a runner needs before it tries a batch.
+func warm(r *batchRunner) {
+	for range minFastCalls {
+		r.add([]task{taskFunc(func() {})})
+	}
+	synctest.Wait()
 }
 
 func TestFastCallsRunInBatches(t *testing.T) {
@@ -83,19 +90,61 @@ func TestStalledCallEndsItsBatch(t *testing.T) {
 func TestBatchesBackOffAfterRepeatedStalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
-		for range 2 {
+		want := ""
+		for d := minSuspension; d < 4*maxSuspension; d *= 2 {
 			r.add([]task{taskFunc(runtime.Goexit), trace})
-			time.Sleep(2 * stallInterval)
-			for synctest.Wait(); r.speed.IsSlow(); synctest.Wait() {
-				r.add([]task{taskFunc(func() {})})
-			}
+			time.Sleep(2*stallInterval + min(d, maxSuspension) - time.Nanosecond)
+			warm(r)
+			r.add([]task{trace, trace})
+			want += "[]..."
+			trace.want(t, want)
+			time.Sleep(time.Nanosecond)
 		}
-		trace.want(t, "[].[].")
 		r.add([]task{trace, trace})
-		trace.want(t, "[].[]...")
-		time.Sleep(stallBackoff)
+		trace.want(t, want+"[..]")
+	})
+}
+
+func TestOccasionalStallDoesNotSuspendBatches(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, trace := warmRunner(t)
+		r.add(slices.Repeat([]task{taskFunc(func() {})}, goodRun))
+		want := strings.Repeat("[]", goodRun/maxBatch)
+		trace.want(t, want)
+		r.add([]task{taskFunc(runtime.Goexit), trace, trace})
+		time.Sleep(2 * stallInterval)
+		trace.want(t, want+"[][..]")
+	})
+}
+
+func TestSlowCallsSuspendBatches(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, trace := warmRunner(t)
+		slow := taskFunc(func() { time.Sleep(2 * work.SlowTask) })
+		r.add([]task{slow, slow, slow, trace})
+		time.Sleep(2 * maxSuspension)
+		trace.want(t, "[].")
+		r.add(slices.Repeat([]task{slow}, 2*minFastCalls))
+		time.Sleep(2 * maxSuspension)
 		r.add([]task{trace, trace})
-		trace.want(t, "[].[]...[..]")
+		trace.want(t, "[]...")
+	})
+}
+
+// Under load, some concurrent calls wait long for a processor. That must not prevent batches, which
+// would reduce the load.
+func TestDelayedCallsDoNotPreventBatches(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		trace := new(batchTrace)
+		r := newBatchRunner(trace)
+		defer r.close()
+		for range minFastCalls {
+			r.add([]task{taskFunc(func() { time.Sleep(5 * stallInterval) })})
+			r.add([]task{taskFunc(func() {})})
+			time.Sleep(10 * stallInterval)
+		}
+		r.add([]task{trace, trace})
+		trace.want(t, "[..]")
 	})
 }
 
@@ -115,7 +164,7 @@ func TestContendedCallsCountAsFast(t *testing.T) {
 		for i := range 64 {
 			r.add([]task{contendedTask(time.Duration(i+1) * time.Millisecond)})
 		}
-		if time.Sleep(time.Second); r.speed.IsSlow() {
+		if time.Sleep(time.Second); r.fastCalls.Load() < minFastCalls {
 			t.Error("the runner predicts slow calls")
 		}
 	})
