@@ -29,8 +29,10 @@ func (c *call) chooseRelay(size int) bool {
 	if cl.forwarding { // the primary sends the backups every request of a session that is not attached
 		return true
 	}
-	lowRate := s.frames.rate.record(cl.elapsed(), c.isStable())
-	if o, _ := cl.MethodOptions(c.Method); o.PrimaryOnly {
+	now := cl.elapsed()
+	probes := s.frames.rate.isFanOutDue(now)
+	lowRate := s.frames.rate.record(now, c.isStable())
+	if o, _ := cl.MethodOptions(c.Method); o.PrimaryOnly && !probes {
 		lowRate = true // the primary sends the backups such a request together with its result
 	}
 	if !lowRate || c.FanOut || cl.callerEpoch != 0 || c.level != 0 || size > wire.MaxInMessage {
@@ -94,6 +96,11 @@ func (e *rateEstimator) reset(now time.Duration) {
 	*e = rateEstimator{emptyAt: now + bucketSize, lastFanOut: now}
 }
 
+// isFanOutDue reports whether the next request must fan out to detect dead connections.
+func (e *rateEstimator) isFanOutDue(now time.Duration) bool {
+	return now-e.lastFanOut >= fanOutInterval
+}
+
 // record counts a call and reports whether the primary should relay it.
 func (e *rateEstimator) record(now time.Duration, stable bool) (relayed bool) {
 	cost := time.Second / highRate
@@ -106,7 +113,7 @@ func (e *rateEstimator) record(now time.Duration, stable bool) (relayed bool) {
 	if e.emptyAt += cost; e.emptyAt >= now+bucketSize {
 		e.emptyAt, e.lowRate = now+bucketSize, false
 	}
-	if now-e.lastFanOut < fanOutInterval {
+	if !e.isFanOutDue(now) {
 		return e.lowRate
 	}
 	e.lastFanOut = now

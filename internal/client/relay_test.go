@@ -148,3 +148,25 @@ func TestRelayedRequestFallsBackToFanOut(t *testing.T) {
 		})
 	}
 }
+
+// A busy client leaves primary-only requests to the primary, except for the periodic request that
+// detects a dead connection to a backup.
+func TestPrimaryOnlyRequestsFanOutPeriodically(t *testing.T) {
+	t.Parallel()
+	cl, a := newOpenClient(t)
+	addBackup(t, cl, a)
+	cl.methods.merge([]*pb.MethodOptions{{Method: "/a.B/C", PrimaryOnly: true}})
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	a.peer.relays = true
+	rate := &cl.session.frames.rate
+	rate.reset(cl.elapsed() + time.Hour) // the bucket stays full
+	c := cl.session.newCall(t.Context(), &Request{Method: "/a.B/C"}, false)
+	if !c.chooseRelay(0) {
+		t.Error("a primary-only request fans out, want it relayed")
+	}
+	rate.lastFanOut = cl.elapsed() - fanOutInterval
+	if c.chooseRelay(0) {
+		t.Error("the first request after fanOutInterval is relayed, want a fan-out")
+	}
+}
