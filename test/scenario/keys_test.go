@@ -24,6 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -450,6 +451,33 @@ func TestKeysPrimaryOnlyHandlerMayBeNondeterministic(t *testing.T) {
 		}
 		g.want(rowsRun, "b", "", "") // the deadline has freed the key
 	})
+}
+
+// The end of a batch sends its results to the backup. Otherwise the replies would wait for a timer,
+// which takes at least 1 ms.
+func TestKeysPrimaryOnlyBatchIsPushedAtOnce(t *testing.T) {
+	withRows(t, func(t *testing.T, g *rowGroup) {
+		const callers, rounds = 16, 50
+		time.Sleep(time.Second)
+		for round := range rounds {
+			began := time.Now()
+			var wg sync.WaitGroup
+			for key := range callers {
+				wg.Go(func() { g.want(rowsPrimary, strconv.Itoa(key), "add:x", strings.Repeat("x", round+1)) })
+			}
+			wg.Wait()
+			if took := time.Since(began); took >= time.Millisecond {
+				t.Fatalf("round %d took %v, want less than 1ms", round, took)
+			}
+		}
+		g.Kill(0)
+		for key := range callers {
+			g.want(rowsGet, strconv.Itoa(key), "", strings.Repeat("x", rounds))
+		}
+	}, understudytest.ClientOptions(transport.WithMultiplexing()),
+		understudytest.EachReplica(func(string) []replica.Option {
+			return []replica.Option{replica.WithMultiplexing()}
+		}))
 }
 
 // A backup cannot start an abort while the cleanup after the previous one waits for its result.

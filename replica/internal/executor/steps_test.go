@@ -3,6 +3,7 @@ package executor
 import (
 	"context"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -18,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/store"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 var (
@@ -189,4 +191,47 @@ func TestSkippingParkedTurnFreesItsKey(t *testing.T) {
 			t.Errorf("%d locks held, Executed = %d; want 0, 3", held, restarted.Executed())
 		}
 	})
+}
+
+// A primary-only turn stays on the dispatching goroutine if its own result is the next entry. If
+// that entry belongs to another turn, the dispatcher applies it once and continues elsewhere.
+func TestPrimaryOnlyTurnResumesInline(t *testing.T) {
+	resultOf := func(k, of orderstate.OrderNum, value string) Entry {
+		payload, _ := Marshal(wrapperspb.String(value))
+		reply, _ := replyToProto(orderstate.MessageID{}, &Reply{Payload: payload})
+		encoded, _ := Marshal(&pb.HandlerResult{Reply: reply})
+		return result(k, of, 1, string(encoded))
+	}
+	second := request(t, 2, "b")
+	second.OrderNum = 4
+	for name, tt := range map[string]struct {
+		entries  []Entry
+		respawns int32
+	}{
+		"adjacent": {[]Entry{request(t, 1, "a"), resultOf(3, 2, "A"), second, resultOf(5, 4, "B")}, 0},
+		"interleaved": {
+			[]Entry{request(t, 1, "a"), request(t, 2, "b"), resultOf(4, 2, "A"), resultOf(5, 3, "B")}, 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				m := newKeyedMachine(t, func(context.Context, string) error { panic("a backup ran the handler") })
+				m.app.Method(method).PrimaryOnly = true
+				var respawns, reported atomic.Int32
+				report := func(started []Entry) { reported.Add(int32(len(started))) }
+				m.Respawn = func() {
+					respawns.Add(1)
+					go m.Replay(t.Context(), &tt.entries, report)
+				}
+				m.Replay(t.Context(), &tt.entries, report)
+				synctest.Wait()
+				if m.Executed() != 5 || reported.Load() != 4 || respawns.Load() > tt.respawns {
+					t.Errorf("got Executed %d, %d entries reported, %d new dispatchers; want 5, 4, at most %d",
+						m.Executed(), reported.Load(), respawns.Load(), tt.respawns)
+				}
+				if a, b := text(t, loggedReply(m, 1)), text(t, loggedReply(m, 2)); a != "A" || b != "B" {
+					t.Errorf("replies = %q, %q; want A, B", a, b)
+				}
+			})
+		})
+	}
 }
