@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	disks "github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -281,6 +282,70 @@ func TestSlotsAreSuspendedByInterruptedForcedRecovery(t *testing.T) {
 			}, understudytest.Journals(disks.Async))
 		})
 	}
+}
+
+// The watermark precedes the move, so only the copy itself shows that the journal may be stale.
+func TestSlotsAreSuspendedByForcedRecoveryFromCopy(t *testing.T) {
+	var options []replica.Option
+	var disk *fakedisk.Disk
+	withShards(t, func(t *testing.T, a, b shard) {
+		a.want(rowsRun, "k", "add:1", "1")
+		a.Kill(0)
+		time.Sleep(5 * time.Second)
+		copied := disk.Copy()
+		t.Cleanup(func() { copied.Crash() })
+		a.moveTo(b, slotsOf("k", 2))
+		a.PowerCut(1)
+		disk.Crash()
+		time.Sleep(5 * time.Second)
+		disk, options = copied, []replica.Option{replica.WithForceRecovery()}
+		a.Start(1)
+		a.admin()
+		a.conn = a.Dial("new-client")
+		a.wantMoved("k")
+		a.Kill(1)
+	}, understudytest.Journals(disks.Sync), understudytest.EachReplica(func(host string) []replica.Option {
+		if host != "a-replica1" {
+			return nil
+		}
+		if disk == nil {
+			disk = fakedisk.New(disks.Sync, 0)
+		}
+		return append(options, replica.WithJournal(disk.Open()))
+	}))
+}
+
+// slowClearStore delays the requests that clear Group.Forced.
+type slowClearStore struct{ election.Election }
+
+func (s slowClearStore) SetForced(ctx context.Context, seen election.State, forced bool) error {
+	if !forced {
+		select {
+		case <-time.After(500 * time.Millisecond):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return s.Election.SetForced(ctx, seen, forced)
+}
+
+// A successor that found Group.Forced set would suspend the slots that the operator has adopted.
+func TestSlotsStayAdoptedAfterForcedRecovery(t *testing.T) {
+	withShards(t, func(t *testing.T, a, _ shard) {
+		a.want(rowsRun, "k", "add:1", "1")
+		a.Kill(0)
+		time.Sleep(5 * time.Second)
+		a.PowerCut(1)
+		mustSucceed(t, a.Store().Client(a.name).SetForced(t.Context(), a.View(), true))
+		a.Start(1)
+		mustSucceed(t, a.adopt(slotsOf("k", 10)))
+		a.PowerCut(1)
+		a.Start(1)
+		a.admin()
+		a.conn = a.Dial("new-client")
+		a.want(rowsGet, "k", "", "1")
+	}, understudytest.Journals(disks.Sync), understudytest.WrapElection(
+		func(_ string, e election.Election) election.Election { return slowClearStore{e} }))
 }
 
 // awaitView returns as soon as the group's record satisfies cond.

@@ -25,7 +25,7 @@ type Primary struct {
 	Tracker  *Tracker
 	Reaper   *StreamReaper
 	Handover *Handover
-	Forced   bool // the epoch is part of a forced recovery; see election.Group.Forced
+	Forced   bool // election.Group.Forced may be set; guarded by mu once ClearForced can run
 
 	m     *Member
 	state *orderstate.Primary

@@ -28,6 +28,10 @@ func (l shardLog) AwaitCapacity(ctx context.Context) error {
 	if err := l.pr.Tracker.floorError(); err != nil {
 		return status.Error(codes.Unavailable, status.Convert(err).Message())
 	}
+	// While the store marks a forced recovery, a successor would suspend the updated slots again.
+	if l.pr.m.await(ctx, func() bool { return !l.pr.Forced || l.pr.isOver() }) != nil || l.pr.isOver() {
+		return ErrNotPrimary
+	}
 	return l.pr.awaitLogSpace(ctx, 0)
 }
 
@@ -78,6 +82,14 @@ func (pr *Primary) suspendSlots(ctx context.Context) error {
 // AwaitSuspended waits until every future primary will have the suspension that StartServing has
 // logged. It fails if the epoch ends first.
 func (pr *Primary) AwaitSuspended() error { return shardLog{pr}.AwaitDurable(pr.Ctx, pr.suspendedAt) }
+
+// ClearForced records that the store no longer marks a forced recovery, which lets slots change.
+func (pr *Primary) ClearForced() {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	pr.Forced = false
+	pr.m.notify(changes{state: true})
+}
 
 // hasShardUpdate reports whether one of the entries changes the group's slots.
 func hasShardUpdate(h *orderstate.History, entries []orderstate.Ordered) bool {

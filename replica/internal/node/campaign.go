@@ -99,7 +99,7 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "not campaigning: this replica is marked never-primary")
 		return nil, in.pauseBeforeRetry(epoch, nil)
 	}
-	if in.belowWatermark.Load() && in.m.IsRecovering() { // the election makes the watermark obsolete
+	if in.acceptedStale.Load() && in.m.IsRecovering() { // the election makes the watermark obsolete
 		if err := in.n.store.SetForced(ctx, view, true); err != nil {
 			return nil, in.pauseBeforeRetry(epoch, err)
 		}

@@ -31,9 +31,9 @@ type incarnation struct {
 	serveCtx context.Context // canceled when Serve ends
 	goroutines
 
-	plan           *startPlan
-	staleJournal   atomic.Bool // the journal was rejected because of its watermark
-	belowWatermark atomic.Bool // it was accepted in spite of its watermark
+	plan          *startPlan
+	staleJournal  atomic.Bool // the journal was rejected because of its watermark
+	acceptedStale atomic.Bool // an operator accepted it, although it is a copy or below its watermark
 
 	reg           election.Registration
 	recovery      *member.Recovery // set if the journal of in-sync incarnation recoveredFrom was restored

@@ -79,6 +79,9 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 	}
 	if contents.Copied {
 		in.log.Warn("journal is a copy and may be stale; it must be compared with all in-sync replicas")
+		if in.plan.acceptStale && len(view.InSync) == 1 { // no peer can supply a move that the copy lacks
+			in.acceptedStale.Store(true)
+		}
 	}
 	rec.Staleness = member.Staleness{Copied: contents.Copied, Behind: in.n.behind}
 	rec.Start(state)
@@ -258,7 +261,7 @@ func (in *incarnation) setForced(ctx context.Context, epoch orderstate.Epoch, fo
 // finishForcedRecovery clears election.Group.Forced once no successor needs it. If the epoch ends
 // first, the successor suspends the slots again.
 func (p *primaryLoop) finishForcedRecovery() {
-	if p.primary.AwaitSuspended() == nil {
-		_ = p.in.setForced(p.primary.Ctx, p.primary.Epoch, false)
+	if p.primary.AwaitSuspended() == nil && p.in.setForced(p.primary.Ctx, p.primary.Epoch, false) == nil {
+		p.primary.ClearForced()
 	}
 }

@@ -30,7 +30,7 @@ func (in *incarnation) checkWatermark(view election.State, last orderstate.Order
 		return nil
 	}
 	if in.plan.acceptStale {
-		in.belowWatermark.Store(true)
+		in.acceptedStale.Store(true)
 		return nil
 	}
 	return fmt.Errorf("%w: entries %d to %d are missing", errBelowWatermark, last+1, w.OrderNum)
