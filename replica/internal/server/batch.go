@@ -14,12 +14,14 @@ const (
 	// stallInterval is how often a batch is checked for progress. A call that blocks unexpectedly
 	// delays the others by at most two intervals.
 	stallInterval = time.Millisecond
+	// maxChecks ends a batch that makes progress, but whose calls are slow on average.
+	maxChecks = int(maxBatch * work.SlowTask / stallInterval)
 	// goodRun is the number of batched calls that outweigh a stall. Occasional stalls usually mean
 	// that the operating system has preempted the thread.
 	goodRun = 8 * maxBatch
-	// Batches are suspended after a shorter run. The suspension doubles each time, because a stream
-	// that mixes fast and blocking calls would stall again and again.
-	minSuspension, maxSuspension = 4 * stallInterval, time.Second
+	// stallBackoff is how long calls run concurrently after a shorter run. A stream that mixes fast
+	// and blocking calls would otherwise stall again and again.
+	stallBackoff = 50 * stallInterval
 	// minFastCalls is the number of concurrent calls that must be fast before a batch is tried. Slow
 	// ones are ignored: under load, any call can wait long for a processor or a mutex.
 	minFastCalls = 24
@@ -43,21 +45,20 @@ type corker interface {
 type batchRunner struct {
 	out       corker
 	workers   work.Pool
-	speed     work.Predictor // of the batched calls
-	fastCalls atomic.Int64   // concurrent calls since batches were last suspended
+	fastCalls atomic.Int64 // concurrent calls since the last backoff
 
-	mu         sync.Mutex // guards the fields below and the batches; acquired before the corker's lock
-	queue      []task     // empty if current is nil
-	current    *batch
-	served     int           // batched calls since the last stall or suspension
-	retryAt    time.Time     // no batch starts earlier
-	suspension time.Duration // the length of the last one; 0 after a good run
+	mu      sync.Mutex // guards the fields below and the batches; acquired before the corker's lock
+	queue   []task     // empty if current is nil
+	current *batch
+	served  int       // calls of the batches since the last stall
+	retryAt time.Time // no batch starts earlier
 }
 
 // batch is one goroutine's claim on the head of the queue.
 type batch struct {
 	started int // number of calls
 	checked int // started at the previous check
+	checks  int
 	timer   *time.Timer
 }
 
@@ -101,12 +102,8 @@ func (r *batchRunner) startNext() {
 }
 
 func (r *batchRunner) run(b *batch) {
-	began, previous := time.Now(), time.Duration(0)
 	for t := r.next(b); t != nil; t = r.next(b) {
 		t.serve()
-		now := time.Since(began)
-		r.speed.Observe(now - previous)
-		previous = now
 	}
 }
 
@@ -117,47 +114,35 @@ func (r *batchRunner) next(b *batch) task {
 	if r.current != b {
 		return nil
 	}
-	slow := r.speed.IsSlow()
-	if slow {
-		r.suspend()
-	}
-	if slow || len(r.queue) == 0 || b.started == maxBatch {
+	if len(r.queue) == 0 || b.started == maxBatch {
+		r.served += b.started
 		r.end()
 		return nil
 	}
 	t := r.queue[0]
 	r.queue[0], r.queue = nil, r.queue[1:]
 	b.started++
-	if r.served++; r.served == goodRun {
-		r.suspension = 0
-	}
 	return t
 }
 
-// check ends b if it has started no call since the previous check.
+// check ends b if it has stalled: it has started no call since the previous check, or takes too
+// long overall.
 func (r *batchRunner) check(b *batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	switch {
+	switch b.checks++; {
 	case r.current != b:
-	case b.started > b.checked:
+	case b.started > b.checked && b.checks < maxChecks:
 		b.checked = b.started
 		b.timer.Reset(stallInterval)
 	default:
 		if r.served < goodRun {
-			r.suspend()
+			r.retryAt = time.Now().Add(stallBackoff)
+			r.fastCalls.Store(0)
 		}
 		r.served = 0
 		r.end()
 	}
-}
-
-// suspend makes calls run concurrently for a while. The caller must hold r.mu.
-func (r *batchRunner) suspend() {
-	r.suspension = min(max(2*r.suspension, minSuspension), maxSuspension)
-	r.retryAt, r.served = time.Now().Add(r.suspension), 0
-	r.fastCalls.Store(0)
-	r.speed.Reset()
 }
 
 // end sends the output of the current batch and passes the queue on. The caller must hold r.mu.

@@ -87,25 +87,21 @@ func TestStalledCallEndsItsBatch(t *testing.T) {
 	}
 }
 
-func TestBatchesBackOffAfterRepeatedStalls(t *testing.T) {
+func TestBatchesBackOffAfterStall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
-		want := ""
-		for d := minSuspension; d < 4*maxSuspension; d *= 2 {
-			r.add([]task{taskFunc(runtime.Goexit), trace})
-			time.Sleep(2*stallInterval + min(d, maxSuspension) - time.Nanosecond)
-			warm(r)
-			r.add([]task{trace, trace})
-			want += "[]..."
-			trace.want(t, want)
-			time.Sleep(time.Nanosecond)
-		}
+		r.add([]task{taskFunc(runtime.Goexit), trace})
+		time.Sleep(2*stallInterval + stallBackoff - time.Nanosecond)
+		warm(r)
 		r.add([]task{trace, trace})
-		trace.want(t, want+"[..]")
+		trace.want(t, "[]...")
+		time.Sleep(time.Nanosecond)
+		r.add([]task{trace, trace})
+		trace.want(t, "[]...[..]")
 	})
 }
 
-func TestOccasionalStallDoesNotSuspendBatches(t *testing.T) {
+func TestOccasionalStallDoesNotEndBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
 		r.add(slices.Repeat([]task{taskFunc(func() {})}, goodRun))
@@ -117,15 +113,15 @@ func TestOccasionalStallDoesNotSuspendBatches(t *testing.T) {
 	})
 }
 
-func TestSlowCallsSuspendBatches(t *testing.T) {
+func TestSlowCallsEndBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
 		slow := taskFunc(func() { time.Sleep(2 * work.SlowTask) })
-		r.add([]task{slow, slow, slow, trace})
-		time.Sleep(2 * maxSuspension)
+		r.add(append(slices.Repeat([]task{slow}, maxBatch-1), trace))
+		time.Sleep(2 * stallBackoff)
 		trace.want(t, "[].")
 		r.add(slices.Repeat([]task{slow}, 2*minFastCalls))
-		time.Sleep(2 * maxSuspension)
+		time.Sleep(2 * stallBackoff)
 		r.add([]task{trace, trace})
 		trace.want(t, "[]...")
 	})

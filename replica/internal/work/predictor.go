@@ -32,8 +32,5 @@ func (p *Predictor) Observe(took time.Duration) {
 // SetSlow predicts slow tasks until many fast ones have been observed.
 func (p *Predictor) SetSlow() { p.score.Store(maxScore) }
 
-// Reset discards all observations.
-func (p *Predictor) Reset() { p.score.Store(0) }
-
 // IsSlow returns the prediction.
 func (p *Predictor) IsSlow() bool { return p.score.Load() >= slowScore }
