@@ -47,7 +47,7 @@ func ycsbMain(args []string, out, errOut io.Writer) error {
 		f.StringVar(&cfg.only, "only", "",
 			"measure only the panels whose names contain this `text`: a_memory, b_memory, a_fsync, b_fsync")
 		f.IntVar(&cfg.records, "records", 100_000, "number of records")
-		f.DurationVar(&cfg.window, "window", 1500*time.Millisecond, "duration of each offered load")
+		f.DurationVar(&cfg.window, "window", 4*time.Second, "duration of each offered load")
 	}, func() error {
 		return errors.Join(errorIf(cfg.records < 1 || cfg.window <= 0, "-records and -window must be positive"),
 			errorIf(!slices.ContainsFunc(ycsbStorages, func(s string) bool { return len(cfg.workloads(s)) > 0 }),
@@ -60,7 +60,7 @@ func ycsbMain(args []string, out, errOut io.Writer) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := interruptible(15 * time.Minute)
+	ctx, cancel := interruptible(30 * time.Minute)
 	defer cancel()
 	for _, storage := range ycsbStorages {
 		if len(cfg.workloads(storage)) == 0 {
