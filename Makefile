@@ -221,7 +221,7 @@ bench-idle: ## print the CPU use of 1 and 50 idle groups relative to BASE=<commi
 	@go -C bench run . idle $(if $(BASE),-base $(BASE)) $(BENCHFLAGS)
 
 .PHONY: bench-ycsb
-bench-ycsb: ## run YCSB A and B beside hashicorp/raft and etcd; writes bench/RESULTS.md and a plot (5 minutes)
+bench-ycsb: ## run YCSB A and B beside hashicorp/raft and etcd; writes bench/RESULTS.md and a plot (11 minutes)
 	@go -C bench run . ycsb $(BENCHFLAGS)
 
 bench-streams: ## compare streaming calls with plain gRPC (4 minutes)

@@ -100,7 +100,7 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 		return nil, in.pauseBeforeRetry(epoch, nil)
 	}
 	if in.acceptedStale.Load() && in.m.IsRecovering() { // the election makes the watermark obsolete
-		if err := in.n.store.SetForced(ctx, view, true); err != nil {
+		if err := in.setForced(ctx, orderstate.Epoch(view.Epoch), true); err != nil {
 			return nil, in.pauseBeforeRetry(epoch, err)
 		}
 	}

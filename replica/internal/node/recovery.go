@@ -239,20 +239,22 @@ func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverReq
 	return missing, err
 }
 
-// setForced writes election.Group.Forced. It retries until ctx is done or the store has another
-// epoch.
+// setForced writes election.Group.Forced and reads it back, so that a repair of the store keeps it.
+// It retries until ctx is done or the store has another epoch.
 func (in *incarnation) setForced(ctx context.Context, epoch orderstate.Epoch, forced bool) error {
-	for {
+	for written := false; ; {
 		view, err := in.n.store.ReadOnce(ctx)
-		if err == nil && view.Epoch != uint64(epoch) {
+		switch {
+		case err != nil:
+		case view.Epoch != uint64(epoch):
 			return election.ErrDeposed
-		} else if err == nil {
-			err = in.n.store.SetForced(ctx, view, forced)
-		}
-		if err == nil {
+		case written && view.Group.Forced == forced:
 			return nil
+		default:
+			err = in.n.store.SetForced(ctx, view, forced)
+			written = err == nil
 		}
-		if closedWithin(member.RetryInterval, ctx.Done()) {
+		if err != nil && closedWithin(member.RetryInterval, ctx.Done()) {
 			return context.Cause(ctx)
 		}
 	}
