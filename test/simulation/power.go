@@ -195,10 +195,11 @@ func (n *nemesis) mayLoseDisk(i int, serving bool) bool {
 	return serving && survivor || n.r.plan.isDurable() || !waits
 }
 
-// needsForceRecovery reports whether an operator would now force a recovery: no
-// primary is serving, and recovery would wait indefinitely for a lost disk.
+// needsForceRecovery reports whether a starting replica needs the operator's consent to recover,
+// because it could wait indefinitely for a lost disk. A serving primary does not rule that out: it
+// may be deposed before it has evicted the replica with that disk.
 func (n *nemesis) needsForceRecovery() bool {
-	if n == nil || n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() || n.isServing() {
+	if n == nil || n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() {
 		return false
 	}
 	n.mu.Lock()
