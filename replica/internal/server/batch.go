@@ -22,7 +22,7 @@ const (
 	// stallBackoff is how long calls run concurrently after a shorter run. A stream that mixes fast
 	// and blocking calls would otherwise stall again and again.
 	stallBackoff = 50 * stallInterval
-	// minFastCalls is the number of concurrent calls that must be fast before a batch is tried. Slow
+	// minFastCalls is how many concurrent calls must be fast before a batch is tried. Slow
 	// ones are ignored: under load, any call can wait long for a processor or a mutex.
 	minFastCalls = 24
 )
