@@ -338,13 +338,19 @@ func TestShardsKeepTheOrderOfTheOutboxPerSlot(t *testing.T) {
 		time.Sleep(time.Second)
 		g.want(rowsGet, "a", "", row)
 		g.want(rowsGet, "b", "", row)
-		install := b.releaseKey("a", shard{g, "test"})
-		front.want(relayPost, "a", "add:first", "")
-		time.Sleep(time.Second) // the call is retried with the longest backoff
-		install()
-		front.want(relayPost, "a", "add:second", "")
-		time.Sleep(time.Second)
-		g.want(rowsGet, "a", "", row+"firstsecond")
+		// The second call could overtake the first only between its retries, so try several phases.
+		from, to := b, shard{g, "test"}
+		for i := range 8 {
+			install := from.releaseKey("a", to)
+			front.want(relayPost, "a", "add:first", "")
+			time.Sleep(time.Second + time.Duration(i)*13*time.Millisecond) // until the backoff is longest
+			install()
+			front.want(relayPost, "a", "add:second", "")
+			time.Sleep(time.Second)
+			row += "firstsecond"
+			g.want(rowsGet, "a", "", row)
+			from, to = to, from
+		}
 	})
 }
 
