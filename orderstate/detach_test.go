@@ -12,6 +12,7 @@ func attached(t *testing.T) (p *Primary, b *Backup) {
 	b.AddMessage(opening(1, 'a'))
 	b.AddMessage(opening(2, 'b'))
 	feed(t, b, p, 0)
+	acknowledgeAll(t, p, "S2", "S3")
 	for n := range Session(2) {
 		if !b.Attach(n+1) || !p.Attach("S2", n+1).Replies {
 			t.Fatal("Attach failed")
@@ -32,6 +33,29 @@ func detached(t *testing.T) (p *Primary, b *Backup, number uint64) {
 	return p, b, number
 }
 
+// acknowledgeAll makes the backups acknowledge the primary's whole log.
+func acknowledgeAll(t *testing.T, p *Primary, backups ...Replica) {
+	t.Helper()
+	for _, r := range backups {
+		_, err := p.Acknowledge(r, p.Epoch(), p.Last())
+		must(t, err)
+	}
+}
+
+func TestRepliesWaitForEarlierOpenings(t *testing.T) {
+	p, _ := attached(t)
+	before := order(t, p, message(1, 1, 0))
+	p.Open(Nonce{'c'}, 1, nil, 1)
+	after := order(t, p, message(1, 2, 0))
+	if !p.CanReply(1, before) || p.CanReply(1, after) {
+		t.Error("want CanReply only for the request before the opening")
+	}
+	if acknowledgeAll(t, p, "S2", "S3"); !p.CanReply(1, after) {
+		t.Error("reply is still blocked although the opening is stable")
+	}
+	must(t, p.Valid())
+}
+
 func TestSessionsBeginDetached(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	if b.Attach(1) {
@@ -39,6 +63,7 @@ func TestSessionsBeginDetached(t *testing.T) {
 	}
 	b.AddMessage(opening(1, 'a'))
 	feed(t, b, p, 0)
+	acknowledgeAll(t, p, "S2")
 	if !b.Detached(1) || p.Attached(1) || len(p.DetachedAt(1)) != 1 {
 		t.Error("new session is attached, want detached")
 	}

@@ -323,7 +323,7 @@ func (h *History) clone() *History {
 	return &c
 }
 
-// unstableEffects returns the effect results and forwarded requests above stable.
+// unstableEffects returns the entries above stable that hold back replies.
 func (h *History) unstableEffects(stable OrderNum) (effects []OrderNum) {
 	for _, o := range h.Above(stable) {
 		if h.holdsReplies(o.OrderInfo) {

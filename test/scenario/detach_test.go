@@ -3,6 +3,7 @@ package scenario
 import (
 	"context"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -265,4 +266,39 @@ func TestSessionStaysDetachedAfterBackupReconnects(t *testing.T) {
 		killAfterReply(c, 0, 1, 2*time.Second, "replica1")
 		l.settle([]int{1})
 	})
+}
+
+// Only the primary has the message of an entry that opens a session, and a takeover ends its log at
+// the first entry without a message. No later call may be acknowledged before the backups have it.
+func TestCallAfterUnreplicatedOpeningSurvives(t *testing.T) {
+	for _, level := range levels {
+		t.Run(level.String(), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(t, 2, registerCounter, understudytest.Level(level),
+					understudytest.Logger(verbose))
+				conn := c.Dial("client")
+				if _, err := add(t.Context(), conn, "x"); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(100 * time.Millisecond) // the session attaches to the backup
+				c.Network().Partition(simnet.Link{From: "replica0", To: "replica1"})
+				late := c.Dial("late")
+				var calls sync.WaitGroup
+				calls.Go(func() { _, _ = add(t.Context(), late, "y") })
+				time.Sleep(10 * time.Millisecond)
+				calls.Go(func() {
+					for want := 2; want <= 3; want++ {
+						if n, err := add(t.Context(), conn, "x"); int(n) != want || err != nil {
+							t.Errorf("add() = %d, %v; want %d", n, err, want)
+						}
+						time.Sleep(time.Second)
+					}
+				})
+				time.Sleep(10 * time.Millisecond)
+				c.Crash(0)
+				calls.Wait()
+				c.Reap(0)
+			})
+		})
+	}
 }
