@@ -298,12 +298,13 @@ func (p *Primary) Acknowledge(r Replica, epoch Epoch, k OrderNum) (Changes, erro
 		return Changes{}, nil
 	}
 	p.members[r] = acknowledgement{k, true, before.joined}
-	changes := Changes{Replies: p.hasDetached(r)}
+	// A backup may acknowledge the epoch's start before it has every earlier entry.
+	wasBehind := !before.started || before.upTo < p.first-1
+	changes := Changes{Replies: p.hasDetached(r), Ready: wasBehind && p.ReadyToServe()}
 	if before.started && before.upTo > p.stable {
 		return changes, nil // another replica is holding back the stable point
 	}
 	changes.Stable = p.advanceStable()
-	changes.Ready = !before.started && p.ReadyToServe()
 	return changes, nil
 }
 

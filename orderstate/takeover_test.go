@@ -135,6 +135,29 @@ func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
 	}
 }
 
+// A failed member keeps the stable point from advancing, so only Changes.Ready wakes the primary.
+func TestReadyIsReportedWhenBackupCatchesUp(t *testing.T) {
+	for _, first := range []OrderNum{0, 1} {
+		p, b := newPrimary(t, []Replica{"S2"}, 'a', 'b'), newBackup(t)
+		feed(t, b, p, 0)
+		taken, err := b.BeginTakeover(2, []Replica{"S3", "S4"}, false)
+		must(t, err)
+		taken.FinishPeer("S3")
+		taken.FinishPeer("S4")
+		np, _, err := taken.Complete(32)
+		must(t, err)
+		np.Exempt("S4")
+		for _, k := range []OrderNum{first, 2} {
+			changes, err := np.Acknowledge("S3", 2, k)
+			must(t, err)
+			if want := k == 2; changes.Ready != want || np.ReadyToServe() != want {
+				t.Errorf("acknowledged %d, then %d: Changes.Ready = %v, ReadyToServe = %v; want %v",
+					first, k, changes.Ready, np.ReadyToServe(), want)
+			}
+		}
+	}
+}
+
 // With an empty log, an acknowledgement of order number 0 confirms the epoch.
 func TestReadyToServeWithEmptyLog(t *testing.T) {
 	np, err := NewPrimary(newHistory(t), 2, 0, []Replica{"S3"}, 32)
