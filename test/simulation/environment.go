@@ -124,16 +124,45 @@ func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
 			n.r.trace("      skipped: the backup is missing only registrations, which replicas renew")
 			return nil
 		}
+		if original.unaware = n.findUnaware(original.views); original.unaware == nil {
+			n.r.trace("      skipped: no running in-sync replica has seen the current epoch")
+			return nil
+		}
 		store.Restore(old.Backup)
 	}
 	n.original = original
 	return n.restoreStore
 }
 
+// findUnaware returns the in-sync backups that have not seen their group's current epoch, or nil if
+// a group has no other running in-sync replica. If only such backups remain after a rollback, one
+// can be elected in the older store, and restoring the original contents then discards its state.
+// The runbook forbids both steps. n.mu must be held.
+func (n *nemesis) findUnaware(views map[*run]election.State) map[election.Member]bool {
+	unaware := map[election.Member]bool{}
+	for g, view := range views {
+		aware := false
+		for _, m := range view.InSync {
+			switch i := hostIndex(m.Name); {
+			case g.nemesis.crashed[i] || g.nemesis.gone[m]:
+			case m == view.Primary || g.cluster.Replica(i).Status().Epoch >= view.Epoch:
+				aware = true
+			default:
+				unaware[m] = true
+			}
+		}
+		if !aware {
+			return nil
+		}
+	}
+	return unaware
+}
+
 // originalStore holds the undamaged contents of the store.
 type originalStore struct {
 	backup    *memory.Backup
-	views     map[*run]election.State // by group
+	views     map[*run]election.State  // by group
+	unaware   map[election.Member]bool // after a rollback; see findUnaware
 	from      time.Duration
 	groupless bool // the damage removed the group ID, so a new process would bootstrap a new group
 }

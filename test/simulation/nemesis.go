@@ -228,10 +228,14 @@ func (n *nemesis) mayStop(i int) bool {
 }
 
 // hasOtherInSync reports whether a replica other than i and the excluded members is alive, in-sync
-// and registered. n.mu must be held.
+// and registered. During a rollback of the store it must also have seen the latest epoch, unless
+// the group has passed that epoch in the older store. n.mu must be held.
 func (n *nemesis) hasOtherInSync(i int, excluded ...election.Member) bool {
 	view := n.lockedView()
 	return slices.ContainsFunc(view.InSync, func(m election.Member) bool {
+		if n.original != nil && n.original.unaware[m] && n.r.cluster.View().Epoch <= view.Epoch {
+			return false
+		}
 		k := hostIndex(m.Name)
 		r, ok := view.Replica(m.Name)
 		return k != i && !n.crashed[k] && !n.gone[m] && ok && r.Member == m && !slices.Contains(excluded, m)
