@@ -226,6 +226,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			if is := welcome.GetIncarnation(); is != 0 && is != u.Primary.Incarnation {
 				return errPrimaryRestarted // otherwise this replica would mistake the new process for the old primary
 			}
+			in.joinAccepted.Store(true)
 			var stallCtx context.Context
 			var timer *stallTimer
 			stallCtx, timer, stop = withStallTimer(ctx, in.m.Timeouts().Transfer(), &errStalled)

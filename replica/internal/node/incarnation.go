@@ -44,6 +44,9 @@ type incarnation struct {
 
 	recovering atomic.Bool   // the journal of WithRecoverFrom is being replayed
 	recordLock chan struct{} // a cancelable mutex; see lockRecord
+
+	recoverySkipped bool        // the journal could be recovered, but a primary was serving
+	joinAccepted    atomic.Bool // the primary has sent its welcome to this joiner
 }
 
 func newIncarnation(ctx context.Context, n *Node) *incarnation {

@@ -66,6 +66,9 @@ func (in *incarnation) run() error {
 	if in.n.config.Standby != member.SemiActive {
 		in.spawn(in.refreshLoop)
 	}
+	if in.recoverySkipped {
+		in.spawn(in.watchLivePrimary)
+	}
 	if bootstrap {
 		if err := in.bootstrap(view, replaces); err != nil {
 			return err

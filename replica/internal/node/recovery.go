@@ -47,7 +47,11 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 		in.log.Warn("journal is from an earlier incarnation and cannot be used for a takeover",
 			"in_sync", view.InSync[at].String())
 	}
-	if at < 0 || !slices.Contains(contents.Incarnations, view.InSync[at].Incarnation) || in.hasLivePrimary(view) {
+	if at < 0 || !slices.Contains(contents.Incarnations, view.InSync[at].Incarnation) {
+		return nil
+	}
+	if in.hasLivePrimary(view) {
+		in.recoverySkipped = true
 		return nil
 	}
 	if err := in.n.config.checkCompatible(view); err != nil {
@@ -108,6 +112,23 @@ func (in *incarnation) hasLivePrimary(view election.State) bool {
 	// The epoch is older if the replica has yet to begin its takeover, and newer if it was deposed.
 	return err == nil && resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation &&
 		resp.GetAcknowledgedEpoch() == view.Epoch && !resp.GetTakingOver()
+}
+
+var errRecoveryNeeded = errors.New("replica: the primary stopped serving, and a takeover may need this journal")
+
+// watchLivePrimary ends an incarnation that skipped recovery if the primary stops serving before it
+// accepts the join. The next incarnation then recovers the journal. Otherwise this replica would
+// wait for a takeover that waits for its journal. Once the primary has accepted the join, a failure
+// of the replication stream ends the incarnation.
+func (in *incarnation) watchLivePrimary() {
+	for in.pause(in.m.Timeouts().Failure()) == nil {
+		if _, retained := in.retainedIncarnation(); !retained || in.joinAccepted.Load() {
+			return
+		}
+		if !in.hasLivePrimary(in.m.View()) && !in.joinAccepted.Load() {
+			in.end(errRecoveryNeeded)
+		}
+	}
 }
 
 // restoreJournal reads the journal's log, calls extend, and restores the checkpoint into the
