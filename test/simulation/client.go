@@ -43,6 +43,10 @@ type Call struct {
 	Err          error
 	Reply        *Reply
 	Copies       int // replicas that had the write when it was acknowledged; 0 if not counted
+
+	// FirstFailed is when a nested call first returned its error, or 0. Ended is later if a replica
+	// replayed the error from the log.
+	FirstFailed time.Duration
 }
 
 func (c Call) String() string {

@@ -124,6 +124,7 @@ func (c *nestedClient) move(ctx context.Context, r Request) MoveResult {
 	reply, err := Invoke(ctx, c.conn, r.nested())
 	c.to.recordMove(r.ID, span{began, c.to.elapsed()}, err == nil)
 	if err != nil {
+		c.to.recordMoveError(r.ID, err)
 		return MoveResult{status.Code(err), err.Error()}
 	}
 	return MoveResult{Text: text(reply)}
@@ -143,7 +144,7 @@ func (r *run) recordMove(id string, when span, succeeded bool) {
 	known, ok := r.moves[id]
 	switch {
 	case !ok:
-		known = move{when, succeeded}
+		known = move{span: when, succeeded: succeeded, failed: map[string]time.Duration{}}
 	case succeeded && known.succeeded:
 		known.to = min(known.to, when.to)
 	case succeeded:
@@ -155,10 +156,20 @@ func (r *run) recordMove(id string, when span, succeeded bool) {
 	r.moves[id] = known
 }
 
+// recordMoveError records when a nested call first returned err. It must follow recordMove.
+func (r *run) recordMoveError(id string, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if failed := r.moves[id].failed; failed[err.Error()] == 0 {
+		failed[err.Error()] = r.elapsed()
+	}
+}
+
 // move records the interval of a nested call and whether it succeeded on any replica.
 type move struct {
 	span
 	succeeded bool
+	failed    map[string]time.Duration // by error message, when a replica first received it
 }
 
 // nestedCalls reconstructs the nested calls from the first group's ledger, so that they can be
@@ -170,7 +181,7 @@ func (r *Record) nestedCalls() (calls []Call) {
 		}
 		when := r.Second.Moves[e.Request.ID]
 		c := Call{Worker: -1000, Host: "the first group", Request: e.Request.nested(), Stable: true,
-			Began: when.from, Ended: when.to, Code: e.Move.Code}
+			Began: when.from, Ended: when.to, Code: e.Move.Code, FirstFailed: when.failed[e.Move.Text]}
 		if c.Code != codes.OK {
 			c.Outcome, c.Err = outcomeOf(c.Code), status.Error(c.Code, e.Move.Text)
 		} else if err := json.Unmarshal([]byte(e.Move.Text), &c.Reply); err != nil {
