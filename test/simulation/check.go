@@ -421,10 +421,26 @@ func (v *verifier) checkLiveness() {
 }
 
 // isPoison reports whether the client abandoned a call because three primaries crashed during it.
-// Only plans with disks crash that many.
+// Plans with disks often crash that many. In other plans, a fault must have disconnected the client
+// from each of them: a client cannot distinguish a crash from a reset followed by a new epoch.
 func (v *verifier) isPoison(c Call) bool {
-	return v.rec.Plan.Disks != journal.InMemory && c.Code == codes.Unknown &&
-		strings.Contains(c.Err.Error(), "crashed in succession")
+	if c.Code != codes.Unknown {
+		return false
+	}
+	before, _, found := strings.Cut(c.Err.Error(), " crashed in succession")
+	if !found || v.rec.Plan.Disks != journal.InMemory {
+		return found
+	}
+	_, primaries, _ := strings.Cut(before, "primaries ")
+	for primary := range strings.SplitSeq(primaries, ", ") {
+		if !slices.ContainsFunc(v.rec.Disconnects, func(d disconnect) bool {
+			return c.Began <= d.at && d.at <= c.Ended &&
+				(d.host == primary && (d.peer == "" || d.peer == c.Host) || d.host == c.Host && d.peer == primary)
+		}) {
+			return false
+		}
+	}
+	return true
 }
 
 // checkHostileImpact checks that a hostile client neither fails nor noticeably delays other

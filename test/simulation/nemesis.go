@@ -158,6 +158,7 @@ func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 		c.Network().Slow(link, f.Extra)
 		return func() { c.Network().Slow(link, 0) }
 	case "reset":
+		n.r.recordDisconnect(hosts[0], hosts[1])
 		c.Network().Reset(hosts[0], hosts[1])
 		return func() {}
 	case "store down":
@@ -245,6 +246,7 @@ func (n *nemesis) hasOtherInSync(i int, excluded ...election.Member) bool {
 // recordCrash marks replica i as crashed. n.mu must be held.
 func (n *nemesis) recordCrash(i int) {
 	n.crashed[i] = true
+	n.r.recordDisconnect(n.r.replicaHost(i), "")
 	if was := &n.disks.runs[i]; was.ended == 0 || n.r.elapsed() >= was.began+maxUnsynced {
 		was.ended = n.r.elapsed()
 	}
@@ -423,6 +425,7 @@ func (n *nemesis) drop(mode string, side, rest []string) func() {
 	}
 	return func() {
 		for _, l := range links {
+			n.r.recordDisconnect(l.From, l.To) // Heal closes the connections
 			n.r.cluster.Network().Heal(l)
 		}
 	}

@@ -37,6 +37,7 @@ type Record struct {
 	Faults         int
 	StalePeriods   []stalePeriod // when the store was stale
 	Alive          time.Duration // when the group was up again after the last fault
+	Disconnects    []disconnect
 	Loss           Loss
 	LeakedHandlers int // stream handlers still running after all callers finished
 	Virtual        time.Duration
@@ -90,6 +91,23 @@ type run struct {
 	failovers []replica.Failover
 	events    []TraceEvent
 	moves     map[string]move
+
+	disconnects []disconnect
+}
+
+// disconnect records that a fault closed the connections between two hosts. If peer is empty, host
+// crashed and lost all of its connections.
+type disconnect struct {
+	at         time.Duration
+	host, peer string
+}
+
+// recordDisconnect records a disconnect at the current time.
+func (r *run) recordDisconnect(host, peer string) {
+	r = cmp.Or(r.root, r)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.disconnects = append(r.disconnects, disconnect{r.elapsed(), host, peer})
 }
 
 const (
@@ -500,7 +518,7 @@ func (r *run) record(failures *failureRecorder) Record {
 	})
 	rec.Calls, rec.Streams, rec.Gone, rec.Failovers, rec.Trace = r.calls, r.streams, r.left, r.failovers, r.events
 	rec.Virtual, rec.Coverage, rec.LeakedHandlers, rec.Alive = r.elapsed(), r.coverage, r.leaked, r.alive
-	rec.Moves = maps.Clone(r.moves)
+	rec.Moves, rec.Disconnects = maps.Clone(r.moves), r.disconnects
 	return rec
 }
 
