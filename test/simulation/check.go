@@ -406,7 +406,8 @@ func (v *verifier) checkLiveness() {
 		if c.Overrun || c.Request.Method == oneWay {
 			continue
 		}
-		must := c.Final || p.Liveness && cmp.Or(c.FirstFailed, c.Ended) > max(p.HealAt, v.rec.Alive) && !v.rec.Gone[c.Host]
+		ended := cmp.Or(c.FirstFailed, c.Ended)
+		must := c.Final || p.Liveness && ended > max(p.HealAt, v.rec.Alive) && !v.rec.Gone[c.Host]
 		if p.MinInSync > 1 && c.Outcome == Rejected && !c.Final {
 			continue // the group is still below MinInSync
 		}
