@@ -159,7 +159,7 @@ func (f *oneWayForwarder) add(ctx context.Context, name string) (int64, error) {
 	return f.ledger.add(ctx, name)
 }
 
-// A handler's one-way call is an ordinary nested call, which the group makes exactly once.
+// The outbox delivers a handler's one-way call exactly once, also across a failover.
 func TestHandlersSendOneWayMessagesOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		back := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
@@ -176,6 +176,7 @@ func TestHandlersSendOneWayMessagesOnce(t *testing.T) {
 		back.Network().Kill("front0")
 		time.Sleep(10 * time.Millisecond)
 		l.finish()
+		time.Sleep(time.Second) // the outbox is delivered after the calls have returned
 		front.AwaitExecuted()
 		back.AwaitExecuted()
 		l.check(allExcept(3, 0))

@@ -249,12 +249,14 @@ func TestStableReplyWaitsForPrimaryDiskSync(t *testing.T) {
 	settle := func() { m.SetDurable(uint64(len(w.records))) }
 	m.FlushJournal()
 	settle()
+	opening := uint64(len(w.records)) + 1
 	orderTestCalls(t, m)
 	if _, err := pr.state.Acknowledge("backup", 1, 5); err != nil {
 		t.Fatal(err)
 	}
-	if (pendingOutput{pr, 1, 5, true, false}).isSafe() || pr.state.Stable() != 0 {
-		t.Errorf("before the sync: want the reply blocked and stable point 0, got stable point %d", pr.state.Stable())
+	m.SetDurable(opening) // a client can call only once its session is stable
+	if (pendingOutput{pr, 1, 5, true, false}).isSafe() || pr.state.Stable() != 1 {
+		t.Errorf("before the sync: want the reply blocked and stable point 1, got stable point %d", pr.state.Stable())
 	}
 	if !(pendingOutput{pr, 1, 5, false, false}).isSafe() {
 		t.Error("reply at a level below Stable is blocked, want it released without a disk sync")
