@@ -30,8 +30,8 @@ type Primary struct {
 	// declared holds each session's highest AnsweredUpTo from requests that were not ordered.
 	declared map[Session]SeqNum
 	attached attachments
-	// effects lists the uncommitted side-effect results and forwarded requests. A reply waits until
-	// earlier ones commit.
+	// effects lists the unstable session openings, side-effect results and forwarded requests. A
+	// reply waits until those that precede it are stable; see History.holdsReplies.
 	effects []OrderNum
 }
 

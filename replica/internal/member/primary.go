@@ -18,7 +18,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// Primary is the primary role for one epoch (FIG. 7, 8 and 9). Its exported fields are constant.
+// Primary is the primary role for one epoch (FIG. 7, 8 and 9). Its exported fields, except
+// Forced, are constant.
 type Primary struct {
 	Epoch    orderstate.Epoch
 	Ctx      context.Context // ends when this replica stops being the primary
