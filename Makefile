@@ -12,6 +12,7 @@ MODULES := $(PUBLIC_MODULES) examples test bench tools
 # go tool builds each pinned tool on first use and caches it.
 BUF         = go tool -modfile=tools/buf.mod buf
 STATICCHECK = $$(go -C $(CURDIR)/tools tool -n staticcheck)
+GOVULNCHECK = $$(go -C $(CURDIR)/tools tool -modfile=vuln.mod -n govulncheck)
 BENCHSTAT   = go tool -modfile=tools/go.mod benchstat
 
 # Fault tests run a sample: SEEDS random schedules, and one in EVERY injection points.
@@ -175,6 +176,14 @@ lint: ## run gofmt, go vet, staticcheck, buf lint and buf breaking; LINTED selec
 	done
 	@$(BUF) lint
 	@$(MAKE) breaking
+
+.PHONY: vulncheck
+# check omits this target, because its result changes with the database and not only with the code.
+vulncheck: ## report known vulnerabilities in the public modules; needs https://vuln.go.dev, or a copy at VULNDB
+	@failed=0; for m in $(PUBLIC_MODULES); do \
+		echo "vulncheck: $$m"; \
+		$(GOVULNCHECK) -C $$m $(if $(VULNDB),-db $(VULNDB)) ./... || failed=1; \
+	done; exit $$failed
 
 vet-examples: ## check that understudyvet reports nothing in the examples
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
