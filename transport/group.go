@@ -12,8 +12,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 )
 
-// groupConn is the part of a serviceConn that belongs to one group. It watches the store from its
-// first use, and opens a session for its first call.
+// groupConn is the part of a serviceConn that belongs to one group. It watches the group's record
+// once the group is in the shard map, connects to the replicas at its first use, and opens a
+// session for its first call.
 type groupConn struct {
 	*serviceConn
 	id     int    // identifies the group in package route
@@ -24,17 +25,18 @@ type groupConn struct {
 	callee atomic.Pointer[callee] // nil until a replica uses the connection
 	seeds  seedStore              // unused without WithSeeds
 
-	start      func() // connects to the store and the replicas once, without blocking
+	watch      func() // connects to the store once, without blocking
+	start      func() // like watch, but also connects to the replicas
 	startErr   error
 	called     chan struct{} // closed when a call needs this process's session, rather than a calling group's
 	markCalled func()
 
 	began, ended atomic.Int64   // count the calls, for closeWhenIdle
-	watchers     sync.WaitGroup // calls of watchGroup
+	watchers     sync.WaitGroup // the goroutines that read the store
 
 	// Guarded by serviceConn.mu.
 	store     io.Closer
-	guard     *storeguard.Store           // nil until started
+	guard     *storeguard.Store           // nil until watch is called
 	groups    map[*client.Client]struct{} // clients for nested calls by primaries in this process
 	overflows []*client.Client            // for calls that avoid a slow one; see overflow
 	redials   *redials                    // shared by all connections that share the store
@@ -52,18 +54,25 @@ func (c *serviceConn) addGroup() *groupConn {
 	}
 	g.client = client.New(g.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
 	g.markCalled = sync.OnceFunc(func() { close(g.called) })
-	g.start = sync.OnceFunc(func() {
+	g.watch = sync.OnceFunc(func() {
 		if err := g.watchStore(); err != nil {
 			g.startErr = fmt.Errorf("transport: %w", err)
 			c.lifecycle.fail(g.startErr)
 		}
+	})
+	g.start = sync.OnceFunc(func() {
+		g.watch()
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		g.startClient(g.ctx, g.client)
 	})
 	c.open[g.id] = g
 	c.nextID++
 	return g
 }
 
-// watchStore starts to watch the group's record.
+// watchStore opens the group's record. It keeps the latest record of a shard in c.guard, so that
+// the shard can be used for the first time while the store is down.
 func (c *groupConn) watchStore() error {
 	elect, use, err := c.openStore()
 	if err != nil {
@@ -74,7 +83,15 @@ func (c *groupConn) watchStore() error {
 	if shared, ok := elect.(*store); ok {
 		c.redials = &shared.redials
 	}
-	c.startClient(c.ctx, c.client)
+	if c != c.home && c.ctx.Err() == nil {
+		views := c.guard.Watch(c.ctx)
+		c.watchers.Add(1)
+		c.work.Go(func() {
+			defer c.watchers.Done()
+			for range views {
+			}
+		})
+	}
 	c.mu.Unlock()
 	if c.ctx.Err() != nil { // close may have missed the store
 		c.closeStore()

@@ -11,6 +11,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
@@ -106,12 +107,19 @@ func (p *addressPublisher) update(id int, cl *client.Client, addrs map[string]cl
 }
 
 // watchGroup publishes the group's replicas and keeps a stream from cl to each, until ctx ends.
-func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect election.Election) {
+func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *storeguard.Store) {
 	defer func() { _ = c.addresses.update(c.id, cl, nil) }()
 	var seen election.State
 	var published map[string]client.Address
 	var publishedGroup uint64
-	views := elect.Watch(ctx)
+	observe := func(view election.State) {
+		if trusted, err := cl.ObserveView(view); err != nil {
+			c.lifecycle.fail(err)
+		} else if trusted {
+			seen = view
+		}
+	}
+	views := guard.WatchFromLatest(ctx)
 	for {
 		select {
 		case view, ok := <-views:
@@ -121,15 +129,14 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect ele
 			}
 			if cl == c.home.client {
 				c.observeMap(view.ShardMap)
+				c.watchShards()
 			}
-			trusted, err := cl.ObserveView(view)
-			if err != nil {
-				c.lifecycle.fail(err)
+			if seen.Revision == 0 && view.Revision != 0 && view.StoreError != nil {
+				accepted := view // from before the store became stale
+				accepted.StoreError = nil
+				observe(accepted)
 			}
-			if !trusted || err != nil {
-				continue
-			}
-			seen = view
+			observe(view)
 		case <-cl.AddressesChanged():
 		case <-ctx.Done():
 			if views != nil {

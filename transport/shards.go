@@ -152,6 +152,17 @@ func (c *serviceConn) observeMap(m election.ShardMap) {
 	}
 }
 
+// watchShards watches the record of every group in the map. A connection that gets its records from
+// replicas need not, because they do.
+func (c *serviceConn) watchShards() {
+	if c.cfg.seeds != nil || c.cfg.forwarding {
+		return
+	}
+	for _, g := range c.currentTable().groups {
+		g.watch()
+	}
+}
+
 // addHint records that a group has released a slot, unless the map has changed since the call was
 // routed with seen, or a later move is known.
 func (c *serviceConn) addHint(seen *routingTable, slot int, to string, generation uint64) {

@@ -282,7 +282,21 @@ func (g *Store) confirm(ctx context.Context, op string, err error) error {
 // Watch is like Election.Watch. While the store is stale, it sends the last accepted State with
 // StoreError set, and rereads the store every 250 ms.
 func (g *Store) Watch(ctx context.Context) <-chan election.State {
-	out, advanced := make(chan election.State, 1), make(chan struct{}, 1)
+	return g.watch(ctx, make(chan election.State, 1))
+}
+
+// WatchFromLatest is like Watch, but begins with the last accepted State, if there is one, even if
+// the store is unreachable.
+func (g *Store) WatchFromLatest(ctx context.Context) <-chan election.State {
+	out := make(chan election.State, 1)
+	if latest, _ := g.Latest(); latest.Revision != 0 {
+		out <- latest
+	}
+	return g.watch(ctx, out)
+}
+
+func (g *Store) watch(ctx context.Context, out chan election.State) <-chan election.State {
+	advanced := make(chan struct{}, 1)
 	g.mu.Lock()
 	g.watches[advanced] = struct{}{}
 	g.mu.Unlock()

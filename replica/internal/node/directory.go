@@ -11,7 +11,7 @@ import (
 )
 
 // directories holds the records of the service's other groups, and the one with its shard map. The
-// replica watches a record from its first use, and keeps it through outages of the store.
+// replica keeps them through outages of the store.
 type directories struct {
 	mu      sync.Mutex
 	watched map[string]*watchedRecord
@@ -20,6 +20,25 @@ type directories struct {
 type watchedRecord struct {
 	*storeguard.Store
 	stop context.CancelFunc
+}
+
+// watchShards watches the shard map and the record of each group in it, until the replica stops.
+// Forwarded calls and clients with seeds can then reach any shard while the store is down.
+func (n *Node) watchShards() {
+	service := n.directory(context.Background(), n.config.Service)
+	for {
+		view, changed := service.Latest()
+		for _, name := range view.ShardMap.Groups {
+			if name != n.group {
+				n.watchRecord(name, view.ShardMap.Groups)
+			}
+		}
+		select {
+		case <-changed:
+		case <-n.stopped:
+			return
+		}
+	}
 }
 
 // directory returns the record with the given name, or nil if it does not belong to the service.
@@ -72,13 +91,15 @@ func (n *Node) watchRecord(name string, shards []string) *storeguard.Store {
 	return r.Store
 }
 
-// latestView returns the replica's latest view of its group or of the shard map, and otherwise
-// zero.
+// latestView returns the replica's latest view of a record of its service, or zero if it has none.
 func (n *Node) latestView(name string) (view election.State) {
 	if in := n.current(); name == n.group && in != nil {
-		view = in.m.View()
-	} else if name != n.group && name == n.config.Service {
-		view, _ = n.watchRecord(name, nil).Latest()
+		return in.m.View()
+	}
+	n.directories.mu.Lock()
+	defer n.directories.mu.Unlock()
+	if r := n.directories.watched[name]; r != nil {
+		view, _ = r.Latest()
 	}
 	return view
 }

@@ -26,7 +26,6 @@ func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
 	if f == nil {
 		return lis, func() {}
 	}
-	n.latestView(n.config.Service) // have the shard map before the store can fail
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

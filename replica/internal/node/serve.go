@@ -61,6 +61,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	health := n.reportHealth()
 	defer health.end()
 	peersServed, served := make(chan error, 1), make(chan error, 1)
+	go n.watchShards()
 	lis, stopForwarding := n.startForwarding(lis)
 	notifier := newNotifyListener(lis)
 	go func() { peersServed <- peerServer.Serve(peerLis) }()
