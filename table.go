@@ -71,6 +71,9 @@ func (t *Table[V]) Delete(ctx context.Context, key string) { t.tx(ctx).Delete(t.
 // To paginate, pass the last key of the previous page, which need not exist any more. Only methods
 // without a key option may use All. The loop may write to the table, but does not observe that.
 //
+// In a sharded service, All sees the rows of one group. It fails the call with FailedPrecondition
+// or Unavailable if the caller expects other rows; see transport.CallGroup.
+//
 // The order is the same on every replica, but it is not alphabetical: rows are sorted by a hash of
 // the key up to its first slash, and then by key. All(ctx, "alice/") therefore starts with the keys
 // that have this prefix, in byte order.

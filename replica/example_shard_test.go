@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log"
 	"net"
+	"path"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
@@ -87,7 +88,7 @@ func ExampleWithShard() {
 			log.Fatal(err)
 		}
 		for guest, err := list.Recv(); err == nil; guest, err = list.Recv() {
-			fmt.Println(group, guest.Value)
+			fmt.Println(path.Dir(group), guest.Value)
 		}
 	}
 	// Output:

@@ -49,7 +49,7 @@ type destination struct {
 }
 
 func newDestination(method string, opts []grpc.CallOption) destination {
-	return destination{method: method, group: groupOf(opts), slot: slotUnresolved}
+	return destination{method: method, group: scopeOf(opts).Group(), slot: slotUnresolved}
 }
 
 // locate returns the group to which the call is sent next. It waits for the backoff after a Moved

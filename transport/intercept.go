@@ -37,7 +37,7 @@ func (c *serviceConn) unary(
 		}
 		return err
 	}
-	ctx = c.cfg.declarePrincipal(ctx)
+	ctx = declareScope(c.cfg.declarePrincipal(ctx), opts)
 	t := turn.FromContext(ctx)
 	if t != nil && t.Effects != nil {
 		return c.invokeNested(ctx, t, method, req, reply, conn, invoker, opts)
@@ -96,7 +96,7 @@ func (c *serviceConn) stream(
 		return nil, statusNoTurn(method)
 	}
 	if !c.cfg.isUnreplicated(method) {
-		return c.newStream(c.cfg.declarePrincipal(ctx), desc, conn, method, streamer, opts)
+		return c.newStream(declareScope(c.cfg.declarePrincipal(ctx), opts), desc, conn, method, streamer, opts)
 	}
 	ctx, err := c.routeUnreplicated(ctx, method, conn, opts)
 	if err != nil {

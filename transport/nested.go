@@ -174,7 +174,7 @@ func (g *groupCall) toOneWay(ctx context.Context) (*pb.OneWayCall, error) {
 		return nil, err
 	}
 	call := &pb.OneWayCall{Target: g.to.name, Method: g.method, Message: r.Message, Metadata: wire.MetadataToProto(md)}
-	if c := g.to.c.serviceConn; c.isSharded() || groupOf(g.opts) != "" {
+	if c := g.to.c.serviceConn; c.isSharded() || scopeOf(g.opts) != "" {
 		d := newDestination(g.method, g.opts)
 		d.message = r.Message
 		to, err := d.locate(ctx, c) // does not wait, because Plan has the method's options

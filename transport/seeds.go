@@ -155,12 +155,18 @@ func (s *seedStore) open(ctx context.Context, name string) (pb.Connection_ViewCl
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	to := &route.Choice{Group: s.c.id, Replica: name, Wait: true}
-	stream, err := pb.NewConnectionClient(s.c.lifecycle.clientConn()).View(to.WithParent(ctx),
+	return s.c.openView(ctx, &route.Choice{Group: s.c.id, Replica: name, Wait: true}, &pb.ViewRequest{Group: s.c.name})
+}
+
+// openView starts a View stream and sends req. The ClientConn must be bound.
+func (c *serviceConn) openView(
+	ctx context.Context, to *route.Choice, req *pb.ViewRequest,
+) (pb.Connection_ViewClient, error) {
+	stream, err := pb.NewConnectionClient(c.lifecycle.clientConn()).View(to.WithParent(ctx),
 		grpc.MaxCallRecvMsgSize(groupview.MaxSize), grpc.MaxCallSendMsgSize(groupview.MaxSize),
 		grpc.CallContentSubtype(wire.CodecName), grpc.ForceCodecV2(wire.Codec{}))
 	if err == nil {
-		_ = stream.Send(&pb.ViewRequest{Group: s.c.name}) // Recv returns the status
+		_ = stream.Send(req) // Recv returns the status
 	}
 	return stream, err
 }

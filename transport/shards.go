@@ -3,46 +3,79 @@ package transport
 import (
 	"context"
 	"maps"
+	"net/url"
 	"slices"
 	"strings"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// CallGroup sends a call without keys to the named group of a sharded service; see [Groups]. Such a
-// call sees only that group's keys. Without the option it fails with FailedPrecondition, unless one
-// group owns all slots. It also fails if the service has no such group.
+// CallGroup sends a call without keys to one group of a sharded service. name is an element of
+// [Groups], or the name of a group. The call sees only that group's keys. Without the option it
+// fails with FailedPrecondition, unless one group owns all slots. It also fails if the service has
+// no such group.
+//
+// The group fails a call that scans a table unless the scan covers what the caller expects: the
+// slots that Groups listed, all slots that the named group has, or without the option the whole
+// service. The code is Unavailable while some of its slots are moving or suspended, and otherwise
+// FailedPrecondition.
 //
 // A call with keys needs no option, and is always executed by the group that owns them.
-func CallGroup(name string) grpc.CallOption { return groupOption{name: name} }
+func CallGroup(name string) grpc.CallOption { return groupOption{scope: slot.Scope(name)} }
 
 type groupOption struct {
 	grpc.EmptyCallOption
-	name string
+	scope slot.Scope
 }
 
-// groupOf returns the argument of CallGroup, or "".
-func groupOf(opts []grpc.CallOption) (name string) {
+// scopeOf returns the argument of CallGroup, or "".
+func scopeOf(opts []grpc.CallOption) (scope slot.Scope) {
 	for _, o := range opts {
 		if o, ok := o.(groupOption); ok {
-			name = o.name
+			scope = o.scope
 		}
 	}
-	return name
+	return scope
 }
 
-// Groups returns the names of the groups that own slots of conn's service, for use with
-// [CallGroup]. An unsharded service has one group, with the name in the target. Groups connects if
-// necessary, and returns the errors of a call.
+// declareScope puts the argument of CallGroup into the outgoing metadata. It removes any other
+// value, such as one that a handler has received from its own caller.
+func declareScope(ctx context.Context, opts []grpc.CallOption) context.Context {
+	scope := scopeOf(opts)
+	if scope == "" && metadata.ValueFromOutgoingContext(ctx, wire.GroupKey) == nil {
+		return ctx
+	}
+	md, _ := metadata.FromOutgoingContext(ctx)
+	md = metadata.Join(md) // not nil
+	if delete(md, wire.GroupKey); scope != "" {
+		group := scope.Group() // need not be ASCII
+		md.Set(wire.GroupKey, url.PathEscape(group)+string(scope[len(group):]))
+	}
+	return metadata.NewOutgoingContext(ctx, md)
+}
+
+// Groups lists the groups that own slots of conn's service, for use with [CallGroup]. An unsharded
+// service has one group. Each element is a group's name, a slash, and a digest of its slots, as in
+// "bank.s1/5f0c3a9e41d7b268". If a scan succeeds in every group of one list, the scans have
+// together covered every slot exactly once, although not at the same time. If one fails because
+// slots have moved, call Groups again and start over.
 //
-// The result is the connection's latest view. Calls to all groups do not form a snapshot: they can
-// miss a slot that moves meanwhile, or see it twice. Do not call Groups in a replicated handler,
-// because the result may differ between replicas.
+// Groups connects if necessary, and waits until every group confirms the connection's shard map. It
+// returns the errors of a call, and Unavailable if the map is still outdated when ctx or the
+// default timeout ends. Do not call Groups in a replicated handler, because the result may differ
+// between replicas; pass the list in the request instead.
 func Groups(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
 	conn.Connect()
 	found, ok := serviceConns.Load(conn)
@@ -57,11 +90,60 @@ func Groups(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
 	if err := c.connect(ctx, conn); err != nil {
 		return nil, err
 	}
-	var names []string
-	for _, g := range c.currentTable().owners {
-		names = append(names, g.name)
+	backoff := client.Backoff{Base: minMovedBackoff, Max: maxMovedBackoff}
+	for {
+		t := c.currentTable()
+		groups, err := t.confirm(ctx)
+		if status.Code(err) != codes.Unavailable {
+			return groups, err
+		}
+		select {
+		case <-time.After(backoff.Next()):
+		case <-t.replaced:
+		case <-ctx.Done():
+			return nil, err
+		}
 	}
-	return names, nil
+}
+
+// confirm returns the scope of each group that has slots, if all of them agree with the map.
+func (m *shardMap) confirm(ctx context.Context) (scopes []string, _ error) {
+	for _, g := range m.owners {
+		var slots slot.Set
+		for id, owner := range m.Owners {
+			if m.groups[owner] == g {
+				slots.Add(slot.ID(id))
+			}
+		}
+		if digest, err := g.readSlots(ctx); err != nil {
+			return nil, err
+		} else if digest != slots.Digest() {
+			return nil, statusOutdatedMap(g.name)
+		}
+		scopes = append(scopes, string(slot.NewScope(g.name, &slots)))
+	}
+	return scopes, nil
+}
+
+// readSlots asks the group's primary for the digest of its slots.
+func (c *groupConn) readSlots(ctx context.Context) (string, error) {
+	c.start()
+	c.markCalled()
+	if _, err := c.client.Open(ctx); err != nil {
+		return "", c.statusOf(ctx, err)
+	}
+	ctx, cancel := context.WithTimeout(ctx, seedTimeout) // the primary may have failed silently
+	defer cancel()
+	stream, err := c.openView(ctx, &route.Choice{Group: c.id, Replica: c.client.Primary()},
+		&pb.ViewRequest{Group: c.name, Slots: true})
+	var view *pb.ViewResponse
+	if err == nil {
+		view, err = stream.Recv()
+	}
+	if err != nil && ctx.Err() != nil {
+		err = statusOutdatedMap(c.name)
+	}
+	return view.GetSlots(), err
 }
 
 // A routingTable is a connection's immutable view of where the slots are. It only selects a call's

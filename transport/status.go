@@ -155,6 +155,11 @@ func statusKeyless(method string) error {
 			"transport.CallGroup, or with %s metadata in a stock client", method, wire.GroupKey)
 }
 
+func statusOutdatedMap(group string) error {
+	return status.Errorf(codes.Unavailable, "understudy: the shard map is not confirmed by group %s; "+
+		"check the client's access to the store, and understudyctl shards list", group)
+}
+
 func statusNoSuchGroup(method, group string) error {
 	return status.Errorf(codes.FailedPrecondition,
 		"understudy: call %s: %.200q is not a group of this service; see transport.Groups", method, group)

@@ -10,14 +10,14 @@ import (
 
 // SetOwned limits later transactions to the given slots, which must not be modified afterwards. nil
 // removes the limit. Checkpoints contain the rows of all slots, but not the set.
-func (s *Store) SetOwned(owned *slot.Set) {
+func (s *Store) SetOwned(owned *slot.Share) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.owned.Store(owned)
 }
 
 // Owned returns the argument of the last call to SetOwned, or nil.
-func (s *Store) Owned() *slot.Set { return s.owned.Load() }
+func (s *Store) Owned() *slot.Share { return s.owned.Load() }
 
 // rowsIn iterates over the rows of the given slots in all tables, including unknown ones. rows must
 // not change meanwhile.

@@ -24,7 +24,7 @@ type Store struct {
 
 	mu    sync.Mutex
 	rows  *tree
-	owned atomic.Pointer[slot.Set] // changed under mu, so that a copy has the rows of its slots
+	owned atomic.Pointer[slot.Share] // changed under mu, so that a copy has the rows of its slots
 }
 
 // New returns an empty store with the given tables.

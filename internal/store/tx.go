@@ -21,7 +21,8 @@ type Tx struct {
 	store    *Store
 	keys     []string // the keys that may be accessed; nil allows all
 	readOnly bool
-	owned    atomic.Pointer[slot.Set] // the slots that may be accessed; nil allows all
+	owned    atomic.Pointer[slot.Share] // the slots that may be accessed; nil allows all
+	scope    *slot.Scope                // what a scan must cover; nil if any share will do
 
 	mu     sync.Mutex
 	writes writeSet
@@ -35,7 +36,7 @@ func (s *Store) Begin(keys []string) *Tx { return &Tx{store: s, keys: keys} }
 
 // BeginIn is like Begin, but a transaction on all keys is limited to the given slots, unless they
 // are nil. It skips the rows of other slots in a scan, and fails if it accesses one.
-func (s *Store) BeginIn(keys []string, owned *slot.Set) *Tx {
+func (s *Store) BeginIn(keys []string, owned *slot.Share) *Tx {
 	tx := s.Begin(keys)
 	if keys == nil {
 		tx.owned.Store(owned)
@@ -57,11 +58,19 @@ func (s *Store) BeginRead(keys []string) *Tx {
 	return tx
 }
 
+// WithScope makes a scan fail unless it covers scope, and returns tx. Call it before tx is used.
+func (tx *Tx) WithScope(scope slot.Scope) *Tx {
+	if tx.keys == nil { // no other transaction can scan
+		tx.scope = new(scope)
+	}
+	return tx
+}
+
 // Keys returns the keys to which tx is limited, or nil.
 func (tx *Tx) Keys() []string { return tx.keys }
 
 // Owned returns the slots to which tx is limited, or nil.
-func (tx *Tx) Owned() *slot.Set { return tx.owned.Load() }
+func (tx *Tx) Owned() *slot.Share { return tx.owned.Load() }
 
 // Refresh lets a transaction from BeginRead observe the writes applied so far. A scan in progress
 // is not affected.
@@ -203,6 +212,9 @@ func (tx *Tx) Scan(table, after string, newValue func() proto.Message) iter.Seq2
 			first = newRowID(table, after) + "\x00"
 		}
 		rows, owned := tx.view()
+		if tx.scope != nil {
+			tx.Fail(owned.CheckScan(*tx.scope))
+		}
 		rows.Ascend(first, func(id rowID, value []byte) bool {
 			rowTable, key := id.split()
 			if owned != nil && !owned.Has(id.slot()) {
@@ -223,7 +235,7 @@ func (tx *Tx) checkScan(table string) error {
 }
 
 // view returns a copy of the rows with the buffered writes applied, and the slots to read.
-func (tx *Tx) view() (*tree, *slot.Set) {
+func (tx *Tx) view() (*tree, *slot.Share) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	tx.store.mu.Lock()

@@ -15,7 +15,8 @@ const (
 // understudy.IdempotencyKey.
 const CallIDKey = "understudy-call-id"
 
-// GroupKey is the metadata key in which a stock client names the group for a call without keys.
+// GroupKey is the metadata key in which a client names the group for a call without keys. Its value
+// is a slot.Scope. Unary requests also embed it.
 const GroupKey = "understudy-group"
 
 // ReadIndexMethod is a read-only method that only forwarding sessions can call. Its response is an

@@ -13,13 +13,10 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -435,12 +432,7 @@ func TestShardsRouteTheCallsOfStockClients(t *testing.T) {
 
 func TestShardsAreFoundThroughOneSeed(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
-		conn, err := grpc.NewClient("replicated:///test", append(interceptor.DialOptions(
-			transport.WithSeeds(a.View().Replicas[0].Addr), transport.WithClock(clock.Monotonic())),
-			grpc.WithContextDialer(g.Network().Dialer("seeded")),
-			grpc.WithTransportCredentials(insecure.NewCredentials()))...)
-		mustSucceed(t, err)
-		defer conn.Close()
+		conn := a.dialSeed()
 		seeded := g.withConn(conn)
 		seeded.want(rowsRun, "b", "add:1", "1")
 		seeded.want(rowsRun, "a", "add:1", "1")
@@ -452,7 +444,8 @@ func TestShardsAreFoundThroughOneSeed(t *testing.T) {
 		c.TakeKeys("b")
 		time.Sleep(time.Second)
 		seeded.want(rowsRun, "b", "add:2", "12")
-		if groups, err := transport.Groups(t.Context(), conn); !slices.Equal(groups, []string{b.name, c.name}) {
+		groups, err := transport.Groups(t.Context(), conn)
+		if !slices.EqualFunc(groups, []string{b.name + "/", c.name + "/"}, strings.HasPrefix) {
 			t.Errorf("Groups = %q, %v", groups, err)
 		}
 	})

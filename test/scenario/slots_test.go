@@ -17,6 +17,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -252,13 +253,20 @@ func TestSlotsLimitKeylessCalls(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
 		a.want(rowsAll, "k,stays", "add:1", "11")
 		mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
-		a.want(rowsAll, "stays", "scan:2", "12")
+		scan := func(s shard, ops string) error {
+			return s.conn.Invoke(t.Context(), rowsAll, &rowScript{Name: ops}, new(script), transport.CallGroup(s.name))
+		}
+		wantStatus(t, scan(a, "scan:lost"), codes.Unavailable)
+		a.want(rowsAll, "stays", "add:2", "12")
 		for keys, ops := range map[string]string{"k": "", "stays,k": "add:3", "stays": "add:3 timerfor:k"} {
 			_, err := a.call(time.Second, rowsAll, keys, ops)
 			wantStatus(t, err, codes.FailedPrecondition)
 		}
 		mustSucceed(t, b.install(a.export(slotsOf("k", 2))))
-		b.want(rowsAll, "k", "scan:4", "14")
+		_, err := b.call(time.Second, rowsAll, "k", "scan:lost")
+		wantStatus(t, err, codes.FailedPrecondition)
+		mustSucceed(t, scan(b, "scan:4"))
+		b.want(rowsGet, "k", "", "14")
 		a.want(rowsGet, "stays", "", "12")
 	})
 }

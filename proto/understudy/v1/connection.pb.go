@@ -23,8 +23,10 @@ const (
 
 // ViewRequest names the group that the client expects.
 type ViewRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// Requests one response with only `slots`. The replica must be the group's serving primary.
+	Slots         bool `protobuf:"varint,2,opt,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -66,6 +68,13 @@ func (x *ViewRequest) GetGroup() string {
 	return ""
 }
 
+func (x *ViewRequest) GetSlots() bool {
+	if x != nil {
+		return x.Slots
+	}
+	return false
+}
+
 // ViewResponse is a version of the group's record, or a heartbeat if it is empty.
 type ViewResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -75,7 +84,9 @@ type ViewResponse struct {
 	Revision int64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// The replica cannot read the store, so the record may be outdated. Otherwise the first record of
 	// a stream is linearizable.
-	Cached        bool `protobuf:"varint,3,opt,name=cached,proto3" json:"cached,omitempty"`
+	Cached bool `protobuf:"varint,3,opt,name=cached,proto3" json:"cached,omitempty"`
+	// The digest of the slots that the group owns; see internal/slot.
+	Slots         string `protobuf:"bytes,4,opt,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -129,6 +140,13 @@ func (x *ViewResponse) GetCached() bool {
 		return x.Cached
 	}
 	return false
+}
+
+func (x *ViewResponse) GetSlots() string {
+	if x != nil {
+		return x.Slots
+	}
+	return ""
 }
 
 // AttachRequest is a message from a client. The first one contains only `hello`.
@@ -1969,13 +1987,15 @@ var File_understudy_v1_connection_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
-	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\"#\n" +
+	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\"9\n" +
 	"\vViewRequest\x12\x14\n" +
-	"\x05group\x18\x01 \x01(\tR\x05group\"Z\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05slots\x18\x02 \x01(\bR\x05slots\"p\n" +
 	"\fViewResponse\x12\x16\n" +
 	"\x06record\x18\x01 \x01(\fR\x06record\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x16\n" +
-	"\x06cached\x18\x03 \x01(\bR\x06cached\"\xd0\x05\n" +
+	"\x06cached\x18\x03 \x01(\bR\x06cached\x12\x14\n" +
+	"\x05slots\x18\x04 \x01(\tR\x05slots\"\xd0\x05\n" +
 	"\rAttachRequest\x12*\n" +
 	"\x05hello\x18\x01 \x01(\v2\x14.understudy.v1.HelloR\x05hello\x12,\n" +
 	"\x06frames\x18\x02 \x03(\v2\x14.understudy.v1.FrameR\x06frames\x12:\n" +

@@ -1431,9 +1431,11 @@ type ParkedTurn struct {
 	// A digest of the side effects that the handler has started.
 	EffectsDigest uint32 `protobuf:"fixed32,11,opt,name=effects_digest,json=effectsDigest,proto3" json:"effects_digest,omitempty"`
 	// For a keyless turn of a shard: a bitmap of the slots that the group owned at the turn's entry.
-	OwnedSlots    []uint64 `protobuf:"fixed64,12,rep,packed,name=owned_slots,json=ownedSlots,proto3" json:"owned_slots,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	OwnedSlots []uint64 `protobuf:"fixed64,12,rep,packed,name=owned_slots,json=ownedSlots,proto3" json:"owned_slots,omitempty"`
+	// The group also had slots that were moving or suspended then.
+	UnsettledSlots bool `protobuf:"varint,13,opt,name=unsettled_slots,json=unsettledSlots,proto3" json:"unsettled_slots,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ParkedTurn) Reset() {
@@ -1548,6 +1550,13 @@ func (x *ParkedTurn) GetOwnedSlots() []uint64 {
 		return x.OwnedSlots
 	}
 	return nil
+}
+
+func (x *ParkedTurn) GetUnsettledSlots() bool {
+	if x != nil {
+		return x.UnsettledSlots
+	}
+	return false
 }
 
 type PrepareRequest struct {
@@ -2715,7 +2724,9 @@ type Timer struct {
 	// The order number of the turn that scheduled it.
 	ScheduledBy uint64 `protobuf:"varint,6,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
 	// The slot of the message's first key; unset if the method has no keys.
-	Slot          *uint32 `protobuf:"varint,7,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
+	Slot *uint32 `protobuf:"varint,7,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
+	// The call that scheduled it named this group, so a scan need not cover the whole service.
+	GroupScope    bool `protobuf:"varint,8,opt,name=group_scope,json=groupScope,proto3" json:"group_scope,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2797,6 +2808,13 @@ func (x *Timer) GetSlot() uint32 {
 		return *x.Slot
 	}
 	return 0
+}
+
+func (x *Timer) GetGroupScope() bool {
+	if x != nil {
+		return x.GroupScope
+	}
+	return false
 }
 
 // StreamState is the state of a streaming call in a checkpoint.
@@ -3480,7 +3498,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\fR\x06writes\x12,\n" +
 	"\x06timers\x18\x03 \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12'\n" +
-	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\xe3\x02\n" +
+	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\x8c\x03\n" +
 	"\n" +
 	"ParkedTurn\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
@@ -3497,7 +3515,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	" \x01(\x04R\x04step\x12%\n" +
 	"\x0eeffects_digest\x18\v \x01(\aR\reffectsDigest\x12\x1f\n" +
 	"\vowned_slots\x18\f \x03(\x06R\n" +
-	"ownedSlots\"\x9e\x01\n" +
+	"ownedSlots\x12'\n" +
+	"\x0funsettled_slots\x18\r \x01(\bR\x0eunsettledSlots\"\x9e\x01\n" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +
@@ -3590,7 +3609,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x04slot\x18\t \x01(\rH\x00R\x04slot\x88\x01\x01\x12\x1a\n" +
 	"\bimported\x18\n" +
 	" \x01(\bR\bimportedB\a\n" +
-	"\x05_slot\"\xc0\x01\n" +
+	"\x05_slot\"\xe1\x01\n" +
 	"\x05Timer\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x03R\x02at\x12\x16\n" +
@@ -3598,7 +3617,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x12\x18\n" +
 	"\asession\x18\x05 \x01(\x04R\asession\x12!\n" +
 	"\fscheduled_by\x18\x06 \x01(\x04R\vscheduledBy\x12\x17\n" +
-	"\x04slot\x18\a \x01(\rH\x00R\x04slot\x88\x01\x01B\a\n" +
+	"\x04slot\x18\a \x01(\rH\x00R\x04slot\x88\x01\x01\x12\x1f\n" +
+	"\vgroup_scope\x18\b \x01(\bR\n" +
+	"groupScopeB\a\n" +
 	"\x05_slot\"\xda\x05\n" +
 	"\vStreamState\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +

@@ -163,6 +163,7 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *Rep
 			reply.setError(err)
 			return nil
 		}
+		tx.WithScope(scopeOf(i.Caller))
 	}
 	t := turn.NewRead(i.Method.Name, orderstate.OrderInfo{OrderNum: reply.OrderNum, Time: now})
 	if t.Tx = tx; tx == nil || len(i.Caller[wire.ChainKey]) > 0 {

@@ -31,7 +31,7 @@ func (m *Machine) saveParked(h *pb.History) error {
 			p.Method, p.Request = t.body.Method, t.body.Payload
 		}
 		if t.owned != nil && t.keys == nil {
-			p.OwnedSlots = t.owned[:]
+			p.OwnedSlots, p.UnsettledSlots = t.owned.Set[:], t.owned.Unsettled
 		}
 		h.ParkedTurns, h.ParkedResults = append(h.ParkedTurns, p), append(h.ParkedResults, t.effects.results...)
 	}
@@ -74,7 +74,7 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 	}
 	t.entry, t.step.orderNum, t.fromLog, t.lock.Ordered = o, orderstate.OrderNum(p.GetStep()), true, true
 	if t.owned = m.app.owned(); len(p.GetOwnedSlots()) == len(slot.Set{}) {
-		t.owned = new(slot.Set(p.GetOwnedSlots()))
+		t.owned = &slot.Share{Set: slot.Set(p.GetOwnedSlots()), Unsettled: p.GetUnsettledSlots()}
 	}
 	return t
 }

@@ -115,7 +115,7 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
 	r.ctx, r.env.Effects = ctx, r
 	if app.HasTables() {
-		r.env.Tx = app.tables.BeginIn(t.keys, t.owned)
+		r.env.Tx = app.tables.BeginIn(t.keys, t.owned).WithScope(t.scanScope)
 	}
 	done := make(chan struct{})
 	t.m.workers.Go(func() {

@@ -81,7 +81,8 @@ func (m *Machine) Sample(ctx context.Context, p Probe, now int64) (s Sample, err
 	defer cancel()
 	for i, c := range p {
 		t := turn.NewRead(c.method.Name, orderstate.OrderInfo{OrderNum: s.Executed, Time: now})
-		out := &hashingStream{Turn: t, ctx: metadata.NewIncomingContext(t.ReadContext(ctx), c.caller),
+		caller := metadata.Join(c.caller, metadata.Pairs(wire.GroupKey, string(ownGroup)))
+		out := &hashingStream{Turn: t, ctx: metadata.NewIncomingContext(t.ReadContext(ctx), caller),
 			request: c.payload, hash: sha256.New()}
 		m.app.turns.setExecuting(&c.method.Name)
 		err := c.invoke(m.app, out)

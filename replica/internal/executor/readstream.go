@@ -35,7 +35,8 @@ func (r tableReader) serve() (err error) {
 
 // begin gives the handler a view of the rows, which has failed unless the group owns their slot.
 func (r tableReader) begin(keys []string) error {
-	tx := r.app.tables.BeginRead(keys)
+	md, _ := metadata.FromIncomingContext(r.Context())
+	tx := r.app.tables.BeginRead(keys).WithScope(scopeOf(md))
 	tx.Fail(r.app.checkSlot(tx.Owned(), keys))
 	r.turn.Tx = tx
 	return tx.Err()

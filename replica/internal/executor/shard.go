@@ -7,10 +7,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
@@ -76,19 +78,20 @@ func (st *slotTable) snapshot() *pb.ShardState {
 // setSlots makes the service sharded, and replaces the records of slots in entry k. With reset, it
 // first clears all records.
 func (a *App) setSlots(slots []*pb.Slot, k orderstate.OrderNum, reset bool) {
-	st, owned, now := &a.slots, new(slot.Set), a.clock()
+	st, owned, now := &a.slots, new(slot.Share), a.clock()
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	if st.records == nil || reset {
 		st.records = new([slot.Count]slotRecord)
-	} else {
-		*owned = *a.tables.Owned()
 	}
 	for _, s := range slots {
-		id := slot.ID(s.GetId() % slot.Count)
-		st.records[id] = slotRecord{s.GetState(), s.GetGeneration(), s.GetTo(), k, now}
-		if owned.Remove(id); s.GetState() == slotOwned {
-			owned.Add(id)
+		st.records[s.GetId()%slot.Count] = slotRecord{s.GetState(), s.GetGeneration(), s.GetTo(), k, now}
+	}
+	for id := range st.records {
+		if state := st.records[id].state; state == slotOwned {
+			owned.Add(slot.ID(id))
+		} else if state != slotAbsent {
+			owned.Unsettled = true
 		}
 	}
 	a.tables.SetOwned(owned)
@@ -174,7 +177,7 @@ func (m *Machine) finishShardUpdate(s step, u *pb.ShardUpdate) {
 	if err := m.importData(s.orderNum, u.GetData()); err != nil {
 		m.Verify(Result{OrderNum: s.orderNum, Defect: "this replica cannot store the data of a slot: " + err.Error()})
 	}
-	if owned.Len() > 0 {
+	if len(u.GetSlots()) > 0 {
 		m.requeueTimers(&owned)
 	}
 	m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})
@@ -244,7 +247,7 @@ var errSlotMoved = status.Error(codes.Aborted,
 
 // checkSlot returns InvalidArgument if keys belong to several slots, and a movedError if theirs is
 // not in owned. owned is nil unless the service is sharded.
-func (a *App) checkSlot(owned *slot.Set, keys []string) error {
+func (a *App) checkSlot(owned *slot.Share, keys []string) error {
 	if owned == nil || keys == nil {
 		return nil
 	}
@@ -256,12 +259,31 @@ func (a *App) checkSlot(owned *slot.Set, keys []string) error {
 }
 
 // owned returns the slots that the group owns, or nil unless the service is sharded.
-func (a *App) owned() *slot.Set {
+func (a *App) owned() *slot.Share {
 	if a.tables == nil {
 		return nil
 	}
 	return a.tables.Owned()
 }
+
+// OwnedSlots returns the slots that the group owns, which are all unless the service is sharded.
+func (a *App) OwnedSlots() *slot.Set {
+	if owned := a.owned(); owned != nil {
+		return &owned.Set
+	}
+	return slot.All()
+}
+
+// scopeOf returns what the scans of a call with the given metadata must cover.
+func scopeOf(caller metadata.MD) slot.Scope {
+	if values := caller[wire.GroupKey]; len(values) > 0 {
+		return slot.Scope(values[0])
+	}
+	return ""
+}
+
+// ownGroup is the scope of whatever this group owns. Only clients use the name in a scope.
+const ownGroup slot.Scope = "."
 
 // checkTimerKeys returns an error unless a timer with the given keys moves together with the rows
 // that the turn may write.
@@ -330,9 +352,10 @@ func (ts *timers) deleteSlots(slots *slot.Set) {
 	}
 }
 
-// requeueTimers undoes the claims on the timers of slots, which CanFire may have refused.
+// requeueTimers undoes the claims on keyless timers and those of slots, which CanFire may have
+// refused.
 func (m *Machine) requeueTimers(slots *slot.Set) {
-	for _, t := range m.timers.filter(isIn(slots)) {
+	for _, t := range m.timers.filter(func(t *pb.Timer) bool { return isKeyless(t) || isIn(slots)(t) }) {
 		if _, err := m.timers.keys(t); err == nil {
 			m.ReleaseTimer(t)
 		}
@@ -340,9 +363,10 @@ func (m *Machine) requeueTimers(slots *slot.Set) {
 }
 
 // CanFire reports whether the primary may order the turn's timer now. If not, the timer was deleted
-// with its slot, or stays claimed until the group owns the slot.
+// with its slot, or stays claimed until the group owns the slot. A keyless timer waits until no
+// slot of the group is moving or suspended, because nothing would retry its failed scan.
 func (t *Turn) CanFire() bool {
 	isPending := t.m.timers.get(timerID(t.timer.GetNumber())) == t.timer
 	owned := t.m.app.owned()
-	return isPending && (owned == nil || isKeyless(t.timer) || isIn(owned)(t.timer))
+	return isPending && (owned == nil || isKeyless(t.timer) && !owned.Unsettled || isIn(&owned.Set)(t.timer))
 }

@@ -83,7 +83,7 @@ func (t *Turn) newTimer(earlier []*pb.Timer, at int64, method string, message []
 	}
 	timer := &pb.Timer{At: at, Method: method, Message: message, ScheduledBy: uint64(t.entry.OrderNum),
 		Session: cmp.Or(t.principal, uint64(t.entry.Session), t.timer.GetSession())}
-	timer.Slot = timerSlot(keys)
+	timer.Slot, timer.GroupScope = timerSlot(keys), t.scanScope != ""
 	if t.locksState() {
 		return timer, t.m.timers.checkQuota(timer.Session, len(message))
 	}

@@ -35,7 +35,8 @@ type Turn struct {
 	fromLog      bool      // another primary ordered the entry
 
 	keys       []string          // the rows that the handler may access; nil for all
-	owned      *slot.Set         // the group's slots at the turn's entry; nil unless the service is sharded
+	owned      *slot.Share       // the group's slots at the turn's entry; nil unless the service is sharded
+	scanScope  slot.Scope        // what a scan must cover; set by runUnary
 	moved      error             // set by Begin if the keys are in none of them
 	idempotent *idempotency.Call // nil unless the request has an idempotency key
 	principal  uint64            // whose timer quota the turn uses; 0 for that of its session

@@ -79,6 +79,9 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	app, env := t.m.app, &t.env
 	env.Init(t.method.Name, t.entry, t.m.secret)
 	env.Effects = unaryEffects{t}
+	if t.scanScope = scopeOf(caller); t.timer.GetGroupScope() {
+		t.scanScope = ownGroup
+	}
 	defer t.runWaiters()
 	switch {
 	case t.method.PrimaryOnly && app.HasTables():
@@ -87,7 +90,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	case t.scope == scopeState:
 		app.turns.setExecuting(t.name)
 	default:
-		env.Tx = app.tables.BeginIn(t.keys, t.owned)
+		env.Tx = app.tables.BeginIn(t.keys, t.owned).WithScope(t.scanScope)
 	}
 	if t.method.PrimaryOnly {
 		t.runOnStorage(caller, call)

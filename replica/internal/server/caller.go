@@ -33,7 +33,7 @@ func (c *Config) AddMetadata(key string) error {
 
 // EmbeddedKeys returns the metadata keys whose values clients must embed in their requests.
 func (c *Config) EmbeddedKeys() []string {
-	keys := slices.Concat(c.Metadata, []string{wire.ChainKey})
+	keys := slices.Concat(c.Metadata, []string{wire.ChainKey, wire.GroupKey})
 	if c.Principal != nil {
 		keys = append(keys, wire.PrincipalKey)
 	}
@@ -104,7 +104,7 @@ func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
 		return nil
 	}
 	for _, k := range slices.Sorted(maps.Keys(metadata.Join(actual, carried))) {
-		exempt := k == wire.ChainKey || k == wire.PrincipalKey // grants nothing; see authorize
+		exempt := k == wire.ChainKey || k == wire.GroupKey || k == wire.PrincipalKey // grants nothing; see authorize
 		if !exempt && !slices.Equal(actual[k], carried[k]) {
 			return status.Errorf(codes.PermissionDenied,
 				"understudy: metadata %q differs between the request and its RPC; set it before the "+

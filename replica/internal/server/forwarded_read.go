@@ -57,6 +57,7 @@ func (s *Server) handlerContext(ctx, rpc context.Context) (context.Context, erro
 		return nil, member.ErrNoLocalRead
 	}
 	md, _ := metadata.FromIncomingContext(ctx)
+	md = withValues(md, wire.GroupKey, metadata.ValueFromIncomingContext(rpc, wire.GroupKey)...)
 	ctx = metadata.NewIncomingContext(ctx, withValues(md, wire.PrincipalKey, want...))
 	return grpc.NewContextWithServerTransportStream(ctx, grpc.ServerTransportStreamFromContext(rpc)), nil
 }

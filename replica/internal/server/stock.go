@@ -49,6 +49,9 @@ func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forwa
 	if r.Principal, r.Caller, err = s.config.identify(ctx); err != nil {
 		return r, err
 	}
+	if r.Group != "" {
+		r.Caller = withValues(r.Caller, wire.GroupKey, r.Group)
+	}
 	if m.ReadOnly { // a streaming handler starts before its first message brings the principal
 		r.Metadata = withValues(clientMetadata(ctx), wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
 		return r, nil

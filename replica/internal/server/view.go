@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/groupview"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
 // A Directory supplies a group's record to clients that have no access to the election store.
@@ -37,6 +38,10 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 		return err
 	case m == nil:
 		return errNoView
+	case req.GetSlots() && (req.GetGroup() != s.config.Group || m.ServingPrimary() == nil):
+		return member.ErrNotPrimary.GRPCStatus().Err()
+	case req.GetSlots():
+		return stream.Send(&pb.ViewResponse{Slots: s.app.OwnedSlots().Digest()})
 	}
 	reading, cancel := context.WithTimeout(ctx, groupview.ReadTimeout)
 	defer cancel()
