@@ -95,8 +95,13 @@ func (c *serviceConn) invokeOneWay(
 		return err
 	}
 
-	// The caller may modify its arguments once this function returns.
-	req, opts = proto.Clone(messageOf(r.message)), withoutResultOptions(opts)
+	// The caller may modify its arguments once this function returns. The copy is decoded from the
+	// bytes that an ordinary call would send, because proto.Clone drops negative zero.
+	copied := messageOf(r.message).ProtoReflect().New().Interface()
+	if err := proto.Unmarshal(r.Message, copied); err != nil {
+		return statusMarshal(err)
+	}
+	req, opts = copied, withoutResultOptions(opts)
 	md, _ := metadata.FromOutgoingContext(ctx)
 	detached := metadata.NewOutgoingContext(context.WithoutCancel(ctx), md)
 
