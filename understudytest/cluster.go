@@ -54,6 +54,9 @@ type Register func(grpc.ServiceRegistrar) replica.Snapshotter
 
 // Cluster is a simulated group with its clients and network. Call its methods from the test's
 // goroutine.
+//
+// A replica that was added but never started counts as stopped. Replica, State, Link and AwaitExit
+// fail the test for it.
 type Cluster struct {
 	t              testing.TB
 	service, shard string // shard is empty unless AddShard created the cluster
@@ -81,7 +84,7 @@ type Cluster struct {
 type node struct {
 	host  string
 	state replica.Snapshotter
-	r     *replica.Replica
+	r     *replica.Replica // nil until the first Start
 	link  *memory.Client
 	ended chan error // receives the result of Serve
 	dead  bool
@@ -199,7 +202,7 @@ func (c *Cluster) Start(i int) {
 		c.t.Fatalf("replica %d is already running", i)
 	}
 	c.net.Revive(n.host)
-	n.dead, n.link, n.ended = false, c.store.Client(c.group), make(chan error, 1)
+	n.link = c.store.Client(c.group)
 	lis, err := c.net.Listen(n.host)
 	if err != nil {
 		c.t.Fatal(err)
@@ -229,7 +232,7 @@ func (c *Cluster) Start(i int) {
 	if n.disk != nil {
 		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
-	n.r, err = replica.New(ctx, "etcd:///"+c.service, c.kind(late), append([]replica.Option{
+	r, err := replica.New(ctx, "etcd:///"+c.service, c.kind(late), append([]replica.Option{
 		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithStore(store),
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // independent of the test machine
@@ -238,10 +241,11 @@ func (c *Cluster) Start(i int) {
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	s := grpc.NewServer(append(interceptor.ServerOptions(n.r), c.server...)...)
-	n.state = c.register(n.r.Registrar(s))
+	s := grpc.NewServer(append(interceptor.ServerOptions(r), c.server...)...)
+	n.state = c.register(r.Registrar(s))
 	late.Snapshotter = n.state
-	r, ended := n.r, n.ended
+	ended := make(chan error, 1)
+	n.r, n.ended, n.dead = r, ended, false // only now, because the cleanup must not stop a failed start
 	go func() {
 		ended <- r.Serve(context.Background(), s, lis)
 		close(ended) // Kill may be called after AwaitExit has consumed the result
@@ -278,9 +282,11 @@ func (c *Cluster) AddReplica() int {
 func (c *Cluster) Kill(i int) {
 	c.t.Helper()
 	n := c.nodes[i]
+	if n.r == nil {
+		return
+	}
 	n.link.Partition()
 	c.net.Kill(n.host)
-	n.dead = true
 	c.stop(i, true)
 }
 
@@ -307,6 +313,9 @@ const diskLatency = 200 * time.Microsecond
 // [Cluster.Reap] afterwards from the test's goroutine.
 func (c *Cluster) Crash(i int) {
 	n := c.nodes[i]
+	if n.r == nil {
+		return
+	}
 	n.link.Partition()
 	c.net.Kill(n.host)
 	if n.disk != nil {
@@ -357,7 +366,8 @@ func (c *Cluster) stop(i int, killed bool) {
 
 // AwaitExit waits for replica i's Serve to return on its own, and returns its error.
 func (c *Cluster) AwaitExit(i int) error {
-	n := c.nodes[i]
+	c.t.Helper()
+	n := c.started(i)
 	n.dead = true
 	err := <-n.ended
 	_ = n.r.Stop(context.Background())
@@ -365,6 +375,16 @@ func (c *Cluster) AwaitExit(i int) error {
 		n.disk.Crash()
 	}
 	return err
+}
+
+// started returns replica i, and fails the test if it was never started.
+func (c *Cluster) started(i int) *node {
+	n := c.nodes[i]
+	if n.r == nil {
+		c.t.Helper()
+		c.t.Fatalf("replica %d was never started; call Start after AddReplica", i)
+	}
+	return n
 }
 
 // Network returns the simulated network. Its hosts are replica0, replica1 and so on, and the names
@@ -375,7 +395,7 @@ func (c *Cluster) Network() *simnet.Network { return c.net }
 func (c *Cluster) Store() *memory.Store { return c.store }
 
 // Link returns replica i's connection to the election store, for fault injection.
-func (c *Cluster) Link(i int) *memory.Client { return c.nodes[i].link }
+func (c *Cluster) Link(i int) *memory.Client { return c.started(i).link }
 
 // View returns the group's current state in the election store.
 func (c *Cluster) View() election.State { return c.store.State(c.group) }
@@ -384,10 +404,10 @@ func (c *Cluster) View() election.State { return c.store.State(c.group) }
 func (c *Cluster) Monitor(host string) *transport.Monitor { return c.monitors[host] }
 
 // Replica returns the most recently started instance of replica i.
-func (c *Cluster) Replica(i int) *replica.Replica { return c.nodes[i].r }
+func (c *Cluster) Replica(i int) *replica.Replica { return c.started(i).r }
 
 // State returns the state of a replica's service, as Register returned it.
-func (c *Cluster) State(i int) replica.Snapshotter { return c.nodes[i].state }
+func (c *Cluster) State(i int) replica.Snapshotter { return c.started(i).state }
 
 // Dial connects a client on the named host. The connection is closed when the test ends.
 func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
@@ -476,7 +496,11 @@ func (c *Cluster) await(what string, cond func() bool) {
 		time.Sleep(time.Millisecond)
 	}
 	for i, n := range c.nodes {
-		c.t.Logf("replica %d: dead %v, %+v", i, n.dead, n.r.Status())
+		if n.r == nil {
+			c.t.Logf("replica %d: never started", i)
+		} else {
+			c.t.Logf("replica %d: dead %v, %+v", i, n.dead, n.r.Status())
+		}
 	}
 	c.t.Fatalf("timed out after one minute waiting for %s", what)
 }

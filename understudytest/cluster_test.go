@@ -3,8 +3,10 @@ package understudytest_test
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"maps"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -14,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -76,4 +79,66 @@ func TestCallsSurviveFailover(t *testing.T) {
 			})
 		})
 	}
+}
+
+// fatalRecorder turns a fatal failure into a panic, which recordFatal recovers.
+type fatalRecorder struct{ testing.TB }
+
+type fatalMessage string
+
+func (fatalRecorder) Fatal(args ...any) { panic(fatalMessage(fmt.Sprint(args...))) }
+
+func (r fatalRecorder) Fatalf(format string, args ...any) { r.Fatal(fmt.Sprintf(format, args...)) }
+
+// recordFatal returns the message with which f failed the test, or any other panic.
+func recordFatal(f func()) (message string) {
+	defer func() {
+		if p := recover(); p != nil {
+			message = fmt.Sprint(p)
+		}
+	}()
+	f()
+	return ""
+}
+
+func TestReplicaThatNeverStartedCausesNoPanic(t *testing.T) {
+	type cluster = *understudytest.Cluster
+	const neverStarted = "replica 1 was never started"
+	for name, tt := range map[string]struct {
+		use   func(cluster)
+		fatal string // empty if the test continues
+	}{
+		"AwaitInSync":   {func(c cluster) { c.AwaitInSync(2) }, "timed out"},
+		"Primary":       {func(c cluster) { c.Kill(0); c.Primary() }, "timed out"},
+		"AwaitExit":     {func(c cluster) { _ = c.AwaitExit(1) }, neverStarted},
+		"Replica":       {func(c cluster) { c.Replica(1).Status() }, neverStarted},
+		"State":         {func(c cluster) { c.State(1) }, neverStarted},
+		"Link":          {func(c cluster) { c.Link(1).Partition() }, neverStarted},
+		"AwaitExecuted": {func(c cluster) { c.AwaitExecuted() }, ""},
+		"Kill":          {func(c cluster) { c.Kill(1); c.Start(1); c.AwaitInSync(2) }, ""},
+		"Crash":         {func(c cluster) { c.Crash(1); c.Reap(1); c.Start(1); c.AwaitInSync(2) }, ""},
+		"PowerCut":      {func(c cluster) { c.PowerCut(1); c.LoseDisk(1); c.Start(1); c.AwaitInSync(2) }, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(fatalRecorder{t}, 1, registerCounter, understudytest.Journals(journal.Sync))
+				c.AddReplica()
+				got := recordFatal(func() { tt.use(c) })
+				if !strings.Contains(got, tt.fatal) || tt.fatal == "" && got != "" {
+					t.Errorf("failed with %q, want %q", got, tt.fatal)
+				}
+			})
+		})
+	}
+}
+
+func TestInvalidReplicaOptionFailsWithoutPanicInCleanup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		got := recordFatal(func() {
+			understudytest.New(fatalRecorder{t}, 1, registerCounter, understudytest.ReplicaOptions(replica.WithName("")))
+		})
+		if !strings.Contains(got, "WithName") {
+			t.Errorf("failed with %q, want the error of WithName", got)
+		}
+	})
 }
