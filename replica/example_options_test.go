@@ -64,7 +64,7 @@ func ExampleNew() {
 		replica.WithMemoryLimit(64<<20),
 		replica.WithSpoolDir(os.TempDir()),
 		replica.WithMultiplexing(),
-		replica.WithUnreplicated("grpc.channelz.v1.Channelz"),
+		replica.WithUnreplicated("example.Debug"),
 		replica.WithClock(func() time.Duration { return time.Since(start) }), // for tests only
 	)
 	if err != nil {

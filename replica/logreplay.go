@@ -16,7 +16,11 @@ import (
 // register must create all replicated services in their initial state and register them. Call it
 // once yourself with [Replica.Registrar]; the replica calls it again for each replay. Instances
 // must share no state. When the replica discards a registered value, it calls the value's method
-// Close() or Close() error, if there is one.
+// Close() or Close() error, if there is one. An unreplicated service keeps its first value, and the
+// replica ignores the values that later calls of register pass for it.
+//
+// A read-only method is not logged, so any change that it makes is lost in a failover. The replica
+// warns of each read-only method with a client stream, whose messages often change the state.
 //
 // maxBytes limits the log, which is kept in memory in addition to [WithMemoryLimit]. Replicas log a
 // warning at three quarters of it. At the limit new writing calls fail with ResourceExhausted,

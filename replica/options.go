@@ -332,7 +332,8 @@ func WithPeerListener(lis net.Listener, client, server credentials.TransportCred
 func WithInsecurePeers() Option { return func(c *config) { c.InsecurePeers = true } }
 
 // WithUnreplicated lists the full names of services that each replica serves locally, without
-// replication. The health and reflection services are always included.
+// replication, whether they are registered on the server or through [Replica.Registrar]. gRPC's
+// health, reflection, channelz, CSDS and ORCA services are always included.
 func WithUnreplicated(services ...string) Option {
 	return func(c *config) {
 		for _, s := range services {

@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
@@ -55,10 +56,8 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	c.MinInSync, c.Build, c.Journal = 1, buildID(), new(journal.Memory)
 	c.Protocol = wire.Protocol
 	c.Server.Metadata = []string{wire.IdempotencyKey}
-	c.Server.Unreplicated = map[string]bool{
-		pb.Connection_ServiceDesc.ServiceName: true, "grpc.health.v1.Health": true,
-		"grpc.reflection.v1.ServerReflection": true, "grpc.reflection.v1alpha.ServerReflection": true,
-	}
+	c.Server.Unreplicated = method.UnreplicatedServices()
+	c.Server.Unreplicated[pb.Connection_ServiceDesc.ServiceName] = true
 	for i, o := range opts {
 		if o == nil {
 			return nil, fmt.Errorf("replica: New: option %d is nil", i)
@@ -82,7 +81,8 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 
 // Registrar returns a registrar that adds services to s as replicated services. Register them
 // before calling Serve, and before s serves any other listener. The interceptors of s run only on
-// the replica that receives a call; see also [WithReplicatedUnaryInterceptor].
+// the replica that receives a call; see also [WithReplicatedUnaryInterceptor]. An unreplicated
+// service, such as the health service, is added to s unchanged; see [WithUnreplicated].
 //
 // A method with option idempotency_level = NO_SIDE_EFFECTS is read-only and must not change the
 // state. Only the primary executes it, concurrently with other reads, and it is not logged. A unary

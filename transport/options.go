@@ -20,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/method"
 )
 
 // An Option configures a connection to a group. An invalid option makes every call fail with
@@ -53,13 +54,11 @@ const defaultCallTimeout = 30 * time.Second
 func newConfig(opts []Option) config {
 	cfg := config{
 		timeout:      defaultCallTimeout,
-		unreplicated: map[string]bool{},
+		unreplicated: method.UnreplicatedServices(),
 		log:          logs.New(nil),
 		elapsed:      clock.System(),
 		monitor:      new(Monitor),
 	}
-	WithUnreplicated("grpc.health.v1.Health", "grpc.reflection.v1.ServerReflection",
-		"grpc.reflection.v1alpha.ServerReflection")(&cfg)
 	for i, opt := range opts {
 		if opt == nil {
 			cfg.check(fmt.Sprintf("option %d", i), false, "must not be nil")
@@ -143,8 +142,8 @@ func WithDefaultTimeout(d time.Duration) Option {
 }
 
 // WithUnreplicated lists services, by full name, that bypass replication. Their calls are sent
-// unmodified to the primary, or to any replica if the primary is unknown or disconnected. The
-// health and reflection services are always unreplicated.
+// unmodified to the primary, or to any replica if the primary is unknown or disconnected. gRPC's
+// health, reflection, channelz, CSDS and ORCA services are always unreplicated.
 func WithUnreplicated(services ...string) Option {
 	return func(c *config) {
 		for _, s := range services {

@@ -73,6 +73,9 @@ func (a *App) BlockedKeys() []locks.Blocked { return a.locks.Blocked() }
 // HasTables reports whether the library manages the state.
 func (a *App) HasTables() bool { return a.tables != nil }
 
+// HasHistory reports whether replicas join by log replay.
+func (a *App) HasHistory() bool { return a.history != nil }
+
 // BeginRead returns a view of the committed rows with the given keys, or of all rows if keys is
 // nil. It returns nil if the service has no tables.
 func (a *App) BeginRead(keys []string) *store.Tx {

@@ -182,7 +182,7 @@ var ErrReplayFailed = errors.New("log replay failed")
 
 // Restore implements State. It replaces the service's instance only after a verified replay.
 func (h *History) Restore(from io.Reader) error {
-	r := &rebuild{app: NewApp(nil, h.app.log, h.app.clock), services: map[string]any{}}
+	r := &rebuild{app: NewApp(nil, h.app.log, h.app.clock), live: h.app, services: map[string]any{}}
 	r.app.Env = h.app.Env
 	defer r.closeServices()
 	h.register(r)

@@ -26,6 +26,7 @@ import (
 type rebuild struct {
 	noGuard
 	app      *App
+	live     *App           // the one that serves calls
 	services map[string]any // the instances that the replica does not use, by service name
 	machine  *Machine
 	log      entryLog
@@ -33,9 +34,14 @@ type rebuild struct {
 	mismatch atomic.Pointer[Result]         // the first
 }
 
-// RegisterService implements grpc.ServiceRegistrar.
+// RegisterService implements grpc.ServiceRegistrar. It ignores an unreplicated service, whose value
+// may be in use and must not be closed.
 func (r *rebuild) RegisterService(desc *grpc.ServiceDesc, impl any) {
-	r.services[desc.ServiceName] = impl
+	for m := range r.live.AllMethods() {
+		if m.serviceName() == desc.ServiceName {
+			r.services[desc.ServiceName] = impl
+		}
+	}
 }
 
 // Env implements the lookup of replica.NewEnv.

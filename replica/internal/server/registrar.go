@@ -40,6 +40,10 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	if !g.checkService(desc.ServiceName) {
 		return
 	}
+	if g.server.config.Unreplicated[desc.ServiceName] {
+		g.s.RegisterService(desc, impl)
+		return
+	}
 	d := *desc
 	d.Methods = slices.Clone(desc.Methods)
 	inTurn := executor.ChainInterceptors(g.server.config.ReplicatedUnary)
@@ -119,6 +123,11 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 	}
 	if err != nil {
 		s.setRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))
+	}
+	// An existing handler that blocks can only be declared read-only, even if it writes.
+	if m.ReadOnly && m.ClientStreams && s.app.HasHistory() {
+		s.log.Warn("client-streaming method is declared read-only; a failover loses any change that it makes",
+			"method", m.Name)
 	}
 	s.app.Register(m)
 	s.manifest.Add(m.Name, &m.Options)
