@@ -134,9 +134,8 @@ func TestReplicaThatNeverStartedCausesNoPanic(t *testing.T) {
 
 func TestInvalidReplicaOptionFailsWithoutPanicInCleanup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		got := recordFatal(func() {
-			understudytest.New(fatalRecorder{t}, 1, registerCounter, understudytest.ReplicaOptions(replica.WithName("")))
-		})
+		invalid := understudytest.ReplicaOptions(replica.WithName(""))
+		got := recordFatal(func() { understudytest.New(fatalRecorder{t}, 1, registerCounter, invalid) })
 		if !strings.Contains(got, "WithName") {
 			t.Errorf("failed with %q, want the error of WithName", got)
 		}

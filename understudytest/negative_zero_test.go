@@ -148,7 +148,8 @@ func TestEveryKindOfCallDeliversNegativeZero(t *testing.T) {
 					t.Fatal(err)
 				}
 				got := new(number)
-				if err := c.Dial("reader").Invoke(ctx, "/test.Gauge/Get", got, got); err != nil || !isNegativeZero(got) {
+				err := c.Dial("reader").Invoke(ctx, "/test.Gauge/Get", new(number), got)
+				if err != nil || !isNegativeZero(got) {
 					t.Errorf("stored %v, %v; want -0", got.GetValue(), err)
 				}
 			})
