@@ -18,7 +18,6 @@ import (
 	"syscall"
 	"time"
 
-	"connectrpc.com/vanguard"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/reflection"
 	"google.golang.org/protobuf/types/known/wrapperspb"
@@ -81,12 +80,7 @@ func serve(ctx context.Context, etcd, name string, grpcLis, httpLis net.Listener
 	helloworld.RegisterGreeterServer(r.Registrar(s), greeter{})
 	reflection.Register(s)
 
-	// Replicas exchange requests in the binary encoding, so vanguard must not pass JSON through.
-	transcoder, err := vanguard.NewTranscoder([]*vanguard.Service{
-		vanguard.NewService(helloworld.Greeter_ServiceDesc.ServiceName, s,
-			vanguard.WithTargetProtocols(vanguard.ProtocolGRPC), vanguard.WithTargetCodecs(vanguard.CodecProto),
-			vanguard.WithNoTargetCompression(), vanguard.WithMaxMessageBufferBytes(4<<20)),
-	})
+	transcoder, err := newTranscoder(helloworld.Greeter_ServiceDesc.ServiceName, s)
 	if err != nil {
 		return err
 	}
