@@ -78,7 +78,8 @@ func run(dir string) error {
 	return verify(ctx, g, clients)
 }
 
-// startClients starts a client in each language for each route. The direct ones come first.
+// startClients checks each route, and starts a client in each language for it. The direct ones come
+// first.
 func startClients(ctx context.Context, g *group) (clients []*client, err error) {
 	nginx, nginxErr := g.startProxy("nginx", "-p", g.dir, "-c")
 	haproxy, haproxyErr := g.startProxy("haproxy", "-f")
@@ -86,9 +87,16 @@ func startClients(ctx context.Context, g *group) (clients []*client, err error) 
 	if err := errors.Join(nginxErr, haproxyErr, err); err != nil {
 		return nil, err
 	}
-	for _, route := range []struct{ name, addrs string }{
+	routes := []struct{ name, addrs string }{
 		{"direct", strings.Join(g.addrs[:], ",")}, {"nginx", nginx}, {"haproxy", haproxy},
-	} {
+	}
+	for _, route := range routes {
+		err = errors.Join(err, checkHeaders(ctx, route.name, route.addrs))
+	}
+	if err != nil {
+		return nil, err
+	}
+	for _, route := range routes {
 		for _, l := range [languages]struct{ name, program, arg string }{
 			{"go", os.Args[0], "client"}, {"python", "python3", "client.py"}, {"node", "node", "client.js"},
 		} {

@@ -33,6 +33,7 @@ type service struct {
 }
 
 var serviceDesc = testservice.Describe("clients.Ledger", testservice.Unary("Add", (*service).add),
+	testservice.Unary("Reject", (*service).reject).ReadOnly(),
 	testservice.Streaming[*service, text, text]("AddEach", true, true, (*service).addEach))
 
 func (s *service) add(_ context.Context, in text) (text, error) {
