@@ -20,6 +20,8 @@ type Logger struct {
 	queue   *queue // nil if records are discarded
 	warning *lastWarning
 	limiter *rateLimiter
+	source  string // see PerSource
+	burst   int
 }
 
 // New returns a Logger that forwards to user, or discards records if user is nil.
@@ -28,7 +30,7 @@ func New(user *slog.Logger) *Logger {
 	if user != nil && user.Handler() != slog.DiscardHandler {
 		h.queue, h.user = &queue{}, user.Handler()
 	}
-	return &Logger{slog.New(h), h.queue, h.warning, &rateLimiter{}}
+	return &Logger{Logger: slog.New(h), queue: h.queue, warning: h.warning, limiter: &rateLimiter{}}
 }
 
 // Default returns a Logger that forwards to slog.Default().
@@ -36,7 +38,9 @@ func Default() *Logger { return New(slog.Default()) }
 
 // With is like [slog.Logger.With].
 func (l *Logger) With(args ...any) *Logger {
-	return &Logger{l.Logger.With(args...), l.queue, l.warning, l.limiter}
+	derived := *l
+	derived.Logger = l.Logger.With(args...)
+	return &derived
 }
 
 // Flush waits until the queue is empty or the timeout expires. The caller must not hold a lock.

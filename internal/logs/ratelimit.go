@@ -3,14 +3,17 @@ package logs
 import (
 	"context"
 	"log/slog"
+	"maps"
+	"strings"
 	"sync"
 	"time"
 )
 
-// RateLimited logs each msg at most once per second, so that clients and peers cannot flood the
-// log. The next record includes the number of suppressed ones.
+// RateLimited logs each msg at most once per second. The next record includes the number of
+// suppressed ones. Use it for every record that a client or peer can cause at will, and pass text
+// that they supply through Truncate.
 func (l *Logger) RateLimited(now time.Duration, level slog.Level, msg string, args ...any) {
-	suppressed, ok := l.limiter.allow(msg, now)
+	suppressed, ok := l.limiter.allow(limitKey{msg, l.source}, max(l.burst, 1), now)
 	if !ok {
 		return
 	}
@@ -20,34 +23,58 @@ func (l *Logger) RateLimited(now time.Duration, level slog.Level, msg string, ar
 	l.Log(context.Background(), level, msg, args...)
 }
 
-// rateLimiter allows one record per message per second.
+// PerSource returns a Logger whose RateLimited has separate limits for source, and allows burst
+// records at once. Anonymous callers must not be able to choose source freely.
+func (l *Logger) PerSource(source string, burst int) *Logger {
+	derived := *l
+	derived.source, derived.burst = source, burst
+	return &derived
+}
+
+// Truncate limits text from the network to 512 bytes.
+func Truncate(text string) string {
+	const maxLen = 512
+	if len(text) <= maxLen {
+		return text
+	}
+	return strings.ToValidUTF8(text[:maxLen], "") + "…"
+}
+
+// maxIdleLimits is the number of limits above which the idle ones are discarded.
+const maxIdleLimits = 1024
+
+// rateLimiter allows one record per key per second, on average.
 type rateLimiter struct {
-	mu       sync.Mutex // guards messages
-	messages map[string]*messageLimit
+	mu     sync.Mutex // guards limits
+	limits map[limitKey]*limit
 }
 
-type messageLimit struct {
-	next       time.Duration
-	suppressed int // since the last allowed record
+type limitKey struct{ msg, source string }
+
+type limit struct {
+	idleAt     time.Duration // when the whole burst is available again
+	suppressed int           // since the last allowed record
 }
 
-// allow reports whether msg may be logged now, and how often it was suppressed since the last time.
-func (r *rateLimiter) allow(msg string, now time.Duration) (suppressed int, ok bool) {
+// allow reports whether a record may be logged now, and how many were suppressed since the last.
+func (r *rateLimiter) allow(key limitKey, burst int, now time.Duration) (suppressed int, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	l := r.messages[msg]
+	l := r.limits[key]
 	if l == nil {
-		if r.messages == nil {
-			r.messages = map[string]*messageLimit{}
+		if r.limits == nil {
+			r.limits = map[limitKey]*limit{}
+		} else if len(r.limits) >= maxIdleLimits {
+			maps.DeleteFunc(r.limits, func(_ limitKey, l *limit) bool { return l.idleAt <= now })
 		}
-		l = &messageLimit{next: now}
-		r.messages[msg] = l
+		l = &limit{idleAt: now}
+		r.limits[key] = l
 	}
-	if now < l.next {
+	if l.idleAt-now > time.Duration(burst-1)*time.Second {
 		l.suppressed++
 		return 0, false
 	}
 	suppressed = l.suppressed
-	l.next, l.suppressed = now+time.Second, 0
+	l.idleAt, l.suppressed = max(l.idleAt, now)+time.Second, 0
 	return suppressed, true
 }

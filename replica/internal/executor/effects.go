@@ -3,6 +3,7 @@ package executor
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"slices"
 
 	"google.golang.org/grpc/codes"
@@ -99,7 +100,8 @@ func (t *Turn) runUntil(ctx context.Context, owner coroutineOwner, cond func() b
 			}
 		}
 		if !t.hasPending() {
-			t.m.app.log.Error("deadlock among goroutines started with understudy.Go", "method", *owner.method())
+			t.m.app.logThrottled(slog.LevelError, "deadlock among goroutines started with understudy.Go",
+				*owner.method(), "method", *owner.method())
 			return
 		}
 		if t.locksState() {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"hash/fnv"
 	"io"
+	"log/slog"
 	"slices"
 
 	"google.golang.org/grpc/codes"
@@ -49,7 +50,8 @@ func (h handler) start() {
 		})
 	}, func(inTurn bool) {
 		if !inTurn {
-			st.runtime.app.log.Error("streaming handler returned outside a turn", "method", st.Method.Name)
+			st.runtime.app.logThrottled(slog.LevelError, "streaming handler returned outside a turn", st.Method.Name,
+				"method", st.Method.Name)
 			err = errNoTurn
 		}
 		if !keepWrites {
@@ -257,8 +259,8 @@ func (st *Stream) poll(cond func() bool) bool {
 func (h handler) Go(f func()) (wait func()) {
 	st := h.st
 	if h.current() == nil {
-		st.runtime.app.log.Error("ignored understudy.Go outside a turn", "method",
-			st.Method.Name)
+		st.runtime.app.logThrottled(slog.LevelError, "ignored understudy.Go outside a turn", st.Method.Name,
+			"method", st.Method.Name)
 		return func() {}
 	}
 	var err error

@@ -3,6 +3,7 @@ package executor
 import (
 	"cmp"
 	"context"
+	"log/slog"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -375,7 +376,7 @@ func (t *Turn) runTimer() {
 	t.reply = new(Reply)
 	t.runUnary(nil, &replayedCall{t.method, t.timer.GetMessage()})
 	if err := t.reply.Err(); err != nil {
-		t.m.app.log.Warn("timer call failed", "method", t.method.Name, "err", err)
+		t.m.app.logThrottled(slog.LevelWarn, "timer call failed", t.method.Name, "method", t.method.Name, "err", err)
 	}
 }
 

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"runtime/debug"
+	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -12,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
@@ -152,14 +155,21 @@ func IsAbnormalExit(err error) bool {
 	return errors.Is(err, errGoexit) || errors.As(err, &p)
 }
 
-// logPanic logs a panic with its stack. It must run in the panicking goroutine, because formatting
-// p may call user code.
-func (a *App) logPanic(p any, where ...any) error {
+// logThrottled logs a fault of user code with a rate limit, because a client may be able to repeat
+// it. Each source, such as a method, has its own limit, so that one fault does not hide another.
+func (a *App) logThrottled(level slog.Level, msg, source string, args ...any) {
+	const burst = 5
+	a.log.PerSource(source, burst).RateLimited(a.clock(), level, msg, args...)
+}
+
+// logPanic logs a panic with its stack, and with source under key. It must run in the panicking
+// goroutine, because formatting p may call user code.
+func (a *App) logPanic(p any, key, source string, args ...any) error {
 	const maxStack = 16 << 10 // truncation keeps the innermost frames
 	stack := debug.Stack()
 	e := &panicError{fmt.Sprint(p)}
-	a.log.Error("user code panicked",
-		append(where, "panic", e.value, "stack", string(stack[:min(len(stack), maxStack)]))...)
+	a.logThrottled(slog.LevelError, "user code panicked", source, slices.Concat([]any{key, source}, args,
+		[]any{"panic", logs.Truncate(e.value), "stack", string(stack[:min(len(stack), maxStack)])})...)
 	return e
 }
 
@@ -167,8 +177,8 @@ func (a *App) logPanic(p any, where ...any) error {
 // returned status omits p, so that it is the same on every replica.
 func (a *App) abnormalExit(t *turn.Turn, p any) error {
 	if p == nil {
-		a.log.Error("handler called runtime.Goexit", "method", t.Method(), "order_num",
-			t.OrderNum())
+		a.logThrottled(slog.LevelError, "handler called runtime.Goexit", t.Method(), "method", t.Method(),
+			"order_num", t.OrderNum())
 		return ErrExited(t.Method())
 	}
 	_ = a.logPanic(p, "method", t.Method(), "order_num", t.OrderNum())

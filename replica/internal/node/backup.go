@@ -302,7 +302,8 @@ func (in *incarnation) fetchLoop(ctx context.Context, u *member.Upstream) {
 		}
 		if len(late) > 0 {
 			if err := in.fetch(ctx, u.Primary, late); err != nil && ctx.Err() == nil {
-				in.log.Info("cannot fetch messages missing on this backup from the primary",
+				in.log.RateLimited(in.n.clock(), slog.LevelInfo,
+					"cannot fetch messages missing on this backup from the primary",
 					"from", u.Primary.Member.String(), "err", err)
 			}
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"sync"
@@ -17,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -55,7 +57,8 @@ func (s *Server) canMultiplex(ctx context.Context) bool {
 	md, _ := metadata.FromIncomingContext(ctx)
 	for k := range md {
 		if !strings.HasPrefix(k, ":") && !slices.Contains(standardMetadataKeys, k) {
-			s.log.Info("multiplexing disabled for client: its session stream has custom metadata", "key", k)
+			s.log.RateLimited(s.member.Load().Clock(), slog.LevelInfo,
+				"multiplexing disabled for client: its session stream has custom metadata", "key", logs.Truncate(k))
 			return false
 		}
 	}
