@@ -2,12 +2,15 @@ package replica_test
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"log"
 	"log/slog"
 	"net"
+	"net/url"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
@@ -162,4 +165,25 @@ func ExampleWithFailureTimeout() {
 	_ = b.Stop(context.Background())
 	_ = a.Stop(context.Background())
 	// Output: 2s
+}
+
+// This function replaces the default roles with ones that follow from SPIFFE IDs.
+func ExampleWithPeerRoles() {
+	roleOf := func(cert *x509.Certificate) replica.PeerRole {
+		if len(cert.URIs) != 1 {
+			return ""
+		}
+		switch id := cert.URIs[0].String(); {
+		case id == "spiffe://example.com/ns/shop/sa/greeter":
+			return replica.PeerReplica
+		case strings.HasPrefix(id, "spiffe://example.com/sre/"):
+			return replica.PeerOperator
+		}
+		return ""
+	}
+	_ = replica.WithPeerRoles(roleOf) // pass it to replica.New, together with WithPeerListener
+
+	ada := &url.URL{Scheme: "spiffe", Host: "example.com", Path: "/sre/ada"}
+	fmt.Println(roleOf(&x509.Certificate{URIs: []*url.URL{ada}}))
+	// Output: operator
 }

@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -313,23 +312,6 @@ func defaultMemoryLimit(runtime int64, cgroup func() (uint64, error)) int {
 	}
 	return int(max(minMemoryLimit, min(limit/4, maxDefaultMemoryLimit)))
 }
-
-// WithPeerListener sets the listener and the mutual TLS credentials for traffic between replicas.
-// Pass both credentials, usually made from one certificate, or neither for plaintext. The default
-// is a free port on the host of Serve's listener. Plaintext requires a loopback address or
-// [WithInsecurePeers].
-func WithPeerListener(lis net.Listener, client, server credentials.TransportCredentials) Option {
-	return func(c *config) {
-		c.check("WithPeerListener", lis != nil, "listener is nil")
-		c.check("WithPeerListener", (client == nil) == (server == nil),
-			"only one of the client and server credentials is set; pass both or neither")
-		c.PeerListener, c.PeerCreds, c.PeerServerCreds = lis, client, server
-	}
-}
-
-// WithInsecurePeers allows plaintext between replicas on any address. Anyone with access to the
-// peer port can then read and change the group's state.
-func WithInsecurePeers() Option { return func(c *config) { c.InsecurePeers = true } }
 
 // WithUnreplicated lists the full names of services that each replica serves locally, without
 // replication, whether they are registered on the server or through [Replica.Registrar]. gRPC's

@@ -228,6 +228,8 @@ type Status struct {
 	JoinFailure string
 	Passive     *PassiveStatus `json:",omitempty"` // nil unless the replica is passive
 	Shard       *ShardStatus   `json:",omitempty"` // nil unless the service is sharded
+	// Certificate is nil unless the peer port uses mutual TLS.
+	Certificate *CertificateStatus `json:",omitempty"`
 	// Transfer is nil unless the replica is joining and connected to the primary.
 	Transfer *TransferStatus `json:",omitempty"`
 	// ThrottledBy names the replica for which the primary delays new calls so that it can catch up.
@@ -293,6 +295,7 @@ func (r *Replica) Status() Status {
 		s.BlockedKeys = append(s.BlockedKeys, BlockedKey(k))
 	}
 	s.Shard = (*ShardStatus)(st.Shard)
+	s.Certificate = (*CertificateStatus)(st.Certificate)
 	s.LastWarning.At, s.LastWarning.Text = r.config.Log.LastWarning()
 	if d := counts.FirstMismatch.Load(); d != nil {
 		s.FirstMismatch = &DigestMismatch{uint64(d.First), d.Method, d.Detail}

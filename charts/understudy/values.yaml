@@ -23,8 +23,8 @@ replicas: 3
 
 tls:
   # A Secret with ca.crt, tls.crt and tls.key, as cert-manager creates it. The certificate must be
-  # valid for SERVICE and *.SERVICE.NAMESPACE.svc.CLUSTERDOMAIN, as a server and as a client.
-  # The default is SERVICE-tls.
+  # valid for SERVICE and *.SERVICE.NAMESPACE.svc.CLUSTERDOMAIN, as a server and as a client, and
+  # have the role replica (OU=understudy-replica). The default is SERVICE-tls.
   secretName: ""
 clusterDomain: cluster.local
 
@@ -72,3 +72,6 @@ job:
   args: []
   # An image with /understudyctl. The default is the image above.
   image: ""
+  # A Secret in the format of tls.secretName, whose certificate has the role operator
+  # (OU=understudy-operator). The default is SERVICE-operator-tls.
+  secretName: ""

@@ -22,6 +22,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 // globalFlags holds the settings for connecting to the store and the replicas.
@@ -121,6 +122,7 @@ func (flags *globalFlags) connect() (*cluster, error) {
 		if err != nil {
 			return nil, usageError{fmt.Errorf("load peer certificates: %w", err)}
 		}
+		peersTLS.VerifyConnection = rejectNonReplica
 		c.peers = credentials.NewTLS(peersTLS)
 	}
 	connect := c.connectEtcd
@@ -201,8 +203,17 @@ func (e *shardedError) Error() string {
 
 func (*shardedError) Unwrap() error { return errNoPrimary }
 
+// rejectNonReplica keeps an observer or another operator from posing as a replica. It accepts a
+// certificate without a default role, because the replicas may use replica.WithPeerRoles.
+func rejectNonReplica(state tls.ConnectionState) error {
+	if role := replica.DefaultPeerRole(state.PeerCertificates[0]); role != "" && role != replica.PeerReplica {
+		return fmt.Errorf("the server's certificate has the role %s, not replica", role)
+	}
+	return nil
+}
+
 var errNoCertificate = errors.New(
-	"was not contacted: a replica certificate is required; set --peers-cert, --peers-key and --peers-ca")
+	"was not contacted: a peer certificate is required; set --peers-cert, --peers-key and --peers-ca")
 
 // dialPeer returns a connection to the peer port of r.
 func (c cluster) dialPeer(r election.Replica) (*grpc.ClientConn, error) {

@@ -30,7 +30,7 @@ until REPLICA has compared N turns (handler executions) with the primary since i
 mismatch the command reports the turn and changes nothing. If a message or a status code differed,
 REPLICA is also quarantined and is not elected: see promote.
 
-This command requires a replica certificate: see --peers-cert.`,
+This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl handover greeter
   understudyctl handover greeter b --verify-turns 100000
   understudyctl handover greeter b --peers-cert tls.crt --peers-key tls.key --peers-ca ca.crt`,
@@ -161,7 +161,7 @@ command fails while an in-sync replica is registered or responds at its last add
 sure that the others have stopped: a paused or disconnected one still has the state, and can serve
 without etcd.
 
-This command requires a replica certificate: see --peers-cert.`,
+This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl status greeter
   understudyctl replace-group greeter a --replaces 4f1c06d4b8a3e57a`,
 		Args:              usage(cobra.ExactArgs(2)),

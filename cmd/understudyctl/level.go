@@ -24,7 +24,7 @@ lowered again.
 
 Also set the level with replica.WithLevel, so that it still applies if the group is ever re-created.
 
-This command requires a replica certificate: see --peers-cert.`,
+This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl raise-level greeter stable`,
 		Args:    usage(cobra.ExactArgs(2)),
 		ValidArgsFunction: func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
@@ -57,7 +57,7 @@ func newSetFailureTimeout(flags *globalFlags) *cobra.Command {
 
 Also set it with replica.WithFailureTimeout, so that it still applies if the group is ever re-created.
 
-This command requires a replica certificate: see --peers-cert.`,
+This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl set-failure-timeout greeter 2s`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {

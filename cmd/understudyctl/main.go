@@ -76,7 +76,7 @@ func newRoot() *cobra.Command {
 		Long: `understudyctl inspects and administers replicated groups.
 
 It reads a group's membership from etcd, and queries the replicas on their peer port for progress,
-memory usage and warnings. That port requires a replica certificate: see --peers-cert. Without one,
+memory usage and warnings. That port requires a certificate with a role: see --peers-cert. Without one,
 status and watch show only the data in etcd, and commands such as handover and replace-group fail.
 
 With --kubernetes, it uses the Kubernetes API wherever this help mentions etcd.

@@ -24,7 +24,7 @@ The command fails while an in-sync replica that is not quarantined responds. Wit
 primary hands over to REPLICA regardless: use that to roll out a release that changes replies on
 purpose.
 
-This command requires a replica certificate: see --peers-cert.`,
+This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl status greeter
   understudyctl promote greeter b`,
 		Args:              usage(cobra.ExactArgs(2)),

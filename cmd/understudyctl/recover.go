@@ -33,7 +33,7 @@ inspect. Only if no disk is left, see replace-group.
 If the only in-sync replica refuses to serve because its journal is stale, --accept-stale resumes
 from that journal. The missing writes are permanently lost.
 
-This command requires a replica certificate: see --peers-cert.`,
+This command requires an operator certificate: see --peers-cert.`,
 		Example:           `  understudyctl force-recover greeter --without c`,
 		Args:              usage(cobra.ExactArgs(1)),
 		ValidArgsFunction: cobra.NoFileCompletions,

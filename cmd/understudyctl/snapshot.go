@@ -44,7 +44,7 @@ func newSnapshotSave(flags *globalFlags) *cobra.Command {
 acknowledged before the command started. FILE is replaced only by a complete, verified snapshot.
 It contains the service's data and the group's secret, unencrypted.
 
---timeout defaults to one hour. This command requires a replica certificate: see --peers-cert.`,
+--timeout defaults to one hour. This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl snapshot save greeter greeter.snap`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -88,6 +88,9 @@ func (s *groupStatus) notes() (notes []string) {
 		if st.ThrottledBy != "" {
 			add("%s delays calls so that %s can catch up", r.Name, st.ThrottledBy)
 		}
+		if c := st.Certificate; c != nil && c.Expiring {
+			add("%s has a peer certificate that expires at %s; renew it", r.Name, c.NotAfter.Format(time.RFC3339))
+		}
 		if st.NeverPrimary {
 			add("%s is marked never-primary", r.Name)
 		}

@@ -84,6 +84,13 @@ groups:
           summary: Group {{ $labels.understudy_group }} received ordering information with an invalid MAC.
           runbook: docs/operations/tls.md
 
+      - alert: UnderstudyCertificateExpiring
+        expr: understudy_replica_certificate_expiring > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A peer certificate of group {{ $labels.understudy_group }} is about to expire.
+          runbook: docs/operations/tls.md
+
       - alert: UnderstudySlotUnavailable
         expr: >-
           max by (understudy_group) (understudy_replica_slots_move_age_seconds) > 10

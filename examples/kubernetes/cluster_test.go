@@ -8,6 +8,7 @@ import (
 	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/x509"
+	"crypto/x509/pkix"
 	"encoding/json"
 	"encoding/pem"
 	"fmt"
@@ -102,22 +103,30 @@ func (c *cluster) poll(check func() error) {
 // secretDir returns the directory that stands in for a Secret.
 func (c *cluster) secretDir(name string) string { return filepath.Join(c.dir, "secrets", name) }
 
-// writeCertificate issues the Secret's certificate, with the pods' addresses in place of their DNS
-// names.
+// writeCertificate issues the certificates of the replicas' and the operator's Secrets, with the
+// pods' addresses in place of their DNS names. The former is also the CA.
 func (c *cluster) writeCertificate() {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	c.check(err)
-	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour), DNSNames: []string{service}, IPAddresses: c.ips,
-		IsCA: true, BasicConstraintsValid: true}
-	cert, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
-	c.check(err)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	c.check(err)
-	dir := c.secretDir(service + "-tls")
-	c.check(os.MkdirAll(dir, 0o700))
-	for name, block := range map[string]*pem.Block{"ca.crt": {Type: "CERTIFICATE", Bytes: cert},
-		"tls.crt": {Type: "CERTIFICATE", Bytes: cert}, "tls.key": {Type: "PRIVATE KEY", Bytes: der}} {
-		c.check(os.WriteFile(filepath.Join(dir, name), pem.EncodeToMemory(block), 0o600))
+	template := func(unit string) *x509.Certificate {
+		return &x509.Certificate{Subject: pkix.Name{OrganizationalUnit: []string{unit}},
+			NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour)}
+	}
+	ca := template("understudy-replica")
+	ca.DNSNames, ca.IPAddresses, ca.IsCA, ca.BasicConstraintsValid = []string{service}, c.ips, true, true
+	caCert, err := x509.CreateCertificate(rand.Reader, ca, ca, key.Public(), key)
+	c.check(err)
+	operatorCert, err := x509.CreateCertificate(rand.Reader, template("understudy-operator"), ca, key.Public(), key)
+	c.check(err)
+	for secret, cert := range map[string][]byte{service + "-tls": caCert, service + "-operator-tls": operatorCert} {
+		dir := c.secretDir(secret)
+		c.check(os.MkdirAll(dir, 0o700))
+		for name, block := range map[string]*pem.Block{"ca.crt": {Type: "CERTIFICATE", Bytes: caCert},
+			"tls.crt": {Type: "CERTIFICATE", Bytes: cert}, "tls.key": {Type: "PRIVATE KEY", Bytes: der}} {
+			c.check(os.WriteFile(filepath.Join(dir, name), pem.EncodeToMemory(block), 0o600))
+		}
 	}
 }
 

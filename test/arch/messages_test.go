@@ -21,7 +21,8 @@ var messageDirs = []string{"election/kubernetes",
 	"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
 	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
 	"replica/internal/node", "replica/internal/server", "internal/store", "internal/method", "internal/slot",
-	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor"}
+	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor",
+	"replica/internal/peerauth"}
 
 func TestErrorsAndWarningsAreDocumented(t *testing.T) {
 	t.Parallel()

@@ -11,16 +11,16 @@ import (
 	"testing"
 )
 
-// observerCert returns the file of a read-only certificate for the environment's key.
-func (env *testEnv) observerCert() string {
+// certFor returns the file of a certificate with the given role for the environment's key.
+func (env *testEnv) certFor(role string) string {
 	ca := env.tls.Certificates[0]
 	c := *ca.Leaf
-	c.IsCA, c.RawSubject, c.Subject.OrganizationalUnit = false, nil, []string{"understudy-observer"}
+	c.IsCA, c.RawSubject, c.Subject.OrganizationalUnit = false, nil, []string{"understudy-" + role}
 	der, err := x509.CreateCertificate(rand.Reader, &c, ca.Leaf, c.PublicKey, ca.PrivateKey)
 	if err != nil {
 		env.t.Fatal(err)
 	}
-	file := filepath.Join(env.t.TempDir(), "observer.crt")
+	file := filepath.Join(env.t.TempDir(), role+".crt")
 	if err := os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600); err != nil {
 		env.t.Fatal(err)
 	}
@@ -35,11 +35,12 @@ func TestStatusOfShrinkingGroup(t *testing.T) {
 	waitForOutput(t, `a +primary +yes +yes`, "status", "test")
 	stop := env.start("b")
 	waitForOutput(t, `test +healthy +2/2 `, "groups")
-	observer := "--peers-cert=" + env.observerCert()
+	observer := "--peers-cert=" + env.certFor("observer")
+	operator := "--peers-cert=" + env.certFor("operator")
 	waitForOutput(t, `healthy: 2 of 2`, append(byAddress, observer)...)
 	wantOutput(t, exitDegraded, `fewer than 3`, "status", "test", "--expect", "3")
-	wantOutput(t, exitFailed, `may only read the status`, "never-primary", "test", "b", observer)
-	waitForOutput(t, `b is marked`, "never-primary", "test", "b")
+	wantOutput(t, exitFailed, `requires the role operator`, "never-primary", "test", "b", observer)
+	waitForOutput(t, `b is marked`, "never-primary", "test", "b", operator)
 
 	stop()
 	waitForOutput(t, `creation +a .*join +b .*eviction +b +- +\w`, "history", "test")

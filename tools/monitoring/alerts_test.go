@@ -19,7 +19,7 @@ func healthy() map[string]string {
 		for metric, values := range map[string]string{
 			"ready": "1x120", "in_sync": "3x120", "store_stale": "0x120", "epoch": "7x120", "lag_seconds": "0x120",
 			"digest_mismatches_total": "0x120", "auth_failures_total": "0x120", "memory_limit_bytes": "1000x120",
-			"store_degraded": "0x120", "evictions_total": "1x120",
+			"store_degraded": "0x120", "evictions_total": "1x120", "certificate_expiring": "0x120",
 			"handler_time_seconds_total": "0+0.1x120", "handler_steps_total": "0+10x120",
 			"journal_sync_time_seconds_total": "0+0.1x120", "journal_syncs_total": "0+10x120",
 			"slots_move_age_seconds": "0.1x120", "slots_suspended": "0x120",
@@ -63,6 +63,8 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyJournalTooLarge":   {"understudy_replica_journal_size_bytes" + a: "2000x120"},
 		"UnderstudySlotUnavailable":   {"understudy_replica_slots_move_age_seconds" + a: "0+10x120"},
 		"UnderstudyAuthFailures":      {"understudy_replica_auth_failures_total" + a: "0x90 1x30"},
+
+		"UnderstudyCertificateExpiring": {"understudy_replica_certificate_expiring" + a: "1x120"},
 	}
 	rules := alerts(t)
 	for _, r := range rules {

@@ -58,11 +58,12 @@ securityContext:
     drop: [ALL]
 {{- end }}
 
+{{/* The argument is a list of the root context and the name of the TLS Secret. */}}
 {{- define "understudy.volumes" -}}
 - name: tls
   secret:
-    secretName: {{ .Values.tls.secretName | default (print (include "understudy.service" .) "-tls") | quote }}
-{{- with .Values.etcd.secretName }}
+    secretName: {{ last . | quote }}
+{{- with (first .).Values.etcd.secretName }}
 - name: etcd-tls
   secret:
     secretName: {{ quote . }}

@@ -41,5 +41,6 @@ spec:
             requests: {cpu: 100m, memory: 128Mi}
           {{- include "understudy.containerSecurity" . | nindent 10 }}
           volumeMounts: {{- include "understudy.volumeMounts" . | nindent 12 }}
-      volumes: {{- include "understudy.volumes" . | nindent 8 }}
+      {{- $secret := .Values.job.secretName | default (print $service "-operator-tls") }}
+      volumes: {{- include "understudy.volumes" (list . $secret) | nindent 8 }}
 {{- end }}

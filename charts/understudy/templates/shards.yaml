@@ -124,7 +124,8 @@ spec:
             - {name: journal, mountPath: /var/lib/understudy}
             {{- end }}
       volumes:
-        {{- include "understudy.volumes" $ | nindent 8 }}
+        {{- $secret := $.Values.tls.secretName | default (print (include "understudy.service" $) "-tls") }}
+        {{- include "understudy.volumes" (list $ $secret) | nindent 8 }}
         - {name: tmp, emptyDir: {}}
   {{- if $.Values.journal.enabled }}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}

@@ -20,8 +20,8 @@ import (
 
 // certDir is a directory with a certificate (tls.crt), its key (tls.key) and the trusted CA
 // (ca.crt), in the layout of Kubernetes and cert-manager. An empty certDir selects plaintext. The
-// certificate is reloaded for each connection, so it can be renewed without a restart. See
-// docs/operations/tls.md.
+// certificate is reloaded for each connection, so it can be renewed without a restart. A replica's
+// must have OU=understudy-replica. See docs/operations/tls.md.
 type certDir string
 
 func (d certDir) certificate() (*tls.Certificate, error) {

@@ -54,7 +54,8 @@ func (a *testCA) issue(c *x509.Certificate) (*x509.Certificate, *ecdsa.PrivateKe
 	if err != nil {
 		a.t.Fatal(err)
 	}
-	c.SerialNumber, c.Subject = big.NewInt(time.Now().UnixNano()), pkix.Name{CommonName: "understudy test"}
+	c.SerialNumber = big.NewInt(time.Now().UnixNano())
+	c.Subject = pkix.Name{CommonName: "understudy test", OrganizationalUnit: []string{"understudy-replica"}}
 	c.NotBefore, c.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(time.Hour)
 	parent, signer := a.cert, a.key
 	if parent == nil {

@@ -43,8 +43,8 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Admin is the API for operators and their tools. It is served on the peer listener, so its callers
-// are trusted as much as replicas, except for observers, which may call only Status.
+// Admin is the API for operators and their tools. It is served on the peer listener. Callers need
+// the role operator or replica, except that an observer may call Status.
 type AdminClient interface {
 	// Returns the replica's status.
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
@@ -305,8 +305,8 @@ func (c *adminClient) DropSlots(ctx context.Context, in *DropSlotsRequest, opts 
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
 //
-// Admin is the API for operators and their tools. It is served on the peer listener, so its callers
-// are trusted as much as replicas, except for observers, which may call only Status.
+// Admin is the API for operators and their tools. It is served on the peer listener. Callers need
+// the role operator or replica, except that an observer may call Status.
 type AdminServer interface {
 	// Returns the replica's status.
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)

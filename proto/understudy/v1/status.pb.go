@@ -63,6 +63,7 @@ type ReplicaStatus struct {
 	OutboxCalls     int64                  `protobuf:"varint,35,opt,name=outbox_calls,json=outboxCalls,proto3" json:"outbox_calls,omitempty"`
 	ReplayLogBytes  int64                  `protobuf:"varint,36,opt,name=replay_log_bytes,json=replayLogBytes,proto3" json:"replay_log_bytes,omitempty"`
 	Shard           *ShardStatus           `protobuf:"bytes,40,opt,name=shard,proto3" json:"shard,omitempty"`
+	Certificate     *CertificateStatus     `protobuf:"bytes,50,opt,name=certificate,proto3" json:"certificate,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -356,6 +357,65 @@ func (x *ReplicaStatus) GetShard() *ShardStatus {
 	return nil
 }
 
+func (x *ReplicaStatus) GetCertificate() *CertificateStatus {
+	if x != nil {
+		return x.Certificate
+	}
+	return nil
+}
+
+type CertificateStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NotAfter      *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=not_after,json=notAfter,proto3" json:"not_after,omitempty"`
+	Expiring      bool                   `protobuf:"varint,2,opt,name=expiring,proto3" json:"expiring,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CertificateStatus) Reset() {
+	*x = CertificateStatus{}
+	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CertificateStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CertificateStatus) ProtoMessage() {}
+
+func (x *CertificateStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CertificateStatus.ProtoReflect.Descriptor instead.
+func (*CertificateStatus) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *CertificateStatus) GetNotAfter() *timestamppb.Timestamp {
+	if x != nil {
+		return x.NotAfter
+	}
+	return nil
+}
+
+func (x *CertificateStatus) GetExpiring() bool {
+	if x != nil {
+		return x.Expiring
+	}
+	return false
+}
+
 // See replica.PassiveStatus.
 type PassiveStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -367,7 +427,7 @@ type PassiveStatus struct {
 
 func (x *PassiveStatus) Reset() {
 	*x = PassiveStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -379,7 +439,7 @@ func (x *PassiveStatus) String() string {
 func (*PassiveStatus) ProtoMessage() {}
 
 func (x *PassiveStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -392,7 +452,7 @@ func (x *PassiveStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PassiveStatus.ProtoReflect.Descriptor instead.
 func (*PassiveStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{1}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *PassiveStatus) GetBehind() *durationpb.Duration {
@@ -423,7 +483,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -435,7 +495,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -448,7 +508,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ShardStatus) GetOwned() int64 {
@@ -499,7 +559,7 @@ type TransferStatus struct {
 
 func (x *TransferStatus) Reset() {
 	*x = TransferStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -511,7 +571,7 @@ func (x *TransferStatus) String() string {
 func (*TransferStatus) ProtoMessage() {}
 
 func (x *TransferStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -524,7 +584,7 @@ func (x *TransferStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferStatus.ProtoReflect.Descriptor instead.
 func (*TransferStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *TransferStatus) GetPhase() string {
@@ -573,7 +633,7 @@ type MemoryStatus struct {
 
 func (x *MemoryStatus) Reset() {
 	*x = MemoryStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -585,7 +645,7 @@ func (x *MemoryStatus) String() string {
 func (*MemoryStatus) ProtoMessage() {}
 
 func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -598,7 +658,7 @@ func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemoryStatus.ProtoReflect.Descriptor instead.
 func (*MemoryStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *MemoryStatus) GetLimit() int64 {
@@ -687,7 +747,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -699,7 +759,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -712,7 +772,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Failover) GetGroup() string {
@@ -824,7 +884,7 @@ type Warning struct {
 
 func (x *Warning) Reset() {
 	*x = Warning{}
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -836,7 +896,7 @@ func (x *Warning) String() string {
 func (*Warning) ProtoMessage() {}
 
 func (x *Warning) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -849,7 +909,7 @@ func (x *Warning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Warning.ProtoReflect.Descriptor instead.
 func (*Warning) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Warning) GetAt() *timestamppb.Timestamp {
@@ -878,7 +938,7 @@ type PoisonEntry struct {
 
 func (x *PoisonEntry) Reset() {
 	*x = PoisonEntry{}
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +950,7 @@ func (x *PoisonEntry) String() string {
 func (*PoisonEntry) ProtoMessage() {}
 
 func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +963,7 @@ func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoisonEntry.ProtoReflect.Descriptor instead.
 func (*PoisonEntry) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PoisonEntry) GetId() string {
@@ -946,7 +1006,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -958,7 +1018,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -971,7 +1031,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Counters) GetTurns() uint64 {
@@ -1056,7 +1116,7 @@ type DigestMismatch struct {
 
 func (x *DigestMismatch) Reset() {
 	*x = DigestMismatch{}
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1068,7 +1128,7 @@ func (x *DigestMismatch) String() string {
 func (*DigestMismatch) ProtoMessage() {}
 
 func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1081,7 +1141,7 @@ func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestMismatch.ProtoReflect.Descriptor instead.
 func (*DigestMismatch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DigestMismatch) GetOrderNum() uint64 {
@@ -1118,7 +1178,7 @@ type BlockedKey struct {
 
 func (x *BlockedKey) Reset() {
 	*x = BlockedKey{}
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1130,7 +1190,7 @@ func (x *BlockedKey) String() string {
 func (*BlockedKey) ProtoMessage() {}
 
 func (x *BlockedKey) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1143,7 +1203,7 @@ func (x *BlockedKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedKey.ProtoReflect.Descriptor instead.
 func (*BlockedKey) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *BlockedKey) GetKey() string {
@@ -1190,7 +1250,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1202,7 +1262,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1215,7 +1275,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Event) GetAt() *timestamppb.Timestamp {
@@ -1278,7 +1338,7 @@ type Timeline struct {
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1290,7 +1350,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1303,7 +1363,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Timeline) GetEvents() []*Event {
@@ -1324,7 +1384,7 @@ var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb9\v\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xfd\v\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1366,7 +1426,11 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\fblocked_keys\x18\" \x03(\v2\x19.understudy.v1.BlockedKeyR\vblockedKeys\x12!\n" +
 	"\foutbox_calls\x18# \x01(\x03R\voutboxCalls\x12(\n" +
 	"\x10replay_log_bytes\x18$ \x01(\x03R\x0ereplayLogBytes\x120\n" +
-	"\x05shard\x18( \x01(\v2\x1a.understudy.v1.ShardStatusR\x05shard\"a\n" +
+	"\x05shard\x18( \x01(\v2\x1a.understudy.v1.ShardStatusR\x05shard\x12B\n" +
+	"\vcertificate\x182 \x01(\v2 .understudy.v1.CertificateStatusR\vcertificate\"h\n" +
+	"\x11CertificateStatus\x127\n" +
+	"\tnot_after\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\bnotAfter\x12\x1a\n" +
+	"\bexpiring\x18\x02 \x01(\bR\bexpiring\"a\n" +
 	"\rPassiveStatus\x121\n" +
 	"\x06behind\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06behind\x12\x1d\n" +
 	"\n" +
@@ -1468,56 +1532,59 @@ func file_understudy_v1_status_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_status_proto_rawDescData
 }
 
-var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_understudy_v1_status_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),         // 0: understudy.v1.ReplicaStatus
-	(*PassiveStatus)(nil),         // 1: understudy.v1.PassiveStatus
-	(*ShardStatus)(nil),           // 2: understudy.v1.ShardStatus
-	(*TransferStatus)(nil),        // 3: understudy.v1.TransferStatus
-	(*MemoryStatus)(nil),          // 4: understudy.v1.MemoryStatus
-	(*Failover)(nil),              // 5: understudy.v1.Failover
-	(*Warning)(nil),               // 6: understudy.v1.Warning
-	(*PoisonEntry)(nil),           // 7: understudy.v1.PoisonEntry
-	(*Counters)(nil),              // 8: understudy.v1.Counters
-	(*DigestMismatch)(nil),        // 9: understudy.v1.DigestMismatch
-	(*BlockedKey)(nil),            // 10: understudy.v1.BlockedKey
-	(*Event)(nil),                 // 11: understudy.v1.Event
-	(*Timeline)(nil),              // 12: understudy.v1.Timeline
-	(*durationpb.Duration)(nil),   // 13: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 14: google.protobuf.Timestamp
+	(*CertificateStatus)(nil),     // 1: understudy.v1.CertificateStatus
+	(*PassiveStatus)(nil),         // 2: understudy.v1.PassiveStatus
+	(*ShardStatus)(nil),           // 3: understudy.v1.ShardStatus
+	(*TransferStatus)(nil),        // 4: understudy.v1.TransferStatus
+	(*MemoryStatus)(nil),          // 5: understudy.v1.MemoryStatus
+	(*Failover)(nil),              // 6: understudy.v1.Failover
+	(*Warning)(nil),               // 7: understudy.v1.Warning
+	(*PoisonEntry)(nil),           // 8: understudy.v1.PoisonEntry
+	(*Counters)(nil),              // 9: understudy.v1.Counters
+	(*DigestMismatch)(nil),        // 10: understudy.v1.DigestMismatch
+	(*BlockedKey)(nil),            // 11: understudy.v1.BlockedKey
+	(*Event)(nil),                 // 12: understudy.v1.Event
+	(*Timeline)(nil),              // 13: understudy.v1.Timeline
+	(*durationpb.Duration)(nil),   // 14: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
 }
 var file_understudy_v1_status_proto_depIdxs = []int32{
-	13, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
-	13, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
-	13, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
-	1,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
-	3,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
-	4,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
-	5,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
-	6,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
-	7,  // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
-	8,  // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
-	11, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
-	10, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
-	2,  // 12: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
-	13, // 13: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	13, // 14: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
-	14, // 15: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
-	14, // 16: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
-	14, // 17: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
-	13, // 18: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
-	13, // 19: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
-	14, // 20: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
-	9,  // 21: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
-	13, // 22: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
-	14, // 23: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
-	13, // 24: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
-	11, // 25: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
-	26, // [26:26] is the sub-list for method output_type
-	26, // [26:26] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	14, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
+	14, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
+	14, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
+	2,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
+	4,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
+	5,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
+	6,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
+	7,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
+	8,  // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
+	9,  // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
+	12, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
+	11, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
+	3,  // 12: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
+	1,  // 13: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
+	15, // 14: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
+	14, // 15: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
+	14, // 16: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	15, // 17: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
+	15, // 18: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
+	15, // 19: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
+	14, // 20: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
+	14, // 21: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
+	15, // 22: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
+	10, // 23: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
+	14, // 24: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
+	15, // 25: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
+	14, // 26: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
+	12, // 27: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
+	28, // [28:28] is the sub-list for method output_type
+	28, // [28:28] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_status_proto_init() }
@@ -1531,7 +1598,7 @@ func file_understudy_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_status_proto_rawDesc), len(file_understudy_v1_status_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -8,7 +8,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
@@ -23,19 +22,15 @@ type Config struct {
 	Store          election.Store
 	View           func(group string) election.State // the replica's latest view; zero if it has none
 	Clock          clock.Clock
-	Creds          credentials.TransportCredentials                // nil for plaintext
+	Creds          credentials.TransportCredentials
 	Dial           func(context.Context, string) (net.Conn, error) // nil for TCP
 }
 
 func (c Config) dial() (*grpc.ClientConn, error) {
-	creds := c.Creds
-	if creds == nil {
-		creds = insecure.NewCredentials()
-	}
 	opts := transport.DialOptions(transport.WithStore(client.ForwardingStore{Store: peerStores{c.Store, c}}),
 		transport.WithLevel(understudy.Stable), transport.WithMultiplexing(), transport.WithClock(c.Clock))
 	return grpc.NewClient("replicated:///"+c.Service, append(opts,
-		grpc.WithTransportCredentials(peerCreds{creds}), grpc.WithContextDialer(c.dialPeer),
+		grpc.WithTransportCredentials(peerCreds{c.Creds}), grpc.WithContextDialer(c.dialPeer),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))...)
 }
 

@@ -67,8 +67,7 @@ func (n *Node) resolveAddresses(clients, peers net.Addr) error {
 	return nil
 }
 
-// listenPeers returns the listener for traffic between replicas. Without TLS it must be a loopback
-// listener, unless the user has opted out.
+// listenPeers returns the listener for traffic between replicas.
 func (n *Node) listenPeers(lis net.Listener) (net.Listener, error) {
 	peers := n.config.PeerListener
 	if peers == nil {
@@ -81,13 +80,6 @@ func (n *Node) listenPeers(lis net.Listener) (net.Listener, error) {
 		if peers, err = net.Listen("tcp", net.JoinHostPort(host, "0")); err != nil {
 			return nil, fmt.Errorf("replica: peer listener: %w", err)
 		}
-	}
-	if n.config.PeerServerCreds == nil && !n.config.InsecurePeers && !isLoopback(peers.Addr()) {
-		_ = peers.Close()
-		return nil, fmt.Errorf(
-			"replica: peer listener %s is reachable from other hosts; configure mutual TLS with "+
-				"replica.WithPeerListener, or allow plaintext with replica.WithInsecurePeers", peers.Addr(),
-		)
 	}
 	return peers, nil
 }

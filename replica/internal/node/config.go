@@ -6,7 +6,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 
 	"github.com/understudy-rpc/understudy"
@@ -19,6 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
 
@@ -39,36 +39,34 @@ type Config struct {
 	StockClients bool
 	DrainDelay   time.Duration
 
-	Name            string
-	Versions        Versions
-	Advertise       string
-	AdvertisePeers  string
-	SpoolDir        string // empty means os.TempDir
-	Standby         member.Standby
-	Level           understudy.Level
-	FailureTimeout  time.Duration // for a new group; 0 means the default
-	NoBootstrap     bool
-	NeverPrimary    bool
-	Development     bool
-	MinInSync       int
-	MemoryLimit     int // bytes
-	PeerListener    net.Listener
-	PeerCreds       credentials.TransportCredentials
-	PeerServerCreds credentials.TransportCredentials
-	InsecurePeers   bool
-	Log             *logs.Logger
-	Replaces        uint64 // the ID of the group to replace, or 0
-	OnFailover      func(Failover)
-	Store           election.Election
-	Dial            func(context.Context, string) (net.Conn, error)
-	Clock           clock.Clock
-	Health          *health.Server
-	Build           uint64 // identifies the executable
-	Protocol        uint32 // the newest supported protocol version
-	Journal         journal.Journal
-	AcceptDataLoss  bool
-	RecoverFrom     journal.Journal // may be nil
-	RecoverGroupID  uint64          // the ID of the group that wrote RecoverFrom
+	Name           string
+	Versions       Versions
+	Advertise      string
+	AdvertisePeers string
+	SpoolDir       string // empty means os.TempDir
+	Standby        member.Standby
+	Level          understudy.Level
+	FailureTimeout time.Duration // for a new group; 0 means the default
+	NoBootstrap    bool
+	NeverPrimary   bool
+	Development    bool
+	MinInSync      int
+	MemoryLimit    int // bytes
+	PeerListener   net.Listener
+	PeerAuth       peerauth.Config
+	Log            *logs.Logger
+	Replaces       uint64 // the ID of the group to replace, or 0
+	OnFailover     func(Failover)
+	Store          election.Election
+	Dial           func(context.Context, string) (net.Conn, error)
+	Clock          clock.Clock
+	Health         *health.Server
+	Build          uint64 // identifies the executable
+	Protocol       uint32 // the newest supported protocol version
+	Journal        journal.Journal
+	AcceptDataLoss bool
+	RecoverFrom    journal.Journal // may be nil
+	RecoverGroupID uint64          // the ID of the group that wrote RecoverFrom
 }
 
 // checkCompatible returns a MismatchError if the replica cannot join the group of view.

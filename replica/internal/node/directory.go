@@ -13,12 +13,14 @@ import (
 // directories holds the records of the service's other groups, and the one with its shard map. The
 // replica keeps them through outages of the store.
 type directories struct {
+	own *pacedRecord // of the replica's group; constant
+
 	mu      sync.Mutex
 	watched map[string]*watchedRecord
 }
 
 type watchedRecord struct {
-	*storeguard.Store
+	*pacedRecord
 	stop context.CancelFunc
 }
 
@@ -44,7 +46,7 @@ func (n *Node) watchShards() {
 // directory returns the record with the given name, or nil if it does not belong to the service.
 func (n *Node) directory(ctx context.Context, name string) server.Directory {
 	if name == n.group {
-		return n.store
+		return n.directories.own
 	}
 	if name == n.config.Service {
 		return n.watchRecord(name, nil)
@@ -61,7 +63,7 @@ func (n *Node) directory(ctx context.Context, name string) server.Directory {
 
 // watchRecord returns a record that is watched until the replica stops. If shards is not nil, it
 // stops watching the groups that are not listed.
-func (n *Node) watchRecord(name string, shards []string) *storeguard.Store {
+func (n *Node) watchRecord(name string, shards []string) *pacedRecord {
 	d := &n.directories
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -72,23 +74,16 @@ func (n *Node) watchRecord(name string, shards []string) *storeguard.Store {
 		}
 	}
 	if r := d.watched[name]; r != nil {
-		return r.Store
+		return r.pacedRecord
 	}
-	ctx, stop := context.WithCancel(context.Background())
-	r := &watchedRecord{storeguard.New(n.config.Groups.Open(name, election.Config{})), stop}
+	ctx, stop := n.untilStopped()
+	r := &watchedRecord{n.newPacedRecord(storeguard.New(n.config.Groups.Open(name, election.Config{}))), stop}
 	if d.watched == nil {
 		d.watched = map[string]*watchedRecord{}
 	}
 	d.watched[name] = r
-	r.Watch(ctx) // updates Latest, whether or not the channel is read
-	go func() {
-		defer stop()
-		select {
-		case <-n.stopped:
-		case <-ctx.Done():
-		}
-	}()
-	return r.Store
+	r.store.Watch(ctx) // updates Latest, whether or not the channel is read
+	return r.pacedRecord
 }
 
 // latestView returns the replica's latest view of a record of its service, or zero if it has none.

@@ -17,7 +17,7 @@ const drainTimeout = 10 * time.Second
 func (n *Node) newForwarder() *forward.Forwarder {
 	c := &n.config
 	return forward.New(forward.Config{Service: c.Service, Group: c.Group, Store: c.Groups, View: n.latestView,
-		Clock: c.Clock, Creds: c.PeerCreds, Dial: c.Dial})
+		Clock: c.Clock, Creds: n.peerAuth.DialCredentials(), Dial: c.Dial})
 }
 
 // startForwarding returns the listener to serve, and a function that ends forwarding.

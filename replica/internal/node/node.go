@@ -26,6 +26,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
 
@@ -35,6 +36,7 @@ type Node struct {
 	Server    *server.Server
 	forwarded *server.Server     // serves forwarding sessions on the peer listener
 	forwarder *forward.Forwarder // nil unless stock clients are accepted
+	peerAuth  *peerauth.Guard
 
 	config         Config
 	group          string
@@ -83,8 +85,10 @@ func New(ctx context.Context, c Config) *Node {
 		config: c, group: c.Group, log: c.Log, clock: c.Clock, wall: clock.Wall(ctx), processID: randomID(),
 		commitLock: make(chan struct{}, 1), stopped: make(chan struct{}),
 	}
+	n.peerAuth = peerauth.New(c.PeerAuth, n.log, n.clock)
 	n.quarantine.Stateless = c.Stateless
 	n.store = storeguard.New(c.Store)
+	n.directories.own = n.newPacedRecord(n.store)
 	n.neverPrimary.Store(c.NeverPrimary)
 	n.store.OnDiverged = func(err error) {
 		n.log.Error("the group's history has diverged after a store rollback; acknowledged writes may be lost",

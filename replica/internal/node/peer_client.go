@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
@@ -65,10 +64,6 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 		c.lastUsed = p.n.clock()
 		return c.cc, nil
 	}
-	creds := p.n.config.PeerCreds
-	if creds == nil {
-		creds = insecure.NewCredentials()
-	}
 	dial := p.n.config.Dial
 	if dial == nil {
 		dial = func(ctx context.Context, addr string) (net.Conn, error) {
@@ -77,7 +72,7 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 	}
 	c := &peerConn{n: p.n, lastUsed: p.n.clock()}
 	cc, err := grpc.NewClient("passthrough:///"+addr,
-		grpc.WithTransportCredentials(creds), grpc.WithIdleTimeout(0),
+		grpc.WithTransportCredentials(p.n.peerAuth.DialCredentials()), grpc.WithIdleTimeout(0),
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow), grpc.WithStaticConnWindowSize(wire.ConnWindow),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxPeerMessage), grpc.MaxCallSendMsgSize(maxPeerMessage)),
 		grpc.WithConnectParams(grpc.ConnectParams{

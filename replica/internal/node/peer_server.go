@@ -7,7 +7,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -23,17 +22,12 @@ type peerServer struct {
 	n *Node
 }
 
-func newPeerServer(n *Node, creds credentials.TransportCredentials) *grpc.Server {
-	opts := []grpc.ServerOption{
+func newPeerServer(n *Node) *grpc.Server {
+	s := grpc.NewServer(append(n.peerAuth.ServerOptions(),
 		grpc.ForceServerCodecV2(wire.Codec{}),
 		grpc.MaxRecvMsgSize(maxPeerMessage), grpc.MaxSendMsgSize(maxPeerMessage),
 		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
-	}
-	if creds != nil {
-		opts = append(opts, grpc.Creds(creds),
-			grpc.UnaryInterceptor(authorizeUnary), grpc.StreamInterceptor(authorizeStream))
-	}
-	s := grpc.NewServer(opts...)
+	)...)
 	pb.RegisterPeerServer(s, &peerServer{n: n})
 	pb.RegisterAdminServer(s, &adminServer{n: n})
 	n.forwarded.RegisterForwarded(s)

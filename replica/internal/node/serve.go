@@ -51,13 +51,16 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	if err := n.resolveAddresses(lis.Addr(), peerLis.Addr()); err != nil {
 		return err
 	}
+	if err := n.peerAuth.Check(ctx, n.peerAddr, isLoopback(peerLis.Addr())); err != nil {
+		return err
+	}
 	if err := n.checkStore(ctx); err != nil {
 		if ctx.Err() != nil { // stopped during the check
 			return nil
 		}
 		return err
 	}
-	peerServer := newPeerServer(n, n.config.PeerServerCreds)
+	peerServer := newPeerServer(n)
 	health := n.reportHealth()
 	defer health.end()
 	peersServed, served := make(chan error, 1), make(chan error, 1)
@@ -68,6 +71,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	go func() { served <- s.Serve(notifier) }()
 	runCtx, end := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer end(errStopped)
+	go n.peerAuth.Monitor(runCtx, n.peerAddr)
 	checkpointed := make(chan struct{})
 	go func() {
 		defer close(checkpointed)

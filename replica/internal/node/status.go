@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
 )
 
 // Status extends the current member's status with node-level information.
@@ -30,6 +31,7 @@ type Status struct {
 	Timeline                                *pb.Timeline // read-only; may be nil
 	BlockedKeys                             []locks.Blocked
 	Shard                                   *executor.ShardStatus
+	Certificate                             *peerauth.CertificateStatus
 }
 
 // Failover converts to replica.Failover, which documents the fields.
@@ -53,7 +55,7 @@ type PoisonEntry struct {
 func (n *Node) Status() Status {
 	s := Status{NotReadyReason: n.notReadyReason(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
 	s.NeverPrimary, s.Timeline, s.BlockedKeys = n.neverPrimary.Load(), n.timeline.Load(), n.app.BlockedKeys()
-	s.Shard = n.app.ShardStatus()
+	s.Shard, s.Certificate = n.app.ShardStatus(), n.peerAuth.Certificate()
 	if f := n.failover.Load(); f != nil {
 		s.LastFailover = *f
 	}

@@ -27,6 +27,9 @@ var errNoView = status.Error(codes.Unavailable, "understudy: replica is not runn
 
 // View implements pb.ConnectionServer.
 func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewResponse]) error {
+	if s.config.forwarded { // a forwarding replica has access to the store
+		return s.UnimplementedConnectionServer.View(stream)
+	}
 	ctx := stream.Context()
 	if err := s.authenticate(ctx); err != nil {
 		return err
