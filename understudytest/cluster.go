@@ -241,11 +241,12 @@ func (c *Cluster) Start(i int) {
 	if err != nil {
 		c.t.Fatal(err)
 	}
+	n.r = r
 	s := grpc.NewServer(append(interceptor.ServerOptions(r), c.server...)...)
 	n.state = c.register(r.Registrar(s))
 	late.Snapshotter = n.state
 	ended := make(chan error, 1)
-	n.r, n.ended, n.dead = r, ended, false // only now, because the cleanup must not stop a failed start
+	n.ended, n.dead = ended, false // only now, because the cleanup must not stop a failed start
 	go func() {
 		ended <- r.Serve(context.Background(), s, lis)
 		close(ended) // Kill may be called after AwaitExit has consumed the result
