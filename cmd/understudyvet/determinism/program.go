@@ -17,7 +17,7 @@ type program struct {
 	Types      map[string]methodSet // concrete types
 	Interfaces map[string][]string  // the signatures of each interface's methods
 	Services   map[string]service   // by server interface, and by descriptor variable
-	Exempt     map[string]bool      // read-only and primary-only methods, and primary-only services
+	Exempt     map[string]bool      // "/S/M" of a method, "S" if primary-only, "/S/" if unreplicated
 	Replicated bool                 // the program imports package replica
 }
 

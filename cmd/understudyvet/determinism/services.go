@@ -4,6 +4,7 @@ import (
 	"go/ast"
 	"go/constant"
 	"go/types"
+	"regexp"
 	"strings"
 
 	"golang.org/x/tools/go/analysis"
@@ -125,6 +126,10 @@ func (p *program) addDeclarations(pass *analysis.Pass) {
 				for _, arg := range n.(*ast.CallExpr).Args {
 					p.Exempt[p.declaredName(pass, arg)] = true
 				}
+			case replicaPackage + ".WithUnreplicated":
+				for _, arg := range n.(*ast.CallExpr).Args {
+					p.Exempt["/"+p.declaredName(pass, arg)+"/"] = true
+				}
 			}
 		}
 	}
@@ -152,11 +157,18 @@ func (p *program) registeredService(pass *analysis.Pass, call *ast.CallExpr) (s 
 	return p.Services[types.Unalias(f.Signature().Params().At(1).Type()).String()], call.Args[0]
 }
 
+// infrastructure matches the services that are unreplicated by default.
+var infrastructure = regexp.MustCompile(
+	`^(grpc\.(health|reflection|channelz)|envoy\.service\.status|xds\.service\.orca)\.`)
+
 // handlers returns the handlers that a registration makes every replica execute. A service on a
 // plain grpc.Server is checked only in a program that has not been migrated yet.
 func (p *program) handlers(pass *analysis.Pass, call *ast.CallExpr) (all []handler) {
 	s, registrar := p.registeredService(pass, call)
 	if t := pass.TypesInfo.TypeOf(registrar); p.Replicated && t.String() == "*"+grpcPackage+".Server" {
+		return nil
+	}
+	if p.Exempt["/"+s.Name+"/"] || infrastructure.MatchString(s.Name) {
 		return nil
 	}
 	if p.Exempt[s.Name] {
