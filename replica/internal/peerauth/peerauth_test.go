@@ -319,6 +319,11 @@ func TestRenewedCertificatesCauseNoFailover(t *testing.T) {
 		events := g.Replica(0).Status().Events
 		conns := []*grpc.ClientConn{g.Dial("client"), g.DialStock("stock", []int{1})}
 		for start := time.Now(); time.Since(start) < 4*lifetime; time.Sleep(100 * time.Millisecond) {
+			if time.Since(start) > 2*lifetime { // the primary's lease now depends on the peer connections
+				for i := range 3 {
+					g.Link(i).Partition()
+				}
+			}
 			for _, conn := range conns {
 				if err := invoke(t, conn, methodWrite); err != nil {
 					t.Fatal(err)
