@@ -63,7 +63,7 @@ func ExampleTable_keys() {
 	waiting, proceed := make(chan struct{}), make(chan struct{})
 	call, stop := serveTable(func(ctx context.Context, name string) error {
 		visits.Put(ctx, name, wrapperspb.Int64(1))
-		_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+		_, err := understudy.SideEffect(ctx, "wait", func(context.Context) ([]byte, error) {
 			if name == "slow" {
 				close(waiting)
 				<-proceed

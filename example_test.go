@@ -57,7 +57,7 @@ func ExampleSideEffect() {
 		return receipts[key]
 	}
 	client, stop := serve(&service{ping: func(ctx context.Context, _ *testpb.PingRequest) {
-		receipt, err := understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+		receipt, err := understudy.SideEffect(ctx, "charge", func(ctx context.Context) ([]byte, error) {
 			return charge(understudy.IdempotencyKey(ctx)), nil
 		})
 		fmt.Println(string(receipt), err)

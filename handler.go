@@ -48,12 +48,17 @@ func Rand(ctx context.Context) *rand.Rand {
 // a payment. Only the primary calls f, and it replicates the result. SideEffect therefore returns
 // the same bytes, or the same gRPC status (code, message and details), on every replica.
 //
-//	receipt, err := understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+//	receipt, err := understudy.SideEffect(ctx, "charge", func(ctx context.Context) ([]byte, error) {
 //		return payments.Charge(ctx, understudy.IdempotencyKey(ctx), amount)
 //	})
 //
 // f runs at least once and must be idempotent. If the primary fails before the backups have the
 // result, the new primary calls f again with the same [IdempotencyKey].
+//
+// name says what the side effect does, such as "pay alice", and should be unique within the call.
+// The key derives from the call and the name, so a second run of the handler may perform its side
+// effects in another order. A primary-only handler that repeats a name gets FailedPrecondition. Any
+// other handler gets a new key, but its call is then not run again after a temporary error.
 //
 // f is called only after every in-sync replica has the request, so a failover cannot lose a call
 // that has had a side effect. Calls with the same keys, or all calls in a service without tables,
@@ -65,12 +70,13 @@ func Rand(ctx context.Context) *rand.Rand {
 // Concurrent calls are allowed only from goroutines started with [Go]. Outside a turn and in a
 // read-only method, SideEffect simply calls f. In an ordered stream of a service with tables, it
 // returns FailedPrecondition.
-func SideEffect(ctx context.Context, f func(ctx context.Context) ([]byte, error)) ([]byte, error) {
+func SideEffect(ctx context.Context, name string, f func(ctx context.Context) ([]byte, error)) ([]byte, error) {
 	t := turn.FromContext(ctx)
 	if t == nil || t.Effects == nil {
 		return f(ctx)
 	}
-	result, err := t.Perform(&turn.Effect{Name: "understudy.SideEffect", Digest: sideEffectDigest, MaxBytes: 64 << 10,
+	result, err := t.Perform(&turn.Effect{Label: "understudy.SideEffect", Name: name,
+		Digest: crc32.ChecksumIEEE([]byte(name)), MaxBytes: 64 << 10,
 		Do: func(ctx context.Context, info turn.EffectInfo) (result turn.EffectResult) {
 			result.Message, result.Err = f(context.WithValue(ctx, idempotencyKey{}, info.ID))
 			return result
@@ -81,15 +87,13 @@ func SideEffect(ctx context.Context, f func(ctx context.Context) ([]byte, error)
 	return result.Message, result.Err
 }
 
-// Journals store checksums that depend on this value, so the string must not change.
-var sideEffectDigest = crc32.ChecksumIEEE([]byte("understudy.Once"))
-
 type idempotencyKey struct{}
 
 // IdempotencyKey returns a key with which an external service can deduplicate a side effect. The
-// key is the same for every attempt on any replica, and unique across side effects and groups. ctx
-// must derive from the context that [SideEffect] passes to its function in a turn; otherwise the
-// key is empty.
+// key is the same for every attempt on any replica, and unique across side effects and services. It
+// also stays the same if a unary call runs again because its caller repeats its idempotency-key
+// metadata, or because an outbox resends it. ctx must derive from the context that [SideEffect]
+// passes to its function in a turn; otherwise the key is empty.
 func IdempotencyKey(ctx context.Context) string {
 	id, _ := ctx.Value(idempotencyKey{}).(string)
 	return id

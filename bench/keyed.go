@@ -81,7 +81,7 @@ func (w workload) wait(ctx context.Context, key string) error {
 	if w.waiters == 0 || key >= keyNames[w.waiters] {
 		return nil
 	}
-	_, err := understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+	_, err := understudy.SideEffect(ctx, "wait", func(ctx context.Context) ([]byte, error) {
 		return nil, pause(ctx, sideEffectTime)
 	})
 	return err

@@ -39,7 +39,8 @@ func DialOptions(opts ...transport.Option) []grpc.DialOption {
 // handlers call with their handler context. As with understudy.SideEffect, only the primary makes
 // the call, and the handlers on all replicas receive its message, status, header and trailer. The
 // call is made at least once: after a failover the new primary may repeat it with the same
-// understudy-call-id metadata, which the server can use to deduplicate.
+// understudy-call-id metadata, which the server can use to deduplicate. The ID derives from the
+// method, or from [transport.CallName].
 //
 // A call times out after 10 s unless its context has a deadline or the service config a timeout.
 // Streaming calls from a handler fail with FailedPrecondition. The options do not affect calls made

@@ -125,7 +125,7 @@ func (t *epochTable) appendTo(b []byte) []byte {
 
 func appendOrdered(b []byte, o Ordered) []byte {
 	return appendUints(b, uint64(o.OrderNum), uint64(o.SeqNum), uint64(o.Session), uint64(o.Kind), uint64(o.First),
-		uint64(o.Time), o.Digest, uint64(o.Epoch))
+		uint64(o.Time), uint64(o.TimeoutMs), o.Digest, uint64(o.Epoch))
 }
 
 func appendUints(b []byte, vs ...uint64) []byte {

@@ -91,21 +91,6 @@ func (h *History) Nonce(s Session) (Nonce, bool) {
 	return Nonce{}, false
 }
 
-// Expired returns the final state of an expired session, until its Expire entry is compacted.
-func (h *History) Expired(n Session) (SessionState, bool) {
-	s := h.sessions.known[n]
-	if s == nil || s.expired == 0 {
-		return SessionState{}, false
-	}
-	state := SessionState{Session: n, Nonce: s.nonce, AnsweredUpTo: s.answered, Ordered: map[SeqNum]OrderNum{}}
-	for q, k := range s.calls {
-		if q > s.answered {
-			state.Ordered[q] = k
-		}
-	}
-	return state, true
-}
-
 // OrderNumOf returns the order number of an open session's message, or 0 if none is on record.
 func (h *History) OrderNumOf(id MessageID) OrderNum {
 	if s := h.sessions.open(id.Session); s != nil {

@@ -138,11 +138,17 @@ func (p *Primary) classify(id MessageID, answeredUpTo SeqNum) Verdict {
 // Unix microseconds. Changes.Push is set if too many entries are unsent or if the session is
 // detached at a required backup. If m is not Fresh, Order only records its low-water mark.
 func (p *Primary) Order(m Message, now int64) (o OrderInfo, v Verdict, changes Changes) {
+	return p.OrderWithTimeout(m, now, 0)
+}
+
+// OrderWithTimeout is like [Primary.Order], and sets the entry's TimeoutMs.
+func (p *Primary) OrderWithTimeout(m Message, now int64, timeoutMs uint32) (o OrderInfo, v Verdict, changes Changes) {
 	if v = p.classify(m.MessageID, m.AnsweredUpTo); v != Fresh {
 		return OrderInfo{}, p.Classify(m.MessageID, m.AnsweredUpTo), Changes{}
 	}
 	p.h.messages.add(p.h.sessions.known[m.Session], m) // replaces any unordered copy of m
-	o, changes = p.appendEntry(OrderInfo{SeqNum: m.SeqNum, Session: m.Session, Kind: Request, Digest: m.Digest}, now)
+	o, changes = p.appendEntry(OrderInfo{SeqNum: m.SeqNum, Session: m.Session, Kind: Request, Digest: m.Digest,
+		TimeoutMs: timeoutMs}, now)
 	return o, Fresh, changes
 }
 

@@ -72,6 +72,8 @@ type OrderInfo struct {
 	SeqNum   SeqNum
 	Session  Session // the patent's connection C; 0 for the group itself
 	Kind     Kind
+	// TimeoutMs is the time from Time to the caller's deadline, or 0 if it is not recorded.
+	TimeoutMs uint32
 	// First is the epoch that first ordered the entry. It seeds Rand, so later epochs preserve it.
 	First Epoch
 	// Time is the turn's time in Unix microseconds. It never decreases along the order.

@@ -61,7 +61,7 @@ var walletDesc = testservice.Describe("test.Wallet",
 	testservice.Streaming[*wallet, *amount, *amount]("Deposit", true, true, func(a *wallet, s grpc.ServerStream) error {
 		understudy.StreamState(s.Context(), new(amount))
 		for s.RecvMsg(new(amount)) == nil {
-			n, err := understudy.SideEffect(s.Context(),
+			n, err := understudy.SideEffect(s.Context(), "effect",
 				func(context.Context) ([]byte, error) { return []byte{0}, nil })
 			if err := errors.Join(err, s.SendMsg(wrapperspb.Int64(a.balance.Add(int64(len(n)))))); err != nil {
 				return err

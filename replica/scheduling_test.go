@@ -34,7 +34,7 @@ func startOrder(t *testing.T, calls []scheduledCall, opts ...understudytest.Opti
 	var mu sync.Mutex
 	var order strings.Builder
 	s := foreignService{handle: func(ctx context.Context, value string) error {
-		_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+		_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 			mu.Lock()
 			order.WriteString(value)
 			mu.Unlock()

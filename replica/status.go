@@ -195,8 +195,8 @@ type Status struct {
 	InSync         []string
 	// Retained lists the failed members that stay eligible for election because of [WithMinInSync].
 	// Only the primary reports them, and it omits them from InSync.
-	Retained    []string `json:",omitempty"`
-	OutboxCalls int      // one-way calls of handlers that wait for other groups
+	Retained []string `json:",omitempty"`
+	Outbox   OutboxStatus
 
 	Sessions int    // open client sessions
 	Ordered  uint64 // the last order number up to which the log is complete
@@ -272,7 +272,7 @@ func (r *Replica) Status() Status {
 	s := Status{
 		Group: r.config.Group, Name: r.config.Name, Role: roles[st.Role], NotReadyReason: st.NotReadyReason,
 		Primary: st.Primary, Epoch: uint64(st.Epoch), InSync: st.InSync, Retained: st.Retained,
-		OutboxCalls: st.OutboxCalls, ReplayLogBytes: r.replayLogBytes(),
+		Outbox: OutboxStatus(st.Outbox), ReplayLogBytes: r.replayLogBytes(),
 		Sessions: st.Sessions, Detached: st.Detached, Lag: st.Lag, Memory: memoryStatus(st.Memory),
 		Ordered: uint64(st.Ordered), Executed: uint64(st.Executed), Stable: uint64(st.Stable),
 		Quarantine: st.Quarantine, JoinFailure: st.JoinFailure, ThrottledBy: st.ThrottledBy,
@@ -310,4 +310,13 @@ func (r *Replica) Status() Status {
 		s.Passive = &PassiveStatus{Behind: st.Behind, BlockedBy: st.BlockedBy}
 	}
 	return s
+}
+
+// OutboxStatus describes the one-way calls of handlers that wait for other groups.
+type OutboxStatus struct {
+	Calls     int
+	OldestAge time.Duration // by this replica's wall clock; 0 if there are no calls
+	// Failed counts the calls that this process, as the primary, has removed because they failed
+	// finally or have an unknown outcome. It logs each of them.
+	Failed uint64
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -46,6 +47,8 @@ type caller struct {
 	mayEnqueue bool
 	oneWay     *client.OneWay
 	queued     func()
+	resend     func(error) (time.Duration, bool)
+	result     *turn.EffectResult // receives NoEffect and Retryable, if the call has a ticket
 }
 
 // invoke makes a replicated unary call.
@@ -85,7 +88,7 @@ func (c *serviceConn) invoke(
 		r.ReadOnly = false
 		r.SeqNum, r.LowWater, r.Session, r.MaybeExecuted = t.SeqNum, t.LowWater, sessionOf(t.Session), t.MaybeExecuted
 	}
-	r.Queued = from.queued
+	r.Queued, r.Resend = from.queued, from.resend
 	r.OneWay, r.Nested, r.FanOut = from.oneWay, from.nested, c.cfg.fanOut
 	r.MayEnqueue = from.mayEnqueue
 	r.canonical = !c.cfg.forwarding && hasIdempotencyKey(ctx)
@@ -98,6 +101,7 @@ func (c *serviceConn) invoke(
 	} else {
 		ch := from.ticket.Channel.(*channel)
 		err = ch.to.c.call(ctx, ch.client, r, multiplex)
+		from.result.NoEffect, from.result.Retryable = r.NoEffect, r.Retryable
 	}
 	if errors.Is(err, client.ErrOneWay) { // the queued call is counted and finished instead
 		c.calls.Add(^uint64(0))

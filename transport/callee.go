@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
@@ -200,7 +201,7 @@ func (ch *channel) Reserve(s turn.Session, seqNum uint64) { ch.client.Reserve(s.
 func (ch *channel) Release(s turn.Session, seqNum uint64) { ch.client.Release(s.Nonce, seqNum) }
 
 // Deliver implements turn.Channel. The client's queue of one-way calls pipelines and retries them.
-func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket) []turn.EffectResult {
+func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket, resend turn.ResendFunc) []turn.EffectResult {
 	results := make([]turn.EffectResult, len(calls))
 	var sending sync.WaitGroup
 	for i, call := range calls {
@@ -209,7 +210,8 @@ func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket) []turn
 			defer sending.Done()
 			defer ch.client.Finish(entry, nil)
 			res.Err = statusExited(call.GetMethod()) // remains only if an interceptor calls runtime.Goexit
-			ch.setResult(res, tickets[i], ch.send(call, caller{ticket: &tickets[i], oneWay: entry}))
+			ch.setResult(res, tickets[i], ch.send(call, caller{ticket: &tickets[i], oneWay: entry, result: res,
+				resend: func(err error) (time.Duration, bool) { return resend(call, err) }}))
 		}
 		sending.Add(1)
 		if _, err := ch.client.Enqueue(ch.ctx, entry); err != nil { // closed, or the group was replaced
@@ -235,6 +237,7 @@ func (ch *channel) setResult(res *turn.EffectResult, t turn.Ticket, err error) {
 	if moved, ok := err.(*client.MovedError); ok {
 		res.Err, res.NotExecuted, res.Moved = moved.Status, true, true
 	}
+	res.NoEffect = res.NoEffect || res.NotExecuted
 	if res.SessionEnded = !ch.HasSession(t.Session); err == nil {
 		ch.to.informed.Store(ch.client)
 	}

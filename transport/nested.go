@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"hash/crc32"
@@ -69,7 +70,7 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 	switch o, final := g.to.methodOptions(g.method); {
 	case c.cfg.isUnreplicated(g.method), o.ReadOnly:
 	case o.OneWay:
-		p.OneWay, err = g.toOneWay(ctx)
+		p.OneWay, err = g.toOneWay(ctx, info.ID)
 		return p, err
 	case !final: // the method may be one-way, and then it cannot form a cycle
 		return turn.Plan{Tentative: true}, nil
@@ -163,13 +164,15 @@ func (g *groupCall) whenConnected(ctx context.Context, f func(context.Context) e
 }
 
 // toOneWay validates the call and encodes it for the outbox.
-func (g *groupCall) toOneWay(ctx context.Context) (*pb.OneWayCall, error) {
+func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, error) {
 	r := request{Request: client.Request{Method: g.method}, message: g.req, opts: g.opts}
 	if err := r.encode(limitsOf(g.opts, g.to.conn.GetMethodConfig(g.method).MaxReqSize, nil)); err != nil {
 		return nil, err
 	}
 	md, _ := metadata.FromOutgoingContext(g.ctx)
+	md = metadata.Join(md)
 	delete(md, wire.ChainKey) // no handler waits for the call
+	md.Set(wire.MessageKey, id)
 	if err := turn.CheckMetadata(md); err != nil {
 		return nil, err
 	}
@@ -191,6 +194,7 @@ func (g *groupCall) send(
 	ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption,
 ) {
 	c, conn := g.to.c, g.to.conn
+	o.NoEffect = !info.Ticket.MaybeExecuted // unless the call is sent below
 	ctx, stop, err := c.connectNested(ctx, conn, g.method)
 	defer stop()
 	if o.Err = err; err != nil {
@@ -208,9 +212,10 @@ func (g *groupCall) send(
 		}
 		defer info.Track(calls.outgoing(g.to, ch.client.SendDeadlockProbe))()
 		ch.setResult(o, info.Ticket, c.invoke(ctx, g.method, g.req, resp, conn, g.invoker, opts,
-			caller{ticket: &info.Ticket}))
+			caller{ticket: &info.Ticket, result: o}))
 	case c.cfg.isUnreplicated(g.method):
 		if ctx, o.Err = c.routeUnreplicated(ctx, g.method, conn, opts); o.Err == nil {
+			o.NoEffect = false
 			o.Err = g.invoker(ctx, g.method, g.req, resp, conn, opts...)
 		}
 	default: // a read-only call needs no deduplication, so it uses this process's session
@@ -251,6 +256,27 @@ func ExternalDialOptions() []grpc.DialOption {
 			return streamer(ctx, desc, conn, method, opts...)
 		}),
 	}
+}
+
+// CallName names a handler's call on a connection with [ExternalDialOptions], like a call of
+// [understudy.SideEffect]. The name determines the call's understudy-call-id metadata. The default
+// is the method, so a handler that calls one method several times should name each call. Other
+// calls ignore the option.
+func CallName(name string) grpc.CallOption { return nameOption{name: name} }
+
+type nameOption struct {
+	grpc.EmptyCallOption
+	name string
+}
+
+// nameOf returns the argument of CallName, or "".
+func nameOf(opts []grpc.CallOption) (name string) {
+	for _, o := range opts {
+		if o, ok := o.(nameOption); ok {
+			name = o.name
+		}
+	}
+	return name
 }
 
 // connectNested connects, and returns the context for a handler's call. A timeout in the service
@@ -315,7 +341,9 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 	if deadline, ok := n.ctx.Deadline(); ok {
 		n.remaining.Store(int64(time.Until(deadline)))
 	}
-	return &turn.Effect{Name: n.method, Digest: digest, MaxBytes: wire.MaxMessage,
+	name := cmp.Or(nameOf(n.opts), n.method)
+	digest = crc32.Update(digest, crc32.IEEETable, []byte(name))
+	return &turn.Effect{Label: n.method, Name: name, Digest: digest, MaxBytes: wire.MaxMessage,
 		Do: func(ctx context.Context, info turn.EffectInfo) (o turn.EffectResult) {
 			ctx, stop := n.withDeadline(ctx)
 			defer stop()

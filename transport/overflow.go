@@ -43,9 +43,6 @@ func (c *groupConn) overflowClient(i int) *client.Client {
 func (c *groupConn) startClient(ctx context.Context, cl *client.Client) {
 	if guard := c.guard; ctx.Err() == nil && guard != nil {
 		cl.SetGuard(guard)
-		if c != c.home {
-			cl.SetSharded()
-		}
 		c.watchers.Add(1)
 		c.work.Go(func() {
 			defer c.watchers.Done()

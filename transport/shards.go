@@ -281,7 +281,6 @@ func (c *serviceConn) groupLocked(name string) *groupConn {
 	if g == nil {
 		g = c.addGroup()
 		g.name, c.byName[name] = name, g
-		g.client.SetSharded()
 	}
 	return g
 }

@@ -269,7 +269,7 @@ func TestLogReplayRepeatsEnvStreamsAndTimersButNoSideEffects(t *testing.T) {
 			if text == "first" {
 				_ = understudy.Schedule(ctx, n.env.Now().Add(time.Millisecond), addNote, wrapperspb.String("timer"))
 			}
-			result, _ := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+			result, _ := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 				effects.Add(1)
 				return []byte(n.stamp()), nil
 			})

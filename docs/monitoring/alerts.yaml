@@ -91,6 +91,18 @@ groups:
           summary: A peer certificate of group {{ $labels.understudy_group }} is about to expire.
           runbook: docs/operations/tls.md
 
+      - alert: UnderstudyOutboxStuck
+        expr: max by (understudy_group) (understudy_replica_outbox_age_seconds) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: A one-way call of group {{ $labels.understudy_group }} has waited for over 5 minutes.
+          runbook: docs/operations/runbooks/outbox.md
+      - alert: UnderstudyOutboxFailure
+        expr: sum by (understudy_group) (increase(understudy_replica_outbox_failures_total[10m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A one-way call that group {{ $labels.understudy_group }} had committed has failed.
+          runbook: docs/operations/runbooks/outbox.md
       - alert: UnderstudySlotUnavailable
         expr: >-
           max by (understudy_group) (understudy_replica_slots_move_age_seconds) > 10

@@ -34,6 +34,7 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 		if err != nil && r.OneWay != nil && r.MaybeExecuted {
 			return cl.resolveInherited(r, err)
 		} else if err != nil {
+			r.NoEffect = !r.MaybeExecuted
 			return err
 		}
 		switch v, err := c.run(a, &first); v {
@@ -45,6 +46,10 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 			mayRead = false
 		default:
 			if !r.survivesRecovery(err) {
+				if err != nil {
+					r.Retryable = v == verdictAccept && c.reply.isRetryable()
+					r.NoEffect = r.Retryable || v == verdictRejected || v == verdictCanceled && !c.maybeExecuted
+				}
 				return err
 			}
 			r.MaybeExecuted = r.SeqNum != 0 && c.maybeExecuted
@@ -266,6 +271,9 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 			v = c.await()
 		}
 		held := false // set if a one-way call has waited for earlier ones; it then skips the backoff
+		if (v == verdictRejected || v == verdictUnknown) && c.reply.failed && c.Resend != nil {
+			v = c.awaitResend(v)
+		}
 		if v == verdictRetry && c.OneWay != nil {
 			v, held = c.awaitWindow()
 		}

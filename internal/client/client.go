@@ -70,7 +70,6 @@ type group struct {
 	inSync      []election.Member // from the last trusted view
 	hadSession  bool
 	development bool
-	sharded     bool  // the group may answer Moved
 	absent      bool  // the name is that of a sharded service, and of no group
 	replacedErr error // set once the group was replaced; fails every call
 
@@ -179,6 +178,13 @@ type Request struct {
 	LowWater      uint64  // logged with SeqNum; sent instead of the client's own low-water mark
 	Session       Session // the only session in which SeqNum is deduplicated
 	MaybeExecuted bool    // a former primary of the calling group may have sent the call
+	// Resend, if not nil, is called when gRPC or an interceptor has failed an attempt of the oldest
+	// one-way call. It returns the delay before the next attempt, or false to fail the call.
+	Resend func(err error) (delay time.Duration, ok bool)
+
+	// Call sets these fields if it fails.
+	NoEffect  bool // the call has changed nothing, and never will
+	Retryable bool // see Header.retryable
 
 	prefixed bool    // Message already starts with the result of Prefix
 	stream   *Stream // nil for a unary call
@@ -279,6 +285,7 @@ type reply struct {
 	header *wire.Header  // nil if absent
 	err    error         // nil if a response arrived
 	sent   time.Duration // send time of the request or tick; the primary's lease is counted from it
+	failed bool          // err comes from gRPC or an interceptor, not from the handler or the protocol
 	ticked bool          // sent is the send time of a tick, not of a request
 	size   int           // size of the response, in bytes
 }

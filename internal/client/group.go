@@ -77,7 +77,6 @@ func (cl *Client) applyView(view election.State) error {
 	}
 	g.observeTimeout(view.Epoch, view.Group.FailureTimeout)
 	g.development = view.Group.Development
-	g.sharded = g.sharded || !view.ShardMap.IsZero()
 	g.absent = g.id == 0 && !view.ShardMap.IsZero()
 	g.unregistered = nil
 	for _, r := range view.Addressable()[len(view.Replicas):] {

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 const (
@@ -143,7 +142,8 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	if err != nil {
 		q.failed, q.lastErr = q.failed+1, err
 	}
-	if c := o.call; c != nil && c.reply.header != nil && c.reply.header.OrderNum > 0 {
+	// The primary may not have ordered a retryable call, so the later ones must not wait for it.
+	if c := o.call; c != nil && c.reply.header != nil && c.reply.header.OrderNum > 0 && !c.reply.isRetryable() {
 		q.window = min(q.window+1, maxOneWayWindow)
 		if len(q.calls) == 1 {
 			q.window = maxOneWayWindow
@@ -332,8 +332,26 @@ func (c *call) awaitWindow() (v verdict, held bool) {
 	}
 }
 
+// awaitResend holds a call that gRPC or an interceptor has failed until it may retry. It returns
+// final if Request.Resend gives up. The call keeps its seqNum, so later calls cannot overtake it.
+func (c *call) awaitResend(final verdict) verdict {
+	if v, held := c.awaitWindow(); held { // the failure is outdated, because earlier calls have finished since
+		return v
+	}
+	delay, ok := c.Resend(c.reply.err)
+	if !ok {
+		return final
+	}
+	select {
+	case <-time.After(delay):
+		return verdictRetry
+	case <-c.session.client.ctx.Done():
+		return verdictCanceled
+	}
+}
+
 // resolveExpired determines whether a one-way call was executed before its session expired. The
-// primary that opens the next session reports which calls of the expired one were ordered.
+// primary that opens the next session reports how the calls of the expired one ended.
 func (c *call) resolveExpired() verdict {
 	c.session.client.mu.Lock()
 	defer c.session.client.mu.Unlock()
@@ -354,21 +372,20 @@ func (s *session) awaitOutcome(seqNum uint64) verdict {
 			return verdictCanceled
 		}
 	}
-	switch {
-	case s.outcome == nil || seqNum <= s.outcome.GetAnsweredUpTo():
+	if s.outcome == nil || seqNum <= s.outcome.GetAnsweredUpTo() {
 		return verdictUnknown
-	case !wasOrdered(s.outcome, seqNum):
+	}
+	i := seqNum - s.outcome.GetAnsweredUpTo() - 1
+	in := func(bitmap []byte) bool { return i/8 < uint64(len(bitmap)) && bitmap[i/8]&(1<<(i%8)) != 0 }
+	switch {
+	case !in(s.outcome.GetExecuted()):
 		return verdictNewSession
-	case cl.group.sharded: // the reply may have been Moved
+	case in(s.outcome.GetRetryable()) && cl.callerEpoch != 0: // only an outbox's later calls have waited for it
+		return verdictNewSession
+	case in(s.outcome.GetFailed()):
 		return verdictUnknown
 	}
 	return verdictAccept
-}
-
-// wasOrdered reports whether expired session e ordered seqNum, which must exceed e.AnsweredUpTo.
-func wasOrdered(e *pb.ExpiredSession, seqNum uint64) bool {
-	i := seqNum - e.GetAnsweredUpTo() - 1
-	return i/8 < uint64(len(e.GetOrdered())) && e.GetOrdered()[i/8]&(1<<(i%8)) != 0
 }
 
 // awaitSignal releases mu until c is ready. It returns false if the Client is closed.

@@ -66,6 +66,7 @@ func (c *call) classify(result *AttemptResult) verdict {
 	case h.OrderNum == 0 && c.reply.err != nil && c.isRetryable(result.Failure):
 		return verdictRetry
 	case h.OrderNum == 0 && c.reply.err != nil:
+		c.reply.failed = true
 		switch result.Failure {
 		case FailureCanceled: // canceled at the server, possibly after execution, or by an interceptor
 			return c.checkCanceled(verdictUnknown)
@@ -102,7 +103,7 @@ func (c *call) classifyHeaderless(result *AttemptResult) verdict {
 	}
 	// The error comes from gRPC or from an interceptor between our client and server middleware.
 	if v = c.checkCanceled(v); v == verdictUnknown || v == verdictRejected {
-		r.err = errExternal(r.err)
+		r.err, r.failed = errExternal(r.err), true
 	}
 	return v
 }

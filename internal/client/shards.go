@@ -28,12 +28,7 @@ func (r *reply) result() error {
 	return r.err
 }
 
-// SetSharded records that the group is a shard, although its own record has no shard map.
-func (cl *Client) SetSharded() {
-	cl.mu.Lock()
-	defer cl.mu.Unlock()
-	cl.group.sharded = true
-}
+func (r *reply) isRetryable() bool { return r.header != nil && r.header.Retryable }
 
 // joinLane makes a routed call wait for the previous one in its lane.
 func (q *oneWayQueue) joinLane(o *OneWay) {

@@ -29,7 +29,8 @@ type Effects interface {
 
 // Effect describes a side effect or a nested call to another service.
 type Effect struct {
-	Name     string // identifies the effect in logs
+	Label    string // identifies the kind of effect in logs
+	Name     string // determines the idempotency key in a unary handler, unless Call is set
 	Digest   uint32 // of the request; equal on all replicas if the handler is deterministic
 	MaxBytes int    // a larger result is replaced by an error
 	// Speculative is set if Do may run for a request that a failover can still lose.
@@ -59,6 +60,8 @@ type EffectResult struct {
 	SessionEnded    bool // the next call needs a new session
 	NotExecuted     bool // the callee will never execute this call; retry it with a new ticket
 	Moved           bool // the callee does not own the call's slot; implies NotExecuted
+	NoEffect        bool // a call to another group has changed nothing there, and never will
+	Retryable       bool // the callee has failed temporarily; implies NoEffect
 }
 
 // effectGuard rejects a unary handler's side effect if another is running or the handler has
@@ -115,8 +118,8 @@ func (p *Position) NextEffect() int {
 	return p.effects
 }
 
-// EffectID returns the ID of a side effect of the turn at entry o. The ID starts with the group's
-// ID, is the same on every replica and is never reused.
+// EffectID identifies a side effect of the turn at entry o by its position. The ID starts with the
+// group's ID, is the same on every replica and is never reused.
 func EffectID(group uint64, o orderstate.OrderInfo, number int) string {
 	// The epoch is needed because a failover can reassign the order number of a lost entry.
 	return fmt.Sprintf("%x-%d-%d-%d", group, o.First, o.OrderNum, number)

@@ -2,6 +2,7 @@ package turn
 
 import (
 	"context"
+	"time"
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -73,8 +74,12 @@ type Channel interface {
 	Release(s Session, seqNum uint64)
 	// Deliver sends calls[i] with tickets[i], to be executed in that order, and waits for all
 	// results. The results are meaningless if the channel or its connection was closed meanwhile.
-	Deliver(calls []*pb.OneWayCall, tickets []Ticket) []EffectResult
+	Deliver(calls []*pb.OneWayCall, tickets []Ticket, resend ResendFunc) []EffectResult
 }
+
+// A ResendFunc is called when gRPC or an interceptor has rejected a call from the outbox. It
+// returns the delay before the next attempt with the same ticket, or false to fail the call.
+type ResendFunc func(call *pb.OneWayCall, err error) (delay time.Duration, ok bool)
 
 // Session is a group's client session with another group. It is part of the caller's replicated
 // state, so that the callee can deduplicate a call that a new primary retries.

@@ -9,6 +9,8 @@ const (
 	// FingerprintKey is the fingerprint of a forwarded request's canonical encoding. It is absent
 	// if the request has that encoding.
 	FingerprintKey = "understudy-fingerprint-bin"
+	// MessageKey marks a call from an outbox. Its value stays the same when the call is resent.
+	MessageKey = "understudy-message"
 )
 
 // CallIDKey is the metadata key in which a handler's call to an ordinary gRPC server carries

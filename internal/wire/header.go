@@ -62,6 +62,7 @@ type Header struct {
 	After                 uint16 // SeqNum minus that of the call that must precede this one; 0 if none
 	Code                  uint8  // a codes.Code
 	Relay, Moved          bool
+	Retryable             bool
 	Token                 uint64
 	*StreamFields         // nil for a unary call
 
@@ -111,6 +112,7 @@ const (
 	fieldRelay
 	fieldAfter
 	fieldMoved
+	fieldRetryable
 )
 
 const (
@@ -161,6 +163,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 	}
 	b = appendNumber(b, fieldAfter, uint64(h.After))
 	b = appendNumber(b, fieldMoved, protowire.EncodeBool(h.Moved))
+	b = appendNumber(b, fieldRetryable, protowire.EncodeBool(h.Retryable))
 	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
 }
 
@@ -178,7 +181,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldMoved * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldRetryable * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -296,6 +299,8 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.After = Distance(v)
 	case fieldMoved:
 		h.Moved = protowire.DecodeBool(v)
+	case fieldRetryable:
+		h.Retryable = protowire.DecodeBool(v)
 	case fieldRelay:
 		h.Relay = protowire.DecodeBool(v)
 	}

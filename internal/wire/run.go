@@ -22,8 +22,8 @@ const (
 	MaxRun = 1 << 16
 	// minEntry is the minimum size of a packed entry: flags, time, digest.
 	minEntry = 2 + digestSize
-	// maxEntry is the maximum size: flags, sub-kind, session, seqNum, epoch, time, digest.
-	maxEntry = 2 + 4*binary.MaxVarintLen64 + digestSize
+	// maxEntry is the maximum size: flags, sub-kind, session, seqNum, epoch, time, timeout, digest.
+	maxEntry = 2 + 4*binary.MaxVarintLen64 + binary.MaxVarintLen32 + digestSize
 )
 
 // MaxEntries returns an upper bound on the order entries that Seal.Close fits in the given size.
@@ -140,12 +140,13 @@ func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 
 // A packed entry consists of:
 //
-//	flags     the kind (2 bits), flagKnown, flagNext and flagFirst
+//	flags     the kind (2 bits), flagKnown, flagNext, flagFirst and flagTimeout
 //	sub-kind  control entries only: 1 abort, 2 barrier, 3 effect result, 4 timer
 //	session   an index into the run's session table if flagKnown, else a session to add to it
 //	seqNum    omitted if flagNext: it follows the session's previous one
 //	First     omitted if flagFirst: it equals the run's epoch
 //	Time      microseconds since the previous entry
+//	TimeoutMs only if flagTimeout
 //	Digest    6 bytes
 //
 // All numbers are varints. The session table is a ring of tableSize slots.
@@ -156,6 +157,7 @@ const (
 	flagKnown   = 1 << 2
 	flagNext    = 1 << 3
 	flagFirst   = 1 << 4
+	flagTimeout = 1 << 5
 	tableSize   = 32
 )
 
@@ -198,6 +200,9 @@ func pack(b []byte, r orderstate.Run) []byte {
 		if o.First == r.Epoch {
 			flags |= flagFirst
 		}
+		if o.TimeoutMs != 0 {
+			flags |= flagTimeout
+		}
 		b = append(b, flags)
 		if o.Kind.IsControl() {
 			b = append(b, byte(o.Kind-orderstate.Abort)+1)
@@ -214,6 +219,9 @@ func pack(b []byte, r orderstate.Run) []byte {
 			b = binary.AppendUvarint(b, uint64(o.First))
 		}
 		b = binary.AppendVarint(b, o.Time-time)
+		if flags&flagTimeout != 0 {
+			b = binary.AppendUvarint(b, uint64(o.TimeoutMs))
+		}
 		b = append(b, byte(o.Digest>>40), byte(o.Digest>>32), byte(o.Digest>>24), byte(o.Digest>>16), byte(o.Digest>>8),
 			byte(o.Digest))
 		t.last[i], time = o.SeqNum, o.Time
@@ -261,6 +269,9 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 			o.First = orderstate.Epoch(rd.uvarint())
 		}
 		o.Time = time + rd.varint()
+		if flags&flagTimeout != 0 {
+			o.TimeoutMs = uint32(rd.uvarint())
+		}
 		for range digestSize {
 			o.Digest = o.Digest<<8 | uint64(rd.byte())
 		}

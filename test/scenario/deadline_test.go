@@ -139,7 +139,7 @@ func TestStopAndHandoverWaitForSlowTurnWithinDeadline(t *testing.T) {
 					c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
 						h.handle = func(ctx context.Context, _ string) (n int64, err error) {
 							if sideEffect {
-								_, err = understudy.SideEffect(ctx, slow)
+								_, err = understudy.SideEffect(ctx, "effect", slow)
 							} else {
 								_, err = slow(ctx)
 							}

@@ -345,7 +345,10 @@ type effectLedger struct {
 }
 
 func (l effectLedger) add(ctx context.Context, name string) (int64, error) {
-	_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) { l.effects.Add(1); return nil, nil })
+	_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
+		l.effects.Add(1)
+		return nil, nil
+	})
 	if err != nil {
 		return 0, err
 	}

@@ -293,7 +293,7 @@ func TestStreamAbortsAreOrderedOneByOne(t *testing.T) {
 		handle := func(_ any, stream grpc.ServerStream) error {
 			_ = testservice.Send(stream, "")
 			_, _ = testservice.Receive(stream)
-			_, err := understudy.SideEffect(stream.Context(), func(context.Context) ([]byte, error) { return nil, nil })
+			_, err := understudy.SideEffect(stream.Context(), "effect", noEffect)
 			if err == nil {
 				cleanups.Add(1)
 			}

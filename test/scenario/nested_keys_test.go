@@ -59,7 +59,7 @@ func (in *interpreter) run(ctx context.Context, req *typepb.Type) (_ *wrapperspb
 			row.Value += arg + ","
 		case "wait":
 			d, _ := time.ParseDuration(arg)
-			_, err = understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+			_, err = understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 				time.Sleep(d)
 				return nil, nil
 			})
@@ -227,8 +227,8 @@ func TestJoinerInheritsTicketsAndOutbox(t *testing.T) {
 			x.Kill(1)
 			x.AwaitInSync(1)
 			x.Start(x.AddReplica())
-			if x.AwaitInSync(2); x.Replica(0).Status().OutboxCalls != 2 {
-				t.Errorf("the outbox has %d calls, want 2", x.Replica(0).Status().OutboxCalls)
+			if x.AwaitInSync(2); x.Replica(0).Status().Outbox.Calls != 2 {
+				t.Errorf("the outbox has %d calls, want 2", x.Replica(0).Status().Outbox.Calls)
 			}
 			y.Network().Kill("x0")
 			x.Kill(0)

@@ -196,6 +196,15 @@ func TestOneWayCallsExecuteOnceInOrder(t *testing.T) {
 			r.Kill(0)
 			heal()
 		}},
+		"session expiry and handover to a new replica": {run: func(r *oneWayRig) {
+			heal := r.expireSession()
+			r.Start(r.AddReplica())
+			r.AwaitInSync(4)
+			if err := r.Replica(0).Handover(r.t.Context(), "replica3"); err != nil {
+				r.t.Fatal(err)
+			}
+			heal()
+		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -210,22 +219,22 @@ func TestOneWayCallsExecuteOnceInOrder(t *testing.T) {
 	}
 }
 
-// If the new primary has no record of an expired session, Flush reports the calls that were in
-// flight as Unknown, and the client does not resend them.
+// A session's record shows that a call failed, but not its error. Flush reports such calls as
+// Unknown, and the client does not resend them.
 func TestOneWayUnknownOutcomeIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newOneWayRig(t)
+		fail := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			if name := req.(*wrapperspb.StringValue).GetValue(); name == "2" || name == "4" {
+				return nil, status.Error(codes.Unavailable, "failed on request")
+			}
+			return next(ctx, req)
+		}
+		r := newOneWayRig(t, understudytest.ReplicaOptions(replica.WithReplicatedUnaryInterceptor(fail)))
 		r.send(1)
 		r.check()
-		heal := r.expireSession()
-		r.Start(r.AddReplica())
-		r.AwaitInSync(4)
-		if err := r.Replica(0).Handover(t.Context(), "replica3"); err != nil {
-			t.Fatal(err)
-		}
-		heal()
-		wantFlushError(t, r.flush(time.Minute), 10, codes.Unknown)
-		r.accepted = slices.Delete(r.accepted, 6, 11)
+		r.expireSession()()
+		wantFlushError(t, r.flush(time.Minute), 2, codes.Unknown)
+		r.accepted = slices.DeleteFunc(r.accepted, func(name string) bool { return name == "2" || name == "4" })
 		r.check()
 	})
 }

@@ -248,7 +248,7 @@ var echoDesc = testservice.Describe("test.Echo", testservice.Streaming[*echoServ
 	*wrapperspb.StringValue]("Echo", true, true, func(_ *echoService, stream grpc.ServerStream) error {
 	ctx := stream.Context()
 	understudy.StreamState(ctx, new(wrapperspb.BoolValue))
-	defer func() { _, _ = understudy.SideEffect(ctx, func(context.Context) ([]byte, error) { return nil, nil }) }()
+	defer func() { _, _ = understudy.SideEffect(ctx, "effect", noEffect) }()
 	for {
 		line, err := testservice.Receive(stream)
 		if err == nil {

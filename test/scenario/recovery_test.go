@@ -64,7 +64,7 @@ func (s *scriptService) run(ctx context.Context, in *script) (out *script, err e
 			s.items = append(s.items, arg)
 		case "once": // run a 1 s side effect and append its result
 			var result []byte
-			result, err = understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+			result, err = understudy.SideEffect(ctx, "effect", func(ctx context.Context) ([]byte, error) {
 				s.group.keys.Store(understudy.IdempotencyKey(ctx), true)
 				select {
 				case <-time.After(time.Second):

@@ -59,7 +59,7 @@ func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapp
 	case g.defect == "rejects" || name == "":
 		return nil, status.Errorf(codes.InvalidArgument, "version %s rejects %q", g.version, name)
 	case name == "slow":
-		_, _ = understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+		_, _ = understudy.SideEffect(ctx, "effect", func(ctx context.Context) ([]byte, error) {
 			select {
 			case <-time.After(time.Second):
 				g.d.effects.Add(1)
@@ -72,7 +72,10 @@ func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapp
 	case name == "Tardy":
 		time.Sleep(3 * time.Second)
 	case g.defect == "effect" || name == "Vip":
-		_, _ = understudy.SideEffect(ctx, func(context.Context) ([]byte, error) { g.d.effects.Add(1); return nil, nil })
+		_, _ = understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
+			g.d.effects.Add(1)
+			return nil, nil
+		})
 	}
 	g.guests = append(g.guests, name)
 	return wrapperspb.String(name), nil

@@ -21,7 +21,7 @@ import (
 
 // slowEffect runs a side effect that sleeps for the given duration and returns it as a string.
 func slowEffect(ctx context.Context, delay time.Duration) (string, error) {
-	b, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+	b, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 		time.Sleep(delay)
 		return []byte(delay.String()), nil
 	})
@@ -128,7 +128,7 @@ func TestSideEffectResultsOfOneCallAreLimited(t *testing.T) {
 		c := understudytest.New(t, 3, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				for i := 0; name == "much" && i < 600; i++ {
-					_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+					_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 						return make([]byte, 64<<10), nil
 					})
 					if err != nil {

@@ -58,7 +58,7 @@ func (b *buyer) add(ctx context.Context, name string) (int64, error) {
 	}
 	var recorded []string
 	for range 2 {
-		receipt, err := understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+		receipt, err := understudy.SideEffect(ctx, "effect", func(ctx context.Context) ([]byte, error) {
 			time.Sleep(100 * time.Microsecond)
 			if strings.HasSuffix(name, "3") {
 				return nil, status.Error(codes.NotFound, b.shop.buy(understudy.IdempotencyKey(ctx), name))
@@ -83,7 +83,7 @@ func (b *buyer) addConcurrently(ctx context.Context, name string) (int64, error)
 	var recorded []string
 	for i := range 2 {
 		understudy.Go(ctx, func(ctx context.Context) {
-			receipt, err := understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+			receipt, err := understudy.SideEffect(ctx, "effect", func(ctx context.Context) ([]byte, error) {
 				time.Sleep(time.Duration(3-i) * time.Millisecond)
 				return []byte(b.shop.buy(understudy.IdempotencyKey(ctx), name)), nil
 			})
@@ -92,7 +92,7 @@ func (b *buyer) addConcurrently(ctx context.Context, name string) (int64, error)
 			}
 		})
 	}
-	third, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+	third, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 		time.Sleep(4 * time.Millisecond)
 		return []byte("third"), nil
 	})

@@ -139,7 +139,7 @@ type effectAlarm struct{ *alarm }
 func (a *effectAlarm) add(ctx context.Context, name string) (int64, error) {
 	if strings.Contains(name, " after ") {
 		time.Sleep(200 * time.Millisecond)
-		_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+		_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 			time.Sleep(200 * time.Millisecond)
 			return nil, nil
 		})

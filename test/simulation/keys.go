@@ -161,7 +161,7 @@ func (r Request) timer() Request {
 func (r *run) awaitBackground() {
 	for until := r.elapsed() + recoveryTimeout; r.elapsed() < until; time.Sleep(20 * time.Millisecond) {
 		if !slices.ContainsFunc(r.groups, func(g *run) bool {
-			return g.cluster.Replica(g.cluster.Primary()).Status().OutboxCalls > 0
+			return g.cluster.Replica(g.cluster.Primary()).Status().Outbox.Calls > 0
 		}) {
 			break
 		}

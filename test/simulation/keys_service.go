@@ -79,6 +79,9 @@ func fullMethod(name string) string {
 
 func notify(s server, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
 	_, err := s.do(ctx, in.GetName())
+	if err == nil {
+		err = s.(*Service).endOneWay(ctx)
+	}
 	return new(emptypb.Empty), err
 }
 
@@ -98,9 +101,9 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 			return "", err
 		}
 	}
-	for range r.Effects {
+	for i := range r.Effects {
 		took := d.between(0, maxEffectTime)
-		result, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+		result, err := understudy.SideEffect(ctx, fmt.Sprint("effect ", i), func(context.Context) ([]byte, error) {
 			time.Sleep(took)
 			return fmt.Append(nil, r.ID, " took ", took), nil
 		})

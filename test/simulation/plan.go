@@ -51,6 +51,8 @@ type Plan struct {
 	Disks journal.Durability `json:",omitempty"`
 	// Second is the plan of a group that this group's handlers call, or nil.
 	Second *Plan `json:",omitempty"`
+	// Rejections are the periods in which a second group fails one-way calls.
+	Rejections []Rejection `json:",omitempty"`
 	// Upgrade is a deployment that follows the faults, or nil.
 	Upgrade *Upgrade `json:",omitempty"`
 	// OutageOnly means that the only fault is an outage of the store, so no call may fail.
@@ -141,6 +143,9 @@ func (p Plan) String() string {
 	if p.Upgrade != nil {
 		fmt.Fprintf(&b, "  upgrade %+v\n", *p.Upgrade)
 	}
+	for _, f := range p.Rejections {
+		fmt.Fprintf(&b, "  rejection %+v\n", f)
+	}
 	if p.Second != nil {
 		fmt.Fprintf(&b, "second group: %v", p.Second)
 	}
@@ -200,6 +205,7 @@ func Draw(seed uint64, live bool) Plan {
 	if d := newRNG(seed, 3200); p.Scope != Backup && !p.Hostile && !p.OutageOnly && p.Upgrade == nil && d.percent(20) {
 		p.drawShards(d)
 	}
+	p.drawRejections(newRNG(seed, 3600))
 	return p
 }
 

@@ -26,6 +26,8 @@ type counts struct {
 	n        map[string]int
 	ended    map[uint64]time.Time // by session, when its client closed or crashed
 	detached []detachment
+
+	outboxFailures []string
 }
 
 // detachment is a logged event about a detached session. It is counted only if the session's client
@@ -135,6 +137,8 @@ var Rare = []string{
 	ranOnPrimary,
 	readOutOfOrder,
 	outboxArrived,
+	outboxRejected,
+	outboxUndone,
 	stockRetried,
 }
 
@@ -176,6 +180,8 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 	case "took over", "evicted member", "added joiner to the in-sync set", "opened session", storeStale,
 		"etcd data is no longer stale":
 		h.c.add(r.Message, 1)
+	case "outbox call failed":
+		h.c.recordOutboxFailure(r)
 	case mismatched:
 		h.c.add(mismatched, 1)
 	case "recovered state from journal":

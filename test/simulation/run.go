@@ -292,6 +292,9 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	if p.Keys != nil {
 		opts = append(opts, understudytest.Tables(allTables()...))
 	}
+	if len(p.Rejections) > 0 {
+		opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(r.rejectOneWay)))
+	}
 	r.cluster = understudytest.New(t, p.Replicas, r.register, opts...)
 	for i := range p.Replicas {
 		r.copies.track(i, r.cluster.Replica(i))
@@ -331,6 +334,7 @@ func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 	state := Register(r.plan, r.coverage)(s).(*Service)
 	state.nested, state.defect, state.process = r.nested, r.defect, r.plan.Seed<<16+uint64(r.processes)
 	if r.first != nil && r.first.plan.Keys != nil {
+		state.endOneWay = r.failOneWay
 		s.RegisterService(&oneWayDesc, state)
 	}
 	return state

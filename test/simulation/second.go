@@ -206,6 +206,7 @@ func (v *verifier) checkSecondGroup(timeout time.Duration) {
 	if len(two.Replicas) == 0 {
 		return
 	}
+	v.checkOutbox()
 	money, arrived := int64(0), map[string]bool{}
 	for _, e := range two.Replicas[0].Ledger {
 		arrived[e.Request.ID] = true
@@ -218,11 +219,6 @@ func (v *verifier) checkSecondGroup(timeout time.Duration) {
 			continue
 		}
 		one.Coverage.add(moved, 1)
-		if e.Move == queued && arrived[e.Request.nested().ID] {
-			one.Coverage.add(outboxArrived, 1)
-		} else if e.Move == queued && !two.Loss.Possible {
-			v.failf("outbox: the one-way call of %+v was never executed", e)
-		}
 		if !arrived[e.Request.nested().ID] { // the nested call failed, so only the first group's balance changed
 			one.Coverage.add(notMoved, 1)
 			money += e.Request.B

@@ -130,6 +130,8 @@ type Service struct {
 	keys     *Keys         // if set, the state is in tables and Cells keeps the initial values
 	process  uint64        // differs between processes
 
+	endOneWay func(context.Context) error // see run.failOneWay
+
 	mu     sync.Mutex // guards the fields below, which the checks read too
 	Cells  Cells
 	Ledger []Entry

@@ -65,7 +65,7 @@ func (l *ledger) add(ctx context.Context, in text) (text, error) {
 
 // pause performs a side effect that takes two seconds.
 func pause(ctx context.Context) {
-	_, _ = understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+	_, _ = understudy.SideEffect(ctx, "effect", func(ctx context.Context) ([]byte, error) {
 		select {
 		case <-time.After(2 * time.Second):
 		case <-ctx.Done():

@@ -1228,6 +1228,7 @@ type Reply struct {
 	FromInterceptor bool `protobuf:"varint,9,opt,name=from_interceptor,json=fromInterceptor,proto3" json:"from_interceptor,omitempty"`
 	// As in Header.
 	Moved         bool `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
+	Retryable     bool `protobuf:"varint,11,opt,name=retryable,proto3" json:"retryable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1328,6 +1329,13 @@ func (x *Reply) GetFromInterceptor() bool {
 func (x *Reply) GetMoved() bool {
 	if x != nil {
 		return x.Moved
+	}
+	return false
+}
+
+func (x *Reply) GetRetryable() bool {
+	if x != nil {
+		return x.Retryable
 	}
 	return false
 }
@@ -1588,14 +1596,20 @@ func (x *MethodOptions) GetPrimaryOnly() bool {
 	return false
 }
 
-// ExpiredSession lists the calls that were ordered before a session expired. No other call of it will be.
+// ExpiredSession records how the calls of an expired session ended. In each bitmap, bit i of byte j
+// stands for seq_num answered_up_to + 1 + 8j + i. A bitmap has at most 1 KiB.
 type ExpiredSession struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
-	// The session's last low-water mark.
+	// A low-water mark of the session.
 	AnsweredUpTo uint64 `protobuf:"varint,2,opt,name=answered_up_to,json=answeredUpTo,proto3" json:"answered_up_to,omitempty"`
-	// Bit i of byte j is set if seqNum answered_up_to + 1 + 8j + i was ordered; at most 1 KiB.
-	Ordered       []byte `protobuf:"bytes,3,opt,name=ordered,proto3" json:"ordered,omitempty"`
+	// The calls that reached their handler. No other call of the session will.
+	Executed []byte `protobuf:"bytes,3,opt,name=executed,proto3" json:"executed,omitempty"`
+	// Those of them that failed, or whose result is unknown.
+	Failed []byte `protobuf:"bytes,4,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Those of them whose reply had Header.retryable.
+	Retryable     []byte `protobuf:"bytes,5,opt,name=retryable,proto3" json:"retryable,omitempty"`
+	Nonce         []byte `protobuf:"bytes,6,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1644,9 +1658,30 @@ func (x *ExpiredSession) GetAnsweredUpTo() uint64 {
 	return 0
 }
 
-func (x *ExpiredSession) GetOrdered() []byte {
+func (x *ExpiredSession) GetExecuted() []byte {
 	if x != nil {
-		return x.Ordered
+		return x.Executed
+	}
+	return nil
+}
+
+func (x *ExpiredSession) GetFailed() []byte {
+	if x != nil {
+		return x.Failed
+	}
+	return nil
+}
+
+func (x *ExpiredSession) GetRetryable() []byte {
+	if x != nil {
+		return x.Retryable
+	}
+	return nil
+}
+
+func (x *ExpiredSession) GetNonce() []byte {
+	if x != nil {
+		return x.Nonce
 	}
 	return nil
 }
@@ -2093,7 +2128,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"h\n" +
 	"\aReplies\x12-\n" +
 	"\x06common\x18\x01 \x01(\v2\x15.understudy.v1.HeaderR\x06common\x12.\n" +
-	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\x82\x03\n" +
+	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\xa0\x03\n" +
 	"\x05Reply\x12\x17\n" +
 	"\acall_id\x18\x01 \x01(\x04R\x06callId\x12\x1b\n" +
 	"\torder_num\x18\x02 \x01(\x04R\borderNum\x12@\n" +
@@ -2106,7 +2141,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"fetchByRpc\x12)\n" +
 	"\x10from_interceptor\x18\t \x01(\bR\x0ffromInterceptor\x12\x14\n" +
 	"\x05moved\x18\n" +
-	" \x01(\bR\x05moved\"\xf7\x04\n" +
+	" \x01(\bR\x05moved\x12\x1c\n" +
+	"\tretryable\x18\v \x01(\bR\tretryable\"\xf7\x04\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -2133,11 +2169,14 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x03(\tR\x03key\x12\x1b\n" +
 	"\tread_only\x18\x03 \x01(\bR\breadOnly\x12\x17\n" +
 	"\aone_way\x18\x04 \x01(\bR\x06oneWay\x12!\n" +
-	"\fprimary_only\x18\x05 \x01(\bR\vprimaryOnly\"j\n" +
+	"\fprimary_only\x18\x05 \x01(\bR\vprimaryOnly\"\xb8\x01\n" +
 	"\x0eExpiredSession\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12$\n" +
-	"\x0eanswered_up_to\x18\x02 \x01(\x04R\fansweredUpTo\x12\x18\n" +
-	"\aordered\x18\x03 \x01(\fR\aordered\"D\n" +
+	"\x0eanswered_up_to\x18\x02 \x01(\x04R\fansweredUpTo\x12\x1a\n" +
+	"\bexecuted\x18\x03 \x01(\fR\bexecuted\x12\x16\n" +
+	"\x06failed\x18\x04 \x01(\fR\x06failed\x12\x1c\n" +
+	"\tretryable\x18\x05 \x01(\fR\tretryable\x12\x14\n" +
+	"\x05nonce\x18\x06 \x01(\fR\x05nonce\"D\n" +
 	"\x0fAcknowledgement\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1b\n" +
 	"\torder_num\x18\x02 \x01(\x04R\borderNum\"\x86\x01\n" +

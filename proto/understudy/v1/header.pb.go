@@ -295,7 +295,10 @@ type Header struct {
 	// handler ran, and none will run for this seq_num. The client accepts it like any other reply,
 	// and may then send the request to another group as a new call. The status is UNAVAILABLE, with
 	// a Slot as its detail.
-	Moved         bool `protobuf:"varint,28,opt,name=moved,proto3" json:"moved,omitempty"`
+	Moved bool `protobuf:"varint,28,opt,name=moved,proto3" json:"moved,omitempty"`
+	// Reply: the call failed temporarily and had no effect, and this seq_num will have none. The
+	// client accepts it like any other reply, and may then send the request again as a new call.
+	Retryable     bool `protobuf:"varint,29,opt,name=retryable,proto3" json:"retryable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -526,6 +529,13 @@ func (x *Header) GetMoved() bool {
 	return false
 }
 
+func (x *Header) GetRetryable() bool {
+	if x != nil {
+		return x.Retryable
+	}
+	return false
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -665,7 +675,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xb4\a\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xd2\a\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -697,7 +707,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\tresumable\x18\x19 \x01(\bR\tresumable\x12\x14\n" +
 	"\x05relay\x18\x1a \x01(\bR\x05relay\x12\x14\n" +
 	"\x05after\x18\x1b \x01(\x04R\x05after\x12\x14\n" +
-	"\x05moved\x18\x1c \x01(\bR\x05moved\"\x80\x01\n" +
+	"\x05moved\x18\x1c \x01(\bR\x05moved\x12\x1c\n" +
+	"\tretryable\x18\x1d \x01(\bR\tretryable\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +

@@ -347,7 +347,9 @@ type OneWayCall struct {
 	// In a checkpoint: the turn has committed, so the call may be sent.
 	Committed bool `protobuf:"varint,6,opt,name=committed,proto3" json:"committed,omitempty"`
 	// If the target is a sharded service and the method has no keys: the group that receives the call.
-	Group         string `protobuf:"bytes,7,opt,name=group,proto3" json:"group,omitempty"`
+	Group string `protobuf:"bytes,7,opt,name=group,proto3" json:"group,omitempty"`
+	// When the handler made the call, in Unix microseconds. It only serves to report the age.
+	PostedAt      int64 `protobuf:"varint,8,opt,name=posted_at,json=postedAt,proto3" json:"posted_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -429,6 +431,13 @@ func (x *OneWayCall) GetGroup() string {
 		return x.Group
 	}
 	return ""
+}
+
+func (x *OneWayCall) GetPostedAt() int64 {
+	if x != nil {
+		return x.PostedAt
+	}
+	return 0
 }
 
 // DeadlockProbe travels along nested calls that wait for each other. If it returns to the waiting
@@ -541,7 +550,7 @@ const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\x04call\x18\x01 \x01(\v2\x15.understudy.v1.CallIDR\x04call\x12\x18\n" +
 	"\asession\x18\x02 \x01(\fR\asession\x12\x17\n" +
 	"\aseq_num\x18\x03 \x01(\x04R\x06seqNum\x12\x1b\n" +
-	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\xef\x01\n" +
+	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\x8c\x02\n" +
 	"\n" +
 	"OneWayCall\x12)\n" +
 	"\x04call\x18\x01 \x01(\v2\x15.understudy.v1.CallIDR\x04call\x12\x16\n" +
@@ -550,7 +559,8 @@ const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x128\n" +
 	"\bmetadata\x18\x05 \x03(\v2\x1c.understudy.v1.MetadataEntryR\bmetadata\x12\x1c\n" +
 	"\tcommitted\x18\x06 \x01(\bR\tcommitted\x12\x14\n" +
-	"\x05group\x18\a \x01(\tR\x05group\"\x7f\n" +
+	"\x05group\x18\a \x01(\tR\x05group\x12\x1b\n" +
+	"\tposted_at\x18\b \x01(\x03R\bpostedAt\"\x7f\n" +
 	"\rDeadlockProbe\x12\x12\n" +
 	"\x04call\x18\x01 \x01(\tR\x04call\x12\x16\n" +
 	"\x06origin\x18\x02 \x01(\x06R\x06origin\x12\x14\n" +

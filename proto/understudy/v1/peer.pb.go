@@ -1082,6 +1082,8 @@ type EffectResult struct {
 	EffectIndex uint64 `protobuf:"varint,8,opt,name=effect_index,json=effectIndex,proto3" json:"effect_index,omitempty"`
 	// The order number of the turn that waits for the result.
 	Turn uint64 `protobuf:"varint,9,opt,name=turn,proto3" json:"turn,omitempty"`
+	// The effect is a call to another group, and has changed nothing there.
+	NoEffect bool `protobuf:"varint,14,opt,name=no_effect,json=noEffect,proto3" json:"no_effect,omitempty"`
 	// If set, the entry names no turn and has no other field.
 	Caller *CallerUpdate `protobuf:"bytes,12,opt,name=caller,proto3" json:"caller,omitempty"`
 	// Likewise.
@@ -1160,6 +1162,13 @@ func (x *EffectResult) GetTurn() uint64 {
 		return x.Turn
 	}
 	return 0
+}
+
+func (x *EffectResult) GetNoEffect() bool {
+	if x != nil {
+		return x.NoEffect
+	}
+	return false
 }
 
 func (x *EffectResult) GetCaller() *CallerUpdate {
@@ -1434,8 +1443,10 @@ type ParkedTurn struct {
 	OwnedSlots []uint64 `protobuf:"fixed64,12,rep,packed,name=owned_slots,json=ownedSlots,proto3" json:"owned_slots,omitempty"`
 	// The group also had slots that were moving or suspended then.
 	UnsettledSlots bool `protobuf:"varint,13,opt,name=unsettled_slots,json=unsettledSlots,proto3" json:"unsettled_slots,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The timeout in the log entry.
+	TimeoutMs     uint32 `protobuf:"varint,15,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ParkedTurn) Reset() {
@@ -1557,6 +1568,13 @@ func (x *ParkedTurn) GetUnsettledSlots() bool {
 		return x.UnsettledSlots
 	}
 	return false
+}
+
+func (x *ParkedTurn) GetTimeoutMs() uint32 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
 }
 
 type PrepareRequest struct {
@@ -2446,9 +2464,11 @@ type History struct {
 	// Oldest first.
 	IdempotentCalls []*IdempotentCall `protobuf:"bytes,15,rep,name=idempotent_calls,json=idempotentCalls,proto3" json:"idempotent_calls,omitempty"`
 	// Unset if the service is not sharded.
-	Shard         *ShardState `protobuf:"bytes,19,opt,name=shard,proto3" json:"shard,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Shard *ShardState `protobuf:"bytes,19,opt,name=shard,proto3" json:"shard,omitempty"`
+	// Oldest first.
+	ExpiredSessions []*ExpiredSession `protobuf:"bytes,25,rep,name=expired_sessions,json=expiredSessions,proto3" json:"expired_sessions,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *History) Reset() {
@@ -2582,6 +2602,13 @@ func (x *History) GetIdempotentCalls() []*IdempotentCall {
 func (x *History) GetShard() *ShardState {
 	if x != nil {
 		return x.Shard
+	}
+	return nil
+}
+
+func (x *History) GetExpiredSessions() []*ExpiredSession {
+	if x != nil {
+		return x.ExpiredSessions
 	}
 	return nil
 }
@@ -3269,7 +3296,9 @@ type LoggedReply struct {
 	// The client reported the call complete, so only its order number is retained.
 	Completed bool `protobuf:"varint,8,opt,name=completed,proto3" json:"completed,omitempty"`
 	// See Header.moved.
-	Moved         bool `protobuf:"varint,9,opt,name=moved,proto3" json:"moved,omitempty"`
+	Moved bool `protobuf:"varint,9,opt,name=moved,proto3" json:"moved,omitempty"`
+	// See Header.retryable.
+	Retryable     bool `protobuf:"varint,10,opt,name=retryable,proto3" json:"retryable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3363,6 +3392,13 @@ func (x *LoggedReply) GetCompleted() bool {
 func (x *LoggedReply) GetMoved() bool {
 	if x != nil {
 		return x.Moved
+	}
+	return false
+}
+
+func (x *LoggedReply) GetRetryable() bool {
+	if x != nil {
+		return x.Retryable
 	}
 	return false
 }
@@ -3474,14 +3510,15 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
 	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
-	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xcc\x02\n" +
+	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xe9\x02\n" +
 	"\fEffectResult\x12\x16\n" +
 	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
 	"\x06header\x18\x03 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
 	"\atrailer\x18\x04 \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12!\n" +
 	"\feffect_index\x18\b \x01(\x04R\veffectIndex\x12\x12\n" +
-	"\x04turn\x18\t \x01(\x04R\x04turn\x123\n" +
+	"\x04turn\x18\t \x01(\x04R\x04turn\x12\x1b\n" +
+	"\tno_effect\x18\x0e \x01(\bR\bnoEffect\x123\n" +
 	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\x120\n" +
 	"\x05shard\x18\r \x01(\v2\x1a.understudy.v1.ShardUpdateR\x05shard\"e\n" +
 	"\vShardUpdate\x12)\n" +
@@ -3498,7 +3535,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\fR\x06writes\x12,\n" +
 	"\x06timers\x18\x03 \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12'\n" +
-	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\x8c\x03\n" +
+	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\xab\x03\n" +
 	"\n" +
 	"ParkedTurn\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
@@ -3516,7 +3553,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0eeffects_digest\x18\v \x01(\aR\reffectsDigest\x12\x1f\n" +
 	"\vowned_slots\x18\f \x03(\x06R\n" +
 	"ownedSlots\x12'\n" +
-	"\x0funsettled_slots\x18\r \x01(\bR\x0eunsettledSlots\"\x9e\x01\n" +
+	"\x0funsettled_slots\x18\r \x01(\bR\x0eunsettledSlots\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x0f \x01(\rR\ttimeoutMs\"\x9e\x01\n" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +
@@ -3579,7 +3618,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xea\x05\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xb4\x06\n" +
 	"\aHistory\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -3596,7 +3635,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0eparked_results\x18\f \x03(\fR\rparkedResults\x126\n" +
 	"\amethods\x18\x12 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12H\n" +
 	"\x10idempotent_calls\x18\x0f \x03(\v2\x1d.understudy.v1.IdempotentCallR\x0fidempotentCalls\x12/\n" +
-	"\x05shard\x18\x13 \x01(\v2\x19.understudy.v1.ShardStateR\x05shard\"\x8d\x02\n" +
+	"\x05shard\x18\x13 \x01(\v2\x19.understudy.v1.ShardStateR\x05shard\x12H\n" +
+	"\x10expired_sessions\x18\x19 \x03(\v2\x1d.understudy.v1.ExpiredSessionR\x0fexpiredSessions\"\x8d\x02\n" +
 	"\x0eIdempotentCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1c\n" +
 	"\tprincipal\x18\x02 \x01(\x06R\tprincipal\x12\x10\n" +
@@ -3662,7 +3702,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\fR\x05nonce\x12$\n" +
 	"\x0eanswered_up_to\x18\x03 \x01(\x04R\fansweredUpTo\x12\x1b\n" +
-	"\tabsent_us\x18\x04 \x01(\x04R\babsentUs\"\xb1\x02\n" +
+	"\tabsent_us\x18\x04 \x01(\x04R\babsentUs\"\xcf\x02\n" +
 	"\vLoggedReply\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12\x1b\n" +
@@ -3672,7 +3712,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06header\x18\x06 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
 	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x1c\n" +
 	"\tcompleted\x18\b \x01(\bR\tcompleted\x12\x14\n" +
-	"\x05moved\x18\t \x01(\bR\x05moved2\x95\x05\n" +
+	"\x05moved\x18\t \x01(\bR\x05moved\x12\x1c\n" +
+	"\tretryable\x18\n" +
+	" \x01(\bR\tretryable2\x95\x05\n" +
 	"\x04Peer\x12R\n" +
 	"\tReplicate\x12\x1f.understudy.v1.ReplicateRequest\x1a .understudy.v1.ReplicateResponse(\x010\x01\x12J\n" +
 	"\aPrepare\x12\x1d.understudy.v1.PrepareRequest\x1a\x1e.understudy.v1.PrepareResponse0\x01\x12D\n" +
@@ -3746,9 +3788,10 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*Slot)(nil),                    // 46: understudy.v1.Slot
 	(*NewEpoch)(nil),                // 47: understudy.v1.NewEpoch
 	(*Start)(nil),                   // 48: understudy.v1.Start
-	(StreamMessageType)(0),          // 49: understudy.v1.StreamMessageType
-	(*HashStateRequest)(nil),        // 50: understudy.v1.HashStateRequest
-	(*HashStateResponse)(nil),       // 51: understudy.v1.HashStateResponse
+	(*ExpiredSession)(nil),          // 49: understudy.v1.ExpiredSession
+	(StreamMessageType)(0),          // 50: understudy.v1.StreamMessageType
+	(*HashStateRequest)(nil),        // 51: understudy.v1.HashStateRequest
+	(*HashStateResponse)(nil),       // 52: understudy.v1.HashStateResponse
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
@@ -3801,36 +3844,37 @@ var file_understudy_v1_peer_proto_depIdxs = []int32{
 	39, // 47: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
 	29, // 48: understudy.v1.History.idempotent_calls:type_name -> understudy.v1.IdempotentCall
 	12, // 49: understudy.v1.History.shard:type_name -> understudy.v1.ShardState
-	32, // 50: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	44, // 51: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	44, // 52: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	44, // 53: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	35, // 54: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	49, // 55: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	44, // 56: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	44, // 57: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	44, // 58: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 59: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	15, // 60: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	17, // 61: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	20, // 62: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	22, // 63: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	25, // 64: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	23, // 65: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	50, // 66: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
-	3,  // 67: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	16, // 68: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	19, // 69: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	21, // 70: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	27, // 71: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	26, // 72: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	24, // 73: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	51, // 74: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
-	67, // [67:75] is the sub-list for method output_type
-	59, // [59:67] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	49, // 50: understudy.v1.History.expired_sessions:type_name -> understudy.v1.ExpiredSession
+	32, // 51: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	44, // 52: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	44, // 53: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	44, // 54: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	35, // 55: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	50, // 56: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	44, // 57: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	44, // 58: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	44, // 59: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 60: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	15, // 61: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	17, // 62: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	20, // 63: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	22, // 64: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	25, // 65: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	23, // 66: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	51, // 67: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
+	3,  // 68: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	16, // 69: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	19, // 70: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	21, // 71: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	27, // 72: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	26, // 73: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	24, // 74: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	52, // 75: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
+	68, // [68:76] is the sub-list for method output_type
+	60, // [60:68] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }

@@ -60,7 +60,7 @@ type ReplicaStatus struct {
 	Counters        *Counters              `protobuf:"bytes,32,opt,name=counters,proto3" json:"counters,omitempty"`
 	Events          []*Event               `protobuf:"bytes,33,rep,name=events,proto3" json:"events,omitempty"`
 	BlockedKeys     []*BlockedKey          `protobuf:"bytes,34,rep,name=blocked_keys,json=blockedKeys,proto3" json:"blocked_keys,omitempty"`
-	OutboxCalls     int64                  `protobuf:"varint,35,opt,name=outbox_calls,json=outboxCalls,proto3" json:"outbox_calls,omitempty"`
+	Outbox          *OutboxStatus          `protobuf:"bytes,45,opt,name=outbox,proto3" json:"outbox,omitempty"`
 	ReplayLogBytes  int64                  `protobuf:"varint,36,opt,name=replay_log_bytes,json=replayLogBytes,proto3" json:"replay_log_bytes,omitempty"`
 	Shard           *ShardStatus           `protobuf:"bytes,40,opt,name=shard,proto3" json:"shard,omitempty"`
 	Certificate     *CertificateStatus     `protobuf:"bytes,50,opt,name=certificate,proto3" json:"certificate,omitempty"`
@@ -336,11 +336,11 @@ func (x *ReplicaStatus) GetBlockedKeys() []*BlockedKey {
 	return nil
 }
 
-func (x *ReplicaStatus) GetOutboxCalls() int64 {
+func (x *ReplicaStatus) GetOutbox() *OutboxStatus {
 	if x != nil {
-		return x.OutboxCalls
+		return x.Outbox
 	}
-	return 0
+	return nil
 }
 
 func (x *ReplicaStatus) GetReplayLogBytes() int64 {
@@ -1380,11 +1380,71 @@ func (x *Timeline) GetExpected() []string {
 	return nil
 }
 
+type OutboxStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Calls         int64                  `protobuf:"varint,1,opt,name=calls,proto3" json:"calls,omitempty"`
+	OldestAge     *durationpb.Duration   `protobuf:"bytes,2,opt,name=oldest_age,json=oldestAge,proto3" json:"oldest_age,omitempty"`
+	Failed        uint64                 `protobuf:"varint,3,opt,name=failed,proto3" json:"failed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OutboxStatus) Reset() {
+	*x = OutboxStatus{}
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OutboxStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OutboxStatus) ProtoMessage() {}
+
+func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OutboxStatus.ProtoReflect.Descriptor instead.
+func (*OutboxStatus) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *OutboxStatus) GetCalls() int64 {
+	if x != nil {
+		return x.Calls
+	}
+	return 0
+}
+
+func (x *OutboxStatus) GetOldestAge() *durationpb.Duration {
+	if x != nil {
+		return x.OldestAge
+	}
+	return nil
+}
+
+func (x *OutboxStatus) GetFailed() uint64 {
+	if x != nil {
+		return x.Failed
+	}
+	return 0
+}
+
 var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xfd\v\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8f\f\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1423,8 +1483,8 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\x06poison\x18\x1f \x01(\v2\x1a.understudy.v1.PoisonEntryR\x06poison\x123\n" +
 	"\bcounters\x18  \x01(\v2\x17.understudy.v1.CountersR\bcounters\x12,\n" +
 	"\x06events\x18! \x03(\v2\x14.understudy.v1.EventR\x06events\x12<\n" +
-	"\fblocked_keys\x18\" \x03(\v2\x19.understudy.v1.BlockedKeyR\vblockedKeys\x12!\n" +
-	"\foutbox_calls\x18# \x01(\x03R\voutboxCalls\x12(\n" +
+	"\fblocked_keys\x18\" \x03(\v2\x19.understudy.v1.BlockedKeyR\vblockedKeys\x123\n" +
+	"\x06outbox\x18- \x01(\v2\x1b.understudy.v1.OutboxStatusR\x06outbox\x12(\n" +
 	"\x10replay_log_bytes\x18$ \x01(\x03R\x0ereplayLogBytes\x120\n" +
 	"\x05shard\x18( \x01(\v2\x1a.understudy.v1.ShardStatusR\x05shard\x12B\n" +
 	"\vcertificate\x182 \x01(\v2 .understudy.v1.CertificateStatusR\vcertificate\"h\n" +
@@ -1518,7 +1578,12 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\bduration\x18\a \x01(\v2\x19.google.protobuf.DurationR\bduration\"T\n" +
 	"\bTimeline\x12,\n" +
 	"\x06events\x18\x01 \x03(\v2\x14.understudy.v1.EventR\x06events\x12\x1a\n" +
-	"\bexpected\x18\x02 \x03(\tR\bexpectedBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\bexpected\x18\x02 \x03(\tR\bexpected\"v\n" +
+	"\fOutboxStatus\x12\x14\n" +
+	"\x05calls\x18\x01 \x01(\x03R\x05calls\x128\n" +
+	"\n" +
+	"oldest_age\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\toldestAge\x12\x16\n" +
+	"\x06failed\x18\x03 \x01(\x04R\x06failedBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_status_proto_rawDescOnce sync.Once
@@ -1532,7 +1597,7 @@ func file_understudy_v1_status_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_status_proto_rawDescData
 }
 
-var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_understudy_v1_status_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),         // 0: understudy.v1.ReplicaStatus
 	(*CertificateStatus)(nil),     // 1: understudy.v1.CertificateStatus
@@ -1548,13 +1613,14 @@ var file_understudy_v1_status_proto_goTypes = []any{
 	(*BlockedKey)(nil),            // 11: understudy.v1.BlockedKey
 	(*Event)(nil),                 // 12: understudy.v1.Event
 	(*Timeline)(nil),              // 13: understudy.v1.Timeline
-	(*durationpb.Duration)(nil),   // 14: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
+	(*OutboxStatus)(nil),          // 14: understudy.v1.OutboxStatus
+	(*durationpb.Duration)(nil),   // 15: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
 }
 var file_understudy_v1_status_proto_depIdxs = []int32{
-	14, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
-	14, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
-	14, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
+	15, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
+	15, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
+	15, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
 	2,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
 	4,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
 	5,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
@@ -1564,27 +1630,29 @@ var file_understudy_v1_status_proto_depIdxs = []int32{
 	9,  // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
 	12, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
 	11, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
-	3,  // 12: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
-	1,  // 13: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
-	15, // 14: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
-	14, // 15: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	14, // 16: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
-	15, // 17: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
-	15, // 18: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
-	15, // 19: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
-	14, // 20: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
-	14, // 21: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
-	15, // 22: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
-	10, // 23: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
-	14, // 24: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
-	15, // 25: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
-	14, // 26: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
-	12, // 27: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
-	28, // [28:28] is the sub-list for method output_type
-	28, // [28:28] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	14, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
+	3,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
+	1,  // 14: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
+	16, // 15: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
+	15, // 16: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
+	15, // 17: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	16, // 18: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
+	16, // 19: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
+	16, // 20: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
+	15, // 21: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
+	15, // 22: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
+	16, // 23: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
+	10, // 24: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
+	15, // 25: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
+	16, // 26: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
+	15, // 27: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
+	12, // 28: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
+	15, // 29: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
+	30, // [30:30] is the sub-list for method output_type
+	30, // [30:30] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_status_proto_init() }
@@ -1598,7 +1666,7 @@ func file_understudy_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_status_proto_rawDesc), len(file_understudy_v1_status_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -33,6 +33,8 @@ type App struct {
 	Callees nested.Callees // the connections to other groups
 	Env     *Env           // constant
 
+	service          string // see SetService
+	outboxFailures   atomic.Uint64
 	state            State
 	log              *logs.Logger
 	clock            clock.Clock

@@ -110,6 +110,8 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 		t = m.NewTurn(&e.Logged)
 	case orderstate.Timer:
 		t = m.NewTimerTurn(m.timers.get(timerID(e.SeqNum)))
+	case orderstate.Open:
+		t = m.NewOpenTurn(e.Logged.Nonce)
 	case orderstate.Abort:
 		t = m.NewAbortTurn(e.Message())
 	default:

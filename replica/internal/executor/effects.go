@@ -27,12 +27,16 @@ type turnEffects struct {
 	charged     int              // bytes charged to the memory budget
 	restored    []loggedResult   // results from a checkpoint that the handler has yet to receive
 	interrupted error            // the handler continued without a result
+	names       effectNames
+	// unrepeatable is set if a new call with the same request could repeat one of the effects.
+	unrepeatable bool
 }
 
 // pendingEffect is a side effect whose result the handler has not received yet.
 type pendingEffect struct {
 	*turn.Effect
 	number int                 // 1-based index within the turn
+	key    func() string       // returns the idempotency key; nil if the position determines it
 	step   orderstate.OrderNum // the entry whose step started it
 	waiter *coroutine          // nil if a unary handler itself is waiting
 	leader *leader             // under which this replica last started it
@@ -72,6 +76,12 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 	fx, s := t.useEffects(), t.scheduler.Load()
 	fx.requests = 31*fx.requests + e.Digest + 1
 	t.out.addEffect(e.Digest)
+	repeatable := false
+	if e.Call == nil && env.Streaming() == nil { // a stream's handler never runs a second time
+		earlier := fx.names.use(e.Name)
+		p.key = func() string { return t.effectKey(e.Name, earlier) }
+		repeatable = earlier == 0 && t.hasStableKeys()
+	}
 	enqueue := func() { fx.pending = append(fx.pending, p) }
 	if s != nil {
 		p.waiter = s.running.Load()
@@ -82,9 +92,10 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 		if t.locksState() {
 			t.m.app.turns.setExecuting(t.name)
 		}
-	} else if !s.park(p.waiter, e.Name, enqueue) {
+	} else if !s.park(p.waiter, e.Label, enqueue) {
 		return turn.EffectResult{}, errNoTurn
 	}
+	fx.unrepeatable = fx.unrepeatable || !repeatable && !p.result.GetNoEffect()
 	return p.result.value(), p.err
 }
 
@@ -105,7 +116,7 @@ func (t *Turn) runUntil(ctx context.Context, owner coroutineOwner, cond func() b
 			return
 		}
 		if t.locksState() {
-			label := *owner.method() + ", waiting for " + t.effects.pending[0].Name
+			label := *owner.method() + ", waiting for " + t.effects.pending[0].Label
 			t.m.app.turns.setExecuting(&label)
 		}
 		if result, err := t.nextResult(ctx); err != nil {

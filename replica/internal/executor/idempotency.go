@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/retry"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -31,14 +32,17 @@ func (l executionLog) AwaitExecuted(k orderstate.OrderNum) {
 	_ = l.steps.awaitSteps(k) // fails only if the incarnation has ended
 }
 
-// bindIdempotencyKey records the principal and the idempotency key of the turn's request, and adds
-// the key to the turn's locks. A turn without keys already excludes all others.
+// bindIdempotencyKey records the principal, the message ID and the idempotency key of the turn's
+// request, and adds the key to the turn's locks. A turn without keys already excludes all others.
 func (t *Turn) bindIdempotencyKey() {
 	if t.scope == scopeNone {
 		return
 	}
 	caller, request, _ := wire.SplitMetadata(t.body.Payload) // the primary rejects malformed requests
 	t.principal = idempotency.PrincipalID(caller)
+	if id := caller[wire.MessageKey]; len(id) > 0 {
+		t.messageID = id[0]
+	}
 	t.idempotent = idempotency.NewCall(t.method.Name, caller, request)
 	if t.idempotent == nil || t.keys == nil {
 		return
@@ -58,12 +62,26 @@ func (t *Turn) runOnce(caller metadata.MD, call handlerCall) {
 		}
 		defer t.storeReply() // also after runtime.Goexit
 	}
+	defer t.markRetryable()
 	t.runUnary(caller, call)
+}
+
+// markRetryable records in the reply whether the call has failed temporarily. The decision depends
+// only on the log, so all replicas make the same one.
+func (t *Turn) markRetryable() {
+	evidence := retry.Executed
+	if t.scope == scopeKeys && (t.effects == nil || !t.effects.unrepeatable) { // only tables roll back
+		evidence = retry.RolledBack
+	}
+	t.reply.Retryable = retry.IsTemporary(codes.Code(t.reply.st.GetCode()), evidence)
 }
 
 // storeReply records the turn's reply under its idempotency key.
 func (t *Turn) storeReply() {
 	if !t.step.running { // the turn was interrupted, so this is not its reply in the log
+		return
+	}
+	if t.reply.Retryable { // a retry runs the handler again
 		return
 	}
 	if t.reply.st != nil { // an automatic retry would receive the same error

@@ -29,6 +29,8 @@ type EffectLog interface {
 	AwaitLogSpace(ctx context.Context)
 	// EffectQuota returns the limit in bytes on the side effect results of the open turns.
 	EffectQuota() int
+	// Now returns the time that a new entry would have, in Unix microseconds.
+	Now() int64
 	// Group returns the group's ID. It must not block.
 	Group() uint64
 }
@@ -122,8 +124,8 @@ func (a attempt) run(ctx context.Context) {
 		a.quota = p.MaxBytes
 	}
 	if a.freeQuota() <= 0 && !a.first && !a.info.Retry { // retries are exempt: they may have run already
-		a.order(ctx, failedResult(status.Error(codes.ResourceExhausted,
-			"understudy: side effect not performed: the results of this turn exceed the memory quota")))
+		a.order(ctx, resultToProto(turn.EffectResult{NoEffect: true, Err: status.Error(codes.ResourceExhausted,
+			"understudy: side effect not performed: the results of this turn exceed the memory quota")}))
 		return
 	}
 	returned := false
@@ -132,10 +134,10 @@ func (a attempt) run(ctx context.Context) {
 			return
 		}
 		if v := recover(); v != nil {
-			_ = m.app.logPanic(v, "in", p.Name)
+			_ = m.app.logPanic(v, "in", p.Label)
 		}
 		a.order(ctx, failedResult(status.Errorf(codes.Internal,
-			"understudy: function passed to %s panicked or called runtime.Goexit", p.Name)))
+			"understudy: function passed to %s panicked or called runtime.Goexit", p.Label)))
 	}()
 	result := a.perform(ctx)
 	if returned = true; result != nil {
@@ -154,7 +156,11 @@ func (a attempt) freeQuota() int {
 
 // perform calls the effect's function. It returns nil if the next primary must continue.
 func (a attempt) perform(ctx context.Context) *pb.EffectResult {
-	if !a.p.Speculative { // a failover could change the ID
+	switch {
+	case a.p.Speculative: // a failover could change the ID
+	case a.p.key != nil:
+		a.info.ID = a.p.key()
+	default:
 		a.info.ID = turn.EffectID(a.t.m.group(), a.t.entry, a.p.number)
 	}
 	if a.p.Call == nil {
@@ -234,7 +240,7 @@ func failedResult(err error) *pb.EffectResult { return resultToProto(turn.Effect
 
 func resultToProto(res turn.EffectResult) *pb.EffectResult {
 	p := &pb.EffectResult{Message: res.Message, Header: wire.MetadataToProto(res.Header),
-		Trailer: wire.MetadataToProto(res.Trailer)}
+		Trailer: wire.MetadataToProto(res.Trailer), NoEffect: res.NoEffect}
 	if res.Err != nil {
 		var reply Reply
 		reply.setError(res.Err)

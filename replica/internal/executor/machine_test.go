@@ -265,7 +265,7 @@ func TestReplayBatchesEntries(t *testing.T) {
 func TestParkedTurnBlocksSnapshotOfOwnState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMachine(&lineStore{handle: func(ctx context.Context, _ string) (any, error) {
-			price, err := understudy.SideEffect(ctx, nil)
+			price, err := understudy.SideEffect(ctx, "effect", nil)
 			return wrapperspb.String(string(price)), err
 		}})
 		_ = m.Step(t.Context(), request(t, 1, "one"))
@@ -283,6 +283,8 @@ func TestParkedTurnBlocksSnapshotOfOwnState(t *testing.T) {
 
 // soloEffectLog is the EffectLog of a single-replica group. It orders results immediately.
 type soloEffectLog struct{ last orderstate.OrderNum }
+
+func (*soloEffectLog) Now() int64 { return 0 }
 
 func (*soloEffectLog) AwaitEffect(context.Context, orderstate.OrderNum) error { return nil }
 func (*soloEffectLog) AwaitLogSpace(context.Context)                          {}
@@ -302,7 +304,7 @@ func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMachine(&lineStore{handle: func(ctx context.Context, _ string) (any, error) {
 			time.Sleep(time.Second)
-			_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+			_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 				time.Sleep(time.Minute)
 				return nil, nil
 			})

@@ -161,7 +161,7 @@ func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse,
 	m := a.m
 	s := m.app.slots.snapshot()
 	resp := &pb.GetShardResponse{Sharded: s != nil, Slots: s.GetSlots(), HasTables: m.HasTables(),
-		OutboxCalls: uint64(m.OutboxCalls()), KeylessTimers: uint64(len(m.timers.filter(isKeyless)))}
+		OutboxCalls: uint64(m.Outbox().Calls), KeylessTimers: uint64(len(m.timers.filter(isKeyless)))}
 	for name, method := range m.app.methods {
 		if !method.IsKeyed() {
 			resp.KeylessMethods = append(resp.KeylessMethods, name)

@@ -3,6 +3,7 @@ package executor
 import (
 	"context"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -19,12 +20,22 @@ import (
 // nested.Config.NewSessions.
 func (a *App) UseSessionsPerEpoch() { a.sessionsPerEpoch = true }
 
-// OutboxCalls returns the number of one-way calls that wait for other groups.
-func (m *Machine) OutboxCalls() int { return m.caller.Queued() }
+// OutboxStatus converts to replica.OutboxStatus, which documents the fields.
+type OutboxStatus struct {
+	Calls     int
+	OldestAge time.Duration
+	Failed    uint64
+}
+
+// Outbox describes the one-way calls that wait for other groups.
+func (m *Machine) Outbox() OutboxStatus {
+	calls, age := m.caller.Backlog(time.Now())
+	return OutboxStatus{calls, age, m.app.outboxFailures.Load()}
+}
 
 func (m *Machine) newSender(l *leader) *nested.Sender {
 	return m.caller.Lead(l.ctx, nested.Config{Log: callerLog{m}, Epoch: l.epoch, Last: m.Executed(),
-		Callees: &m.app.Callees, Logger: m.app.log, Clock: m.app.clock,
+		Callees: &m.app.Callees, Logger: m.app.log, Clock: m.app.clock, Failures: &m.app.outboxFailures,
 		NewSessions: m.app.sessionsPerEpoch || l.recovering, TurnsOnly: l.recovering})
 }
 

@@ -25,7 +25,7 @@ func (m *Machine) saveParked(h *pb.History) error {
 		}
 		o := t.entry
 		p := &pb.ParkedTurn{OrderNum: uint64(o.OrderNum), FirstEpoch: uint64(o.First), Session: uint64(o.Session),
-			SeqNum: uint64(o.SeqNum), Time: o.Time, Digest: o.Digest, Timer: t.timer,
+			SeqNum: uint64(o.SeqNum), Time: o.Time, Digest: o.Digest, Timer: t.timer, TimeoutMs: o.TimeoutMs,
 			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests}
 		if t.body != nil {
 			p.Method, p.Request = t.body.Method, t.body.Payload
@@ -66,7 +66,7 @@ func (m *Machine) restoreParked(turns []*pb.ParkedTurn, results [][]byte) error 
 func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 	o := orderstate.OrderInfo{OrderNum: orderstate.OrderNum(p.GetOrderNum()), Time: p.GetTime(), Digest: p.GetDigest(),
 		First: orderstate.Epoch(p.GetFirstEpoch()), Session: orderstate.Session(p.GetSession()),
-		SeqNum: orderstate.SeqNum(p.GetSeqNum())}
+		SeqNum: orderstate.SeqNum(p.GetSeqNum()), TimeoutMs: p.GetTimeoutMs()}
 	if p.GetTimer() != nil {
 		t, o.Kind = m.NewTimerTurn(p.GetTimer()), orderstate.Timer
 	} else {

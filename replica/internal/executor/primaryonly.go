@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,7 +18,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// primaryOnlyTimeout limits a primary-only handler whose caller's deadline is absent or unknown.
+// primaryOnlyTimeout limits a primary-only handler whose caller has no deadline.
 const primaryOnlyTimeout = 10 * time.Second
 
 // runPrimaryOnly treats the whole handler as one side effect, whose result holds the writes, the
@@ -26,7 +27,7 @@ const primaryOnlyTimeout = 10 * time.Second
 func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 	var finished atomic.Pointer[primaryRun]
 	began := time.Now()
-	effect := &turn.Effect{Name: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true,
+	effect := &turn.Effect{Label: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true,
 		Do: func(ctx context.Context, info turn.EffectInfo) (res turn.EffectResult) {
 			run := &primaryRun{t: t, info: info, caller: caller, call: call}
 			if res.Message, res.Err = run.execute(ctx); res.Err == nil {
@@ -82,6 +83,7 @@ type primaryRun struct {
 	spawned sync.WaitGroup
 
 	mu       sync.Mutex // guards the fields below
+	names    effectNames
 	timers   []*pb.Timer
 	panicked error // in a function passed to understudy.Go
 }
@@ -103,15 +105,10 @@ func (r *primaryRun) execute(ctx context.Context) ([]byte, error) {
 // start runs the handler in a new goroutine. The channel is closed when the handler has returned.
 func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func()) {
 	t, app := r.t, r.t.m.app
-	deadline := time.Now().Add(primaryOnlyTimeout)
 	if t.live != nil && r.info.Retry { // the first run may have modified the decoded request
 		r.call = &replayedCall{t.method, t.live.Message}
-	} else if t.live != nil {
-		if d, ok := t.rpc.Deadline(); ok {
-			deadline = d
-		}
 	}
-	ctx, cancel = context.WithDeadline(ctx, deadline)
+	ctx, cancel = context.WithDeadline(ctx, r.deadline())
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
 	r.ctx, r.env.Effects = ctx, r
 	if app.HasTables() {
@@ -128,6 +125,34 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 		r.value = app.call(WithCaller(r.env.ReadContext(ctx), r.caller), &r.env, &r.reply, r.call)
 	})
 	return done, cancel
+}
+
+// deadline returns the caller's deadline. A later primary takes it from the log entry.
+func (r *primaryRun) deadline() time.Time {
+	t := r.t
+	if t.entry.TimeoutMs == 0 {
+		return time.Now().Add(primaryOnlyTimeout)
+	}
+	if t.live != nil {
+		if d, ok := t.rpc.Deadline(); ok {
+			return d
+		}
+	}
+	used := time.Duration(max(t.m.log.Now()-t.entry.Time, 0)) * time.Microsecond
+	return time.Now().Add(time.Duration(t.entry.TimeoutMs)*time.Millisecond - used)
+}
+
+// TimeoutMs returns the timeout to record in the turn's entry. Only a primary-only handler observes
+// the deadline of its RPC, so other entries record none.
+func (t *Turn) TimeoutMs(rpc context.Context) uint32 {
+	if t.method == nil || !t.method.PrimaryOnly {
+		return 0
+	}
+	deadline, ok := rpc.Deadline()
+	if !ok {
+		return 0
+	}
+	return uint32(min(max(time.Until(deadline).Milliseconds(), 1), math.MaxUint32))
 }
 
 // output returns the reply and the timers of a handler that has returned. The result is never nil.
@@ -168,14 +193,26 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 		return res, err
 	}
 	info := r.info
-	info.ID = turn.EffectID(r.t.m.group(), r.t.entry, env.NextEffect())
-	if e.Call != nil {
-		if err := r.checkCall(e.Call, info); err != nil {
-			return res, err
+	if e.Call == nil {
+		if r.useName(e.Name) > 0 { // the order of the two could differ in a second run
+			return res, status.Errorf(codes.FailedPrecondition, "understudy: primary-only method %s has two side "+
+				"effects named %.100q; name each differently, or use transport.CallName", env.Method(), e.Name)
 		}
-		info.Track = r.t.m.tracker(&r.t.lock)
+		info.ID = r.t.effectKey(e.Name, 0)
+		return e.Do(r.ctx, info), nil
 	}
+	info.ID = turn.EffectID(r.t.m.group(), r.t.entry, env.NextEffect())
+	if err := r.checkCall(e.Call, info); err != nil {
+		return res, err
+	}
+	info.Track = r.t.m.tracker(&r.t.lock)
 	return e.Do(r.ctx, info), nil
+}
+
+func (r *primaryRun) useName(name string) (earlier int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.names.use(name)
 }
 
 // checkCall rejects a writing call to another group. A second run of the handler could send another

@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"bytes"
 	"context"
 	"sync"
 
@@ -11,6 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // Reply is the result of a call. It must not be modified once it is in the reply log.
@@ -20,6 +22,7 @@ type Reply struct {
 	Header, Trailer metadata.MD
 	Discarded       bool // the contents were dropped; only OrderNum is valid
 	Moved           bool // no handler ran, because the group does not own the slot of the keys
+	Retryable       bool // the call failed temporarily; see package retry
 
 	parked bool        // see placeholder
 	st     *spb.Status // nil on success
@@ -73,16 +76,19 @@ type replyLog struct {
 	mu       sync.Mutex // guards the fields below
 	sessions map[orderstate.Session]*sessionReplies
 	waiting  map[orderstate.MessageID]chan struct{}
+	expired  expiredSessions
 	closed   bool
 }
 
 // sessionReplies is one session's part of the reply log.
 type sessionReplies struct {
+	nonce       orderstate.Nonce
 	replies     map[orderstate.SeqNum]*Reply
 	compactedTo orderstate.SeqNum // replies up to here have been removed
 	bytes       int               // total size of replies
 	freed       chan struct{}     // closed when replies are dropped; nil if there are no waiters
 	completed   completedSet
+	retryable   int  // the number of replies with Retryable
 	hasStreams  bool // the session has sent stream messages, which have no replies
 }
 
@@ -106,18 +112,6 @@ func newReplyLog(memory *budget.Budget) *replyLog {
 		waiting: map[orderstate.MessageID]chan struct{}{}}
 }
 
-// applyControl opens or expires a session, according to the kind of o.
-func (l *replyLog) applyControl(o orderstate.OrderInfo) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	switch o.Kind {
-	case orderstate.Open:
-		l.open(o.Session)
-	case orderstate.Expire:
-		l.expire(o.Session)
-	}
-}
-
 // log is like put, but acquires l.mu.
 func (l *replyLog) log(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, reply *Reply) {
 	l.mu.Lock()
@@ -125,27 +119,68 @@ func (l *replyLog) log(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, 
 	l.put(id, answeredUpTo, reply)
 }
 
-func (l *replyLog) open(s orderstate.Session) *sessionReplies {
-	replies := &sessionReplies{replies: map[orderstate.SeqNum]*Reply{}}
+func (l *replyLog) open(s orderstate.Session, nonce orderstate.Nonce) *sessionReplies {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	replies := &sessionReplies{nonce: nonce, replies: map[orderstate.SeqNum]*Reply{}}
 	l.sessions[s] = replies
 	return replies
 }
 
-func (l *replyLog) expire(n orderstate.Session) {
-	if s := l.sessions[n]; s != nil {
-		l.memory.Replies.Add(-s.bytes)
-		s.notifyFreed()
-		delete(l.sessions, n)
+// expire replaces a session's replies with a record of their outcomes. running lists the calls that
+// may have no reply yet.
+func (l *replyLog) expire(n orderstate.Session, running []orderstate.SeqNum) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	s := l.sessions[n]
+	if s == nil {
+		return
 	}
+	l.expired.add(&pb.ExpiredSession{Session: uint64(n), Nonce: bytes.Clone(s.nonce[:]),
+		AnsweredUpTo: uint64(s.compactedTo)})
+	for _, q := range running {
+		l.expired.setOutcome(orderstate.MessageID{Session: n, SeqNum: q}, placeholder(0))
+	}
+	for q, r := range s.replies {
+		l.expired.setOutcome(orderstate.MessageID{Session: n, SeqNum: q}, r)
+	}
+	l.memory.Replies.Add(-s.bytes)
+	s.notifyFreed()
+	delete(l.sessions, n)
+}
+
+// firstRetryable returns the lowest order number of a retryable reply to a call of id's session
+// that follows answeredUpTo and precedes id, or 0.
+func (l *replyLog) firstRetryable(id orderstate.MessageID, answeredUpTo orderstate.SeqNum) (k orderstate.OrderNum) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	s := l.sessions[id.Session]
+	if s == nil || s.retryable == 0 {
+		return 0
+	}
+	for q, r := range s.replies {
+		if r.Retryable && answeredUpTo < q && q < id.SeqNum && (k == 0 || r.OrderNum < k) {
+			k = r.OrderNum
+		}
+	}
+	return k
 }
 
 // store retains r, or only a tombstone if the client has completed the call or memory is short. A
-// retry that finds a tombstone is rejected as already answered.
+// retry that finds a tombstone is rejected as already answered. A retryable reply keeps its status
+// code, so that the caller still learns that it may send the call again.
 func (l *replyLog) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
 	l.remove(s, q)
 	size := r.bytes()
-	if !r.Discarded && (s.completed.has(q) || !r.Moved && !l.memory.FitsReply(size)) {
+	switch {
+	case r.Discarded, !s.completed.has(q) && (r.Moved || l.memory.FitsReply(size)):
+	case r.Retryable && !s.completed.has(q):
+		r, size = &Reply{OrderNum: r.OrderNum, Retryable: true, st: &spb.Status{Code: r.st.GetCode()}}, replyOverhead
+	default:
 		r, size = tombstone(r.OrderNum), replyOverhead
+	}
+	if r.Retryable {
+		s.retryable++
 	}
 	r.size = size
 	s.replies[q] = r
@@ -155,6 +190,9 @@ func (l *replyLog) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
 
 func (l *replyLog) remove(s *sessionReplies, q orderstate.SeqNum) {
 	if r := s.replies[q]; r != nil {
+		if r.Retryable {
+			s.retryable--
+		}
 		s.bytes -= r.size
 		l.memory.Replies.Add(-r.size)
 		delete(s.replies, q)
@@ -238,6 +276,8 @@ func (l *replyLog) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, 
 			l.compact(s, answeredUpTo)
 			s.notifyFreed()
 		}
+	} else if r != nil {
+		l.expired.setOutcome(id, r)
 	}
 	if w, ok := l.waiting[id]; ok && (r == nil || !r.parked) {
 		close(w)
@@ -305,7 +345,7 @@ func (l *replyLog) get(id orderstate.MessageID, executed bool) (*Reply, <-chan s
 func (l *replyLog) restore(other *replyLog) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.sessions = other.sessions
+	l.sessions, l.expired = other.sessions, other.expired
 	l.memory.Replies.Set(other.memory.Replies.Bytes())
 }
 

@@ -3,14 +3,19 @@ package executor
 import (
 	"testing"
 
+	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 	t.Parallel()
 	l := newReplyLog(budget.New(1 << 20))
-	l.open(1)
+	l.open(1, orderstate.Nonce{1})
 	put := func(q orderstate.SeqNum) {
 		l.put(orderstate.MessageID{Session: 1, SeqNum: q}, 0,
 			&Reply{OrderNum: orderstate.OrderNum(q), Payload: make([]byte, 1000)})
@@ -49,8 +54,37 @@ func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 	put(9)
 	check("discarded before execution", false, false, false, true, false, true, true, true, false)
 	l.discard(2, 3, nil)
-	l.expire(1)
+	l.expire(1, nil)
 	if l.memory.Replies.Bytes() != 0 {
 		t.Errorf("usage after expiry = %d bytes, want 0", l.memory.Replies.Bytes())
+	}
+}
+
+func TestExpiredSessionRecordsHowItsCallsEnded(t *testing.T) {
+	m := &Machine{replies: newReplyLog(budget.Unbounded())}
+	l, nonce := m.replies, orderstate.Nonce{1}
+	failed := func(r Reply) *Reply {
+		r.st = &spb.Status{Code: int32(codes.Unavailable)}
+		return &r
+	}
+	l.open(1, nonce)
+	for q, r := range map[orderstate.SeqNum]*Reply{
+		1: {}, 2: failed(Reply{}), 3: failed(Reply{Retryable: true}), 4: failed(Reply{Moved: true}), 6: tombstone(1),
+	} {
+		l.log(orderstate.MessageID{Session: 1, SeqNum: q}, 0, r)
+	}
+	l.expire(1, []orderstate.SeqNum{7, 8})
+	l.log(orderstate.MessageID{Session: 1, SeqNum: 7}, 0, new(Reply))
+	want := &pb.ExpiredSession{Session: 1, Nonce: nonce[:],
+		Executed: []byte{0b11100111}, Failed: []byte{0b10101110}, Retryable: []byte{0b00000100}}
+	if got := m.ExpiredSession(nonce); !proto.Equal(got, want) {
+		t.Errorf("the record is %v, want %v", got, want)
+	}
+	for n := range orderstate.Session(maxExpiredSessions) {
+		l.open(n+2, orderstate.Nonce{2})
+		l.expire(n+2, nil)
+	}
+	if got := m.ExpiredSession(nonce); got != nil || len(l.expired.byNumber) != maxExpiredSessions {
+		t.Errorf("%d records remain, and the first is %v", len(l.expired.byNumber), got)
 	}
 }

@@ -137,7 +137,7 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 			Ordered: map[orderstate.SeqNum]orderstate.OrderNum{},
 		})
 		protocol.Absent[n] = time.Duration(min(p.GetAbsentUs(), maxAbsentUs)) * time.Microsecond
-		log.open(n).compactedTo = orderstate.SeqNum(p.GetAnsweredUpTo())
+		log.open(n, orderstate.Nonce(p.GetNonce())).compactedTo = orderstate.SeqNum(p.GetAnsweredUpTo())
 	}
 	for _, p := range h.GetReplies() {
 		n, q := orderstate.Session(p.GetSession()), orderstate.SeqNum(p.GetSeqNum())
@@ -151,6 +151,9 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 		}
 		protocol.Sessions[i].Ordered[q] = r.OrderNum
 		log.store(log.sessions[n], q, r)
+	}
+	if err := log.expired.fromProto(h.GetExpiredSessions()); err != nil {
+		return protocol, SavedState{}, err
 	}
 	idempotent, err := idempotency.FromProto(h.GetIdempotentCalls())
 	if err != nil {
@@ -220,7 +223,7 @@ func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	h := &pb.History{Executed: uint64(protocol.Executed), LastTime: protocol.LastTime,
-		Starts: wire.StartsToProto(protocol.Starts)}
+		Starts: wire.StartsToProto(protocol.Starts), ExpiredSessions: l.expired.toProto()}
 	for _, s := range protocol.Sessions {
 		h.Sessions = append(h.Sessions, &pb.SessionState{
 			Session: uint64(s.Session), Nonce: s.Nonce[:], AnsweredUpTo: uint64(s.AnsweredUpTo),
@@ -265,6 +268,10 @@ func split(h *pb.History) []*pb.History {
 		p := part(64)
 		p.Sessions = append(p.Sessions, s)
 	}
+	for _, s := range h.GetExpiredSessions() {
+		p := part(proto.Size(s) + 8)
+		p.ExpiredSessions = append(p.ExpiredSessions, s)
+	}
 	for _, r := range h.GetReplies() {
 		p := part(proto.Size(r) + 8)
 		p.Replies = append(p.Replies, r)
@@ -301,7 +308,7 @@ func split(h *pb.History) []*pb.History {
 
 func replyToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 	p := &pb.LoggedReply{Session: uint64(id.Session), SeqNum: uint64(id.SeqNum), OrderNum: uint64(r.OrderNum),
-		Message: r.Payload, Completed: r.Discarded, Moved: r.Moved,
+		Message: r.Payload, Completed: r.Discarded, Moved: r.Moved, Retryable: r.Retryable,
 		Header: wire.MetadataToProto(r.Header), Trailer: wire.MetadataToProto(r.Trailer)}
 	if r.st != nil {
 		var err error
@@ -315,7 +322,7 @@ func replyToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 func replyFromProto(p *pb.LoggedReply) (*Reply, error) {
 	r := &Reply{OrderNum: orderstate.OrderNum(p.GetOrderNum()), Payload: p.GetMessage(),
 		Header: wire.MetadataFromProto(p.GetHeader()), Trailer: wire.MetadataFromProto(p.GetTrailer()),
-		Discarded: p.GetCompleted(), Moved: p.GetMoved()}
+		Discarded: p.GetCompleted(), Moved: p.GetMoved(), Retryable: p.GetRetryable()}
 	if len(p.GetStatus()) > 0 {
 		r.st = new(spb.Status)
 		if err := proto.Unmarshal(p.GetStatus(), r.st); err != nil {

@@ -312,3 +312,15 @@ func (m *Machine) SlowTurns() (slow []SlowTurn) {
 	}
 	return slow
 }
+
+// openCalls returns the seqNums of a session's requests whose turns have yet to end.
+func (st *stepTable) openCalls(s orderstate.Session) (calls []orderstate.SeqNum) {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	for _, t := range st.open {
+		if t.entry.Kind == orderstate.Request && t.entry.Session == s {
+			calls = append(calls, t.entry.SeqNum)
+		}
+	}
+	return calls
+}

@@ -39,7 +39,7 @@ func (h keyHandler) call(ctx context.Context, key *wrapperspb.StringValue) (*wra
 // parkOnKey performs a side effect if the key is "park".
 func parkOnKey(ctx context.Context, key string) (err error) {
 	if key == "park" {
-		_, err = understudy.SideEffect(ctx, nil)
+		_, err = understudy.SideEffect(ctx, "effect", nil)
 	}
 	return err
 }

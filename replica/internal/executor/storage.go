@@ -49,7 +49,7 @@ func (t *Turn) runOnStorage(caller metadata.MD, call handlerCall) {
 		ended: make(chan struct{}), done: make(chan struct{})}
 	defer close(r.ended)
 	defer t.m.app.Env.storage.CompareAndSwap(r, nil)
-	effect := &turn.Effect{Name: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true, NoQuota: true,
+	effect := &turn.Effect{Label: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true, NoQuota: true,
 		Do: func(ctx context.Context, info turn.EffectInfo) turn.EffectResult {
 			r.once(func() { r.execute(ctx, info) })
 			return turn.EffectResult{Message: r.result}

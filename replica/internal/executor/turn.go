@@ -40,6 +40,8 @@ type Turn struct {
 	scanScope  slot.Scope        // what a scan must cover; set by runUnary
 	moved      error             // set by Begin if the keys are in none of them
 	idempotent *idempotency.Call // nil unless the request has an idempotency key
+	messageID  string            // empty unless the request comes from an outbox
+	nonce      orderstate.Nonce  // of the session that the entry opens
 	principal  uint64            // whose timer quota the turn uses; 0 for that of its session
 	input      *streamInput      // nil unless the entry is a valid stream message
 	stream     *Stream           // the running stream that the entry addresses; set by Begin
@@ -122,10 +124,17 @@ func (m *Machine) NewTimerTurn(timer *pb.Timer) *Turn {
 	return t
 }
 
-// NewControlTurn returns the turn for an entry that opens or expires a session, or is a checkpoint
-// barrier. It locks nothing unless the entry can resume streaming handlers.
+// NewOpenTurn returns the turn for an entry that opens the session with the given nonce.
+func (m *Machine) NewOpenTurn(nonce orderstate.Nonce) *Turn {
+	t := m.newTurn(scopeNone)
+	t.nonce = nonce
+	return t
+}
+
+// NewControlTurn returns the turn for an entry that expires a session or is a checkpoint barrier.
+// It locks nothing unless the entry can resume streaming handlers.
 func (m *Machine) NewControlTurn(kind orderstate.Kind) *Turn {
-	if kind == orderstate.Open || kind == orderstate.Expire && m.app.HasTables() {
+	if kind == orderstate.Expire && m.app.HasTables() {
 		return m.newTurn(scopeNone)
 	}
 	return m.newTurn(scopeState)
@@ -177,6 +186,29 @@ func (t *Turn) Check(now int64) error {
 		return t.m.timers.checkQuota(cmp.Or(t.principal, t.lock.Session), 0)
 	}
 	return t.invalid
+}
+
+var errEarlierMessageFailed = status.Error(codes.Unavailable,
+	"understudy: an earlier call from the outbox has failed temporarily; this call was not executed")
+
+// Postponed returns the reply to a call from an outbox that must not be ordered, or nil. The call
+// would overtake an earlier one of its batch that has failed temporarily and will be resent. The
+// turn must hold its keys, so that the earlier calls that conflict with it have ended.
+//
+// The reply depends on the entry of that failure. Once the entry is stable, every later primary
+// has it too, and makes the same decision.
+func (t *Turn) Postponed(id orderstate.MessageID) *Reply {
+	if t.messageID == "" {
+		return nil
+	}
+	failed := t.m.replies.firstRetryable(id, t.answeredUpTo)
+	if failed == 0 {
+		return nil
+	}
+	reply := &Reply{OrderNum: failed}
+	reply.setError(errEarlierMessageFailed)
+	reply.Retryable = true
+	return reply
 }
 
 // conflicts reports whether the two turns cannot be open at the same time.
@@ -264,8 +296,11 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	if h := t.m.app.history; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
 		h.record(o, t.answeredUpTo, t.body, t.m.secret)
 	}
-	if o.Kind != orderstate.Request {
-		t.m.replies.applyControl(o)
+	switch o.Kind {
+	case orderstate.Open:
+		t.m.replies.open(o.Session, t.nonce)
+	case orderstate.Expire:
+		t.m.replies.expire(o.Session, t.m.steps.openCalls(o.Session))
 	}
 	if t.timer != nil {
 		t.m.timers.remove(t.timer)

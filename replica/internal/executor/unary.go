@@ -67,6 +67,10 @@ func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 		ctx, caller = turn.WithPrincipal(ctx, principal[0]), maps.Clone(caller)
 		delete(caller, wire.PrincipalKey) // a handler that passes its metadata on has its own principal
 	}
+	if _, ok := caller[wire.MessageKey]; ok { // nor does it pass on the ID of its message
+		caller = maps.Clone(caller)
+		delete(caller, wire.MessageKey)
+	}
 	if md, ok := metadata.FromIncomingContext(ctx); ok { // a read-only handler also sees the RPC's
 		maps.Copy(md, caller)
 		caller = md

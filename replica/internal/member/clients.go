@@ -31,7 +31,6 @@ type clients struct {
 	known          map[orderstate.Session]*sessionInfo    // the open sessions
 	waiters        map[orderstate.Nonce]*sessionWaiters   // streams whose session is not open yet
 	openings       chan struct{}                          // semaphore that limits concurrent session opens
-	expired        expiredSessions
 }
 
 func newClients(m *Member) clients {

@@ -76,6 +76,16 @@ func (m *Member) EffectQuota() int {
 	return m.Memory.LogLimit() / 2
 }
 
+// Now implements executor.EffectLog.
+func (m *Member) Now() int64 {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if pr := m.primary(); pr != nil {
+		return pr.now()
+	}
+	return 0
+}
+
 // Group implements executor.EffectLog.
 func (m *Member) Group() uint64 { return m.group }
 

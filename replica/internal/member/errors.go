@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // In errors sent to clients, Unavailable and ResourceExhausted mean that the request was not
@@ -56,6 +57,12 @@ var (
 	errEvicted = &RejectedError{pb.RejectReason_REJECT_REASON_EVICTED, codes.Aborted,
 		"replica: evicted: no longer in-sync"}
 )
+
+// PostponedError answers a request that is not ordered; see executor.Turn.Postponed. Unlike a
+// rejection, the reply must be released.
+type PostponedError struct{ Reply *executor.Reply }
+
+func (e PostponedError) Error() string { return e.Reply.Err().Error() }
 
 // UnknownSessionError rejects a client whose session is not open. Last must still be sent: from the
 // epoch start in it, the client can distinguish an expired session from one that a failover lost

@@ -262,7 +262,7 @@ func (g *scriptedGroup) restore(b *scriptedReplica) error {
 func (g *scriptedGroup) open(pr *Primary) error {
 	nonce := orderstate.Nonce{byte(pr.state.Last() + 1)}
 	var o orderstate.OrderInfo
-	err := pr.controlTurn(g.t.Context(), orderstate.Open, func(at int64) (orderstate.OrderInfo, bool) {
+	err := pr.controlTurn(g.t.Context(), pr.m.Executor.NewOpenTurn(nonce), func(at int64) (orderstate.OrderInfo, bool) {
 		o, _, _ = pr.state.Open(nonce, pr.m.seal.DigestOpening(nonce), nil, at)
 		pr.Tracker.sendControl(o)
 		return o, false
@@ -280,9 +280,9 @@ func (g *scriptedGroup) order(pr *Primary, s orderstate.Session) error {
 			cs.logFrame(m)
 		}
 	}
-	turn := pr.m.Executor.NewControlTurn(orderstate.Open) // runs no handler
+	turn := pr.m.Executor.NewOpenTurn(orderstate.Nonce{}) // runs no handler
 	defer turn.Unlock()
-	err := errors.Join(turn.Enter(g.t.Context()), (&Request{Message: m, primary: pr}).order(turn))
+	err := errors.Join(turn.Enter(g.t.Context()), (&Request{Message: m, primary: pr}).order(turn, 0))
 	if err == nil {
 		turn.Run()
 		pr.m.finishTurn()

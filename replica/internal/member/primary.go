@@ -203,9 +203,8 @@ func (pr *Primary) now() int64 { return pr.wall.Next(pr.state.History().LastTime
 // immediately. It returns a zero entry if it has appended none.
 type orderFunc func(now int64) (o orderstate.OrderInfo, push bool)
 
-// controlTurn orders and executes a control entry of the given kind, such as a session's expiry.
-func (pr *Primary) controlTurn(ctx context.Context, kind orderstate.Kind, order orderFunc) error {
-	t := pr.m.Executor.NewControlTurn(kind)
+// controlTurn locks, orders and executes the turn of a control entry, such as a session's expiry.
+func (pr *Primary) controlTurn(ctx context.Context, t *executor.Turn, order orderFunc) error {
 	defer t.Unlock()
 	if err := t.Lock(ctx, pr.Ctx); err != nil {
 		return err
@@ -451,7 +450,8 @@ func (pr *Primary) mayExpire(s orderstate.Session) bool {
 
 // Expire waits for the turn and ends a session, unless its client has reconnected.
 func (pr *Primary) Expire(s orderstate.Session) {
-	_ = pr.controlTurn(pr.m.ctx, orderstate.Expire, func(at int64) (orderstate.OrderInfo, bool) {
+	t := pr.m.Executor.NewControlTurn(orderstate.Expire)
+	_ = pr.controlTurn(pr.m.ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
 		if pr.m.clients.bySession[s] != nil {
 			return orderstate.OrderInfo{}, false
 		}

@@ -88,7 +88,6 @@ func (m *Member) finishReplay(turns []executor.Entry) {
 
 // forgetSession drops what the member keeps for a session that has expired.
 func (m *Member) forgetSession(s orderstate.Session) {
-	m.clients.expired.record(m.role.history(), s)
 	delete(m.clients.known, s)
 	delete(m.clients.openStreams, s)
 }

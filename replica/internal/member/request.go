@@ -188,7 +188,7 @@ func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
 	for {
 		err := r.lock(ctx, t)
 		if err == nil {
-			err = r.order(t)
+			err = r.order(t, t.TimeoutMs(ctx))
 		}
 		if err == nil {
 			return t, nil
@@ -248,7 +248,7 @@ func (r *Request) awaitReplyQuota(ctx, waiting context.Context) error {
 }
 
 // order assigns the request its order number (FIG. 7) and begins t. It acquires mu.
-func (r *Request) order(t *executor.Turn) error {
+func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 	pr := r.primary
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
@@ -262,7 +262,12 @@ func (r *Request) order(t *executor.Turn) error {
 	if err := pr.checkReplyQuota(r.Message); err != nil {
 		return err
 	}
-	o, v, ch := pr.state.Order(r.Message, now)
+	if reply := t.Postponed(r.MessageID); reply != nil && pr.state.Classify(r.MessageID, 0) == orderstate.Fresh {
+		r.stage = requestDropped
+		pr.finishArrival(r.MessageID)
+		return PostponedError{reply}
+	}
+	o, v, ch := pr.state.OrderWithTimeout(r.Message, now, timeoutMs)
 	push := ch.Push || r.stable
 	switch v {
 	case orderstate.Fresh:

@@ -89,7 +89,8 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 				return err
 			}
 			m.mu.Unlock()
-			err := pr.controlTurn(ctx, orderstate.Open, func(at int64) (orderstate.OrderInfo, bool) {
+			t := m.Executor.NewOpenTurn(cs.nonce)
+			err := pr.controlTurn(ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
 				if pr.state.History().OpenSessions() >= maxSessions {
 					return orderstate.OrderInfo{}, false
 				}
@@ -206,7 +207,7 @@ func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
 	switch role := cl.m.role.(type) {
 	case *Primary:
 		welcome.EpochStart, welcome.RequiredSet = cs.filterStarts(role.start), role.required()
-		welcome.Expired = cl.expired.byNonce[cs.expired]
+		welcome.Expired = cl.m.Executor.ExpiredSession(cs.expired)
 	case *backup:
 		welcome.EpochStart = cs.filterStarts(role.start)
 	}
@@ -288,7 +289,8 @@ func (cs *ClientStream) CloseSession(ctx context.Context) {
 		pr.Reaper.abortKeyed(ctx, id)
 	}
 	var last orderstate.OrderNum
-	_ = pr.controlTurn(ctx, orderstate.Expire, func(at int64) (orderstate.OrderInfo, bool) {
+	t := m.Executor.NewControlTurn(orderstate.Expire)
+	_ = pr.controlTurn(ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
 		pr.Tracker.pushSession(cs.session) // the client will not resend its requests
 		if !pr.mayExpire(cs.session) {
 			return orderstate.OrderInfo{}, true // the session will time out

@@ -7,26 +7,27 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Status is a point-in-time summary of a member.
 type Status struct {
-	Role        Role
-	Level       understudy.Level // the group's
-	Protocol    uint32           // the active version
-	Primary     string           // as this replica knows it
-	Epoch       orderstate.Epoch
-	InSync      []string            // according to the store, excluding Retained
-	Retained    []string            // at the primary: failed members that stay eligible
-	Joined      bool                // has been in-sync during this incarnation
-	Ordered     orderstate.OrderNum // the log is complete up to this entry
-	Lag         time.Duration       // time between the first unexecuted entry and the last entry
-	Stable      orderstate.OrderNum
-	StoreError  error // non-nil while the store is stale
-	Detached    int   // at the primary: number of (session, backup) pairs that are disconnected
-	OutboxCalls int
-	Sessions    int // open sessions
-	Waiting     int // streams that wait for their sessions
+	Role       Role
+	Level      understudy.Level // the group's
+	Protocol   uint32           // the active version
+	Primary    string           // as this replica knows it
+	Epoch      orderstate.Epoch
+	InSync     []string            // according to the store, excluding Retained
+	Retained   []string            // at the primary: failed members that stay eligible
+	Joined     bool                // has been in-sync during this incarnation
+	Ordered    orderstate.OrderNum // the log is complete up to this entry
+	Lag        time.Duration       // time between the first unexecuted entry and the last entry
+	Stable     orderstate.OrderNum
+	StoreError error // non-nil while the store is stale
+	Detached   int   // at the primary: number of (session, backup) pairs that are disconnected
+	Outbox     executor.OutboxStatus
+	Sessions   int // open sessions
+	Waiting    int // streams that wait for their sessions
 	// For a passive backup: the estimated time to replay its log, and the method whose streaming
 	// calls block its next checkpoint.
 	Behind    time.Duration
@@ -85,7 +86,7 @@ func (m *Member) Status() Status {
 	s := Status{
 		Role: m.role.public(), Level: m.level(), Protocol: m.protocol(), Primary: m.knownPrimary.Name,
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
-		Transfer: m.transferStatus(), OutboxCalls: m.Executor.OutboxCalls(),
+		Transfer: m.transferStatus(), Outbox: m.Executor.Outbox(),
 		Degraded: m.degradedReason(), StoreReadAge: m.contact.age(m.Clock()),
 	}
 	if h := m.role.history(); h != nil {

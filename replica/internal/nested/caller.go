@@ -15,6 +15,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/turn"
@@ -177,11 +178,14 @@ func (c *Caller) RetireSessions() {
 	c.dropRetired()
 }
 
-// Queued returns the number of calls in the outbox.
-func (c *Caller) Queued() int {
+// Backlog returns the number of calls in the outbox, and the age of the oldest.
+func (c *Caller) Backlog(now time.Time) (calls int, age time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return len(c.outbox.byID)
+	for _, q := range c.outbox.queues {
+		age = max(age, now.Sub(time.UnixMicro(q.messages.Front().Value.(*message).call.GetPostedAt())))
+	}
+	return len(c.outbox.byID), age
 }
 
 // Snapshot returns the state. Replicas that have executed the same entries return equal messages.

@@ -8,6 +8,9 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/retry"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -27,7 +30,7 @@ var errNoConnection = errors.New("this replica has no open connection to the gro
 
 // post adds a call to the outbox, where it stays until its turn commits and the callee executes it.
 func (s *Sender) post(id CallID, call *pb.OneWayCall) error {
-	call.Call = id.toProto()
+	call.Call, call.PostedAt = id.toProto(), time.Now().UnixMicro()
 	return s.update(func() error {
 		if err := s.caller.outbox.checkQuota(call); err != nil {
 			return err
@@ -68,6 +71,7 @@ type batch struct {
 	to       turn.Callee
 	calls    []*pb.OneWayCall
 	ticketed bool
+	probe    bool                // the only call has failed before, and later calls would be postponed behind it
 	results  []turn.EffectResult // nil unless they are in the log
 }
 
@@ -76,6 +80,7 @@ type pendingCall struct {
 	id       CallID
 	call     *pb.OneWayCall
 	ticketed string // the group of its ticket, if it has one
+	failing  bool   // the call has failed temporarily
 }
 
 // deliver sends the committed calls to target, until none is left or the epoch ends.
@@ -117,10 +122,12 @@ func (d *delivery) pendingCalls() (pending []pendingCall) {
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
 	for m := range d.caller.outbox.all(d.target) {
-		if t := d.caller.tickets[m.id]; t != nil && m.committed {
-			pending = append(pending, pendingCall{m.id, m.call, t.session.target})
-		} else if m.committed {
-			pending = append(pending, pendingCall{id: m.id, call: m.call})
+		p := pendingCall{id: m.id, call: m.call, failing: m.backoff > 0}
+		if t := d.caller.tickets[m.id]; t != nil {
+			p.ticketed = t.session.target
+		}
+		if m.committed {
+			pending = append(pending, p)
 		}
 	}
 	if len(pending) == 0 && len(d.busy) == 0 {
@@ -189,12 +196,12 @@ func (d *delivery) routeOf(callee turn.Callee, id CallID, call *pb.OneWayCall) t
 func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 	i := slices.IndexFunc(batches, func(b *batch) bool { return b.to.Name() == to.Name() })
 	if i < 0 {
-		i, batches = len(batches), append(batches, &batch{to: to})
+		i, batches = len(batches), append(batches, &batch{to: to, probe: p.failing})
 	}
 	switch b := batches[i]; {
 	case p.ticketed != "" && !b.ticketed:
 		b.calls, b.ticketed = []*pb.OneWayCall{p.call}, true
-	case p.ticketed != "", !b.ticketed && len(b.calls) < maxBatch:
+	case p.ticketed != "", len(b.calls) == 0, !b.ticketed && !b.probe && len(b.calls) < maxBatch:
 		b.calls = append(b.calls, p.call)
 	}
 	return batches
@@ -207,10 +214,14 @@ func (d *delivery) start(b *batch) {
 		d.flying[idFromProto(call.GetCall())] = true
 	}
 	go func() {
-		if err := d.deliverBatch(b); err != nil {
+		delay, err := d.deliverBatch(b)
+		if err != nil {
 			d.report(err)
+			delay = deliveryRetryInterval
+		}
+		if delay > 0 {
 			select {
-			case <-time.After(deliveryRetryInterval):
+			case <-time.After(delay):
 			case <-d.ctx.Done():
 			}
 		}
@@ -233,7 +244,8 @@ func (d *delivery) finish(b *batch) {
 	}
 }
 
-func (s *Sender) deliverBatch(b *batch) (err error) {
+// deliverBatch sends a batch and logs its results. It returns the delay before the next batch.
+func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 	ids := make([]CallID, len(b.calls))
 	for i, call := range b.calls {
 		ids[i] = idFromProto(call.GetCall())
@@ -242,38 +254,82 @@ func (s *Sender) deliverBatch(b *batch) (err error) {
 	if len(g.tickets) < len(ids) {
 		open := func(ch turn.Channel) (turn.Session, error) { return ch.Open(s.ctx) }
 		if g, err = s.issue(route{b.to, true}, open, ids...); err != nil {
-			return err
+			return 0, err
 		}
 	}
 	if err := s.awaitStable(s.ctx, g.loggedBy); err != nil {
-		return err
+		return 0, err
 	}
-	results := g.tickets[0].Channel.Deliver(b.calls, g.tickets)
+	results := g.tickets[0].Channel.Deliver(b.calls, g.tickets, s.resendRejected)
 	if s.ctx.Err() != nil || g.callee.IsClosed() {
-		return errNoConnection
+		return 0, errNoConnection
 	}
-	if err = s.finishBatch(g.tickets[0].Session, b.calls, results); err == nil {
+	if delay, err = s.finishBatch(g.tickets[0].Session, b.calls, results); err == nil {
 		b.results = results
 	}
-	return err
+	return delay, err
 }
 
-// finishBatch removes the calls from the outbox, except those that need a new ticket.
-func (s *Sender) finishBatch(sess turn.Session, batch []*pb.OneWayCall, results []turn.EffectResult) error {
+// finishBatch removes the calls from the outbox, except those that need a new ticket. Only the
+// first retryable call uses up its backoff, because the callee postpones the later ones behind it.
+func (s *Sender) finishBatch(
+	sess turn.Session, batch []*pb.OneWayCall, results []turn.EffectResult,
+) (delay time.Duration, err error) {
 	u, ended := new(pb.CallerUpdate), false
+	first := slices.IndexFunc(results, func(res turn.EffectResult) bool { return res.Retryable })
 	for i, res := range results {
-		call := batch[i]
-		if ended = ended || res.SessionEnded; res.NotExecuted {
+		call, resend := batch[i], res.NotExecuted || res.Retryable
+		if i == first {
+			delay, resend = s.backOff(call, res.Err)
+		}
+		if ended = ended || res.SessionEnded; resend {
 			u.Requeued = append(u.Requeued, call.GetCall())
 			continue
 		}
 		if u.Finished = append(u.Finished, call.GetCall()); res.Err != nil {
-			s.log.RateLimited(s.cfg.Clock(), slog.LevelWarn, "one-way call failed",
-				"target", call.GetTarget(), "method", call.GetMethod(), "err", res.Err)
+			s.cfg.Failures.Add(1)
+			s.log.Error("outbox call failed", append(logAttrs(call), "err", res.Err)...)
 		}
 	}
 	if ended {
-		return s.retire(sess, u)
+		return delay, s.retire(sess, u)
 	}
-	return s.commit(u)
+	return delay, s.commit(u)
+}
+
+// resendRejected implements turn.ResendFunc.
+func (s *Sender) resendRejected(call *pb.OneWayCall, err error) (delay time.Duration, ok bool) {
+	if !retry.IsTemporary(status.Code(err), retry.Rejected) {
+		return 0, false
+	}
+	return s.backOff(call, err)
+}
+
+// backOff returns the delay after a temporary failure, or false if the call has timed out.
+func (s *Sender) backOff(call *pb.OneWayCall, err error) (delay time.Duration, ok bool) {
+	if delay, ok = s.caller.nextDelay(idFromProto(call.GetCall())); ok {
+		s.log.RateLimited(s.cfg.Clock(), slog.LevelWarn, "outbox call failed temporarily; resending",
+			append(logAttrs(call), "err", err)...)
+	}
+	return delay, ok
+}
+
+func (c *Caller) nextDelay(id CallID) (delay time.Duration, ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e := c.outbox.byID[id]
+	if e == nil { // a later primary has finished the call
+		return deliveryRetryInterval, true
+	}
+	m := e.Value.(*message)
+	if delay, ok = m.backoff.Next(); !ok {
+		return 0, false
+	}
+	m.backoff += retry.Backoff(delay)
+	return delay, true
+}
+
+func logAttrs(call *pb.OneWayCall) []any {
+	return []any{"target", call.GetTarget(), "method", call.GetMethod(), "order_num", call.GetCall().GetTurn(),
+		"effect", call.GetCall().GetEffectIndex()}
 }

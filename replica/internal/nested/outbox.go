@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/retry"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -39,12 +40,13 @@ type message struct {
 	id        CallID
 	call      *pb.OneWayCall // immutable
 	committed bool
+	backoff   retry.Backoff // not replicated; zero unless the call has failed temporarily
 }
 
 func (m *message) toProto() *pb.OneWayCall {
 	c := m.call
 	return &pb.OneWayCall{Call: c.GetCall(), Target: c.GetTarget(), Method: c.GetMethod(), Message: c.GetMessage(),
-		Metadata: c.GetMetadata(), Committed: m.committed, Group: c.GetGroup()}
+		Metadata: c.GetMetadata(), Committed: m.committed, Group: c.GetGroup(), PostedAt: c.GetPostedAt()}
 }
 
 // checkQuota returns an error if call does not fit. Only the primary checks, because the usage

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"sync/atomic"
 
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
@@ -33,6 +34,8 @@ type Config struct {
 	Callees *Callees
 	Logger  *logs.Logger
 	Clock   clock.Clock
+	// Failures counts the calls that leave the outbox with an error.
+	Failures *atomic.Uint64
 	// NewSessions keeps new calls out of the sessions of earlier epochs. It is required if a power
 	// failure can lose stable entries on all replicas. A new call could otherwise reuse the seqNum
 	// of a lost ticket, and receive that call's reply.
@@ -95,8 +98,8 @@ func (s *Sender) Call(
 	res, err := s.call(ctx, id, step, e, info)
 	if interrupted, ok := err.(interruptedError); ok {
 		return res, interrupted.error
-	} else if err != nil {
-		res.Err = err
+	} else if err != nil { // no ticket of the call can be executed
+		res.Err, res.NoEffect = err, true
 	}
 	return res, nil
 }
@@ -105,8 +108,9 @@ func (s *Sender) call(
 	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
 ) (res turn.EffectResult, err error) {
 	callee := e.Call.Callee()
+	posted := turn.EffectResult{NoEffect: true} // a rollback discards the call
 	if s.isPosted(id) {
-		return res, nil
+		return posted, nil
 	}
 	if g := s.inherit(callee, id); len(g.tickets) > 0 && !disabled(ruleInherit) {
 		return s.sendTicketed(ctx, id, e, info, g)
@@ -122,7 +126,7 @@ func (s *Sender) call(
 		return e.Do(ctx, info), nil
 	}
 	if plan.OneWay != nil {
-		return res, s.post(id, plan.OneWay)
+		return posted, s.post(id, plan.OneWay)
 	}
 	return s.sendTicketed(ctx, id, e, info, grant{})
 }

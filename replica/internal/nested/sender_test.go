@@ -5,8 +5,10 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -14,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/retry"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -32,6 +35,7 @@ type fakePrimary struct {
 	sessions  byte
 	reserved  []uint64
 	delivered []string
+	failures  atomic.Uint64
 }
 
 func lead(t *testing.T, state *pb.CallerUpdate, ended ...uint64) *fakePrimary {
@@ -40,7 +44,8 @@ func lead(t *testing.T, state *pb.CallerUpdate, ended ...uint64) *fakePrimary {
 	callees.Add(p)
 	p.caller.Restore(state)
 	p.sender = p.caller.Lead(t.Context(),
-		Config{Log: p, Epoch: 1, Callees: callees, Logger: logs.New(nil), Clock: clock.Monotonic()})
+		Config{Log: p, Epoch: 1, Callees: callees, Logger: logs.New(nil), Clock: clock.Monotonic(),
+			Failures: &p.failures})
 	return p
 }
 
@@ -90,13 +95,31 @@ func (p *fakePrimary) Release(_ turn.Session, seqNum uint64) {
 	p.reserved = slices.DeleteFunc(p.reserved, func(n uint64) bool { return n == seqNum })
 }
 
-func (p *fakePrimary) Deliver(calls []*pb.OneWayCall, _ []turn.Ticket) []turn.EffectResult {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for _, call := range calls {
-		p.delivered = append(p.delivered, call.GetMethod())
+// Deliver always fails the methods "rejected" and "unavailable". Like a group, it postpones the
+// calls behind the latter.
+func (p *fakePrimary) Deliver(calls []*pb.OneWayCall, _ []turn.Ticket, resend turn.ResendFunc) []turn.EffectResult {
+	results, failure := make([]turn.EffectResult, len(calls)), status.Error(codes.Unavailable, "")
+	for i, call := range calls {
+		switch {
+		case call.GetMethod() == "unavailable" || i > 0 && results[i-1].Retryable:
+			results[i] = turn.EffectResult{Err: failure, Retryable: true}
+		case call.GetMethod() == "rejected":
+			for delay, ok := resend(call, failure); ok; delay, ok = resend(call, failure) {
+				time.Sleep(delay)
+			}
+			results[i].Err = failure
+		default:
+			p.mu.Lock()
+			p.delivered = append(p.delivered, call.GetMethod())
+			p.mu.Unlock()
+		}
 	}
-	return make([]turn.EffectResult, len(calls))
+	return results
+}
+
+func (p *fakePrimary) queued() int {
+	calls, _ := p.caller.Backlog(time.Now())
+	return calls
 }
 
 type fakeCall struct {
@@ -233,10 +256,36 @@ func TestOutboxDeliversOnlyCommittedCalls(t *testing.T) {
 		next.caller.EndTurn(3, true)
 		synctest.Wait()
 		next.caller.EndTurn(1, true)
-		if synctest.Wait(); !slices.Equal(next.delivered, []string{"committed", "open"}) || next.caller.Queued() > 0 {
-			t.Errorf("delivered %q, and %d calls remain", next.delivered, next.caller.Queued())
+		if synctest.Wait(); !slices.Equal(next.delivered, []string{"committed", "open"}) || next.queued() > 0 {
+			t.Errorf("delivered %q, and %d calls remain", next.delivered, next.queued())
 		}
 	})
+}
+
+func TestEachOutboxCallIsResentUntilTheTimeout(t *testing.T) {
+	for _, failing := range []string{"rejected", "unavailable"} {
+		synctest.Test(t, func(t *testing.T) {
+			p := lead(t, nil)
+			for k, method := range []string{failing, failing, "valid"} {
+				if err := p.post(uint64(k+1), method, 1); err != nil {
+					t.Fatal(err)
+				}
+				p.caller.EndTurn(uint64(k+1), true)
+				synctest.Wait() // the first call gets a batch of its own
+			}
+			time.Sleep(retry.Timeout - time.Minute)
+			for _, want := range [][2]int{{3, 0}, {2, 1}, {0, 2}} {
+				if got := [2]int{p.queued(), int(p.failures.Load())}; got != want {
+					t.Errorf("%s: the queued and the failed calls are %v, want %v", failing, got, want)
+				}
+				time.Sleep(retry.Timeout/2 + time.Hour)
+			}
+			if p.mu.Lock(); !slices.Equal(p.delivered, []string{"valid"}) {
+				t.Errorf("%s: delivered %q", failing, p.delivered)
+			}
+			p.mu.Unlock()
+		})
+	}
 }
 
 func TestOutboxIsBounded(t *testing.T) {
@@ -246,7 +295,7 @@ func TestOutboxIsBounded(t *testing.T) {
 		for k := uint64(1); err == nil; k++ {
 			err = p.post(k, "m", size)
 		}
-		if got := p.caller.Queued(); got != want || status.Code(err) != codes.ResourceExhausted {
+		if got := p.queued(); got != want || status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("accepted %d calls of %d bytes, then %v; want %d", got, size, err, want)
 		}
 	}

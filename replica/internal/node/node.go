@@ -96,6 +96,7 @@ func New(ctx context.Context, c Config) *Node {
 	}
 	n.crashes = loadCrashHistory(n.config.Journal, n.wall())
 	n.app = executor.NewApp(c.State, n.log, n.clock)
+	n.app.SetService(c.Service)
 	n.app.SetScheduling(c.Scheduling)
 	for _, callee := range c.Callees {
 		n.app.Callees.Add(callee)

@@ -21,7 +21,7 @@ const maxPrincipal = 1024 // bytes
 // AddMetadata makes a key of the caller's metadata available to handlers on every replica.
 func (c *Config) AddMetadata(key string) error {
 	key = strings.ToLower(key)
-	reserved := []string{"", "authorization", wire.HeaderKey, wire.PrincipalKey, wire.FingerprintKey}
+	reserved := []string{"", "authorization", wire.HeaderKey, wire.PrincipalKey, wire.FingerprintKey, wire.MessageKey}
 	if slices.Contains(reserved, key) || strings.HasPrefix(key, "grpc-") {
 		return fmt.Errorf("key %q is not allowed", key)
 	}
@@ -31,9 +31,12 @@ func (c *Config) AddMetadata(key string) error {
 	return nil
 }
 
+// hintKeys are the embedded keys that grant nothing, so that no interceptor has to check them.
+var hintKeys = []string{wire.ChainKey, wire.GroupKey, wire.MessageKey}
+
 // EmbeddedKeys returns the metadata keys whose values clients must embed in their requests.
 func (c *Config) EmbeddedKeys() []string {
-	keys := slices.Concat(c.Metadata, []string{wire.ChainKey, wire.GroupKey})
+	keys := slices.Concat(c.Metadata, hintKeys)
 	if c.Principal != nil {
 		keys = append(keys, wire.PrincipalKey)
 	}
@@ -104,7 +107,7 @@ func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
 		return nil
 	}
 	for _, k := range slices.Sorted(maps.Keys(metadata.Join(actual, carried))) {
-		exempt := k == wire.ChainKey || k == wire.GroupKey || k == wire.PrincipalKey // grants nothing; see authorize
+		exempt := slices.Contains(hintKeys, k) || k == wire.PrincipalKey // see authorize
 		if !exempt && !slices.Equal(actual[k], carried[k]) {
 			return status.Errorf(codes.PermissionDenied,
 				"understudy: metadata %q differs between the request and its RPC; set it before the "+

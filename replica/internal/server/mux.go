@@ -331,6 +331,7 @@ func (c *muxCall) reply(value any, err error, inLog bool) {
 	c.finish()
 	h := &c.replyHeader
 	reply := &pb.Reply{CallId: c.id, OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason, Moved: h.Moved,
+		Retryable: h.Retryable,
 		FromInterceptor: h.OrderNum == 0 && h.SourceEpoch == 0 &&
 			h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED}
 	fetchable := c.isReadOnly()

@@ -210,6 +210,9 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 func (c *call) order(ctx context.Context) (any, error) {
 	t, err := c.req.TakeTurn(ctx)
 	if err != nil {
+		if postponed, ok := err.(member.PostponedError); ok {
+			c.result.Store(&result{reply: postponed.Reply})
+		}
 		if first := c.result.Load(); first != nil { // an interceptor invoked the handler twice
 			return first.value, first.reply.Err()
 		}
@@ -277,7 +280,7 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 		err = c.reject(m, err)
 	} else {
 		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err))),
-			Moved: res.reply.Moved}
+			Moved: res.reply.Moved, Retryable: res.reply.Retryable}
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
 			res.value, err = nil, c.reject(m, releaseErr)
 		} else {

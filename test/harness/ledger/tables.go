@@ -113,7 +113,7 @@ func (*Service) transfer(ctx context.Context, in *request) (*emptypb.Empty, erro
 	from.Balance--
 	from.Debits++
 	accounts.Put(ctx, in.Oneofs[0], wrapperspb.Bytes(encode(from)))
-	noise, _ := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) { // any logged result will do
+	noise, _ := understudy.SideEffect(ctx, "noise", func(context.Context) ([]byte, error) { // any logged result will do
 		time.Sleep(time.Millisecond)
 		return []byte{byte(rand.Uint32())}, nil
 	})

@@ -38,7 +38,7 @@ func (orders) get(ctx context.Context, o *order) (*order, error) {
 
 // charge holds its key during a slow side effect.
 func (orders) charge(ctx context.Context, o *order) (*order, error) {
-	_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
+	_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 		time.Sleep(300 * time.Millisecond)
 		return nil, nil
 	})

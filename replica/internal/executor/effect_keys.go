@@ -1,0 +1,50 @@
+package executor
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+)
+
+// SetService sets the name that clients dial. It must be called before the first turn.
+func (a *App) SetService(name string) { a.service = name }
+
+// effectNames counts how often one run of a unary handler has used each name of a side effect.
+type effectNames map[string]int
+
+// use returns the number of earlier side effects with the name.
+func (n *effectNames) use(name string) (earlier int) {
+	if *n == nil {
+		*n = effectNames{}
+	}
+	earlier = (*n)[name]
+	(*n)[name]++
+	return earlier
+}
+
+// hasStableKeys reports whether the turn's side effects get the same keys if its caller sends the
+// request again as a new call.
+func (t *Turn) hasStableKeys() bool { return t.idempotent != nil || t.messageID != "" }
+
+// effectKey returns the idempotency key of a unary handler's side effect. It identifies the call by
+// what the caller repeats, if anything, and otherwise by the log entry.
+func (t *Turn) effectKey(name string, earlier int) string {
+	var entry, call string
+	switch {
+	case t.idempotent != nil && t.keys != nil: // the key may have moved to another shard
+		call = fmt.Sprintf("%s %q", t.idempotent.LockKey(), t.keys[0])
+	case t.idempotent != nil: // every shard may receive the same call
+		call = fmt.Sprintf("%s %x", t.idempotent.LockKey(), t.m.group())
+	case t.messageID != "":
+		call = fmt.Sprintf("message %x %q", t.principal, t.messageID)
+	default:
+		entry = turn.EffectID(t.m.group(), t.entry, 0)
+	}
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q %q %q %d", t.m.app.service, t.method.Name, call, name, earlier))
+	if entry != "" { // the entry stays readable, so that an operator can find it
+		return fmt.Sprintf("%s%x", entry, sum[:12])
+	}
+	return hex.EncodeToString(sum[:16])
+}

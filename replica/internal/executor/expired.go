@@ -1,0 +1,97 @@
+package executor
+
+import (
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+const (
+	maxExpiredSessions = 4096
+	maxExpiredCalls    = 8192 // per record, which therefore has at most 3 KiB
+)
+
+// expiredSessions records how the calls of recently expired sessions ended, so that a client that
+// returns can resend exactly the one-way calls that had no effect. Without a record, the client
+// reports their outcome as unknown.
+//
+// A call that is still running counts as failed until it ends. Replicas can therefore have
+// different records for a while, but each is safe to act on.
+type expiredSessions struct {
+	byNumber map[orderstate.Session]*pb.ExpiredSession
+	list     []*pb.ExpiredSession // oldest first
+}
+
+func (e *expiredSessions) add(record *pb.ExpiredSession) {
+	if e.byNumber == nil {
+		e.byNumber = map[orderstate.Session]*pb.ExpiredSession{}
+	}
+	if len(e.list) == maxExpiredSessions {
+		delete(e.byNumber, orderstate.Session(e.list[0].GetSession()))
+		e.list = e.list[1:]
+	}
+	e.byNumber[orderstate.Session(record.GetSession())], e.list = record, append(e.list, record)
+}
+
+// setOutcome records the reply to a call of an expired session.
+func (e *expiredSessions) setOutcome(id orderstate.MessageID, r *Reply) {
+	record := e.byNumber[id.Session]
+	if record == nil || uint64(id.SeqNum) <= record.GetAnsweredUpTo() {
+		return
+	}
+	i := uint64(id.SeqNum) - record.GetAnsweredUpTo() - 1
+	if i >= maxExpiredCalls { // the client violated the protocol, so every outcome becomes unknown
+		record.AnsweredUpTo, record.Executed, record.Failed, record.Retryable = 1<<64-1, nil, nil, nil
+		return
+	}
+	setBit(&record.Executed, i, !r.Moved)
+	setBit(&record.Failed, i, r.Discarded || r.st != nil)
+	setBit(&record.Retryable, i, r.Retryable)
+}
+
+func setBit(bitmap *[]byte, i uint64, value bool) {
+	for value && uint64(len(*bitmap)) <= i/8 {
+		*bitmap = append(*bitmap, 0)
+	}
+	if value {
+		(*bitmap)[i/8] |= 1 << (i % 8)
+	} else if i/8 < uint64(len(*bitmap)) {
+		(*bitmap)[i/8] &^= 1 << (i % 8)
+	}
+}
+
+func (e *expiredSessions) toProto() (records []*pb.ExpiredSession) {
+	for _, record := range e.list {
+		records = append(records, proto.CloneOf(record))
+	}
+	return records
+}
+
+func (e *expiredSessions) fromProto(records []*pb.ExpiredSession) error {
+	for _, record := range records {
+		if n := len(record.GetNonce()); n != len(orderstate.Nonce{}) {
+			return fmt.Errorf("replica: checkpoint: session %d has an invalid %d-byte nonce", record.GetSession(), n)
+		}
+		e.add(proto.CloneOf(record))
+	}
+	return nil
+}
+
+// ExpiredSession returns the record of the expired session with the given nonce, or nil.
+func (m *Machine) ExpiredSession(nonce orderstate.Nonce) *pb.ExpiredSession {
+	if nonce == (orderstate.Nonce{}) {
+		return nil
+	}
+	l := m.replies
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, record := range l.expired.list {
+		if orderstate.Nonce(record.GetNonce()) == nonce {
+			return proto.CloneOf(record)
+		}
+	}
+	return nil
+}

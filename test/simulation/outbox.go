@@ -1,0 +1,128 @@
+package simulation
+
+import (
+	"context"
+	"log/slog"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy"
+)
+
+// A Rejection is a period in which the second group fails the first group's one-way calls.
+type Rejection struct {
+	At, For time.Duration
+	Code    codes.Code
+	// InHandler fails the calls after their writes, instead of in a server interceptor. It needs
+	// tables, which roll the writes back.
+	InHandler bool `json:",omitempty"`
+}
+
+const (
+	rejectionText  = "the receiver rejects one-way calls for a while"
+	outboxRejected = "an interceptor rejected a call from the outbox"
+	outboxUndone   = "a handler failed a call from the outbox temporarily"
+)
+
+// drawRejections makes most receivers of an outbox reject its calls for a while.
+func (p *Plan) drawRejections(d rng) {
+	if p.Second == nil || p.Keys == nil {
+		return
+	}
+	for range oneOf(d, 0, 1, 2, 3) {
+		p.Second.Rejections = append(p.Second.Rejections, Rejection{
+			At: d.between(0, p.HealAt), For: d.between(time.Millisecond, oneOf(d, 50*time.Millisecond, 5*time.Second)),
+			Code:      oneOf(d, codes.Unauthenticated, codes.Unimplemented, codes.ResourceExhausted, codes.Unavailable),
+			InHandler: p.Second.Keys != nil && d.percent(60),
+		})
+	}
+}
+
+// rejection returns the error with which the given place currently fails one-way calls, or nil.
+func (r *run) rejection(inHandler bool) error {
+	for _, f := range r.plan.Rejections {
+		if now := r.elapsed(); f.InHandler == inHandler && f.At <= now && now < min(f.At+f.For, r.plan.HealAt) {
+			r.coverage.add(map[bool]string{false: outboxRejected, true: outboxUndone}[inHandler], 1)
+			return status.Error(f.Code, rejectionText)
+		}
+	}
+	return nil
+}
+
+// rejectOneWay is the second group's server interceptor.
+func (r *run) rejectOneWay(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (any, error) {
+	if info.FullMethod == fullMethod(oneWay) {
+		if err := r.rejection(false); err != nil {
+			return nil, err
+		}
+	}
+	return next(ctx, req)
+}
+
+// failOneWay ends the handler of a one-way call. It decides in a side effect, so that all replicas
+// agree.
+func (r *run) failOneWay(ctx context.Context) error {
+	for _, f := range r.plan.Rejections {
+		if f.InHandler {
+			_, err := understudy.SideEffect(ctx, "reject", func(context.Context) ([]byte, error) {
+				return nil, r.rejection(true)
+			})
+			return err
+		}
+	}
+	return nil
+}
+
+// recordOutboxFailure saves the error of a log record about a call that has left the outbox.
+func (c *counts) recordOutboxFailure(r slog.Record) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	r.Attrs(func(a slog.Attr) bool {
+		if a.Key == "err" {
+			c.outboxFailures = append(c.outboxFailures, a.Value.String())
+		}
+		return true
+	})
+}
+
+// checkOutbox checks that every committed one-way call was executed, that the calls of one key were
+// executed in order, and that no temporary rejection failed a call. The second group's own checks
+// find a call that was executed twice.
+//
+// No run lasts long enough for a call to fail, or to stay pending, unless the second group loses
+// data. Such a loss can also remove calls that it has executed.
+func (v *verifier) checkOutbox() {
+	one, two := v.rec, v.rec.Second
+	for _, err := range one.Coverage.outboxFailures {
+		if strings.Contains(err, rejectionText) || !two.Loss.Possible {
+			v.failf("outbox: a call failed: %s", err)
+		}
+	}
+	arrived := map[string]int{} // 1-based index in the second group's ledger
+	for i, e := range two.Replicas[0].Ledger {
+		arrived[e.Request.ID] = i + 1
+	}
+	latest := map[[2]int]int{} // by the sending and the receiving cell
+	for _, e := range one.Replicas[0].Ledger {
+		if e.Request.Op != "move" || e.Move != queued {
+			continue
+		}
+		call := e.Request.nested()
+		at, cells := arrived[call.ID], [2]int{e.Request.Cell, call.Cell}
+		one.Coverage.add(outboxArrived, boolToInt(at > 0))
+		switch {
+		case two.Loss.Possible:
+		case at == 0:
+			v.failf("outbox: the one-way call of %+v was never executed", e)
+		case at < latest[cells] && !one.Plan.isSharded(): // the ledger of a sharded service has no order
+			v.failf("outbox: the one-way call of %+v overtook an earlier one", e)
+		}
+		latest[cells] = at
+	}
+}
