@@ -9,6 +9,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/understudy-rpc/understudy/election/record"
 )
 
 // Transactions compare stored values byte for byte, so each has one canonical encoding. An
@@ -17,6 +19,11 @@ import (
 const (
 	maxValue = 4096 // bytes per value, except for the shard map
 	maxKeys  = 1024 // keys under one group's prefix
+
+	maxName         = 128
+	maxVersions     = 1024
+	maxRevision     = 1 << 62
+	maxShardMapSize = 16 << 10
 )
 
 // keys builds the etcd keys of one group.
@@ -55,14 +62,14 @@ type entries map[string]entry
 // skipped. Any other malformed entry is an error, because a view that misses the primary or an
 // in-sync member is unsafe.
 func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedError, err error) {
-	s.offset = all[k.primary()].offset()
-	s.Revision = revision + s.offset
+	s.Offset = all[k.primary()].offset()
+	s.Revision = revision + s.Offset
 	for key, e := range all {
 		rest := strings.TrimPrefix(key, k.prefix)
 		switch dir, name, inDir := strings.Cut(rest, "/"); {
 		case rest == "id":
 			s.Group, err = decodeGroup(e.value)
-			s.InSyncRevision = e.mod + s.offset
+			s.InSyncRevision = e.mod + s.Offset
 		case rest == "primary":
 			s.Primary, s.Versions, s.FirstOrderNum, err = decodePrimary(e.value)
 			s.Epoch = e.epoch()
@@ -180,7 +187,7 @@ func encodePrimary(r Replica, first uint64, offset int64) string {
 
 func encodeRepairedPrimary(s State) string {
 	return encode(primaryJSON{Name: s.Primary.Name, Incarnation: encodeHex(s.Primary.Incarnation),
-		First: s.FirstOrderNum, Versions: s.Versions, Epoch: s.Epoch, Offset: s.offset})
+		First: s.FirstOrderNum, Versions: s.Versions, Epoch: s.Epoch, Offset: s.Offset})
 }
 
 // epoch returns the epoch stored in e, which must be the `primary` key. The result is capped at the
@@ -205,7 +212,7 @@ func decodePrimary(value []byte) (m Member, versions string, first uint64, err e
 	if err := decode(value, &j); err != nil {
 		return Member{}, "", 0, err
 	}
-	if err := validText("versions", j.Versions, maxVersions); err != nil {
+	if err := record.ValidText("versions", j.Versions, maxVersions); err != nil {
 		return Member{}, "", 0, err
 	}
 	if j.Offset < 0 || j.Offset > maxRevision {

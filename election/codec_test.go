@@ -8,6 +8,8 @@ import (
 	"testing"
 )
 
+var a255 = Member{Name: "a", Incarnation: 255}
+
 func TestValidName(t *testing.T) {
 	t.Parallel()
 	for name, ok := range map[string]bool{
@@ -33,14 +35,15 @@ func TestStateRoundTrip(t *testing.T) {
 	want := State{
 		Revision:       42,
 		Group:          Group{ID: math.MaxUint64, Level: "stable"},
-		Primary:        Member{"b", 0xb1},
+		Primary:        Member{Name: "b", Incarnation: 0xb1},
 		Epoch:          17,
 		FirstOrderNum:  math.MaxUint64,
 		Versions:       `2 "quoted",1`,
 		InSyncRevision: 3,
-		InSync:         []Member{{"a", math.MaxUint64}, {"b", 0xb1}},
-		Replicas: []Replica{{Member{"a", 7}, "host:1", "host:2", "machine", 9, true, "2,1", 2},
-			{Member{"c", 1}, "[::1]:3", "", "", 0, false, "", 0}},
+		InSync:         []Member{{Name: "a", Incarnation: math.MaxUint64}, {Name: "b", Incarnation: 0xb1}},
+		Replicas: []Replica{{Member: Member{Name: "a", Incarnation: 7}, Addr: "host:1", PeerAddr: "host:2",
+			Host: "machine", RecoveredFrom: 9, Passive: true, Versions: "2,1", Protocol: 2},
+			{Member: Member{Name: "c", Incarnation: 1}, Addr: "[::1]:3"}},
 	}
 	all := entries{
 		k.id(): {value: []byte(encodeGroup(want.Group)), mod: 3},
@@ -65,17 +68,17 @@ func TestStoredFormat(t *testing.T) {
 	t.Parallel()
 	for got, want := range map[string]string{
 		encodeGroup(Group{ID: 255, Protocol: 1, Level: "direct"}): `{"id":"ff","protocol":1,"level":"direct"}`,
-		encodePrimary(Replica{Member: Member{"a", 255}}, 0, 0):    `{"name":"a","incarnation":"ff"}`,
-		encodePrimary(Replica{Member: Member{"a", 255},
+		encodePrimary(Replica{Member: a255}, 0, 0):                `{"name":"a","incarnation":"ff"}`,
+		encodePrimary(Replica{Member: a255,
 			Versions: "2,1"}, 8, 0): `{"name":"a","incarnation":"ff","first":8,"versions":"2,1"}`,
-		encodeInSync(Member{"a", 255}): `ff`,
-		encodeReplica(Replica{Member: Member{"a", 255}, Addr: "h:1",
+		encodeInSync(a255): `ff`,
+		encodeReplica(Replica{Member: a255, Addr: "h:1",
 			PeerAddr: "h:2"}): `{"Op":0,"Addr":"h:1","Metadata":{"incarnation":"ff","peer":"h:2"}}`,
 		keysOf(DefaultPrefix, "g").id():         "/understudy/g/id",
 		keysOf(DefaultPrefix, "g").primary():    "/understudy/g/primary",
 		keysOf(DefaultPrefix, "g").inSync("a"):  "/understudy/g/insync/a",
 		keysOf(DefaultPrefix, "g").replica("a"): "/understudy/g/replicas/a",
-		Member{"a", 255}.String():               "a#ff",
+		a255.String():                           "a#ff",
 		Member{}.String():                       "none",
 	} {
 		if got != want {
@@ -116,8 +119,8 @@ func TestMalformedEntries(t *testing.T) {
 		{key: k.replica("a"), value: `{"Op":1,"Addr":"h:1","Metadata":{"incarnation":"1"}}`, skipped: true},
 		{key: k.replica("a"), value: `{"Addr":"","Metadata":{"incarnation":"1"}}`, skipped: true},
 		{key: k.replica("a"), value: `{"Addr":"h:1","Metadata":"1"}`, skipped: true},
-		{key: k.replica("a/b"), value: encodeReplica(Replica{Member: Member{"a", 1}, Addr: "h:1"}), skipped: true},
-		{key: k.replica("\x00"), value: encodeReplica(Replica{Member: Member{"a", 1}, Addr: "h:1"}), skipped: true},
+		{key: k.replica("a/b"), value: encodeReplica(Replica{Member: a255, Addr: "h:1"}), skipped: true},
+		{key: k.replica("\x00"), value: encodeReplica(Replica{Member: a255, Addr: "h:1"}), skipped: true},
 	} {
 		s, skipped, err := k.state(entries{tt.key: newEntry([]byte(tt.value), 1, 0)}, 1)
 		var bad *MalformedError
@@ -137,7 +140,7 @@ func TestMalformedEntries(t *testing.T) {
 
 // Any value that decodes must survive an encode and decode round trip.
 func FuzzDecode(f *testing.F) {
-	f.Add("replicas/a", []byte(encodeReplica(Replica{Member: Member{"a", 255}, Addr: "h:1", PeerAddr: "h:2"})))
+	f.Add("replicas/a", []byte(encodeReplica(Replica{Member: a255, Addr: "h:1", PeerAddr: "h:2"})))
 	f.Add("insync/a", []byte("ff"))
 	f.Add("primary", []byte(`{"name":"a","incarnation":"ff"}`))
 	f.Add("id", []byte(`{"id":"ff","protocol":1,"level":"direct"}`))

@@ -37,358 +37,47 @@
 package election
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"strconv"
-	"strings"
-	"time"
-	"unicode"
-	"unicode/utf8"
 
-	"github.com/understudy-rpc/understudy/internal/timeouts"
+	"github.com/understudy-rpc/understudy/election/record"
 )
 
-// A Member is one incarnation of a replica. The name persists across restarts, and each start is a
-// new incarnation. The zero value means no member.
-type Member struct {
-	// Name must satisfy ValidName.
-	Name string
-	// Incarnation is a random, nonzero number chosen at each start.
-	Incarnation uint64
-}
+// The types that describe a group are defined in package [record].
+type (
+	// A Member is one incarnation of a replica.
+	Member = record.Member
+	// A Replica is a registered member with its addresses and capabilities.
+	Replica = record.Replica
+	// A Group holds a group's identity and settings.
+	Group = record.Group
+	// A State is a linearizable view of a group at one revision.
+	State = record.State
+	// A Watermark is a position that one member's journal has reached.
+	Watermark = record.Watermark
+	// A ShardMap assigns the slots of a sharded service to groups.
+	ShardMap = record.ShardMap
+	// A MalformedError reports a key in the store whose value cannot be decoded.
+	MalformedError = record.MalformedError
+	// An InvalidError reports an invalid argument. No request was sent to the store.
+	InvalidError = record.InvalidError
+)
 
-// IsZero reports whether m is the zero Member.
-func (m Member) IsZero() bool { return m == Member{} }
+const (
+	// Slots is the number of slots into which a sharded service divides its keys.
+	Slots = record.Slots
+	// MaxShards is the maximum number of groups in a [ShardMap].
+	MaxShards = record.MaxShards
+)
 
-// String returns name#incarnation, with the incarnation in hexadecimal, or "none" if m is zero.
-func (m Member) String() string {
-	if m.IsZero() {
-		return "none"
-	}
-	return m.Name + "#" + strconv.FormatUint(m.Incarnation, 16)
-}
+// ValidName returns an *InvalidError unless name is a valid replica or group name: 1 to 128 bytes
+// of printable UTF-8 without '/', '?', '#' or '%', which are reserved in target URLs.
+func ValidName(name string) error { return record.ValidName(name) }
 
-// Validate returns an *InvalidError if the name is invalid or the incarnation is 0.
-func (m Member) Validate() error {
-	if err := ValidName(m.Name); err != nil {
-		return err
-	}
-	if m.Incarnation == 0 {
-		return &InvalidError{Field: "incarnation", Reason: "is 0"}
-	}
-	return nil
-}
-
-// A Replica is a registered member with its addresses and capabilities.
-type Replica struct {
-	Member
-	// Addr is the host:port that clients dial. Never empty.
-	Addr string
-	// PeerAddr is the host:port that other replicas dial.
-	PeerAddr string
-	// Host identifies the machine and network namespace, which is the scope of a loopback address.
-	// It has at most 128 bytes and is empty if unknown.
-	Host string
-	// RecoveredFrom is the earlier incarnation whose state the replica recovered from disk, or 0.
-	// The replica inherits that incarnation's eligibility for election.
-	RecoveredFrom uint64
-	// Passive is set if the replica does not execute requests as a backup. Such a replica is
-	// elected only as a last resort.
-	Passive bool
-	// Versions is a comma-separated list of the replica's service version and the versions that
-	// behave identically. At most 1024 bytes.
-	Versions string
-	// Protocol is the newest protocol version that the replica supports, or 0 if unknown. The
-	// replica also supports the preceding version.
-	Protocol uint32
-}
-
-// Is reports whether r is m or has recovered m's state from disk.
-func (r Replica) Is(m Member) bool {
-	return r.Name == m.Name &&
-		(r.Incarnation == m.Incarnation || r.RecoveredFrom != 0 && r.RecoveredFrom == m.Incarnation)
-}
-
-// Validate returns an *InvalidError unless r can be registered.
-func (r Replica) Validate() error {
-	if err := r.Member.Validate(); err != nil {
-		return err
-	}
-	if r.Addr == "" {
-		return &InvalidError{Field: "address", Reason: "is empty"}
-	}
-	if err := validText("address", r.Addr, maxAddr); err != nil {
-		return err
-	}
-	if err := validText("host", r.Host, maxName); err != nil {
-		return err
-	}
-	if err := validText("versions", r.Versions, maxVersions); err != nil {
-		return err
-	}
-	return validText("peer address", r.PeerAddr, maxAddr)
-}
-
-// A Group holds the settings chosen when a group is created. Only Handover and SetForced change it.
-type Group struct {
-	// ID is random and nonzero. A different ID under the same name means the group was re-created.
-	ID uint64
-	// Protocol is the active protocol version, or 0 if none is recorded. Handover can raise it.
-	Protocol uint32
-	// Level is the replication level. Handover can change it. At most 128 bytes.
-	Level string
-	// FailureTimeout is how long a replica may be silent before it counts as failed: 100 ms to
-	// 30 s, or 0 for the default. Handover can change it.
-	FailureTimeout time.Duration
-	// Durability is the journal durability required of each replica, if any. At most 128 bytes.
-	Durability string
-	// Replaces lists up to 16 earlier groups of this name that an operator replaced, discarding
-	// their state. It holds comma-separated hexadecimal IDs, newest first.
-	Replaces string
-	// Recovered reports whether the group started from its predecessor's journal, and therefore
-	// kept that group's state and sessions.
-	Recovered bool
-	// Reserved marks a placeholder without state or replicas. It keeps starting replicas from
-	// creating an empty group while an operator restores a snapshot.
-	Reserved bool
-	// Development reports whether the group's state is disposable: any other development group of
-	// the same name may take its place.
-	Development bool
-	// Forced reports whether a forced recovery is incomplete. The log may then lack acknowledged
-	// entries, so a primary must suspend the group's slots before it serves.
-	Forced bool
-}
-
-// maxReplaces is the maximum number of IDs in Group.Replaces.
-const maxReplaces = 16
-
-// Raised returns g with Level, Protocol and FailureTimeout overridden by the nonzero values in by.
-func (g Group) Raised(by Group) Group {
-	g.Level, g.Protocol = cmp.Or(by.Level, g.Level), cmp.Or(by.Protocol, g.Protocol)
-	g.FailureTimeout = cmp.Or(by.FailureTimeout, g.FailureTimeout)
-	return g
-}
-
-// Replacing returns g marked as the replacement of the group with the given ID. If record describes
-// that group, g also inherits its Replaces list.
-func (g Group) Replacing(id uint64, record Group) Group {
-	ids := []string{encodeHex(id)}
-	if record.ID == id && record.Replaces != "" {
-		ids = append(ids, strings.Split(record.Replaces, ",")...)
-	}
-	g.Replaces = strings.Join(ids[:min(len(ids), maxReplaces)], ",")
-	return g
-}
-
-// HasReplaced reports whether g.Replaces contains id.
-func (g Group) HasReplaced(id uint64) bool {
-	return g.Replaces != "" && slices.Contains(strings.Split(g.Replaces, ","), encodeHex(id))
-}
-
-// IsZero reports whether there is no group.
-func (g Group) IsZero() bool { return g == Group{} }
-
-// Validate returns an *InvalidError unless a group can be created with g.
-func (g Group) Validate() error {
-	if g.ID == 0 {
-		return &InvalidError{Field: "group id", Reason: "is 0"}
-	}
-	if err := g.validateSettings(); err != nil {
-		return err
-	}
-	if err := validText("durability", g.Durability, maxName); err != nil || g.Replaces == "" {
-		return err
-	}
-	replaces := strings.Split(g.Replaces, ",")
-	if len(replaces) > maxReplaces {
-		return &InvalidError{Field: "replaced groups",
-			Reason: fmt.Sprintf("got %d, at most %d are allowed", len(replaces), maxReplaces)}
-	}
-	for _, id := range replaces {
-		if n, err := decodeHex(id); err != nil || n == 0 || n == g.ID {
-			return &InvalidError{Field: "replaced group", Reason: fmt.Sprintf("%.40q is not another group's ID", id)}
-		}
-	}
-	return nil
-}
-
-// validateSettings checks the fields that a handover can change.
-func (g Group) validateSettings() error {
-	if err := timeouts.Check(g.FailureTimeout); err != nil && g.FailureTimeout != 0 {
-		return &InvalidError{Field: "failure timeout", Reason: err.Error()}
-	}
-	return validText("level", g.Level, maxName)
-}
-
-// A State is a linearizable view of a group at one revision. The caller owns it.
-type State struct {
-	// Revision is the store revision of this view. It decreases only if the store was replaced or
-	// restored from a backup.
-	Revision int64
-	// Group is zero when the group doesn't exist yet.
-	Group Group
-	// Primary is zero when there is none.
-	Primary Member
-	// Epoch is the ModRevision of `primary`, unless Repair has set it; 0 when there is none.
-	Epoch uint64
-	// FirstOrderNum is the epoch's first order number as set by Handover, or 0 after an election.
-	FirstOrderNum uint64
-	// Versions is the primary's Replica.Versions.
-	Versions string
-	// InSyncRevision is the ModRevision of `id`, or 0 if there is no group. It increases with every
-	// AddInSync, RemoveInSync, Handover and SetForced.
-	InSyncRevision int64
-	// InSync lists the primary and the members eligible for election, sorted by name.
-	InSync []Member
-	// Replicas lists the replicas with a live registration, sorted by name.
-	Replicas []Replica
-	// Unregistered lists the last registrations of the in-sync members that have no live one,
-	// sorted by name. Such a member may have stopped, or may be serving without access to the
-	// store.
-	Unregistered []Replica
-	// Skipped lists the IDs of the entries that replicas must not execute, sorted. See
-	// Election.Skip.
-	Skipped []string
-	// Watermark records how far one member's journal is known to be durable, or is zero. That
-	// member may no longer be in sync.
-	Watermark Watermark
-	// ShardMap is zero unless this is the name of a sharded service. A malformed map is omitted.
-	ShardMap ShardMap `json:",omitzero"`
-	// StoreError, if not nil, explains why the store is considered stale; the other fields then
-	// hold the last valid view. It is set by wrappers that detect rollbacks, never by this package.
-	StoreError error
-
-	offset int64 // the revisions above minus those of etcd
-}
-
-// IsDown reports whether the group exists but no registered replica is eligible for election.
-// Members that cannot reach the store may still be serving; see Unregistered.
-func (s State) IsDown() bool {
-	return !s.Group.IsZero() && !slices.ContainsFunc(s.Replicas, s.Eligible)
-}
-
-// Eligible reports whether r can be elected: it is in sync, or has recovered the state of an
-// in-sync member.
-func (s State) Eligible(r Replica) bool { return slices.ContainsFunc(s.InSync, r.Is) }
-
-// CheckHandover checks the preconditions of Election.Handover against s, without accessing the
-// store.
-func (s State) CheckHandover(to Member, first uint64, raise Group) error {
-	if err := to.Validate(); err != nil {
-		return err
-	}
-	if err := raise.validateSettings(); err != nil {
-		return err
-	}
-	r, ok := s.Replica(to.Name)
-	switch {
-	case first == 0:
-		return &InvalidError{Field: "first order number", Reason: "is 0"}
-	case s.Epoch == 0:
-		return ErrDeposed
-	case to == s.Primary:
-		return ErrPrimary
-	case !s.IsInSync(to):
-		return ErrNotInSync
-	case !ok || r.Member != to:
-		return ErrNotRegistered
-	}
-	return s.checkProtocol(raise.Protocol)
-}
-
-// maxRevision bounds the revision that Repair accepts, so that adding the offset cannot overflow.
-const maxRevision = 1 << 62
-
-// CheckRepair returns an *InvalidError unless Repair may replace s with want: a valid record of the
-// same group, if s has one, in the same or a later epoch.
-func (s State) CheckRepair(want State) error {
-	for _, m := range want.InSync {
-		if err := m.Validate(); err != nil {
-			return err
-		}
-	}
-	switch {
-	case !s.Group.IsZero() && want.Group.ID != s.Group.ID,
-		want.Epoch < s.Epoch, want.Epoch == s.Epoch && want.Primary != s.Primary:
-		return &InvalidError{Field: "record", Reason: "does not follow the one in the store"}
-	case !want.IsInSync(want.Primary), want.Epoch > uint64(max(want.Revision, 0)):
-		return &InvalidError{Field: "record", Reason: "is inconsistent"}
-	case want.Revision > maxRevision:
-		return &InvalidError{Field: "revision", Reason: "is too large"}
-	case !want.ShardMap.IsZero():
-		if err := want.ShardMap.Validate(); err != nil {
-			return err
-		}
-	}
-	return cmp.Or(want.Group.Validate(), validText("versions", want.Versions, maxVersions))
-}
-
-// checkProtocol returns ErrOutdated unless every in-sync or registered replica is known to support
-// the protocol version.
-func (s State) checkProtocol(protocol uint32) error {
-	if protocol == 0 {
-		return nil
-	}
-	var old []string
-	for _, r := range s.Replicas {
-		if r.Protocol < protocol {
-			old = append(old, r.Name)
-		}
-	}
-	for _, m := range s.InSync {
-		if r, ok := s.Replica(m.Name); !ok || r.Member != m {
-			old = append(old, m.Name)
-		}
-	}
-	if old == nil {
-		return nil
-	}
-	return fmt.Errorf("%w %d or are not registered: %s", ErrOutdated, protocol, strings.Join(old, ", "))
-}
-
-// IsInSync reports whether this incarnation of m is in sync.
-func (s State) IsInSync(m Member) bool {
-	for _, other := range s.InSync {
-		if other == m {
-			return true
-		}
-	}
-	return false
-}
-
-// Replica returns the replica registered under name, regardless of its incarnation.
-func (s State) Replica(name string) (Replica, bool) {
-	for _, r := range s.Replicas {
-		if r.Name == name {
-			return r, true
-		}
-	}
-	return Replica{}, false
-}
-
-// Addressable returns Replicas, followed by those of Unregistered whose name is not taken.
-func (s State) Addressable() []Replica {
-	all := slices.Clip(s.Replicas)
-	for _, r := range s.Unregistered {
-		if _, taken := s.Replica(r.Name); !taken {
-			all = append(all, r)
-		}
-	}
-	return all
-}
-
-// Locate returns the entry of Addressable for exactly the incarnation m.
-func (s State) Locate(m Member) (Replica, bool) {
-	for _, r := range s.Addressable() {
-		if r.Member == m {
-			return r, true
-		}
-	}
-	return Replica{}, false
-}
+// ParseEntryID returns the order number in the ID of a poison entry (one that crashes replicas),
+// such as 42 for "call-42-9f3a61c0". It returns an *InvalidError if id has another form.
+func ParseEntryID(id string) (orderNum uint64, err error) { return record.ParseEntryID(id) }
 
 // An Election is one process's handle to a group's record in the store. Its methods are safe for
 // concurrent use.
@@ -528,23 +217,23 @@ type Registration interface {
 // Errors returned by an Election. Test for them with errors.Is.
 var (
 	// ErrExists means that the group has already been created.
-	ErrExists = errors.New("election: group already exists")
+	ErrExists = record.ErrExists
 	// ErrElectionLost means that the epoch passed to Elect is no longer current.
-	ErrElectionLost = errors.New("election: lost: the primary has changed")
+	ErrElectionLost = record.ErrElectionLost
 	// ErrNotInSync means that the incarnation is not in the in-sync set.
-	ErrNotInSync = errors.New("election: not in sync")
+	ErrNotInSync = record.ErrNotInSync
 	// ErrNotRegistered means that the incarnation has no live registration.
-	ErrNotRegistered = errors.New("election: not registered")
+	ErrNotRegistered = record.ErrNotRegistered
 	// ErrStaleView means that the group has changed since the given State was read.
-	ErrStaleView = errors.New("election: stale view: the in-sync set or a registration has changed")
+	ErrStaleView = record.ErrStaleView
 	// ErrDeposed means that the caller's epoch is no longer current.
-	ErrDeposed = errors.New("election: deposed: the epoch has ended")
+	ErrDeposed = record.ErrDeposed
 	// ErrPrimary means that the operation does not apply to the current primary.
-	ErrPrimary = errors.New("election: member is the primary")
+	ErrPrimary = record.ErrPrimary
 	// ErrAlive means that the group cannot be replaced because an in-sync member is registered.
-	ErrAlive = errors.New("election: the group is alive: an in-sync replica is registered")
+	ErrAlive = record.ErrAlive
 	// ErrOutdated is wrapped by an error that lists the replicas blocking a protocol upgrade.
-	ErrOutdated = errors.New("election: replicas do not support protocol")
+	ErrOutdated = record.ErrOutdated
 	// ErrAccessDenied means that Read failed because of the credentials or their permissions.
 	ErrAccessDenied = errors.New("election: the store denied access")
 	// ErrUnsupported means that the server implements only a part of the etcd API.
@@ -583,62 +272,4 @@ func (e *UnknownOutcomeError) Unwrap() error { return e.Err }
 func IsUnknown(err error) bool {
 	var unknown *UnknownOutcomeError
 	return errors.As(err, &unknown)
-}
-
-// A MalformedError reports a key in the store whose value cannot be decoded.
-type MalformedError struct {
-	Key    string
-	Reason string
-}
-
-func (e *MalformedError) Error() string {
-	return fmt.Sprintf("election: malformed key %q: %s", e.Key, e.Reason)
-}
-
-// An InvalidError reports an invalid argument. No request was sent to the store.
-type InvalidError struct {
-	Field  string
-	Reason string
-}
-
-func (e *InvalidError) Error() string {
-	return fmt.Sprintf("election: invalid %s: %s", e.Field, e.Reason)
-}
-
-// Limits on stored fields, which bound the size of a read.
-const (
-	maxName     = 128  // bytes of a name
-	maxAddr     = 512  // bytes of an address
-	maxVersions = 1024 // bytes of the versions of a replica
-)
-
-// ValidName returns an *InvalidError unless name is a valid replica or group name: 1 to 128 bytes
-// of printable UTF-8 without '/', '?', '#' or '%', which are reserved in target URLs.
-func ValidName(name string) error {
-	if name == "" {
-		return &InvalidError{Field: "name", Reason: "is empty"}
-	}
-	if err := validText("name", name, maxName); err != nil {
-		return err
-	}
-	if i := strings.IndexAny(name, "/?#%"); i >= 0 {
-		return &InvalidError{Field: "name", Reason: fmt.Sprintf("contains %q", name[i])}
-	}
-	return nil
-}
-
-// validText checks a field that is printed, logged and stored.
-func validText(field, s string, limit int) error {
-	if len(s) > limit {
-		return &InvalidError{Field: field, Reason: fmt.Sprintf("has %d bytes, at most %d are allowed", len(s), limit)}
-	}
-	if !utf8.ValidString(s) {
-		return &InvalidError{Field: field, Reason: "is not UTF-8"}
-	}
-	for _, r := range s {
-		if !unicode.IsPrint(r) {
-			return &InvalidError{Field: field, Reason: fmt.Sprintf("contains unprintable character %q", r)}
-		}
-	}
-	return nil
 }

@@ -206,7 +206,7 @@ func (e *etcd) Elect(ctx context.Context, self Registration, seen uint64, keepFo
 	}
 	epoch, err := e.elect(ctx, r, seen, r.replica.Member, keepFormer)
 	if previous := r.replica.RecoveredFrom; previous != 0 && errors.Is(err, ErrNotInSync) {
-		return e.elect(ctx, r, seen, Member{r.replica.Name, previous}, true)
+		return e.elect(ctx, r, seen, Member{Name: r.replica.Name, Incarnation: previous}, true)
 	}
 	return epoch, err
 }
@@ -301,7 +301,7 @@ func (e *etcd) Handover(
 	if raise != (Group{}) {
 		id = clientv3.OpPut(e.keys.id(), encodeGroup(seen.Group.Raised(raise)))
 	}
-	ops := []clientv3.Op{clientv3.OpPut(e.keys.primary(), encodePrimary(r, first, seen.offset)), id}
+	ops := []clientv3.Op{clientv3.OpPut(e.keys.primary(), encodePrimary(r, first, seen.Offset)), id}
 	if removeFormer {
 		ops = append(ops, e.removeInSyncOp(seen.Primary))
 	}
@@ -310,7 +310,7 @@ func (e *etcd) Handover(
 	resp, err := e.commit(ctx, "handover", clientv3.OpTxn(
 		append(e.recordUnchanged(seen),
 			clientv3.Compare(clientv3.CreateRevision(registered), ">", 0),
-			clientv3.Compare(clientv3.ModRevision(registered), "<", seen.Revision-seen.offset+1),
+			clientv3.Compare(clientv3.ModRevision(registered), "<", seen.Revision-seen.Offset+1),
 		),
 		ops,
 		[]clientv3.Op{
@@ -322,10 +322,10 @@ func (e *etcd) Handover(
 	case err != nil:
 		return 0, err
 	case resp.Succeeded:
-		return uint64(resp.Header.Revision + seen.offset), nil
+		return uint64(resp.Header.Revision + seen.Offset), nil
 	case !hasEpoch(resp, 0, seen.Epoch):
 		return 0, ErrDeposed
-	case !hasModRevision(resp, 1, seen.InSyncRevision-seen.offset),
+	case !hasModRevision(resp, 1, seen.InSyncRevision-seen.Offset),
 		found(resp, 2): // if found, the successor has re-registered
 		return 0, ErrStaleView
 	default:

@@ -15,7 +15,7 @@ func (e *etcd) Repair(ctx context.Context, seen, want State) error {
 		return err
 	}
 	// etcd has no request that sets the revision.
-	want.offset = seen.offset + max(want.Revision-seen.Revision, 0)
+	want.Offset = seen.Offset + max(want.Revision-seen.Revision, 0)
 	ops := []clientv3.Op{
 		clientv3.OpPut(e.keys.id(), encodeGroup(want.Group)),
 		clientv3.OpPut(e.keys.primary(), encodeRepairedPrimary(want)),
@@ -55,8 +55,8 @@ func (e *etcd) Repair(ctx context.Context, seen, want State) error {
 // since seen was read. State lacks the ModRevision of `primary`, so a range is accepted: normally
 // it equals Epoch, and after Repair it is at most InSyncRevision. A later election exceeds both.
 func (e *etcd) recordUnchanged(seen State) []clientv3.Cmp {
-	primary, epoch := clientv3.ModRevision(e.keys.primary()), int64(seen.Epoch)-seen.offset
-	id := max(seen.InSyncRevision-seen.offset, 0)
+	primary, epoch := clientv3.ModRevision(e.keys.primary()), int64(seen.Epoch)-seen.Offset
+	id := max(seen.InSyncRevision-seen.Offset, 0)
 	return []clientv3.Cmp{
 		unchanged(e.keys.id(), id),
 		clientv3.Compare(primary, ">", epoch-1),

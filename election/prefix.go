@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/understudy-rpc/understudy/election/record"
 )
 
 // DefaultPrefix is the default prefix of the etcd keys of all groups.
@@ -32,7 +34,7 @@ func ValidPrefix(prefix string) error {
 	if i := strings.IndexAny(prefix, "?#%&"); i >= 0 {
 		return &InvalidError{Field: "prefix", Reason: fmt.Sprintf("contains %q", prefix[i])}
 	}
-	return validText("prefix", prefix, maxName)
+	return record.ValidText("prefix", prefix, maxName)
 }
 
 // NewEtcdStore returns a Store that opens groups with [NewEtcd]. A Config overrides opts. The

@@ -7,16 +7,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// A Watermark records a position that one member's journal has reached. If that incarnation's
-// journal later ends before this position, it is stale. A watermark describes only one incarnation,
-// so it stays valid after elections, a rollback of the store, or the replacement of the group.
-type Watermark struct {
-	// Member is the incarnation that wrote the journal.
-	Member Member
-	// OrderNum is the order number up to which the journal is durable.
-	OrderNum uint64
-}
-
 // SetWatermark implements Election.
 func (e *etcd) SetWatermark(ctx context.Context, w Watermark) error {
 	if err := cmp.Or(e.invalid, w.Member.Validate()); err != nil {

@@ -38,8 +38,10 @@ var layers = []layer{
 		"the model checker needs pure protocol state"},
 	{"internal/wire", []string{"proto", "orderstate"},
 		"it only converts between protobuf messages and protocol state"},
-	{"election", nil,
+	{"election", []string{"election/record"},
 		"it must be usable and testable on its own"},
+	{"election/record", nil,
+		"the model checker and every store run the same rules"},
 	{"journal", nil,
 		"it stores opaque bytes, so a journal can be read without a replica"},
 	{"internal/grpcprobe", nil, "reflection on grpc-go's private names, and nothing else"},
@@ -121,6 +123,9 @@ var bans = []ban{
 		reason: "pure state machines use no clocks, locks, contexts or connections"},
 	{imports: []string{"os", "math/rand", "crypto/rand", "runtime", "log"}, in: "orderstate",
 		reason: "results must depend only on arguments"},
+	{imports: []string{"sync", "context", "net", "os", "math/rand", "crypto/rand", "runtime", "log", "go.etcd.io",
+		module + "/internal/clock", module + "/internal/logs"}, in: "election/record",
+		reason: "results must depend only on arguments"},
 	{imports: []string{"google.golang.org/grpc"}, in: "internal/client",
 		reason: "package transport does the I/O, so the client is testable without a connection"},
 	{imports: []string{"google.golang.org/grpc"}, exact: true, in: "replica/internal/member",
@@ -144,7 +149,7 @@ var bans = []ban{
 var standardOnly = []string{"orderstate"}
 
 // sequential lists the directories that use no goroutines or channels.
-var sequential = []string{"orderstate"}
+var sequential = []string{"election/record", "orderstate"}
 
 // noGoroutines lists the directories that may block but may not start goroutines.
 var noGoroutines = []string{"replica/internal/member"}

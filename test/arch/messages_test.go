@@ -17,7 +17,7 @@ import (
 const logPage, errorPage = "docs/reference/log-messages.md", "docs/reference/errors.md"
 
 // messageDirs lists the directories whose log messages and errors reach users.
-var messageDirs = []string{"election/kubernetes",
+var messageDirs = []string{"election/kubernetes", "election/record",
 	"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
 	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
 	"replica/internal/node", "replica/internal/server", "internal/store", "internal/method", "internal/slot",

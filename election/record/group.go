@@ -1,0 +1,102 @@
+package record
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/timeouts"
+)
+
+// A Group holds the settings chosen when a group is created. Only Handover and SetForced change it.
+type Group struct {
+	// ID is random and nonzero. A different ID under the same name means the group was re-created.
+	ID uint64
+	// Protocol is the active protocol version, or 0 if none is recorded. Handover can raise it.
+	Protocol uint32
+	// Level is the replication level. Handover can change it. At most 128 bytes.
+	Level string
+	// FailureTimeout is how long a replica may be silent before it counts as failed: 100 ms to
+	// 30 s, or 0 for the default. Handover can change it.
+	FailureTimeout time.Duration
+	// Durability is the journal durability required of each replica, if any. At most 128 bytes.
+	Durability string
+	// Replaces lists up to 16 earlier groups of this name that an operator replaced, discarding
+	// their state. It holds comma-separated hexadecimal IDs, newest first.
+	Replaces string
+	// Recovered reports whether the group started from its predecessor's journal, and therefore
+	// kept that group's state and sessions.
+	Recovered bool
+	// Reserved marks a placeholder without state or replicas. It keeps starting replicas from
+	// creating an empty group while an operator restores a snapshot.
+	Reserved bool
+	// Development reports whether the group's state is disposable: any other development group of
+	// the same name may take its place.
+	Development bool
+	// Forced reports whether a forced recovery is incomplete. The log may then lack acknowledged
+	// entries, so a primary must suspend the group's slots before it serves.
+	Forced bool
+}
+
+// maxReplaces is the maximum number of IDs in Group.Replaces.
+const maxReplaces = 16
+
+// Raised returns g with Level, Protocol and FailureTimeout overridden by the nonzero values in by.
+func (g Group) Raised(by Group) Group {
+	g.Level, g.Protocol = cmp.Or(by.Level, g.Level), cmp.Or(by.Protocol, g.Protocol)
+	g.FailureTimeout = cmp.Or(by.FailureTimeout, g.FailureTimeout)
+	return g
+}
+
+// Replacing returns g marked as the replacement of the group with the given ID. If record describes
+// that group, g also inherits its Replaces list.
+func (g Group) Replacing(id uint64, record Group) Group {
+	ids := []string{encodeHex(id)}
+	if record.ID == id && record.Replaces != "" {
+		ids = append(ids, strings.Split(record.Replaces, ",")...)
+	}
+	g.Replaces = strings.Join(ids[:min(len(ids), maxReplaces)], ",")
+	return g
+}
+
+// HasReplaced reports whether g.Replaces contains id.
+func (g Group) HasReplaced(id uint64) bool {
+	return g.Replaces != "" && slices.Contains(strings.Split(g.Replaces, ","), encodeHex(id))
+}
+
+// IsZero reports whether there is no group.
+func (g Group) IsZero() bool { return g == Group{} }
+
+// Validate returns an *InvalidError unless a group can be created with g.
+func (g Group) Validate() error {
+	if g.ID == 0 {
+		return &InvalidError{Field: "group id", Reason: "is 0"}
+	}
+	if err := g.validateSettings(); err != nil {
+		return err
+	}
+	if err := ValidText("durability", g.Durability, maxName); err != nil || g.Replaces == "" {
+		return err
+	}
+	replaces := strings.Split(g.Replaces, ",")
+	if len(replaces) > maxReplaces {
+		return &InvalidError{Field: "replaced groups",
+			Reason: fmt.Sprintf("got %d, at most %d are allowed", len(replaces), maxReplaces)}
+	}
+	for _, id := range replaces {
+		if n, err := decodeHex(id); err != nil || n == 0 || n == g.ID {
+			return &InvalidError{Field: "replaced group", Reason: fmt.Sprintf("%.40q is not another group's ID", id)}
+		}
+	}
+	return nil
+}
+
+// validateSettings checks the fields that a handover can change.
+func (g Group) validateSettings() error {
+	if err := timeouts.Check(g.FailureTimeout); err != nil && g.FailureTimeout != 0 {
+		return &InvalidError{Field: "failure timeout", Reason: err.Error()}
+	}
+	return ValidText("level", g.Level, maxName)
+}
