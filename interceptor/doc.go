@@ -13,8 +13,8 @@
 //	  before DialOptions                      each call once
 //	  after DialOptions                       each attempt, and the session streams
 //	server
-//	  before ServerOptions                    each attempt; replies are opaque
-//	  after ServerOptions                     each request once, on the primary
+//	  before ServerOptions                    each attempt; stream messages are encoded
+//	  after ServerOptions                     each attempt that the primary admits
 //	  replica.WithReplicatedUnaryInterceptor  each execution, on every replica
 //
 // Put server-side authentication, rate limiting and logging after ServerOptions. No interceptor may

@@ -12,9 +12,9 @@ import (
 // together with [StreamServerInterceptor]; if one is missing, Serve or the call fails with an error
 // that names it.
 //
-// It normally comes first in grpc.ChainUnaryInterceptor. Later interceptors see each request once,
-// however often the client retries. Earlier ones see every attempt, and see replies as opaque
-// messages. Neither run on backups; use [replica.WithReplicatedUnaryInterceptor] for that.
+// It normally comes first in grpc.ChainUnaryInterceptor. Other interceptors see every attempt of a
+// call, although the handler runs once, and get a copy of the reply that they may change or
+// replace. They do not run on backups; use [replica.WithReplicatedUnaryInterceptor] for that.
 //
 // No interceptor may change the request, because backups execute the bytes that the client sent.
 // Replacing it fails the call, and modifying it in place makes the replicas diverge.

@@ -151,12 +151,18 @@ func TestInterceptorReturningEarlyLosesNoReply(t *testing.T) {
 				impatient := onValue("slow",
 					func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any,
 						error) {
+						replies := make(chan any, 1)
 						go func() {
 							time.Sleep(tt.before)
-							_, _ = handler(context.WithoutCancel(ctx), req)
+							reply, _ := handler(context.WithoutCancel(ctx), req)
+							replies <- reply
 						}()
-						time.Sleep(time.Second)
-						return nil, status.Error(codes.Unavailable, "too slow")
+						select {
+						case reply := <-replies:
+							return reply, nil
+						case <-time.After(time.Second):
+							return nil, status.Error(codes.Unavailable, "too slow")
+						}
 					})
 				slow := func(_ context.Context, value string) error {
 					if value == "slow" {
@@ -338,8 +344,7 @@ func (k sessionOnly) GetRequestMetadata(ctx context.Context, uri ...string) (map
 	return k.token.GetRequestMetadata(ctx, uri...)
 }
 
-// An interceptor chained before Understudy's sees every attempt; one chained after it sees one.
-func TestInnerInterceptorSeesRetriedCallOnce(t *testing.T) {
+func TestInterceptorsInEitherPositionSeeEveryAttempt(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		before, after := new(arrivals), new(arrivals)
@@ -354,8 +359,8 @@ func TestInnerInterceptorSeesRetriedCallOnce(t *testing.T) {
 		if times, q := before.count("x"); times != 2 || q != 1 {
 			t.Errorf("outer interceptor saw %d attempts with %d sequence numbers, want 2 with 1", times, q)
 		}
-		if times, _ := after.count("x"); times != 1 {
-			t.Errorf("inner interceptor saw %d attempts, want 1", times)
+		if times, _ := after.count("x"); times != 2 {
+			t.Errorf("inner interceptor saw %d attempts, want 2", times)
 		}
 		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "x")
 	})

@@ -8,6 +8,7 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -86,18 +87,21 @@ func TestBackupContinuesBatchAfterHandlerGoexit(t *testing.T) {
 }
 
 // If a server interceptor calls runtime.Goexit before the handler, the call fails without being
-// executed. If it does so afterwards, the caller gets the handler's reply.
+// executed. If it does so afterwards, the repeated attempt gets the handler's reply.
 func TestServerInterceptorGoexit(t *testing.T) {
 	t.Parallel()
 	early := onValue("bad", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 		runtime.Goexit()
 		return nil, nil
 	})
+	var exited atomic.Bool
 	late := onValue("bad",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-			_, _ = handler(ctx, req)
-			runtime.Goexit()
-			return nil, nil
+			reply, err := handler(ctx, req)
+			if !exited.Swap(true) {
+				runtime.Goexit()
+			}
+			return reply, err
 		})
 	for name, tt := range map[string]struct {
 		exits    grpc.UnaryServerInterceptor

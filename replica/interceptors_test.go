@@ -147,7 +147,8 @@ func TestHandlerCalledTwiceExecutesOnce(t *testing.T) {
 				twice := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any,
 					error) {
 					first, second, err1, err2 := tt.twice(ctx, req, handler)
-					if status.Code(err1) != status.Code(err2) || err1 == nil && first != second {
+					if status.Code(err1) != status.Code(err2) ||
+						err1 == nil && !proto.Equal(first.(proto.Message), second.(proto.Message)) {
 						t.Errorf("handler returned %v, %v and then %v, %v; want equal results", first, err1, second,
 							err2)
 					}

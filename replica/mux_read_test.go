@@ -198,9 +198,9 @@ func TestMultiplexedReadsAreSplitIntoBatches(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s, conn := startReader(t, reader{})
-		ctx := metadata.AppendToOutgoingContext(t.Context(), "padding", strings.Repeat("x", 60<<10))
+		ctx := metadata.AppendToOutgoingContext(t.Context(), "padding", strings.Repeat("x", 7<<10))
 		var callers sync.WaitGroup
-		for range 100 {
+		for range 800 {
 			callers.Go(func() {
 				if _, err := send(ctx, conn, "x"); err != nil {
 					t.Error(err)
@@ -208,6 +208,6 @@ func TestMultiplexedReadsAreSplitIntoBatches(t *testing.T) {
 			})
 		}
 		callers.Wait()
-		s.wantAttempts(t, 100, 0)
+		s.wantAttempts(t, 800, 0)
 	})
 }

@@ -200,8 +200,8 @@ func TestMultiplexedCallPropagatesCancellation(t *testing.T) {
 	})
 }
 
-// A large reply is fetched with a separate RPC so that it does not block the stream. That is
-// impossible for a reply created by an interceptor, which is not in the reply log.
+// A large reply is fetched with a separate RPC so that it does not block the stream. So is one
+// that an interceptor has enlarged.
 func TestLargeMultiplexedReplyIsFetchedByRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -219,16 +219,13 @@ func TestLargeMultiplexedReplyIsFetchedByRPC(t *testing.T) {
 			request string
 			size    int
 			rpcs    int
-			err     string
 		}{
 			{request: strings.Repeat("x", wire.MaxInMessage-4), size: wire.MaxInMessage - 4, rpcs: 1},
-			{request: "made 65537", size: wire.MaxInMessage + 1},
-			{request: "made 3000000", err: "an interceptor enlarged its reply to 3000"},
+			{request: "made 65537", size: wire.MaxInMessage + 1, rpcs: 1},
+			{request: "made 3000000", size: 3000000, rpcs: 1},
 		} {
 			r, err := send(t.Context(), conn, tt.request)
-			if tt.err != "" {
-				wantStatus(t, tt.request, err, codes.Internal, tt.err)
-			} else if err != nil || len(r.GetValue()) != tt.size {
+			if err != nil || len(r.GetValue()) != tt.size {
 				t.Errorf("%.20s: got %d bytes, %v; want the whole reply", tt.request, len(r.GetValue()), err)
 			}
 			if n, m := len(s.calls.pings()), len(s.own.pings()); n != 1 || m != tt.rpcs {

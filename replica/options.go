@@ -349,6 +349,10 @@ func WithFailoverHook(f func(Failover)) Option {
 // chained after Understudy's. f receives the stream's context before the session is opened or
 // resumed; an error or a panic rejects the stream. f may be called concurrently, and is abandoned
 // when the context is done.
+//
+// f checks each open stream again every 30 s, with the same metadata and peer, and must return
+// within 10 s. If it fails, the replica closes the stream. A client with renewed credentials then
+// resumes its session without failing a call. Any other client's session expires.
 func WithSessionAuth(f func(context.Context) error) Option {
 	return func(c *config) {
 		c.check("WithSessionAuth", f != nil, msgNil)

@@ -25,6 +25,8 @@ import (
 //   - it is streaming or a retry;
 //   - its request or reply exceeds 64 KiB (a read-only call with such a reply runs again, and its
 //     method uses RPCs until a reply is smaller);
+//   - its metadata has a key that gRPC or HTTP/2 reserves, or exceeds the server's
+//     grpc.MaxHeaderListSize (8 KiB if that is not set);
 //   - an interceptor is installed after Understudy's; or
 //   - it has a gRPC call option, such as credentials or a compressor, other than Header, Trailer,
 //     WaitForReady, OnFinish and the size limits.

@@ -108,13 +108,22 @@ func statusCanceled(ctx context.Context, sent bool, reason string) error {
 	return status.Errorf(status.FromContextError(err).Code(), "understudy: %v; %s (%s)", err, outcome, reason)
 }
 
-// statusExternal converts an error that did not come from a replica's middleware. It replaces
-// ResourceExhausted, which would wrongly promise that the call was not executed.
-func statusExternal(err error) error {
-	if s := status.Convert(err); s.Code() == codes.ResourceExhausted {
-		return status.Errorf(codes.Internal, "understudy: the outcome is unknown: %v: %s", s.Code(), s.Message())
+// statusExternal converts an error that did not come from a replica's middleware. It replaces codes
+// that would wrongly promise that the call was not executed: ResourceExhausted, and any rejection
+// if the call had an earlier attempt.
+func statusExternal(err error, repeated bool) error {
+	s, code := status.Convert(err), codes.Unknown
+	switch s.Code() {
+	case codes.ResourceExhausted:
+		code = codes.Internal
+	case codes.Unknown, codes.Internal, codes.Canceled, codes.DeadlineExceeded:
+		return err
+	default:
+		if !repeated {
+			return err
+		}
 	}
-	return err
+	return status.Errorf(code, "understudy: the outcome is unknown: %v: %s", s.Code(), s.Message())
 }
 
 // codeOf maps error kinds to status codes. For a unary call, Unavailable and ResourceExhausted
@@ -140,7 +149,7 @@ func statusOf(ctx context.Context, e *client.Error) error {
 	case client.Rejected:
 		return statusRejected(e.Cause)
 	case client.External:
-		return statusExternal(e.Cause)
+		return statusExternal(e.Cause, e.Sent)
 	}
 	return status.Error(codeOf[e.Kind], e.Error())
 }

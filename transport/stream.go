@@ -32,8 +32,9 @@ const (
 // maintainStream keeps a stream to one replica, reconnecting with backoff until l.Ctx ends.
 func (c *groupConn) maintainStream(l *client.Link) {
 	backoff := client.Backoff{Base: 10 * time.Millisecond, Max: time.Second}
-	for l.Ctx.Err() == nil {
-		welcomed, err := c.attach(l)
+	for welcomed := false; l.Ctx.Err() == nil; {
+		var err error
+		welcomed, err = c.attach(l, welcomed)
 		if l.Ctx.Err() != nil {
 			break
 		}
@@ -51,7 +52,10 @@ func (c *groupConn) maintainStream(l *client.Link) {
 }
 
 // attach runs one stream until it ends, and reports whether the replica sent a valid Welcome.
-func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
+//
+// If the replica accepted the previous stream and rejects this one, the connection's certificate
+// may have expired. The rejection then counts only if it recurs on a new connection.
+func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err error) {
 	ctx, cancel := context.WithCancel(l.Ctx)
 	defer cancel()
 	hello := l.Begin(cancel)
@@ -60,10 +64,14 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 	defer func() {
 		cancel()
 		sender.Wait()
+		renew := accepted && !welcomed && isRejection(err)
+		if renew {
+			l.Reconnect()
+		}
 		l.End(client.StreamEnd{
 			Err: err, Graceful: refusal == pb.RejectReason_REJECT_REASON_NOT_PRIMARY,
 			SessionUnknown: refusal == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION && hello.Session != 0,
-			Rejected:       refusal == pb.RejectReason_REJECT_REASON_PROTOCOL || isRejection(err),
+			Rejected:       refusal == pb.RejectReason_REJECT_REASON_PROTOCOL || isRejection(err) && !renew,
 
 			UnderReplicated: refusal == pb.RejectReason_REJECT_REASON_UNDER_REPLICATED,
 		})

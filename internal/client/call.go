@@ -221,7 +221,7 @@ func (c *call) prepareRPC(p *prepared) {
 	cl := s.client
 	p.ctx, c.attempt.cancel = context.WithCancel(c.ctx)
 	p.replica = cl.primary.Name
-	c.attempt.epoch, c.attempt.canceled = s.order.Epoch(), false
+	c.attempt.epoch, c.attempt.canceled, c.attempt.fetch = s.order.Epoch(), false, false
 	c.startKeepalive()
 	p.header = wire.Header{
 		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(c.seqNum), DestEpoch: c.attempt.epoch,

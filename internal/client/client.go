@@ -257,7 +257,7 @@ type attemptState struct {
 	cancel     context.CancelFunc // nil unless an RPC is in flight
 	link       *Link              // nil unless a multiplexed attempt is in flight
 	blocked    bool               // mux.roundTrip is waiting, and resume has not been called
-	fetch      bool               // the reply is ready but must be fetched by an RPC
+	fetch      bool               // the primary has asked for an RPC, which needs no backoff
 	canceled   bool               // this client canceled the attempt
 	startCheck uint64             // keepalive.checks when the attempt started
 }

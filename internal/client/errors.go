@@ -45,7 +45,7 @@ const (
 // An Error is a failure that the client determined, as opposed to one that a replica returned.
 type Error struct {
 	Kind  Kind
-	Sent  bool  // for Canceled: an attempt may have been executed
+	Sent  bool  // an attempt (for Canceled) or an earlier attempt (for External) may have been executed
 	Cause error // for Rejected and External, or ErrPoison
 	text  string
 }
@@ -181,7 +181,14 @@ func errCanceled(sent bool, cause string) error {
 	return &Error{Kind: Canceled, Sent: sent, text: cause}
 }
 
-func errExternal(err error) error { return &Error{Kind: External, Cause: err, text: err.Error()} }
+func errExternal(err error, repeated bool) error {
+	return &Error{Kind: External, Sent: repeated, Cause: err, text: err.Error()}
+}
+
+func errRepeatDenied(err error) error {
+	return errorf(Unknown, "understudy: the call was executed, but the server rejected the attempt to fetch its "+
+		"reply: %v", err)
+}
 
 // sessionError converts the cause of a session's end into the error for its calls.
 func sessionError(number uint64, endErr error) error {

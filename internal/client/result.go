@@ -48,6 +48,16 @@ func (c *call) classify(result *AttemptResult) verdict {
 		}
 		c.maybeExecuted = false
 		return verdictRejected
+	case h.RejectReason == pb.RejectReason_REJECT_REASON_REPEAT_DENIED:
+		if c.reply.failed = true; c.Resend != nil { // the outbox decides how long to retry
+			return c.checkCanceled(verdictUnknown)
+		}
+		// Only the reply shows how a one-way call has ended, and no caller waits for the error.
+		if c.OneWay != nil || result.Failure == FailureUnavailable || result.Failure == FailureExhausted {
+			return verdictRetry
+		}
+		c.reply.err = errRepeatDenied(c.reply.err)
+		return c.checkCanceled(verdictUnknown)
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_RETRY_ORDERED && c.isReadOnly():
 		return verdictRetryOrdered
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_ANSWERED && c.stream != nil && s.knownEpoch < s.order.Epoch():
@@ -83,6 +93,7 @@ func (c *call) classify(result *AttemptResult) verdict {
 
 // classifyHeaderless returns the verdict on a result without a header from the replica.
 func (c *call) classifyHeaderless(result *AttemptResult) verdict {
+	repeated := c.maybeExecuted && c.stream == nil && !c.isReadOnly()
 	c.maybeExecuted = c.maybeExecuted || result.Sent
 	r := &c.reply
 	switch {
@@ -103,7 +114,7 @@ func (c *call) classifyHeaderless(result *AttemptResult) verdict {
 	}
 	// The error comes from gRPC or from an interceptor between our client and server middleware.
 	if v = c.checkCanceled(v); v == verdictUnknown || v == verdictRejected {
-		r.err, r.failed = errExternal(r.err), true
+		r.err, r.failed = errExternal(r.err, repeated), true
 	}
 	return v
 }

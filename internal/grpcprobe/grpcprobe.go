@@ -47,8 +47,9 @@ func (p *Prober) ClientConn(resolverConn any) *grpc.ClientConn {
 	return nil
 }
 
-// Limits are the limits of a server. A limit that cannot be read is Unknown.
-type Limits struct{ MaxConcurrentStreams, MaxSendMsgSize, MaxRecvMsgSize int64 }
+// Limits are the limits of a server. A limit that cannot be read is Unknown, and so is a
+// MaxHeaderListSize that was not set.
+type Limits struct{ MaxConcurrentStreams, MaxSendMsgSize, MaxRecvMsgSize, MaxHeaderListSize int64 }
 
 // Unknown is the value of a limit that cannot be read. It compares as unlimited.
 const Unknown = math.MaxInt64
@@ -56,7 +57,7 @@ const Unknown = math.MaxInt64
 // ServerLimits returns the limits that s was created with.
 func (p *Prober) ServerLimits(s *grpc.Server) Limits {
 	return Limits{p.option(s, "maxConcurrentStreams"), p.option(s, "maxSendMessageSize"),
-		p.option(s, "maxReceiveMessageSize")}
+		p.option(s, "maxReceiveMessageSize"), p.option(s, "maxHeaderListSize")}
 }
 
 // Codec is the form in which a server holds a codec of any version.
@@ -95,7 +96,10 @@ func interceptor[T any](p *Prober, s *grpc.Server, name string) (none T) {
 
 func (p *Prober) option(s *grpc.Server, name string) int64 {
 	if opts := reflect.ValueOf(s).Elem().FieldByName("opts"); opts.Kind() == reflect.Struct {
-		switch v := opts.FieldByName(name); {
+		field := opts.FieldByName(name)
+		switch v := reflect.Indirect(field); {
+		case field.IsValid() && !v.IsValid(): // a nil pointer
+			return Unknown
 		case v.CanInt():
 			return v.Int()
 		case v.CanUint():

@@ -12,9 +12,10 @@ import (
 func TestProbesMatchLinkedGRPC(t *testing.T) {
 	t.Parallel()
 	p := Prober{Warn: func(msg string, args ...any) { t.Error(msg, args) }}
-	s := grpc.NewServer(grpc.MaxConcurrentStreams(1), grpc.MaxSendMsgSize(2), grpc.MaxRecvMsgSize(3))
+	s := grpc.NewServer(grpc.MaxConcurrentStreams(1), grpc.MaxSendMsgSize(2), grpc.MaxRecvMsgSize(3),
+		grpc.MaxHeaderListSize(4))
 	defer s.Stop()
-	if got, want := p.ServerLimits(s), (Limits{1, 2, 3}); got != want {
+	if got, want := p.ServerLimits(s), (Limits{1, 2, 3, 4}); got != want {
 		t.Errorf("ServerLimits = %v, want %v", got, want)
 	}
 

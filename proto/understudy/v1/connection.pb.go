@@ -1222,7 +1222,8 @@ type Reply struct {
 	Status  []byte           `protobuf:"bytes,5,opt,name=status,proto3" json:"status,omitempty"`
 	Header  []*MetadataEntry `protobuf:"bytes,6,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,7,rep,name=trailer,proto3" json:"trailer,omitempty"`
-	// The response is too large for this stream. The client must repeat the call as a separate RPC.
+	// The client must repeat the call as a separate RPC, because its response or metadata does not
+	// suit this stream.
 	FetchByRpc bool `protobuf:"varint,8,opt,name=fetch_by_rpc,json=fetchByRpc,proto3" json:"fetch_by_rpc,omitempty"`
 	// An outer interceptor produced this result, so the call may or may not have been executed.
 	FromInterceptor bool `protobuf:"varint,9,opt,name=from_interceptor,json=fromInterceptor,proto3" json:"from_interceptor,omitempty"`

@@ -176,6 +176,8 @@ const (
 	// Fewer than MinInSync replicas are available. This attempt was not executed, but an earlier one may be in the
 	// log of a replica that can still be elected: retry the call if there was one, and fail it otherwise.
 	RejectReason_REJECT_REASON_UNDER_REPLICATED RejectReason = 7
+	// An earlier attempt was executed, but a server interceptor rejected this one.
+	RejectReason_REJECT_REASON_REPEAT_DENIED RejectReason = 8
 )
 
 // Enum value maps for RejectReason.
@@ -189,6 +191,7 @@ var (
 		5: "REJECT_REASON_EVICTED",
 		6: "REJECT_REASON_PROTOCOL",
 		7: "REJECT_REASON_UNDER_REPLICATED",
+		8: "REJECT_REASON_REPEAT_DENIED",
 	}
 	RejectReason_value = map[string]int32{
 		"REJECT_REASON_UNSPECIFIED":      0,
@@ -199,6 +202,7 @@ var (
 		"REJECT_REASON_EVICTED":          5,
 		"REJECT_REASON_PROTOCOL":         6,
 		"REJECT_REASON_UNDER_REPLICATED": 7,
+		"REJECT_REASON_REPEAT_DENIED":    8,
 	}
 )
 
@@ -733,7 +737,7 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x11LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEVEL_REFLECTED\x10\x01\x12\x10\n" +
 	"\fLEVEL_DIRECT\x10\x02\x12\x10\n" +
-	"\fLEVEL_STABLE\x10\x03*\x87\x02\n" +
+	"\fLEVEL_STABLE\x10\x03*\xa8\x02\n" +
 	"\fRejectReason\x12\x1d\n" +
 	"\x19REJECT_REASON_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19REJECT_REASON_NOT_PRIMARY\x10\x01\x12!\n" +
@@ -742,7 +746,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x1bREJECT_REASON_RETRY_ORDERED\x10\x04\x12\x19\n" +
 	"\x15REJECT_REASON_EVICTED\x10\x05\x12\x1a\n" +
 	"\x16REJECT_REASON_PROTOCOL\x10\x06\x12\"\n" +
-	"\x1eREJECT_REASON_UNDER_REPLICATED\x10\aBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x1eREJECT_REASON_UNDER_REPLICATED\x10\a\x12\x1f\n" +
+	"\x1bREJECT_REASON_REPEAT_DENIED\x10\bBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_header_proto_rawDescOnce sync.Once

@@ -3298,7 +3298,9 @@ type LoggedReply struct {
 	// See Header.moved.
 	Moved bool `protobuf:"varint,9,opt,name=moved,proto3" json:"moved,omitempty"`
 	// See Header.retryable.
-	Retryable     bool `protobuf:"varint,10,opt,name=retryable,proto3" json:"retryable,omitempty"`
+	Retryable bool `protobuf:"varint,10,opt,name=retryable,proto3" json:"retryable,omitempty"`
+	// A 16-byte hash of the method and the request. Empty if the replica does not check callers.
+	Request       []byte `protobuf:"bytes,11,opt,name=request,proto3" json:"request,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3401,6 +3403,13 @@ func (x *LoggedReply) GetRetryable() bool {
 		return x.Retryable
 	}
 	return false
+}
+
+func (x *LoggedReply) GetRequest() []byte {
+	if x != nil {
+		return x.Request
+	}
+	return nil
 }
 
 var File_understudy_v1_peer_proto protoreflect.FileDescriptor
@@ -3702,7 +3711,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\fR\x05nonce\x12$\n" +
 	"\x0eanswered_up_to\x18\x03 \x01(\x04R\fansweredUpTo\x12\x1b\n" +
-	"\tabsent_us\x18\x04 \x01(\x04R\babsentUs\"\xcf\x02\n" +
+	"\tabsent_us\x18\x04 \x01(\x04R\babsentUs\"\xe9\x02\n" +
 	"\vLoggedReply\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12\x1b\n" +
@@ -3714,7 +3723,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\tcompleted\x18\b \x01(\bR\tcompleted\x12\x14\n" +
 	"\x05moved\x18\t \x01(\bR\x05moved\x12\x1c\n" +
 	"\tretryable\x18\n" +
-	" \x01(\bR\tretryable2\x95\x05\n" +
+	" \x01(\bR\tretryable\x12\x18\n" +
+	"\arequest\x18\v \x01(\fR\arequest2\x95\x05\n" +
 	"\x04Peer\x12R\n" +
 	"\tReplicate\x12\x1f.understudy.v1.ReplicateRequest\x1a .understudy.v1.ReplicateResponse(\x010\x01\x12J\n" +
 	"\aPrepare\x12\x1d.understudy.v1.PrepareRequest\x1a\x1e.understudy.v1.PrepareResponse0\x01\x12D\n" +

@@ -32,6 +32,9 @@ import (
 type App struct {
 	Callees nested.Callees // the connections to other groups
 	Env     *Env           // constant
+	// BindReplies makes each logged reply identify its request; see Reply.Answers. It is set before
+	// the first turn.
+	BindReplies bool
 
 	service          string // see SetService
 	outboxFailures   atomic.Uint64
@@ -149,6 +152,8 @@ type Method struct {
 
 	request, reply protoreflect.MessageType // set for methods with a registered descriptor
 
+	returned atomic.Pointer[protoreflect.MessageType] // by a unary handler; replaces a nil reply
+
 	steps, stepTime atomic.Int64 // see HandlerStats
 
 	// Hints from earlier calls on this replica.
@@ -191,8 +196,26 @@ func NewStreaming(
 // message preserves its contents as unknown fields.
 func (m *Method) NewRequest() proto.Message { return newMessage(m.request) }
 
-// NewReply is like NewRequest for the response type.
-func (m *Method) NewReply() proto.Message { return newMessage(m.reply) }
+// NewReply is like NewRequest for the response type. Without a descriptor, it uses the type that
+// the unary handler has returned on this replica, if any.
+func (m *Method) NewReply() proto.Message {
+	if t := m.returned.Load(); t != nil {
+		return newMessage(*t)
+	}
+	return newMessage(m.reply)
+}
+
+// recordReplyType records the type of a handler's response for NewReply, and returns its arguments.
+func (m *Method) recordReplyType(response any, err error) (any, error) {
+	if m.reply != nil || err != nil || m.returned.Load() != nil {
+		return response, err
+	}
+	if msg, ok := response.(proto.Message); ok {
+		t := msg.ProtoReflect().Type()
+		m.returned.Store(&t)
+	}
+	return response, nil
+}
 
 func newMessage(t protoreflect.MessageType) proto.Message {
 	if t == nil {

@@ -113,9 +113,6 @@ func (t *Turn) replayReply(row *idempotency.Row) error {
 	}
 	*t.reply = *stored
 	t.reply.setTrailer("idempotent-replayed", "true")
-	if t.live != nil {
-		t.value, _ = t.reply.Decode(t.method) // only for the server's interceptors
-	}
 	return nil
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
 // Reply is the result of a call. It must not be modified once it is in the reply log.
@@ -23,6 +24,8 @@ type Reply struct {
 	Discarded       bool // the contents were dropped; only OrderNum is valid
 	Moved           bool // no handler ran, because the group does not own the slot of the keys
 	Retryable       bool // the call failed temporarily; see package retry
+
+	request idempotency.Hash // see Answers; zero unless App.BindReplies is set
 
 	parked bool        // see placeholder
 	st     *spb.Status // nil on success
@@ -66,6 +69,12 @@ func (r *Reply) Err() error {
 		return nil
 	}
 	return status.FromProto(r.st).Err()
+}
+
+// Answers reports whether r is the reply to the given request, which includes its embedded
+// metadata. A reply that was logged without App.BindReplies answers any request.
+func (r *Reply) Answers(method string, request []byte) bool {
+	return r.request == idempotency.Hash{} || r.request == idempotency.Fingerprint(method, request)
 }
 
 // replyLog retains replies until their clients acknowledge them, so that a retried call is answered

@@ -81,7 +81,7 @@ func (st *Stream) state() (*pb.StreamState, error) {
 		s.WaitsSince = append(s.WaitsSince, c.waitSeq)
 	}
 	queue := st.in.queue
-	if !st.Method.ClientStreams && !st.out.hasEnded() { // a resumed handler receives its request again
+	if !st.Method.ClientStreams { // a resumed handler, and the interceptors of a resumed RPC, receive it again
 		queue = st.request
 	}
 	for _, q := range queue {

@@ -310,6 +310,9 @@ func replyToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 	p := &pb.LoggedReply{Session: uint64(id.Session), SeqNum: uint64(id.SeqNum), OrderNum: uint64(r.OrderNum),
 		Message: r.Payload, Completed: r.Discarded, Moved: r.Moved, Retryable: r.Retryable,
 		Header: wire.MetadataToProto(r.Header), Trailer: wire.MetadataToProto(r.Trailer)}
+	if r.request != (idempotency.Hash{}) {
+		p.Request = r.request[:]
+	}
 	if r.st != nil {
 		var err error
 		if p.Status, err = proto.Marshal(r.st); err != nil { // validated by sanitize
@@ -323,6 +326,7 @@ func replyFromProto(p *pb.LoggedReply) (*Reply, error) {
 	r := &Reply{OrderNum: orderstate.OrderNum(p.GetOrderNum()), Payload: p.GetMessage(),
 		Header: wire.MetadataFromProto(p.GetHeader()), Trailer: wire.MetadataFromProto(p.GetTrailer()),
 		Discarded: p.GetCompleted(), Moved: p.GetMoved(), Retryable: p.GetRetryable()}
+	copy(r.request[:], p.GetRequest())
 	if len(p.GetStatus()) > 0 {
 		r.st = new(spb.Status)
 		if err := proto.Unmarshal(p.GetStatus(), r.st); err != nil {

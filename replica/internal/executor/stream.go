@@ -105,6 +105,17 @@ func (rt *streamRuntime) runHandlers() {
 	rt.dirty = rt.dirty[:0]
 }
 
+// Caller returns the metadata that was embedded in the opening message. It is constant.
+func (st *Stream) Caller() metadata.MD { return st.caller }
+
+// Request returns the encoded request of a server-streaming call. It is constant.
+func (st *Stream) Request() []byte {
+	if len(st.request) == 0 {
+		return nil
+	}
+	return st.request[0].message
+}
+
 func (st *Stream) method() *string { return &st.Method.Name }
 func (st *Stream) isAborted() bool { return st.abortErr != nil }
 

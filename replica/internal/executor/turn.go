@@ -468,6 +468,9 @@ func (t *Turn) finish() {
 		t.reply.OrderNum = t.step.orderNum
 	}
 	if t.out.addReply(t.reply); t.body != nil {
+		if m.app.BindReplies && t.reply != nil && !t.reply.Discarded {
+			t.reply.request = idempotency.Fingerprint(t.body.Method, t.body.Payload)
+		}
 		m.replies.log(t.entry.Message(), t.answeredUpTo, t.reply)
 	}
 	if t.scope == scopeState {

@@ -43,9 +43,9 @@ func (m *Method) intercept(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	if m.interceptor == nil {
-		return handler(ctx, req)
+		return m.recordReplyType(handler(ctx, req))
 	}
-	return m.interceptor(ctx, req, info, handler)
+	return m.recordReplyType(m.interceptor(ctx, req, info, handler))
 }
 
 // replayedCall invokes a handler with a request from the log.
@@ -55,7 +55,7 @@ type replayedCall struct {
 }
 
 func (r *replayedCall) run(ctx context.Context) (any, error) {
-	return r.method.Invoke(ctx, r.payload, r.method.interceptor)
+	return r.method.recordReplyType(r.method.Invoke(ctx, r.payload, r.method.interceptor))
 }
 
 // WithCaller attaches caller to ctx as incoming metadata and as the principal.

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"net/url"
+	"sync"
 
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
@@ -31,8 +32,46 @@ type encodedTLS struct {
 	Verified             [][]byte // the same for each verified chain
 }
 
-// EncodePeer encodes the addresses and TLS identity of p, but no other kind of credentials.
-func EncodePeer(p *peer.Peer) string {
+// A PeerCodec converts the peer of a stock client to a metadata value and back. It caches the
+// results, because all calls of a connection have the same peer and certificates are slow to parse.
+// The zero value is ready for concurrent use.
+type PeerCodec struct {
+	encoded cache[*peer.Peer, string]
+	decoded cache[string, *peer.Peer]
+}
+
+// Encode encodes the addresses and TLS identity of p, but no other kind of credentials.
+func (c *PeerCodec) Encode(p *peer.Peer) string { return c.encoded.get(p, encodePeer) }
+
+// Decode is the inverse of Encode. Malformed input yields a peer with empty addresses and no
+// credentials. The result must not be modified.
+func (c *PeerCodec) Decode(encoded string) *peer.Peer { return c.decoded.get(encoded, decodePeer) }
+
+// cache holds recent results of a function.
+type cache[K comparable, V any] struct {
+	mu      sync.Mutex // guards results
+	results map[K]V
+}
+
+func (c *cache[K, V]) get(key K, compute func(K) V) V {
+	const maxResults = 256
+	c.mu.Lock()
+	v, ok := c.results[key]
+	c.mu.Unlock()
+	if ok {
+		return v
+	}
+	v = compute(key)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.results == nil || len(c.results) >= maxResults {
+		c.results = map[K]V{}
+	}
+	c.results[key] = v
+	return v
+}
+
+func encodePeer(p *peer.Peer) string {
 	e := encodedPeer{Addr: encodeAddr(p.Addr), LocalAddr: encodeAddr(p.LocalAddr)}
 	if info, ok := p.AuthInfo.(credentials.TLSInfo); ok {
 		e.TLS = &encodedTLS{Version: info.State.Version, CipherSuite: info.State.CipherSuite,
@@ -62,17 +101,17 @@ func encodeChain(chain []*x509.Certificate) (der []byte) {
 	return der
 }
 
-// DecodePeer is the inverse of EncodePeer.
-func DecodePeer(encoded string) (p *peer.Peer, err error) {
+func decodePeer(encoded string) *peer.Peer {
 	var e encodedPeer
-	if err := json.Unmarshal([]byte(encoded), &e); err != nil {
-		return nil, err
-	}
-	p = &peer.Peer{Addr: e.Addr.decode(), LocalAddr: e.LocalAddr.decode()}
-	if e.TLS != nil {
+	err := json.Unmarshal([]byte(encoded), &e)
+	p := &peer.Peer{Addr: e.Addr.decode(), LocalAddr: e.LocalAddr.decode()}
+	if err == nil && e.TLS != nil {
 		p.AuthInfo, err = e.TLS.decode()
 	}
-	return p, err
+	if err != nil {
+		return &peer.Peer{Addr: address{}, LocalAddr: address{}}
+	}
+	return p
 }
 
 func (a address) decode() net.Addr {

@@ -307,13 +307,13 @@ func (r *Request) EndTurn(t *executor.Turn) {
 }
 
 // Read executes a read-only method on the committed state.
-func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *executor.Reply) (value any, err error) {
+func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *executor.Reply) error {
 	pr, m := r.primary, r.primary.m
 	slot, err := m.Executor.AcquireRead(ctx, i)
 	if isDeadlock(err) {
-		return nil, err
+		return err
 	} else if err != nil {
-		return nil, status.FromContextError(err).Err()
+		return status.FromContextError(err).Err()
 	}
 	defer m.Executor.ReleaseRead(slot)
 	m.Stats.Reads.Add(1)
@@ -325,9 +325,10 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *execu
 	}
 	m.mu.Unlock()
 	if !serving {
-		return nil, ErrNotPrimary
+		return ErrNotPrimary
 	}
-	return m.Executor.Read(ctx, i, now, reply), nil
+	m.Executor.Read(ctx, i, now, reply)
+	return nil
 }
 
 // Drop abandons the request. If it is not ordered yet, it never will be, and Drop returns true.

@@ -6,11 +6,13 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
@@ -74,6 +76,36 @@ func (s *Server) authenticate(ctx context.Context) error {
 	return nil
 }
 
+const (
+	reauthInterval = 30 * time.Second
+	reauthTimeout  = 10 * time.Second
+)
+
+// authenticateStream authenticates a stream of the Connection service, and again periodically until
+// ctx ends. When the stream's credentials are no longer accepted, it calls cancel. A client with
+// newer ones then opens another stream for the same session. Otherwise its session expires.
+func (s *Server) authenticateStream(ctx context.Context, cancel context.CancelCauseFunc) error {
+	if err := s.authenticate(ctx); err != nil || s.config.Authenticate == nil {
+		return err
+	}
+	go func() {
+		for {
+			select {
+			case <-time.After(reauthInterval):
+			case <-ctx.Done():
+				return
+			}
+			attempt, stop := context.WithTimeout(ctx, reauthTimeout)
+			err := s.authenticate(attempt)
+			if stop(); err != nil {
+				cancel(errCredentialsExpired)
+				return
+			}
+		}
+	}()
+	return nil
+}
+
 // principal returns the caller's identity. ctx is the context after the server's interceptors.
 func (c *Config) principal(ctx context.Context) (string, error) {
 	if c.Principal == nil {
@@ -96,15 +128,17 @@ func (c *Config) identify(ctx context.Context) (principal string, caller metadat
 	return principal, caller, err
 }
 
-// checkCaller verifies that the metadata embedded in a request, which handlers see on every
-// replica, equals the RPC's metadata, which the server's interceptors have checked.
-func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
-	if c.forwarded {
-		return nil
-	}
-	actual := c.callerMetadata(rpc)
+// checkMetadata verifies that the metadata embedded in a request, which handlers see on every
+// replica, equals the metadata of ctx, which the server's interceptors have checked.
+func (c *Config) checkMetadata(ctx context.Context, carried metadata.MD) error {
+	actual := c.callerMetadata(ctx)
 	if maps.EqualFunc(actual, carried, slices.Equal) {
 		return nil
+	}
+	for _, k := range hintKeys { // not compared below, but handlers read them
+		if len(carried[k]) > 0 && turn.CheckMetadata(metadata.MD{k: carried[k]}) != nil {
+			return errHeader(fmt.Errorf("the request embeds an invalid value of %s", k))
+		}
 	}
 	for _, k := range slices.Sorted(maps.Keys(metadata.Join(actual, carried))) {
 		exempt := slices.Contains(hintKeys, k) || k == wire.PrincipalKey // see authorize
@@ -112,17 +146,20 @@ func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
 			return status.Errorf(codes.PermissionDenied,
 				"understudy: metadata %q differs between the request and its RPC; set it before the "+
 					"call with metadata.AppendToOutgoingContext, because per-RPC credentials and interceptors after "+
-					"interceptor.DialOptions run too late", k)
+					"interceptor.DialOptions run too late; server interceptors must not change it", k)
 		}
 	}
 	return nil
 }
 
-// authorize verifies the principal and the idempotency key that a library client has embedded in a
-// request. ctx is the context after the server's interceptors.
+// authorize verifies the metadata, the principal and the idempotency key that a library client has
+// embedded in a request. ctx is the context after the server's interceptors.
 func (c *Config) authorize(ctx context.Context, m *executor.Method, carried metadata.MD) error {
 	if c.forwarded {
 		return nil
+	}
+	if err := c.checkMetadata(ctx, carried); err != nil {
+		return err
 	}
 	name, err := c.principal(ctx)
 	if err != nil {
@@ -146,16 +183,4 @@ func (c *Config) authorize(ctx context.Context, m *executor.Method, carried meta
 	default:
 		return idempotency.CheckKey(key)
 	}
-}
-
-// authorize verifies the metadata in the opening message of a streaming call.
-func (c *serverStream) authorize(carried metadata.MD) error {
-	ctx := c.ServerStream.Context()
-	if c.chain != nil {
-		ctx = c.chain.Context()
-	} else if len(carried[wire.PrincipalKey]) > 0 {
-		return status.Errorf(codes.Internal, "understudy: cannot verify the principal of %s, because an interceptor "+
-			"received a message before it called the handler", c.method.Name)
-	}
-	return c.server.config.authorize(ctx, c.method, carried)
 }

@@ -64,10 +64,26 @@ func StatusOf(err error) error {
 	return status.Error(codes.Unavailable, err.Error())
 }
 
-func errMuxReplyTooLarge(size, limit int) error {
-	return status.Errorf(codes.Internal, "understudy: the call was executed, but an interceptor enlarged its reply to "+
-		"%d bytes; the limit for multiplexed calls is %d", size, limit)
+// errRequestChanged has the reason of a discarded reply, because the client cannot obtain this one
+// either.
+var errRequestChanged = &member.RejectedError{Reason: pb.RejectReason_REJECT_REASON_ANSWERED,
+	Code: codes.FailedPrecondition, Text: "understudy: the request differs from the first attempt of its call"}
+
+// errRepeatDenied marks an interceptor's rejection of a call that an earlier attempt has executed.
+func errRepeatDenied(err error) error {
+	st := status.Convert(err)
+	return &member.RejectedError{Reason: pb.RejectReason_REJECT_REASON_REPEAT_DENIED, Code: st.Code(),
+		Text: st.Message()}
 }
+
+func errFailedAfterExecution(err error) error {
+	return status.Errorf(codes.Unknown,
+		"understudy: the call was executed, but a server interceptor failed it: %v", err)
+}
+
+// errCredentialsExpired is Unavailable, so that the client reconnects without failing its calls.
+var errCredentialsExpired = status.Error(codes.Unavailable,
+	"understudy: the stream's credentials are no longer valid; reconnect")
 
 // errAuthenticate converts an authentication failure for the client, hiding any panic value.
 func errAuthenticate(ctx context.Context, err error) error {

@@ -25,7 +25,8 @@ func (s *Server) NewForwarded() *Server {
 	config := Config{forwarded: true, Multiplexing: true, Metadata: []string{wire.PrincipalKey}}
 	f := New(config, s.app, s.log, s.stopped)
 	f.public = s
-	f.captureChain(f.interceptUnary)
+	f.onlyInterceptor.Store(true)
+	f.captureChain(f.interceptForwarded)
 	return f
 }
 
@@ -50,6 +51,9 @@ func (s *Server) describeForwarded(d *grpc.ServiceDesc, name string, m *executor
 	if m.IsStreaming() {
 		d.Streams = append(d.Streams, grpc.StreamDesc{StreamName: name, ClientStreams: true, ServerStreams: true,
 			Handler: func(srv any, ss grpc.ServerStream) error {
+				if m.ReadOnly {
+					ss = streamWithContext{ss, s.withStockPeer(ss.Context())}
+				}
 				return s.handleStream(srv, ss, m, func(_ any, rpc grpc.ServerStream) error {
 					return s.public.serveForwardedStream(m, rpc)
 				})
@@ -57,16 +61,24 @@ func (s *Server) describeForwarded(d *grpc.ServiceDesc, name string, m *executor
 		return
 	}
 	handle := s.wrap(m)
-	chain := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-		if needsContextValues(ctx, m) {
-			next = s.public.withContextValues(info, next)
-		}
-		return s.interceptUnary(ctx, req, info, next)
-	}
+	chain := s.interceptForwarded
 	d.Methods = append(d.Methods, grpc.MethodDesc{MethodName: name,
 		Handler: func(srv any, ctx context.Context, dec func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 			return handle(srv, ctx, dec, chain)
 		}})
+}
+
+// interceptForwarded is the whole interceptor chain of a forwarded unary call.
+func (s *Server) interceptForwarded(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (any, error) {
+	if c := callFrom(ctx); c.invocation.Method.ReadOnly { // other handlers see no peer
+		ctx = s.withStockPeer(ctx)
+		if c.intercepted = needsContextValues(ctx, c.invocation.Method); c.intercepted {
+			next = s.public.withContextValues(info, next)
+		}
+	}
+	return s.interceptUnary(ctx, req, info, next)
 }
 
 // readIndexMethod has no handler: executeForwardedRead answers it.
@@ -80,7 +92,7 @@ var readIndexMethod = func() *executor.Method {
 }()
 
 // executeForwardedRead obtains a read index, and then executes a read-only method.
-func (c *call) executeForwardedRead(ctx context.Context) (*result, error) {
+func (c *call) executeForwardedRead(ctx context.Context) (*executor.Reply, error) {
 	if c.invocation.Method != readIndexMethod {
 		if _, err := c.req.ReadIndex(ctx); err != nil {
 			return nil, err
@@ -92,7 +104,7 @@ func (c *call) executeForwardedRead(ctx context.Context) (*result, error) {
 		return nil, err
 	}
 	payload, err := executor.Marshal(index)
-	return &result{&executor.Reply{OrderNum: orderstate.OrderNum(index.GetOrderNum()), Payload: payload}, index}, err
+	return &executor.Reply{OrderNum: orderstate.OrderNum(index.GetOrderNum()), Payload: payload}, err
 }
 
 // awaitReadIndex makes a forwarded read-only stream observe the writes that preceded its input.

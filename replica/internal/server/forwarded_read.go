@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"slices"
+	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -14,37 +15,54 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
+// A forwarded read runs at the primary with the stock client's metadata and peer.
+//
 // A passive or joining entry replica cannot run a read that needs context values, nor forward the
-// values. Neither can a shard, which may lack the keys. The primary then runs its own interceptors,
-// with the stock client's metadata and peer, to derive them again. Only the entry replica's
-// interceptors affect the response.
+// values. Neither can a shard, which may lack the keys. The primary then runs its own interceptors
+// to derive them again. Only the entry replica's interceptors affect the response.
 
-// peerKey is the metadata key that requests this. Its value is from forward.EncodePeer.
-const peerKey = "understudy-peer-bin"
+// Metadata keys of a forwarded read.
+const (
+	peerKey      = "understudy-peer-bin"  // a value from forward.PeerCodec
+	interceptKey = "understudy-intercept" // the primary must run its interceptors
+)
+
+// describeRead gives r the peer and the metadata of ctx.
+func (s *Server) describeRead(ctx context.Context, r *forward.Request) {
+	// A streaming handler starts before its first message brings the principal.
+	r.Metadata = withValues(clientMetadata(ctx), wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
+	if p, ok := peer.FromContext(ctx); ok {
+		r.Metadata = withValues(r.Metadata, peerKey, s.peers.Encode(p))
+	}
+}
+
+// withStockPeer replaces the peer of a forwarded read, which is a replica, by the stock client. If
+// that is unknown, the peer has empty addresses and no credentials.
+func (s *Server) withStockPeer(rpc context.Context) context.Context {
+	return peer.NewContext(rpc, s.peers.Decode(strings.Join(metadata.ValueFromIncomingContext(rpc, peerKey), "")))
+}
 
 // routeRead reports whether this replica can run a read that needs context values. If not, it gives
 // r the peer and metadata of ctx, the context before the interceptors, which may remove tokens.
 func (s *Server) routeRead(ctx context.Context, r *forward.Request) (local bool) {
-	p, ok := peer.FromContext(ctx)
-	if m := s.member.Load(); !ok || m != nil && m.CanReadLocally() && !s.isSharded(ctx) {
+	if m := s.member.Load(); m != nil && m.CanReadLocally() && !s.isSharded(ctx) {
 		return true
 	}
-	r.Metadata = withValues(clientMetadata(ctx), wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
-	r.Metadata = withValues(r.Metadata, peerKey, forward.EncodePeer(p))
+	s.describeRead(ctx, r)
+	r.Metadata = withValues(r.Metadata, interceptKey, "true")
 	return false
 }
 
 func needsContextValues(rpc context.Context, m *executor.Method) bool {
-	return m.ReadOnly && len(metadata.ValueFromIncomingContext(rpc, peerKey)) > 0
+	return m.ReadOnly && len(metadata.ValueFromIncomingContext(rpc, interceptKey)) > 0
 }
 
 // stockContext makes a forwarded RPC appear to the interceptors as the stock client's own.
 func (s *Server) stockContext(rpc context.Context) (context.Context, error) {
-	p, err := forward.DecodePeer(metadata.ValueFromIncomingContext(rpc, peerKey)[0])
-	if err != nil || s.config.Forwarder == nil || s.unaryChain == nil || s.streamChain == nil {
+	if s.config.Forwarder == nil || s.unaryChain == nil || s.streamChain == nil {
 		return nil, member.ErrNoLocalRead
 	}
-	ctx := metadata.NewIncomingContext(peer.NewContext(rpc, p), clientMetadata(rpc))
+	ctx := metadata.NewIncomingContext(rpc, clientMetadata(rpc))
 	ctx = grpc.NewContextWithServerTransportStream(ctx, discardMetadata{grpc.ServerTransportStreamFromContext(rpc)})
 	return context.WithValue(ctx, callKey{}, nil), nil
 }
@@ -76,8 +94,8 @@ func (s *Server) withContextValues(info *grpc.UnaryServerInfo, next grpc.UnaryHa
 			}
 			return next(ctx, req)
 		})
-		if res := callFrom(rpc).result.Load(); res != nil {
-			return res.value, res.reply.Err()
+		if c := callFrom(rpc); c.served.Load() != nil {
+			return c.response(c.served.Load())
 		}
 		return reply, err
 	}

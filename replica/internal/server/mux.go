@@ -74,6 +74,8 @@ type muxServer struct {
 	stream *member.ClientStream
 	runner *batchRunner
 
+	maxHeaderSize int // what the stream's own metadata leaves of the server's limit
+
 	mu     sync.Mutex          // guards the fields below
 	open   map[uint64]*muxCall // by call ID
 	corked bool                // a batch is running
@@ -83,6 +85,8 @@ type muxServer struct {
 func newMuxServer(ctx context.Context, s *Server, a *member.ClientStream) *muxServer {
 	mux := &muxServer{server: s, ctx: ctx, stream: a, open: map[uint64]*muxCall{}}
 	mux.runner = newBatchRunner(mux)
+	inherited, _ := metadata.FromIncomingContext(ctx)
+	mux.maxHeaderSize = s.maxHeaderSize - headerSize(inherited)
 	return mux
 }
 
@@ -105,14 +109,19 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 	perCall := req.GetMetadata() // in frame order; omits calls without metadata
 	now, calls := time.Now(), make([]task, 0, len(req.GetFrames()))
 	for _, f := range req.GetFrames() {
-		parent := s.ctx
+		var md metadata.MD
 		if len(perCall) > 0 && perCall[0].GetCallId() == wire.CallID(f) {
-			all, _ := metadata.FromIncomingContext(s.ctx)
-			parent = metadata.NewIncomingContext(s.ctx,
-				metadata.Join(all, wire.MetadataFromProto(perCall[0].GetEntries())))
-			perCall = perCall[1:]
+			md, perCall = wire.MetadataFromProto(perCall[0].GetEntries()), perCall[1:]
 		}
-		c := &muxCall{mux: s, id: wire.CallID(f), method: f.GetMethod(), parent: parent}
+		c := &muxCall{mux: s, id: wire.CallID(f), method: f.GetMethod(), parent: s.ctx}
+		if !isPlainMetadata(md) || transportHeaderSize+len(c.method)+headerSize(md) > s.maxHeaderSize {
+			s.requireRPC(c)
+			continue
+		}
+		if len(md) > 0 {
+			inherited, _ := metadata.FromIncomingContext(s.ctx)
+			c.parent = metadata.NewIncomingContext(s.ctx, metadata.Join(inherited, md))
+		}
 		c.request = f.GetMessage()
 		c.header = wire.Header{
 			Session: orderstate.Session(f.GetSession()), SeqNum: orderstate.SeqNum(f.GetSeqNum()),
@@ -144,14 +153,19 @@ func (s *muxServer) register(c *muxCall) (bool, error) {
 		s.mu.Unlock()
 		return false, fmt.Errorf("duplicate multiplexed call %d", c.id)
 	}
-	if len(s.open) >= member.MaxRPCsPerSession { // cancelled calls still count; make the client use an RPC
+	if len(s.open) >= member.MaxRPCsPerSession { // cancelled calls still count
 		s.mu.Unlock()
-		s.send(member.MuxReply{Request: &c.req, Reply: &pb.Reply{CallId: c.id, FetchByRpc: true}})
+		s.requireRPC(c)
 		return false, nil
 	}
 	s.open[c.id] = c
 	s.mu.Unlock()
 	return true, nil
+}
+
+// requireRPC makes the client send a call, which has not been served, as an RPC of its own.
+func (s *muxServer) requireRPC(c *muxCall) {
+	s.send(member.MuxReply{Request: &c.req, Reply: &pb.Reply{CallId: c.id, FetchByRpc: true}})
 }
 
 // muxCall is a multiplexed call. It is also its own context and grpc.ServerTransportStream.
@@ -311,10 +325,6 @@ func (c *muxCall) serve() (waited time.Duration) {
 	return time.Duration(c.waited.Load()) * time.Microsecond
 }
 
-// maxMuxReply is the size limit in bytes for a multiplexed reply that an interceptor has replaced.
-// Such a reply cannot be fetched from the reply log, so it must fit in one stream message.
-const maxMuxReply = 2 << 20
-
 func (c *muxCall) handle() (any, error) {
 	m := c.mux.server.app.Method(c.method)
 	if m == nil || m.IsStreaming() {
@@ -325,8 +335,7 @@ func (c *muxCall) handle() (any, error) {
 }
 
 // reply queues the call's result. A large reply would block the stream, so the client fetches it
-// with an RPC, which reads the reply log or repeats a read-only call. A write's reply that an
-// interceptor has replaced is not logged and is sent inline.
+// with an RPC, which reads the reply log or repeats a read-only call.
 func (c *muxCall) reply(value any, err error, inLog bool) {
 	c.finish()
 	h := &c.replyHeader
@@ -334,10 +343,9 @@ func (c *muxCall) reply(value any, err error, inLog bool) {
 		Retryable: h.Retryable,
 		FromInterceptor: h.OrderNum == 0 && h.SourceEpoch == 0 &&
 			h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED}
-	fetchable := c.isReadOnly()
 	if err == nil {
 		if raw, ok := value.(*wire.Raw); ok {
-			reply.Message, fetchable = raw.Bytes, h.OrderNum > 0
+			reply.Message = raw.Bytes
 		} else {
 			reply.Message, err = executor.Marshal(value)
 		}
@@ -354,17 +362,13 @@ func (c *muxCall) reply(value any, err error, inLog bool) {
 	if len(c.mux.server.config.StatsHandlers) > 0 {
 		c.emitEnd(reply, err)
 	}
-	switch size := proto.Size(reply); {
-	case inLog || fetchable && size > wire.MaxInMessage:
+	if inLog || proto.Size(reply) > wire.MaxInMessage {
 		reply = &pb.Reply{CallId: c.id, FetchByRpc: true}
-	case size > maxMuxReply:
-		reply.Message, reply.Header, reply.Trailer = nil, nil, nil
-		reply.Status, _ = proto.Marshal(status.Convert(errMuxReplyTooLarge(size, maxMuxReply)).Proto())
 	}
 	c.mux.mu.Lock()
 	delete(c.mux.open, c.id)
 	c.mux.mu.Unlock()
-	c.mux.send(member.MuxReply{Request: &c.req, Reply: reply, Fetchable: fetchable})
+	c.mux.send(member.MuxReply{Request: &c.req, Reply: reply, Fetchable: err == nil || c.isReadOnly()})
 }
 
 // send queues a reply. One that must wait for replication or the disk is held, so that it does not

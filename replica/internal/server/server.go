@@ -10,6 +10,8 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"math"
+	"reflect"
 	"sync"
 	"sync/atomic"
 
@@ -57,10 +59,13 @@ type Server struct {
 	log     *logs.Logger
 	stopped <-chan struct{}
 	public  *Server // set by NewForwarded to the server of the client port
+	peers   forward.PeerCodec
 
 	// All interceptors of the gRPC server, or nil if they are unknown. Constant after Check.
 	unaryChain  grpc.UnaryServerInterceptor
 	streamChain grpc.StreamServerInterceptor
+
+	maxHeaderSize int // of a multiplexed call, in bytes; constant after Check
 
 	// Constant after CloseRegistration.
 	services    map[string]bool // the replicated ones
@@ -71,6 +76,7 @@ type Server struct {
 	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
 	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
 	member              atomic.Pointer[member.Member]               // nil until SetMember
+	onlyInterceptor     atomic.Bool                                 // the unary chain has no interceptor of the user's
 	codecForced         atomic.Bool                                 // by grpc.ForceServerCodec
 	unreplicatedCalls   atomic.Int64                                // unary calls in progress
 
@@ -83,7 +89,7 @@ type Server struct {
 // streams that are waiting for a member.
 func New(c Config, app *executor.App, log *logs.Logger, stopped <-chan struct{}) *Server {
 	return &Server{config: c, app: app, log: log, stopped: stopped, services: map[string]bool{},
-		manifest: method.Manifest{}, memberChanged: make(chan struct{})}
+		manifest: method.Manifest{}, memberChanged: make(chan struct{}), maxHeaderSize: defaultMaxHeaderSize}
 }
 
 // SetMember directs new calls and sessions to the member of a new incarnation.
@@ -111,7 +117,7 @@ func (s *Server) awaitState(ctx context.Context) (*member.Member, error) {
 			return nil, status.Error(codes.Unavailable, "replica: stopped")
 		}
 	}
-	return nil, status.FromContextError(ctx.Err()).Err()
+	return nil, StatusOf(context.Cause(ctx))
 }
 
 // CloseRegistration ends service registration. Any later attempt passes an error to abort.
@@ -143,9 +149,13 @@ func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
 // request size in bytes, or 0 if that is unknown.
 func (s *Server) Check(gs *grpc.Server) (int, error) {
 	prober := grpcprobe.Prober{Warn: s.log.Warn}
-	maxRequest, err := checkLimits(prober.ServerLimits(gs))
+	limits := prober.ServerLimits(gs)
+	maxRequest, err := checkLimits(limits)
 	if err != nil {
 		return 0, err
+	}
+	if limits.MaxHeaderListSize != grpcprobe.Unknown {
+		s.maxHeaderSize = int(min(limits.MaxHeaderListSize, math.MaxInt32))
 	}
 	forced := prober.ForcedCodec(gs)
 	if err := checkCodec(forced); err != nil {
@@ -153,6 +163,8 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	}
 	s.codecForced.Store(forced != nil)
 	s.unaryChain, s.streamChain = prober.Interceptors(gs)
+	s.onlyInterceptor.Store(reflect.ValueOf(s.unaryChain).Pointer() == reflect.ValueOf(s.interceptUnary).Pointer())
+	s.app.BindReplies = !s.onlyInterceptor.Load() || s.config.Principal != nil
 	services := gs.GetServiceInfo()
 	_, connected := services[pb.Connection_ServiceDesc.ServiceName]
 	switch {

@@ -25,7 +25,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
-	if err := s.authenticate(ctx); err != nil {
+	if err := s.authenticateStream(ctx, cancel); err != nil {
 		return err
 	}
 	first, err := stream.Recv()

@@ -52,8 +52,8 @@ func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forwa
 	if r.Group != "" {
 		r.Caller = withValues(r.Caller, wire.GroupKey, r.Group)
 	}
-	if m.ReadOnly { // a streaming handler starts before its first message brings the principal
-		r.Metadata = withValues(clientMetadata(ctx), wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
+	if m.ReadOnly {
+		s.describeRead(ctx, &r)
 		return r, nil
 	}
 	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata

@@ -92,12 +92,21 @@ func (l *localStream) RecvMsg(v any) error {
 	return l.read.CatchUp(l.ctx)
 }
 
-// SendMsg implements grpc.ServerStream.
+// SendMsg implements grpc.ServerStream. The interceptors get a copy, because v may be part of the
+// state.
 func (l *localStream) SendMsg(v any) error {
+	message, err := executor.Marshal(v)
+	if err != nil {
+		return err
+	}
+	reply := v.(proto.Message).ProtoReflect().New().Interface()
+	if err := executor.Unmarshal(message, reply); err != nil {
+		return err
+	}
 	if err := l.read.AwaitStreamStable(l.ctx); err != nil {
 		return err
 	}
-	return l.stockStream.SendMsg(v)
+	return l.stockStream.SendMsg(reply)
 }
 
 // LastDelivered implements turn.Streaming. The handler outlives a failover, so it never resumes.

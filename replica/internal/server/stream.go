@@ -1,6 +1,7 @@
 package server
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -63,9 +64,13 @@ type serverStream struct {
 	chain  grpc.ServerStream // this stream as wrapped by the interceptors
 	member *member.StreamingCall
 
+	resumed *executor.Stream // the call, if it had started when this RPC was admitted
+
 	// Owned by recvLoop.
-	in     streamInput
-	closed bool // the client may now send only flow-control credits
+	in       streamInput
+	early    []*streamInput // inputs without a user message, read before the interceptors admitted the RPC
+	closed   bool           // the client may now send only flow-control credits
+	replayed bool           // the interceptors have received the request of resumed
 
 	resumes bool // a read-only handler has called LastDelivered
 	endSent bool // the call's final status is in the trailer
@@ -96,9 +101,12 @@ type streamOutput struct {
 	raw      wire.Raw
 	header   wire.Header
 	streamed wire.StreamFields // storage for the header's stream fields
-	typed    proto.Message     // the decoded message passed to the interceptors
 	message  []byte
 }
+
+// maxEarlyInputs bounds serverStream.early. A client sends the opening message, or resends the few
+// flow-control credits that were in flight.
+const maxEarlyInputs = 16
 
 type serverStreamKey struct{}
 
@@ -136,7 +144,10 @@ func (c *serverStream) admit() error {
 	if c.member, err = c.m.AdmitStream(c.ServerStream.Context(), &c.header); err != nil {
 		return err
 	}
-	c.sent = c.header.Accepted
+	c.sent, c.resumed = c.header.Accepted, c.m.Executor.Stream(c.member.Call)
+	if c.resumed != nil && c.resumed.Method != c.method {
+		return errOtherMethod(c.resumed, c.method)
+	}
 	return nil
 }
 
@@ -207,7 +218,9 @@ func (c *serverStream) serve() (err error) {
 			st.Detach(c)
 		}
 	}()
-	c.attach()
+	if err := c.resume(); err != nil {
+		return err
+	}
 	go c.recvLoop(ctx) // exits when gRPC cancels the RPC after serve returns
 	var later <-chan time.Time
 	for {
@@ -252,23 +265,54 @@ func (c *serverStream) lock(ctx context.Context) error {
 
 func (c *serverStream) unlock() { <-c.sending }
 
+// resume attaches the RPC to a call that has already started. The interceptors first receive the
+// request of a server-streaming call again, because they may judge its outputs by it.
+func (c *serverStream) resume() error {
+	if c.resumed == nil {
+		return nil
+	}
+	if !c.method.ClientStreams && !c.replayed {
+		if err := c.chain.RecvMsg(c.method.NewRequest()); err != nil {
+			return err
+		}
+	}
+	_, err := c.attach()
+	return err
+}
+
+// checkCall verifies that st is the call that the interceptors of this RPC have admitted: it has
+// the same method, request and caller.
+func (c *serverStream) checkCall(st *executor.Stream) error {
+	switch {
+	case st.Method != c.method:
+		return errOtherMethod(st, c.method)
+	case !c.method.ClientStreams && !c.replayed && !bytes.Equal(st.Request(), c.in.message):
+		return errRequestChanged
+	default:
+		return c.server.config.authorize(c.chain.Context(), c.method, st.Caller())
+	}
+}
+
 // attach routes the call's outputs to this RPC. It returns false if the call has not started here
 // or a newer RPC carries it.
-func (c *serverStream) attach() bool {
+func (c *serverStream) attach() (bool, error) {
 	st := c.m.Executor.Stream(c.member.Call)
-	if st == nil || st.Method != c.method {
-		return false
+	if st == nil {
+		return false, nil
+	}
+	if err := c.checkCall(st); err != nil {
+		return false, err
 	}
 	before, ok := st.Attach(c, c.member.Number)
 	if !ok {
-		return false
+		return false, nil
 	}
 	c.call.Store(st)
 	if before, ok := before.(*serverStream); ok && before != c {
 		before.Wake() // makes the superseded RPC exit
 	}
 	signal(c.wake)
-	return true
+	return true, nil
 }
 
 // Wake implements executor.Sender.
@@ -293,6 +337,11 @@ func (c *serverStream) recvLoop(ctx context.Context) {
 
 // handleInputs orders and executes each input and sends its outputs, until the call or RPC ends.
 func (c *serverStream) handleInputs(ctx context.Context) error {
+	for _, in := range c.early {
+		if err := c.order(ctx, in); err != nil {
+			return err
+		}
+	}
 	for {
 		if err := c.receive(); err != nil {
 			return err
@@ -323,7 +372,7 @@ func (c *serverStream) handleInputs(ctx context.Context) error {
 
 // receive reads the next input. User messages pass through the interceptors.
 func (c *serverStream) receive() error {
-	if c.closed || c.isUnwrapped() {
+	if c.closed || c.replayed || c.isUnwrapped() {
 		return c.read()
 	}
 	err := c.chain.RecvMsg(c.method.NewRequest())
@@ -335,6 +384,10 @@ func (c *serverStream) receive() error {
 
 // RecvMsg implements grpc.ServerStream for interceptors. It handles protocol messages internally.
 func (c *serverStream) RecvMsg(v any) error {
+	if c.resumed != nil && !c.method.ClientStreams && !c.replayed {
+		c.replayed = true
+		return executor.Unmarshal(c.resumed.Request(), v)
+	}
 	for {
 		if err := c.read(); err != nil {
 			return err
@@ -346,6 +399,12 @@ func (c *serverStream) RecvMsg(v any) error {
 			part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && !c.method.ClientStreams:
 			return executor.Unmarshal(c.in.message, v)
 		case c.method.ReadOnly: // inputs of a read-only call are not ordered
+			continue
+		case c.chain == nil: // an interceptor reads ahead, and may still reject the RPC
+			if len(c.early) == maxEarlyInputs {
+				return errHeader(errUnexpectedMessage(c.member.Call.SeqNum, part))
+			}
+			c.early = append(c.early, &streamInput{header: c.in.header, input: c.in.input, payload: c.in.payload})
 			continue
 		}
 		if err := c.order(c.ServerStream.Context(), &c.in); err != nil {
@@ -395,17 +454,14 @@ func (c *serverStream) readRaw(raw *wire.Raw) error {
 	return err
 }
 
-// check rejects an input that belongs to another call or would bypass the interceptors.
+// check rejects an input that belongs to another call or is out of place.
 func (c *serverStream) check() error {
 	in := &c.in
 	part, stream := in.input.Type, in.input.Stream
 	if part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
 		stream = in.header.SeqNum
-		if err := c.server.config.checkCaller(c.ServerStream.Context(), in.input.Caller); err != nil {
-			return err
-		}
 	}
-	closed := c.closed
+	closed := c.closed || c.replayed && part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN
 	c.closed = closed || part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE || !c.method.ClientStreams
 	switch {
 	case c.method.ReadOnly:
@@ -414,8 +470,6 @@ func (c *serverStream) check() error {
 		in.header.Outstanding > in.header.SeqNum:
 		return errHeader(fmt.Errorf("message %d of streaming call %d arrived on the RPC of call %d",
 			in.header.SeqNum, stream, c.member.Call.SeqNum))
-	case part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.isOtherMethod(): // would bypass interceptors
-		return errHeader(fmt.Errorf("streaming call %d does not belong to method %s", stream, c.method.Name))
 	case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST, closed &&
 		part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT:
 		return errHeader(errUnexpectedMessage(stream, part))
@@ -423,13 +477,22 @@ func (c *serverStream) check() error {
 	return nil
 }
 
-// isOtherMethod reports whether the call was opened with a different method than this RPC.
-func (c *serverStream) isOtherMethod() bool {
-	if c.call.Load() != nil {
-		return false
+// authorize verifies that the caller whom the interceptors have admitted may send an input.
+func (c *serverStream) authorize(in *wire.Input) error {
+	if in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
+		return c.server.config.authorize(c.chain.Context(), c.method, in.Caller)
 	}
-	st := c.m.Executor.Stream(c.member.Call)
-	return st != nil && st.Method != c.method
+	if c.call.Load() != nil {
+		return nil
+	}
+	if st := c.m.Executor.Stream(c.member.Call); st != nil {
+		return c.checkCall(st)
+	}
+	return nil
+}
+
+func errOtherMethod(st *executor.Stream, m *executor.Method) error {
+	return errHeader(fmt.Errorf("streaming call %d does not belong to method %s", st.ID.SeqNum, m.Name))
 }
 
 func errUnexpectedMessage(stream orderstate.SeqNum, part pb.StreamMessageType) error {
@@ -447,10 +510,8 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 		return errRequestTooLarge(len(in.payload))
 	}
 	r := member.Request{MidStream: in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN}
-	if !r.MidStream {
-		if err := c.authorize(in.input.Caller); err != nil {
-			return err
-		}
+	if err := c.authorize(&in.input); err != nil {
+		return err
 	}
 	before, err := c.m.Admit(ctx, &r, h, len(in.payload))
 	if err != nil {
@@ -470,15 +531,20 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 			err = c.deliver(ctx, &r)
 		}
 	}
-	if (before > 0 || err != nil) && r.Drop() {
+	if (before > 0 || err != nil) && r.Drop() && err != nil {
 		return err // no other attempt was ordered in the meantime
 	}
-	if in.input.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && !c.attach() {
-		if c.m.Executor.AwaitReply(ctx, r.MessageID, before) == nil || !c.attach() {
-			return member.WaitError(ctx)
-		}
+	if r.MidStream || c.call.Load() != nil {
+		return nil
 	}
-	return nil
+	attached, err := c.attach()
+	if err == nil && !attached && c.m.Executor.AwaitReply(ctx, r.MessageID, before) != nil {
+		attached, err = c.attach()
+	}
+	if err == nil && !attached {
+		return member.WaitError(ctx)
+	}
+	return err
 }
 
 // deliver acquires the turn and runs the handler.
@@ -549,24 +615,21 @@ func (c *serverStream) send(ctx context.Context, o *executor.Output) error {
 		return err
 	}
 	out := &c.out
-	out.message, out.typed = o.Message, nil
+	out.message = o.Message
 	if o.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE || c.isUnwrapped() {
 		return c.write()
 	}
-	out.typed = c.method.NewReply()
-	if err := proto.Unmarshal(o.Message, out.typed); err != nil {
+	reply := c.method.NewReply()
+	if err := proto.Unmarshal(o.Message, reply); err != nil {
 		return status.Errorf(codes.Internal, "understudy: cannot unmarshal a response of %s", c.method.Name)
 	}
-	return c.chain.SendMsg(out.typed)
+	return c.chain.SendMsg(reply)
 }
 
-// SendMsg implements grpc.ServerStream for interceptors. It marshals v only if they replaced it.
-func (c *serverStream) SendMsg(v any) error {
-	if m, ok := v.(proto.Message); !ok || m != c.out.typed {
-		var err error
-		if c.out.message, err = executor.Marshal(v); err != nil {
-			return err
-		}
+// SendMsg implements grpc.ServerStream for interceptors, which may have changed or replaced v.
+func (c *serverStream) SendMsg(v any) (err error) {
+	if c.out.message, err = executor.Marshal(v); err != nil {
+		return err
 	}
 	return c.write()
 }

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync/atomic"
@@ -19,7 +20,9 @@ import (
 
 // A unary call takes these steps at the primary:
 //
-//	decode → admit → the user's interceptors → order → execute → release → encode
+//	decode → admit → the user's interceptors → authorize → order → execute → release → encode
+//
+// A repeated attempt takes the same steps, with the logged reply in place of order and execute.
 
 // carrier is the transport of one attempt of a unary call: rpcCarrier or muxCarrier.
 type carrier interface {
@@ -35,12 +38,13 @@ type carrier interface {
 
 // call is the state of one attempt of a unary call as it passes through the interceptor chain.
 type call struct {
-	carrier carrier
-	request []byte                      // as received
-	header  wire.Header                 // the request's
-	chain   grpc.UnaryServerInterceptor // the server's
-	entered atomic.Bool                 // interceptUnary is running
-	waited  atomic.Uint32               // microseconds for which other calls delayed it
+	carrier     carrier
+	request     []byte                      // as received
+	header      wire.Header                 // the request's
+	chain       grpc.UnaryServerInterceptor // the server's
+	intercepted bool                        // an interceptor of the user's may look at the response
+	entered     atomic.Bool                 // interceptUnary is running
+	waited      atomic.Uint32               // microseconds for which other calls delayed it
 
 	// invocation holds the user's handler and the request as decoded before any interceptor ran.
 	invocation executor.Invocation
@@ -48,18 +52,18 @@ type call struct {
 	// req is valid after admission.
 	req member.Request
 
-	// result is set once. It is atomic because an interceptor may return before the handler does.
-	result     atomic.Pointer[result]
-	turnResult result // storage for result, except in read-only calls
+	// These are atomic because an interceptor may return before the handler does.
+	logged atomic.Pointer[executor.Reply] // of the request's log entry, once that is executed
+	served atomic.Pointer[executor.Reply] // what turn has returned to the interceptors
 
 	raw         wire.Raw // passes bytes through the gRPC codec: first the request, then the reply
 	replyHeader wire.Header
 }
 
-// result is the outcome of a handler.
+// result is the outcome of an attempt.
 type result struct {
-	reply *executor.Reply
-	value any // the response message
+	reply *executor.Reply // nil if the attempt was rejected, or an interceptor answered a new request
+	value any             // the response message, as the interceptors returned it
 }
 
 // callKey passes the call through the context, the only way across gRPC's interceptor chain.
@@ -79,10 +83,7 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if err != nil {
 		return nil, errHeader(err)
 	}
-	if err := s.config.checkCaller(ctx, caller); err != nil {
-		return nil, err
-	}
-	c.invocation.Caller, c.invocation.Message = caller, message
+	c.invocation.Caller, c.invocation.Message, c.intercepted = caller, message, !s.onlyInterceptor.Load()
 	return c.invocation.Method.Invoke(ctx, message, runChain)
 }
 
@@ -124,8 +125,7 @@ func (s *Server) interceptUnary(
 	return c.respond(ctx, m, res, err)
 }
 
-// process admits the request (FIG. 9). It passes a new request down the chain to turn, and answers
-// a duplicate from the reply log. The result has no recorded reply if the attempt was rejected.
+// process admits the request (FIG. 9). It passes every attempt down the chain to turn.
 //
 // If ctx ends before the request is ordered, it is never executed. Afterwards only the reply is
 // lost.
@@ -147,27 +147,60 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 	}
 	if orderedAt > 0 {
 		m.Stats.Duplicates.Add(1)
-		if method.ReadOnly {
-			return c.repeatRead(ctx, m, orderedAt, req, next)
-		}
-		return c.awaitLogged(ctx, m, orderedAt)
+		return c.repeat(ctx, m, orderedAt, req, next)
 	}
 	if !c.isReadOnly() {
 		c.req.Message = m.Message(c.req.MessageID, c.req.AnsweredUpTo, method.Name, payload)
 	}
 	value, dropped, err := c.runInterceptors(ctx, req, next)
-	switch executed := c.result.Load(); {
-	case executed != nil:
-		if err == nil && value == executed.value { // not replaced, so reuse the marshalled bytes
-			c.raw.Init(executed.reply.Payload)
-			value = &c.raw
-		}
-		return result{executed.reply, value}, err
+	switch served := c.served.Load(); {
+	case served != nil:
+		return result{served, value}, c.checkOutcome(served, err)
 	case dropped: // an interceptor answered instead of the handler
 		return result{value: value}, err
 	default: // an interceptor returned while the handler is still running
-		return c.awaitLogged(ctx, m, 0)
+		return c.repeat(ctx, m, 0, req, next)
 	}
+}
+
+// repeat waits for the logged reply of a request that was ordered, at the given order number if
+// that is known, and passes the reply through the interceptors.
+func (c *call) repeat(
+	ctx context.Context, m *member.Member, at orderstate.OrderNum, req any, next grpc.UnaryHandler,
+) (result, error) {
+	logged := m.Executor.AwaitReply(ctx, c.req.MessageID, at)
+	switch {
+	case logged == nil:
+		return result{}, member.WaitError(ctx)
+	case logged.Discarded:
+		return result{}, member.ErrReplyDiscarded
+	case !logged.Answers(c.invocation.Method.Name, c.request): // the interceptors would judge another call
+		return result{}, errRequestChanged
+	}
+	c.logged.Store(logged)
+	c.served.Store(nil)
+	value, _, err := c.runInterceptors(ctx, req, next)
+	switch served := c.served.Load(); {
+	case served != nil:
+		return result{served, value}, c.checkOutcome(served, err)
+	case err == nil: // an interceptor answered instead of the handler
+		return result{&executor.Reply{OrderNum: logged.OrderNum}, value}, nil
+	case c.invocation.Method.ReadOnly:
+		return result{}, err
+	default:
+		return result{}, errRepeatDenied(err)
+	}
+}
+
+// checkOutcome returns the interceptors' error, unless its code promises that a call was not
+// executed although the handler has succeeded.
+func (c *call) checkOutcome(served *executor.Reply, err error) error {
+	code := status.Code(err)
+	if (code == codes.Unavailable || code == codes.ResourceExhausted) && served.Err() == nil &&
+		!c.invocation.Method.ReadOnly {
+		return errFailedAfterExecution(err)
+	}
+	return err
 }
 
 // runInterceptors calls the rest of the chain. However that ends, a request that is not ordered by
@@ -177,7 +210,7 @@ func (c *call) runInterceptors(
 ) (value any, dropped bool, err error) {
 	returned := false
 	defer func() {
-		if !returned || c.result.Load() == nil {
+		if !returned || c.served.Load() == nil {
 			dropped = c.req.Drop()
 		}
 	}()
@@ -197,80 +230,86 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	if err := c.carrier.config().authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
 		return nil, err
 	}
+	reply, err := c.execute(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if !c.served.CompareAndSwap(nil, reply) { // an interceptor invoked the handler twice
+		reply = cmp.Or(c.served.Load(), reply)
+	}
+	return c.response(reply)
+}
+
+// response returns the message or the error in reply. Interceptors get a copy that they may keep
+// and change, because the handler's own message may be part of the state.
+func (c *call) response(reply *executor.Reply) (any, error) {
+	if c.intercepted || reply.Err() != nil {
+		return reply.Decode(c.invocation.Method)
+	}
+	c.raw.Init(reply.Payload)
+	return &c.raw, nil
+}
+
+// execute obtains the handler's reply.
+func (c *call) execute(ctx context.Context) (*executor.Reply, error) {
 	switch {
+	case c.isReadOnly() && c.carrier.config().forwarded:
+		return c.executeForwardedRead(ctx)
 	case c.isReadOnly():
-		return c.read(ctx)
+		return c.executeRead(ctx)
 	case c.invocation.Method.ReadOnly:
 		return c.readOrdered(ctx)
 	}
 	return c.order(ctx)
 }
 
-// order orders the request (FIG. 7) and runs the handler.
-func (c *call) order(ctx context.Context) (any, error) {
+// order orders the request (FIG. 7) and runs the handler, unless an earlier attempt has done so.
+func (c *call) order(ctx context.Context) (*executor.Reply, error) {
+	if logged := c.logged.Load(); logged != nil {
+		return logged, nil
+	}
 	t, err := c.req.TakeTurn(ctx)
 	if err != nil {
 		if postponed, ok := err.(member.PostponedError); ok {
-			c.result.Store(&result{reply: postponed.Reply})
+			return postponed.Reply, nil
 		}
-		if first := c.result.Load(); first != nil { // an interceptor invoked the handler twice
-			return first.value, first.reply.Err()
+		if logged := c.logged.Load(); logged != nil { // an interceptor invoked the handler concurrently
+			return logged, nil
 		}
 		return nil, err
 	}
-	c.turnResult.reply = new(executor.Reply)
+	reply := new(executor.Reply)
 	defer func() { // even if the handler panics or exits the goroutine
 		c.waited.Store(uint32(min(t.Waited(), time.Hour).Microseconds()))
-		c.result.Store(&c.turnResult)
+		c.logged.Store(reply)
 		c.req.EndTurn(t)
 	}()
-	c.turnResult.value = t.Invoke(ctx, &c.invocation, c.turnResult.reply)
-	return c.turnResult.value, c.turnResult.reply.Err()
+	t.Invoke(ctx, &c.invocation, reply)
+	return reply, nil
 }
 
 // executeRead executes a read-only method between turns.
-func (c *call) executeRead(ctx context.Context) (*result, error) {
-	var res struct {
-		result
-		storage executor.Reply
-	}
-	res.reply = &res.storage
-	value, err := c.req.Read(ctx, &c.invocation, res.reply)
+func (c *call) executeRead(ctx context.Context) (*executor.Reply, error) {
+	reply := new(executor.Reply)
+	return reply, c.req.Read(ctx, &c.invocation, reply)
+}
+
+// readOrdered runs a read-only handler, and makes its reply depend on the request's log entry.
+//
+// A client that is detached from a backup sends its read-only calls as ordered requests. The log
+// entry only confirms that the primary was current after the call began. The handler runs at the
+// primary like any other read, because it may depend on context values that no backup has.
+func (c *call) readOrdered(ctx context.Context) (*executor.Reply, error) {
+	reply, err := c.executeRead(ctx)
 	if err != nil {
 		return nil, err
 	}
-	res.value = value
-	return &res.result, nil
-}
-
-// read serves a request that is not ordered.
-func (c *call) read(ctx context.Context) (any, error) {
-	execute := c.executeRead
-	if c.carrier.config().forwarded {
-		execute = c.executeForwardedRead
-	}
-	res, err := execute(ctx)
+	entry, err := c.order(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if !c.result.CompareAndSwap(nil, res) {
-		first := c.result.Load() // an interceptor invoked the handler twice
-		return first.value, first.reply.Err()
-	}
-	return res.value, res.reply.Err()
-}
-
-// awaitLogged waits until the reply log has the result of an ordered request.
-func (c *call) awaitLogged(ctx context.Context, m *member.Member, at orderstate.OrderNum) (result, error) {
-	switch logged := m.Executor.AwaitReply(ctx, c.req.MessageID, at); {
-	case logged == nil:
-		return result{}, member.WaitError(ctx)
-	case logged.Discarded:
-		return result{}, member.ErrReplyDiscarded
-	default:
-		c.raw.Init(logged.Payload)
-		return result{logged, &c.raw}, logged.Err()
-	}
+	reply.OrderNum = max(reply.OrderNum, entry.OrderNum)
+	return reply, nil
 }
 
 // respond releases the reply (FIG. 8) or rejects the attempt, and sets the response metadata.

@@ -6,6 +6,7 @@ import (
 	"time"
 	"unsafe"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -27,6 +28,24 @@ func TestCallFitsAllocationSizeClass(t *testing.T) {
 	t.Parallel()
 	if size := unsafe.Sizeof(call{}); size > 768-8 {
 		t.Errorf("call has %d bytes, want at most 760", size)
+	}
+}
+
+// Copying replies and hashing requests is needed only if the user has interceptors.
+func TestCheckDetectsUserInterceptors(t *testing.T) {
+	t.Parallel()
+	pass := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		return next(ctx, req)
+	}
+	for option, want := range map[grpc.ServerOption]bool{
+		grpc.EmptyServerOption{}: false, grpc.UnaryInterceptor(pass): true, grpc.ChainUnaryInterceptor(pass): true,
+	} {
+		s := New(Config{}, executor.NewApp(nil, logs.Default(), clock.System()), logs.Default(), nil)
+		gs := grpc.NewServer(grpc.ChainUnaryInterceptor(s.UnaryInterceptor()), option)
+		_, err := s.Check(gs)
+		if gs.Stop(); err != nil || s.onlyInterceptor.Load() == want || s.app.BindReplies != want {
+			t.Errorf("Check = %v with BindReplies = %v, want %v", err, s.app.BindReplies, want)
+		}
 	}
 }
 

@@ -30,8 +30,9 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 	if s.config.forwarded { // a forwarding replica has access to the store
 		return s.UnimplementedConnectionServer.View(stream)
 	}
-	ctx := stream.Context()
-	if err := s.authenticate(ctx); err != nil {
+	ctx, end := context.WithCancelCause(stream.Context())
+	defer end(nil)
+	if err := s.authenticateStream(ctx, end); err != nil {
 		return err
 	}
 	req, err := stream.Recv()
@@ -39,6 +40,8 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 	switch {
 	case err != nil:
 		return err
+	case ctx.Err() != nil:
+		return StatusOf(context.Cause(ctx))
 	case m == nil:
 		return errNoView
 	case req.GetSlots() && (req.GetGroup() != s.config.Group || m.ServingPrimary() == nil):
@@ -53,13 +56,14 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 		return status.Errorf(codes.FailedPrecondition, "understudy: the seed belongs to group %q", s.config.Group)
 	}
 	view, err := directory.Read(reading)
-	return sendViews(stream, directory, view, err != nil, m.Context().Done())
+	return sendViews(ctx, stream, directory, view, err != nil, m.Context().Done())
 }
 
 // sendViews sends the record, then its changes and heartbeats. It ends the stream after a cached
 // record, so that the client looks for a replica that can reach the store.
 func sendViews(
-	stream pb.Connection_ViewServer, directory Directory, view election.State, cached bool, stopped <-chan struct{},
+	ctx context.Context, stream pb.Connection_ViewServer, directory Directory, view election.State, cached bool,
+	stopped <-chan struct{},
 ) error {
 	heartbeat := time.NewTicker(groupview.HeartbeatInterval)
 	defer heartbeat.Stop()
@@ -84,8 +88,8 @@ func sendViews(
 			}
 		case <-stopped:
 			return errNoView
-		case <-stream.Context().Done():
-			return status.FromContextError(stream.Context().Err()).Err()
+		case <-ctx.Done():
+			return StatusOf(context.Cause(ctx))
 		}
 	}
 }

@@ -1,0 +1,143 @@
+package replica_test
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/stats"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+const credentialLifetime = 45 * time.Second
+
+// freshToken is a per-RPC credential that names the time of its issue.
+type freshToken struct{ token }
+
+func (freshToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{"issued": time.Now().Format(time.RFC3339)}, nil
+}
+
+// handshakeTime stands for a client certificate that is issued for each connection.
+type handshakeTime struct{ statsRecorder }
+
+type issuedKey struct{}
+
+func (*handshakeTime) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+	return context.WithValue(ctx, issuedKey{}, time.Now())
+}
+
+// checkExpiry checks the token, or else the connection's certificate.
+func checkExpiry(ctx context.Context) error {
+	issued, _ := ctx.Value(issuedKey{}).(time.Time)
+	if values := metadata.ValueFromIncomingContext(ctx, "issued"); len(values) > 0 {
+		issued, _ = time.Parse(time.RFC3339, values[0])
+	}
+	if time.Since(issued) > credentialLifetime {
+		return status.Error(codes.Unauthenticated, "expired")
+	}
+	return nil
+}
+
+func TestRotatingCredentialsKeepSessionAndFailNoCall(t *testing.T) {
+	t.Parallel()
+	for name, credential := range map[string]grpc.DialOption{
+		"token": grpc.WithPerRPCCredentials(freshToken{}), "certificate": grpc.EmptyDialOption{},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				var sessions sync.Map
+				var expiries atomic.Int32
+				recordSession := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (
+					any, error,
+				) {
+					var h wire.Header
+					if h.FromMetadata(metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)) == nil {
+						sessions.Store(h.Session, true)
+					}
+					return next(ctx, req)
+				}
+				c := startPings(t, nil,
+					understudytest.ServerOptions(grpc.StatsHandler(new(handshakeTime)),
+						grpc.ChainUnaryInterceptor(recordSession)),
+					understudytest.ReplicaOptions(replica.WithSessionAuth(func(ctx context.Context) error {
+						err := checkExpiry(ctx)
+						if err != nil {
+							expiries.Add(1)
+						}
+						return err
+					})))
+				conn := c.Dial("client", credential)
+				var values []string
+				for start := time.Now(); time.Since(start) < 130*time.Second; {
+					values = append(values, fmt.Sprint(len(values)))
+					mustSend(t, conn, values[len(values)-1])
+					if (time.Since(start)+time.Second/2)%time.Minute > time.Second { // call densely around each expiry
+						time.Sleep(400 * time.Millisecond)
+					}
+				}
+				n := 0
+				for range sessions.Range {
+					n++
+				}
+				if n != 1 || expiries.Load() < 6 {
+					t.Errorf("got %d sessions and %d expiries, want 1 and two per replica", n, expiries.Load())
+				}
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), values...)
+			})
+		})
+	}
+}
+
+// The client keeps all its streams open, and calls with the session's token.
+func TestExpiredCredentialsEndAllAccess(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var expired atomic.Bool
+		env := newHostileEnv(t, understudytest.ReplicaOptions(replica.WithSessionAuth(func(ctx context.Context) error {
+			if expired.Load() && peerHost(ctx) == "hostile" {
+				<-ctx.Done() // an authentication service that does not answer grants nothing
+				return ctx.Err()
+			}
+			return nil
+		})))
+		backup, reserve := env.attachOwn(1), env.open(0)
+		view, err := pb.NewConnectionClient(env.conns[1]).View(t.Context())
+		if err == nil {
+			err = view.Send(&pb.ViewRequest{Group: env.c.Group()})
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		env.mustWrite(1, "valid")
+		expired.Store(true)
+		time.Sleep(45 * time.Second)
+		sendAttach(t, reserve, &pb.AttachRequest{Hello: &pb.Hello{Protocol: wire.Protocol, Nonce: env.nonce,
+			Session: env.session, Group: env.group}})
+		for name, st := range map[string]stream{"primary": env.attached, "backup": backup, "reserve": reserve} {
+			wantStreamError(t, name, st, codes.Unavailable, "credentials")
+		}
+		for start := time.Now(); err == nil && time.Since(start) < time.Minute; {
+			_, err = view.Recv()
+		}
+		wantStatus(t, "the view", err, codes.Unavailable, "credentials")
+		for seqNum := range uint64(7) { // calls must not keep the session alive
+			time.Sleep(5 * time.Second)
+			_, err = env.call(0, env.header(seqNum+2), "late")
+		}
+		wantStatus(t, "the last call", err, codes.FailedPrecondition, "session is unknown")
+	})
+}

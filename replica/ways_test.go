@@ -1,0 +1,548 @@
+package replica_test
+
+import (
+	"context"
+	"fmt"
+	"go/ast"
+	"go/parser"
+	gotoken "go/token"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// TestEveryWayAppliesEveryCheck runs the product of two tables, and neither can exempt a cell.
+// TestEveryEntryPointHasAWay fails if package server reaches a handler in a way that has no row.
+
+// A way is a route from a client to a handler.
+type way struct {
+	name   string
+	via    string // the function of package server that reaches the handler or its logged reply
+	method string
+
+	multiplexed bool
+	stock       []int // the replica that a stock client calls; nil for a library client
+	detached    bool  // the client cannot reach a backup, so its reads are ordered
+	passive     bool  // replica 2 is passive
+	values      bool  // an interceptor sets a context value
+
+	// The call has an earlier attempt if one of these is set.
+	fault func(*understudytest.Cluster) // strikes while the handler runs
+	keyed bool                          // the client calls twice with one idempotency key
+}
+
+func (w way) repeats() bool { return w.fault != nil || w.keyed }
+
+func breakConnection(c *understudytest.Cluster) { c.Network().Reset("client", "replica0") }
+func killPrimary(c *understudytest.Cluster)     { c.Kill(0) }
+
+var ways = []way{
+	{name: "RPC", via: "order", method: vaultWrite},
+	{name: "read", via: "executeRead", method: vaultRead},
+	{name: "ordered read", via: "executeRead", method: vaultRead, detached: true},
+	{name: "one-way", via: "order", method: vaultPost},
+	{name: "stream", via: "deliver", method: vaultFollow},
+	{name: "read stream", via: "serveReadOnly", method: vaultWatch},
+
+	{name: "multiplexed", via: "order", method: vaultWrite, multiplexed: true},
+	{name: "multiplexed read", via: "executeRead", method: vaultRead, multiplexed: true},
+	{name: "multiplexed one-way", via: "order", method: vaultPost, multiplexed: true},
+
+	{name: "repeated attempt", via: "repeat", method: vaultWrite, fault: breakConnection},
+	{name: "repeated multiplexed", via: "repeat", method: vaultWrite, multiplexed: true, fault: breakConnection},
+	{name: "repeated one-way", via: "repeat", method: vaultPost, fault: breakConnection},
+	{name: "retry after failover", via: "repeat", method: vaultWrite, fault: killPrimary},
+	{name: "repeat by key", via: "order", method: vaultWrite, keyed: true},
+	{name: "resumed stream", via: "attach", method: vaultFollow, fault: breakConnection},
+	{name: "stream after failover", via: "attach", method: vaultFollow, fault: killPrimary},
+	{name: "resumed read stream", via: "serveReadOnly", method: vaultWatch, fault: breakConnection},
+
+	{name: "stock at primary", via: "serve", method: vaultWrite, stock: []int{0}},
+	{name: "stock at backup", via: "serve", method: vaultWrite, stock: []int{1}},
+	{name: "stock repeat by key", via: "serve", method: vaultWrite, stock: []int{1}, keyed: true},
+	{name: "stock stream", via: "serveStockStream", method: vaultFollow, stock: []int{1}},
+	{name: "stock read at primary", via: "serve", method: vaultRead, stock: []int{0}},
+	{name: "stock read at backup", via: "serve", method: vaultRead, stock: []int{1}},
+	{name: "stock local read", via: "runRead", method: vaultRead, stock: []int{1}, values: true},
+	{name: "stock read at passive", via: "serve", method: vaultRead, stock: []int{2}, values: true, passive: true},
+	{name: "stock read stream", via: "serveStockStream", method: vaultWatch, stock: []int{1}},
+	{name: "stock local read stream", via: "readLocally", method: vaultWatch, stock: []int{1}, values: true},
+	{name: "stock read stream at passive", via: "serveStockStream", method: vaultWatch, stock: []int{2}, values: true,
+		passive: true},
+}
+
+var checks = map[string]func(*testing.T, way){
+	"handler sees the verified caller": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{})
+		e.wantReply(e.call(asUser(t, "ada")), "secret")
+		for _, v := range e.visits() {
+			if v.principal != "ada" || v.user != "ada" || v.peer != "" && v.peer != "client" {
+				t.Errorf("the handler saw %+v, want ada at host client", v)
+			}
+		}
+		if w.multiplexed && !e.multiplexed.Load() {
+			t.Error("the call was not multiplexed")
+		}
+	},
+	"interceptors see the caller's peer": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{admit: func(ctx context.Context) (context.Context, error) {
+			if host := peerHost(ctx); host != "client" {
+				t.Errorf("the interceptor's peer is %q", host)
+			}
+			return ctx, nil
+		}})
+		e.wantReply(e.call(asUser(t, "ada")), "secret")
+	},
+	"filter replaces the reply": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{filter: func(string, *wrapperspb.StringValue) *wrapperspb.StringValue {
+			return wrapperspb.String("redacted")
+		}})
+		e.wantReply(e.call(asUser(t, "ada")), "redacted")
+	},
+	// The filter is not idempotent, so it would show a change to the state or to the logged reply.
+	"filter changes the reply in place": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{filter: func(request string, m *wrapperspb.StringValue) *wrapperspb.StringValue {
+			m.Value = fmt.Sprintf("%d bytes for %s", len(m.Value), request)
+			return m
+		}})
+		e.wantReply(e.call(asUser(t, "ada")), "6 bytes for x")
+	},
+	"interceptor rejects the last attempt": func(t *testing.T, w way) {
+		var revoked atomic.Bool
+		e := newWayEnv(t, w, policy{admit: func(ctx context.Context) (context.Context, error) {
+			if revoked.Load() {
+				return nil, status.Error(codes.Unauthenticated, "revoked")
+			}
+			return ctx, nil
+		}})
+		e.beforeLastAttempt = func() { revoked.Store(true) }
+		e.wantDenied(e.call(asUser(t, "ada")))
+	},
+	"last attempt has another principal": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{})
+		e.beforeLastAttempt = func() { e.actual.Store("eve") }
+		r := e.call(asUser(t, "ada"))
+		if r.err != nil {
+			e.wantDenied(r)
+		} else if v := e.visits(); v[len(v)-1].principal != "eve" { // eve may make a call of her own
+			t.Errorf("eve received %q from a handler that saw %+v", r.reply, v)
+		}
+	},
+	"interceptor overwrites replicated metadata": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{admit: func(ctx context.Context) (context.Context, error) {
+			md, _ := metadata.FromIncomingContext(ctx)
+			md.Set("x-user", userOf(md))
+			return metadata.NewIncomingContext(ctx, md), nil
+		}})
+		e.call(metadata.AppendToOutgoingContext(t.Context(), "authorization", "eve", "x-user", "ada"))
+		for _, v := range e.visits() {
+			if v.user != "eve" {
+				t.Errorf("the handler saw %+v, but the interceptor set the user eve", v)
+			}
+		}
+	},
+	"reserved metadata is dropped": func(t *testing.T, w way) {
+		reserved := []string{"content-type", "user-agent", "te", "grpc-status", "grpc-timeout", "host"}
+		e := newWayEnv(t, w, policy{admit: func(ctx context.Context) (context.Context, error) {
+			for _, key := range reserved {
+				if slices.Contains(metadata.ValueFromIncomingContext(ctx, key), "forged") {
+					t.Errorf("the interceptor saw the caller's value of %s", key)
+				}
+			}
+			return ctx, nil
+		}})
+		ctx := asUser(t, "ada")
+		for _, key := range reserved {
+			ctx = metadata.AppendToOutgoingContext(ctx, key, "forged")
+		}
+		e.wantReply(e.call(ctx), "secret")
+	},
+	"header size is limited": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{server: grpc.MaxHeaderListSize(4 << 10)})
+		e.wantNotExecuted(e.call(metadata.AppendToOutgoingContext(asUser(t, "ada"), "pad", strings.Repeat("x", 4<<10))))
+	},
+	"request size is limited": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{server: grpc.MaxRecvMsgSize(1 << 20)})
+		e.request = strings.Repeat("x", 1<<20)
+		e.wantNotExecuted(e.call(asUser(t, "ada")))
+	},
+	"session authentication expires": func(t *testing.T, w way) {
+		var expired atomic.Bool
+		e := newWayEnv(t, w, policy{session: func(context.Context) error {
+			if expired.Load() {
+				return status.Error(codes.Unauthenticated, "expired")
+			}
+			return nil
+		}})
+		expired.Store(true)
+		time.Sleep(65 * time.Second)
+		e.wantNotExecuted(e.call(asUser(t, "ada")))
+	},
+}
+
+func TestEveryWayAppliesEveryCheck(t *testing.T) {
+	t.Parallel()
+	for name, check := range checks {
+		for _, w := range ways {
+			t.Run(name+"/"+w.name, func(t *testing.T) {
+				t.Parallel()
+				synctest.Test(t, func(t *testing.T) { check(t, w) })
+			})
+		}
+	}
+}
+
+// Package server must use one of these methods to run a handler, to obtain its outputs, or to
+// forward a call.
+var entryMethods = []string{"TakeTurn", "Read", "ServeReadStream", "AwaitReply", "Attach", "Begin"}
+
+func TestEveryEntryPointHasAWay(t *testing.T) {
+	t.Parallel()
+	// These functions use other methods with the same names.
+	listed := map[string]bool{"Attach": true, "interceptStream": true, "View": true, "emitBegin": true}
+	for _, w := range ways {
+		listed[w.via] = true
+	}
+	found := map[string]bool{}
+	files, _ := filepath.Glob("internal/server/*.go")
+	for _, name := range slices.DeleteFunc(files, func(f string) bool { return strings.HasSuffix(f, "_test.go") }) {
+		file, err := parser.ParseFile(gotoken.NewFileSet(), name, nil, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var function string
+		for n := range ast.Preorder(file) {
+			if f, ok := n.(*ast.FuncDecl); ok {
+				function = f.Name.Name
+			} else if s, ok := n.(*ast.SelectorExpr); ok && slices.Contains(entryMethods, s.Sel.Name) {
+				found[function] = true
+			}
+		}
+	}
+	if !maps.Equal(found, listed) {
+		t.Errorf("package server reaches handlers in %q, but the table of ways covers %q",
+			slices.Sorted(maps.Keys(found)), slices.Sorted(maps.Keys(listed)))
+	}
+}
+
+const (
+	vaultWrite  = "/test.Vault/Write"
+	vaultRead   = "/test.Vault/Read"
+	vaultPost   = "/test.Vault/Post"
+	vaultFollow = "/test.Vault/Follow"
+	vaultWatch  = "/test.Vault/Watch"
+
+	warmUp      = "warm-up" // a request that no policy applies to
+	handlerTime = 100 * time.Millisecond
+)
+
+var vaultDesc = testservice.Describe("test.Vault",
+	testservice.Unary("Write", (*vault).open), testservice.Unary("Read", (*vault).open).ReadOnly(),
+	testservice.Unary("Post", (*vault).post), vaultStream("Follow"), vaultStream("Watch").ReadOnly())
+
+func vaultStream(name string) testservice.Method {
+	return testservice.Streaming[*vault, *wrapperspb.StringValue, *wrapperspb.StringValue](name, false, true,
+		func(v *vault, stream grpc.ServerStream) error {
+			request := new(wrapperspb.StringValue)
+			if err := stream.RecvMsg(request); err != nil {
+				return err
+			}
+			reply, _ := v.open(stream.Context(), request)
+			return stream.SendMsg(reply)
+		})
+}
+
+// vault is a service whose replies point into its state.
+type vault struct {
+	recorder
+	env    *wayEnv
+	secret *wrapperspb.StringValue
+}
+
+func (v *vault) open(ctx context.Context, request *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+	if request.GetValue() != warmUp {
+		v.env.mu.Lock()
+		v.env.seen = append(v.env.seen, visit{understudy.Principal(ctx),
+			strings.Join(metadata.ValueFromIncomingContext(ctx, "x-user"), ","), peerHost(ctx)})
+		v.env.mu.Unlock()
+		time.Sleep(handlerTime)
+	}
+	return v.secret, nil
+}
+
+func (v *vault) post(ctx context.Context, request *wrapperspb.StringValue) (*emptypb.Empty, error) {
+	_, err := v.open(ctx, request)
+	return new(emptypb.Empty), err
+}
+
+// visit is what a handler saw of its caller.
+type visit struct{ principal, user, peer string }
+
+func peerHost(ctx context.Context) string {
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return ""
+	}
+	host, _, _ := strings.Cut(p.Addr.String(), ":")
+	return host
+}
+
+func userOf(md metadata.MD) string { return strings.Join(md["authorization"], ",") }
+
+func asUser(t *testing.T, user string) context.Context {
+	return metadata.AppendToOutgoingContext(t.Context(), "authorization", user, "x-user", user)
+}
+
+// policy is what the server enforces, for unary and streaming calls alike. All fields are optional.
+type policy struct {
+	server  grpc.ServerOption
+	session func(context.Context) error // for replica.WithSessionAuth
+	admit   func(context.Context) (context.Context, error)
+	filter  func(request string, reply *wrapperspb.StringValue) *wrapperspb.StringValue
+}
+
+// wayEnv is a group and a client that calls it in one way.
+type wayEnv struct {
+	way
+	policy
+	t    *testing.T
+	c    *understudytest.Cluster
+	conn *grpc.ClientConn
+
+	request           string
+	beforeLastAttempt func()
+	actual            atomic.Value // a string that overrides the authenticated principal
+	multiplexed       atomic.Bool  // an attempt was multiplexed
+
+	mu   sync.Mutex // guards seen
+	seen []visit
+}
+
+func newWayEnv(t *testing.T, w way, p policy) *wayEnv {
+	e := &wayEnv{way: w, policy: p, t: t, request: "x", beforeLastAttempt: func() {}}
+	server := []grpc.ServerOption{grpc.ChainUnaryInterceptor(e.interceptUnary),
+		grpc.ChainStreamInterceptor(e.interceptStream)}
+	if p.server != nil {
+		server = append(server, p.server)
+	}
+	client := []transport.Option{transport.WithPrincipal(func(ctx context.Context) string {
+		md, _ := metadata.FromOutgoingContext(ctx)
+		return userOf(md)
+	})}
+	if w.multiplexed {
+		client = append(client, transport.WithMultiplexing())
+	}
+	e.c = understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		v := &vault{env: e, secret: wrapperspb.String("secret")}
+		s.RegisterService(&vaultDesc, v)
+		return v
+	}, understudytest.Level(understudy.Stable), understudytest.Logger(verbose), understudytest.ServerOptions(server...),
+		understudytest.ClientOptions(client...), understudytest.EachReplica(e.replicaOptions))
+	if w.detached {
+		e.c.Network().Refuse(simnet.Link{From: "client", To: "replica2"})
+	}
+	if w.stock != nil {
+		e.conn = e.c.DialStock("client", w.stock)
+	} else {
+		e.conn = e.c.Dial("client")
+	}
+	// The client learns the methods' options, and that it may multiplex.
+	err := e.conn.Invoke(t.Context(), vaultWrite, wrapperspb.String(warmUp), new(wrapperspb.StringValue))
+	if err != nil {
+		t.Fatal(err)
+	}
+	time.Sleep(10 * time.Millisecond)
+	return e
+}
+
+func (e *wayEnv) replicaOptions(host string) []replica.Option {
+	opts := []replica.Option{replica.WithStockClients(e.principal), replica.WithMultiplexing(),
+		replica.WithIncomingMetadata("x-user"), replica.WithOneWay(vaultPost)}
+	if e.passive && host == "replica2" {
+		opts = append(opts, replica.WithPassive(replica.Warm))
+	}
+	if e.session != nil {
+		opts = append(opts, replica.WithSessionAuth(e.session))
+	}
+	return opts
+}
+
+func (e *wayEnv) principal(ctx context.Context) string {
+	if name, ok := e.actual.Load().(string); ok {
+		return name
+	}
+	md, _ := metadata.FromIncomingContext(ctx)
+	return userOf(md)
+}
+
+func (e *wayEnv) enter(ctx context.Context) (context.Context, error) {
+	if e.values {
+		ctx = context.WithValue(ctx, methodKey{}, "value")
+	}
+	if e.admit == nil {
+		return ctx, nil
+	}
+	return e.admit(ctx)
+}
+
+func (e *wayEnv) interceptUnary(
+	ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (any, error) {
+	request := req.(*wrapperspb.StringValue).GetValue()
+	if request == warmUp {
+		return next(ctx, req)
+	}
+	if _, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ SeqNum() uint64 }); ok {
+		e.multiplexed.Store(true)
+	}
+	ctx, err := e.enter(ctx)
+	if err != nil {
+		return nil, err
+	}
+	reply, err := next(ctx, req)
+	if err != nil || e.filter == nil || e.method == vaultPost {
+		return reply, err
+	}
+	return e.filter(request, reply.(*wrapperspb.StringValue)), nil
+}
+
+func (e *wayEnv) interceptStream(
+	srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler,
+) error {
+	ctx, err := e.enter(ss.Context())
+	if err != nil {
+		return err
+	}
+	if e.values || e.filter != nil || e.admit != nil {
+		ss = &policyStream{ServerStream: ss, env: e, ctx: ctx}
+	}
+	return next(srv, ss)
+}
+
+type policyStream struct {
+	grpc.ServerStream
+	env     *wayEnv
+	ctx     context.Context
+	request string
+}
+
+func (s *policyStream) Context() context.Context { return s.ctx }
+
+func (s *policyStream) RecvMsg(v any) error {
+	err := s.ServerStream.RecvMsg(v)
+	if err == nil {
+		s.request = v.(*wrapperspb.StringValue).GetValue()
+	}
+	return err
+}
+
+func (s *policyStream) SendMsg(v any) error {
+	if s.env.filter != nil {
+		v = s.env.filter(s.request, v.(*wrapperspb.StringValue))
+	}
+	return s.ServerStream.SendMsg(v)
+}
+
+type outcome struct {
+	reply string
+	err   error
+}
+
+// call makes the call with all its attempts.
+func (e *wayEnv) call(ctx context.Context) outcome {
+	if e.keyed {
+		ctx = metadata.AppendToOutgoingContext(ctx, "idempotency-key", "key")
+		e.send(ctx)
+	}
+	if e.fault == nil {
+		e.beforeLastAttempt()
+		return e.send(ctx)
+	}
+	var faults sync.WaitGroup
+	defer faults.Wait()
+	faults.Go(func() {
+		time.Sleep(handlerTime / 2)
+		e.beforeLastAttempt()
+		e.fault(e.c)
+	})
+	return e.send(ctx)
+}
+
+func (e *wayEnv) send(ctx context.Context) outcome {
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	request, reply := wrapperspb.String(e.request), new(wrapperspb.StringValue)
+	if e.method != vaultFollow && e.method != vaultWatch {
+		err := e.conn.Invoke(ctx, e.method, request, reply)
+		if err == nil && e.method == vaultPost {
+			err = transport.Flush(ctx, e.conn)
+		}
+		return outcome{reply.GetValue(), err}
+	}
+	stream, err := e.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, e.method)
+	if err == nil {
+		_ = stream.SendMsg(request) // RecvMsg returns the status
+		_ = stream.CloseSend()
+		err = stream.RecvMsg(reply)
+	}
+	return outcome{reply.GetValue(), err}
+}
+
+func (e *wayEnv) visits() []visit {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return slices.Clone(e.seen)
+}
+
+func (e *wayEnv) wantReply(r outcome, want string) {
+	e.t.Helper()
+	if e.method == vaultPost {
+		want = ""
+	}
+	if r.err != nil || r.reply != want || len(e.visits()) == 0 {
+		e.t.Errorf("got %q, %v after %d executions; want %q", r.reply, r.err, len(e.visits()), want)
+	}
+}
+
+func (e *wayEnv) wantNotExecuted(r outcome) {
+	e.t.Helper()
+	time.Sleep(time.Second)
+	if v := e.visits(); r.err == nil || len(v) > 0 {
+		e.t.Errorf("got %q, %v after %d executions; want an error and none", r.reply, r.err, len(v))
+	}
+}
+
+// wantDenied checks that the last attempt failed. If an earlier one was executed, the error must
+// not invite the caller to make a new call.
+func (e *wayEnv) wantDenied(r outcome) {
+	e.t.Helper()
+	switch {
+	case !e.repeats():
+		e.wantNotExecuted(r)
+	case r.err == nil:
+		e.t.Errorf("got %q, want an error", r.reply)
+	case e.method == vaultWrite && !e.keyed:
+		wantStatus(e.t, "the call", r.err, codes.Unknown, "was executed")
+	}
+}
