@@ -17,12 +17,13 @@ import (
 // Now returns the time at which the primary ordered the message that is being executed, in UTC with
 // microsecond resolution. It is the same on every replica and never decreases between turns.
 //
-// Now follows the primary's wall clock, including forward jumps. If that clock is set back, or a
-// replica with a slower clock takes over, Now advances at half speed until the clock catches up: an
-// error of one hour disappears within two hours. Now is never ahead of the primary's clock by more
-// than that adjustment or skew.
+// Now follows the primary's wall clock while that is within 5 s of the group's time. A larger jump,
+// or a new primary with a wrong clock, is logged and ignored: Now continues with the elapsed time.
+// The group follows a larger difference once most replicas' clocks have shown it for 5 minutes, or
+// at once when all replicas have restarted. Now then steps forward, or advances at half speed until
+// the clocks catch up. With a single replica, its clock is the majority.
 //
-// In a read-only method, Now returns the primary's time without recording it, so it may decrease
+// In a read-only method, Now returns the group's time without recording it, so it may decrease
 // across a failover. Outside a turn, as in a unit test, it returns time.Now().
 func Now(ctx context.Context) time.Time {
 	if t := turn.FromContext(ctx); t != nil {

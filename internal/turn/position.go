@@ -14,13 +14,13 @@ import (
 
 // Position is a turn's position in the log, which determines its time and random numbers.
 type Position struct {
-	secret []byte // the group secret
+	secret []byte           // the group secret
+	clock  func() time.Time // replaces the entry's time; set for read-only streams
 
 	mu        sync.Mutex // guards the fields below, because a handler may start goroutines
 	order     orderstate.OrderInfo
 	rand      *rand.Rand
 	effects   int  // number of side effects started
-	wallTime  bool // Now returns the wall clock; set for read-only streams
 	unordered bool // Rand is seeded randomly; set for read-only calls
 }
 
@@ -64,11 +64,11 @@ func (p *Position) Session() orderstate.Session {
 
 // Now returns the time that the primary recorded when it first ordered the entry.
 func (p *Position) Now() time.Time {
+	if p.clock != nil {
+		return p.clock().UTC()
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.wallTime {
-		return time.Now().UTC()
-	}
 	return time.UnixMicro(p.order.Time).UTC()
 }
 

@@ -73,10 +73,10 @@ func NewStreaming(method string, pos *Position, stream Streaming) *Turn {
 }
 
 // NewStreamingRead returns the Turn of a read-only streaming call, which is not ordered and runs
-// concurrently with other handlers.
-func NewStreamingRead(method string, stream Streaming) *Turn {
+// concurrently with other handlers. now returns the group's time.
+func NewStreamingRead(method string, stream Streaming, now func() time.Time) *Turn {
 	t := NewRead(method, orderstate.OrderInfo{})
-	t.stream, t.position.wallTime = stream, true
+	t.stream, t.position.clock = stream, now
 	return t
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -32,17 +33,15 @@ func registerSlowLedger(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return l
 }
 
-// newSkewedCluster returns a cluster in which replica0's wall clock is offset by ahead nanoseconds.
+// newSkewedCluster returns a cluster in which the wall clocks are offset by ahead nanoseconds.
 func newSkewedCluster(t *testing.T, ahead *atomic.Int64) *understudytest.Cluster {
-	return understudytest.New(t, 3, registerSlowLedger, understudytest.WallClocks(func(host string) func() time.Time {
-		if host != "replica0" {
-			return time.Now
-		}
+	return understudytest.New(t, 3, registerSlowLedger, understudytest.WallClocks(func(string) func() time.Time {
 		return func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
 	}))
 }
 
-// The primary's clock jumps an hour ahead, and is then corrected or the primary is replaced.
+// All clocks jump an hour ahead until the group follows them, and are then corrected. The primary
+// may be replaced at that time.
 // Backups must still receive the order of an idle client's last calls promptly. Now must never go
 // backwards and must converge to the wall clock.
 func TestWallClockJumpDoesNotDelayBackups(t *testing.T) {
@@ -71,8 +70,9 @@ func TestWallClockJumpDoesNotDelayBackups(t *testing.T) {
 				}
 				call("before")
 				ahead.Store(int64(time.Hour))
+				time.Sleep(clock.StepDelay + 2*time.Second)
 				if d := call("ahead"); d != time.Hour {
-					t.Errorf("Now is %v ahead, want 1h like the primary's clock", d)
+					t.Errorf("Now is %v ahead, want 1h like the clocks", d)
 				}
 				time.Sleep(time.Second)
 				ahead.Store(0)
@@ -91,7 +91,7 @@ func TestWallClockJumpDoesNotDelayBackups(t *testing.T) {
 					}
 				}
 				for _, step := range []struct{ sleep, ahead time.Duration }{
-					{time.Minute, time.Hour - 30*time.Second}, {59 * time.Minute, 30 * time.Minute},
+					{clock.StepDelay, time.Hour}, {time.Minute, time.Hour - 30*time.Second}, {59 * time.Minute, 30 * time.Minute},
 					{time.Hour + 10*time.Second, 0},
 				} {
 					time.Sleep(step.sleep)

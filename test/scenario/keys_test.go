@@ -52,6 +52,9 @@ type rowService struct {
 
 // run executes a script and returns the concatenation of its rows.
 func (s *rowService) run(ctx context.Context, in *rowScript) (*script, error) {
+	if in.GetName() == "now" {
+		return wrapperspb.String(understudy.Now(ctx).Format(time.RFC3339Nano)), nil
+	}
 	for op := range strings.FieldsSeq(in.GetName()) {
 		if err := s.execute(ctx, op, in.GetOneofs()); err != nil {
 			return nil, err
@@ -113,6 +116,9 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 	case "timer":
 		return understudy.Schedule(ctx, understudy.Now(ctx).Add(100*time.Millisecond), rowsRun,
 			&rowScript{Name: strings.ReplaceAll(arg, ",", " "), Oneofs: keys})
+	case "timerin":
+		d, _ := time.ParseDuration(arg)
+		return understudy.Schedule(ctx, understudy.Now(ctx).Add(d), rowsRun, &rowScript{Name: "add:t", Oneofs: keys})
 	case "timerfor": // a timer with another key
 		return s.execute(ctx, "timer:add:t", []string{arg})
 	case "scan": // appends to every row

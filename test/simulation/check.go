@@ -306,10 +306,17 @@ func (v *verifier) hasClockJump() bool {
 	return behind != 0 || ahead != 0
 }
 
-// checkNow checks that the handler's Now lies within the call's duration, extended by the largest
-// wall clock offsets.
+// checkNow checks that the handler's Now lies within the call's duration, extended by the errors
+// that the plan's wall clock jumps can cause.
 func (v *verifier) checkNow(c Call) {
-	behind, ahead := v.rec.Plan.clockOffsets()
+	firstEntry := c.Ended
+	for _, other := range v.rec.Calls {
+		if other.Reply.Now != 0 {
+			firstEntry = min(firstEntry, other.Ended)
+			break
+		}
+	}
+	behind, ahead := v.rec.Plan.timeErrors(firstEntry)
 	now := time.UnixMicro(c.Reply.Now).Sub(v.rec.Began)
 	if at := c.Ended + ahead; now > at {
 		v.failf("time: %v has Now = %v, want at most %v", c, now, at)

@@ -10,6 +10,8 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/journal"
 )
 
 // group is the group name that understudytest uses.
@@ -40,7 +42,9 @@ func (p *Plan) drawEnvironmentFaults(d rng) {
 		case "clock jump":
 			f.Hosts = oneOf(d, []string{"primary"}, []string{"primary"},
 				[]string{fmt.Sprintf("backup%d", d.IntN(p.Replicas-1))})
-			if f.Extra = d.between(time.Millisecond, oneOf(d, time.Second, time.Minute, time.Hour)); d.percent(50) {
+			const day = 24 * time.Hour
+			limit := oneOf(d, time.Second, 10*time.Second, time.Hour, 3*day, 365*day)
+			if f.Extra = d.between(time.Millisecond, limit); d.percent(50) {
 				f.Extra = -f.Extra
 			}
 		}
@@ -73,6 +77,27 @@ func (p Plan) clockOffsets() (behind, ahead time.Duration) {
 		}
 	}
 	return behind, ahead
+}
+
+// timeErrors returns how far Now may be behind and ahead of the true time. firstEntry is a time by
+// which the log had an entry. Until then, and after a restart from disk, a group may have to trust
+// one wall clock.
+func (p Plan) timeErrors(firstEntry time.Duration) (behind, ahead time.Duration) {
+	var reach time.Duration // each jump can move the group's time by the tolerance
+	mayTrust := p.Disks != journal.InMemory
+	for _, f := range p.Faults {
+		if f.Kind == "clock jump" {
+			reach, mayTrust = reach+clock.Tolerance, mayTrust || f.At <= firstEntry
+		}
+	}
+	behind, ahead = p.clockOffsets()
+	if ahead-behind <= clock.Tolerance { // every replica keeps following its wall clock
+		return behind, ahead
+	}
+	if mayTrust {
+		return min(behind, -reach), max(ahead, reach)
+	}
+	return -reach, reach // elapsed clocks drift in both directions
 }
 
 // span is a time interval relative to the start of the run.

@@ -65,7 +65,7 @@ func (p *Plan) useKeys(d rng) {
 		return // entries that only the primary has make replies wait for the faulty backup
 	}
 	p.Keys.PrimaryOnlyPct, p.Keys.EffectPct = oneOf(d, 0, 10, 30), oneOf(d, 0, 10, 30)
-	if behind, ahead := p.clockOffsets(); behind == 0 && ahead == 0 { // a jump can delay timers by an hour
+	if behind, ahead := p.clockOffsets(); behind == 0 && ahead == 0 { // a jump can delay timers
 		p.Keys.TimerPct = oneOf(d, 0, 10)
 	}
 }

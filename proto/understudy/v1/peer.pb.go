@@ -62,7 +62,9 @@ type ReplicateRequest struct {
 	// The backup requests permission for a routine Snapshot or Restore.
 	WantsPause bool `protobuf:"varint,24,opt,name=wants_pause,json=wantsPause,proto3" json:"wants_pause,omitempty"`
 	// The backup must not be chosen as successor.
-	NeverPrimary  bool `protobuf:"varint,30,opt,name=never_primary,json=neverPrimary,proto3" json:"never_primary,omitempty"`
+	NeverPrimary bool `protobuf:"varint,30,opt,name=never_primary,json=neverPrimary,proto3" json:"never_primary,omitempty"`
+	// The backup's wall clock, in Unix microseconds.
+	Wall          int64 `protobuf:"varint,31,opt,name=wall,proto3" json:"wall,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -230,6 +232,13 @@ func (x *ReplicateRequest) GetNeverPrimary() bool {
 	return false
 }
 
+func (x *ReplicateRequest) GetWall() int64 {
+	if x != nil {
+		return x.Wall
+	}
+	return 0
+}
+
 type DetachRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
@@ -306,7 +315,9 @@ type ReplicateHello struct {
 	// A random ID that all incarnations of one process share.
 	ProcessId uint64 `protobuf:"fixed64,9,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`
 	// The backup's methods.
-	Methods       []*MethodOptions `protobuf:"bytes,14,rep,name=methods,proto3" json:"methods,omitempty"`
+	Methods []*MethodOptions `protobuf:"bytes,14,rep,name=methods,proto3" json:"methods,omitempty"`
+	// The backup's wall clock, in Unix microseconds.
+	Wall          int64 `protobuf:"varint,15,opt,name=wall,proto3" json:"wall,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -439,6 +450,13 @@ func (x *ReplicateHello) GetMethods() []*MethodOptions {
 	return nil
 }
 
+func (x *ReplicateHello) GetWall() int64 {
+	if x != nil {
+		return x.Wall
+	}
+	return 0
+}
+
 type ReplicateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message of the stream.
@@ -482,7 +500,9 @@ type ReplicateResponse struct {
 	// The backup may run a routine Snapshot or Restore. One backup at a time has this permission.
 	MayPause bool `protobuf:"varint,20,opt,name=may_pause,json=mayPause,proto3" json:"may_pause,omitempty"`
 	// Replaces the backup's copy. Sent at the start of the stream and after each change.
-	Timeline      *Timeline `protobuf:"bytes,30,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	Timeline *Timeline `protobuf:"bytes,30,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	// The group's time in Unix microseconds, or 0.
+	Time          int64 `protobuf:"varint,31,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -662,6 +682,13 @@ func (x *ReplicateResponse) GetTimeline() *Timeline {
 		return x.Timeline
 	}
 	return nil
+}
+
+func (x *ReplicateResponse) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
 }
 
 // Checksums describes how primaries executed a range of entries, so that a replay can be verified.
@@ -1087,7 +1114,9 @@ type EffectResult struct {
 	// If set, the entry names no turn and has no other field.
 	Caller *CallerUpdate `protobuf:"bytes,12,opt,name=caller,proto3" json:"caller,omitempty"`
 	// Likewise.
-	Shard         *ShardUpdate `protobuf:"bytes,13,opt,name=shard,proto3" json:"shard,omitempty"`
+	Shard *ShardUpdate `protobuf:"bytes,13,opt,name=shard,proto3" json:"shard,omitempty"`
+	// Likewise. The group's time steps forward by this much at the entry.
+	TimeStepUs    int64 `protobuf:"varint,20,opt,name=time_step_us,json=timeStepUs,proto3" json:"time_step_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1183,6 +1212,13 @@ func (x *EffectResult) GetShard() *ShardUpdate {
 		return x.Shard
 	}
 	return nil
+}
+
+func (x *EffectResult) GetTimeStepUs() int64 {
+	if x != nil {
+		return x.TimeStepUs
+	}
+	return 0
 }
 
 // ShardUpdate changes a group's slots. The primary has validated it. The fields are applied in order.
@@ -1443,6 +1479,8 @@ type ParkedTurn struct {
 	OwnedSlots []uint64 `protobuf:"fixed64,12,rep,packed,name=owned_slots,json=ownedSlots,proto3" json:"owned_slots,omitempty"`
 	// The group also had slots that were moving or suspended then.
 	UnsettledSlots bool `protobuf:"varint,13,opt,name=unsettled_slots,json=unsettledSlots,proto3" json:"unsettled_slots,omitempty"`
+	// `time` minus the sum of the steps before the entry.
+	RetentionTime int64 `protobuf:"varint,14,opt,name=retention_time,json=retentionTime,proto3" json:"retention_time,omitempty"`
 	// The timeout in the log entry.
 	TimeoutMs     uint32 `protobuf:"varint,15,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1570,6 +1608,13 @@ func (x *ParkedTurn) GetUnsettledSlots() bool {
 	return false
 }
 
+func (x *ParkedTurn) GetRetentionTime() int64 {
+	if x != nil {
+		return x.RetentionTime
+	}
+	return 0
+}
+
 func (x *ParkedTurn) GetTimeoutMs() uint32 {
 	if x != nil {
 		return x.TimeoutMs
@@ -1652,7 +1697,9 @@ type PrepareResponse struct {
 	// First message: the order number after the end of the replica's log. Older releases may send 0.
 	NextOrderNum uint64 `protobuf:"varint,2,opt,name=next_order_num,json=nextOrderNum,proto3" json:"next_order_num,omitempty"`
 	// Set alone, in the first message, if the caller's store version is stale.
-	StoreVersion  *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	StoreVersion *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	// First message: the replica's wall clock, in Unix microseconds.
+	Wall          int64 `protobuf:"varint,7,opt,name=wall,proto3" json:"wall,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1727,6 +1774,13 @@ func (x *PrepareResponse) GetStoreVersion() *StoreVersion {
 		return x.StoreVersion
 	}
 	return nil
+}
+
+func (x *PrepareResponse) GetWall() int64 {
+	if x != nil {
+		return x.Wall
+	}
+	return 0
 }
 
 type FetchRequest struct {
@@ -2465,6 +2519,8 @@ type History struct {
 	IdempotentCalls []*IdempotentCall `protobuf:"bytes,15,rep,name=idempotent_calls,json=idempotentCalls,proto3" json:"idempotent_calls,omitempty"`
 	// Unset if the service is not sharded.
 	Shard *ShardState `protobuf:"bytes,19,opt,name=shard,proto3" json:"shard,omitempty"`
+	// The sum of EffectResult.time_step_us over all entries.
+	SteppedUs int64 `protobuf:"varint,20,opt,name=stepped_us,json=steppedUs,proto3" json:"stepped_us,omitempty"`
 	// Oldest first.
 	ExpiredSessions []*ExpiredSession `protobuf:"bytes,25,rep,name=expired_sessions,json=expiredSessions,proto3" json:"expired_sessions,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -2606,6 +2662,13 @@ func (x *History) GetShard() *ShardState {
 	return nil
 }
 
+func (x *History) GetSteppedUs() int64 {
+	if x != nil {
+		return x.SteppedUs
+	}
+	return 0
+}
+
 func (x *History) GetExpiredSessions() []*ExpiredSession {
 	if x != nil {
 		return x.ExpiredSessions
@@ -2623,7 +2686,8 @@ type IdempotentCall struct {
 	// 16-byte hashes of the method and the request, as received and in its canonical encoding.
 	Raw       []byte `protobuf:"bytes,3,opt,name=raw,proto3" json:"raw,omitempty"`
 	Canonical []byte `protobuf:"bytes,4,opt,name=canonical,proto3" json:"canonical,omitempty"`
-	// The entry that completed the call, and the time of its request in Unix microseconds.
+	// The entry that completed the call, and the retention time of its request in microseconds. In a
+	// SlotChunk, the time is relative to the export, because the groups' times are unrelated.
 	OrderNum uint64 `protobuf:"varint,5,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
 	Time     int64  `protobuf:"varint,6,opt,name=time,proto3" json:"time,omitempty"`
 	// An encoded LoggedReply; empty for a streaming call.
@@ -3416,7 +3480,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\xb6\x05\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\xca\x05\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3439,10 +3503,11 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06paused\x18\x17 \x01(\bR\x06paused\x12\x1f\n" +
 	"\vwants_pause\x18\x18 \x01(\bR\n" +
 	"wantsPause\x12#\n" +
-	"\rnever_primary\x18\x1e \x01(\bR\fneverPrimary\"A\n" +
+	"\rnever_primary\x18\x1e \x01(\bR\fneverPrimary\x12\x12\n" +
+	"\x04wall\x18\x1f \x01(\x03R\x04wall\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\"\x80\x04\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\"\x94\x04\n" +
 	"\x0eReplicateHello\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
@@ -3460,7 +3525,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0echecksums_from\x18\r \x01(\x04R\rchecksumsFrom\x12\x1d\n" +
 	"\n" +
 	"process_id\x18\t \x01(\x06R\tprocessId\x126\n" +
-	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\x89\a\n" +
+	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12\x12\n" +
+	"\x04wall\x18\x0f \x01(\x03R\x04wall\"\x9d\a\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -3485,7 +3551,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x11store_unavailable\x18\x12 \x01(\bR\x10storeUnavailable\x12#\n" +
 	"\rlease_expired\x18\x13 \x01(\bR\fleaseExpired\x12\x1b\n" +
 	"\tmay_pause\x18\x14 \x01(\bR\bmayPause\x123\n" +
-	"\btimeline\x18\x1e \x01(\v2\x17.understudy.v1.TimelineR\btimelineB\x0f\n" +
+	"\btimeline\x18\x1e \x01(\v2\x17.understudy.v1.TimelineR\btimeline\x12\x12\n" +
+	"\x04time\x18\x1f \x01(\x03R\x04timeB\x0f\n" +
 	"\r_turn_time_us\"m\n" +
 	"\tChecksums\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x16\n" +
@@ -3519,7 +3586,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
 	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
-	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xe9\x02\n" +
+	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\x8b\x03\n" +
 	"\fEffectResult\x12\x16\n" +
 	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
@@ -3529,7 +3596,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x04turn\x18\t \x01(\x04R\x04turn\x12\x1b\n" +
 	"\tno_effect\x18\x0e \x01(\bR\bnoEffect\x123\n" +
 	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\x120\n" +
-	"\x05shard\x18\r \x01(\v2\x1a.understudy.v1.ShardUpdateR\x05shard\"e\n" +
+	"\x05shard\x18\r \x01(\v2\x1a.understudy.v1.ShardUpdateR\x05shard\x12 \n" +
+	"\ftime_step_us\x18\x14 \x01(\x03R\n" +
+	"timeStepUs\"e\n" +
 	"\vShardUpdate\x12)\n" +
 	"\x05slots\x18\x01 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12+\n" +
 	"\x04data\x18\x02 \x01(\v2\x17.understudy.v1.SlotDataR\x04data\"\x96\x01\n" +
@@ -3544,7 +3613,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\fR\x06writes\x12,\n" +
 	"\x06timers\x18\x03 \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12'\n" +
-	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\xab\x03\n" +
+	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\xd2\x03\n" +
 	"\n" +
 	"ParkedTurn\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
@@ -3562,20 +3631,22 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0eeffects_digest\x18\v \x01(\aR\reffectsDigest\x12\x1f\n" +
 	"\vowned_slots\x18\f \x03(\x06R\n" +
 	"ownedSlots\x12'\n" +
-	"\x0funsettled_slots\x18\r \x01(\bR\x0eunsettledSlots\x12\x1d\n" +
+	"\x0funsettled_slots\x18\r \x01(\bR\x0eunsettledSlots\x12%\n" +
+	"\x0eretention_time\x18\x0e \x01(\x03R\rretentionTime\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x0f \x01(\rR\ttimeoutMs\"\x9e\x01\n" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +
-	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\x88\x02\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\x9c\x02\n" +
 	"\x0fPrepareResponse\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x04 \x03(\v2\x12.understudy.v1.RunR\x05order\x12\x12\n" +
 	"\x04done\x18\x05 \x01(\bR\x04done\x12!\n" +
 	"\fcompacted_to\x18\x06 \x01(\x04R\vcompactedTo\x12$\n" +
 	"\x0enext_order_num\x18\x02 \x01(\x04R\fnextOrderNum\x12@\n" +
-	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"Z\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12\x12\n" +
+	"\x04wall\x18\a \x01(\x03R\x04wall\"Z\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\bmessages\x18\x02 \x03(\v2\x18.understudy.v1.MessageIDR\bmessages\">\n" +
@@ -3627,7 +3698,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xb4\x06\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xd3\x06\n" +
 	"\aHistory\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -3644,7 +3715,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0eparked_results\x18\f \x03(\fR\rparkedResults\x126\n" +
 	"\amethods\x18\x12 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12H\n" +
 	"\x10idempotent_calls\x18\x0f \x03(\v2\x1d.understudy.v1.IdempotentCallR\x0fidempotentCalls\x12/\n" +
-	"\x05shard\x18\x13 \x01(\v2\x19.understudy.v1.ShardStateR\x05shard\x12H\n" +
+	"\x05shard\x18\x13 \x01(\v2\x19.understudy.v1.ShardStateR\x05shard\x12\x1d\n" +
+	"\n" +
+	"stepped_us\x18\x14 \x01(\x03R\tsteppedUs\x12H\n" +
 	"\x10expired_sessions\x18\x19 \x03(\v2\x1d.understudy.v1.ExpiredSessionR\x0fexpiredSessions\"\x8d\x02\n" +
 	"\x0eIdempotentCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1c\n" +

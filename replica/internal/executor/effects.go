@@ -252,6 +252,7 @@ func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
 			&Body{Payload: r.encoded}, m.secret)
 	}
 	m.caller.Apply(r.EffectResult)
+	m.stepped.Add(r.GetTimeStepUs())
 	switch resumed := m.steps.resume(t, wakeup{step: s, result: r}); {
 	case resumed:
 	case r.GetShard() != nil: // the caller must call finishShardUpdate

@@ -56,7 +56,7 @@ func (t *Turn) bindIdempotencyKey() {
 // runOnce runs a unary handler, unless an earlier call had the same idempotency key.
 func (t *Turn) runOnce(caller metadata.MD, call handlerCall) {
 	if t.idempotent != nil {
-		if row := t.m.idempotent.Get(t.idempotent, t.entry); row != nil {
+		if row := t.m.idempotent.Get(t.idempotent, t.retentionEntry(t.entry.OrderNum)); row != nil {
 			t.fail(t.replayReply(row))
 			return
 		}
@@ -93,7 +93,7 @@ func (t *Turn) storeReply() {
 	}
 	p, _ := replyToProto(orderstate.MessageID{}, &stored) // validated by sanitize
 	encoded, _ := Marshal(p)
-	t.m.idempotent.Put(t.idempotent, orderstate.OrderInfo{OrderNum: t.step.orderNum, Time: t.entry.Time}, encoded)
+	t.m.idempotent.Put(t.idempotent, t.retentionEntry(t.step.orderNum), encoded)
 }
 
 // replayReply makes a stored reply the turn's. It keeps the turn's own place in the log, so it is
@@ -119,9 +119,9 @@ func (t *Turn) replayReply(row *idempotency.Row) error {
 // openOnce ends a stream that the turn has opened, before its handler runs, if an earlier call had
 // the same idempotency key.
 func (t *Turn) openOnce(st *Stream) {
-	switch row := t.m.idempotent.Get(t.idempotent, t.entry); {
+	switch row := t.m.idempotent.Get(t.idempotent, t.retentionEntry(t.entry.OrderNum)); {
 	case row == nil:
-		t.m.idempotent.Put(t.idempotent, t.entry, nil)
+		t.m.idempotent.Put(t.idempotent, t.retentionEntry(t.entry.OrderNum), nil)
 		return
 	case row.Matches(t.idempotent):
 		st.abort(errStreamRepeated)

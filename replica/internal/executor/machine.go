@@ -42,6 +42,7 @@ type Machine struct {
 	streams    *streams
 	timers     timers
 	caller     nested.Caller
+	stepped    atomic.Int64 // the sum of the logged steps of the group's time, in microseconds
 
 	visible      atomic.Uint64 // the highest step that has changed the state
 	shardUpdated atomic.Uint64 // the last entry with a ShardUpdate, or 0

@@ -28,8 +28,8 @@ type ShardLog interface {
 	AwaitDurable(ctx context.Context, k orderstate.OrderNum) error
 	// AbortStreams orders the abort of each stream, whose keys the caller has locked.
 	AbortStreams(ids []orderstate.MessageID) error
-	// Now returns the primary's time in Unix microseconds.
-	Now() int64
+	// RetentionTime returns the current retention time in microseconds.
+	RetentionTime() int64
 }
 
 // ShardAdmin implements the calls that assign and move slots, which admin.proto documents. The
@@ -267,7 +267,7 @@ func (a *ShardAdmin) Export(ctx context.Context, slots []*pb.Slot, send func(*pb
 		})
 		if err = cmp.Or(a.checkSharded(), err); err == nil {
 			set, _ := parseSlots(slots)
-			write = m.captureSlots(set, &w)
+			write = m.captureSlots(set, a.log.RetentionTime(), &w)
 		}
 		return err
 	})
@@ -282,8 +282,9 @@ func (a *ShardAdmin) Export(ctx context.Context, slots []*pb.Slot, send func(*pb
 	return w.err
 }
 
-// captureSlots returns a function that writes the current data of slots to w.
-func (m *Machine) captureSlots(slots *slot.Set, w *chunkWriter) (write func()) {
+// captureSlots returns a function that writes the current data of slots to w. now is the retention
+// time.
+func (m *Machine) captureSlots(slots *slot.Set, now int64, w *chunkWriter) (write func()) {
 	rows, calls, timers := m.app.tables.Export(slots), m.idempotent.Export(slots), m.timers.filter(isIn(slots))
 	return func() {
 		for row := range rows {
@@ -299,6 +300,7 @@ func (m *Machine) captureSlots(slots *slot.Set, w *chunkWriter) (write func()) {
 			w.data.Timers = append(w.data.Timers, timer)
 		}
 		for _, call := range idempotency.ToProto(calls) {
+			call.Time -= now
 			w.reserve(proto.Size(call) + 8)
 			w.data.IdempotentCalls = append(w.data.IdempotentCalls, call)
 		}
@@ -446,9 +448,9 @@ func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
 	if len(data.GetTimers()) > maxStepTimers {
 		return nil, errChunk(errors.New("too many timers"))
 	}
-	now := in.log.Now()
+	now := in.log.RetentionTime()
 	for _, call := range data.GetIdempotentCalls() {
-		call.Time = min(call.GetTime(), now) // a later time would evict other records too early
+		call.Time = now + min(call.GetTime(), 0) // a later time would evict other records too early
 	}
 	return data, nil
 }

@@ -26,7 +26,7 @@ func (m *Machine) saveParked(h *pb.History) error {
 		o := t.entry
 		p := &pb.ParkedTurn{OrderNum: uint64(o.OrderNum), FirstEpoch: uint64(o.First), Session: uint64(o.Session),
 			SeqNum: uint64(o.SeqNum), Time: o.Time, Digest: o.Digest, Timer: t.timer, TimeoutMs: o.TimeoutMs,
-			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests}
+			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests, RetentionTime: t.retentionTime}
 		if t.body != nil {
 			p.Method, p.Request = t.body.Method, t.body.Payload
 		}
@@ -73,6 +73,7 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 		t = m.NewTurn(&orderstate.Message{MessageID: o.Message(), Body: &Body{p.GetMethod(), p.GetRequest()}})
 	}
 	t.entry, t.step.orderNum, t.fromLog, t.lock.Ordered = o, orderstate.OrderNum(p.GetStep()), true, true
+	t.retentionTime = p.GetRetentionTime()
 	if t.owned = m.app.owned(); len(p.GetOwnedSlots()) == len(slot.Set{}) {
 		t.owned = &slot.Share{Set: slot.Set(p.GetOwnedSlots()), Unsettled: p.GetUnsettledSlots()}
 	}

@@ -55,7 +55,7 @@ func (m *Machine) Export(protocol ProtocolState) (*pb.History, error) {
 	}
 	m.caller.RetireSessions()
 	h.Timers, h.Caller = m.timers.list(), m.caller.Snapshot()
-	h.IdempotentCalls = idempotency.ToProto(m.idempotent.Rows())
+	h.IdempotentCalls, h.SteppedUs = idempotency.ToProto(m.idempotent.Rows()), m.stepped.Load()
 	return h, nil
 }
 
@@ -74,6 +74,7 @@ func (m *Machine) Import(ctx context.Context, h *pb.History) error {
 	m.caller.Restore(saved.caller)
 	m.timers.restore(saved.timers)
 	m.idempotent.Restore(saved.idempotent)
+	m.stepped.Store(saved.stepped)
 	m.replies.restore(saved.log)
 	m.steps.executed.Store(uint64(protocol.Executed))
 	m.Checksums.Reset(protocol.Executed)

@@ -65,7 +65,7 @@ func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 	}
 	_, sums := m.Digests.Newest(false, nil)
 	h.Digest, h.StoreVersion, h.Methods = sums[0], protocol.Store, protocol.Methods
-	h.Caller = m.caller.Snapshot()
+	h.Caller, h.SteppedUs = m.caller.Snapshot(), m.stepped.Load()
 	h.Timers, h.Shard = m.timers.list(), m.app.slots.snapshot()
 	write, err := m.app.snapshot()
 	if err != nil {
@@ -114,6 +114,7 @@ type SavedState struct {
 	parked     []*pb.ParkedTurn
 	results    [][]byte // of the parked turns
 	shard      *pb.ShardState
+	stepped    int64
 }
 
 // ReadHistory decodes the history of a checkpoint. orderstate.NewHistory checks its consistency.
@@ -160,7 +161,7 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 		return protocol, SavedState{}, err
 	}
 	return protocol, SavedState{log, idempotent, h.GetStreams(), decodeDigest(h.GetDigest()), h.GetCaller(),
-		h.GetTimers(), h.GetParkedTurns(), h.GetParkedResults(), h.GetShard()}, nil
+		h.GetTimers(), h.GetParkedTurns(), h.GetParkedResults(), h.GetShard(), h.GetSteppedUs()}, nil
 }
 
 // maxAbsentUs clamps decoded durations. It exceeds the session timeout.
@@ -186,6 +187,7 @@ func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved Sav
 	m.caller.Restore(saved.caller)
 	m.timers.restore(saved.timers)
 	m.idempotent.Restore(saved.idempotent)
+	m.stepped.Store(saved.stepped)
 	m.restoreShard(saved.shard)
 	m.replies.restore(saved.log)
 	m.steps.executed.Store(uint64(executed))
@@ -251,7 +253,7 @@ func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
 // split divides h into messages of at most wire.ChunkSize. A larger item gets a message of its own.
 func split(h *pb.History) []*pb.History {
 	parts := []*pb.History{{Executed: h.GetExecuted(), LastTime: h.GetLastTime(), Starts: h.GetStarts(),
-		Digest: h.GetDigest(), StoreVersion: h.GetStoreVersion(), Methods: h.GetMethods()}}
+		Digest: h.GetDigest(), StoreVersion: h.GetStoreVersion(), Methods: h.GetMethods(), SteppedUs: h.GetSteppedUs()}}
 	size := 0
 	part := func(bytes int) *pb.History {
 		if size+bytes > wire.ChunkSize && size > 0 {

@@ -46,6 +46,8 @@ type Turn struct {
 	input      *streamInput      // nil unless the entry is a valid stream message
 	stream     *Stream           // the running stream that the entry addresses; set by Begin
 
+	retentionTime int64 // of the entry; set by Begin
+
 	scope  scope
 	lock   locks.Request
 	held   heldLocks
@@ -172,6 +174,7 @@ func (t *Turn) Check(now int64) error {
 		return err
 	}
 	if t.idempotent != nil {
+		now := t.m.RetentionTime(now)
 		if err := t.m.idempotent.Admit(t.idempotent, now); err != nil {
 			return err
 		}
@@ -290,6 +293,7 @@ func (t *Turn) Enter(ctx context.Context) (err error) {
 // does not block.
 func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.entry, t.step.orderNum, t.step.replayed = o, o.OrderNum, t.fromLog
+	t.retentionTime = t.m.RetentionTime(o.Time)
 	t.owned = t.m.app.owned()
 	t.moved = t.m.app.checkSlot(t.owned, t.keys)
 	t.m.steps.begin(t)

@@ -10,6 +10,8 @@
 //
 // Replies can differ between releases, so their sizes never decide whether a key is known. Rows are
 // evicted by age and number. The limit on bytes only drops the replies of old rows.
+//
+// All times are the executor's retention time, which no step of a wall clock can advance.
 package idempotency
 
 import (
@@ -41,7 +43,7 @@ type Row struct {
 	Dropped bool   // the reply was too large or too old to keep
 
 	orderNum orderstate.OrderNum // the entry that completed the call
-	time     int64               // of the request, in Unix microseconds
+	time     int64               // of the request, in microseconds of retention time
 	imported bool                // from another group; it uses no quota, so that a move cannot block new calls
 }
 
@@ -83,7 +85,7 @@ func NewTable(log Log) *Table {
 
 // Admit returns ResourceExhausted if c has a new key and the table is full of rows that must be
 // kept. A principal may use as much as remains free, and the anonymous principal everything. now is
-// the primary's time in Unix microseconds. The calls in progress may exceed the limit.
+// the retention time in microseconds. The calls in progress may exceed the limit.
 func (t *Table) Admit(c *Call, now int64) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()

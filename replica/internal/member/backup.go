@@ -231,8 +231,8 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		Restored: true, Executed: uint64(bk.m.stateOrderNum(bk.m.standby)),
 		LogFull: bk.isFull(), NeedsBarrier: bk.m.blockedSnapshots > 0, NeedsDigests: bk.compared.needsHistory(),
 		Quarantined: bk.m.Quarantined(), Resyncing: bk.m.Quarantine.Pending() || bk.resync.paused(),
-		NeverPrimary: bk.m.NeverPrimary.Load(),
-		Paused:       bk.m.isPaused(), WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.standby.holdsPause(),
+		NeverPrimary: bk.m.NeverPrimary.Load(), Wall: bk.m.Wall().UnixMicro(),
+		Paused: bk.m.isPaused(), WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.standby.holdsPause(),
 	}
 	if bk.catchingUp {
 		req.CatchingUp, req.Received, req.ReceivedBytes = true, uint64(u.spooled.received), u.spooled.receivedBytes

@@ -146,6 +146,9 @@ func (pr *Primary) addStream(
 		p = tr.peers.add(other, stageEmpty)
 	}
 	p.process = hello.GetProcessId()
+	if m.recordWall(p, hello.GetWall()); pr.state.History().LastTime() == 0 {
+		_ = pr.adjustTime(pr.Ctx) // before the first entry fixes the time; it orders nothing until then
+	}
 	bs := &BackupStream{Member: other, Primary: pr, peer: p, streamReports: map[orderstate.Session]struct{}{},
 		out: newOutbox[pb.ReplicateResponse](&m.Memory.Queues, cancelStream), lastRecv: m.Clock(),
 		maxQueued: min(MaxQueueBytes, m.Memory.Limit()/4), sent: pr.state.Stable(), methods: hello.GetMethods()}
@@ -211,6 +214,7 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 		m.notify(changes{state: true})
 	}
 	p.neverPrimary = req.GetNeverPrimary()
+	m.recordWall(p, req.GetWall())
 	pr.Tracker.updateAttached(bs, req)
 	a := req.GetAcknowledgement()
 	if a == nil || orderstate.Epoch(a.GetEpoch()) != pr.Epoch {
@@ -260,6 +264,7 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 		bs.sendDigests(bs.Primary.m.Executor.Digests, last)
 	}
 	bs.sendStamp(last)
+	bs.Primary.sendTime(last)
 	bs.sendTimeline(last)
 	bs.sendChecksums(last)
 	bs.sendOpenStreams(bs.Primary.m.clients.openStreams, last)

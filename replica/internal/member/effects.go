@@ -53,6 +53,9 @@ func (m *Member) OrderEffect(
 		return executor.ErrPaused
 	}
 	logged := m.Message(orderstate.MessageID{Session: orderstate.Session(pr.state.Last() + 1)}, 0, "", payload)
+	if step := executor.TimeStep(payload); step != 0 {
+		pr.stepTime(pr.state.Last()+1, step)
+	}
 	o, ch := pr.state.OrderEffect(logged.Digest, logged.Body, logged.Size, pr.now())
 	apply(o.OrderNum)
 	pr.Tracker.expedited, ch.Push = o.OrderNum, !m.clients.bySession[s].deferPush()

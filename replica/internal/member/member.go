@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
@@ -23,6 +24,7 @@ type Member struct {
 	view     election.State // newest accepted view of the store; may be out of date
 	storeErr error          // non-nil while the store is stale
 	contact  storeContact
+	time     groupTime
 
 	lastTick time.Duration // 0 until Tick is first called
 	paused   time.Duration // total duration of the detected pauses of this process
@@ -50,6 +52,7 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 	c.NeverPrimary = cmp.Or(c.NeverPrimary, new(atomic.Bool))
 	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
 	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1)}
+	m.time.Group = clock.NewGroup(c.Wall, c.Clock)
 	m.writer, m.clients = newJournalWriter(m.common), newClients(m)
 	if c.Standby != SemiActive {
 		m.standby = &standby{common: m.common}

@@ -108,7 +108,7 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 	if err != nil {
 		return nil, status.Error(codes.Internal, err.Error())
 	}
-	part, size := &pb.PrepareResponse{Starts: starts}, 0
+	part, size := &pb.PrepareResponse{Starts: starts, Wall: m.Wall().UnixMicro()}, 0
 	part.CompactedTo, part.NextOrderNum = uint64(bk.logBase()), uint64(bk.state.Last())+1
 	parts := []*pb.PrepareResponse{part}
 	for _, r := range runs {

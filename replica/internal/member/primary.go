@@ -47,7 +47,8 @@ type Primary struct {
 	suspendedAt  orderstate.OrderNum    // the end of the log when suspendSlots returned
 	withheld     bool                   // only the quarantine keeps it from starting
 	leaseExpiry  time.Duration          // clock reading until which it may send replies
-	wall         *clock.Steady          // provides the timestamps of entries
+	steady       *clock.Steady          // provides the timestamps of entries
+	steppedAt    orderstate.OrderNum    // the last entry that stepped the group's time
 	push         chan struct{}          // capacity 1; signalled when SendNull is due
 	idleChecks   [2]orderstate.OrderNum // end of the log at the last two calls of SendNullIfIdle
 	unsent       chan struct{}          // capacity 1; signalled when checkingIdle becomes true
@@ -78,7 +79,7 @@ type CatchUp struct {
 func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers peerSet) *Primary {
 	pr := &Primary{
 		Epoch: p.Epoch(), m: m, state: p, tail: tail, timeouts: m.Timeouts(), checkedAt: m.Clock(),
-		wall: clock.NewSteady(m.Wall, m.Clock), push: make(chan struct{}, 1), unsent: make(chan struct{}, 1),
+		steady: clock.NewSteady(m.readTime, m.Clock), push: make(chan struct{}, 1), unsent: make(chan struct{}, 1),
 		start: &pb.EpochStart{
 			Epoch: uint64(p.Epoch()), FirstOrderNum: uint64(p.First()), Stable: uint64(p.Stable()),
 			Earlier: wire.StartsToProto(p.History().Starts()), Level: pb.Level(m.level() + 1),
@@ -87,6 +88,9 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers p
 		arriving: map[orderstate.MessageID]chan struct{}{}, stableWaiters: map[*ClientStream]struct{}{},
 		successors: map[orderstate.MessageID]chan struct{}{},
 		caughtUp:   CatchUp{Turns: tail.Len(), Replay: -m.Executor.TurnTime()},
+	}
+	if last := p.History().LastTime(); !m.time.isKnown && last != 0 {
+		m.time.Set(time.UnixMicro(last)) // until StartServing polls the wall clocks
 	}
 	pr.Handover = &Handover{pr: pr}
 	pr.Ctx, pr.Handover.end = context.WithCancelCause(m.ctx)
@@ -195,9 +199,6 @@ func (pr *Primary) checkReplyQuota(m orderstate.Message) error {
 	}
 	return nil
 }
-
-// now returns the timestamp for the next entry, in microseconds since 1970.
-func (pr *Primary) now() int64 { return pr.wall.Next(pr.state.History().LastTime()) }
 
 // orderFunc appends an entry to the log while mu is held, and reports whether to send it
 // immediately. It returns a zero entry if it has appended none.
@@ -322,6 +323,9 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 		return pr.state.ReadyToServe() && pr.m.Executor.Executed() >= pr.state.First()-1 &&
 			!pr.m.standby.needsRestore()
 	})
+	if err == nil && !pr.m.time.isKnown && !pr.m.Quarantined() {
+		err = pr.startTime(ctx)
+	}
 	if err == nil && pr.Forced {
 		err = pr.suspendSlots(ctx)
 	}

@@ -56,11 +56,11 @@ func (l shardLog) AbortStreams(ids []orderstate.MessageID) error {
 	return l.pr.Reaper.abortEach(ids, orderstate.SlotMoves)
 }
 
-// Now implements executor.ShardLog.
-func (l shardLog) Now() int64 {
+// RetentionTime implements executor.ShardLog.
+func (l shardLog) RetentionTime() int64 {
 	l.pr.m.mu.Lock()
 	defer l.pr.m.mu.Unlock()
-	return l.pr.now()
+	return l.pr.m.Executor.RetentionTime(l.pr.now())
 }
 
 // suspendSlots suspends the group's slots after a forced recovery, whose log may lack a move. It

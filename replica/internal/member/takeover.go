@@ -166,6 +166,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 	if err := t.compareLogs(peer, resp); err != nil {
 		return false, err
 	}
+	t.m.recordWall(t.peers[replicaID(peer)], resp.GetWall())
 	err = t.state.MergePeer(wire.StartsFromProto(resp.GetStarts()), runs)
 	switch {
 	case errors.As(err, new(*orderstate.UnstableError)):

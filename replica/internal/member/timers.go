@@ -57,7 +57,7 @@ func (t *Timers) Await() bool {
 		m.mu.Lock()
 		now := t.pr.now()
 		m.mu.Unlock()
-		wait := m.UntilTick() // the wall clock can jump
+		wait := m.UntilTick() // the group's time can step
 		if at <= now {        // Fire could not start it
 			wait = RetryInterval / 2
 		} else if at-now < wait.Microseconds() {

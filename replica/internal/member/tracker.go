@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -43,6 +44,7 @@ type peer struct {
 
 	echo      time.Duration // the newest stamp that it has echoed; 0 if none
 	rtt       time.Duration // estimated round-trip time
+	wall      clock.Reading // its wall clock, as it last reported
 	pinged    bool          // it has pinged the primary since its stream ended
 	expiredAt time.Duration // since when it has been connected without a registration, or 0
 

@@ -82,6 +82,7 @@ func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, e
 		Epoch: uint64(m.role.epoch()), Joining: bk == nil || !bk.inSync, Versions: m.Versions,
 		Level: pb.Level(m.level() + 1), StoreVersion: m.storeVersion(), DigestMismatch: m.Quarantine.Pending(),
 		ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID, Methods: m.Methods.List(),
+		Wall: m.Wall().UnixMicro(),
 	}
 	return m.upstream, nil
 }
@@ -131,6 +132,7 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 // Receive processes a message from the primary. A joiner spools it until it has caught up.
 func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
 	u.m.Timeline.adopt(resp.GetTimeline())
+	u.m.receiveTime(resp)
 	if u.backup != nil && !u.backup.catchingUp {
 		return u.backup.handleResponse(u, resp)
 	}

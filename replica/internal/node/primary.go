@@ -27,6 +27,7 @@ func (p *primaryLoop) run(began time.Duration, event *pb.Event, report Failover)
 	p.in.spawn(func() { p.membershipLoop(checkDue) })
 	p.in.spawn(p.nullMessageLoop)
 	p.in.spawn(p.timerLoop)
+	p.in.spawn(p.timeLoop)
 	p.in.spawn(func() { p.maintenanceLoop(began, readDue, checkDue) })
 	first, before, err := p.startServing()
 	if err != nil {
@@ -163,6 +164,16 @@ func (p *primaryLoop) timerLoop() {
 	for timers := p.primary.NewTimers(p.in.spawn); timers.Await(); {
 		if !p.mayBeDeposed() {
 			timers.Fire()
+		}
+	}
+}
+
+// timeLoop compares the group's time with the wall clocks, about once a second and together with
+// the other periodic tasks.
+func (p *primaryLoop) timeLoop() {
+	for !closedWithin(p.in.n.clock.UntilTick(time.Second), p.primary.Ctx.Done()) {
+		if !p.mayBeDeposed() {
+			p.primary.CheckTime()
 		}
 	}
 }

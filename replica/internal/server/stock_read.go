@@ -3,7 +3,6 @@ package server
 import (
 	"cmp"
 	"context"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -31,7 +30,7 @@ func (s *Server) readLocally(ctx context.Context, call *forward.Call, i executor
 	}
 	i.Caller = call.Caller
 	var reply executor.Reply
-	if err := runRead(ctx, read.Member.Executor, &i, &reply); err != nil {
+	if err := runRead(ctx, read.Member, &i, &reply); err != nil {
 		return nil, StatusOf(err)
 	}
 	if err := read.AwaitStable(ctx); err != nil {
@@ -41,13 +40,13 @@ func (s *Server) readLocally(ctx context.Context, call *forward.Call, i executor
 	return reply.Decode(i.Method)
 }
 
-func runRead(ctx context.Context, m *executor.Machine, i *executor.Invocation, reply *executor.Reply) error {
-	slot, err := m.AcquireRead(ctx, i)
+func runRead(ctx context.Context, m *member.Member, i *executor.Invocation, reply *executor.Reply) error {
+	slot, err := m.Executor.AcquireRead(ctx, i)
 	if err != nil {
 		return err
 	}
-	defer m.ReleaseRead(slot)
-	m.Read(ctx, i, time.Now().UnixMicro(), reply)
+	defer m.Executor.ReleaseRead(slot)
+	m.Executor.Read(ctx, i, m.GroupTime().UnixMicro(), reply)
 	return nil
 }
 
@@ -67,7 +66,7 @@ func (c *stockStream) readLocally() error {
 	}
 	defer context.AfterFunc(read.Member.Context(), func() { c.cancel(member.ErrNoLocalRead) })()
 	l := &localStream{stockStream: c, read: read}
-	t := turn.NewStreamingRead(c.method.Name, l)
+	t := turn.NewStreamingRead(c.method.Name, l, read.Member.GroupTime)
 	l.handlerCtx = grpc.NewContextWithServerTransportStream(executor.WithCaller(t.ReadContext(c.ctx), c.call.Caller),
 		grpc.ServerTransportStreamFromContext(c.ctx))
 	select {

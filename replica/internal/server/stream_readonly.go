@@ -46,7 +46,7 @@ func (c *serverStream) serveReadOnly() error {
 		return err
 	}
 	r := &readOnlyStream{ServerStream: c.chain, c: c}
-	r.turn = turn.NewStreamingRead(c.method.Name, r)
+	r.turn = turn.NewStreamingRead(c.method.Name, r, c.m.GroupTime)
 	intercepted, cancelHandler := context.WithCancelCause(c.chain.Context())
 	context.AfterFunc(ctx, func() { cancelHandler(context.Cause(ctx)) })
 	r.ctx = executor.WithCaller(r.turn.ReadContext(intercepted), caller)

@@ -1,0 +1,95 @@
+package clock
+
+import (
+	"slices"
+	"time"
+)
+
+const (
+	// Tolerance is how far a wall clock may be from the group's time and still count as correct.
+	Tolerance = 5 * time.Second
+	// StepDelay is how long a majority of the wall clocks must contradict the group's time before
+	// the group follows them. It is long because a step forward cannot be undone.
+	StepDelay = 5 * time.Minute
+)
+
+// Group is one replica's estimate of its group's time. It follows the replica's wall clock while
+// that is within Tolerance, and otherwise advances with the elapsed time. Only Set moves it
+// further. It is not safe for concurrent use.
+type Group struct {
+	wall    func() time.Time
+	elapsed Clock
+
+	origin Reading
+	readAt time.Duration // the elapsed time at the last call of Now or Set
+
+	dispute time.Duration // the last result of Vote, if it exceeded Tolerance
+	since   time.Duration // the elapsed time when the dispute began
+}
+
+// A Reading is what some clock showed, extrapolated to the time when this process's elapsed clock
+// read zero. The zero value means that there is none.
+type Reading struct{ at time.Time }
+
+// NewGroup returns an estimate that starts with the first call of Now or Set.
+func NewGroup(wall func() time.Time, elapsed Clock) *Group {
+	return &Group{wall: wall, elapsed: elapsed}
+}
+
+// Reading records that a clock shows t now.
+func (g *Group) Reading(t time.Time) Reading { return Reading{t.Round(0).Add(-g.elapsed())} }
+
+// Set makes t the group's time.
+func (g *Group) Set(t time.Time) { g.origin, g.readAt, g.dispute = g.Reading(t), g.elapsed(), 0 }
+
+// Now returns the group's time, and how far the wall clock is ahead of it. skew is 0 if the wall
+// clock is within Tolerance.
+func (g *Group) Now() (now time.Time, skew time.Duration) {
+	wall, elapsed := g.wall().Round(0), g.elapsed()
+	drift := (elapsed - g.readAt) / 10 // the protocol's bound on the elapsed clock's error
+	now, g.readAt = g.origin.at.Add(elapsed), elapsed
+	if skew = wall.Sub(now); skew.Abs() > Tolerance+drift && g.origin != (Reading{}) {
+		return now, skew
+	}
+	g.origin.at = wall.Add(-elapsed)
+	return wall, 0
+}
+
+// Follow adopts the time in a message from the primary. It ignores one that only appears to have
+// been delayed.
+func (g *Group) Follow(t time.Time) {
+	now, skew := g.Now()
+	if delay := now.Sub(t); skew != 0 || delay < 0 || delay > StepDelay {
+		g.Set(t)
+	}
+}
+
+// Poll returns the result of Vote for this replica's wall clock and those of its peers. isDue
+// reports that it has exceeded Tolerance, with about the same value, for StepDelay.
+func (g *Group) Poll(peers []Reading, restarted bool) (step time.Duration, isDue bool) {
+	var offsets []time.Duration
+	for _, r := range append(peers, g.Reading(g.wall())) {
+		offsets = append(offsets, r.at.Sub(g.origin.at))
+	}
+	switch step = Vote(offsets, restarted); {
+	case step.Abs() <= Tolerance:
+		g.dispute = 0
+	case g.dispute == 0 || (step-g.dispute).Abs() > Tolerance:
+		g.dispute, g.since = step, g.elapsed()
+	}
+	return step, g.dispute != 0 && g.elapsed()-g.since >= StepDelay
+}
+
+// Vote returns the largest step of the group's time that more than half of the wall clocks support.
+// offsets holds how far each clock is ahead of that time, and must not be empty. Vote sorts it.
+//
+// restarted reports that the group's time is only that of its last log entry. A clock that is
+// behind it then loses a tie.
+func Vote(offsets []time.Duration, restarted bool) time.Duration {
+	slices.Sort(offsets)
+	low, high := offsets[(len(offsets)-1)/2], offsets[len(offsets)/2]
+	if restarted && low < -Tolerance {
+		return high
+	}
+	return max(low, min(high, 0))
+}

@@ -1,0 +1,39 @@
+package executor
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Retention periods are measured in retention time: the group's time minus its logged steps. A step
+// rests on wall clocks alone, and they may all be wrong.
+
+// OrderTimeStep makes the primary order an entry that records a step forward of the group's time.
+// EffectLog.OrderEffect must take the step as it orders that entry; see TimeStep.
+func (m *Machine) OrderTimeStep(ctx context.Context, step time.Duration) error {
+	_, err := callerLog{m}.Append(ctx, &pb.EffectResult{TimeStepUs: step.Microseconds()})
+	return err
+}
+
+// TimeStep returns the step in the message of an EffectResult entry, or 0.
+func TimeStep(result []byte) time.Duration {
+	const stepField = 20 // of pb.EffectResult; it is never set together with another
+	if field, _, _ := protowire.ConsumeTag(result); field != stepField {
+		return 0
+	}
+	return time.Duration(decodeResult(result).GetTimeStepUs()) * time.Microsecond
+}
+
+// RetentionTime converts the group's time after the last entry that has begun. Both are in
+// microseconds.
+func (m *Machine) RetentionTime(now int64) int64 { return now - m.stepped.Load() }
+
+// retentionEntry returns the position of the turn's call for the idempotency table, as of entry k.
+func (t *Turn) retentionEntry(k orderstate.OrderNum) orderstate.OrderInfo {
+	return orderstate.OrderInfo{OrderNum: k, Time: t.retentionTime}
+}
