@@ -73,7 +73,7 @@ func (p *stores) acquire(
 	defer p.mu.Unlock()
 	s := p.open[key]
 	if s == nil {
-		e, client, err := p.connect(key, t, log)
+		e, client, err := p.dial(t, creds, log)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -82,19 +82,6 @@ func (p *stores) acquire(
 	}
 	s.users++
 	return s, closer(sync.OnceValue(s.release)), nil
-}
-
-// connect dials etcd, unless t is a shard that can share the client of its service's record. The
-// caller must hold p.mu.
-func (p *stores) connect(key storeKey, t locator.Target, log *logs.Logger) (election.Election, io.Closer, error) {
-	for _, service := range p.open {
-		groups, isDialed := service.client.(election.Store)
-		if isDialed && service.key.creds == key.creds && strings.HasPrefix(key.target, service.key.target+".") {
-			service.users++
-			return groups.Open(t.Group, election.Config{Logger: log.Logger}), closer(service.release), nil
-		}
-	}
-	return p.dial(t, key.creds, log)
 }
 
 type closer func() error
