@@ -91,7 +91,8 @@ func TestWallClockJumpDoesNotDelayBackups(t *testing.T) {
 					}
 				}
 				for _, step := range []struct{ sleep, ahead time.Duration }{
-					{clock.StepDelay, time.Hour}, {time.Minute, time.Hour - 30*time.Second}, {59 * time.Minute, 30 * time.Minute},
+					{clock.StepDelay, time.Hour}, {time.Minute, time.Hour - 30*time.Second},
+					{59 * time.Minute, 30 * time.Minute},
 					{time.Hour + 10*time.Second, 0},
 				} {
 					time.Sleep(step.sleep)
