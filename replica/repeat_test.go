@@ -128,6 +128,21 @@ func TestInterceptorCannotDenyThatHandlerSucceeded(t *testing.T) {
 	})
 }
 
+// The primary does not notice that the first RPC is broken. That RPC opens the call while the
+// second one is in a slow interceptor.
+func TestStreamAttachesToCallThatAnEarlierRPCOpened(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		halfOpen := func(c *understudytest.Cluster) { c.Network().ResetEnd("client", "replica0") }
+		e := newWayEnv(t, way{method: vaultFollow, fault: halfOpen},
+			policy{admit: func(ctx context.Context) (context.Context, error) {
+				time.Sleep(time.Second)
+				return ctx, nil
+			}})
+		e.wantReply(e.call(asUser(t, "ada")), "secret")
+	})
+}
+
 // The interceptor reads the first message before it decides.
 func TestStreamDoesNotStartBeforeInterceptorsAdmitIt(t *testing.T) {
 	t.Parallel()
