@@ -7,7 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 )
 
@@ -44,7 +44,7 @@ type AnyTable interface {
 // the rows in checkpoints, so it must stay the same across versions of the service. NewTable panics
 // if the name is empty, exceeds 128 bytes or contains a zero byte.
 func NewTable[V proto.Message](name string) *Table[V] {
-	if err := store.CheckTable(name); err != nil {
+	if err := tables.CheckTable(name); err != nil {
 		panic("understudy: NewTable: " + err.Error())
 	}
 	return &Table[V]{name}
@@ -92,7 +92,7 @@ func (t *Table[V]) newValue() proto.Message {
 	return zero.ProtoReflect().Type().New().Interface()
 }
 
-func (t *Table[V]) tx(ctx context.Context) *store.Tx {
+func (t *Table[V]) tx(ctx context.Context) *tables.Tx {
 	tx := turn.TxFromContext(ctx)
 	if tx == nil {
 		panic(fmt.Sprintf("understudy: table %q needs the context of a handler in a service with tables; "+

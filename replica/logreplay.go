@@ -42,10 +42,10 @@ func (l *logReplay) newState() (Snapshotter, error) {
 	if l.register == nil || l.maxBytes <= 0 {
 		return nil, errors.New("LogReplay needs a function and a positive limit")
 	}
-	return executor.NewHistory(l.register, l.maxBytes), nil
+	return executor.NewReplayLog(l.register, l.maxBytes), nil
 }
 
 func (r *Replica) replayLogBytes() int {
-	h, _ := r.config.State.(*executor.History)
+	h, _ := r.config.State.(*executor.ReplayLog)
 	return h.Size()
 }

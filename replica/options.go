@@ -24,7 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -60,8 +60,8 @@ type Kind struct {
 // different keys run concurrently (see [WithKey]); a writing call without a key runs alone.
 //
 // [New] fails if a table is nil or its name is invalid or repeated.
-func Tables(tables ...understudy.AnyTable) Kind {
-	return Kind{tables: append([]understudy.AnyTable{}, tables...)}
+func Tables(declared ...understudy.AnyTable) Kind {
+	return Kind{tables: append([]understudy.AnyTable{}, declared...)}
 }
 
 // newState returns the state of one replica.
@@ -82,7 +82,7 @@ func (k Kind) newState() (Snapshotter, error) {
 		}
 		names[i] = t.Name()
 	}
-	return store.New(names...)
+	return tables.New(names...)
 }
 
 // State declares a stateful service. A joining replica receives the state as a snapshot, which may

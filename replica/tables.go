@@ -3,7 +3,7 @@ package replica
 import (
 	"context"
 
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 )
 
@@ -15,7 +15,7 @@ import (
 // loses. Use a read-only method for consistent reads. Writes have no effect, and after a write or
 // another invalid operation the view appears empty.
 func (r *Replica) ReadContext(ctx context.Context) context.Context {
-	if s, ok := r.config.State.(*store.Store); ok {
+	if s, ok := r.config.State.(*tables.DB); ok {
 		return turn.WithTx(ctx, s.BeginRead(nil))
 	}
 	return ctx

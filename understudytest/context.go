@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 )
 
@@ -15,13 +15,13 @@ import (
 // All uses of the context form one transaction, which may access every key and write 16 MiB. An
 // error from a handler therefore does not roll it back. Use [New] to test rollback, method options
 // and timers.
-func Context(t testing.TB, tables ...understudy.AnyTable) context.Context {
+func Context(t testing.TB, declared ...understudy.AnyTable) context.Context {
 	t.Helper()
 	var names []string
-	for _, table := range tables {
+	for _, table := range declared {
 		names = append(names, table.Name())
 	}
-	s, err := store.New(names...)
+	s, err := tables.New(names...)
 	if err != nil {
 		t.Fatal(err)
 	}

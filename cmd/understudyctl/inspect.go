@@ -116,7 +116,7 @@ func (d *directory) readCheckpoint(open func() (journal.File, error)) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", d.Path, err)
 	}
-	h := state.History
+	h := state.Header
 	d.Checkpoint, d.CheckpointBytes = h.GetExecuted(), file.Size()
 	d.Sessions, d.LastEntry = len(h.GetSessions()), h.GetExecuted()
 	d.observeEpochs(h.GetStarts())

@@ -220,9 +220,10 @@ func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
 	h := a.Header
 	return &snapshotInfo{
 		Group: h.GetGroup(), ID: fmt.Sprintf("%x", h.GetGroupId()), Versions: h.GetVersions(),
-		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(), LastEntry: a.History.GetExecuted(),
-		Timers: len(a.History.GetTimers()), ParkedTurns: len(a.History.GetParkedTurns()),
-		IsShard: a.History.GetShard() != nil, Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),
+		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(),
+		LastEntry: a.CheckpointHeader.GetExecuted(),
+		Timers:    len(a.CheckpointHeader.GetTimers()), ParkedTurns: len(a.CheckpointHeader.GetParkedTurns()),
+		IsShard: a.CheckpointHeader.GetShard() != nil, Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),
 	}, nil
 }
 

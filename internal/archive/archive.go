@@ -70,10 +70,10 @@ func Write(
 
 // Archive is a verified snapshot file.
 type Archive struct {
-	Header     *pb.SnapshotHeader
-	History    *pb.History // the library's part of the checkpoint
-	Checkpoint *io.SectionReader
-	Checksum   []byte
+	Header           *pb.SnapshotHeader
+	CheckpointHeader *pb.CheckpointHeader // the library's part of the checkpoint
+	Checkpoint       *io.SectionReader
+	Checksum         []byte
 
 	records *io.SectionReader
 }
@@ -100,7 +100,7 @@ func Open(r *io.SectionReader) (*Archive, error) {
 	if err != nil {
 		return nil, err
 	}
-	a.History = c.History
+	a.CheckpointHeader = c.Header
 	return a, nil
 }
 

@@ -14,7 +14,7 @@ import (
 func sample(t *testing.T) []byte {
 	var b bytes.Buffer
 	if err := Write(&b, &pb.SnapshotHeader{Group: "g"}, func(w io.Writer) error {
-		return checkpoint.Write(w, []*pb.History{{Executed: 7}}, func(io.Writer) error { return nil })
+		return checkpoint.Write(w, []*pb.CheckpointHeader{{Executed: 7}}, func(io.Writer) error { return nil })
 	}, func(yield func([]byte, error) bool) { _ = yield([]byte("a"), nil) && yield([]byte("bc"), nil) }); err != nil {
 		t.Fatal(err)
 	}
@@ -36,7 +36,7 @@ func read(b []byte) (a *Archive, records []string, err error) {
 
 func TestRoundTrip(t *testing.T) {
 	a, records, err := read(sample(t))
-	if err != nil || a.Header.GetGroup() != "g" || a.History.GetExecuted() != 7 ||
+	if err != nil || a.Header.GetGroup() != "g" || a.CheckpointHeader.GetExecuted() != 7 ||
 		!slices.Equal(records, []string{"a", "bc"}) {
 		t.Errorf("read() = %+v, %q, %v", a, records, err)
 	}

@@ -2,9 +2,9 @@
 // state at the same log entry. The format is the same on the wire and on disk.
 //
 //	header   8 bytes: magic string and format version
-//	history  the protocol state, as length-prefixed messages
+//	header  the protocol state, as length-prefixed messages
 //	state    the service's snapshot
-//	footer   the lengths of history and state, and a CRC32C of all preceding bytes
+//	footer   the lengths of header and state, and a CRC32C of all preceding bytes
 //
 // A checkpoint is written in one pass to any io.Writer, and is verified before any of it is used. A
 // [Spool] buffers a checkpoint that arrives over the network.
@@ -40,13 +40,13 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // crcResidue is the CRC of any data that is followed by its own CRC.
 var crcResidue = crc32.Checksum(make([]byte, 4), castagnoli)
 
-// Write writes a checkpoint that consists of history and the output of state. After an error, Open
+// Write writes a checkpoint that consists of header and the output of state. After an error, Open
 // rejects the partial output. An error from w takes precedence over one from state.
-func Write(w io.Writer, history []*pb.History, state func(io.Writer) error) error {
+func Write(w io.Writer, header []*pb.CheckpointHeader, state func(io.Writer) error) error {
 	c := &writer{w: w}
 	c.write(append([]byte(magic), format))
 	start := c.written
-	for _, part := range history {
+	for _, part := range header {
 		if _, err := protodelim.MarshalTo(c, part); err != nil {
 			return err
 		}
@@ -108,7 +108,7 @@ func (c *writer) flush() {
 
 // Checkpoint is a verified checkpoint.
 type Checkpoint struct {
-	History *pb.History
+	Header *pb.CheckpointHeader
 
 	r            io.ReaderAt
 	offset, size int64 // of the service's snapshot in r
@@ -154,16 +154,17 @@ func open(r io.ReaderAt, size int64, sum uint32) (*Checkpoint, error) {
 		return nil, fmt.Errorf("%w: footer declares %d + %d bytes, found %d", ErrCorrupt, historyLen,
 			stateLen, bodyLen)
 	}
-	c := &Checkpoint{History: new(pb.History), r: r, offset: headerLen + int64(historyLen), size: int64(stateLen)}
+	c := &Checkpoint{Header: new(pb.CheckpointHeader), r: r, offset: headerLen + int64(historyLen),
+		size: int64(stateLen)}
 	parts := bufio.NewReader(io.NewSectionReader(r, headerLen, int64(historyLen)))
 	merge := protodelim.UnmarshalOptions{UnmarshalOptions: proto.UnmarshalOptions{Merge: true},
 		MaxSize: max(int64(historyLen), 1)}
 	for {
-		switch err := merge.UnmarshalFrom(parts, c.History); {
+		switch err := merge.UnmarshalFrom(parts, c.Header); {
 		case errors.Is(err, io.EOF):
 			return c, nil
 		case err != nil:
-			return nil, fmt.Errorf("checkpoint: decode history: %w", err)
+			return nil, fmt.Errorf("checkpoint: decode header: %w", err)
 		}
 	}
 }

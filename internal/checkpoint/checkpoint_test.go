@@ -21,15 +21,15 @@ import (
 
 const maxMemory = 6 << 20 // the memory limit of the spools under test
 
-// history returns a sample history, both split into parts and merged.
-func history() (parts []*pb.History, whole *pb.History) {
-	parts = []*pb.History{
+// header returns a sample header, both split into parts and merged.
+func header() (parts []*pb.CheckpointHeader, whole *pb.CheckpointHeader) {
+	parts = []*pb.CheckpointHeader{
 		{Executed: 7, LastTime: 3, Digest: 9, Starts: []*pb.Start{{Epoch: 1, FirstOrderNum: 1}}},
 		{Sessions: []*pb.SessionState{{Session: 1, Nonce: make([]byte, 16)}}},
 		{Replies: []*pb.LoggedReply{{Session: 1, SeqNum: 1, OrderNum: 2, Message: make([]byte, 5<<20)}}},
 		{Replies: []*pb.LoggedReply{{Session: 1, SeqNum: 2, OrderNum: 3, Message: []byte("reply")}}},
 	}
-	whole = new(pb.History)
+	whole = new(pb.CheckpointHeader)
 	for _, p := range parts {
 		proto.Merge(whole, p)
 	}
@@ -52,7 +52,7 @@ func TestRoundTrip(t *testing.T) {
 			state := make([]byte, size)
 			_, _ = rand.NewChaCha8([32]byte{1}).Read(state)
 			s := NewSpool(t.TempDir(), maxMemory, nil)
-			parts, whole := history()
+			parts, whole := header()
 			if err := Write(s, parts, stateWriter(state)); err != nil {
 				t.Fatal(err)
 			}
@@ -63,8 +63,8 @@ func TestRoundTrip(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if !proto.Equal(c.History, whole) {
-				t.Error("decoded history differs from the original")
+			if !proto.Equal(c.Header, whole) {
+				t.Error("decoded header differs from the original")
 			}
 			for range 2 {
 				if size <= 1000 {
@@ -95,7 +95,7 @@ func TestChunkFitsGRPCBuffer(t *testing.T) {
 func TestOpenRejectsCorruptCheckpoint(t *testing.T) {
 	t.Parallel()
 	var b bytes.Buffer
-	if err := Write(&b, []*pb.History{{Executed: 7}}, stateWriter([]byte("state"))); err != nil {
+	if err := Write(&b, []*pb.CheckpointHeader{{Executed: 7}}, stateWriter([]byte("state"))); err != nil {
 		t.Fatal(err)
 	}
 	whole := b.Bytes()
@@ -181,7 +181,7 @@ func TestSpoolSpillsToUnlinkedFile(t *testing.T) {
 func FuzzOpen(f *testing.F) {
 	for _, state := range []string{"", "state"} {
 		var b bytes.Buffer
-		if err := Write(&b, []*pb.History{{Executed: 7}}, stateWriter([]byte(state))); err != nil {
+		if err := Write(&b, []*pb.CheckpointHeader{{Executed: 7}}, stateWriter([]byte(state))); err != nil {
 			f.Fatal(err)
 		}
 		f.Add(b.Bytes())
@@ -196,12 +196,12 @@ func FuzzOpen(f *testing.F) {
 			t.Fatal(err)
 		}
 		var again bytes.Buffer
-		if err := Write(&again, []*pb.History{c.History}, stateWriter(state)); err != nil {
+		if err := Write(&again, []*pb.CheckpointHeader{c.Header}, stateWriter(state)); err != nil {
 			t.Fatal(err)
 		}
 		if back, err := Open(bytes.NewReader(again.Bytes()), int64(again.Len())); err != nil ||
-			!proto.Equal(back.History, c.History) {
-			t.Fatalf("round trip changed the history (err = %v)", err)
+			!proto.Equal(back.Header, c.Header) {
+			t.Fatalf("round trip changed the header (err = %v)", err)
 		}
 	})
 }

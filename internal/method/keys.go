@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/dynamicpb"
 
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 )
 
 // MaxKeys is the maximum number of distinct keys of a call.
@@ -136,7 +136,7 @@ func scanKey(request []byte, field protoreflect.FieldNumber) (key string, ok boo
 		request = request[size:]
 	}
 	key = string(value)
-	return key, key != "" && store.CheckKey(key) == nil && utf8.ValidString(key)
+	return key, key != "" && tables.CheckKey(key) == nil && utf8.ValidString(key)
 }
 
 // MetadataKeys is like Keys for a client-streaming method, whose only key is in its metadata.
@@ -148,7 +148,7 @@ func (o *Options) MetadataKeys(md metadata.MD) ([]string, error) {
 	if len(values) != 1 {
 		return nil, invalidKey(fmt.Errorf("the call's metadata has %d values, want 1", len(values)), o.Key...)
 	}
-	if err := store.CheckKey(values[0]); err != nil {
+	if err := tables.CheckKey(values[0]); err != nil {
 		return nil, invalidKey(err, o.Key...)
 	}
 	return slices.Clone(values), nil
@@ -187,5 +187,5 @@ func (s *keySet) add(key string) error {
 	if len(*s) > MaxKeys {
 		return fmt.Errorf("the request has more than %d keys", MaxKeys)
 	}
-	return store.CheckKey(key)
+	return tables.CheckKey(key)
 }

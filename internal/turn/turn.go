@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -31,7 +31,7 @@ type Turn struct {
 	// Effects is set before the handler runs. If it is nil, side effects are not replicated.
 	Effects Effects
 	// Tx is set before the handler runs. It is nil if the service has no tables.
-	Tx *store.Tx
+	Tx *tables.Tx
 	// Writes is nil except in a primary-only handler of a service without tables.
 	Writes *Recorder
 	// Group is this replica's group ID in a read-only unary call, and otherwise 0. Such a call

@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	disks "github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -83,8 +83,8 @@ func wantErrorText(t *testing.T, err error, text string) {
 
 func TestShardsMoveTheLargestRow(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
-		const size = store.MaxValue - 4 // the field's tag and length
-		key := strings.Repeat("k", store.MaxKey)
+		const size = tables.MaxValue - 4 // the field's tag and length
+		key := strings.Repeat("k", tables.MaxKey)
 		a.want(rowsRun, key, fmt.Sprint("fill:", size), strings.Repeat("x", size))
 		a.moveTo(b, slotsOf(key, 2))
 		b.want(rowsGet, key, "", strings.Repeat("x", size))

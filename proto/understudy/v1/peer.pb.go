@@ -2492,8 +2492,8 @@ func (x *FetchCheckpointResponse) GetBlockingMethod() string {
 	return ""
 }
 
-// History is the protocol state in a checkpoint. It may be split into parts, which are merged.
-type History struct {
+// CheckpointHeader is the protocol state in a checkpoint. It may be split into parts, which are merged.
+type CheckpointHeader struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The last order number that the checkpoint includes.
 	Executed uint64          `protobuf:"varint,1,opt,name=executed,proto3" json:"executed,omitempty"`
@@ -2527,20 +2527,20 @@ type History struct {
 	sizeCache       protoimpl.SizeCache
 }
 
-func (x *History) Reset() {
-	*x = History{}
+func (x *CheckpointHeader) Reset() {
+	*x = CheckpointHeader{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *History) String() string {
+func (x *CheckpointHeader) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*History) ProtoMessage() {}
+func (*CheckpointHeader) ProtoMessage() {}
 
-func (x *History) ProtoReflect() protoreflect.Message {
+func (x *CheckpointHeader) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2552,124 +2552,124 @@ func (x *History) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use History.ProtoReflect.Descriptor instead.
-func (*History) Descriptor() ([]byte, []int) {
+// Deprecated: Use CheckpointHeader.ProtoReflect.Descriptor instead.
+func (*CheckpointHeader) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
-func (x *History) GetExecuted() uint64 {
+func (x *CheckpointHeader) GetExecuted() uint64 {
 	if x != nil {
 		return x.Executed
 	}
 	return 0
 }
 
-func (x *History) GetStarts() []*Start {
+func (x *CheckpointHeader) GetStarts() []*Start {
 	if x != nil {
 		return x.Starts
 	}
 	return nil
 }
 
-func (x *History) GetSessions() []*SessionState {
+func (x *CheckpointHeader) GetSessions() []*SessionState {
 	if x != nil {
 		return x.Sessions
 	}
 	return nil
 }
 
-func (x *History) GetReplies() []*LoggedReply {
+func (x *CheckpointHeader) GetReplies() []*LoggedReply {
 	if x != nil {
 		return x.Replies
 	}
 	return nil
 }
 
-func (x *History) GetLastTime() int64 {
+func (x *CheckpointHeader) GetLastTime() int64 {
 	if x != nil {
 		return x.LastTime
 	}
 	return 0
 }
 
-func (x *History) GetStreams() []*StreamState {
+func (x *CheckpointHeader) GetStreams() []*StreamState {
 	if x != nil {
 		return x.Streams
 	}
 	return nil
 }
 
-func (x *History) GetDigest() uint64 {
+func (x *CheckpointHeader) GetDigest() uint64 {
 	if x != nil {
 		return x.Digest
 	}
 	return 0
 }
 
-func (x *History) GetCaller() *CallerUpdate {
+func (x *CheckpointHeader) GetCaller() *CallerUpdate {
 	if x != nil {
 		return x.Caller
 	}
 	return nil
 }
 
-func (x *History) GetTimers() []*Timer {
+func (x *CheckpointHeader) GetTimers() []*Timer {
 	if x != nil {
 		return x.Timers
 	}
 	return nil
 }
 
-func (x *History) GetStoreVersion() *StoreVersion {
+func (x *CheckpointHeader) GetStoreVersion() *StoreVersion {
 	if x != nil {
 		return x.StoreVersion
 	}
 	return nil
 }
 
-func (x *History) GetParkedTurns() []*ParkedTurn {
+func (x *CheckpointHeader) GetParkedTurns() []*ParkedTurn {
 	if x != nil {
 		return x.ParkedTurns
 	}
 	return nil
 }
 
-func (x *History) GetParkedResults() [][]byte {
+func (x *CheckpointHeader) GetParkedResults() [][]byte {
 	if x != nil {
 		return x.ParkedResults
 	}
 	return nil
 }
 
-func (x *History) GetMethods() []*MethodOptions {
+func (x *CheckpointHeader) GetMethods() []*MethodOptions {
 	if x != nil {
 		return x.Methods
 	}
 	return nil
 }
 
-func (x *History) GetIdempotentCalls() []*IdempotentCall {
+func (x *CheckpointHeader) GetIdempotentCalls() []*IdempotentCall {
 	if x != nil {
 		return x.IdempotentCalls
 	}
 	return nil
 }
 
-func (x *History) GetShard() *ShardState {
+func (x *CheckpointHeader) GetShard() *ShardState {
 	if x != nil {
 		return x.Shard
 	}
 	return nil
 }
 
-func (x *History) GetSteppedUs() int64 {
+func (x *CheckpointHeader) GetSteppedUs() int64 {
 	if x != nil {
 		return x.SteppedUs
 	}
 	return 0
 }
 
-func (x *History) GetExpiredSessions() []*ExpiredSession {
+func (x *CheckpointHeader) GetExpiredSessions() []*ExpiredSession {
 	if x != nil {
 		return x.ExpiredSessions
 	}
@@ -3698,8 +3698,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xd3\x06\n" +
-	"\aHistory\x12\x1a\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xdc\x06\n" +
+	"\x10CheckpointHeader\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
 	"\bsessions\x18\x03 \x03(\v2\x1b.understudy.v1.SessionStateR\bsessions\x124\n" +
@@ -3850,7 +3850,7 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*FetchLogRequest)(nil),         // 25: understudy.v1.FetchLogRequest
 	(*FetchLogResponse)(nil),        // 26: understudy.v1.FetchLogResponse
 	(*FetchCheckpointResponse)(nil), // 27: understudy.v1.FetchCheckpointResponse
-	(*History)(nil),                 // 28: understudy.v1.History
+	(*CheckpointHeader)(nil),        // 28: understudy.v1.CheckpointHeader
 	(*IdempotentCall)(nil),          // 29: understudy.v1.IdempotentCall
 	(*Timer)(nil),                   // 30: understudy.v1.Timer
 	(*StreamState)(nil),             // 31: understudy.v1.StreamState
@@ -3916,18 +3916,18 @@ var file_understudy_v1_peer_proto_depIdxs = []int32{
 	38, // 36: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
 	38, // 37: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
 	22, // 38: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
-	48, // 39: understudy.v1.History.starts:type_name -> understudy.v1.Start
-	34, // 40: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
-	35, // 41: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
-	31, // 42: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	45, // 43: understudy.v1.History.caller:type_name -> understudy.v1.CallerUpdate
-	30, // 44: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	38, // 45: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
-	14, // 46: understudy.v1.History.parked_turns:type_name -> understudy.v1.ParkedTurn
-	39, // 47: understudy.v1.History.methods:type_name -> understudy.v1.MethodOptions
-	29, // 48: understudy.v1.History.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	12, // 49: understudy.v1.History.shard:type_name -> understudy.v1.ShardState
-	49, // 50: understudy.v1.History.expired_sessions:type_name -> understudy.v1.ExpiredSession
+	48, // 39: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
+	34, // 40: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
+	35, // 41: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
+	31, // 42: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
+	45, // 43: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
+	30, // 44: understudy.v1.CheckpointHeader.timers:type_name -> understudy.v1.Timer
+	38, // 45: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
+	14, // 46: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
+	39, // 47: understudy.v1.CheckpointHeader.methods:type_name -> understudy.v1.MethodOptions
+	29, // 48: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	12, // 49: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
+	49, // 50: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
 	32, // 51: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
 	44, // 52: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
 	44, // 53: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry

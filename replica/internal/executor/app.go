@@ -20,7 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	options "github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/replay"
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
@@ -38,33 +38,33 @@ type App struct {
 
 	service          string // see SetService
 	outboxFailures   atomic.Uint64
-	state            State
+	state            Snapshotter
 	log              *logs.Logger
 	clock            clock.Clock
 	methods          map[string]*Method
 	hasReadOnly      bool
-	sessionsPerEpoch bool         // see UseSessionsPerEpoch
-	tables           *store.Store // the state, if the library manages it
+	sessionsPerEpoch bool       // see UseSessionsPerEpoch
+	tables           *tables.DB // the state, if the library manages it
 	slots            slotTable
-	history          *History     // the state, if the service joins by log replay
+	replayLog        *ReplayLog   // the state, if the service joins by log replay
 	locks            *locks.Table // see the package documentation for the three locks
 	turns, steps     sequencer
 	hooks            replay.Hooks // zero outside tests
 }
 
-// State mirrors replica.Snapshotter, which documents the contract.
-type State interface {
+// Snapshotter mirrors replica.Snapshotter, which documents the contract.
+type Snapshotter interface {
 	Snapshot() (write func(io.Writer) error, err error)
 	Restore(io.Reader) error
 }
 
 // NewApp returns an application without methods.
-func NewApp(state State, log *logs.Logger, clock clock.Clock) *App {
-	tables, _ := state.(*store.Store)
-	a := &App{state: state, tables: tables, log: log, clock: clock, methods: map[string]*Method{},
+func NewApp(state Snapshotter, log *logs.Logger, clock clock.Clock) *App {
+	db, _ := state.(*tables.DB)
+	a := &App{state: state, tables: db, log: log, clock: clock, methods: map[string]*Method{},
 		locks: locks.New(locks.Config{}), Env: new(Env)}
-	if h, ok := state.(*History); ok {
-		a.history, h.app = h, a
+	if h, ok := state.(*ReplayLog); ok {
+		a.replayLog, h.app = h, a
 	}
 	return a
 }
@@ -78,12 +78,12 @@ func (a *App) BlockedKeys() []locks.Blocked { return a.locks.Blocked() }
 // HasTables reports whether the library manages the state.
 func (a *App) HasTables() bool { return a.tables != nil }
 
-// HasHistory reports whether replicas join by log replay.
-func (a *App) HasHistory() bool { return a.history != nil }
+// HasReplayLog reports whether replicas join by log replay.
+func (a *App) HasReplayLog() bool { return a.replayLog != nil }
 
 // BeginRead returns a view of the committed rows with the given keys, or of all rows if keys is
 // nil. It returns nil if the service has no tables.
-func (a *App) BeginRead(keys []string) *store.Tx {
+func (a *App) BeginRead(keys []string) *tables.Tx {
 	if a.tables == nil {
 		return nil
 	}

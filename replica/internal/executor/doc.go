@@ -25,6 +25,6 @@
 //	App.turns  a state that the service manages itself: exclusive for a turn, shared for a read
 //	App.steps  shared for a step
 //
-// [Machine.AcquireTurn] takes the last two exclusively, to capture or replace the state. A Machine
+// [Machine.LockState] takes the last two exclusively, to capture or replace the state. A Machine
 // runs neither user code nor its callbacks while it holds a mutex.
 package executor

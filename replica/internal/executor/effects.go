@@ -247,7 +247,7 @@ func (t *Turn) releaseResults() {
 // applyResult executes an EffectResult entry in step s. Every replica calls it in log order, the
 // primary while it appends the entry, so it must not block. t is the claimed turn, or nil.
 func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
-	if h := m.app.history; h != nil && (len(r.encoded) > 0 || !h.canOmit(s.orderNum)) {
+	if h := m.app.replayLog; h != nil && (len(r.encoded) > 0 || !h.canOmit(s.orderNum)) {
 		h.record(orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.EffectResult}, 0,
 			&Body{Payload: r.encoded}, m.secret)
 	}

@@ -30,7 +30,7 @@ type Fingerprint struct {
 	write      func(io.Writer) error
 }
 
-// Fingerprint captures the current state. The caller must hold the turn.
+// Fingerprint captures the current state. The caller must hold the state lock.
 func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 	_, sums := m.Digests.Newest(false, nil)
 	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app, timers: m.timers.list()}
@@ -42,7 +42,7 @@ func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 		slots, _ := Marshal(s) // the primary has validated the names
 		f.library = fmt.Appendln(f.library, sha256.Sum256(slots))
 	}
-	var parked pb.History
+	var parked pb.CheckpointHeader
 	if err := m.saveParked(&parked); err != nil {
 		return nil, err
 	}
@@ -85,11 +85,12 @@ func (f *Fingerprint) Sum(progress io.Writer) ([]byte, error) {
 }
 
 // AdoptDigest continues the sum of the reply digests from another replica's sum at the last
-// executed entry, so that earlier mismatches are not reported again. The caller must hold the turn.
+// executed entry, so that earlier mismatches are not reported again. The caller must hold the state
+// lock.
 func (m *Machine) AdoptDigest(sum uint64) { m.Digests.reset(m.Executed(), decodeDigest(sum)) }
 
 // count returns the number of outputs that the call has produced.
-func (out *outbox) count() uint64 {
+func (out *sendQueue) count() uint64 {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	return out.acked + uint64(len(out.outputs))

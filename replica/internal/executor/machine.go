@@ -15,7 +15,7 @@ import (
 )
 
 // Machine is the replicated state machine of one incarnation. It is safe for concurrent use.
-// Methods that require "the turn" must be called between AcquireTurn and ReleaseTurn.
+// Methods that require "the state lock" must be called between LockState and UnlockState.
 type Machine struct {
 	Digests   *Digests     // constant
 	Checksums *ChecksumLog // constant
@@ -99,9 +99,9 @@ func (m *Machine) Executed() orderstate.OrderNum { return orderstate.OrderNum(m.
 // TurnTime returns the total time spent executing handlers.
 func (m *Machine) TurnTime() time.Duration { return time.Duration(m.turnTime.Load()) }
 
-// AcquireTurn waits for exclusive access to the state as of Executed, or until ctx is done. With
+// LockState waits for exclusive access to the state as of Executed, or until ctx is done. With
 // tables it waits only for running steps, otherwise also for a parked turn and for reads.
-func (m *Machine) AcquireTurn(ctx context.Context) error {
+func (m *Machine) LockState(ctx context.Context) error {
 	if err := m.app.turns.acquire(ctx); err != nil {
 		return err
 	}
@@ -112,8 +112,8 @@ func (m *Machine) AcquireTurn(ctx context.Context) error {
 	return err
 }
 
-// ReleaseTurn ends the access granted by AcquireTurn.
-func (m *Machine) ReleaseTurn() {
+// UnlockState ends the access granted by LockState.
+func (m *Machine) UnlockState() {
 	m.app.steps.release()
 	m.app.turns.release()
 }

@@ -271,8 +271,8 @@ func TestParkedTurnBlocksSnapshotOfOwnState(t *testing.T) {
 		_ = m.Step(t.Context(), request(t, 1, "one"))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
-		if m.AcquireTurn(ctx) == nil {
-			t.Fatal("AcquireTurn succeeded while a turn was parked")
+		if m.LockState(ctx) == nil {
+			t.Fatal("LockState succeeded while a turn was parked")
 		}
 		_ = m.Step(t.Context(), result(3, 2, 1, "5"))
 		if r := loggedReply(m, 1); m.Executed() != 3 || r.OrderNum != 3 || text(t, r) != "5" {
@@ -387,9 +387,9 @@ func TestSnapshotIsRestored(t *testing.T) {
 
 	store := &lineStore{}
 	restored := New(NewApp(store, logs.New(nil), clock.Monotonic()), budget.New(256<<20))
-	got, replies, err := ReadHistory(ckpt.History)
+	got, replies, err := ReadHeader(ckpt.Header)
 	if err != nil || got.Executed != 4 || got.LastTime != 9 || got.Absent[1] != time.Second {
-		t.Fatalf("ReadHistory = %+v, %v; want the saved protocol state", got, err)
+		t.Fatalf("ReadHeader = %+v, %v; want the saved protocol state", got, err)
 	}
 	if err := restored.Restore([]byte("secret"), got.Executed, replies, ckpt.State()); err != nil {
 		t.Fatal(err)

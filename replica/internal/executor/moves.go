@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -308,7 +308,7 @@ func (m *Machine) captureSlots(slots *slot.Set, now int64, w *chunkWriter) (writ
 }
 
 // maxChunk limits SlotChunk.data. A chunk exceeds wire.ChunkSize only if it holds a single row.
-const maxChunk = store.MaxValue + wire.ChunkSize
+const maxChunk = tables.MaxValue + wire.ChunkSize
 
 // chunkWriter divides the data of an export into chunks.
 type chunkWriter struct {
@@ -437,7 +437,7 @@ func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
 		return nil, errChunk(err)
 	}
 	set, _ := parseSlots(in.slots)
-	rows, rowsErr := store.Filter(all.GetRows(), set)
+	rows, rowsErr := tables.Filter(all.GetRows(), set)
 	calls, callsErr := idempotency.FromProto(all.GetIdempotentCalls())
 	if err := cmp.Or(rowsErr, callsErr); err != nil {
 		return nil, errChunk(err)

@@ -13,7 +13,7 @@ import (
 var errInterrupted = errors.New("a handler has continued without the result of a side effect")
 
 // saveParked adds the parked turns to h. No step may be running.
-func (m *Machine) saveParked(h *pb.History) error {
+func (m *Machine) saveParked(h *pb.CheckpointHeader) error {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()
 	if m.abandoned.Load() {

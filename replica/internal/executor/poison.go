@@ -83,7 +83,7 @@ func (t *Turn) admit(task Task) bool {
 		return true
 	}
 	t.skipped = true
-	m.app.history.markSkipped(t.step.orderNum, task)
+	m.app.replayLog.markSkipped(t.step.orderNum, task)
 	t.out.addEffect(1) // a replica that ran the task reports a mismatch
 	return false
 }

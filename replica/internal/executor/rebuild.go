@@ -21,8 +21,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// rebuild executes a History on a new instance of the service. It uses a machine of its own, which
-// takes the results of side effects from the entries and never performs one.
+// rebuild executes a ReplayLog on a new instance of the service. It uses a machine of its own,
+// which takes the results of side effects from the entries and never performs one.
 type rebuild struct {
 	noGuard
 	app      *App
@@ -105,7 +105,7 @@ func (r *rebuild) closeServices() {
 	}
 }
 
-// replay executes and retains the entries that History.Snapshot has written.
+// replay executes and retains the entries that ReplayLog.Snapshot has written.
 func (r *rebuild) replay(from io.Reader, limit int) error {
 	defer r.stopMachine()
 	buffered, decoder := bufio.NewReader(from), protodelim.UnmarshalOptions{MaxSize: 2 * wire.MaxMessage}
@@ -164,8 +164,8 @@ func (r *rebuild) stopMachine() {
 	if m := r.machine; m != nil {
 		m.Close()
 		m.DrainStreams()
-		if m.AcquireTurn(context.Background()) == nil {
-			m.ReleaseTurn()
+		if m.LockState(context.Background()) == nil {
+			m.UnlockState()
 		}
 	}
 }

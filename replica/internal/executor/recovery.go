@@ -38,18 +38,18 @@ func (m *Machine) CompleteTurns(ctx context.Context, epoch orderstate.Epoch) err
 	if stop(); err != nil {
 		return err
 	}
-	if err := m.AcquireTurn(ctx); err != nil { // waits for an entry that is still being ordered
+	if err := m.LockState(ctx); err != nil { // waits for an entry that is still being ordered
 		return err
 	}
-	m.ReleaseTurn()
+	m.UnlockState()
 	return nil
 }
 
 // Export returns the library state that a recovered group starts with: the order number, the time
 // and the sessions of protocol, their replies, the timers, the outbox and the idempotency keys. The
-// caller must hold the turn.
-func (m *Machine) Export(protocol ProtocolState) (*pb.History, error) {
-	h, err := m.replies.history(protocol)
+// caller must hold the state lock.
+func (m *Machine) Export(protocol ProtocolState) (*pb.CheckpointHeader, error) {
+	h, err := m.replies.header(protocol)
 	if err != nil {
 		return nil, err
 	}
@@ -61,15 +61,15 @@ func (m *Machine) Export(protocol ProtocolState) (*pb.History, error) {
 
 // Import installs the result of Export in a machine that has executed nothing. It leaves the
 // application's state unchanged.
-func (m *Machine) Import(ctx context.Context, h *pb.History) error {
-	protocol, saved, err := ReadHistory(h)
+func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
+	protocol, saved, err := ReadHeader(h)
 	if err != nil {
 		return err
 	}
-	if err := m.AcquireTurn(ctx); err != nil {
+	if err := m.LockState(ctx); err != nil {
 		return err
 	}
-	defer m.ReleaseTurn()
+	defer m.UnlockState()
 	m.origin = protocol
 	m.caller.Restore(saved.caller)
 	m.timers.restore(saved.timers)

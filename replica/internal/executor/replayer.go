@@ -57,7 +57,7 @@ func (r *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	protocol, saved, err := ReadHistory(ckpt.History)
+	protocol, saved, err := ReadHeader(ckpt.Header)
 	if err != nil {
 		return false, err
 	}

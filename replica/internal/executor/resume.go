@@ -19,7 +19,7 @@ import (
 const maxStreamState = 512 << 10
 
 // NonResumableStreams returns the open streams whose StreamState is missing or cannot be encoded,
-// and the method of one of them. They prevent checkpoints. The caller must hold the turn.
+// and the method of one of them. They prevent checkpoints. The caller must hold the state lock.
 func (m *Machine) NonResumableStreams() (method string, calls []orderstate.MessageID) {
 	for _, st := range m.streams.all() {
 		if st.out.hasEnded() {
@@ -46,7 +46,7 @@ func (m *Machine) OnBarrier(f func()) (cancel func()) {
 	}
 }
 
-// notifyBarrier runs and removes the OnBarrier callbacks. The caller must hold the turn.
+// notifyBarrier runs and removes the OnBarrier callbacks. The caller must hold the state lock.
 func (ss *streams) notifyBarrier() {
 	ss.mu.Lock()
 	waiting := slices.Collect(maps.Keys(ss.onBarrier))
@@ -57,7 +57,7 @@ func (ss *streams) notifyBarrier() {
 	}
 }
 
-// states encodes all streams for a checkpoint. The caller must hold the turn.
+// states encodes all streams for a checkpoint. The caller must hold the state lock.
 func (ss *streams) states() ([]*pb.StreamState, error) {
 	var states []*pb.StreamState
 	for _, st := range ss.all() {
@@ -98,7 +98,7 @@ func (st *Stream) state() (*pb.StreamState, error) {
 
 // marshalState encodes the message that the handler passed to understudy.StreamState.
 func (st *Stream) marshalState() (b []byte, err error) {
-	if st.runtime.app.history != nil {
+	if st.runtime.app.replayLog != nil {
 		err = errors.New("log replay cannot transfer an open stream")
 	} else if st.resume.state == nil {
 		err = errors.New("handler has not called understudy.StreamState")
@@ -120,7 +120,7 @@ func (st *Stream) waitReasons() (waits []string) {
 	return waits
 }
 
-func (out *outbox) state(s *pb.StreamState) (err error) {
+func (out *sendQueue) state(s *pb.StreamState) (err error) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	s.Inputs, s.InputsAt, s.Received = out.Inputs, uint64(out.InputsAt), out.Received
@@ -135,7 +135,7 @@ func (out *outbox) state(s *pb.StreamState) (err error) {
 	return err
 }
 
-func (out *outbox) restore(s *pb.StreamState) error {
+func (out *sendQueue) restore(s *pb.StreamState) error {
 	for _, o := range s.GetOutputs() {
 		out.Progress = Progress{o.GetInputs(), orderstate.OrderNum(o.GetInputsAt()), o.GetReceived(), 0}
 		output := Output{Type: o.GetType(), OrderNum: orderstate.OrderNum(o.GetOrderNum()),
@@ -156,7 +156,7 @@ func (out *outbox) restore(s *pb.StreamState) error {
 
 // restore recreates the streams of a checkpoint. Stacks cannot be transferred, so it restarts the
 // handlers in opening order, and checks that each uses its StreamState to block at the same point
-// as before. The caller must hold the turn.
+// as before. The caller must hold the state lock.
 func (ss *streams) restore(states []*pb.StreamState) error {
 	for _, s := range states {
 		st, err := ss.streamFromProto(s)

@@ -35,7 +35,7 @@ func (s *script) join(handle func(*chatState, grpc.ServerStream) error) (*script
 func (s *script) restoreFrom(donor *script, snapshot *Snapshot) error {
 	s.t.Helper()
 	ckpt := toCheckpoint(s.t, snapshot)
-	_, replies, err := ReadHistory(ckpt.History)
+	_, replies, err := ReadHeader(ckpt.Header)
 	if err != nil {
 		s.t.Fatal(err)
 	}

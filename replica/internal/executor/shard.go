@@ -30,7 +30,7 @@ const (
 )
 
 // slotTable records the state of each slot. It belongs to the App, because it describes the rows.
-// Turns and reads consult store.Store.Owned, which it keeps up to date.
+// Turns and reads consult tables.DB.Owned, which it keeps up to date.
 type slotTable struct {
 	mu      sync.Mutex
 	records *[slot.Count]slotRecord // nil unless the service is sharded

@@ -34,7 +34,7 @@ type ProtocolState struct {
 // Snapshot is a checkpoint that has been captured but not yet written.
 type Snapshot struct {
 	app        *App
-	history    *pb.History
+	header     *pb.CheckpointHeader
 	idempotent []*idempotency.Row // encoded by Write, because there may be many
 	write      func(io.Writer) error
 }
@@ -51,9 +51,10 @@ func (m *Machine) InSnapshotOrRestore() bool {
 	return name == snapshotting || name == restoring
 }
 
-// Snapshot captures the state. protocol must be as of Executed. The caller must hold the turn.
+// Snapshot captures the state. protocol must be as of Executed. The caller must hold the state
+// lock.
 func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
-	h, err := m.replies.history(protocol)
+	h, err := m.replies.header(protocol)
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: encode reply log: %v", err)
 	}
@@ -71,10 +72,10 @@ func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Snapshot{app: m.app, history: h, idempotent: m.idempotent.Rows(), write: write}, nil
+	return &Snapshot{app: m.app, header: h, idempotent: m.idempotent.Rows(), write: write}, nil
 }
 
-// snapshot calls the service's Snapshot. The caller must hold the turn.
+// snapshot calls the service's Snapshot. The caller must hold the state lock.
 func (a *App) snapshot() (write func(io.Writer) error, err error) {
 	a.turns.setExecuting(&snapshotting)
 	err = a.RunIsolated(context.Background(), snapshotting, func() (err error) {
@@ -92,13 +93,13 @@ func (a *App) snapshot() (write func(io.Writer) error, err error) {
 
 // Executed returns the last entry that the snapshot includes.
 func (s *Snapshot) Executed() orderstate.OrderNum {
-	return orderstate.OrderNum(s.history.GetExecuted())
+	return orderstate.OrderNum(s.header.GetExecuted())
 }
 
 // Write writes the snapshot in checkpoint format. It may run concurrently with later turns.
 func (s *Snapshot) Write(w io.Writer) error {
-	s.history.IdempotentCalls = idempotency.ToProto(s.idempotent)
-	return checkpoint.Write(w, split(s.history), func(w io.Writer) error {
+	s.header.IdempotentCalls = idempotency.ToProto(s.idempotent)
+	return checkpoint.Write(w, split(s.header), func(w io.Writer) error {
 		return s.app.RunIsolated(context.Background(), "writing a snapshot", func() error { return s.write(w) })
 	})
 }
@@ -117,8 +118,8 @@ type SavedState struct {
 	stepped    int64
 }
 
-// ReadHistory decodes the history of a checkpoint. orderstate.NewHistory checks its consistency.
-func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
+// ReadHeader decodes the header of a checkpoint. orderstate.NewHistory checks its consistency.
+func ReadHeader(h *pb.CheckpointHeader) (ProtocolState, SavedState, error) {
 	protocol := ProtocolState{
 		Executed: orderstate.OrderNum(h.GetExecuted()), LastTime: h.GetLastTime(),
 		Starts: wire.StartsFromProto(h.GetStarts()), Absent: map[orderstate.Session]time.Duration{},
@@ -169,12 +170,12 @@ const maxAbsentUs = uint64(24 * time.Hour / time.Microsecond)
 
 // Restore replaces the state of the service and of the machine with a checkpoint. After an error
 // other than ErrReplayFailed, nothing may be executed until a later Restore succeeds. The caller
-// must hold the turn.
+// must hold the state lock.
 func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved SavedState, state io.Reader) error {
 	began := m.app.clock()
 	defer func() { m.restoreTime.Store(int64(m.app.clock() - began)) }()
 	first, second := m.endHandlers, func() error { return m.app.restore(state) }
-	if m.app.history != nil { // old handlers cannot reach the new instance, and a failure must change nothing
+	if m.app.replayLog != nil { // old handlers cannot reach the new instance, and a failure must change nothing
 		first, second = second, first
 	}
 	if err := first(); err != nil {
@@ -210,7 +211,7 @@ func (m *Machine) endHandlers() error {
 	return nil
 }
 
-// restore calls the service's Restore. The caller must hold the turn.
+// restore calls the service's Restore. The caller must hold the state lock.
 func (a *App) restore(state io.Reader) error {
 	a.turns.setExecuting(&restoring)
 	err := a.RunIsolated(context.Background(), restoring, func() error { return a.state.Restore(state) })
@@ -220,11 +221,11 @@ func (a *App) restore(state io.Reader) error {
 	return nil
 }
 
-// history encodes protocol together with the logged replies to its ordered requests.
-func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
+// header encodes protocol together with the logged replies to its ordered requests.
+func (l *replyLog) header(protocol ProtocolState) (*pb.CheckpointHeader, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	h := &pb.History{Executed: uint64(protocol.Executed), LastTime: protocol.LastTime,
+	h := &pb.CheckpointHeader{Executed: uint64(protocol.Executed), LastTime: protocol.LastTime,
 		Starts: wire.StartsToProto(protocol.Starts), ExpiredSessions: l.expired.toProto()}
 	for _, s := range protocol.Sessions {
 		h.Sessions = append(h.Sessions, &pb.SessionState{
@@ -251,13 +252,13 @@ func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
 }
 
 // split divides h into messages of at most wire.ChunkSize. A larger item gets a message of its own.
-func split(h *pb.History) []*pb.History {
-	parts := []*pb.History{{Executed: h.GetExecuted(), LastTime: h.GetLastTime(), Starts: h.GetStarts(),
+func split(h *pb.CheckpointHeader) []*pb.CheckpointHeader {
+	parts := []*pb.CheckpointHeader{{Executed: h.GetExecuted(), LastTime: h.GetLastTime(), Starts: h.GetStarts(),
 		Digest: h.GetDigest(), StoreVersion: h.GetStoreVersion(), Methods: h.GetMethods(), SteppedUs: h.GetSteppedUs()}}
 	size := 0
-	part := func(bytes int) *pb.History {
+	part := func(bytes int) *pb.CheckpointHeader {
 		if size+bytes > wire.ChunkSize && size > 0 {
-			parts = append(parts, &pb.History{})
+			parts = append(parts, &pb.CheckpointHeader{})
 			size = 0
 		}
 		size += bytes

@@ -13,7 +13,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// FuzzHistory checks that every accepted checkpoint history survives a round trip.
+// FuzzHistory checks that every accepted checkpoint header survives a round trip.
 func FuzzHistory(f *testing.F) {
 	reply := &Reply{OrderNum: 3, Payload: []byte("reply"), Header: metadata.Pairs("a", "b"),
 		Trailer: metadata.Pairs("c-bin", "\xff")}
@@ -24,7 +24,7 @@ func FuzzHistory(f *testing.F) {
 		}
 		return p
 	}
-	for _, m := range []*pb.History{
+	for _, m := range []*pb.CheckpointHeader{
 		{},
 		{
 			Executed: 5, LastTime: 9, Starts: []*pb.Start{{Epoch: 1, FirstOrderNum: 1}},
@@ -40,11 +40,11 @@ func FuzzHistory(f *testing.F) {
 		f.Add(b)
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		var m pb.History
+		var m pb.CheckpointHeader
 		if proto.Unmarshal(b, &m) != nil {
 			return
 		}
-		protocol, replies, err := ReadHistory(&m)
+		protocol, replies, err := ReadHeader(&m)
 		if err != nil {
 			return
 		}
@@ -52,19 +52,19 @@ func FuzzHistory(f *testing.F) {
 		if err != nil {
 			return
 		}
-		whole := &pb.History{}
+		whole := &pb.CheckpointHeader{}
 		protocol.LastTime, protocol.Starts = h.TimeAt(protocol.Executed), h.Starts()
 		protocol.Sessions = h.SessionStates(protocol.Executed)
-		written, err := replies.log.history(protocol)
+		written, err := replies.log.header(protocol)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, part := range split(written) {
 			proto.Merge(whole, part)
 		}
-		again, _, err := ReadHistory(whole)
+		again, _, err := ReadHeader(whole)
 		if err != nil || fmt.Sprint(again) != fmt.Sprint(protocol) {
-			t.Fatalf("ReadHistory = %+v, %v; want %+v", again, err, protocol)
+			t.Fatalf("ReadHeader = %+v, %v; want %+v", again, err, protocol)
 		}
 		for id, s := range replies.log.sessions {
 			for q, r := range s.replies {

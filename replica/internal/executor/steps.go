@@ -63,7 +63,7 @@ func (t *Turn) summarize(parked bool) stepSummary {
 		m.Verify(r)
 	}
 	if s.ended {
-		m.app.history.setChecksum(s.orderNum, r.Checksum)
+		m.app.replayLog.setChecksum(s.orderNum, r.Checksum)
 		took := m.app.clock() - t.began
 		m.turnTime.Add(int64(took))
 		t.recordStep(*s.method, took)
@@ -280,14 +280,14 @@ func (m *Machine) awaitTurns() error {
 
 func (t *Turn) locksState() bool { return t.scope == scopeState }
 
-// IsStateLocked reports whether an open turn blocks AcquireTurn even while it is parked.
+// IsStateLocked reports whether an open turn blocks LockState even while it is parked.
 func (m *Machine) IsStateLocked() bool { return m.steps.contains((*Turn).locksState) }
 
-// UnlockState fails the side effects of a turn that blocks AcquireTurn. Call it at an entry where
+// InterruptState fails the side effects of a turn that blocks LockState. Call it at an entry where
 // the primary has captured its state, which proves that the turn had ended there.
-func (m *Machine) UnlockState() { m.steps.interrupt(errUnexpectedEffect, (*Turn).locksState) }
+func (m *Machine) InterruptState() { m.steps.interrupt(errUnexpectedEffect, (*Turn).locksState) }
 
-// InSideEffect reports whether a turn that blocks AcquireTurn has started a side effect here.
+// InSideEffect reports whether a turn that blocks LockState has started a side effect here.
 func (m *Machine) InSideEffect() bool {
 	return m.steps.contains(func(t *Turn) bool { return t.locksState() && t.parking.performed })
 }

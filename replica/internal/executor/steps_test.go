@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	options "github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/replay"
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -46,11 +46,11 @@ func parkOnKey(ctx context.Context, key string) (err error) {
 
 // newKeyedMachine is like newMachine with tables.
 func newKeyedMachine(t *testing.T, h keyHandler) *Machine {
-	tables, err := store.New(testRows.Name())
+	db, err := tables.New(testRows.Name())
 	if err != nil {
 		t.Fatal(err)
 	}
-	app := NewApp(tables, logs.New(nil), clock.Monotonic())
+	app := NewApp(db, logs.New(nil), clock.Monotonic())
 	keyed := NewMethod(method, h, keyDesc.Methods[0].Handler, ChainInterceptors(nil))
 	if keyed.Options, err = (options.Declarations{method: {Key: []string{"value"}}}).Resolve(method, nil); err != nil {
 		t.Fatal(err)

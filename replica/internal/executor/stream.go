@@ -31,7 +31,7 @@ type Stream struct {
 
 	in         inbox
 	request    []queued // the single request of a server-streaming call, retained for checkpoints
-	out        outbox
+	out        sendQueue
 	dirty      bool         // the Sender must be woken at the end of the turn
 	abortErr   error        // a status error, set once the call is aborted or has ended
 	coroutines []*coroutine // may include finished ones

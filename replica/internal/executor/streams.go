@@ -220,14 +220,14 @@ func (m *Machine) StreamLoad(s orderstate.Session) (own, all Load) {
 // DrainStreams aborts all streaming handlers and waits for them to return, so that they cannot
 // modify the state in the next incarnation. It acquires the turn if there are any streams.
 func (m *Machine) DrainStreams() {
-	if len(m.streams.all()) == 0 || m.AcquireTurn(context.Background()) != nil {
+	if len(m.streams.all()) == 0 || m.LockState(context.Background()) != nil {
 		return
 	}
-	defer m.ReleaseTurn()
+	defer m.UnlockState()
 	m.streams.drain()
 }
 
-// drain is like DrainStreams, but the caller must hold the turn.
+// drain is like DrainStreams, but the caller must hold the state lock.
 func (ss *streams) drain() {
 	if disabled(ruleDrain) {
 		return

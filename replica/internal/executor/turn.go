@@ -165,7 +165,7 @@ func (t *Turn) Keys() []string { return t.keys }
 // Check returns the status with which the primary must reject the request instead of ordering it.
 // now is the primary's time in Unix microseconds.
 func (t *Turn) Check(now int64) error {
-	if err := t.m.app.history.checkLimit(); err != nil && t.method != nil && !t.method.ReadOnly {
+	if err := t.m.app.replayLog.checkLimit(); err != nil && t.method != nil && !t.method.ReadOnly {
 		return err
 	}
 	if err := t.m.app.checkSlot(t.m.app.owned(), t.keys); isMoved(err) {
@@ -297,7 +297,7 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.owned = t.m.app.owned()
 	t.moved = t.m.app.checkSlot(t.owned, t.keys)
 	t.m.steps.begin(t)
-	if h := t.m.app.history; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
+	if h := t.m.app.replayLog; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
 		h.record(o, t.answeredUpTo, t.body, t.m.secret)
 	}
 	switch o.Kind {

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -127,7 +127,7 @@ func (t *Turn) fail(err error) {
 }
 
 // commit applies the turn's writes and timers, or drops them if the call has failed.
-func (t *Turn) commit(writes store.Writes) {
+func (t *Turn) commit(writes tables.Writes) {
 	if t.effects != nil {
 		t.fail(t.effects.interrupted) // even if the handler ignored the error
 	}
@@ -137,7 +137,7 @@ func (t *Turn) commit(writes store.Writes) {
 }
 
 // apply changes the replicated state in the running step.
-func (t *Turn) apply(writes store.Writes, timers []*pb.Timer) error {
+func (t *Turn) apply(writes tables.Writes, timers []*pb.Timer) error {
 	if len(writes) > 0 {
 		t.m.markVisible(t.step.orderNum) // first, so that a read that sees the writes depends on the step
 		if err := t.m.app.tables.Apply(writes); err != nil {

@@ -22,7 +22,7 @@ type BackupStream struct {
 
 	// The member's mu guards the remaining fields.
 	peer      *peer
-	out       outbox[pb.ReplicateResponse]
+	out       sendQueue[pb.ReplicateResponse]
 	maxQueued int                 // limit of out in bytes; constant
 	sent      orderstate.OrderNum // last order entry queued on this stream
 	// relayed lists the requests of low-rate clients to send with the next order entries.
@@ -150,7 +150,7 @@ func (pr *Primary) addStream(
 		_ = pr.adjustTime(pr.Ctx) // before the first entry fixes the time; it orders nothing until then
 	}
 	bs := &BackupStream{Member: other, Primary: pr, peer: p, streamReports: map[orderstate.Session]struct{}{},
-		out: newOutbox[pb.ReplicateResponse](&m.Memory.Queues, cancelStream), lastRecv: m.Clock(),
+		out: newSendQueue[pb.ReplicateResponse](&m.Memory.Queues, cancelStream), lastRecv: m.Clock(),
 		maxQueued: min(MaxQueueBytes, m.Memory.Limit()/4), sent: pr.state.Stable(), methods: hello.GetMethods()}
 	for s := range m.clients.openStreams {
 		bs.streamReports[s] = struct{}{}

@@ -18,7 +18,7 @@ func addSessions(t testing.TB, m *Member, sessions int) []*ClientStream {
 	var all []*ClientStream
 	for n := range orderstate.Session(sessions) {
 		states = append(states, orderstate.SessionState{Session: n + 1, Nonce: orderstate.Nonce{byte(n), byte(n >> 8)}})
-		cs := &ClientStream{m: m, bound: true, session: n + 1, out: newOutbox[pb.AttachResponse](nil, nil)}
+		cs := &ClientStream{m: m, bound: true, session: n + 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
 		m.clients.attached[cs], m.clients.bySession[n+1] = struct{}{}, cs
 		all = append(all, cs)
 	}
@@ -127,7 +127,7 @@ func TestAnnouncedFrameIsKept(t *testing.T) {
 func TestDroppedFramesAreNotAcknowledged(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
-	cs := &ClientStream{m: m, bound: true, session: 1, out: newOutbox[pb.AttachResponse](nil, nil)}
+	cs := &ClientStream{m: m, bound: true, session: 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
 	send := func(q uint64, size int) {
 		t.Helper()
 		f := &pb.Frame{Group: m.group, Session: 1, SeqNum: q, Outstanding: q, Method: "/m",
@@ -222,7 +222,7 @@ func TestSendQueuesAreBounded(t *testing.T) {
 	m.mu.Unlock()
 	for n, cs := range streams {
 		ctx, cancelStream := context.WithCancelCause(t.Context())
-		cs.out = newOutbox[pb.AttachResponse](queued, cancelStream)
+		cs.out = newSendQueue[pb.AttachResponse](queued, cancelStream)
 		before := queued.Bytes()
 		for i := 0; ctx.Err() == nil && i <= memory/16/len(run.Sealed); i++ {
 			cs.addRun(run)
@@ -244,7 +244,7 @@ func TestSendQueuesAreBounded(t *testing.T) {
 	}
 
 	ctx, cancelStream := context.WithCancelCause(t.Context())
-	bs := &BackupStream{out: newOutbox[pb.ReplicateResponse](nil, cancelStream), maxQueued: MaxQueueBytes}
+	bs := &BackupStream{out: newSendQueue[pb.ReplicateResponse](nil, cancelStream), maxQueued: MaxQueueBytes}
 	bs.enqueue(MaxQueueBytes)
 	if ctx.Err() != nil {
 		t.Error("backup stream was closed at exactly its queue limit")
@@ -258,7 +258,7 @@ func TestSendQueuesAreBounded(t *testing.T) {
 func TestSentOrderEntriesNoLongerCountAgainstQueueLimit(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
-	cs := &ClientStream{m: m, bound: true, out: newOutbox[pb.AttachResponse](nil, func(err error) {
+	cs := &ClientStream{m: m, bound: true, out: newSendQueue[pb.AttachResponse](nil, func(err error) {
 		t.Errorf("stream closed: %v", err)
 	})}
 	run := orderstate.Announcement{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 1, Count: 1},

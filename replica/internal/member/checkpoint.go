@@ -103,12 +103,12 @@ func (m *Member) capture(ctx context.Context, at JournalPosition) (*executor.Sna
 	}
 	m.mu.Unlock()
 	if err == nil {
-		err = m.Executor.AcquireTurn(ctx)
+		err = m.Executor.LockState(ctx)
 	}
 	if err != nil {
 		return nil, err
 	}
-	defer m.Executor.ReleaseTurn()
+	defer m.Executor.UnlockState()
 	if method, _ := m.Executor.NonResumableStreams(); method != "" {
 		return nil, fmt.Errorf("replica: an open stream of %s cannot be resumed from a checkpoint", method)
 	}

@@ -53,7 +53,7 @@ type ClientStream struct {
 
 	expired orderstate.Nonce   // of the client's previous session; zero if it named none
 	session orderstate.Session // 0 for a new session, until the stream is bound
-	out     outbox[pb.AttachResponse]
+	out     sendQueue[pb.AttachResponse]
 
 	frames        orderstate.SeqNum // highest request seqNum that this replica may acknowledge to the client
 	newest        orderstate.SeqNum // highest complete frame received

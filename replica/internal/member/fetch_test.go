@@ -15,7 +15,7 @@ func TestOnlyNewFramesCountAsProgress(t *testing.T) {
 	m := newTestBackup(t)
 	now := time.Hour
 	m.Clock = func() time.Duration { return now }
-	cs := &ClientStream{m: m, bound: true, session: 1, out: newOutbox[pb.AttachResponse](nil, nil)}
+	cs := &ClientStream{m: m, bound: true, session: 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
 	m.clients.attached[cs] = struct{}{}
 	frame := func(q uint64, more uint32) *pb.AttachRequest {
 		f := &pb.Frame{Group: m.group, Session: 1, SeqNum: q, Outstanding: q, Method: "/m", Message: []byte("x"),

@@ -83,7 +83,7 @@ func FuzzClientStreamReceive(f *testing.F) {
 			return
 		}
 		m := newTestBackup(t)
-		cs := &ClientStream{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](nil, func(error) {})}
+		cs := &ClientStream{m: m, session: 1, bound: true, out: newSendQueue[pb.AttachResponse](nil, func(error) {})}
 		m.clients.bySession[1] = cs
 		for range 2 {
 			if cs.Receive(&sent) != nil {
@@ -139,7 +139,8 @@ func BenchmarkClientStreamReceive(b *testing.B) {
 		b.Run(fmt.Sprint(batch), func(b *testing.B) {
 			m := newTestBackup(b)
 			seal := wire.NewSeal(make([]byte, secretSize))
-			cs := &ClientStream{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](nil, func(error) {})}
+			cs := &ClientStream{m: m, session: 1, bound: true,
+				out: newSendQueue[pb.AttachResponse](nil, func(error) {})}
 			m.clients.bySession[1] = cs
 			next, payload := uint64(1), make([]byte, 100)
 			b.ReportAllocs()

@@ -96,7 +96,7 @@ func newTestPrimary(t testing.TB) *Member {
 // addBackupStream connects a peer to the primary m.
 func addBackupStream(m *Member, p *peer, cancelStream context.CancelCauseFunc) *BackupStream {
 	p.stream = &BackupStream{Member: p.member, Primary: m.primary(), peer: p,
-		out: newOutbox[pb.ReplicateResponse](nil, cancelStream)}
+		out: newSendQueue[pb.ReplicateResponse](nil, cancelStream)}
 	m.primary().Tracker.peers[p.id] = p
 	return p.stream
 }

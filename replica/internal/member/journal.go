@@ -333,11 +333,11 @@ func (m *Member) JournalSnapshot(ctx context.Context, minimum orderstate.OrderNu
 		return nil, nil
 	}
 	if !full {
-		if err := m.Executor.AcquireTurn(ctx); err != nil {
+		if err := m.Executor.LockState(ctx); err != nil {
 			return nil, err
 		}
 		method, _ := m.Executor.NonResumableStreams()
-		m.Executor.ReleaseTurn()
+		m.Executor.UnlockState()
 		if method != "" {
 			return nil, nil
 		}

@@ -140,7 +140,7 @@ func (g *scriptedGroup) do(command []string) error {
 		s := orderstate.Session(number(2))
 		m := b.m
 		cs := &ClientStream{m: m, session: s, bound: true, acknowledged: m.role.epoch(),
-			out: newOutbox[pb.AttachResponse](nil, nil)}
+			out: newSendQueue[pb.AttachResponse](nil, nil)}
 		m.clients.attached[cs], m.clients.bySession[s] = struct{}{}, cs
 		if bk := m.backup(); bk != nil {
 			bk.maybeAttach(cs)

@@ -22,7 +22,7 @@ func TestUnreadRepliesAreBounded(t *testing.T) {
 			m := newTestBackup(t)
 			closed := false
 			cs := &ClientStream{m: m,
-				out: newOutbox[pb.AttachResponse](&m.Memory.Queues, func(error) { closed = true })}
+				out: newSendQueue[pb.AttachResponse](&m.Memory.Queues, func(error) { closed = true })}
 			m.mu.Lock()
 			defer m.mu.Unlock()
 			n := 0

@@ -25,7 +25,7 @@ func newBackloggedPrimary(t testing.TB, entries int) (*Member, *ClientStream) {
 		t.Fatal(err)
 	}
 	m.primary().state.Attach("backup", opening.Session)
-	cs := &ClientStream{m: m, session: opening.Session, bound: true, out: newOutbox[pb.AttachResponse](nil,
+	cs := &ClientStream{m: m, session: opening.Session, bound: true, out: newSendQueue[pb.AttachResponse](nil,
 		func(err error) { t.Errorf("stream closed: %v", err) })}
 	m.clients.bySession[cs.session] = cs
 	orderMore(m, cs.session, 1, entries)
@@ -157,7 +157,7 @@ func TestNewStreamResendsOrder(t *testing.T) {
 	m, cs := newBackloggedPrimary(t, 1000)
 	last := m.primary().state.Last()
 	replyHeader(t, m, cs, last)
-	cs = &ClientStream{m: m, session: cs.session, bound: true, out: newOutbox[pb.AttachResponse](nil, cs.out.cancel)}
+	cs = &ClientStream{m: m, session: cs.session, bound: true, out: newSendQueue[pb.AttachResponse](nil, cs.out.cancel)}
 	m.mu.Lock()
 	m.clients.bySession[cs.session] = cs
 	m.mu.Unlock()

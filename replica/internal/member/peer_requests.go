@@ -160,12 +160,12 @@ func (m *Member) Snapshot(
 	}
 	atBarrier := make(chan result, 1)
 	for n := 0; ; n++ {
-		if err := m.Executor.AcquireTurn(ctx); err != nil {
+		if err := m.Executor.LockState(ctx); err != nil {
 			return nil, err
 		}
 		method, _ := m.Executor.NonResumableStreams()
 		if method == "" {
-			defer m.Executor.ReleaseTurn()
+			defer m.Executor.UnlockState()
 			r := snapshot()
 			return r.snapshot, r.err
 		}
@@ -176,7 +176,7 @@ func (m *Member) Snapshot(
 				defer m.addBlockedSnapshots(-1)
 			}
 		}
-		m.Executor.ReleaseTurn()
+		m.Executor.UnlockState()
 		select {
 		case r := <-atBarrier:
 			return r.snapshot, r.err
@@ -241,7 +241,7 @@ func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, erro
 }
 
 // executedProtocolState returns the protocol state as of the last executed entry. The caller must
-// hold the turn and mu.
+// hold the state lock and mu.
 func (m *Member) executedProtocolState() executor.ProtocolState {
 	h, executed := m.role.history(), m.Executor.Executed()
 	past := executor.ProtocolState{

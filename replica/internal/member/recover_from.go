@@ -44,7 +44,7 @@ func NewGroupRecovery(log *Recovery, old journal.Journal) *GroupRecovery {
 
 // Finish completes the parked turns, ends the streaming calls, and returns the library state for
 // executor.Machine.Import. Call it after the log has been executed.
-func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
+func (r *GroupRecovery) Finish(ctx context.Context) (*pb.CheckpointHeader, error) {
 	m := r.m
 	m.mu.Lock()
 	h := r.log.backup.History()
@@ -59,10 +59,10 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 		return nil, err
 	}
 
-	if err := m.Executor.AcquireTurn(ctx); err != nil {
+	if err := m.Executor.LockState(ctx); err != nil {
 		return nil, err
 	}
-	defer m.Executor.ReleaseTurn()
+	defer m.Executor.UnlockState()
 	past.Executed = m.Executor.Executed()
 	return m.Executor.Export(past)
 }

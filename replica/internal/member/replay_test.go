@@ -95,14 +95,14 @@ func TestBlockedReplayReturnsWhenIncarnationEnds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		m := newReplayBackup(t, func(*Member) { t.Error("unexpected handler call") })
-		if err := m.Executor.AcquireTurn(t.Context()); err != nil {
+		if err := m.Executor.LockState(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		running := startReplay(m)
 		synctest.Wait()
 		m.end(errTestDone)
 		running.Wait()
-		m.Executor.ReleaseTurn()
+		m.Executor.UnlockState()
 		checkExecuted(t, m, 0)
 	})
 }
@@ -117,12 +117,12 @@ func TestReplayYieldsDuringLongBatch(t *testing.T) {
 			running := startReplay(m)
 			synctest.Wait()
 			began := time.Now()
-			if err := m.Executor.AcquireTurn(t.Context()); err != nil {
+			if err := m.Executor.LockState(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			waited := time.Since(began)
 			executed := m.Executor.Executed()
-			m.Executor.ReleaseTurn()
+			m.Executor.UnlockState()
 			if waited > 10*time.Millisecond+each {
 				t.Errorf("waited %v for the turn, want at most 10ms plus one handler (%v)", waited, each)
 			}

@@ -129,11 +129,11 @@ func (r *Resync) Inspect(ctx context.Context, k orderstate.OrderNum, f func()) e
 	if !sameEpoch || m.Executor.Executed() != k {
 		return errResyncInterrupted
 	}
-	m.Executor.UnlockState()
-	if err := m.Executor.AcquireTurn(m.ctx); err != nil {
+	m.Executor.InterruptState()
+	if err := m.Executor.LockState(m.ctx); err != nil {
 		return err
 	}
-	defer m.Executor.ReleaseTurn()
+	defer m.Executor.UnlockState()
 	if m.Executor.Executed() != k {
 		return errResyncInterrupted
 	}
@@ -198,10 +198,10 @@ func (m *Member) Inspect(ctx context.Context, e orderstate.Epoch, k orderstate.O
 	if err := m.awaitExecuted(ctx, e, k); err != nil {
 		return err
 	}
-	if err := m.Executor.AcquireTurn(ctx); err != nil {
+	if err := m.Executor.LockState(ctx); err != nil {
 		return err
 	}
-	defer m.Executor.ReleaseTurn()
+	defer m.Executor.UnlockState()
 	if _, err := m.protocolState(e); err != nil {
 		return err
 	}

@@ -26,7 +26,7 @@ func (m *Member) NewClientStream(hello *pb.Hello, cancelStream context.CancelCau
 		m: m, nonce: orderstate.Nonce(hello.GetNonce()), callerEpoch: hello.GetSourceEpoch(),
 		protocol: hello.GetProtocol(),
 		session:  orderstate.Session(hello.GetSession()), expired: expired,
-		out:                newOutbox[pb.AttachResponse](&m.Memory.Queues, cancelStream),
+		out:                newSendQueue[pb.AttachResponse](&m.Memory.Queues, cancelStream),
 		knownEpoch:         orderstate.Epoch(hello.GetKnownEpoch()),
 		unreachablePrimary: hello.GetUnreachablePrimary(),
 	}, nil

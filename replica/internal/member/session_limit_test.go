@@ -31,7 +31,7 @@ func newFullPrimary(t *testing.T) *Member {
 
 func openSession(t *testing.T, m *Member, n byte) error {
 	t.Helper()
-	cs := &ClientStream{m: m, nonce: orderstate.Nonce{n, n, 2}, out: newOutbox[pb.AttachResponse](nil, nil)}
+	cs := &ClientStream{m: m, nonce: orderstate.Nonce{n, n, 2}, out: newSendQueue[pb.AttachResponse](nil, nil)}
 	return cs.Attach(t.Context())
 }
 

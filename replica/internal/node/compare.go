@@ -36,7 +36,7 @@ func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareRe
 		return nil, errNotRunning
 	}
 	primary := in.m.ServingPrimary()
-	probe, err := n.app.NewProbe(calls)
+	reads, err := n.app.NewReadCalls(calls)
 	switch {
 	case err != nil:
 		return nil, err
@@ -55,7 +55,7 @@ func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareRe
 	req := &pb.HashStateRequest{Calls: calls, Time: n.wall().UnixMicro()}
 	var sample executor.Sample
 	err = in.m.Inspect(ctx, primary.Epoch, pausedAt, func() (err error) {
-		sample, err = in.machine.Sample(ctx, probe, req.Time)
+		sample, err = in.machine.Sample(ctx, reads, req.Time)
 		return cmp.Or(err, sample.CallErr) // equal errors would prove nothing
 	})
 	if err != nil {
@@ -72,7 +72,7 @@ func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareRe
 	}
 	resp := &pb.CompareResponse{OrderNum: req.OrderNum}
 	for _, b := range backups {
-		result := b.result(probe, sums)
+		result := b.result(reads, sums)
 		if resp.Backups = append(resp.Backups, result); len(result.Differences) > 0 {
 			in.log.Error("comparison found a backup whose state differs", "peer", b.name, "order_num", req.OrderNum,
 				"mismatch", result.Differences)
@@ -128,7 +128,7 @@ func (b *comparedBackup) exchange(req *pb.HashStateRequest) {
 }
 
 // result compares the backup's hashes with the primary's.
-func (b *comparedBackup) result(probe executor.Probe, want [][]byte) *pb.ComparedBackup {
+func (b *comparedBackup) result(reads executor.ReadCalls, want [][]byte) *pb.ComparedBackup {
 	result, got := &pb.ComparedBackup{Name: b.name}, b.last.GetSums()
 	if b.err != nil {
 		result.Error = status.Convert(b.err).Message()
@@ -136,7 +136,7 @@ func (b *comparedBackup) result(probe executor.Probe, want [][]byte) *pb.Compare
 	}
 	for i := range want {
 		if i >= len(got) || !bytes.Equal(got[i], want[i]) {
-			result.Differences = append(result.Differences, probe.Describe(i))
+			result.Differences = append(result.Differences, reads.Describe(i))
 		}
 	}
 	return result
@@ -186,14 +186,14 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 func (p *peerServer) hashAt(
 	ctx context.Context, m *member.Member, pause *member.Resync, req *pb.HashStateRequest,
 ) ([][]byte, error) {
-	probe, err := p.n.app.NewProbe(req.GetCalls())
+	reads, err := p.n.app.NewReadCalls(req.GetCalls())
 	if err != nil {
 		return nil, err
 	}
 	var sample executor.Sample
 	var sampleErr error
 	err = pause.Inspect(ctx, orderstate.OrderNum(req.GetOrderNum()), func() {
-		sample, sampleErr = m.Executor.Sample(ctx, probe, req.GetTime())
+		sample, sampleErr = m.Executor.Sample(ctx, reads, req.GetTime())
 	})
 	if err = cmp.Or(err, sampleErr); err != nil {
 		return nil, err

@@ -30,7 +30,7 @@ type Config struct {
 	Service   string         // the name that clients dial
 	Group     string         // Service, or the name of one of its shards
 	Groups    election.Store // opens any group; Store is the handle to this one
-	State     executor.State
+	State     executor.Snapshotter
 	Stateless bool
 	Server    server.Config
 	Status    func() any         // returns the replica.Status
@@ -91,7 +91,7 @@ func (c *Config) checkCompatible(view election.State) error {
 
 // hasSnapshot reports whether equal snapshots imply equal states.
 func (c *Config) hasSnapshot() bool {
-	_, replays := c.State.(*executor.History)
+	_, replays := c.State.(*executor.ReplayLog)
 	return !c.Stateless && !replays
 }
 

@@ -57,7 +57,7 @@ func (in *incarnation) fetchState(
 		return nil, fmt.Errorf("replica: fetch checkpoint from %s: %w", w.GetDonor(), err)
 	}
 	in.n.joins.avoidDonor("")
-	protocol, saved, err := executor.ReadHistory(snapshot.History)
+	protocol, saved, err := executor.ReadHeader(snapshot.Header)
 	if err != nil {
 		return nil, err
 	}
@@ -93,10 +93,10 @@ func (in *incarnation) restore(
 	snapshot *checkpoint.Checkpoint,
 ) error {
 	timer.setTimeout(in.m.Timeouts().Transfer(), &errRestoreBlocked)
-	if err := in.machine.AcquireTurn(ctx); err != nil {
+	if err := in.machine.LockState(ctx); err != nil {
 		return context.Cause(ctx)
 	}
-	defer in.machine.ReleaseTurn()
+	defer in.machine.UnlockState()
 	timer.setTimeout(member.PauseTimeout, &errRestoreStalled)
 	return in.machine.Restore(secret, executed, saved, progressReader{ctx, snapshot.State(), timer})
 }

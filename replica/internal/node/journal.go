@@ -67,11 +67,11 @@ func (in *incarnation) initJournal(group uint64, secret []byte) error {
 	if !in.n.hasJournal() {
 		return nil
 	}
-	if err := in.machine.AcquireTurn(in.ctx); err != nil {
+	if err := in.machine.LockState(in.ctx); err != nil {
 		return err
 	}
 	state, err := in.machine.Snapshot(in.machine.Origin())
-	in.machine.ReleaseTurn()
+	in.machine.UnlockState()
 	if err != nil {
 		return err
 	}
@@ -207,7 +207,7 @@ func readEpochs(
 		if err != nil {
 			return nil, 0, err
 		}
-		h := checkpoint.History
+		h := checkpoint.Header
 		starts, last = wire.StartsFromProto(h.GetStarts()), orderstate.OrderNum(h.GetExecuted())
 	}
 	for b, err := range contents.Records {

@@ -62,7 +62,7 @@ type Node struct {
 	// recovered is the library state that belongs to the service's state after WithRecoverFrom has
 	// replayed the old journal. It is nil before that, and once the group exists. Only
 	// incarnation.run uses it.
-	recovered *pb.History
+	recovered *pb.CheckpointHeader
 	command   atomic.Pointer[startPlan] // the unfinished recovery that an operator requested, or nil
 
 	behind member.BehindError // why the last takeover yielded to a peer; passed between incarnations

@@ -54,7 +54,7 @@ func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRe
 	}
 	timer.reset()
 	ckpt := sink.Detach()
-	err = in.m.AdoptCheckpoint(ctx, ckpt, orderstate.OrderNum(state.History.GetExecuted()),
+	err = in.m.AdoptCheckpoint(ctx, ckpt, orderstate.OrderNum(state.Header.GetExecuted()),
 		orderstate.Epoch(req.GetEpoch()))
 	if err != nil {
 		_ = ckpt.Close()
@@ -95,7 +95,7 @@ func (in *incarnation) restoreCheckpoint(state member.State, secret []byte) erro
 	if err != nil {
 		return err
 	}
-	protocol, saved, err := executor.ReadHistory(ckpt.History)
+	protocol, saved, err := executor.ReadHeader(ckpt.Header)
 	if err != nil {
 		return err
 	}

@@ -153,7 +153,7 @@ func (in *incarnation) restoreJournal(
 	if err != nil {
 		return nil, nil, err
 	}
-	known, saved, err := executor.ReadHistory(state.History)
+	known, saved, err := executor.ReadHeader(state.Header)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -184,10 +184,10 @@ func (in *incarnation) restoreJournal(
 		timer.setTimeout(member.PauseTimeout, &errRestoreStalled)
 		from = progressReader{ctx, from, timer}
 	}
-	if err := in.machine.AcquireTurn(ctx); err != nil {
+	if err := in.machine.LockState(ctx); err != nil {
 		return nil, nil, context.Cause(ctx)
 	}
-	defer in.machine.ReleaseTurn()
+	defer in.machine.UnlockState()
 	return rec, nil, in.machine.Restore(contents.Owner.Secret, known.Executed, saved, from)
 }
 
@@ -230,7 +230,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 		recovery = member.NewGroupRecovery(rec, old)
 		err = rec.ExecuteAll(in.ctx, deferred)
 	}
-	var state *pb.History
+	var state *pb.CheckpointHeader
 	if err == nil {
 		state, err = recovery.Finish(in.ctx)
 	}

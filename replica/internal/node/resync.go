@@ -141,7 +141,7 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	if err != nil {
 		return err
 	}
-	protocol, saved, err := executor.ReadHistory(ckpt.History)
+	protocol, saved, err := executor.ReadHeader(ckpt.Header)
 	if err != nil {
 		return err
 	}
@@ -155,7 +155,7 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 			}
 			if errors.Is(err, executor.ErrReplayFailed) { // the old state is intact, and stays quarantined
 				replayErr = err
-				in.machine.AdoptDigest(ckpt.History.GetDigest())
+				in.machine.AdoptDigest(ckpt.Header.GetDigest())
 				return
 			}
 			in.handleRestoreError(err)
@@ -200,7 +200,7 @@ func (in *incarnation) loadQuarantine(contents journal.Contents) {
 		if file, err := contents.Checkpoint(); err == nil {
 			defer file.Close()
 			if c, err := checkpoint.Open(file, file.Size()); err == nil {
-				checkpointAt = orderstate.OrderNum(c.History.GetExecuted())
+				checkpointAt = orderstate.OrderNum(c.Header.GetExecuted())
 			}
 		}
 	}

@@ -17,10 +17,10 @@ import (
 // bootstrapShard makes a new group a shard without slots if its service is sharded. The group that
 // has the service's own name learns that from the store.
 func (in *incarnation) bootstrapShard(view election.State) error {
-	if err := in.machine.AcquireTurn(in.ctx); err != nil {
+	if err := in.machine.LockState(in.ctx); err != nil {
 		return err
 	}
-	defer in.machine.ReleaseTurn()
+	defer in.machine.UnlockState()
 	in.machine.BootstrapShard(in.n.config.Service != in.n.group || view.ShardMap.Version != 0)
 	return nil
 }

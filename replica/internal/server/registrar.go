@@ -125,7 +125,7 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 		s.setRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))
 	}
 	// An existing handler that blocks can only be declared read-only, even if it writes.
-	if m.ReadOnly && m.ClientStreams && s.app.HasHistory() {
+	if m.ReadOnly && m.ClientStreams && s.app.HasReplayLog() {
 		s.log.Warn("client-streaming method is declared read-only; a failover loses any change that it makes",
 			"method", m.Name)
 	}

@@ -21,11 +21,11 @@ var slotPatches = []patch{
 		{executor + "/turn.go", "t.owned = t.m.app.owned()", `if !MUTANT {`},
 		{executor + "/turn.go", "t.moved = t.m.app.checkSlot(", `}`}}},
 	{"shards: M2 ownership: reads check it", scenario, ownerServes, []edit{
-		{"internal/store/tx.go", "tx.owned.Store(tx.store.Owned())", `if MUTANT { return tx }`}}},
+		{"internal/tables/tx.go", "tx.owned.Store(tx.store.Owned())", `if MUTANT { return tx }`}}},
 	{"shards: M2 ownership: timers check it", scenario, "TestSlotsReleasedDataIsFrozen", []edit{
 		{executor + "/shard.go", "return isPending &&", `if MUTANT { return isPending }`}}},
 	{"shards: M2 ownership: keyless calls see only owned slots", scenario, "TestSlotsLimitKeylessCalls", []edit{
-		{"internal/store/tx.go", "tx := s.Begin(keys)", `if MUTANT { owned = nil }`}}},
+		{"internal/tables/tx.go", "tx := s.Begin(keys)", `if MUTANT { owned = nil }`}}},
 	{"shards: M3 logged Moved: it is not a rejection", scenario, "TestSlotsRetryGetsTheLoggedReply/moved", []edit{
 		{executor + "/turn.go", "return nil // the reply must be logged", `if MUTANT { return err }`}}},
 	{"shards: M3 logged Moved: duplicates are recognized first", scenario,

@@ -1,4 +1,4 @@
-package store
+package tables
 
 // writeSet holds the buffered writes of a transaction. Most transactions write one row, so it
 // builds a tree only for the second. The zero value is empty.

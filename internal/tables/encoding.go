@@ -1,4 +1,4 @@
-package store
+package tables
 
 import (
 	"bufio"
@@ -98,10 +98,10 @@ func cutRecord(b []byte) (r record, rest []byte, err error) {
 
 // Snapshot captures the rows in constant time and returns a function that writes them. It never
 // returns an error.
-func (s *Store) Snapshot() (write func(io.Writer) error, err error) { return s.Clone().Encode, nil }
+func (s *DB) Snapshot() (write func(io.Writer) error, err error) { return s.Clone().Encode, nil }
 
 // Encode writes a checkpoint of the current rows. It does not block transactions.
-func (s *Store) Encode(w io.Writer) error {
+func (s *DB) Encode(w io.Writer) error {
 	rows, out := s.cloneRows(), bufio.NewWriterSize(w, 32<<10)
 	if _, err := out.Write(binary.BigEndian.AppendUint64([]byte(magic), uint64(rows.Len()))); err != nil {
 		return err
@@ -116,7 +116,7 @@ func (s *Store) Encode(w io.Writer) error {
 
 // Restore replaces the rows with those of a checkpoint, or returns an error and changes nothing. It
 // keeps rows of unknown tables, because another version of the service may need them.
-func (s *Store) Restore(r io.Reader) error {
+func (s *DB) Restore(r io.Reader) error {
 	rows, err := (&decoder{in: bufio.NewReader(r)}).readRows()
 	if err != nil {
 		return fmt.Errorf("decode tables: %w", err)

@@ -6,9 +6,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 )
 
-// outbox accumulates the next message of a stream. Producers fill the message in place until the
+// sendQueue accumulates the next message of a stream. Producers fill the message in place until the
 // sending goroutine takes it. It is guarded by the member's mu.
-type outbox[M any] struct {
+type sendQueue[M any] struct {
 	wake    chan struct{} // capacity 1; wakes the sending goroutine
 	cancel  context.CancelCauseFunc
 	next    *M              // nil if nothing is queued
@@ -16,30 +16,30 @@ type outbox[M any] struct {
 	account *budget.Account // charged with size
 }
 
-func newOutbox[M any](account *budget.Account, cancelStream context.CancelCauseFunc) outbox[M] {
-	return outbox[M]{wake: make(chan struct{}, 1), cancel: cancelStream, account: account}
+func newSendQueue[M any](account *budget.Account, cancelStream context.CancelCauseFunc) sendQueue[M] {
+	return sendQueue[M]{wake: make(chan struct{}, 1), cancel: cancelStream, account: account}
 }
 
 // addSize adjusts the number of queued bytes. The argument may be negative.
-func (o *outbox[M]) addSize(bytes int) {
+func (o *sendQueue[M]) addSize(bytes int) {
 	o.size += bytes
 	o.account.Add(bytes)
 }
 
 // drop discards the pending message.
-func (o *outbox[M]) drop() {
+func (o *sendQueue[M]) drop() {
 	o.addSize(-o.size)
 	o.next = nil
 }
 
 // enqueue returns the pending message for modification, and wakes the sender.
-func (o *outbox[M]) enqueue() *M {
+func (o *sendQueue[M]) enqueue() *M {
 	signal(o.wake)
 	return o.message()
 }
 
 // message is like enqueue, but does not wake the sender.
-func (o *outbox[M]) message() *M {
+func (o *sendQueue[M]) message() *M {
 	if o.next == nil {
 		o.next = new(M)
 	}
@@ -47,14 +47,14 @@ func (o *outbox[M]) message() *M {
 }
 
 // take removes and returns the pending message, or nil. The caller owns the result.
-func (o *outbox[M]) take() (out *M) {
+func (o *sendQueue[M]) take() (out *M) {
 	out = o.next
 	o.drop()
 	return out
 }
 
 // clearWake withdraws a pending wakeup of the sender.
-func (o *outbox[M]) clearWake() {
+func (o *sendQueue[M]) clearWake() {
 	select {
 	case <-o.wake:
 	default:

@@ -1,8 +1,8 @@
-// Package store holds the rows of a service's tables in a copy-on-write B-tree, and provides the
+// Package tables holds the rows of a service's tables in a copy-on-write B-tree, and provides the
 // transactions through which handlers access them.
 //
 // Values are stored in encoded form, so that a handler cannot retain a reference to the state.
-package store
+package tables
 
 import (
 	"fmt"
@@ -18,8 +18,8 @@ import (
 // tree maps rows to encoded values, which are never nil and never modified.
 type tree = btree.Map[rowID, []byte]
 
-// Store is a set of tables. It is safe for concurrent use.
-type Store struct {
+// DB is a set of tables. It is safe for concurrent use.
+type DB struct {
 	tables []string // the tables that transactions may access; rows may belong to others
 
 	mu    sync.Mutex
@@ -27,8 +27,8 @@ type Store struct {
 	owned atomic.Pointer[slot.Share] // changed under mu, so that a copy has the rows of its slots
 }
 
-// New returns an empty store with the given tables.
-func New(tables ...string) (*Store, error) {
+// New returns an empty DB with the given tables.
+func New(tables ...string) (*DB, error) {
 	for i, name := range tables {
 		if err := CheckTable(name); err != nil {
 			return nil, err
@@ -37,24 +37,24 @@ func New(tables ...string) (*Store, error) {
 			return nil, fmt.Errorf("two tables are named %q", name)
 		}
 	}
-	return &Store{tables: slices.Clone(tables), rows: new(tree)}, nil
+	return &DB{tables: slices.Clone(tables), rows: new(tree)}, nil
 }
 
 // Clone returns an independent copy of s in constant time.
-func (s *Store) Clone() *Store {
+func (s *DB) Clone() *DB {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.withRows(s.rows.Copy())
 }
 
-// withRows returns a store like s with other rows. The caller must hold s.mu.
-func (s *Store) withRows(rows *tree) *Store {
-	c := &Store{tables: s.tables, rows: rows}
+// withRows returns a DB like s with other rows. The caller must hold s.mu.
+func (s *DB) withRows(rows *tree) *DB {
+	c := &DB{tables: s.tables, rows: rows}
 	c.owned.Store(s.Owned())
 	return c
 }
 
-func (s *Store) cloneRows() *tree {
+func (s *DB) cloneRows() *tree {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.rows.Copy()
@@ -62,7 +62,7 @@ func (s *Store) cloneRows() *tree {
 
 // cloneKeys returns a copy of the rows with the given keys. Unlike Clone, it does not force later
 // writes to copy nodes of the tree.
-func (s *Store) cloneKeys(keys []string) *Store {
+func (s *DB) cloneKeys(keys []string) *DB {
 	rows := new(tree)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -78,7 +78,7 @@ func (s *Store) cloneKeys(keys []string) *Store {
 }
 
 // get returns a row's value, or nil if the row does not exist.
-func (s *Store) get(id rowID) []byte {
+func (s *DB) get(id rowID) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	value, _ := s.rows.Get(id)
@@ -87,7 +87,7 @@ func (s *Store) get(id rowID) []byte {
 
 // Apply commits w atomically. If w is malformed, it returns an error and changes nothing. It does
 // not retain w.
-func (s *Store) Apply(w Writes) error {
+func (s *DB) Apply(w Writes) error {
 	records := make([]record, 0, 4)
 	for len(w) > 0 {
 		r, rest, err := cutRecord(w)

@@ -1,4 +1,4 @@
-package store
+package tables
 
 import (
 	"fmt"
@@ -11,8 +11,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
-// filledStore returns a store with n rows of 100 bytes in each table.
-func filledStore(t *testing.T, n int, tables ...string) *Store {
+// filledStore returns a DB with n rows of 100 bytes in each table.
+func filledStore(t *testing.T, n int, tables ...string) *DB {
 	s, err := New(tables...)
 	if err != nil {
 		t.Fatal(err)

@@ -36,9 +36,9 @@ type Output struct {
 // Sender transmits a stream's outputs to the client. Wake signals new output or progress.
 type Sender interface{ Wake() }
 
-// outbox holds a stream's outputs until the client acknowledges them, so that a new primary can
+// sendQueue holds a stream's outputs until the client acknowledges them, so that a new primary can
 // resend them (the output retention rule). Handlers write to it while the Sender reads.
-type outbox struct {
+type sendQueue struct {
 	openedAt orderstate.OrderNum // constant
 	runtime  *streamRuntime      // constant; its current turn digests the outputs
 
@@ -56,7 +56,7 @@ type outbox struct {
 
 // recordInput records an input and discards the outputs that it acknowledges. ok is false if the
 // input is out of sequence or acknowledges output that does not exist.
-func (out *outbox) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, freed bool) {
+func (out *sendQueue) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, freed bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	if in.Number != out.Inputs+1 || in.Accepted > out.acked+uint64(len(out.outputs)) {
@@ -71,7 +71,7 @@ func (out *outbox) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, free
 }
 
 // discardUpTo drops acknowledged outputs. The caller must hold out.mu.
-func (out *outbox) discardUpTo(upTo uint64) {
+func (out *sendQueue) discardUpTo(upTo uint64) {
 	n := int(upTo - out.acked)
 	for _, o := range out.outputs[:n] {
 		out.addSize(-wire.WindowCost(len(o.Message)))
@@ -80,7 +80,7 @@ func (out *outbox) discardUpTo(upTo uint64) {
 }
 
 // markReceived records that the handler has received q.
-func (out *outbox) markReceived(q queued) {
+func (out *sendQueue) markReceived(q queued) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	out.Received = q.number
@@ -88,14 +88,14 @@ func (out *outbox) markReceived(q queued) {
 }
 
 // fits reports whether message fits the send window.
-func (out *outbox) fits(message []byte) bool {
+func (out *sendQueue) fits(message []byte) bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	return out.size == 0 || out.size+wire.WindowCost(len(message)) <= wire.Window
 }
 
 // putHeader emits the header, at most once. An empty header is omitted unless force is set.
-func (out *outbox) putHeader(header metadata.MD, force bool, o Output) {
+func (out *sendQueue) putHeader(header metadata.MD, force bool, o Output) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	if out.headerSent {
@@ -109,13 +109,13 @@ func (out *outbox) putHeader(header metadata.MD, force bool, o Output) {
 }
 
 // put appends o, and assigns its Number and Progress.
-func (out *outbox) put(o Output) {
+func (out *sendQueue) put(o Output) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	out.add(o)
 }
 
-func (out *outbox) add(o Output) {
+func (out *sendQueue) add(o Output) {
 	o.Progress, o.Number = out.Progress, out.acked+uint64(len(out.outputs))+1
 	message := o.Message
 	if o.canonical != nil {
@@ -127,13 +127,13 @@ func (out *outbox) add(o Output) {
 	out.ended = out.ended || o.End != nil
 }
 
-func (out *outbox) addSize(by int) {
+func (out *sendQueue) addSize(by int) {
 	out.size += by
 	out.account.Add(by)
 }
 
 // setAccount moves the current and future usage to a, which may be nil.
-func (out *outbox) setAccount(a *budget.Account) {
+func (out *sendQueue) setAccount(a *budget.Account) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	out.account.Add(-out.size)
@@ -141,19 +141,19 @@ func (out *outbox) setAccount(a *budget.Account) {
 	a.Add(out.size)
 }
 
-func (out *outbox) hasEnded() bool {
+func (out *sendQueue) hasEnded() bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	return out.ended
 }
 
-func (out *outbox) isHeaderSent() bool {
+func (out *sendQueue) isHeaderSent() bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	return out.headerSent
 }
 
-func (out *outbox) attach(s Sender, number uint64) (previous Sender, ok bool) {
+func (out *sendQueue) attach(s Sender, number uint64) (previous Sender, ok bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	if number < out.senderSeq {
@@ -163,13 +163,13 @@ func (out *outbox) attach(s Sender, number uint64) (previous Sender, ok bool) {
 	return previous, true
 }
 
-func (out *outbox) currentSender() Sender {
+func (out *sendQueue) currentSender() Sender {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	return out.sender
 }
 
-func (out *outbox) detach(s Sender) {
+func (out *sendQueue) detach(s Sender) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	if out.sender == s {
@@ -177,7 +177,7 @@ func (out *outbox) detach(s Sender) {
 	}
 }
 
-func (out *outbox) next(to Sender, after uint64) (o Output, attached bool) {
+func (out *sendQueue) next(to Sender, after uint64) (o Output, attached bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	if out.sender != to {

@@ -1,4 +1,4 @@
-package store
+package tables
 
 import (
 	"fmt"
@@ -10,14 +10,14 @@ import (
 
 // SetOwned limits later transactions to the given slots, which must not be modified afterwards. nil
 // removes the limit. Checkpoints contain the rows of all slots, but not the set.
-func (s *Store) SetOwned(owned *slot.Share) {
+func (s *DB) SetOwned(owned *slot.Share) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.owned.Store(owned)
 }
 
 // Owned returns the argument of the last call to SetOwned, or nil.
-func (s *Store) Owned() *slot.Share { return s.owned.Load() }
+func (s *DB) Owned() *slot.Share { return s.owned.Load() }
 
 // rowsIn iterates over the rows of the given slots in all tables, including unknown ones. rows must
 // not change meanwhile.
@@ -60,7 +60,7 @@ func tablesOf(rows *tree) iter.Seq[string] {
 
 // Export captures the rows of the given slots in constant time. The iterator yields the encoding of
 // each, which is valid until the next. Any concatenation of them is a valid argument for Apply.
-func (s *Store) Export(slots *slot.Set) iter.Seq[Writes] {
+func (s *DB) Export(slots *slot.Set) iter.Seq[Writes] {
 	rows := s.cloneRows()
 	return func(yield func(Writes) bool) {
 		var w Writes
@@ -74,7 +74,7 @@ func (s *Store) Export(slots *slot.Set) iter.Seq[Writes] {
 
 // DeleteSlots deletes the rows of the given slots, which nothing may write meanwhile. It does not
 // block transactions on other slots.
-func (s *Store) DeleteSlots(slots *slot.Set) {
+func (s *DB) DeleteSlots(slots *slot.Set) {
 	for id := range rowsIn(s.cloneRows(), slots) {
 		s.mu.Lock()
 		s.rows.Delete(id)
@@ -83,7 +83,7 @@ func (s *Store) DeleteSlots(slots *slot.Set) {
 }
 
 // Sizes returns the bytes of keys and values in each slot.
-func (s *Store) Sizes() []uint64 {
+func (s *DB) Sizes() []uint64 {
 	sizes := make([]uint64, slot.Count)
 	for id, value := range s.cloneRows().Scan {
 		_, key := id.split()
@@ -93,7 +93,7 @@ func (s *Store) Sizes() []uint64 {
 }
 
 // Len returns the number of rows in all tables and slots.
-func (s *Store) Len() int {
+func (s *DB) Len() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.rows.Len()

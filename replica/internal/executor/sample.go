@@ -19,20 +19,20 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// probeTimeout limits the calls of a Probe together, because they block the replica.
-const probeTimeout = 2 * time.Second
+// sampleTimeout limits the calls of a ReadCalls together, because they block the replica.
+const sampleTimeout = 2 * time.Second
 
-// Probe is a list of read-only calls whose responses stand for the state in a comparison. An empty
-// Probe compares snapshots.
-type Probe []probeCall
+// ReadCalls is a list of read-only calls whose responses stand for the state in a comparison. An
+// empty ReadCalls compares snapshots.
+type ReadCalls []readCall
 
-type probeCall struct {
+type readCall struct {
 	replayedCall
 	caller metadata.MD
 }
 
-// NewProbe validates calls.
-func (a *App) NewProbe(calls []*pb.ReadCall) (p Probe, err error) {
+// NewReadCalls validates calls.
+func (a *App) NewReadCalls(calls []*pb.ReadCall) (p ReadCalls, err error) {
 	for _, c := range calls {
 		m, request := a.methods[c.GetMethod()], c.GetBinary()
 		if m == nil || !m.ReadOnly || m.ClientStreams {
@@ -48,13 +48,13 @@ func (a *App) NewProbe(calls []*pb.ReadCall) (p Probe, err error) {
 				return nil, fmt.Errorf("request of %s: %w", m.Name, err)
 			}
 		}
-		p = append(p, probeCall{replayedCall{m, request}, wire.MetadataFromProto(c.GetMetadata())})
+		p = append(p, readCall{replayedCall{m, request}, wire.MetadataFromProto(c.GetMetadata())})
 	}
 	return p, nil
 }
 
 // Describe names what the i-th hash covers.
-func (p Probe) Describe(i int) string {
+func (p ReadCalls) Describe(i int) string {
 	if len(p) == 0 {
 		return "snapshot"
 	}
@@ -71,13 +71,13 @@ type Sample struct {
 }
 
 // Sample runs the calls of p at a time given in Unix microseconds, or takes a snapshot. The caller
-// must hold the turn.
-func (m *Machine) Sample(ctx context.Context, p Probe, now int64) (s Sample, err error) {
+// must hold the state lock.
+func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample, err error) {
 	if s.Executed = m.Executed(); len(p) == 0 {
 		s.fingerprint, err = m.Fingerprint()
 		return s, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
 	defer cancel()
 	for i, c := range p {
 		t := turn.NewRead(c.method.Name, orderstate.OrderInfo{OrderNum: s.Executed, Time: now})
@@ -87,7 +87,7 @@ func (m *Machine) Sample(ctx context.Context, p Probe, now int64) (s Sample, err
 		m.app.turns.setExecuting(&c.method.Name)
 		err := c.invoke(m.app, out)
 		if ctx.Err() != nil {
-			return s, fmt.Errorf("%s did not end in time (all calls have %v)", p.Describe(i), probeTimeout)
+			return s, fmt.Errorf("%s did not end in time (all calls have %v)", p.Describe(i), sampleTimeout)
 		}
 		if err != nil && s.CallErr == nil {
 			s.CallErr = fmt.Errorf("%s: %w", p.Describe(i), err)
@@ -108,7 +108,7 @@ func (s Sample) Sums(progress io.Writer) ([][]byte, error) {
 }
 
 // invoke runs the handler. It abandons only a streaming one, which may run concurrently with turns.
-func (c *probeCall) invoke(app *App, out *hashingStream) error {
+func (c *readCall) invoke(app *App, out *hashingStream) error {
 	if c.method.IsStreaming() {
 		select {
 		case err := <-app.ServeReadStream(c.method, out.Turn, out):

@@ -1,4 +1,4 @@
-package store
+package tables
 
 import (
 	"iter"
@@ -18,7 +18,7 @@ import (
 // fails the transaction: later reads find nothing, and all writes are dropped. A Tx is safe for
 // concurrent use and needs no cleanup.
 type Tx struct {
-	store    *Store
+	db       *DB
 	keys     []string // the keys that may be accessed; nil allows all
 	readOnly bool
 	owned    atomic.Pointer[slot.Share] // the slots that may be accessed; nil allows all
@@ -32,11 +32,11 @@ type Tx struct {
 
 // Begin starts a transaction on the given keys, or on all keys if keys is nil. The caller must
 // prevent other writes to these keys until it has applied or dropped the transaction's writes.
-func (s *Store) Begin(keys []string) *Tx { return &Tx{store: s, keys: keys} }
+func (s *DB) Begin(keys []string) *Tx { return &Tx{db: s, keys: keys} }
 
 // BeginIn is like Begin, but a transaction on all keys is limited to the given slots, unless they
 // are nil. It skips the rows of other slots in a scan, and fails if it accesses one.
-func (s *Store) BeginIn(keys []string, owned *slot.Share) *Tx {
+func (s *DB) BeginIn(keys []string, owned *slot.Share) *Tx {
 	tx := s.Begin(keys)
 	if keys == nil {
 		tx.owned.Store(owned)
@@ -47,14 +47,14 @@ func (s *Store) BeginIn(keys []string, owned *slot.Share) *Tx {
 // BeginRead starts a read-only transaction on the given keys, or on all keys if keys is nil. The
 // transaction does not observe later writes, so it needs no locks. It is limited to the slots that
 // are owned now.
-func (s *Store) BeginRead(keys []string) *Tx {
+func (s *DB) BeginRead(keys []string) *Tx {
 	tx := &Tx{keys: keys, readOnly: true}
 	if keys == nil {
-		tx.store = s.Clone()
+		tx.db = s.Clone()
 	} else {
-		tx.store = s.cloneKeys(keys)
+		tx.db = s.cloneKeys(keys)
 	}
-	tx.owned.Store(tx.store.Owned())
+	tx.owned.Store(tx.db.Owned())
 	return tx
 }
 
@@ -74,11 +74,11 @@ func (tx *Tx) Owned() *slot.Share { return tx.owned.Load() }
 
 // Refresh lets a transaction from BeginRead observe the writes applied so far. A scan in progress
 // is not affected.
-func (s *Store) Refresh(tx *Tx) {
-	view := s.BeginRead(tx.keys).store
-	tx.store.mu.Lock()
-	defer tx.store.mu.Unlock()
-	tx.store.rows = view.rows
+func (s *DB) Refresh(tx *Tx) {
+	view := s.BeginRead(tx.keys).db
+	tx.db.mu.Lock()
+	defer tx.db.mu.Unlock()
+	tx.db.rows = view.rows
 	tx.owned.Store(view.Owned())
 }
 
@@ -99,7 +99,7 @@ func (tx *Tx) Fail(err error) {
 }
 
 func (tx *Tx) checkTable(table string) error {
-	if !slices.Contains(tx.store.tables, table) {
+	if !slices.Contains(tx.db.tables, table) {
 		return status.Errorf(codes.FailedPrecondition, "understudy: table %q is not registered with the replica", table)
 	}
 	return nil
@@ -139,7 +139,7 @@ func (tx *Tx) read(id rowID) []byte {
 	if value, ok := tx.writes.get(id); ok {
 		return value
 	}
-	return tx.store.get(id)
+	return tx.db.get(id)
 }
 
 // unmarshal omits protobuf's error text, which varies between binaries, from the replicated error.
@@ -238,16 +238,16 @@ func (tx *Tx) checkScan(table string) error {
 func (tx *Tx) view() (*tree, *slot.Share) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	tx.store.mu.Lock()
-	rows, owned := tx.store.rows.Copy(), tx.Owned()
-	tx.store.mu.Unlock()
+	tx.db.mu.Lock()
+	rows, owned := tx.db.rows.Copy(), tx.Owned()
+	tx.db.mu.Unlock()
 	for id, value := range tx.writes.all {
 		record{id, value}.applyTo(rows)
 	}
 	return rows, owned
 }
 
-// TakeWrites removes and returns the buffered writes, for [Store.Apply]. It returns nil if there
+// TakeWrites removes and returns the buffered writes, for [DB.Apply]. It returns nil if there
 // are none or the transaction has failed. The transaction remains usable.
 func (tx *Tx) TakeWrites() Writes {
 	tx.mu.Lock()

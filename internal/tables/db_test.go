@@ -1,4 +1,4 @@
-package store
+package tables
 
 import (
 	"bytes"
@@ -27,8 +27,8 @@ func must(t testing.TB, err error) {
 	}
 }
 
-// newStore returns a store in which the tables t and tt map each key to itself.
-func newStore(t testing.TB, keys ...string) *Store {
+// newStore returns a DB in which the tables t and tt map each key to itself.
+func newStore(t testing.TB, keys ...string) *DB {
 	s, err := New("t", "tt")
 	must(t, err)
 	tx := s.Begin(nil)
@@ -40,7 +40,7 @@ func newStore(t testing.TB, keys ...string) *Store {
 	return s
 }
 
-func encode(t testing.TB, s *Store) []byte {
+func encode(t testing.TB, s *DB) []byte {
 	var b bytes.Buffer
 	must(t, s.Encode(&b))
 	return b.Bytes()
