@@ -186,6 +186,9 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	if p.Hostile {
 		r.group.Go(r.runHostile)
 	}
+	for _, g := range r.groups {
+		r.group.Go(func() { g.nemesis.watchLostDisks(ctx) })
+	}
 	crashMovers := r.startMovers()
 	defer crashMovers()
 	r.nemesis.injectAll()

@@ -240,20 +240,29 @@ func (m *Member) ForceRecover(name string) (missing []string, err error) {
 	if t == nil || !t.former.mayBeIncomplete() {
 		return nil, errors.New("replica: force recovery: this replica is not waiting for any peer")
 	}
-	for _, p := range t.peers {
-		if r, ok := m.view.Replica(p.member.Name); !ok || !r.Is(p.member) {
-			missing = append(missing, p.member.Name)
-		}
-	}
-	abandoned := func(name string) bool { return slices.Contains(t.abandoned, name) }
-	if !abandoned(name) {
-		if !slices.Contains(missing, name) {
+	if !slices.Contains(t.abandoned, name) {
+		if !slices.Contains(t.missingJournals(), name) {
 			return nil, fmt.Errorf("replica: force recovery: this replica is not waiting for %q", name)
 		}
 		t.abandoned = append(t.abandoned, name)
 	}
-	slices.Sort(missing)
-	return slices.DeleteFunc(missing, abandoned), nil
+	return t.missingJournals(), nil
+}
+
+// missingJournals returns the sorted names of the peers that have not returned with their journals,
+// and without which the takeover continues only after ForceRecover.
+func (t *Takeover) missingJournals() (names []string) {
+	if !t.former.mayBeIncomplete() {
+		return nil
+	}
+	for _, p := range t.peers {
+		r, ok := t.m.view.Replica(p.member.Name)
+		if (!ok || !r.Is(p.member)) && !slices.Contains(t.abandoned, p.member.Name) {
+			names = append(names, p.member.Name)
+		}
+	}
+	slices.Sort(names)
+	return names
 }
 
 // PeerTimeout returns how long the takeover waits for a peer before it may evict it (the recovery

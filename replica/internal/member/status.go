@@ -3,6 +3,7 @@ package member
 import (
 	"cmp"
 	"context"
+	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy"
@@ -171,6 +172,10 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 			return "its backlog of unexecuted entries would delay a takeover", false
 		}
 	case *Takeover:
+		if names := role.missingJournals(); len(names) > 0 {
+			return "it is waiting for in-sync replicas whose journals may be newer: " + strings.Join(names, ", ") +
+				"; start them with their directories or, if those are lost, use understudyctl force-recover", false
+		}
 		return "it is the primary but is not serving", false
 	case *Primary:
 		switch {

@@ -1,0 +1,84 @@
+package simulation
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+const (
+	operatorHost     = "operator" // no network fault names it
+	operatorInterval = 700 * time.Millisecond
+
+	forcedByCommand = "an operator forced the recovery of a running replica"
+)
+
+// admin calls f with a client of a replica's Admin service, as understudyctl does.
+func (r *run) admin(
+	ctx context.Context, to election.Replica, timeout time.Duration, f func(context.Context, pb.AdminClient) error,
+) error {
+	conn, err := grpc.NewClient("passthrough:///"+to.PeerAddr, r.dialOptions()[0],
+		grpc.WithContextDialer(r.cluster.Network().Dialer(operatorHost)),
+		grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return f(ctx, pb.NewAdminClient(conn))
+}
+
+// watchLostDisks runs force-recover whenever the primary waits for a disk that is lost, until ctx
+// ends. replica.WithForceRecovery cannot help a replica that started before the loss.
+func (n *nemesis) watchLostDisks(ctx context.Context) {
+	if n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() {
+		return
+	}
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(operatorInterval):
+		}
+		view := n.view()
+		for _, m := range view.InSync {
+			if primary, ok := view.Locate(view.Primary); ok && n.hasLostDisk(m) {
+				_ = n.r.admin(ctx, primary, operatorInterval, func(ctx context.Context, c pb.AdminClient) error {
+					return n.forceRecovery(ctx, c, m.Name)
+				}) // the next round retries
+			}
+		}
+	}
+}
+
+func (n *nemesis) hasLostDisk(m election.Member) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.disks.lost[m]
+}
+
+// forceRecovery lets a replica continue without the named peer, but only if its status asks for
+// that. A wait that the status does not explain therefore remains a liveness violation.
+func (n *nemesis) forceRecovery(ctx context.Context, c pb.AdminClient, without string) error {
+	name := n.r.cluster.Group()
+	s, err := c.Status(ctx, &pb.StatusRequest{Group: name})
+	reason := s.GetReplica().GetNotReadyReason()
+	if err != nil || !strings.Contains(reason, without) || !strings.Contains(reason, "force-recover") {
+		return err
+	}
+	n.mu.Lock()
+	n.disks.allDown = true // the waiting replica has restarted, even if a peer was running meanwhile
+	n.mu.Unlock()
+	n.r.trace("force  recovery without %s", without)
+	n.r.coverage.add(forcedByCommand, 1)
+	_, err = c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: name, Replica: without})
+	return err
+}
