@@ -99,7 +99,7 @@ simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k
 		$(if $(SEED),-test.run '^TestSeed$$' -seed $(SEED),-test.run '^TestSimulate$$' -seeds $(SEEDS)) $(SIMULATEFLAGS)
 
 .PHONY: test-runbooks
-test-runbooks: ## run the commands in the runbooks; needs etcdctl and etcdutl
+test-runbooks: ## run the commands in the runbooks; needs etcdctl, etcdutl and jq
 	go -C test test -count=1 -run TestRunbooks ./cli -runbooks
 
 ETCD ?= etcd

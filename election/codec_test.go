@@ -3,7 +3,7 @@ package election
 import (
 	"errors"
 	"math"
-	"reflect"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -29,37 +29,20 @@ func TestValidName(t *testing.T) {
 	}
 }
 
-func TestStateRoundTrip(t *testing.T) {
+func TestRegistrationRoundTrip(t *testing.T) {
 	t.Parallel()
 	k := keysOf(DefaultPrefix, "greeter")
-	want := State{
-		Revision:       42,
-		Group:          Group{ID: math.MaxUint64, Level: "stable"},
-		Primary:        Member{Name: "b", Incarnation: 0xb1},
-		Epoch:          17,
-		FirstOrderNum:  math.MaxUint64,
-		Versions:       `2 "quoted",1`,
-		InSyncRevision: 3,
-		InSync:         []Member{{Name: "a", Incarnation: math.MaxUint64}, {Name: "b", Incarnation: 0xb1}},
-		Replicas: []Replica{{Member: Member{Name: "a", Incarnation: 7}, Addr: "host:1", PeerAddr: "host:2",
-			Host: "machine", RecoveredFrom: 9, Passive: true, Versions: "2,1", Protocol: 2},
-			{Member: Member{Name: "c", Incarnation: 1}, Addr: "[::1]:3"}},
+	want := []Replica{
+		{Member: Member{Name: "a", Incarnation: math.MaxUint64}, Addr: "host:1", PeerAddr: "host:2", Host: "machine",
+			RecoveredFrom: 9, Passive: true, Versions: "2,1", Protocol: 2},
+		{Member: Member{Name: "c", Incarnation: 1}, Addr: "[::1]:3"},
 	}
-	all := entries{
-		k.id(): {value: []byte(encodeGroup(want.Group)), mod: 3},
-		k.primary(): {value: []byte(encodePrimary(Replica{Member: want.Primary,
-			Versions: want.Versions}, want.FirstOrderNum, 0)), mod: 17},
-		k.prefix + "future": {value: []byte("\xff")},
+	all := entries{k.prefix + "future": {value: "\xff"}}
+	for _, r := range want {
+		all[k.replica(r.Name)] = entry{value: encodeReplica(r)}
 	}
-	for _, m := range want.InSync {
-		all[k.inSync(m.Name)] = entry{value: []byte(encodeInSync(m))}
-	}
-	for _, r := range want.Replicas {
-		all[k.replica(r.Name)] = entry{value: []byte(encodeReplica(r))}
-	}
-	got, skipped, err := k.state(all, 42)
-	if err != nil || len(skipped) > 0 || !reflect.DeepEqual(got, want) {
-		t.Errorf("state = %+v, %v, %v\nwant %+v", got, skipped, err, want)
+	if got, ignored, err := k.decode(all, 42); err != nil || len(ignored) > 0 || !slices.Equal(got.Replicas, want) {
+		t.Errorf("decode = %+v, %v, %v\nwant %+v", got.Replicas, ignored, err, want)
 	}
 }
 
@@ -67,16 +50,9 @@ func TestStateRoundTrip(t *testing.T) {
 func TestStoredFormat(t *testing.T) {
 	t.Parallel()
 	for got, want := range map[string]string{
-		encodeGroup(Group{ID: 255, Protocol: 1, Level: "direct"}): `{"id":"ff","protocol":1,"level":"direct"}`,
-		encodePrimary(Replica{Member: a255}, 0, 0):                `{"name":"a","incarnation":"ff"}`,
-		encodePrimary(Replica{Member: a255,
-			Versions: "2,1"}, 8, 0): `{"name":"a","incarnation":"ff","first":8,"versions":"2,1"}`,
-		encodeInSync(a255): `ff`,
 		encodeReplica(Replica{Member: a255, Addr: "h:1",
-			PeerAddr: "h:2"}): `{"Op":0,"Addr":"h:1","Metadata":{"incarnation":"ff","peer":"h:2"}}`,
-		keysOf(DefaultPrefix, "g").id():         "/understudy/g/id",
-		keysOf(DefaultPrefix, "g").primary():    "/understudy/g/primary",
-		keysOf(DefaultPrefix, "g").inSync("a"):  "/understudy/g/insync/a",
+			PeerAddr: "h:2"}): `{"Op":0,"Addr":"h:1","Metadata":{"incarnation":"255","peerAddr":"h:2"}}`,
+		keysOf(DefaultPrefix, "g").record():     "/understudy/g/record",
 		keysOf(DefaultPrefix, "g").replica("a"): "/understudy/g/replicas/a",
 		a255.String():                           "a#ff",
 		Member{}.String():                       "none",
@@ -87,91 +63,36 @@ func TestStoredFormat(t *testing.T) {
 	}
 }
 
-func TestMalformedEntries(t *testing.T) {
+func TestMalformedRegistrationsAreIgnored(t *testing.T) {
 	t.Parallel()
-	k := keysOf(DefaultPrefix, "g")
-	long := strings.Repeat("x", 2*maxValue)
-	for _, tt := range []struct {
-		key, value string
-		skipped    bool // want the key to be skipped instead of causing an error
-	}{
-		{key: k.id(), value: ""},
-		{key: k.id(), value: "{"},
-		{key: k.id(), value: `{"id":"0"}`},
-		{key: k.id(), value: `{"id":"ff"} trailing`},
-		{key: k.id(), value: `{"id":"ff","level":"` + long + `"}`},
-		{key: k.primary(), value: "null"},
-		{key: k.primary(), value: `{"name":"a/b","incarnation":"1"}`},
-		{key: k.primary(), value: `{"name":"a","incarnation":"01"}`},
-		{key: k.primary(), value: `{"name":"a","incarnation":"1","first":-1}`},
-		{key: k.primary(), value: `{"name":"a","incarnation":"1"` + long + `}`},
-		{key: k.primary(), value: `{"name":"a","incarnation":"1","versions":"\u0000"}`},
-		{key: k.inSync("a"), value: ""},
-		{key: k.inSync("a"), value: "0"},
-		{key: k.inSync("a"), value: "FF"},
-		{key: k.inSync("a"), value: "-1"},
-		{key: k.inSync("a"), value: "10000000000000000"},
-		{key: k.inSync("a"), value: long},
-		{key: k.inSync(""), value: "1"},
-		{key: k.inSync("a/b"), value: "1"},
-		{key: k.replica("a"), value: long, skipped: true},
-		{key: k.replica("a"), value: "[]", skipped: true},
-		{key: k.replica("a"), value: `{"Op":1,"Addr":"h:1","Metadata":{"incarnation":"1"}}`, skipped: true},
-		{key: k.replica("a"), value: `{"Addr":"","Metadata":{"incarnation":"1"}}`, skipped: true},
-		{key: k.replica("a"), value: `{"Addr":"h:1","Metadata":"1"}`, skipped: true},
-		{key: k.replica("a/b"), value: encodeReplica(Replica{Member: a255, Addr: "h:1"}), skipped: true},
-		{key: k.replica("\x00"), value: encodeReplica(Replica{Member: a255, Addr: "h:1"}), skipped: true},
+	k, valid := keysOf(DefaultPrefix, "g"), encodeReplica(Replica{Member: a255, Addr: "h:1"})
+	for _, tt := range []struct{ name, value string }{
+		{"a", valid + strings.Repeat(" ", maxRegistration)},
+		{"a", "[]"},
+		{"a", `{"Op":1,"Addr":"h:1","Metadata":{"incarnation":"1"}}`},
+		{"a", `{"Addr":"","Metadata":{"incarnation":"1"}}`},
+		{"a", `{"Addr":"h:1","Metadata":"1"}`},
+		{"a/b", valid},
+		{"\x00", valid},
 	} {
-		s, skipped, err := k.state(entries{tt.key: newEntry([]byte(tt.value), 1, 0)}, 1)
-		var bad *MalformedError
-		if tt.skipped {
-			if err != nil || len(skipped) != 1 || skipped[0].Key != tt.key || len(s.Replicas) != 0 {
-				t.Errorf("%s = %.40q: state %+v, skipped %v, error %v, want it skipped", tt.key, tt.value, s, skipped,
-					err)
-			}
-		} else if !errors.As(err, &bad) || bad.Key != tt.key {
-			t.Errorf("%s = %.40q: %+v, %v, want an error that names the key", tt.key, tt.value, s, err)
-		}
-		if bad != nil && len(bad.Error()) > 1000 {
-			t.Errorf("%s = %.40q: error has %d bytes, want at most 1000", tt.key, tt.value, len(bad.Error()))
+		c, ignored, err := k.decode(entries{k.replica(tt.name): {value: tt.value}}, 1)
+		if err != nil || len(ignored) != 1 || ignored[0].Key != k.replica(tt.name) || len(c.Replicas) != 0 {
+			t.Errorf("%s = %.40q: decode = %+v, %v, %v; want it ignored", tt.name, tt.value, c, ignored, err)
 		}
 	}
 }
 
-// Any value that decodes must survive an encode and decode round trip.
+// Any registration that decodes must survive a round trip. Package record fuzzes the record.
 func FuzzDecode(f *testing.F) {
 	f.Add("replicas/a", []byte(encodeReplica(Replica{Member: a255, Addr: "h:1", PeerAddr: "h:2"})))
-	f.Add("insync/a", []byte("ff"))
-	f.Add("primary", []byte(`{"name":"a","incarnation":"ff"}`))
-	f.Add("id", []byte(`{"id":"ff","protocol":1,"level":"direct"}`))
-	f.Add("id", []byte(`{"id":"ff","id":"fe","LEVEL":"direct"}`))
+	f.Add("record", []byte(`{"group":{"id":"1"}}`))
 	f.Fuzz(func(t *testing.T, rest string, value []byte) {
 		k := keysOf(DefaultPrefix, "g")
-		s, _, err := k.state(entries{k.prefix + rest: newEntry(value, 1, 0)}, 1)
-		if err != nil {
-			return
-		}
-		again := entries{}
-		put := func(key, value string) { again[key] = newEntry([]byte(value), 1, 0) }
-		if !s.Group.IsZero() {
-			put(k.id(), encodeGroup(s.Group))
-		}
-		if !s.Primary.IsZero() {
-			put(k.primary(), encodePrimary(Replica{Member: s.Primary, Versions: s.Versions}, s.FirstOrderNum, 0))
-		}
-		for _, m := range s.InSync {
-			put(k.inSync(m.Name), encodeInSync(m))
-		}
-		for _, r := range s.Replicas {
-			put(k.replica(r.Name), encodeReplica(r))
-		}
-		if !s.Watermark.Member.IsZero() {
-			again[k.watermark()] = newEntry([]byte(encodeWatermark(s.Watermark)), 1, 0)
-		}
-		got, skipped, err := k.state(again, 1)
-		if err != nil || len(skipped) > 0 || !reflect.DeepEqual(got, s) {
-			t.Errorf("%q = %q decodes to %+v, which encodes and decodes to %+v, %v, %v", rest, value, s, got, skipped,
-				err)
+		c, _, _ := k.decode(entries{k.prefix + rest: {value: string(value)}}, 1)
+		for _, r := range c.Replicas {
+			if got, err := decodeReplica(r.Name, encodeReplica(r)); err != nil || got != r {
+				t.Errorf("%q = %q decodes to %+v, which encodes and decodes to %+v, %v", rest, value, r, got, err)
+			}
 		}
 	})
 }

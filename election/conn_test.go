@@ -15,7 +15,7 @@ func connect(t *testing.T, endpoint, user string) (*EtcdConn, func() *clientv3.C
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() })
-	return c, c.Open("g", Config{}).(*etcd).client
+	return c, c.Open("g", Config{}).(*election).backend.(*etcd).client
 }
 
 func TestConnsShareClientUntilLastCloses(t *testing.T) {

@@ -1,23 +1,12 @@
 // Package election elects at most one primary per epoch and durably records which replicas are
 // eligible.
 //
-// An epoch number is the revision of the transaction that started the epoch, so it keeps increasing
-// across restarts. Each group has these keys under /understudy/<group>/ (see [WithPrefix]):
+// Package [record] defines what is stored for a group and the rules for changing it. An [Election]
+// applies those rules to a [Backend], which offers only compare-and-swap and leases. In etcd, each
+// group has these keys under /understudy/<group>/ (see [WithPrefix]):
 //
-//	key              content                             written by
-//	id               the Group record                    Create, SetForced, the in-sync changes
-//	primary          the primary; ModRevision = epoch    Create, Elect, Handover
-//	insync/<name>    a member eligible for election      Create, Elect, AddInSync, RemoveInSync, Handover
-//	address/<name>   that member's last registration     the same transactions
-//	replicas/<name>  a live replica's address (leased)   Register
-//	skip/<entry>     a poison entry to skip              Skip
-//	skipfence        empty; fences delayed writes        Skip
-//	watermark        how far one journal is durable      SetWatermark
-//	shardmap         the ShardMap of a sharded service   SetShardMap
-//
-// Repair rewrites the unleased keys in a store that was rolled back or emptied. The value of
-// `primary` then holds the preserved epoch, and an offset that is added to all of etcd's revisions
-// from then on, so that the group's revisions and epochs keep increasing.
+//	record           the group's record, as one JSON value
+//	replicas/<name>  a live replica's registration, under a lease
 //
 // A replica registers, then either creates the group or waits for the primary to add it to the
 // in-sync set. When the primary fails, the in-sync replicas campaign:
@@ -29,7 +18,7 @@
 //	epoch, err = e.Elect(ctx, self, state.Epoch, false) // ErrElectionLost: another replica won
 //
 // A registration lease is only a liveness hint. Safety depends on the epoch that every message
-// carries and on the primary's lease, which its backups or a read of `primary` renew.
+// carries and on the primary's lease, which its backups or a read of the record renew.
 //
 // [NewEtcd] is the default implementation. Package kubernetes uses the Kubernetes API instead, and
 // package memory is for tests in virtual time. Package electiontest checks all three against the
@@ -60,7 +49,7 @@ type (
 	ShardMap = record.ShardMap
 	// A MalformedError reports a key in the store whose value cannot be decoded.
 	MalformedError = record.MalformedError
-	// An InvalidError reports an invalid argument. No request was sent to the store.
+	// An InvalidError reports an invalid argument. Nothing was written to the store.
 	InvalidError = record.InvalidError
 )
 
@@ -85,9 +74,13 @@ func ParseEntryID(id string) (orderNum uint64, err error) { return record.ParseE
 // While the store is unavailable, a method may block until its context is done. An error that
 // satisfies [IsUnknown] means that the transaction may have committed or may commit later; each
 // method describes how to resolve this. After any other error the transaction never commits.
+// A transaction with an unknown outcome cannot commit after any later one of the group has.
+//
+// The functions of the same names in package [record] specify what each transaction changes and
+// when it is rejected.
 type Election interface {
-	// Read returns a linearizable view. Malformed keys under replicas/ are logged and omitted. Any
-	// other malformed key results in a *MalformedError.
+	// Read returns a linearizable view. A malformed registration or shard map is logged and
+	// omitted. A malformed record results in a *MalformedError, here and in every transaction.
 	Read(ctx context.Context) (State, error)
 
 	// Primary returns the primary and its epoch, or zero values if there is no group. The read is
@@ -102,22 +95,14 @@ type Election interface {
 	// again, for example after an unknown outcome; the newest registration wins.
 	Register(ctx context.Context, r Replica, displaces Member) (Registration, error)
 
-	// Create atomically creates the group with self as its primary and only in-sync member, and
-	// returns the first epoch. If a group exists, Create returns ErrExists, unless g.Replaces
-	// starts with its ID. In that case g replaces it, or Create returns ErrAlive if an in-sync
-	// member is still registered. It returns ErrNotRegistered if the lease of self has expired.
+	// Create creates or replaces the group, with self as its primary, and returns the first epoch.
+	// It returns ErrNotRegistered if the lease of self has expired.
 	//
 	// After an unknown outcome, call Read: the group was created if State.Group equals g.
 	Create(ctx context.Context, g Group, self Registration) (epoch uint64, err error)
 
-	// Elect atomically makes self the primary, removes the former primary from the in-sync set
-	// unless keepFormer is set, and returns the new epoch. If self is eligible only through
-	// Replica.RecoveredFrom, it replaces that incarnation in the set and removes no other member,
-	// because the others may also recover and must be consulted.
-	//
-	// Elect returns ErrElectionLost if the epoch differs from seen or there is no group,
-	// ErrNotInSync if self is not eligible, ErrNotRegistered if the lease of self has expired (see
-	// Registration), and ErrPrimary if self is already the primary.
+	// Elect makes self the primary if the epoch is still seen, and returns the new epoch. It
+	// returns ErrNotRegistered if the lease of self has expired; see Registration.
 	//
 	// After an unknown outcome, call Read. Barring a later election, the transaction has committed
 	// if and only if self is the primary of an epoch above seen. Otherwise it may still commit.
@@ -125,28 +110,17 @@ type Election interface {
 	// ErrElectionLost.
 	Elect(ctx context.Context, self Registration, seen uint64, keepFormer bool) (epoch uint64, err error)
 
-	// AddInSync adds m to the in-sync set, replacing any other incarnation of its name. It is
-	// idempotent. It returns ErrDeposed if epoch is not current and ErrNotRegistered if m is not
-	// registered.
+	// AddInSync adds m to the in-sync set if epoch is current. It is idempotent.
 	//
-	// After an unknown outcome the transaction can commit until the next successful AddInSync or
-	// RemoveInSync of any member. Treat m as in sync until RemoveInSync(m) has succeeded.
+	// After an unknown outcome, treat m as in sync until RemoveInSync(m) has succeeded.
 	AddInSync(ctx context.Context, epoch uint64, m Member) error
 
-	// RemoveInSync removes exactly the incarnation m from the in-sync set, if present. It returns
-	// ErrDeposed if epoch is not current and ErrPrimary if m is the primary. After an unknown
-	// outcome, treat m as in sync; see AddInSync.
+	// RemoveInSync removes exactly the incarnation m from the in-sync set if epoch is current.
+	// After an unknown outcome, treat m as in sync; see AddInSync.
 	RemoveInSync(ctx context.Context, epoch uint64, m Member) error
 
-	// Handover makes `to` the primary in one transaction, without a prior read, and returns the new
-	// epoch. first is that epoch's first order number and must not be 0. The former primary stays
-	// in sync unless removeFormer is set. A nonzero Level, Protocol or FailureTimeout in raise
-	// replaces the group's.
-	//
-	// Handover returns ErrDeposed if the epoch has changed since seen, and ErrStaleView if the
-	// in-sync set or the successor's registration has (read again and retry). An unsuitable
-	// successor results in ErrNotInSync, ErrNotRegistered or ErrPrimary, and an unsupported
-	// protocol in ErrOutdated.
+	// Handover makes `to` the primary and returns the new epoch. It takes one request if the record
+	// has not changed since this handle's last Read. After ErrStaleView, read again and retry.
 	//
 	// To resolve an unknown outcome, call AddInSync or RemoveInSync in the same epoch. If that
 	// succeeds, the handover never commits. ErrDeposed means that the handover or an election did.
@@ -161,37 +135,29 @@ type Election interface {
 	// idempotent; retry it after an unknown outcome.
 	Skip(ctx context.Context, entry string, skip bool) error
 
-	// SetWatermark replaces State.Watermark without changing Epoch or InSyncRevision. It returns
-	// ErrNotInSync unless w.Member is in sync. Retry it after an unknown outcome.
+	// SetWatermark replaces State.Watermark without changing Epoch or InSyncRevision. Retry it
+	// after an unknown outcome.
 	SetWatermark(ctx context.Context, w Watermark) error
 
-	// SetForced sets Group.Forced and increases InSyncRevision, even if the value does not change,
-	// so that a delayed earlier call cannot commit. It returns ErrStaleView if there is no group,
-	// or if Epoch or InSyncRevision has changed since seen. After an unknown outcome, call Read and
-	// retry.
-	SetForced(ctx context.Context, seen State, forced bool) error
+	// Configure applies a setting, such as record.Forced, to State.Group. It increases
+	// InSyncRevision even if the value does not change. After ErrStaleView or an unknown outcome,
+	// call Read and retry.
+	Configure(ctx context.Context, seen State, setting record.Setting) error
 
-	// SetShardMap replaces State.ShardMap without changing Epoch or InSyncRevision. The group need
-	// not exist, and replacing the group keeps the map. It returns ErrStaleView unless m.Version is
-	// one more than the stored version, and the errors of ShardMap.Validate. After an unknown
-	// outcome, call Read.
+	// SetShardMap replaces State.ShardMap without changing Epoch or InSyncRevision. After an
+	// unknown outcome, call Read.
 	SetShardMap(ctx context.Context, m ShardMap) error
 
-	// Repair atomically replaces seen, the contents of a store that was rolled back or emptied,
-	// with the Group, Primary, Epoch, FirstOrderNum, Versions, InSync and Skipped of want. The new
-	// InSyncRevision, and all later revisions and epochs of the group, exceed want.Revision. The
-	// caller must know that want is the group's latest record. Repair also writes want.ShardMap if
-	// its version is higher than that of seen.
-	//
-	// It returns ErrStaleView if Epoch or InSyncRevision has changed since seen, and the errors of
-	// State.CheckRepair. After an unknown outcome, call Read and retry if necessary.
+	// Repair replaces seen, the contents of a store that was rolled back or emptied, with want. The
+	// caller must know that want is the group's latest record. After an unknown outcome, call Read
+	// and retry if necessary.
 	Repair(ctx context.Context, seen, want State) error
 
 	// Watch sends the current State, even if there is no group, and then one per change. It closes
 	// the channel when ctx is done. A slow receiver may miss intermediate states but never the
 	// latest. Watch survives compaction and reconnects. It sends nothing while the store is
-	// unavailable or holds a malformed key, so a State may be outdated. Revisions decrease only if
-	// the store was rolled back.
+	// unavailable or holds a malformed record, so a State may be outdated. Revisions decrease only
+	// if the store was rolled back.
 	Watch(ctx context.Context) <-chan State
 }
 
@@ -234,7 +200,7 @@ var (
 	ErrAlive = record.ErrAlive
 	// ErrOutdated is wrapped by an error that lists the replicas blocking a protocol upgrade.
 	ErrOutdated = record.ErrOutdated
-	// ErrAccessDenied means that Read failed because of the credentials or their permissions.
+	// ErrAccessDenied means that a request failed because of the credentials or their permissions.
 	ErrAccessDenied = errors.New("election: the store denied access")
 	// ErrUnsupported means that the server implements only a part of the etcd API.
 	ErrUnsupported = errors.New("election: the store lacks etcd's transactions; kine is not supported, use etcd")

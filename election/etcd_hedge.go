@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"time"
 
@@ -166,32 +165,6 @@ func (e *etcd) get(ctx context.Context, key string, opts ...clientv3.OpOption) (
 	return hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.GetResponse, error) {
 		return e.client().Get(ctx, key, opts...)
 	})
-}
-
-// commitFenced applies ops if conditions hold, and reports whether they held. fence names a key
-// that ops must write. The transaction fails if that key has changed since it was read, so a
-// delayed attempt cannot overwrite a later update.
-func (e *etcd) commitFenced(
-	ctx context.Context, op, fence string, conditions []clientv3.Cmp, ops ...clientv3.Op,
-) (bool, error) {
-	for tried := int64(-1); ; {
-		current, err := e.get(ctx, fence)
-		if err != nil {
-			return false, fmt.Errorf("election: %s: %w", op, err)
-		}
-		var revision int64
-		if len(current.Kvs) > 0 {
-			revision = current.Kvs[0].ModRevision
-		}
-		if revision == tried { // the fence is unchanged, so one of the conditions failed
-			return false, nil
-		}
-		tried = revision
-		ifs := append([]clientv3.Cmp{clientv3.Compare(clientv3.ModRevision(fence), "=", revision)}, conditions...)
-		if resp, err := e.commit(ctx, op, clientv3.OpTxn(ifs, ops, nil)); err != nil || resp.Succeeded {
-			return err == nil, err
-		}
-	}
 }
 
 // grant creates a lease. Extra leases created by hedged attempts are left to expire.

@@ -17,9 +17,6 @@ func (e *etcd) Register(ctx context.Context, replica Replica, displaces Member) 
 	if e.invalid != nil {
 		return nil, e.invalid
 	}
-	if err := replica.Validate(); err != nil {
-		return nil, err
-	}
 	l, err := e.publish(ctx, replica, displaces)
 	if err != nil {
 		return nil, err
@@ -60,11 +57,8 @@ func (e *etcd) publish(ctx context.Context, replica Replica, displaces Member) (
 		return nil, fmt.Errorf("election: register: lease: %w", err)
 	}
 	for {
-		resp, err := e.commit(ctx, "register", clientv3.OpTxn(
-			[]clientv3.Cmp{unchanged(key, mod)},
-			[]clientv3.Op{clientv3.OpPut(key, encodeReplica(replica), clientv3.WithLease(grant.ID))},
-			nil,
-		))
+		resp, err := e.commit(ctx, "register", []clientv3.Cmp{unchanged(key, mod)},
+			clientv3.OpPut(key, encodeReplica(replica), clientv3.WithLease(grant.ID)))
 		if err == nil && resp.Succeeded {
 			ttl := time.Duration(grant.TTL) * time.Second
 			return &lease{id: grant.ID, ttl: ttl, renewed: start, rev: resp.Header.Revision}, nil
@@ -84,7 +78,7 @@ func (e *etcd) checkNameAvailable(ctx context.Context, key string, replica Repli
 	switch {
 	case err != nil:
 		return 0, fmt.Errorf("election: register: %w", err)
-	case held.mod == 0, holder.Member == replica.Member, holder.Member == displaces:
+	case held.mod == 0, replica.MayDisplace(holder.Member, displaces):
 		return held.mod, nil
 	default:
 		return 0, &NameTakenError{Holder: holder, since: held.mod}
@@ -100,7 +94,7 @@ func (e *etcd) readReplica(ctx context.Context, key, name string) (Replica, entr
 	if len(resp.Kvs) == 0 {
 		return Replica{}, entry{}, nil
 	}
-	kv := newEntry(resp.Kvs[0].Value, resp.Kvs[0].ModRevision, resp.Kvs[0].Lease)
+	kv := e.keys.newEntry(resp.Kvs[0])
 	r, err := decodeReplica(name, kv.value)
 	if err != nil {
 		return Replica{}, entry{}, malformed(key, err)

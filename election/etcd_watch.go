@@ -1,9 +1,9 @@
 package election
 
 import (
-	"bytes"
 	"context"
 	"errors"
+	"maps"
 	"reflect"
 	"time"
 
@@ -20,22 +20,21 @@ const (
 	watchTimeout = time.Second
 )
 
-func (e *etcd) Watch(ctx context.Context) <-chan State {
-	w := &watcher{e: e, out: make(chan State, 1)}
-	go w.run(ctx)
-	return w.out
+func (e *etcd) Watch(ctx context.Context, send func(Contents), done func()) {
+	go func() {
+		defer done()
+		(&watcher{e, send}).run(ctx)
+	}()
 }
 
-// A watcher implements one Watch call. run is its only goroutine and the only sender on out.
+// A watcher implements one Watch call, in one goroutine.
 type watcher struct {
-	e    *etcd
-	out  chan State // buffers the latest State
-	last *State     // last State sent
+	e       *etcd
+	deliver func(Contents)
 }
 
 // run lists and watches until ctx ends. It blocks on etcd only.
 func (w *watcher) run(ctx context.Context) {
-	defer close(w.out)
 	if w.e.invalid != nil {
 		w.e.log.Error("cannot watch group", "err", w.e.invalid)
 		<-ctx.Done()
@@ -59,7 +58,7 @@ func (w *watcher) run(ctx context.Context) {
 func (w *watcher) list(ctx context.Context) (entries, int64, error) {
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
-	return w.e.list(ctx)
+	return w.e.list(ctx, false)
 }
 
 // follow applies every change to all and revision, and sends the resulting states. It returns nil
@@ -75,8 +74,8 @@ func (w *watcher) follow(ctx context.Context, all entries, revision *int64) erro
 		watcher = own // do not bypass a wrapper, such as that of etcd's namespace package
 	}
 	createTimer := time.AfterFunc(watchTimeout, cancel) // Watch blocks until etcd has created the watch
-	watch := watcher.Watch(round, w.e.keys.prefix, clientv3.WithPrefix(), clientv3.WithRev(*revision+1),
-		clientv3.WithPrevKV())
+	watch := watcher.Watch(round, w.e.keys.record(), clientv3.WithRange(w.e.keys.end()),
+		clientv3.WithRev(*revision+1), clientv3.WithPrevKV())
 	if !createTimer.Stop() {
 		return errWatchTimeout
 	}
@@ -101,13 +100,13 @@ func (w *watcher) follow(ctx context.Context, all entries, revision *int64) erro
 			for _, event := range resp.Events {
 				*revision = event.Kv.ModRevision
 				key := string(event.Kv.Key)
-				switch relevant := w.e.isValidKeyLength(key); {
-				case relevant && !all.matchPrevious(event):
+				switch relevant := w.e.keys.isRelevant(key); {
+				case relevant && !w.e.keys.matchPrevious(all, event):
 					return errStoreReplaced
 				case event.Type == clientv3.EventTypeDelete:
 					delete(all, key)
 				case relevant:
-					all[key] = newEntry(event.Kv.Value, event.Kv.ModRevision, event.Kv.Lease)
+					all[key] = w.e.keys.newEntry(event.Kv)
 				}
 			}
 			if len(all) > maxKeys {
@@ -121,13 +120,13 @@ func (w *watcher) follow(ctx context.Context, all entries, revision *int64) erro
 // matchPrevious reports whether the event's previous value matches the cached entry. If the store
 // is replaced, the etcd client silently resumes the watch on the new one. Applying those events to
 // the old listing would produce a state that never existed.
-func (all entries) matchPrevious(event *clientv3.Event) bool {
+func (k keys) matchPrevious(all entries, event *clientv3.Event) bool {
 	known, ok := all[string(event.Kv.Key)]
 	if event.PrevKv == nil {
 		return !ok
 	}
-	prev := newEntry(event.PrevKv.Value, event.PrevKv.ModRevision, event.PrevKv.Lease)
-	return ok && known.mod == prev.mod && bytes.Equal(known.value, prev.value)
+	prev := k.newEntry(event.PrevKv)
+	return ok && known.mod == prev.mod && known.value == prev.value
 }
 
 var (
@@ -136,26 +135,12 @@ var (
 	errStoreReplaced = errors.New("watch event does not match the listed state; etcd may have been replaced")
 )
 
-// send replaces the State buffered in out, unless only the revision has changed.
+// send decodes and delivers a copy of all, unless the record is malformed.
 func (w *watcher) send(all entries, revision int64) {
-	s, err := w.e.decode(all, revision)
+	c, err := w.e.decode(maps.Clone(all), revision)
 	if err != nil {
 		w.e.log.Error("cannot decode group record in etcd", "err", err)
 		return
 	}
-	if w.last != nil && sameContent(*w.last, s) {
-		return
-	}
-	select {
-	case <-w.out: // drop the outdated State
-	default:
-	}
-	w.out <- s
-	w.last = &s
-}
-
-// sameContent reports whether a and b are equal apart from Revision.
-func sameContent(a, b State) bool {
-	a.Revision = b.Revision
-	return reflect.DeepEqual(a, b)
+	w.deliver(c)
 }

@@ -59,6 +59,9 @@ func (s *etcdStore) Open(group string, c Config) Election {
 	return openEtcd(s.client, group, opts)
 }
 
+// listPageSize is the number of keys that ListGroups reads, with their values, in one request.
+const listPageSize = 128
+
 func (s *etcdStore) ListGroups(ctx context.Context) ([]string, error) {
 	e := newEtcd(s.client, s.opts)
 	if e.invalid != nil {
@@ -66,14 +69,14 @@ func (s *etcdStore) ListGroups(ctx context.Context) ([]string, error) {
 	}
 	var groups []string
 	for from, end := e.prefix, clientv3.GetPrefixRangeEnd(e.prefix); ; {
-		page, err := e.get(ctx, from, clientv3.WithRange(end), clientv3.WithKeysOnly(), clientv3.WithLimit(maxKeys))
+		page, err := e.get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(listPageSize))
 		if err != nil {
 			return nil, fmt.Errorf("election: list groups: %w", err)
 		}
 		for _, kv := range page.Kvs {
 			key := string(kv.Key)
 			name, _, _ := strings.Cut(strings.TrimPrefix(key, e.prefix), "/")
-			if key == keysOf(e.prefix, name).id() && ValidName(name) == nil {
+			if key == keysOf(e.prefix, name).record() && ValidName(name) == nil && record.HasGroup(string(kv.Value)) {
 				groups = append(groups, name)
 			}
 			from = key + "\x00"

@@ -49,6 +49,8 @@ var contract = []testCase{
 	{"delayed add of an old incarnation", unknownAddOfOldIncarnation},
 	{"unknown outcome of remove", unknownRemove},
 	{"unknown outcome of handover", unknownHandover},
+	{"a transaction invalidates a delayed one of another kind", unknownOfAnotherKind},
+	{"delayed replacement fails if a former member registers", unknownReplace},
 	{"unknown outcome of register", unknownRegister},
 	{"name taken", nameTaken},
 	{"concurrent registrations have one winner", registerHasOneWinner},
@@ -512,6 +514,29 @@ func unknownRemove(t *testing.T, h *harness) {
 	a.add(epoch, b.me) // even a no-op invalidates the delayed removal
 	release()
 	wantInSync(t, a.read(), a.me, b.me)
+}
+
+func unknownOfAnotherKind(t *testing.T, h *harness) {
+	nodes, epoch := h.bootstrap(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	release := b.HoldNext()
+	_, err := b.Elect(h.ctx, b.self, epoch, false)
+	wantUnknown(t, "Elect", err)
+	wantErr(t, "Skip", a.Skip(h.ctx, "call-7-0123abcd", false), nil) // writes the same value again
+	release()
+	wantPrimary(t, a.read(), a.me, epoch)
+}
+
+func unknownReplace(t *testing.T, h *harness) {
+	nodes, epoch := h.bootstrap(t, "a")
+	a, b := nodes[0], h.node(t, "b", 2)
+	wantErr(t, "Close", a.self.Close(h.ctx), nil)
+	release := b.HoldNext()
+	_, err := b.Create(h.ctx, election.Group{ID: 7}.Replacing(testGroup.ID, testGroup), b.self)
+	wantUnknown(t, "Create", err)
+	h.node(t, "a", a.me.Incarnation)
+	release()
+	wantPrimary(t, b.read(), a.me, epoch)
 }
 
 // A registration with an unknown outcome expires, and does not block a retry.

@@ -17,21 +17,18 @@ func RunMalformed(t *testing.T, open func(t *testing.T) Factory) {
 
 var malformedKeys = []testCase{
 	{"malformed replica is left out", malformedReplica},
-	{"malformed primary", malformedPrimary},
-	{"malformed in-sync key", malformedInSync},
-	{"malformed id", malformedID},
+	{"malformed record", malformedRecord},
 	{"unknown keys", unknownKeys},
 	{"handover to a later version", handoverToALaterVersion},
 	{"too many keys", tooManyKeys},
-	{"id is missing", missingID},
-	{"only an in-sync key exists", onlyInSync},
-	{"only id exists", onlyID},
+	{"group is missing from the record", missingGroup},
+	{"record has only a group", onlyGroup},
 }
 
 const prefix = "/understudy/" + group + "/"
 
 // long exceeds the maximum value size.
-var long = strings.Repeat("x", 100_000)
+var long = strings.Repeat("x", 300_000)
 
 func (h *harness) put(t *testing.T, key, value string) {
 	t.Helper()
@@ -53,7 +50,7 @@ func wantMalformed(t *testing.T, call string, err error, key string) {
 func handoverToALaterVersion(t *testing.T, h *harness) {
 	nodes, _ := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
-	h.put(t, prefix+"replicas/b", fmt.Sprintf(`{"Op":0,"Addr":"h:1","Metadata":{"incarnation":"%x","new":{"is":1}}}`,
+	h.put(t, prefix+"replicas/b", fmt.Sprintf(`{"Op":0,"Addr":"h:1","Metadata":{"incarnation":"%d","new":{"is":1}}}`,
 		b.me.Incarnation))
 	a.handOver(b.me, 7)
 }
@@ -79,64 +76,39 @@ func malformedReplica(t *testing.T, h *harness) {
 	b.elect(epoch)
 }
 
-func malformedPrimary(t *testing.T, h *harness) {
+func malformedRecord(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
-	for _, value := range []string{"", "[]", long, `{"name":"a/b","incarnation":"1"}`} {
-		h.put(t, prefix+"primary", value)
+	const key = prefix + "record"
+	for _, value := range []string{"", "[]", long, `{"group":{"id":"0"}}`,
+		`{"primary":{"name":"a/b","incarnation":"1","epoch":1}}`, `{"inSync":[{"name":"b","incarnation":"a1"}]}`} {
+		h.put(t, key, value)
 		_, err := a.Read(h.ctx)
-		wantMalformed(t, "Read", err, prefix+"primary")
-		_, epoch, err := a.Primary(h.ctx)
-		wantMalformed(t, "Primary", err, prefix+"primary")
-		if epoch != 0 {
-			t.Errorf("Primary returned epoch %d for a malformed key, want 0", epoch)
+		wantMalformed(t, "Read", err, key)
+		_, got, err := a.Primary(h.ctx)
+		wantMalformed(t, "Primary", err, key)
+		if got != 0 {
+			t.Errorf("Primary returned epoch %d for a malformed record, want 0", got)
 		}
-		_, err = b.Elect(h.ctx, b.self, 1, false)
-		wantMalformed(t, "Elect", err, prefix+"primary")
+		_, err = b.Elect(h.ctx, b.self, epoch, false)
+		wantMalformed(t, "Elect", err, key)
+		_, err = a.Create(h.ctx, testGroup, a.self)
+		wantMalformed(t, "Create", err, key)
+		wantMalformed(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me), key)
+		wantMalformed(t, "RemoveInSync", a.RemoveInSync(h.ctx, epoch, b.me), key)
 	}
-	wantErr(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me), election.ErrDeposed)
-	// A watch sends nothing until the key is valid again.
+	// A watch sends nothing until the record is valid again.
 	states := b.Watch(h.ctx)
-	h.put(t, prefix+"primary", `{"name":"b","incarnation":"a1"}`)
+	h.put(t, key, `{"primary":{"name":"b","incarnation":"161","epoch":1}}`)
 	if s := <-states; s.Primary != b.me {
 		t.Errorf("Watch sent %+v, want primary b", s)
 	}
 }
 
-func malformedInSync(t *testing.T, h *harness) {
-	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
-	for _, value := range []string{"", "0", "A1", "00a1", long} { // b's incarnation is a1
-		h.put(t, prefix+"insync/b", value)
-		_, err := a.Read(h.ctx)
-		wantMalformed(t, "Read", err, prefix+"insync/b")
-		_, err = b.Elect(h.ctx, b.self, epoch, false)
-		wantErr(t, "Elect", err, election.ErrNotInSync)
-		// RemoveInSync ignores the malformed value, and AddInSync overwrites it.
-		a.remove(epoch, b.me)
-		a.add(epoch, b.me)
-		wantInSync(t, a.read(), a.me, b.me)
-	}
-	b.elect(epoch)
-}
-
-func malformedID(t *testing.T, h *harness) {
-	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
-	h.put(t, prefix+"id", `{"id":"0"}`)
-	_, err := a.Read(h.ctx)
-	wantMalformed(t, "Read", err, prefix+"id")
-	_, err = a.Create(h.ctx, testGroup, a.self)
-	wantErr(t, "Create", err, election.ErrExists)
-	h.put(t, prefix+"id", long)
-	wantMalformed(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me), prefix+"id")
-}
-
 func unknownKeys(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	want := nodes[0].read()
-	for _, rest := range []string{"", "insync", "replicas", "id/x", "primary/", "later", "later/x", long[:10_000],
-		"\xff"} {
+	for _, rest := range []string{"", "replicas", "record/x", "records", "later", "later/x", long[:10_000], "\xff"} {
 		h.put(t, prefix+rest, "anything")
 	}
 	got := nodes[0].read()
@@ -149,46 +121,45 @@ func unknownKeys(t *testing.T, h *harness) {
 
 func tooManyKeys(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	many := map[string]string{}
-	for i := range 1030 {
-		many[fmt.Sprint(prefix, "zzz/", i)] = ""
+	a, b := nodes[0], nodes[1]
+	fill := func(dir string) {
+		many := map[string]string{}
+		for i := range 1030 {
+			many[fmt.Sprint(prefix, dir, i)] = ""
+		}
+		h.Put(t, many)
 	}
-	h.Put(t, many)
-	_, err := nodes[0].Read(h.ctx)
+	fill("zzz/") // outside the range that is read
+	epoch = b.elect(epoch)
+	wantPrimary(t, a.read(), b.me, epoch)
+
+	fill("replicas/")
+	_, err := a.Read(h.ctx)
 	wantMalformed(t, "Read", err, prefix)
-	wantMalformed(t, "RemoveInSync", nodes[0].RemoveInSync(h.ctx, epoch, nodes[1].me), prefix)
-	nodes[1].elect(epoch) // Elect does not list all keys
+	wantMalformed(t, "RemoveInSync", b.RemoveInSync(h.ctx, epoch, a.me), prefix)
+	if _, got, err := b.Primary(h.ctx); got != epoch || err != nil { // the primary can still renew its lease
+		t.Errorf("Primary = %d, %v; want epoch %d", got, err, epoch)
+	}
 }
 
-// A group whose `id` is missing must not be re-created over its remaining keys.
-func missingID(t *testing.T, h *harness) {
+// A group whose identity is missing must not be re-created over the rest of its record.
+func missingGroup(t *testing.T, h *harness) {
 	n := h.node(t, "a", 1)
-	h.put(t, prefix+"primary", `{"name":"a","incarnation":"1"}`)
-	_, err := n.Create(h.ctx, testGroup, n.self)
-	wantMalformed(t, "Create over a primary", err, prefix+"id")
-	_, epoch, err := n.Primary(h.ctx)
-	if err != nil {
-		t.Fatal(err)
+	const primary = `"primary":{"name":"b","incarnation":"2","epoch":1}`
+	const inSync = `"inSync":[{"name":"a","incarnation":"1"}]`
+	for _, fields := range []string{primary, inSync, primary + "," + inSync} {
+		h.put(t, prefix+"record", "{"+fields+"}")
+		_, err := n.Create(h.ctx, testGroup, n.self)
+		wantMalformed(t, "Create over "+fields, err, "group")
 	}
-	wantMalformed(t, "AddInSync", n.AddInSync(h.ctx, epoch, n.me), prefix+"id")
-	h.Put(t, map[string]string{prefix + "primary": `{"name":"b","incarnation":"2"}`, prefix + "insync/a": "1"})
-	if _, epoch, err = n.Primary(h.ctx); err != nil {
-		t.Fatal(err)
-	}
-	_, err = n.Elect(h.ctx, n.self, epoch, false)
+	wantMalformed(t, "AddInSync", n.AddInSync(h.ctx, 1, n.me), "group")
+	_, err := n.Elect(h.ctx, n.self, 1, false)
 	wantErr(t, "Elect", err, election.ErrElectionLost)
 }
 
-func onlyInSync(t *testing.T, h *harness) {
+func onlyGroup(t *testing.T, h *harness) {
 	n := h.node(t, "a", 1)
-	h.put(t, prefix+"insync/b", "1")
+	h.put(t, prefix+"record", `{"group":{"id":"255"}}`)
 	_, err := n.Create(h.ctx, testGroup, n.self)
-	wantMalformed(t, "Create over an in-sync key", err, prefix+"id")
-}
-
-func onlyID(t *testing.T, h *harness) {
-	n := h.node(t, "a", 1)
-	h.put(t, prefix+"id", `{"id":"ff"}`)
-	_, err := n.Create(h.ctx, testGroup, n.self)
-	wantErr(t, "Create over an id", err, election.ErrExists)
+	wantErr(t, "Create over a group", err, election.ErrExists)
 }

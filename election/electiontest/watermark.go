@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 )
 
 func watermark(t *testing.T, h *harness) {
@@ -25,20 +26,22 @@ func forcedRecovery(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	unmarked := a.read()
-	wantErr(t, "SetForced without a group", a.SetForced(h.ctx, election.State{}, true), election.ErrStaleView)
-	if err := a.SetForced(h.ctx, unmarked, true); err != nil {
+	wantErr(t, "Configure without a group", a.Configure(h.ctx, election.State{}, record.Forced(true)),
+		election.ErrStaleView)
+	if err := a.Configure(h.ctx, unmarked, record.Forced(true)); err != nil {
 		t.Fatal(err)
 	}
-	wantErr(t, "delayed SetForced", a.SetForced(h.ctx, unmarked, false), election.ErrStaleView)
+	wantErr(t, "delayed Configure", a.Configure(h.ctx, unmarked, record.Forced(false)), election.ErrStaleView)
 	marked := a.read()
 	if _, err := b.Elect(h.ctx, b.self, epoch, true); err != nil {
 		t.Fatal(err)
 	}
-	wantErr(t, "SetForced of a deposed primary", a.SetForced(h.ctx, marked, false), election.ErrStaleView)
+	wantErr(t, "Configure of a deposed primary", a.Configure(h.ctx, marked, record.Forced(false)),
+		election.ErrStaleView)
 	if marked = b.read(); !marked.Group.Forced {
 		t.Fatalf("group = %+v, want Forced", marked.Group)
 	}
-	if err := b.SetForced(h.ctx, marked, false); err != nil {
+	if err := b.Configure(h.ctx, marked, record.Forced(false)); err != nil {
 		t.Fatal(err)
 	}
 	if s := b.read(); s.Group != testGroup || s.Epoch != marked.Epoch || s.InSyncRevision <= marked.InSyncRevision {

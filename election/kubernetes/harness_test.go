@@ -121,7 +121,8 @@ func (g *gate) pass(ctx context.Context) error {
 // A client is one process's handle to a group, with a faulty connection. It implements
 // electiontest.Client.
 type client struct {
-	*group
+	election.Election
+	backend
 	env       *env
 	next      http.RoundTripper
 	partition gate
@@ -130,6 +131,9 @@ type client struct {
 	requests  []string                                    // method and URL
 	intercept func(*http.Request) (*http.Response, error) // returns nil, nil to pass the request on
 }
+
+// backend gives access to the fields of group, without hiding the methods of Election.
+type backend struct{ *group }
 
 const (
 	shortTTL = time.Second
@@ -144,7 +148,8 @@ func (e *env) client(name string, ttl time.Duration) *client {
 	store, err := New(config, e.namespace)
 	e.check(err)
 	e.t.Cleanup(store.Close)
-	c.group = store.Open(name, election.Config{TTL: ttl}).(*group)
+	c.group = store.open(name, election.Config{TTL: ttl})
+	c.Election = election.New(c.group)
 	return c
 }
 

@@ -35,6 +35,7 @@ import (
 	"k8s.io/client-go/tools/clientcmd"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
@@ -91,6 +92,10 @@ func (s *Store) Close() { (&http.Client{Transport: s.transport}).CloseIdleConnec
 // keeps calling Register for a name that is taken. If c.TTL is set, as it is by a replica, the
 // handle also does so while it has a watch or keeps calling Read.
 func (s *Store) Open(name string, c election.Config) election.Election {
+	return election.New(s.open(name, c))
+}
+
+func (s *Store) open(name string, c election.Config) *group {
 	g := &group{
 		store:   s,
 		name:    name,
@@ -121,7 +126,8 @@ func (s *Store) ListGroups(ctx context.Context) ([]string, error) {
 		}
 		for _, c := range page.Items {
 			name := c.Data[nameKey]
-			if c.Data[groupKey] != "" && election.ValidName(name) == nil && c.Name == configMapName(name) {
+			value, ok := c.Data[recordKey]
+			if ok && record.HasGroup(value) && election.ValidName(name) == nil && c.Name == configMapName(name) {
 				names = append(names, name)
 			}
 		}

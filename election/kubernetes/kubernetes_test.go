@@ -462,16 +462,11 @@ func TestMalformedKeys(t *testing.T) {
 			key, value string
 			ignored    bool
 		}{
-			{revisionKey, "2", false},
+			{revisionKey, "0", false},
 			{revisionKey, "9223372036854775807", false},
-			{fenceKey, "-1", false},
-			{groupKey, `{"id":"0"}`, false},
-			{primaryKey, "null", false},
-			{skippedKey, "{", false},
-			{watermarkKey, "{}", false},
-			{inSyncPrefix + "c", good[inSyncPrefix+"a"], false},
+			{recordKey, "", false},
+			{recordKey, `{"group":{"id":"0"}}`, false},
 			{replicaPrefix + "c", good[replicaPrefix+"a"], true},
-			{shardMapKey, `{"version":1}`, true},
 			{"added-by-a-later-release", "{", true},
 		} {
 			a.edit(func(o *configMap) { o.Data = maps.Clone(good); o.Data[test.key] = test.value })
@@ -484,17 +479,28 @@ func TestMalformedKeys(t *testing.T) {
 	})
 }
 
+func TestEpochsIncreaseAfterRevisionIsLowered(t *testing.T) {
+	run(t, func(t *testing.T, e *env) {
+		a, b, epoch := e.bootstrap(longTTL)
+		before := a.read()
+		a.edit(func(o *configMap) { o.Data[revisionKey] = "2" })
+		if next, err := b.Elect(e.ctx, b.self, epoch, false); err != nil || next <= uint64(before.InSyncRevision) {
+			t.Errorf("Elect = %d, %v; want an epoch above %d", next, err, before.InSyncRevision)
+		}
+	})
+}
+
 func TestEveryReplicaFieldIsStored(t *testing.T) {
 	r := election.Replica{Member: election.Member{Name: "a", Incarnation: 1<<64 - 1}, Addr: "a:1", PeerAddr: "a:2",
 		Host: "h", RecoveredFrom: 3, Passive: true, Versions: "v", Protocol: 4}
 	for field, value := range reflect.ValueOf(r).Fields() {
 		if value.IsZero() {
-			t.Fatalf("add the field %s to replicaJSON and to this test", field.Name)
+			t.Fatalf("add the field %s to this test", field.Name)
 		}
 	}
-	decoded, err := decodeRecord(configMap{Data: map[string]string{
-		replicaPrefix + "a": string(encode(entry{replicaJSON: toJSON(r)}))}})
-	if err != nil || !slices.Equal(decoded.Replicas, []election.Replica{r}) {
+	decoded, err := decodeContents(configMap{Data: map[string]string{
+		replicaPrefix + "a": string(encode(entry{Replica: r}))}})
+	if err != nil || !slices.Equal(decoded.export().Replicas, []election.Replica{r}) {
 		t.Errorf("decoded %+v, %v; want %+v", decoded, err, r)
 	}
 }

@@ -1,7 +1,6 @@
 package kubernetes
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -37,26 +36,26 @@ type registration struct {
 // errUnchanged ends a transaction that has nothing to write.
 var errUnchanged = errors.New("unchanged")
 
-// Register implements election.Election.
+// Register implements election.Backend.
 func (g *group) Register(
 	ctx context.Context, replica election.Replica, displaces election.Member,
 ) (election.Registration, error) {
-	if err := cmp.Or(g.invalid, replica.Validate()); err != nil {
-		return nil, err
+	if g.invalid != nil {
+		return nil, g.invalid
 	}
 	reg := &registration{g: g, replica: replica, token: rand.Text(), stopped: make(chan struct{}),
 		lost: make(chan struct{})}
-	if err := g.update(ctx, "register", func(r *record) error {
-		if e, held := r.entry(replica.Name); held && e.member() != replica.Member && e.member() != displaces {
-			return &election.NameTakenError{Holder: e.replica()}
+	if err := g.update(ctx, "register", func(c *contents, data map[string]string) error {
+		if e, held := c.entry(replica.Name); held && !replica.MayDisplace(e.Member, displaces) {
+			return &election.NameTakenError{Holder: e.Replica}
 		}
 		// Report a missing permission now. An earlier renewal would keep a dead holder alive.
-		if reg.owner = r.object.UID; reg.owner != "" {
+		if reg.owner = c.object.UID; reg.owner != "" {
 			if err := retry(ctx, isTransient, func() error { return reg.renew(ctx) }); err != nil {
 				return fmt.Errorf("election: register: %w", err)
 			}
 		}
-		reg.newest = reg.addTo(r)
+		reg.newest = reg.addTo(c, data)
 		return nil
 	}); err != nil {
 		if errors.As(err, new(*election.NameTakenError)) {
@@ -74,27 +73,21 @@ func (g *group) Register(
 	return reg, nil
 }
 
-// checkRegistration verifies that self was created by this package for this group.
-func (g *group) checkRegistration(self election.Registration) (*registration, error) {
-	if g.invalid != nil {
-		return nil, g.invalid
-	}
+// IsRegistered implements election.Backend.
+func (g *group) IsRegistered(c election.Contents, self election.Registration) (bool, error) {
 	reg, ok := self.(*registration)
 	if !ok || reg.g.name != g.name || reg.g.store.namespace != g.store.namespace {
-		return nil, &election.InvalidError{Field: "registration", Reason: "belongs to another group"}
+		return false, &election.InvalidError{Field: "registration", Reason: "belongs to another group"}
 	}
-	return reg, nil
+	e, _ := c.Version.(*contents).entry(reg.replica.Name)
+	return e.Token == reg.token, nil
 }
 
-// addTo writes the registration to r, and returns the revision of the write.
-func (reg *registration) addTo(r *record) int64 {
-	r.set(replicaPrefix+label(reg.replica.Name), entry{toJSON(reg.replica), reg.token, r.next(), reg.g.ttl})
-	return r.next()
-}
-
-func (reg *registration) isIn(r *record) bool {
-	e, _ := r.entry(reg.replica.Name)
-	return e.Token == reg.token
+// addTo adds the registration to the data that replaces base, and returns the write's revision.
+func (reg *registration) addTo(base *contents, data map[string]string) int64 {
+	e := entry{reg.replica, reg.token, base.revision + 1, reg.g.ttl}
+	data[entryKey(e.Name)] = string(encode(e))
+	return e.Revision
 }
 
 func (g *group) heartbeatInterval() time.Duration { return min(g.ttl/3, time.Second) }
@@ -144,23 +137,23 @@ var (
 )
 
 // maintain writes the registration again if it is missing, and renews the Lease. It polls the
-// record, because a watch could be stuck.
+// ConfigMap, because a watch could be stuck.
 func (reg *registration) maintain(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, reg.g.ttl)
 	defer cancel()
 	var written int64
-	err := reg.g.update(ctx, "register", func(r *record) error {
-		reg.owner = r.object.UID
-		switch e, held := r.entry(reg.replica.Name); {
+	err := reg.g.update(ctx, "register", func(c *contents, data map[string]string) error {
+		reg.owner = c.object.UID
+		switch e, held := c.entry(reg.replica.Name); {
 		case e.Token == reg.token:
 			written = e.Revision
 			return errUnchanged
 		case held && e.Revision > reg.newest:
-			return &election.NameTakenError{Holder: e.replica()}
-		case held && e.member() != reg.replica.Member:
+			return &election.NameTakenError{Holder: e.Replica}
+		case held && e.Member != reg.replica.Member:
 			return errOlderHolder
 		}
-		written = reg.addTo(r)
+		written = reg.addTo(c, data)
 		return nil
 	})
 	if err == nil {
@@ -215,11 +208,11 @@ func (reg *registration) Close(ctx context.Context) error {
 
 // deregister removes the registration of a name if it matches, and then its Lease.
 func (g *group) deregister(ctx context.Context, name string, matches func(entry) bool) error {
-	err := g.update(ctx, "deregister", func(r *record) error {
-		if e, held := r.entry(name); !held || !matches(e) {
+	err := g.update(ctx, "deregister", func(c *contents, data map[string]string) error {
+		if e, held := c.entry(name); !held || !matches(e) {
 			return errUnchanged
 		}
-		delete(r.object.Data, replicaPrefix+label(name))
+		delete(data, entryKey(name))
 		return nil
 	})
 	if err == errUnchanged {

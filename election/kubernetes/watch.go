@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
 	"net/http"
 	"time"
 
@@ -20,11 +19,11 @@ import (
 // stalled on a healthy connection.
 const watchTimeout = 2 * time.Minute
 
-// Watch implements election.Election.
-func (g *group) Watch(ctx context.Context) <-chan election.State {
-	w := &watcher{g: g, out: make(chan election.State, 1)}
+// Watch implements election.Backend.
+func (g *group) Watch(ctx context.Context, send func(election.Contents), done func()) {
+	w := &watcher{g: g, deliver: send}
 	go func() {
-		defer close(w.out)
+		defer done()
 		if g.invalid != nil {
 			<-ctx.Done()
 			return
@@ -43,15 +42,14 @@ func (g *group) Watch(ctx context.Context) <-chan election.State {
 			}
 		}
 	}()
-	return w.out
 }
 
 // A watcher is the state of one Watch call, owned by its goroutine.
 type watcher struct {
 	g       *group
-	out     chan election.State // capacity 1
-	last    *record             // the last record that was sent
-	failing bool                // a failure was logged, and no record has been received since
+	deliver func(election.Contents)
+	last    *contents // the last that were sent
+	failing bool      // a failure was logged, and no record has been received since
 }
 
 // watch runs one watch request. It starts wherever the API server's cache is. Resuming from an idle
@@ -97,7 +95,7 @@ func (w *watcher) handle(ctx context.Context, line []byte) error {
 	}
 	// An event can be older than the first read, so confirm anything that looks like a rollback.
 	r, err := w.g.decode(event.Object)
-	if err != nil || event.Type == watch.Deleted || w.last == nil || r.Revision < w.last.Revision ||
+	if err != nil || event.Type == watch.Deleted || w.last == nil || r.revision < w.last.revision ||
 		r.object.UID != w.last.object.UID {
 		return w.refresh(ctx)
 	}
@@ -118,16 +116,7 @@ func (w *watcher) refresh(ctx context.Context) error {
 	return err
 }
 
-// send replaces the buffered State, unless only the ConfigMap's metadata has changed.
-func (w *watcher) send(r *record) {
-	w.failing = false
-	unchanged := w.last != nil && maps.Equal(w.last.object.Data, r.object.Data)
-	if w.last = r; unchanged {
-		return
-	}
-	select {
-	case <-w.out:
-	default:
-	}
-	w.out <- r.State
+func (w *watcher) send(c *contents) {
+	w.last, w.failing = c, false
+	w.deliver(c.export())
 }

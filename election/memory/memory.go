@@ -1,5 +1,6 @@
-// Package memory implements election.Election in memory, for tests in virtual time. It mimics etcd
-// and lets a test inject failures at exact instants.
+// Package memory is an election.Backend in memory, for tests in virtual time. It mimics etcd and
+// lets a test inject failures at exact instants. The rules and the encoding are the production
+// ones.
 //
 //	store := memory.NewStore()
 //	e := store.Client("greeter") // one per process
@@ -12,17 +13,16 @@
 package memory
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"maps"
-	"reflect"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 )
 
 // An Option configures NewStore.
@@ -43,6 +43,7 @@ type Store struct {
 
 	mu         sync.Mutex // guards the fields below and those of group, registration, watcher and Client
 	rev        int64      // incremented by every write
+	leases     int64      // the number of leases granted; a Restore does not reset it
 	down       bool
 	groups     map[string]*group
 	clients    []*Client
@@ -69,7 +70,7 @@ func (s *Store) ListGroups(context.Context) ([]string, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(s.groups)), func(name string) bool {
-		return s.groups[name].record.IsZero()
+		return s.contents(s.groups[name]).State().Group.IsZero()
 	}), nil
 }
 
@@ -77,6 +78,7 @@ func (s *Store) newClient(group string, l *link) *Client {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := &Client{store: s, name: group, link: l}
+	c.Election = election.New(backend{c})
 	s.clients = append(s.clients, c)
 	return c
 }
@@ -97,7 +99,7 @@ func (s *Store) SetDown(down bool) {
 // SetLatency changes the one-way delay of later messages; see [Latency].
 func (s *Store) SetLatency(oneWay time.Duration) { s.latency.Store(int64(oneWay)) }
 
-// Revision returns the newest revision.
+// Revision returns the store's newest revision. That of a repaired group is higher.
 func (s *Store) Revision() int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -108,7 +110,7 @@ func (s *Store) Revision() int64 {
 func (s *Store) State(group string) election.State {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.state(s.group(group))
+	return s.contents(s.group(group)).State()
 }
 
 // A Backup is a copy of a store's data, excluding registrations.
@@ -146,52 +148,51 @@ func (s *Store) Restore(b *Backup) {
 	s.handleLinkChange()
 }
 
-// Delete simulates the accidental deletion of a group's keys: any of "id", "primary" and "insync",
-// or all three by default. Registrations are kept and the revision advances.
-func (s *Store) Delete(name string, keys ...string) {
-	gone := func(key string) bool { return len(keys) == 0 || slices.Contains(keys, key) }
+// Delete simulates the accidental deletion of a group's record or, if parts are given, of those
+// parts: any of "id", "primary" and "insync". Registrations are kept and the revision advances.
+func (s *Store) Delete(name string, parts ...string) {
+	if len(parts) == 0 {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		g := s.group(name)
+		g.record, g.written = record.Record{}, 0
+		s.commit(g)
+		return
+	}
 	s.Tamper(name, func(state *election.State) {
-		if gone("id") {
+		if slices.Contains(parts, "id") {
 			state.Group, state.InSyncRevision = election.Group{}, 0
 		}
-		if gone("primary") {
-			state.Primary, state.Epoch = election.Member{}, 0
+		if slices.Contains(parts, "primary") {
+			state.Primary, state.Epoch, state.FirstOrderNum, state.Versions = election.Member{}, 0, 0, ""
 		}
-		if gone("insync") {
+		if slices.Contains(parts, "insync") {
 			state.InSync = nil
 		}
 	})
 }
 
-// Tamper simulates an external write to a group's keys and advances the revision. change may modify
-// Group, Primary, Epoch, FirstOrderNum, Versions, InSyncRevision and InSync.
+// Tamper simulates an external write to a group's record and advances the revision. change may
+// modify any field but Revision and Replicas. Tamper panics if the result is malformed.
 func (s *Store) Tamper(name string, change func(*election.State)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	g := s.group(name)
-	state := s.state(g)
+	state := s.contents(g).State()
 	change(&state)
-	g.record, g.primary, g.epoch = state.Group, state.Primary, int64(state.Epoch)
-	g.first, g.versions, g.inSyncRevision = state.FirstOrderNum, state.Versions, state.InSyncRevision
-	clear(g.inSync)
-	for _, m := range state.InSync {
-		g.inSync[m.Name] = m
+	state.Revision++
+	updated, err := g.record.Update(s.rev, state)
+	if err != nil {
+		panic(err)
 	}
-	s.commit(g)
+	s.write(g, updated)
 }
 
 func cloneGroups(groups map[string]*group) map[string]*group {
 	clones := map[string]*group{}
 	for name, g := range groups {
 		clone := newGroup()
-		clone.record, clone.inSyncRevision = g.record, g.inSyncRevision
-		clone.primary, clone.epoch, clone.first = g.primary, g.epoch, g.first
-		clone.versions, clone.skipped, clone.watermark = g.versions, maps.Clone(g.skipped), g.watermark
-		clone.shardMap = g.shardMap
-		for _, m := range g.inSync {
-			clone.inSync[m.Name] = m
-		}
-		clone.addresses = maps.Clone(g.addresses)
+		clone.record, clone.written = g.record, g.written
 		clones[name] = clone
 	}
 	return clones
@@ -199,25 +200,20 @@ func cloneGroups(groups map[string]*group) map[string]*group {
 
 // A group holds the stored data of one group.
 type group struct {
-	record         election.Group
-	inSyncRevision int64 // ModRevision of `id`: see election.Election.AddInSync
-	primary        election.Member
-	epoch          int64
-	first          uint64 // election.State.FirstOrderNum
-	versions       string
-	skipped        map[string]bool
-	inSync         map[string]election.Member
-	addresses      map[string]election.Replica // the registration with which each name last became in sync
-	// registrations holds the live registrations by name.
-	registrations map[string]*registration
+	record        record.Record
+	written       int64                    // the revision at which record was written, or 0
+	registrations map[string]*registration // the live ones, by name
 	watchers      []*watcher
-	watermark     election.Watermark
-	shardMap      election.ShardMap // never modified in place
 }
 
-func newGroup() *group {
-	return &group{inSync: map[string]election.Member{}, registrations: map[string]*registration{},
-		skipped: map[string]bool{}, addresses: map[string]election.Replica{}}
+func newGroup() *group { return &group{registrations: map[string]*registration{}} }
+
+// lease returns the lease under which a name is registered, or 0.
+func (g *group) lease(name string) int64 {
+	if r := g.registrations[name]; r != nil {
+		return r.lease
+	}
+	return 0
 }
 
 // group returns the named group's data, creating an empty entry if needed.
@@ -230,31 +226,31 @@ func (s *Store) group(name string) *group {
 	return g
 }
 
-func (s *Store) state(g *group) election.State {
-	state := election.State{Revision: s.rev, Group: g.record, Primary: g.primary, Epoch: uint64(g.epoch),
-		FirstOrderNum: g.first, Versions: g.versions, InSyncRevision: g.inSyncRevision,
-		Skipped: slices.Sorted(maps.Keys(g.skipped)), Watermark: g.watermark, ShardMap: g.shardMap.Clone()}
-	for _, m := range g.inSync {
-		state.InSync = append(state.InSync, m)
-	}
-	for _, r := range g.registrations {
-		state.Replicas = append(state.Replicas, r.replica)
-	}
-	slices.SortFunc(state.InSync, func(a, b election.Member) int { return cmp.Compare(a.Name, b.Name) })
-	slices.SortFunc(state.Replicas, func(a, b election.Replica) int { return cmp.Compare(a.Name, b.Name) })
-	for _, m := range state.InSync {
-		if last := g.addresses[m.Name]; last.Member == m && g.checkRegistered(m) != nil {
-			state.Unregistered = append(state.Unregistered, last)
-		}
-	}
-	return state
+// version is the election.Contents.Version of this store.
+type version struct {
+	written int64
+	leases  map[string]int64 // by name
 }
 
-// commit advances and returns the revision, and notifies the watchers of g.
-func (s *Store) commit(g *group) int64 {
+func (s *Store) contents(g *group) election.Contents {
+	v := version{g.written, map[string]int64{}}
+	c := election.Contents{Revision: s.rev, Record: g.record, Version: v}
+	for _, name := range slices.Sorted(maps.Keys(g.registrations)) {
+		c.Replicas, v.leases[name] = append(c.Replicas, g.registrations[name].replica), g.lease(name)
+	}
+	return c
+}
+
+// write replaces the record of g.
+func (s *Store) write(g *group, r record.Record) {
+	g.record, g.written = r, s.rev+1
+	s.commit(g)
+}
+
+// commit advances the revision and notifies the watchers of g.
+func (s *Store) commit(g *group) {
 	s.rev++
 	s.notify(g)
-	return s.rev
 }
 
 func (s *Store) notify(g *group) {
@@ -290,56 +286,41 @@ func (s *Store) handleLinkChange() {
 // A watcher is the state of one Watch call.
 type watcher struct {
 	client *Client
-	out    chan election.State // buffers the latest State
-	sent   *election.State     // last State sent
-	done   bool                // out is closed
-	seq    uint64              // number of the last notification issued
-	seen   uint64              // number of the last notification delivered
+	send   func(election.Contents)
+	done   bool   // the context is done
+	seq    uint64 // number of the last notification issued
+	seen   uint64 // number of the last notification delivered
 }
 
-// notifyWatcher delivers g's current state to w after the latency, if w is then reachable.
+// notifyWatcher delivers g's current contents to w after the latency, if w is then reachable.
 func (s *Store) notifyWatcher(w *watcher, g *group) {
 	w.seq++
-	seq, state := w.seq, s.state(g)
+	seq, contents := w.seq, s.contents(g)
 	latency := time.Duration(s.latency.Load())
 	if latency == 0 {
-		w.deliver(seq, state)
+		w.deliver(seq, contents)
 		return
 	}
 	time.AfterFunc(latency, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		w.deliver(seq, state)
+		w.deliver(seq, contents)
 	})
 }
 
-func (w *watcher) deliver(seq uint64, state election.State) {
+func (w *watcher) deliver(seq uint64, contents election.Contents) {
 	if w.done || seq <= w.seen || !w.client.reachable() {
 		return // an unreachable watcher receives the latest state when it reconnects
 	}
 	w.seen = seq
-	if w.sent != nil {
-		same := state
-		same.Revision = w.sent.Revision
-		if reflect.DeepEqual(same, *w.sent) {
-			return
-		}
-	}
-	select {
-	case <-w.out: // drop the outdated State
-	default:
-	}
-	w.sent = &state
-	state.InSync, state.Replicas = slices.Clone(state.InSync), slices.Clone(state.Replicas) // the receiver owns them
-	state.Skipped, state.Unregistered = slices.Clone(state.Skipped), slices.Clone(state.Unregistered)
-	state.ShardMap = state.ShardMap.Clone()
-	w.out <- state
+	w.send(contents)
 }
 
 // A registration is live while it is in group.registrations, and otherwise expired, lost or closed.
 type registration struct {
 	client     *Client
 	replica    election.Replica
+	lease      int64 // changes with each put
 	lost       chan struct{}
 	err        error
 	orphan     bool // no client renews the lease
@@ -373,7 +354,7 @@ func (r *registration) Close(ctx context.Context) error {
 
 	ctx, cancel := context.WithTimeout(ctx, s.ttl)
 	defer cancel()
-	if err := r.client.do(ctx, "close", false, func(g *group) error {
+	if err := r.client.do(ctx, "", func(g *group) error {
 		r.withdraw(g)
 		return nil
 	}); err != nil {
@@ -394,7 +375,8 @@ func (r *registration) put(g *group) {
 			defer old.loseTo(r)
 		}
 	}
-	g.registrations[r.replica.Name] = r
+	r.client.store.leases++
+	g.registrations[r.replica.Name], r.lease = r, r.client.store.leases
 	r.updateLeaseTimer()
 	r.client.store.commit(g)
 }

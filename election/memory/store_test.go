@@ -108,7 +108,7 @@ func TestTransactionCommitsDespiteLostResponse(t *testing.T) {
 		store := memory.NewStore(memory.Latency(10 * time.Millisecond))
 		a, b := store.Client("g"), store.Client("g")
 		self := register(t, a, "a")
-		time.AfterFunc(15*time.Millisecond, a.Partition)
+		time.AfterFunc(35*time.Millisecond, a.Partition) // after the write commits, before its response
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		begin := time.Now()
@@ -165,6 +165,22 @@ func TestLatency(t *testing.T) {
 		s := <-states
 		if _, ok := s.Replica("a"); !ok || time.Since(begin) != 40*time.Millisecond {
 			t.Errorf("Watch sent %+v after %v, want replica a after 40ms", s, time.Since(begin))
+		}
+	})
+}
+
+// Calls wait during a handover, so it must not read the record again.
+func TestHandoverTakesOneRoundTrip(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := memory.NewStore(memory.Latency(10 * time.Millisecond)).Client("g")
+		register(t, a, "b")
+		epoch, createErr := a.Create(t.Context(), election.Group{ID: 1}, register(t, a, "a"))
+		addErr := a.AddInSync(t.Context(), epoch, member("b"))
+		seen, readErr := a.Read(t.Context())
+		begin := time.Now()
+		_, err := a.Handover(t.Context(), seen, member("b"), 1, false, election.Group{})
+		if err := errors.Join(createErr, addErr, readErr, err); err != nil || time.Since(begin) != 20*time.Millisecond {
+			t.Errorf("Handover = %v after %v, want nil after 20ms", err, time.Since(begin))
 		}
 	})
 }
@@ -252,7 +268,7 @@ func Example() {
 	// primary: b#1 in sync: [b#1]
 }
 
-// An election that is in flight when `id` is deleted must not commit.
+// An election that is in flight when the group's ID is deleted must not commit.
 func TestElectFailsAfterGroupIDIsDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore()

@@ -37,7 +37,7 @@ func (e *MalformedError) Error() string {
 	return fmt.Sprintf("election: malformed key %q: %s", e.Key, e.Reason)
 }
 
-// An InvalidError reports an invalid argument. No request was sent to the store.
+// An InvalidError reports an invalid argument. Nothing was written to the store.
 type InvalidError struct {
 	Field  string
 	Reason string

@@ -4,40 +4,55 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 )
 
-// A Group holds the settings chosen when a group is created. Only Handover and SetForced change it.
+// A Group holds the settings chosen when a group is created. Only Handover and Configure change it.
 type Group struct {
 	// ID is random and nonzero. A different ID under the same name means the group was re-created.
-	ID uint64
+	ID uint64 `json:"id,string"`
 	// Protocol is the active protocol version, or 0 if none is recorded. Handover can raise it.
-	Protocol uint32
+	Protocol uint32 `json:"protocol,omitempty"`
 	// Level is the replication level. Handover can change it. At most 128 bytes.
-	Level string
+	Level string `json:"level,omitempty"`
 	// FailureTimeout is how long a replica may be silent before it counts as failed: 100 ms to
 	// 30 s, or 0 for the default. Handover can change it.
-	FailureTimeout time.Duration
+	FailureTimeout time.Duration `json:"failureTimeoutNs,omitempty"`
 	// Durability is the journal durability required of each replica, if any. At most 128 bytes.
-	Durability string
+	Durability string `json:"durability,omitempty"`
 	// Replaces lists up to 16 earlier groups of this name that an operator replaced, discarding
 	// their state. It holds comma-separated hexadecimal IDs, newest first.
-	Replaces string
+	Replaces string `json:"replaces,omitempty"`
 	// Recovered reports whether the group started from its predecessor's journal, and therefore
 	// kept that group's state and sessions.
-	Recovered bool
+	Recovered bool `json:"recovered,omitempty"`
 	// Reserved marks a placeholder without state or replicas. It keeps starting replicas from
 	// creating an empty group while an operator restores a snapshot.
-	Reserved bool
+	Reserved bool `json:"reserved,omitempty"`
 	// Development reports whether the group's state is disposable: any other development group of
 	// the same name may take its place.
-	Development bool
+	Development bool `json:"development,omitempty"`
 	// Forced reports whether a forced recovery is incomplete. The log may then lack acknowledged
 	// entries, so a primary must suspend the group's slots before it serves.
-	Forced bool
+	Forced bool `json:"forced,omitempty"`
+}
+
+// A Setting is a change of a Group that [Configure] applies.
+type Setting interface {
+	// apply returns the changed s.Group, or the reason why s does not allow the change.
+	apply(s State) (Group, error)
+}
+
+// Forced is the Setting that sets Group.Forced.
+type Forced bool
+
+func (f Forced) apply(s State) (Group, error) {
+	s.Group.Forced = bool(f)
+	return s.Group, nil
 }
 
 // maxReplaces is the maximum number of IDs in Group.Replaces.
@@ -66,6 +81,8 @@ func (g Group) HasReplaced(id uint64) bool {
 	return g.Replaces != "" && slices.Contains(strings.Split(g.Replaces, ","), encodeHex(id))
 }
 
+func encodeHex(id uint64) string { return strconv.FormatUint(id, 16) }
+
 // IsZero reports whether there is no group.
 func (g Group) IsZero() bool { return g == Group{} }
 
@@ -86,7 +103,7 @@ func (g Group) Validate() error {
 			Reason: fmt.Sprintf("got %d, at most %d are allowed", len(replaces), maxReplaces)}
 	}
 	for _, id := range replaces {
-		if n, err := decodeHex(id); err != nil || n == 0 || n == g.ID {
+		if n, _ := strconv.ParseUint(id, 16, 64); n == 0 || n == g.ID || encodeHex(n) != id {
 			return &InvalidError{Field: "replaced group", Reason: fmt.Sprintf("%.40q is not another group's ID", id)}
 		}
 	}

@@ -8,9 +8,9 @@ import (
 // new incarnation. The zero value means no member.
 type Member struct {
 	// Name must satisfy ValidName.
-	Name string
+	Name string `json:"name,omitempty"`
 	// Incarnation is a random, nonzero number chosen at each start.
-	Incarnation uint64
+	Incarnation uint64 `json:"incarnation,string"`
 }
 
 // IsZero reports whether m is the zero Member.
@@ -39,24 +39,24 @@ func (m Member) Validate() error {
 type Replica struct {
 	Member
 	// Addr is the host:port that clients dial. Never empty.
-	Addr string
+	Addr string `json:"addr,omitempty"`
 	// PeerAddr is the host:port that other replicas dial.
-	PeerAddr string
+	PeerAddr string `json:"peerAddr,omitempty"`
 	// Host identifies the machine and network namespace, which is the scope of a loopback address.
 	// It has at most 128 bytes and is empty if unknown.
-	Host string
+	Host string `json:"host,omitempty"`
 	// RecoveredFrom is the earlier incarnation whose state the replica recovered from disk, or 0.
 	// The replica inherits that incarnation's eligibility for election.
-	RecoveredFrom uint64
+	RecoveredFrom uint64 `json:"recoveredFrom,string,omitempty"`
 	// Passive is set if the replica does not execute requests as a backup. Such a replica is
 	// elected only as a last resort.
-	Passive bool
+	Passive bool `json:"passive,omitempty"`
 	// Versions is a comma-separated list of the replica's service version and the versions that
 	// behave identically. At most 1024 bytes.
-	Versions string
+	Versions string `json:"versions,omitempty"`
 	// Protocol is the newest protocol version that the replica supports, or 0 if unknown. The
 	// replica also supports the preceding version.
-	Protocol uint32
+	Protocol uint32 `json:"protocol,omitempty"`
 }
 
 // Is reports whether r is m or has recovered m's state from disk.
@@ -64,6 +64,10 @@ func (r Replica) Is(m Member) bool {
 	return r.Name == m.Name &&
 		(r.Incarnation == m.Incarnation || r.RecoveredFrom != 0 && r.RecoveredFrom == m.Incarnation)
 }
+
+// MayDisplace reports whether r may register while holder is registered under its name: holder is
+// the same incarnation, or is the member dead, which the caller knows to have stopped.
+func (r Replica) MayDisplace(holder, dead Member) bool { return holder == r.Member || holder == dead }
 
 // Validate returns an *InvalidError unless r can be registered.
 func (r Replica) Validate() error {

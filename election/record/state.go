@@ -1,8 +1,3 @@
-// Package record defines the values that describe a group in the store: its members, its settings
-// and its state.
-//
-// The package is pure: it uses no clock, lock, goroutine or I/O, so that other pure packages can
-// import it.
 package record
 
 import (
@@ -14,21 +9,21 @@ import (
 
 // A State is a linearizable view of a group at one revision. The caller owns it.
 type State struct {
-	// Revision is the store revision of this view. It decreases only if the store was replaced or
+	// Revision is the group's revision at this view. It decreases only if the store was replaced or
 	// restored from a backup.
 	Revision int64
 	// Group is zero when the group doesn't exist yet.
 	Group Group
 	// Primary is zero when there is none.
 	Primary Member
-	// Epoch is the ModRevision of `primary`, unless Repair has set it; 0 when there is none.
+	// Epoch is the revision of the transition that chose Primary, or 0 when there is none.
 	Epoch uint64
 	// FirstOrderNum is the epoch's first order number as set by Handover, or 0 after an election.
 	FirstOrderNum uint64
 	// Versions is the primary's Replica.Versions.
 	Versions string
-	// InSyncRevision is the ModRevision of `id`, or 0 if there is no group. It increases with every
-	// AddInSync, RemoveInSync, Handover and SetForced.
+	// InSyncRevision is the revision of the last Create, AddInSync, RemoveInSync, Handover,
+	// Configure or Repair, or 0 if there is no group.
 	InSyncRevision int64
 	// InSync lists the primary and the members eligible for election, sorted by name.
 	InSync []Member
@@ -38,8 +33,7 @@ type State struct {
 	// sorted by name. Such a member may have stopped, or may be serving without access to the
 	// store.
 	Unregistered []Replica
-	// Skipped lists the IDs of the entries that replicas must not execute, sorted. See
-	// Election.Skip.
+	// Skipped lists the IDs of the entries that replicas must not execute, sorted. See Skip.
 	Skipped []string
 	// Watermark records how far one member's journal is known to be durable, or is zero. That
 	// member may no longer be in sync.
@@ -49,9 +43,6 @@ type State struct {
 	// StoreError, if not nil, explains why the store is considered stale; the other fields then
 	// hold the last valid view. It is set by wrappers that detect rollbacks, never by this package.
 	StoreError error
-
-	// Offset is the difference between the revisions above and those of etcd.
-	Offset int64 `json:"-"`
 }
 
 // IsDown reports whether the group exists but no registered replica is eligible for election.
@@ -64,8 +55,7 @@ func (s State) IsDown() bool {
 // in-sync member.
 func (s State) Eligible(r Replica) bool { return slices.ContainsFunc(s.InSync, r.Is) }
 
-// CheckHandover checks the preconditions of Election.Handover against s, without accessing the
-// store.
+// CheckHandover checks the preconditions of [Handover] against s.
 func (s State) CheckHandover(to Member, first uint64, raise Group) error {
 	if err := to.Validate(); err != nil {
 		return err
@@ -185,7 +175,7 @@ func (s State) Locate(m Member) (Replica, bool) {
 // so it stays valid after elections, a rollback of the store, or the replacement of the group.
 type Watermark struct {
 	// Member is the incarnation that wrote the journal.
-	Member Member
+	Member Member `json:"member"`
 	// OrderNum is the order number up to which the journal is durable.
-	OrderNum uint64
+	OrderNum uint64 `json:"orderNum"`
 }

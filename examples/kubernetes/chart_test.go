@@ -221,8 +221,10 @@ func TestFailover(t *testing.T) {
 	c.start(name)
 
 	record := func() string {
-		return c.run("kubectl", "get", "configmap", "understudy-"+service,
-			"-o", "jsonpath={.metadata.uid} {.data.group}")
+		out := c.run("kubectl", "get", "configmap", "understudy-"+service,
+			"-o", "jsonpath={.metadata.uid} {.data.record}")
+		group, _, _ := strings.Cut(out, `"inSync"`) // the fields are sorted
+		return group
 	}
 	before := record()
 	c.install(twoShards)
@@ -316,7 +318,7 @@ func TestRestore(t *testing.T) {
 		_, err := c.try(c.admin, append(job[:len(job)-1], "snapshot", "restore", service, file)...)
 		restored <- err
 	}()
-	c.run("kubectl", "wait", "--for=create", "--for=jsonpath={.data.group}", "configmap/understudy-"+service)
+	c.run("kubectl", "wait", "--for=create", "--for=jsonpath={.data.record}", "configmap/understudy-"+service)
 	c.start("greeter-0")
 	c.check(<-restored)
 	if out := c.run("greeter", "hello", "Ada"); out != "Hello Ada, greeting 2\n" {

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 )
 
@@ -244,10 +245,10 @@ func (g *Store) Handover(
 	return epoch, g.confirm(ctx, "handover", err)
 }
 
-// SetForced implements election.Election.
-func (g *Store) SetForced(ctx context.Context, seen election.State, forced bool) error {
-	return g.change(ctx, "set forced", func(ctx context.Context) error {
-		return g.Election.SetForced(ctx, seen, forced)
+// Configure implements election.Election.
+func (g *Store) Configure(ctx context.Context, seen election.State, setting record.Setting) error {
+	return g.change(ctx, "configure", func(ctx context.Context) error {
+		return g.Election.Configure(ctx, seen, setting)
 	})
 }
 

@@ -4,6 +4,7 @@ package chaos
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -109,8 +110,8 @@ func restoreEtcd(_ context.Context, p *phase) (string, error) {
 	return fmt.Sprintf("from a backup taken %d phases ago", p.w.phases-p.w.savedIn), p.replaceData(earlier)
 }
 
-// deleteKeys deletes some or all keys of every group. It does nothing if a group changes during the
-// backup, because the backup would then be stale.
+// deleteKeys deletes some or all keys of every group, or a field of its record. It does nothing if
+// a group changes during the backup, because the backup would then be stale.
 func deleteKeys(ctx context.Context, p *phase) (string, error) {
 	w := p.w
 	if !w.isEtcdHealthy() {
@@ -118,23 +119,30 @@ func deleteKeys(ctx context.Context, p *phase) (string, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
+	which := []string{"", "", "record", "group", "primary", "inSync", "replicas/"}[p.rng.IntN(7)]
 	var unchanged []clientv3.Cmp
+	var deletions []clientv3.Op
 	for _, g := range w.groups {
-		for _, key := range []string{keys + g.name + "/id", keys + g.name + "/primary"} {
-			got, err := w.etcd.Get(ctx, key)
-			if err != nil || len(got.Kvs) != 1 {
-				return "", nil // etcd may be partitioned
-			}
-			unchanged = append(unchanged, clientv3.Compare(clientv3.ModRevision(key), "=", got.Kvs[0].ModRevision))
+		key := keys + g.name + "/record"
+		got, err := w.etcd.Get(ctx, key)
+		if err != nil || len(got.Kvs) != 1 {
+			return "", nil // etcd may be partitioned
 		}
+		unchanged = append(unchanged, clientv3.Compare(clientv3.ModRevision(key), "=", got.Kvs[0].ModRevision))
+		var fields map[string]json.RawMessage
+		if err := json.Unmarshal(got.Kvs[0].Value, &fields); err != nil {
+			return "", err
+		}
+		deletion := clientv3.OpDelete(keys+g.name+"/"+which, clientv3.WithPrefix())
+		if _, isField := fields[which]; isField {
+			delete(fields, which)
+			rest, _ := json.Marshal(fields) // they were just decoded
+			deletion = clientv3.OpPut(key, string(rest))
+		}
+		deletions = append(deletions, deletion)
 	}
 	if err := w.save(newest); err != nil {
 		return "", err
-	}
-	which := []string{"", "", "", "id", "primary", "insync/", "replicas/"}[p.rng.IntN(7)]
-	var deletions []clientv3.Op
-	for _, g := range w.groups {
-		deletions = append(deletions, clientv3.OpDelete(keys+g.name+"/"+which, clientv3.WithPrefix()))
 	}
 	done, err := w.etcd.Txn(ctx).If(unchanged...).Then(deletions...).Commit()
 	if err == nil && !done.Succeeded {

@@ -19,7 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-var runRunbooks = flag.Bool("runbooks", false, "run the commands in the runbooks; needs etcdctl and etcdutl")
+var runRunbooks = flag.Bool("runbooks", false, "run the commands in the runbooks; needs etcdctl, etcdutl and jq")
 
 // incidents maps a pattern of documented commands to a function that sets up the situation for such
 // a command, runs it, and checks its effect.
@@ -37,7 +37,7 @@ var incidents = map[string]func(*incident){
 	`snapshot (save|status)`:       (*incident).save,
 	`ctl snapshot restore`:         (*incident).restore,
 	`^etcdctl (endpoint|alarm)`:    func(in *incident) { in.run(``) },
-	`^etcdctl (del|put)`:           (*incident).editRecord,
+	`^etcdctl get.*etcdctl put`:    (*incident).editRecord,
 	`^etcdutl snapshot restore`:    (*incident).restoreEtcd,
 }
 
@@ -52,7 +52,7 @@ func runbookCommands(t *testing.T) (commands []string) {
 			t.Fatal(err)
 		}
 		for _, match := range pattern.FindAllStringSubmatch(string(text), -1) {
-			for line := range strings.Lines(strings.TrimSpace(match[1] + match[2])) {
+			for line := range strings.Lines(strings.TrimSpace(strings.ReplaceAll(match[1]+match[2], "|\n", "|"))) {
 				commands = append(commands, strings.TrimSpace(line))
 			}
 		}
@@ -271,10 +271,12 @@ func (in *incident) restore() {
 	in.wantCount(3)
 }
 
-// editRecord checks that the documented keys exist.
+// editRecord checks that the command removes the member, and sets inSyncRevision to its own write.
 func (in *incident) editRecord() {
 	in.boot("a")()
-	in.run(`^(1|OK)\n`)
+	in.run(`^OK\n`)
+	in.must(`etcdctl get /understudy/GROUP/record -w json | jq -c '.kvs[0] | .mod_revision as $written |
+		.value | @base64d | fromjson | [.primary.name, .inSync, .inSyncRevision - $written]'`, `^\["a",\[\],0\]`)
 }
 
 func (in *incident) restoreEtcd() {

@@ -37,6 +37,21 @@ func mustFail(
 	return err
 }
 
+// prepareHandover creates another group, and returns a transaction that is sent without a read.
+func prepareHandover(t *testing.T, ctx context.Context, addr string) func(context.Context) error {
+	t.Helper()
+	e := election.NewEtcd(dialEtcd(t, addr), "other", election.WithTTL(electionTTL))
+	bootstrapGroup(t, ctx, e, memberA, memberB)
+	seen, err := e.Read(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return func(ctx context.Context) error {
+		_, err := e.Handover(ctx, seen, memberB, 1, false, election.Group{})
+		return err
+	}
+}
+
 // The group's record survives an etcd crash, and registrations and watches resume automatically.
 func TestElectionEtcdKilled(t *testing.T) {
 	t.Parallel()
@@ -46,6 +61,7 @@ func TestElectionEtcdKilled(t *testing.T) {
 	rs, first := bootstrapGroup(t, ctx, e, memberA, memberB)
 	states := e.Watch(ctx)
 	before := <-states
+	handOver := prepareHandover(t, ctx, etcd.Addr())
 
 	etcd.Kill()
 	mustFail(t, ctx, 200*time.Millisecond, "Read", func(ctx context.Context) error {
@@ -60,12 +76,12 @@ func TestElectionEtcdKilled(t *testing.T) {
 		_, err := e.Elect(ctx, rs[1], first, false)
 		return err
 	})
-	err := mustFail(t, ctx, 200*time.Millisecond, "Create", func(ctx context.Context) error {
+	mustFail(t, ctx, 200*time.Millisecond, "Create", func(ctx context.Context) error {
 		_, err := e.Create(ctx, election.Group{ID: 1}, rs[0])
 		return err
 	})
-	if !election.IsUnknown(err) {
-		t.Errorf("Create = %v, want an unknown outcome", err)
+	if err := mustFail(t, ctx, 200*time.Millisecond, "Handover", handOver); !election.IsUnknown(err) {
+		t.Errorf("Handover = %v, want an unknown outcome", err)
 	}
 	etcd.Restart()
 
@@ -112,6 +128,7 @@ func TestElectionEtcdStopped(t *testing.T) {
 	etcd := etcdproc.Start(t)
 	e := etcdAt(t, etcd.Addr())
 	rs, first := bootstrapGroup(t, ctx, e, memberA, memberB, memberC)
+	handOver := prepareHandover(t, ctx, etcd.Addr())
 
 	etcd.Stop()
 	mustFail(t, ctx, 200*time.Millisecond, "Primary", func(ctx context.Context) error {
@@ -123,12 +140,12 @@ func TestElectionEtcdStopped(t *testing.T) {
 			return e.AddInSync(ctx, first, memberB)
 		})
 	}
-	err := mustFail(t, ctx, 2*shortTTL, "Create", func(ctx context.Context) error {
+	mustFail(t, ctx, 2*shortTTL, "Create", func(ctx context.Context) error {
 		_, err := e.Create(ctx, election.Group{ID: 1}, rs[0])
 		return err
 	})
-	if !election.IsUnknown(err) {
-		t.Errorf("Create = %v, want an unknown outcome", err)
+	if err := mustFail(t, ctx, 200*time.Millisecond, "Handover", handOver); !election.IsUnknown(err) {
+		t.Errorf("Handover = %v, want an unknown outcome", err)
 	}
 	etcd.Continue()
 

@@ -285,7 +285,8 @@ func TestElectionNamingEndpoints(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := endpoints.Key2EndpointMap{
-		"/understudy/greeter/replicas/a": {Addr: "a:1", Metadata: map[string]any{"incarnation": "a", "peer": "a:2"}},
+		"/understudy/greeter/replicas/a": {Addr: "a:1",
+			Metadata: map[string]any{"incarnation": "10", "peerAddr": "a:2"}},
 	}
 	if !reflect.DeepEqual(got, want) {
 		t.Errorf("List = %v, want %v", got, want)

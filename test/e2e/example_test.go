@@ -24,8 +24,10 @@ func Example_listGroups() {
 		log.Panic(err)
 	}
 	defer client.Close()
-	for _, key := range []string{"/team/bank/id", "/team/bank-eu/id", "/team/new/replicas/id", "/understudy/chat/id"} {
-		if _, err := client.Put(ctx, key, ""); err != nil {
+	const group = `{"group": {"id": "1"}}`
+	for key, value := range map[string]string{"/team/bank/record": group, "/team/bank-eu/record": group,
+		"/team/new/replicas/record": group, "/team/not-created/record": "{}", "/understudy/chat/record": group} {
+		if _, err := client.Put(ctx, key, value); err != nil {
 			log.Panic(err)
 		}
 	}

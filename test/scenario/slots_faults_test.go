@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	disks "github.com/understudy-rpc/understudy/journal"
@@ -318,15 +319,15 @@ func TestSlotsAreSuspendedByForcedRecoveryFromCopy(t *testing.T) {
 // slowClearStore delays the requests that clear Group.Forced.
 type slowClearStore struct{ election.Election }
 
-func (s slowClearStore) SetForced(ctx context.Context, seen election.State, forced bool) error {
-	if !forced {
+func (s slowClearStore) Configure(ctx context.Context, seen election.State, setting record.Setting) error {
+	if setting == record.Forced(false) {
 		select {
 		case <-time.After(500 * time.Millisecond):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
-	return s.Election.SetForced(ctx, seen, forced)
+	return s.Election.Configure(ctx, seen, setting)
 }
 
 // A successor that found Group.Forced set would suspend the slots that the operator has adopted.
@@ -336,7 +337,7 @@ func TestSlotsStayAdoptedAfterForcedRecovery(t *testing.T) {
 		a.Kill(0)
 		time.Sleep(5 * time.Second)
 		a.PowerCut(1)
-		mustSucceed(t, a.Store().Client(a.name).SetForced(t.Context(), a.View(), true))
+		mustSucceed(t, a.Store().Client(a.name).Configure(t.Context(), a.View(), record.Forced(true)))
 		a.Start(1)
 		mustSucceed(t, a.adopt(slotsOf("k", 10)))
 		a.PowerCut(1)

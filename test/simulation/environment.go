@@ -225,9 +225,15 @@ func (n *nemesis) restoreStore() {
 		return
 	}
 	n.r.trace("store restored to its original contents")
-	seen := store.Revision()
-	for store.Restore(original.backup); store.Revision() < seen; {
-		store.Tamper("another", func(*election.State) {})
+	seen := map[*run]int64{} // by group, because a repair raises only that group's revision
+	for _, g := range n.r.groups {
+		seen[g] = g.cluster.View().Revision
+	}
+	store.Restore(original.backup)
+	for _, g := range n.r.groups {
+		for g.cluster.View().Revision < seen[g] {
+			store.Tamper("another", func(*election.State) {})
+		}
 	}
 	n.stalePeriods = append(n.stalePeriods, stalePeriod{span{original.from, n.r.elapsed()},
 		original.views[n.r].Epoch})

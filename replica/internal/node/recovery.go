@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -272,7 +273,7 @@ func (in *incarnation) setForced(ctx context.Context, epoch orderstate.Epoch, fo
 		case written && view.Group.Forced == forced:
 			return nil
 		default:
-			err = in.n.store.SetForced(ctx, view, forced)
+			err = in.n.store.Configure(ctx, view, record.Forced(forced))
 			written = err == nil
 		}
 		if err != nil && closedWithin(member.RetryInterval, ctx.Done()) {
