@@ -250,7 +250,12 @@ func (c *hostileCall) sendInput(seqNum uint64, in wire.Input, text string) {
 
 func (c *hostileCall) sendRaw(seqNum uint64, payload []byte) {
 	c.env.t.Helper()
-	h, err := marshalHeader(&pb.Header{SeqNum: seqNum, Outstanding: seqNum})
+	c.sendWithHeader(&pb.Header{SeqNum: seqNum, Outstanding: seqNum}, payload)
+}
+
+func (c *hostileCall) sendWithHeader(header *pb.Header, payload []byte) {
+	c.env.t.Helper()
+	h, err := marshalHeader(header)
 	if err != nil {
 		c.env.t.Fatal(err)
 	}
@@ -456,6 +461,22 @@ func TestStreamMessageOnOtherMethodsRPCIsRejected(t *testing.T) {
 		other.sendNext(typeMessage, "smuggled")
 		other.wantEnd("a message of another method's call", codes.InvalidArgument,
 			"does not belong to method /test.Chat/Count")
+		s.checkServing()
+	})
+}
+
+// The message arrives before its call exists, and waits for the opening on another method's RPC.
+func TestStreamMessageCannotAwaitOtherMethodsCall(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newHostileChatEnv(t)
+		other := s.startRPC(count, s.header(1))
+		message, _ := proto.Marshal(wrapperspb.String("smuggled"))
+		in := wire.Input{Type: typeMessage, Stream: 1, Number: 2}
+		other.sendWithHeader(&pb.Header{SeqNum: 2, Outstanding: 2, After: 1}, in.Wrap(message))
+		time.Sleep(10 * time.Millisecond)
+		s.openCall(talk, "")
+		other.wantEnd("a message of another method's call", codes.InvalidArgument, "understudy: ")
 		s.checkServing()
 	})
 }

@@ -128,6 +128,36 @@ var checks = map[string]func(*testing.T, way){
 		}})
 		e.wantReply(e.call(asUser(t, "ada")), "6 bytes for x")
 	},
+	"filter changes the header and the trailer": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{filterMetadata: func(md metadata.MD) metadata.MD {
+			if hint := md["hint"]; hint != nil {
+				return metadata.Pairs("hint", fmt.Sprint(len(hint[0]), " bytes"))
+			}
+			return md
+		}})
+		r := e.call(asUser(t, "ada"))
+		e.wantReply(r, "secret")
+		if want := []string{"6 bytes"}; w.method != vaultPost &&
+			(!slices.Equal(r.header["hint"], want) || !slices.Equal(r.trailer["hint"], want)) {
+			t.Errorf("got the header %q and the trailer %q, want %q", r.header["hint"], r.trailer["hint"], want)
+		}
+	},
+	"filter replaces the error": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{filterError: func(error) error { return status.Error(codes.NotFound, "redacted") }})
+		e.request = failing
+		err := e.call(asUser(t, "ada")).err
+		if st := status.Convert(err); err == nil || strings.Contains(fmt.Sprint(st.Message(), st.Details()), "secret") {
+			t.Errorf("got %v with details %v, want a redacted error", err, st.Details())
+		}
+	},
+	"interceptor reads the request first": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{readAhead: true})
+		if r := e.call(asUser(t, "ada")); w.passive && w.method == vaultWatch {
+			e.wantNotExecuted(r) // the primary cannot derive context values from a message
+		} else {
+			e.wantReply(r, "secret")
+		}
+	},
 	"interceptor rejects the last attempt": func(t *testing.T, w way) {
 		var revoked atomic.Bool
 		e := newWayEnv(t, w, policy{admit: func(ctx context.Context) (context.Context, error) {
@@ -254,11 +284,12 @@ const (
 	vaultWatch  = "/test.Vault/Watch"
 
 	warmUp      = "warm-up" // a request that no policy applies to
+	failing     = "fail"    // a request for which the handler returns an error
 	handlerTime = 100 * time.Millisecond
 )
 
 var vaultDesc = testservice.Describe("test.Vault",
-	testservice.Unary("Write", (*vault).open), testservice.Unary("Read", (*vault).open).ReadOnly(),
+	testservice.Unary("Write", (*vault).get), testservice.Unary("Read", (*vault).get).ReadOnly(),
 	testservice.Unary("Post", (*vault).post), vaultStream("Follow"), vaultStream("Watch").ReadOnly())
 
 func vaultStream(name string) testservice.Method {
@@ -268,7 +299,11 @@ func vaultStream(name string) testservice.Method {
 			if err := stream.RecvMsg(request); err != nil {
 				return err
 			}
-			reply, _ := v.open(stream.Context(), request)
+			reply, err := v.open(stream.Context(), request)
+			_ = stream.SetHeader(v.hint())
+			if stream.SetTrailer(v.hint()); err != nil {
+				return err
+			}
 			return stream.SendMsg(reply)
 		})
 }
@@ -288,7 +323,19 @@ func (v *vault) open(ctx context.Context, request *wrapperspb.StringValue) (*wra
 		v.env.mu.Unlock()
 		time.Sleep(handlerTime)
 	}
+	if request.GetValue() == failing {
+		st, _ := status.New(codes.FailedPrecondition, v.secret.GetValue()).WithDetails(v.secret)
+		return nil, st.Err()
+	}
 	return v.secret, nil
+}
+
+func (v *vault) hint() metadata.MD { return metadata.Pairs("hint", v.secret.GetValue()) }
+
+func (v *vault) get(ctx context.Context, request *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+	_ = grpc.SetHeader(ctx, v.hint())
+	_ = grpc.SetTrailer(ctx, v.hint())
+	return v.open(ctx, request)
 }
 
 func (v *vault) post(ctx context.Context, request *wrapperspb.StringValue) (*emptypb.Empty, error) {
@@ -320,6 +367,10 @@ type policy struct {
 	session func(context.Context) error // for replica.WithSessionAuth
 	admit   func(context.Context) (context.Context, error)
 	filter  func(request string, reply *wrapperspb.StringValue) *wrapperspb.StringValue
+
+	filterMetadata func(metadata.MD) metadata.MD
+	filterError    func(error) error
+	readAhead      bool // the stream interceptor receives the request before it calls the handler
 }
 
 // wayEnv is a group and a client that calls it in one way.
@@ -420,7 +471,14 @@ func (e *wayEnv) interceptUnary(
 	if err != nil {
 		return nil, err
 	}
+	if e.filterMetadata != nil {
+		ctx = grpc.NewContextWithServerTransportStream(ctx,
+			filteredTransport{grpc.ServerTransportStreamFromContext(ctx), e.filterMetadata})
+	}
 	reply, err := next(ctx, req)
+	if err != nil && e.filterError != nil {
+		return nil, e.filterError(err)
+	}
 	if err != nil || e.filter == nil || e.method == vaultPost {
 		return reply, err
 	}
@@ -437,8 +495,49 @@ func (e *wayEnv) interceptStream(
 	if e.values || e.filter != nil || e.admit != nil {
 		ss = &policyStream{ServerStream: ss, env: e, ctx: ctx}
 	}
-	return next(srv, ss)
+	if e.filterMetadata != nil {
+		ss = metadataFilter{ss, e.filterMetadata}
+	}
+	if e.readAhead {
+		request, err := testservice.Receive(ss)
+		if err != nil {
+			return err
+		}
+		ss = &peekedStream{ServerStream: ss, first: request}
+	}
+	if err = next(srv, ss); err != nil && e.filterError != nil {
+		return e.filterError(err)
+	}
+	return err
 }
+
+// filteredTransport filters the response metadata of a unary call.
+type filteredTransport struct {
+	grpc.ServerTransportStream
+	filter func(metadata.MD) metadata.MD
+}
+
+func (s filteredTransport) SetHeader(md metadata.MD) error {
+	return s.ServerTransportStream.SetHeader(s.filter(md))
+}
+
+func (s filteredTransport) SetTrailer(md metadata.MD) error {
+	return s.ServerTransportStream.SetTrailer(s.filter(md))
+}
+
+// metadataFilter filters the response metadata of a streaming call.
+type metadataFilter struct {
+	grpc.ServerStream
+	filter func(metadata.MD) metadata.MD
+}
+
+func (s metadataFilter) SetHeader(md metadata.MD) error {
+	return s.ServerStream.SetHeader(s.filter(md))
+}
+func (s metadataFilter) SendHeader(md metadata.MD) error {
+	return s.ServerStream.SendHeader(s.filter(md))
+}
+func (s metadataFilter) SetTrailer(md metadata.MD) { s.ServerStream.SetTrailer(s.filter(md)) }
 
 type policyStream struct {
 	grpc.ServerStream
@@ -465,8 +564,9 @@ func (s *policyStream) SendMsg(v any) error {
 }
 
 type outcome struct {
-	reply string
-	err   error
+	reply           string
+	header, trailer metadata.MD
+	err             error
 }
 
 // call makes the call with all its attempts.
@@ -489,24 +589,30 @@ func (e *wayEnv) call(ctx context.Context) outcome {
 	return e.send(ctx)
 }
 
-func (e *wayEnv) send(ctx context.Context) outcome {
+func (e *wayEnv) send(ctx context.Context) (r outcome) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	request, reply := wrapperspb.String(e.request), new(wrapperspb.StringValue)
 	if e.method != vaultFollow && e.method != vaultWatch {
-		err := e.conn.Invoke(ctx, e.method, request, reply)
-		if err == nil && e.method == vaultPost {
-			err = transport.Flush(ctx, e.conn)
+		reply := new(wrapperspb.StringValue)
+		r.err = e.conn.Invoke(ctx, e.method, wrapperspb.String(e.request), reply, grpc.Header(&r.header),
+			grpc.Trailer(&r.trailer))
+		if r.reply = reply.GetValue(); r.err == nil && e.method == vaultPost {
+			r.err = transport.Flush(ctx, e.conn)
 		}
-		return outcome{reply.GetValue(), err}
+		return r
 	}
 	stream, err := e.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, e.method)
-	if err == nil {
-		_ = stream.SendMsg(request) // RecvMsg returns the status
-		_ = stream.CloseSend()
-		err = stream.RecvMsg(reply)
+	if err != nil {
+		return outcome{err: err}
 	}
-	return outcome{reply.GetValue(), err}
+	_ = testservice.Send(stream, e.request) // Receive returns the status
+	_ = stream.CloseSend()
+	if r.reply, r.err = testservice.Receive(stream); r.err == nil {
+		_, _ = testservice.Receive(stream) // the trailer follows the end
+		r.header, _ = stream.Header()
+		r.trailer = stream.Trailer()
+	}
+	return r
 }
 
 func (e *wayEnv) visits() []visit {

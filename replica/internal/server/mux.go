@@ -34,9 +34,9 @@ type muxCarrier struct{ server *Server }
 
 func (c muxCarrier) config() *Config { return &c.server.config }
 
-func (muxCarrier) decode(context.Context, *call) error             { return nil }
-func (muxCarrier) release(context.Context, *call) error            { return nil }
-func (muxCarrier) encode(_ *call, trailer metadata.MD) metadata.MD { return trailer }
+func (muxCarrier) decode(context.Context, *call) error  { return nil }
+func (muxCarrier) release(context.Context, *call) error { return nil }
+func (muxCarrier) encode(*call) metadata.MD             { return nil }
 
 // captureChain saves the server's interceptor chain for multiplexed calls. gRPC exposes the chain
 // only to a method handler, so the first call must be an ordinary RPC.

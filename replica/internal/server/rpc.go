@@ -40,13 +40,9 @@ func (rpcCarrier) release(ctx context.Context, c *call) error {
 	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader)
 }
 
-// encode adds the protocol header to the trailer; a response header would disable gRPC's retries.
-func (rpcCarrier) encode(c *call, trailer metadata.MD) metadata.MD {
-	md := metadata.MD{wire.HeaderKey: {c.replyHeader.MetadataValue()}}
-	if len(trailer) == 0 {
-		return md
-	}
-	return metadata.Join(trailer, md)
+// encode puts the protocol header in the trailer; a response header would disable gRPC's retries.
+func (rpcCarrier) encode(c *call) metadata.MD {
+	return metadata.MD{wire.HeaderKey: {c.replyHeader.MetadataValue()}}
 }
 
 // wrap returns a method handler that orders and executes the call as the innermost link of the

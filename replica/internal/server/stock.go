@@ -165,7 +165,13 @@ func handlerMetadata(md metadata.MD) metadata.MD {
 	return md
 }
 
+// setMetadata sets a handler's response metadata. ctx must be the context after the interceptors,
+// which may filter the metadata. They get copies, because the reply log may hold the originals.
 func setMetadata(ctx context.Context, header, trailer metadata.MD) {
-	_ = grpc.SetHeader(ctx, header) // fails if an interceptor has sent the header
-	_ = grpc.SetTrailer(ctx, trailer)
+	if len(header) > 0 {
+		_ = grpc.SetHeader(ctx, header.Copy()) // fails if an interceptor has sent the header
+	}
+	if len(trailer) > 0 {
+		_ = grpc.SetTrailer(ctx, trailer.Copy())
+	}
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -71,6 +72,7 @@ type serverStream struct {
 	early    []*streamInput // inputs without a user message, read before the interceptors admitted the RPC
 	closed   bool           // the client may now send only flow-control credits
 	replayed bool           // the interceptors have received the request of resumed
+	peeked   bool           // an interceptor received in before it admitted the RPC; in is not ordered yet
 
 	resumes bool // a read-only handler has called LastDelivered
 	endSent bool // the call's final status is in the trailer
@@ -84,6 +86,9 @@ type serverStream struct {
 	sent     uint64                          // number of the last output sent
 	reported executor.Progress
 	out      streamOutput
+
+	headerMu sync.Mutex  // guards filtered
+	filtered metadata.MD // the handler's header as the interceptors pass it down; nil outside filterHeader
 }
 
 // streamInput is a message received from the client.
@@ -372,9 +377,10 @@ func (c *serverStream) handleInputs(ctx context.Context) error {
 
 // receive reads the next input. User messages pass through the interceptors.
 func (c *serverStream) receive() error {
-	if c.closed || c.replayed || c.isUnwrapped() {
+	if (c.closed || c.replayed) && !c.peeked || c.isUnwrapped() {
 		return c.read()
 	}
+	c.peeked = false
 	err := c.chain.RecvMsg(c.method.NewRequest())
 	if errors.Is(err, io.EOF) && c.closed {
 		return nil
@@ -392,6 +398,7 @@ func (c *serverStream) RecvMsg(v any) error {
 		if err := c.read(); err != nil {
 			return err
 		}
+		c.peeked = c.chain == nil
 		switch part := c.in.input.Type; {
 		case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE:
 			return io.EOF
@@ -477,7 +484,8 @@ func (c *serverStream) check() error {
 	return nil
 }
 
-// authorize verifies that the caller whom the interceptors have admitted may send an input.
+// authorize verifies that the caller whom the interceptors have admitted may send a new input. Its
+// call must exist, or an RPC of another method could open that call before the input is ordered.
 func (c *serverStream) authorize(in *wire.Input) error {
 	if in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
 		return c.server.config.authorize(c.chain.Context(), c.method, in.Caller)
@@ -488,7 +496,7 @@ func (c *serverStream) authorize(in *wire.Input) error {
 	if st := c.m.Executor.Stream(c.member.Call); st != nil {
 		return c.checkCall(st)
 	}
-	return nil
+	return errHeader(errUnexpectedMessage(c.member.Call.SeqNum, in.Type))
 }
 
 func errOtherMethod(st *executor.Stream, m *executor.Method) error {
@@ -510,9 +518,6 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 		return errRequestTooLarge(len(in.payload))
 	}
 	r := member.Request{MidStream: in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN}
-	if err := c.authorize(&in.input); err != nil {
-		return err
-	}
 	before, err := c.m.Admit(ctx, &r, h, len(in.payload))
 	if err != nil {
 		if st := c.call.Load(); errors.Is(err, member.ErrAnswered) && st != nil && st.HasInput(in.input.Number) {
@@ -527,9 +532,7 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 			method = c.method.Name
 		}
 		r.Message = c.m.Message(r.MessageID, r.AnsweredUpTo, method, in.payload)
-		if err = c.member.CheckQuota(len(in.payload)); err == nil {
-			err = c.deliver(ctx, &r)
-		}
+		err = c.deliver(ctx, &r, in)
 	}
 	if (before > 0 || err != nil) && r.Drop() && err != nil {
 		return err // no other attempt was ordered in the meantime
@@ -547,8 +550,14 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 	return err
 }
 
-// deliver acquires the turn and runs the handler.
-func (c *serverStream) deliver(ctx context.Context, r *member.Request) error {
+// deliver checks a new input, acquires the turn and runs the handler.
+func (c *serverStream) deliver(ctx context.Context, r *member.Request, in *streamInput) error {
+	if err := c.authorize(&in.input); err != nil {
+		return err
+	}
+	if err := c.member.CheckQuota(len(in.payload)); err != nil {
+		return err
+	}
 	t, err := r.TakeTurn(ctx)
 	if err != nil {
 		return err
@@ -609,13 +618,19 @@ func (c *serverStream) release(ctx context.Context, o *executor.Output) error {
 	return c.member.Release(ctx, &c.out.header, o.OtherSession)
 }
 
-// send sends an output. User messages pass through the interceptors. It requires the send lock.
-func (c *serverStream) send(ctx context.Context, o *executor.Output) error {
+// send sends an output. User messages and the header pass through the interceptors. It requires the
+// send lock.
+func (c *serverStream) send(ctx context.Context, o *executor.Output) (err error) {
 	if err := c.release(ctx, o); err != nil {
 		return err
 	}
 	out := &c.out
 	out.message = o.Message
+	if o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER && !c.isUnwrapped() {
+		if out.message, err = c.filterHeader(o.Message); err != nil {
+			return err
+		}
+	}
 	if o.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE || c.isUnwrapped() {
 		return c.write()
 	}
@@ -632,6 +647,51 @@ func (c *serverStream) SendMsg(v any) (err error) {
 		return err
 	}
 	return c.write()
+}
+
+// filterHeader passes the handler's encoded header through the interceptors. gRPC's own header has
+// been sent by now, so SetHeader and SendHeader collect the result instead.
+func (c *serverStream) filterHeader(encoded []byte) ([]byte, error) {
+	header, err := wire.UnmarshalMetadata(encoded)
+	if err != nil {
+		return nil, err
+	}
+	c.swapFiltered(metadata.MD{})
+	err = c.chain.SendHeader(metadata.Join(header)) // never nil, so that an interceptor can add keys
+	return executor.HeaderBytes(c.swapFiltered(nil)), err
+}
+
+func (c *serverStream) swapFiltered(md metadata.MD) (old metadata.MD) {
+	c.headerMu.Lock()
+	defer c.headerMu.Unlock()
+	old, c.filtered = c.filtered, md
+	return old
+}
+
+// collectHeader adds md to the result of filterHeader, and reports whether that is running.
+func (c *serverStream) collectHeader(md metadata.MD) bool {
+	c.headerMu.Lock()
+	defer c.headerMu.Unlock()
+	if c.filtered != nil {
+		c.filtered = metadata.Join(c.filtered, md)
+	}
+	return c.filtered != nil
+}
+
+// SetHeader implements grpc.ServerStream for interceptors.
+func (c *serverStream) SetHeader(md metadata.MD) error {
+	if c.collectHeader(md) {
+		return nil
+	}
+	return c.ServerStream.SetHeader(md)
+}
+
+// SendHeader implements grpc.ServerStream for interceptors.
+func (c *serverStream) SendHeader(md metadata.MD) error {
+	if c.collectHeader(md) {
+		return nil
+	}
+	return c.ServerStream.SendHeader(md)
 }
 
 // write passes the current output to gRPC. A large message is sent separately from its header, so
@@ -661,7 +721,10 @@ func (c *serverStream) sendEnd(ctx context.Context, end *executor.Output) error 
 	c.endSent = true
 	final, h := end.End, &c.out.header
 	h.Code, h.Moved = wire.StatusCode(uint32(status.Code(final.Err()))), final.Moved
-	c.ServerStream.SetTrailer(metadata.Join(final.Trailer, metadata.Pairs(wire.HeaderKey, h.MetadataValue())))
+	if len(final.Trailer) > 0 {
+		c.chain.SetTrailer(final.Trailer.Copy()) // an interceptor may change it in place
+	}
+	c.ServerStream.SetTrailer(metadata.Pairs(wire.HeaderKey, h.MetadataValue()))
 	return final.Err()
 }
 

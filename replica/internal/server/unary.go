@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -32,8 +33,8 @@ type carrier interface {
 	decode(ctx context.Context, c *call) error
 	// release waits until it is safe to send the reply to the client, and completes c.replyHeader.
 	release(ctx context.Context, c *call) error
-	// encode returns the trailer to send, given the handler's.
-	encode(c *call, trailer metadata.MD) metadata.MD
+	// encode returns the trailer that carries c.replyHeader, if any.
+	encode(c *call) metadata.MD
 }
 
 // call is the state of one attempt of a unary call as it passes through the interceptor chain.
@@ -45,6 +46,7 @@ type call struct {
 	intercepted bool                        // an interceptor of the user's may look at the response
 	entered     atomic.Bool                 // interceptUnary is running
 	waited      atomic.Uint32               // microseconds for which other calls delayed it
+	metadataSet sync.Once                   // passes the handler's header and trailer to the interceptors
 
 	// invocation holds the user's handler and the request as decoded before any interceptor ran.
 	invocation executor.Invocation
@@ -237,6 +239,7 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	if !c.served.CompareAndSwap(nil, reply) { // an interceptor invoked the handler twice
 		reply = cmp.Or(c.served.Load(), reply)
 	}
+	c.metadataSet.Do(func() { setMetadata(ctx, reply.Header, reply.Trailer) })
 	return c.response(reply)
 }
 
@@ -312,9 +315,8 @@ func (c *call) readOrdered(ctx context.Context) (*executor.Reply, error) {
 	return reply, nil
 }
 
-// respond releases the reply (FIG. 8) or rejects the attempt, and sets the response metadata.
+// respond releases the reply (FIG. 8) or rejects the attempt, and sets the protocol's trailer.
 func (c *call) respond(ctx context.Context, m *member.Member, res result, err error) (any, error) {
-	var trailer metadata.MD
 	if res.reply == nil {
 		err = c.reject(m, err)
 	} else {
@@ -322,12 +324,9 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 			Moved: res.reply.Moved, Retryable: res.reply.Retryable}
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
 			res.value, err = nil, c.reject(m, releaseErr)
-		} else {
-			_ = grpc.SetHeader(ctx, res.reply.Header) // fails if an interceptor has sent the header
-			trailer = res.reply.Trailer
 		}
 	}
-	if err := grpc.SetTrailer(ctx, c.carrier.encode(c, trailer)); err != nil {
+	if err := grpc.SetTrailer(ctx, c.carrier.encode(c)); err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
 	}
 	return res.value, err
