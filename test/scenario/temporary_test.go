@@ -308,6 +308,28 @@ func TestResentMessageKeepsTheKeysOfItsSideEffects(t *testing.T) {
 	})
 }
 
+// Any client can send a message ID. If the handler ran again with the same keys, the provider would
+// confirm a payment that it has not made.
+func TestRepeatedMessageIDDoesNotReuseTheKeysOfSideEffects(t *testing.T) {
+	for _, method := range []string{methodRun, methodRunOnPrimary} {
+		synctest.Test(t, func(t *testing.T) {
+			var p provider
+			c := newAppenders(t, "x", payThenCheck(&p, new(outage)))
+			conn := c.Dial("client")
+			ctx := metadata.AppendToOutgoingContext(t.Context(), "understudy-message", "forged")
+			send := func(words ...string) error {
+				return conn.Invoke(ctx, method, &typepb.Type{Name: "row", Oneofs: words}, new(wrapperspb.StringValue))
+			}
+			wantCode(t, "the first call", send("ada"), codes.OK)
+			wantCode(t, "the same call", send("ada"), codes.OK)
+			c.Kill(0)
+			wantCode(t, "another call", send("ada", "bob"), codes.InvalidArgument)
+			wantRow(t, "ada,", conn, "row")
+			p.wantPaid(t, "ada")
+		})
+	}
+}
+
 func TestRetryWithIdempotencyKeySucceedsAfterTemporaryError(t *testing.T) {
 	for _, method := range []string{methodRun, methodRunOnPrimary} {
 		synctest.Test(t, func(t *testing.T) {

@@ -26,19 +26,25 @@ func (n *effectNames) use(name string) (earlier int) {
 
 // hasStableKeys reports whether the turn's side effects get the same keys if its caller sends the
 // request again as a new call.
-func (t *Turn) hasStableKeys() bool { return t.idempotent != nil || t.messageID != "" }
+func (t *Turn) hasStableKeys() bool { return t.idempotent != nil }
+
+// hasUsedEffectKeys reports whether the handler may have received a result of effectKey. Backups
+// do not see the side effects of a primary-only handler.
+func (t *Turn) hasUsedEffectKeys() bool {
+	return t.method.PrimaryOnly || t.effects != nil && len(t.effects.names) > 0
+}
 
 // effectKey returns the idempotency key of a unary handler's side effect. It identifies the call by
 // what the caller repeats, if anything, and otherwise by the log entry.
 func (t *Turn) effectKey(name string, earlier int) string {
 	var entry, call string
 	switch {
+	case t.idempotent != nil && t.idempotent.IsMessage(): // only one shard executes a message
+		call = t.idempotent.LockKey()
 	case t.idempotent != nil && t.keys != nil: // the key may have moved to another shard
 		call = fmt.Sprintf("%s %q", t.idempotent.LockKey(), t.keys[0])
 	case t.idempotent != nil: // every shard may receive the same call
 		call = fmt.Sprintf("%s %x", t.idempotent.LockKey(), t.m.group())
-	case t.messageID != "":
-		call = fmt.Sprintf("message %x %q", t.principal, t.messageID)
 	default:
 		entry = turn.EffectID(t.m.group(), t.entry, 0)
 	}

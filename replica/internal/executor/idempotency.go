@@ -32,7 +32,7 @@ func (l executionLog) AwaitExecuted(k orderstate.OrderNum) {
 	_ = l.steps.awaitSteps(k) // fails only if the incarnation has ended
 }
 
-// bindIdempotencyKey records the principal, the message ID and the idempotency key of the turn's
+// bindIdempotencyKey records the principal and the idempotency key or message ID of the turn's
 // request, and adds the key to the turn's locks. A turn without keys already excludes all others.
 func (t *Turn) bindIdempotencyKey() {
 	if t.scope == scopeNone {
@@ -40,10 +40,12 @@ func (t *Turn) bindIdempotencyKey() {
 	}
 	caller, request, _ := wire.SplitMetadata(t.body.Payload) // the primary rejects malformed requests
 	t.principal = idempotency.PrincipalID(caller)
-	if id := caller[wire.MessageKey]; len(id) > 0 {
-		t.messageID = id[0]
-	}
 	t.idempotent = idempotency.NewCall(t.method.Name, caller, request)
+	if id := caller[wire.MessageKey]; len(id) > 0 && !t.method.IsStreaming() {
+		if t.isMessage = true; t.idempotent == nil {
+			t.idempotent = idempotency.NewMessage(t.method.Name, caller, request)
+		}
+	}
 	if t.idempotent == nil || t.keys == nil {
 		return
 	}
@@ -82,6 +84,9 @@ func (t *Turn) storeReply() {
 		return
 	}
 	if t.reply.Retryable { // a retry runs the handler again
+		return
+	}
+	if t.idempotent.IsMessage() && !t.hasUsedEffectKeys() {
 		return
 	}
 	if t.reply.st != nil { // an automatic retry would receive the same error

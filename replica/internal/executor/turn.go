@@ -39,8 +39,8 @@ type Turn struct {
 	owned      *slot.Share       // the group's slots at the turn's entry; nil unless the service is sharded
 	scanScope  slot.Scope        // what a scan must cover; set by runUnary
 	moved      error             // set by Begin if the keys are in none of them
-	idempotent *idempotency.Call // nil unless the request has an idempotency key
-	messageID  string            // empty unless the request comes from an outbox
+	idempotent *idempotency.Call // nil unless the request has an idempotency key or a message ID
+	isMessage  bool              // the request comes from an outbox
 	nonce      orderstate.Nonce  // of the session that the entry opens
 	principal  uint64            // whose timer quota the turn uses; 0 for that of its session
 	input      *streamInput      // nil unless the entry is a valid stream message
@@ -201,7 +201,7 @@ var errEarlierMessageFailed = status.Error(codes.Unavailable,
 // The reply depends on the entry of that failure. Once the entry is stable, every later primary
 // has it too, and makes the same decision.
 func (t *Turn) Postponed(id orderstate.MessageID) *Reply {
-	if t.messageID == "" {
+	if !t.isMessage {
 		return nil
 	}
 	failed := t.m.replies.firstRetryable(id, t.answeredUpTo)

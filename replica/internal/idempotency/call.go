@@ -29,6 +29,7 @@ type Call struct {
 	// raw and canonical are fingerprints of two encodings of the request. The raw one can differ
 	// between retries, and the canonical one between releases of the protobuf library.
 	raw, canonical Hash
+	isMessage      bool // see NewMessage; not part of a checkpoint
 }
 
 // CheckKey validates the values of a request's idempotency-key metadata, if it has any.
@@ -46,11 +47,29 @@ func NewCall(method string, caller metadata.MD, request []byte) *Call {
 	if len(key) == 0 {
 		return nil
 	}
+	return newCall(key[0], method, caller, request)
+}
+
+// NewMessage returns the Call for a request that has a message ID instead of a key.
+//
+// An outbox never resends a message that took effect, but any client can send an ID. The ID
+// determines the keys of side effects, so a handler that has used those must not run again: an
+// external system would confirm operations that it has not repeated.
+func NewMessage(method string, caller metadata.MD, request []byte) *Call {
+	c := newCall(caller[wire.MessageKey][0], method, caller, request)
+	c.id, c.isMessage = hash(method, c.id[:]), true
+	return c
+}
+
+// IsMessage reports whether c is a result of NewMessage.
+func (c *Call) IsMessage() bool { return c.isMessage }
+
+func newCall(key, method string, caller metadata.MD, request []byte) *Call {
 	c, principal := &Call{raw: Fingerprint(method, request), slot: noSlot}, ""
 	if p := caller[wire.PrincipalKey]; len(p) > 0 {
 		principal, c.principal = p[0], PrincipalID(caller)
 	}
-	c.id, c.canonical = hash(principal, []byte(key[0])), c.raw
+	c.id, c.canonical = hash(principal, []byte(key)), c.raw
 	if f := caller[wire.FingerprintKey]; len(f) > 0 {
 		copy(c.canonical[:], f[0])
 	}

@@ -33,7 +33,8 @@ func (c *Config) AddMetadata(key string) error {
 	return nil
 }
 
-// hintKeys are the embedded keys that grant nothing, so that no interceptor has to check them.
+// hintKeys are the embedded keys that no interceptor has to check. Any client can choose their
+// values, so they must grant nothing; see idempotency.NewMessage.
 var hintKeys = []string{wire.ChainKey, wire.GroupKey, wire.MessageKey}
 
 // EmbeddedKeys returns the metadata keys whose values clients must embed in their requests.
