@@ -248,10 +248,12 @@ type Status struct {
 	Expected []string
 	// Events holds the group's last 64 events, oldest first. The primary copies Events and Expected
 	// to its backups, so they survive a failover, but not a restart of all replicas.
-	Events       []Event      `json:",omitempty"`
-	BlockedKeys  []BlockedKey `json:",omitempty"` // at most 20, longest wait first
-	MinInSync    int          // see [WithMinInSync]
-	NeverPrimary bool         // see [WithNeverPrimary]
+	Events      []Event      `json:",omitempty"`
+	BlockedKeys []BlockedKey `json:",omitempty"` // at most 20, longest wait first
+	MinInSync   int          // see [WithMinInSync]
+	// Ineligible is why the replica may not become primary, such as "marked never-primary" (see
+	// [WithNeverPrimary]), or empty if it may.
+	Ineligible string `json:",omitempty"`
 	Counters
 }
 
@@ -280,7 +282,7 @@ func (r *Replica) Status() Status {
 		Degraded: st.Degraded, UnsafeToRestart: st.Degraded != "", StoreReadAge: st.StoreReadAge,
 		FailureTimeout: r.node.Timeouts().Failure(),
 		Expected:       slices.Clone(st.Timeline.GetExpected()),
-		MinInSync:      r.config.MinInSync, NeverPrimary: st.NeverPrimary,
+		MinInSync:      r.config.MinInSync, Ineligible: st.Standing.Obstacles().String(),
 		Counters: Counters{
 			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Rejected: counts.Rejected.Load(),
 			AuthFailures: counts.AuthFailures.Load(), Dropped: counts.Dropped.Load(), Relayed: counts.Relayed.Load(),

@@ -56,7 +56,7 @@ func (s *groupStatus) assess() {
 		}
 	}
 	canTakeOver := func(r replicaStatus) bool {
-		return r.Ready && r.Status.Role == replica.RoleBackup && !r.Status.NeverPrimary
+		return r.Ready && r.Status.Role == replica.RoleBackup && r.Status.Ineligible == ""
 	}
 	if s.Health != unknown && !s.Development && !slices.ContainsFunc(s.Replicas, canTakeOver) {
 		s.addProblem("no backup is ready to take over")

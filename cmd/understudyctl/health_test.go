@@ -20,7 +20,7 @@ func TestHealth(t *testing.T) {
 		{[]st{{}, {}}, `healthy: 2 of 2`},
 		{[]st{{Expected: []string{"a", "b", "c"}}}, `degraded: 1 of 3.*b is missing.*c is missing`},
 		{[]st{{MinInSync: 2}}, `degraded.*a +primary +yes +no .*refuses writes until 2`},
-		{[]st{{}, {NeverPrimary: true}}, `degraded.*no backup is ready.*b is marked never-primary`},
+		{[]st{{}, {Ineligible: "marked never-primary"}}, `degraded.*no backup is ready.*b is marked never-primary`},
 		{[]st{{Degraded: "no etcd"}, {}}, `degraded.*a +primary +yes +yes.*unsafe to restart: no etcd`},
 		{[]st{{}, {NotReadyReason: "x", Transfer: &replica.TransferStatus{CheckpointBytes: 3 << 20, Backlog: 7}}},
 			`degraded.*b is joining.*3.0 MiB.* 7 entries`},

@@ -204,7 +204,8 @@ func (r *restorer) awaitReplica(ctx context.Context) (election.Replica, error) {
 		case view.IsDown():
 			for _, p := range view.Replicas {
 				// Do not skip a replica that fails the probe: the upload reports the cause.
-				if !r.probe(ctx, p).GetNeverPrimary() {
+				// A quarantine is no obstacle, because the snapshot replaces the state.
+				if st := r.probe(ctx, p); st.GetIneligible() == "" || st.GetQuarantine() != "" {
 					return p, nil
 				}
 			}

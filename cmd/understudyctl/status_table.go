@@ -91,8 +91,8 @@ func (s *groupStatus) notes() (notes []string) {
 		if c := st.Certificate; c != nil && c.Expiring {
 			add("%s has a peer certificate that expires at %s; renew it", r.Name, c.NotAfter.Format(time.RFC3339))
 		}
-		if st.NeverPrimary {
-			add("%s is marked never-primary", r.Name)
+		if st.Ineligible != "" {
+			add("%s is %s", r.Name, st.Ineligible)
 		}
 		for _, k := range st.BlockedKeys {
 			keys := "all keys"

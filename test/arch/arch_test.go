@@ -78,8 +78,11 @@ var layers = []layer{
 		"replica/internal/idempotency", "replica/internal/work"},
 		"execution is independent of roles, elections and peers"},
 	{"replica/internal/member", []string{".", "proto", "orderstate", "journal", "internal/checkpoint",
-		"internal/storeguard", "internal/wire", "internal/method", "election", "replica/internal/executor"},
+		"internal/storeguard", "internal/wire", "internal/method", "election", "replica/internal/executor",
+		"replica/internal/membership"},
 		"it holds protocol state under one lock; packages node and server do the I/O"},
+	{"replica/internal/membership", []string{"election/record", "orderstate"},
+		"its decisions depend only on their arguments, so the model checker can run them"},
 	{"replica/internal/forward", []string{".", "proto", "internal/wire", "internal/client", "election", "transport"},
 		"it is a client of the group, and has no access to the replica's state"},
 	{"replica/internal/idempotency", []string{"proto", "orderstate", "internal/wire"},
@@ -123,9 +126,8 @@ var bans = []ban{
 		reason: "pure state machines use no clocks, locks, contexts or connections"},
 	{imports: []string{"os", "math/rand", "crypto/rand", "runtime", "log"}, in: "orderstate",
 		reason: "results must depend only on arguments"},
-	{imports: []string{"sync", "context", "net", "os", "math/rand", "crypto/rand", "runtime", "log", "go.etcd.io",
-		module + "/internal/clock", module + "/internal/logs"}, in: "election/record",
-		reason: "results must depend only on arguments"},
+	pure("election/record"),
+	pure("replica/internal/membership"),
 	{imports: []string{"google.golang.org/grpc"}, in: "internal/client",
 		reason: "package transport does the I/O, so the client is testable without a connection"},
 	{imports: []string{"google.golang.org/grpc"}, exact: true, in: "replica/internal/member",
@@ -145,11 +147,18 @@ var bans = []ban{
 		reason: "an embedded etcd would add 40 modules to users' dependencies"},
 }
 
+// pure bans the packages that would give dir a clock, a lock, randomness or I/O.
+func pure(dir string) ban {
+	return ban{imports: []string{"sync", "context", "net", "os", "math/rand", "crypto/rand", "runtime", "log",
+		"go.etcd.io", module + "/internal/clock", module + "/internal/logs"}, in: dir,
+		reason: "results must depend only on arguments"}
+}
+
 // standardOnly lists the directories that import only the standard library.
 var standardOnly = []string{"orderstate"}
 
 // sequential lists the directories that use no goroutines or channels.
-var sequential = []string{"election/record", "orderstate"}
+var sequential = []string{"election/record", "orderstate", "replica/internal/membership"}
 
 // noGoroutines lists the directories that may block but may not start goroutines.
 var noGoroutines = []string{"replica/internal/member"}

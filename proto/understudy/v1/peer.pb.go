@@ -41,8 +41,8 @@ type ReplicateRequest struct {
 	NeedsDigests bool `protobuf:"varint,8,opt,name=needs_digests,json=needsDigests,proto3" json:"needs_digests,omitempty"`
 	// The backup's log is three quarters full. It is evicted if slow execution is the cause.
 	LogFull bool `protobuf:"varint,9,opt,name=log_full,json=logFull,proto3" json:"log_full,omitempty"`
-	// The backup is known to differ: it must be neither donor nor successor.
-	Quarantined bool `protobuf:"varint,10,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
+	// The conditions that limit the backup's roles, as a bit set: membership.Standing.
+	Standing uint32 `protobuf:"varint,10,opt,name=standing,proto3" json:"standing,omitempty"`
 	// The backup has yet to compare or replace its state, and may pause execution for that.
 	Resyncing bool `protobuf:"varint,11,opt,name=resyncing,proto3" json:"resyncing,omitempty"`
 	// The newest stamp received on this stream. With an acknowledgement of the primary's epoch, it
@@ -61,8 +61,6 @@ type ReplicateRequest struct {
 	Paused bool `protobuf:"varint,23,opt,name=paused,proto3" json:"paused,omitempty"`
 	// The backup requests permission for a routine Snapshot or Restore.
 	WantsPause bool `protobuf:"varint,24,opt,name=wants_pause,json=wantsPause,proto3" json:"wants_pause,omitempty"`
-	// The backup must not be chosen as successor.
-	NeverPrimary bool `protobuf:"varint,30,opt,name=never_primary,json=neverPrimary,proto3" json:"never_primary,omitempty"`
 	// The backup's wall clock, in Unix microseconds.
 	Wall          int64 `protobuf:"varint,31,opt,name=wall,proto3" json:"wall,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -162,11 +160,11 @@ func (x *ReplicateRequest) GetLogFull() bool {
 	return false
 }
 
-func (x *ReplicateRequest) GetQuarantined() bool {
+func (x *ReplicateRequest) GetStanding() uint32 {
 	if x != nil {
-		return x.Quarantined
+		return x.Standing
 	}
-	return false
+	return 0
 }
 
 func (x *ReplicateRequest) GetResyncing() bool {
@@ -221,13 +219,6 @@ func (x *ReplicateRequest) GetPaused() bool {
 func (x *ReplicateRequest) GetWantsPause() bool {
 	if x != nil {
 		return x.WantsPause
-	}
-	return false
-}
-
-func (x *ReplicateRequest) GetNeverPrimary() bool {
-	if x != nil {
-		return x.NeverPrimary
 	}
 	return false
 }
@@ -317,7 +308,9 @@ type ReplicateHello struct {
 	// The backup's methods.
 	Methods []*MethodOptions `protobuf:"bytes,14,rep,name=methods,proto3" json:"methods,omitempty"`
 	// The backup's wall clock, in Unix microseconds.
-	Wall          int64 `protobuf:"varint,15,opt,name=wall,proto3" json:"wall,omitempty"`
+	Wall int64 `protobuf:"varint,15,opt,name=wall,proto3" json:"wall,omitempty"`
+	// See ReplicateRequest.standing.
+	Standing      uint32 `protobuf:"varint,16,opt,name=standing,proto3" json:"standing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -453,6 +446,13 @@ func (x *ReplicateHello) GetMethods() []*MethodOptions {
 func (x *ReplicateHello) GetWall() int64 {
 	if x != nil {
 		return x.Wall
+	}
+	return 0
+}
+
+func (x *ReplicateHello) GetStanding() uint32 {
+	if x != nil {
+		return x.Standing
 	}
 	return 0
 }
@@ -2021,18 +2021,14 @@ type PreVoteResponse struct {
 	GroupName   string `protobuf:"bytes,5,opt,name=group_name,json=groupName,proto3" json:"group_name,omitempty"`
 	// The replica has stopped, or was elected and may be waiting for others to recover from disk.
 	TakingOver bool `protobuf:"varint,6,opt,name=taking_over,json=takingOver,proto3" json:"taking_over,omitempty"`
-	// The replica recovered from disk and has not caught up, so it may be missing accepted writes.
-	LogIncomplete bool `protobuf:"varint,7,opt,name=log_incomplete,json=logIncomplete,proto3" json:"log_incomplete,omitempty"`
-	// The replica is known to differ, and serves only if an operator promotes it.
-	Quarantined bool `protobuf:"varint,8,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
+	// See ReplicateRequest.standing.
+	Standing uint32 `protobuf:"varint,7,opt,name=standing,proto3" json:"standing,omitempty"`
 	// Set only if the group IDs match.
 	StoreVersion *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// The earliest store generation that the replica accepted before this request.
 	PreviousGeneration int64 `protobuf:"varint,10,opt,name=previous_generation,json=previousGeneration,proto3" json:"previous_generation,omitempty"`
-	// The replica does not campaign.
-	NeverPrimary  bool `protobuf:"varint,15,opt,name=never_primary,json=neverPrimary,proto3" json:"never_primary,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *PreVoteResponse) Reset() {
@@ -2107,18 +2103,11 @@ func (x *PreVoteResponse) GetTakingOver() bool {
 	return false
 }
 
-func (x *PreVoteResponse) GetLogIncomplete() bool {
+func (x *PreVoteResponse) GetStanding() uint32 {
 	if x != nil {
-		return x.LogIncomplete
+		return x.Standing
 	}
-	return false
-}
-
-func (x *PreVoteResponse) GetQuarantined() bool {
-	if x != nil {
-		return x.Quarantined
-	}
-	return false
+	return 0
 }
 
 func (x *PreVoteResponse) GetStoreVersion() *StoreVersion {
@@ -2133,13 +2122,6 @@ func (x *PreVoteResponse) GetPreviousGeneration() int64 {
 		return x.PreviousGeneration
 	}
 	return 0
-}
-
-func (x *PreVoteResponse) GetNeverPrimary() bool {
-	if x != nil {
-		return x.NeverPrimary
-	}
-	return false
 }
 
 type FetchCheckpointRequest struct {
@@ -3480,7 +3462,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\xca\x05\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\x9f\x05\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3490,9 +3472,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\bexecuted\x18\x06 \x01(\x04R\bexecuted\x12#\n" +
 	"\rneeds_barrier\x18\a \x01(\bR\fneedsBarrier\x12#\n" +
 	"\rneeds_digests\x18\b \x01(\bR\fneedsDigests\x12\x19\n" +
-	"\blog_full\x18\t \x01(\bR\alogFull\x12 \n" +
-	"\vquarantined\x18\n" +
-	" \x01(\bR\vquarantined\x12\x1c\n" +
+	"\blog_full\x18\t \x01(\bR\alogFull\x12\x1a\n" +
+	"\bstanding\x18\n" +
+	" \x01(\rR\bstanding\x12\x1c\n" +
 	"\tresyncing\x18\v \x01(\bR\tresyncing\x12\x12\n" +
 	"\x04echo\x18\f \x01(\x03R\x04echo\x12\"\n" +
 	"\recho_delay_ns\x18\r \x01(\x03R\vechoDelayNs\x12\x1f\n" +
@@ -3502,12 +3484,11 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0ereceived_bytes\x18\x16 \x01(\x04R\rreceivedBytes\x12\x16\n" +
 	"\x06paused\x18\x17 \x01(\bR\x06paused\x12\x1f\n" +
 	"\vwants_pause\x18\x18 \x01(\bR\n" +
-	"wantsPause\x12#\n" +
-	"\rnever_primary\x18\x1e \x01(\bR\fneverPrimary\x12\x12\n" +
+	"wantsPause\x12\x12\n" +
 	"\x04wall\x18\x1f \x01(\x03R\x04wall\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\"\x94\x04\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\"\xb0\x04\n" +
 	"\x0eReplicateHello\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
@@ -3526,7 +3507,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
 	"process_id\x18\t \x01(\x06R\tprocessId\x126\n" +
 	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12\x12\n" +
-	"\x04wall\x18\x0f \x01(\x03R\x04wall\"\x9d\a\n" +
+	"\x04wall\x18\x0f \x01(\x03R\x04wall\x12\x1a\n" +
+	"\bstanding\x18\x10 \x01(\rR\bstanding\"\x9d\a\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -3660,7 +3642,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12@\n" +
 	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12 \n" +
 	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12)\n" +
-	"\x10fence_generation\x18\x05 \x01(\x03R\x0ffenceGeneration\"\xca\x03\n" +
+	"\x10fence_generation\x18\x05 \x01(\x03R\x0ffenceGeneration\"\xf8\x02\n" +
 	"\x0fPreVoteResponse\x12+\n" +
 	"\x11primary_connected\x18\x01 \x01(\bR\x10primaryConnected\x12-\n" +
 	"\x12acknowledged_epoch\x18\x02 \x01(\x04R\x11acknowledgedEpoch\x12 \n" +
@@ -3669,13 +3651,11 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
 	"group_name\x18\x05 \x01(\tR\tgroupName\x12\x1f\n" +
 	"\vtaking_over\x18\x06 \x01(\bR\n" +
-	"takingOver\x12%\n" +
-	"\x0elog_incomplete\x18\a \x01(\bR\rlogIncomplete\x12 \n" +
-	"\vquarantined\x18\b \x01(\bR\vquarantined\x12@\n" +
+	"takingOver\x12\x1a\n" +
+	"\bstanding\x18\a \x01(\rR\bstanding\x12@\n" +
 	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12/\n" +
 	"\x13previous_generation\x18\n" +
-	" \x01(\x03R\x12previousGeneration\x12#\n" +
-	"\rnever_primary\x18\x0f \x01(\bR\fneverPrimary\"\xd6\x01\n" +
+	" \x01(\x03R\x12previousGeneration\"\xd6\x01\n" +
 	"\x16FetchCheckpointRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +

@@ -48,7 +48,7 @@ type ReplicaStatus struct {
 	FailureTimeout  *durationpb.Duration   `protobuf:"bytes,20,opt,name=failure_timeout,json=failureTimeout,proto3" json:"failure_timeout,omitempty"`
 	Quarantine      string                 `protobuf:"bytes,21,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
 	JoinFailure     string                 `protobuf:"bytes,22,opt,name=join_failure,json=joinFailure,proto3" json:"join_failure,omitempty"`
-	NeverPrimary    bool                   `protobuf:"varint,23,opt,name=never_primary,json=neverPrimary,proto3" json:"never_primary,omitempty"`
+	Ineligible      string                 `protobuf:"bytes,23,opt,name=ineligible,proto3" json:"ineligible,omitempty"`
 	Passive         *PassiveStatus         `protobuf:"bytes,24,opt,name=passive,proto3" json:"passive,omitempty"`
 	Transfer        *TransferStatus        `protobuf:"bytes,25,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	ThrottledBy     string                 `protobuf:"bytes,26,opt,name=throttled_by,json=throttledBy,proto3" json:"throttled_by,omitempty"`
@@ -252,11 +252,11 @@ func (x *ReplicaStatus) GetJoinFailure() string {
 	return ""
 }
 
-func (x *ReplicaStatus) GetNeverPrimary() bool {
+func (x *ReplicaStatus) GetIneligible() string {
 	if x != nil {
-		return x.NeverPrimary
+		return x.Ineligible
 	}
-	return false
+	return ""
 }
 
 func (x *ReplicaStatus) GetPassive() *PassiveStatus {
@@ -1444,7 +1444,7 @@ var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8f\f\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8a\f\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1471,8 +1471,10 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
 	"quarantine\x18\x15 \x01(\tR\n" +
 	"quarantine\x12!\n" +
-	"\fjoin_failure\x18\x16 \x01(\tR\vjoinFailure\x12#\n" +
-	"\rnever_primary\x18\x17 \x01(\bR\fneverPrimary\x126\n" +
+	"\fjoin_failure\x18\x16 \x01(\tR\vjoinFailure\x12\x1e\n" +
+	"\n" +
+	"ineligible\x18\x17 \x01(\tR\n" +
+	"ineligible\x126\n" +
 	"\apassive\x18\x18 \x01(\v2\x1c.understudy.v1.PassiveStatusR\apassive\x129\n" +
 	"\btransfer\x18\x19 \x01(\v2\x1d.understudy.v1.TransferStatusR\btransfer\x12!\n" +
 	"\fthrottled_by\x18\x1a \x01(\tR\vthrottledBy\x12\x1a\n" +

@@ -230,8 +230,8 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	req := &pb.ReplicateRequest{
 		Restored: true, Executed: uint64(bk.m.stateOrderNum(bk.m.standby)),
 		LogFull: bk.isFull(), NeedsBarrier: bk.m.blockedSnapshots > 0, NeedsDigests: bk.compared.needsHistory(),
-		Quarantined: bk.m.Quarantined(), Resyncing: bk.m.Quarantine.Pending() || bk.resync.paused(),
-		NeverPrimary: bk.m.NeverPrimary.Load(), Wall: bk.m.Wall().UnixMicro(),
+		Standing: uint32(bk.m.standing()), Resyncing: bk.m.Quarantine.Pending() || bk.resync.paused(),
+		Wall:   bk.m.Wall().UnixMicro(),
 		Paused: bk.m.isPaused(), WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.standby.holdsPause(),
 	}
 	if bk.catchingUp {

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // BackupStream is the primary's end of the replication stream of a backup or a joiner.
@@ -145,7 +146,7 @@ func (pr *Primary) addStream(
 	if p == nil || !p.stage.isMember() {
 		p = tr.peers.add(other, stageEmpty)
 	}
-	p.process = hello.GetProcessId()
+	p.process, p.standing = hello.GetProcessId(), membership.Standing(hello.GetStanding())
 	if m.recordWall(p, hello.GetWall()); pr.state.History().LastTime() == 0 {
 		_ = pr.adjustTime(pr.Ctx) // before the first entry fixes the time; it orders nothing until then
 	}
@@ -209,11 +210,10 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 	if bs.isJoining() {
 		bs.recordReceipt(req)
 	}
-	if p.quarantined != req.GetQuarantined() || bs.resyncing != req.GetResyncing() {
-		p.quarantined, bs.resyncing = req.GetQuarantined(), req.GetResyncing()
+	if s := membership.Standing(req.GetStanding()); p.standing != s || bs.resyncing != req.GetResyncing() {
+		p.standing, bs.resyncing = s, req.GetResyncing()
 		m.notify(changes{state: true})
 	}
-	p.neverPrimary = req.GetNeverPrimary()
 	m.recordWall(p, req.GetWall())
 	pr.Tracker.updateAttached(bs, req)
 	a := req.GetAcknowledgement()
@@ -431,7 +431,8 @@ func (bs *BackupStream) recordProgress(here orderstate.OrderNum, req *pb.Replica
 	if k >= bs.Primary.state.Last() {
 		bs.turns.longest = 0
 	}
-	if k > bs.executed || k >= here || bs.paused && !req.GetPaused() || req.GetQuarantined() && req.GetResyncing() {
+	repairing := membership.Standing(req.GetStanding()).Has(membership.Quarantined) && req.GetResyncing()
+	if k > bs.executed || k >= here || bs.paused && !req.GetPaused() || repairing {
 		bs.progressAt = bs.lastRecv
 	}
 	bs.executed, bs.full, bs.wantsBarrier = max(bs.executed, k), req.GetLogFull(), req.GetNeedsBarrier()

@@ -142,14 +142,6 @@ func (l *lagMeter) observe(now time.Duration, done orderstate.OrderNum) {
 // unknownLag is a joiner's lag until it has completed a round.
 const unknownLag = time.Duration(math.MaxInt64)
 
-// IsLagging reports whether this backup had a long backlog when it was last connected.
-func (m *Member) IsLagging() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	bk := m.backup()
-	return bk != nil && bk.lag > m.Timeouts().Failure()
-}
-
 func (u *Upstream) measureLag(bk *backup) {
 	done := u.m.Executor.Executed()
 	if u.m.standby.isIdle() && !u.m.isPaused() {

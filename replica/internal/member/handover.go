@@ -2,12 +2,12 @@ package member
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // Handover transfers the primary role to a backup. It implements the atomic handover rule.
@@ -42,11 +42,8 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 		switch {
 		case pr.isOver() || !pr.serving && !pr.withheld:
 			return election.Member{}, ErrNotPrimary
-		case bs == nil && pr.Tracker.hasQuarantined(name):
-			return election.Member{}, fmt.Errorf(
-				"%w: see the handover target's status for the mismatched log entry", ErrQuarantined)
-		case bs == nil && pr.Tracker.hasNeverPrimary(name):
-			return election.Member{}, ErrNeverPrimary
+		case bs == nil && !pr.Tracker.standingOf(name).MayLead():
+			return election.Member{}, membership.IneligibleError{Standing: pr.Tracker.standingOf(name)}
 		case bs == nil && name == "":
 			return election.Member{}, errNoSuccessor
 		case bs == nil:
@@ -117,7 +114,7 @@ func (tr *Tracker) successor(name string) (best *BackupStream) {
 	now := tr.m.Clock()
 	for _, p := range tr.peers {
 		bs := p.stream
-		if p.stage != stageInSync || p.quarantined || p.neverPrimary || !p.isConnected(now) ||
+		if p.stage != stageInSync || !p.standing.MayLead() || !p.isConnected(now) ||
 			name != "" && p.member.Name != name {
 			continue
 		}
@@ -154,10 +151,7 @@ func (tr *Tracker) countDetached(bs *BackupStream) (n int) {
 	return n
 }
 
-func (tr *Tracker) isPassive(bs *BackupStream) bool {
-	r, _ := tr.m.view.Locate(bs.peer.member)
-	return r.Passive
-}
+func (tr *Tracker) isPassive(bs *BackupStream) bool { return bs.peer.standing.Has(membership.Passive) }
 
 // Offer stops serving, waits until every in-sync replica has the whole log, and returns the first
 // order number of the next epoch. The caller then runs the store transaction, followed by StepDown
@@ -278,18 +272,10 @@ func (h *Handover) stepDown() {
 	m.notify(changes{state: true, runnable: true})
 }
 
-// ErrNeverPrimary is returned for an attempt to make a marked replica the primary.
-var ErrNeverPrimary = errors.New("replica: the successor is marked never-primary")
-
-// SetNeverPrimary sets or clears the never-primary mark, and reports it to the primary.
-func (m *Member) SetNeverPrimary(never bool) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.NeverPrimary.Store(never)
-	m.upstream.scheduleAck()
-}
-
-// hasNeverPrimary reports whether the named backup is marked, or any backup if name is empty.
-func (tr *Tracker) hasNeverPrimary(name string) bool {
-	return tr.peers.contains(func(p *peer) bool { return p.neverPrimary && (name == "" || p.member.Name == name) })
+// standingOf returns the conditions of the named backup, or of all backups if name is empty.
+func (tr *Tracker) standingOf(name string) (s membership.Standing) {
+	for _, p := range tr.peers {
+		s |= p.standing.If(name == "" || p.member.Name == name)
+	}
+	return s
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // fakeJournal collects records in memory. They become durable when the test calls SetDurable.
@@ -233,7 +234,7 @@ func TestRecoveringReplicaReportsIncompleteLogInAnyEpoch(t *testing.T) {
 	}
 	h.Start(nil)
 	for epoch := range uint64(3) {
-		if resp := m.PreVote(&pb.PreVoteRequest{Group: 7, Epoch: epoch}); !resp.GetLogIncomplete() ||
+		if resp := m.PreVote(&pb.PreVoteRequest{Group: 7, Epoch: epoch}); !isIncomplete(resp) ||
 			resp.GetPrimaryConnected() {
 			t.Errorf("PreVote(epoch %d) = %v, want an incomplete log and no primary", epoch, resp)
 		}
@@ -291,4 +292,8 @@ func TestJournalRecordsLateEpochStart(t *testing.T) {
 	if len(got) != 1 || got[0] != late || m.writer.durable.epoch != 3 {
 		t.Errorf("last record has starts %v, durable epoch %d; want %v, 3", got, m.writer.durable.epoch, late)
 	}
+}
+
+func isIncomplete(resp *pb.PreVoteResponse) bool {
+	return membership.Standing(resp.GetStanding()).Has(membership.LogIncomplete)
 }

@@ -39,7 +39,8 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	_, ended := m.role.(stopped)
 	resp := &pb.PreVoteResponse{
 		Incarnation: m.Self.Incarnation, Replica: m.Self.Name, AcknowledgedEpoch: uint64(m.role.epoch()),
-		TakingOver: ended || m.takeover() != nil, Quarantined: m.Quarantined(), NeverPrimary: m.NeverPrimary.Load(),
+		TakingOver: ended || m.takeover() != nil,
+		Standing:   uint32(m.standing()), // for any epoch, or two recovering replicas could wait for each other
 	}
 	if m.group == 0 || req.GetGroup() != m.group {
 		// Even without the group's state, report the newest etcd version that this process has
@@ -51,9 +52,6 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	}
 	m.ObserveStoreVersion(req.GetStoreVersion())
 	resp.StoreVersion = m.storeVersion()
-	bk := m.backup()
-	// Report this for any requested epoch, or two recovering replicas could wait for each other.
-	resp.LogIncomplete = bk != nil && (bk.mayBeIncomplete() || bk.isBehind())
 	if req.GetEpoch() != resp.AcknowledgedEpoch {
 		return resp
 	}

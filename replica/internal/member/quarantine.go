@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // Quarantine records the evidence that a replica differs from its group. A quarantined replica
@@ -299,10 +300,8 @@ func (tr *Tracker) WarnIfUnprotected(began time.Duration) {
 		}
 		switch {
 		case p.stage != stageInSync:
-		case p.quarantined:
-			causes = append(causes, p.member.Name+" is quarantined after a mismatch")
-		case p.neverPrimary:
-			causes = append(causes, p.member.Name+" is marked never-primary")
+		case !p.standing.MayLead():
+			causes = append(causes, p.member.Name+" is "+p.standing.Obstacles().String())
 		case now-seen > tr.m.Timeouts().Step():
 			causes = append(causes, p.member.Name+" is unreachable")
 		default:
@@ -331,12 +330,9 @@ func (tr *Tracker) awaitResynced(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	_ = tr.m.await(ctx, func() bool {
-		resyncing := func(p *peer) bool { return p.quarantined && p.stream != nil && p.stream.resyncing }
+		resyncing := func(p *peer) bool {
+			return p.standing.Has(membership.Quarantined) && p.stream != nil && p.stream.resyncing
+		}
 		return !tr.peers.contains(resyncing) || !tr.pr.serving || tr.successor("") != nil
 	})
-}
-
-// hasQuarantined reports whether the named backup is quarantined, or any backup if name is empty.
-func (tr *Tracker) hasQuarantined(name string) bool {
-	return tr.peers.contains(func(p *peer) bool { return p.quarantined && (name == "" || p.member.Name == name) })
 }

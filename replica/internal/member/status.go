@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // Status is a point-in-time summary of a member.
@@ -18,8 +19,9 @@ type Status struct {
 	Protocol   uint32           // the active version
 	Primary    string           // as this replica knows it
 	Epoch      orderstate.Epoch
-	InSync     []string            // according to the store, excluding Retained
-	Retained   []string            // at the primary: failed members that stay eligible
+	InSync     []string // according to the store, excluding Retained
+	Retained   []string // at the primary: failed members that stay eligible
+	Standing   membership.Standing
 	Joined     bool                // has been in-sync during this incarnation
 	Ordered    orderstate.OrderNum // the log is complete up to this entry
 	Lag        time.Duration       // time between the first unexecuted entry and the last entry
@@ -87,7 +89,7 @@ func (m *Member) Status() Status {
 	s := Status{
 		Role: m.role.public(), Level: m.level(), Protocol: m.protocol(), Primary: m.knownPrimary.Name,
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
-		Transfer: m.transferStatus(), Outbox: m.Executor.Outbox(),
+		Transfer: m.transferStatus(), Outbox: m.Executor.Outbox(), Standing: m.standing(),
 		Degraded: m.degradedReason(), StoreReadAge: m.contact.age(m.Clock()),
 	}
 	if h := m.role.history(); h != nil {

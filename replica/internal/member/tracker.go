@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // stage is a peer's progress towards the in-sync set.
@@ -48,12 +49,12 @@ type peer struct {
 	pinged    bool          // it has pinged the primary since its stream ended
 	expiredAt time.Duration // since when it has been connected without a registration, or 0
 
-	quarantined  bool // as it last reported
-	neverPrimary bool // as it last reported
-	inEpoch      bool // it has sent an acknowledgement in this epoch
-	retained     bool // it has failed, but evicting it would violate MinInSync
-	evicting     bool // the latest CheckMembers selected it for eviction
-	revoked      bool // it is retained, but no longer in etcd's in-sync set
+	standing membership.Standing // as it last reported
+
+	inEpoch  bool // it has sent an acknowledgement in this epoch
+	retained bool // it has failed, but evicting it would violate MinInSync
+	evicting bool // the latest CheckMembers selected it for eviction
+	revoked  bool // it is retained, but no longer in etcd's in-sync set
 }
 
 // peerSet holds the other replicas. During a takeover it holds only the in-sync ones.
@@ -352,11 +353,11 @@ func (tr *Tracker) donor(hello *pb.ReplicateHello) (name, addr string) {
 	}
 	for _, p := range tr.peers {
 		m := p.member
-		if !p.stage.isMember() || p.stream == nil || p.quarantined || m.Name == hello.GetAvoidDonor() ||
+		if !p.stage.isMember() || p.stream == nil || !p.standing.MayDonate() || m.Name == hello.GetAvoidDonor() ||
 			hello.GetDigestMismatch() {
 			continue
 		}
-		if r, ok := tr.m.view.Locate(m); ok && !r.Passive {
+		if r, ok := tr.m.view.Locate(m); ok {
 			return r.Name, r.PeerAddr
 		}
 	}

@@ -82,7 +82,7 @@ func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, e
 		Epoch: uint64(m.role.epoch()), Joining: bk == nil || !bk.inSync, Versions: m.Versions,
 		Level: pb.Level(m.level() + 1), StoreVersion: m.storeVersion(), DigestMismatch: m.Quarantine.Pending(),
 		ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID, Methods: m.Methods.List(),
-		Wall: m.Wall().UnixMicro(),
+		Wall: m.Wall().UnixMicro(), Standing: uint32(m.standing()),
 	}
 	return m.upstream, nil
 }
@@ -181,7 +181,8 @@ func (u *Upstream) Next() *pb.ReplicateRequest {
 	defer u.m.mu.Unlock()
 	switch role := u.m.role.(type) {
 	case joining:
-		return &pb.ReplicateRequest{Received: uint64(u.spooled.received), ReceivedBytes: u.spooled.receivedBytes}
+		return &pb.ReplicateRequest{Received: uint64(u.spooled.received), ReceivedBytes: u.spooled.receivedBytes,
+			Standing: uint32(u.m.standing())}
 	case *backup:
 		return role.nextRequest(u)
 	}

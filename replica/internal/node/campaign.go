@@ -95,8 +95,8 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 	if err := in.n.store.Check(view); err != nil { // a peer has seen a newer store version
 		return nil, in.pauseBeforeRetry(epoch, err)
 	}
-	if in.n.neverPrimary.Load() {
-		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "not campaigning: this replica is marked never-primary")
+	if s := in.m.Standing(); !s.MayLead() {
+		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "not campaigning", "standing", s.String())
 		return nil, in.pauseBeforeRetry(epoch, nil)
 	}
 	if in.acceptedStale.Load() && in.m.IsRecovering() { // the election makes the watermark obsolete
@@ -141,7 +141,7 @@ func (in *incarnation) readWhilePrimaryIsDown(ctx context.Context, view election
 // yieldToActiveBackup delays the campaign of a passive or lagging backup if another, semi-active
 // backup may take over faster. It reports whether a new epoch began within the heartbeat timeout.
 func (in *incarnation) yieldToActiveBackup(view election.State) bool {
-	if in.n.config.Standby == member.SemiActive && !in.m.IsLagging() {
+	if !in.m.Standing().IsSlowToServe() {
 		return false
 	}
 	for _, other := range view.InSync {

@@ -23,7 +23,8 @@ func (in *incarnation) groupToReplace(view election.State) uint64 {
 // mustAwaitGroup reports whether the replica can neither join nor create the group of view yet.
 func (in *incarnation) mustAwaitGroup(view election.State) bool {
 	if !in.isDisposable(view) {
-		return view.Group.IsZero() && in.plan.replaces == 0 && (in.n.neverPrimary.Load() || in.defersBootstrap(view))
+		return view.Group.IsZero() && in.plan.replaces == 0 &&
+			(!in.m.Standing().MayDefineState() || in.defersBootstrap(view))
 	}
 	running := slices.ContainsFunc(view.Addressable(), func(r election.Replica) bool {
 		if !view.Eligible(r) {
@@ -33,7 +34,7 @@ func (in *incarnation) mustAwaitGroup(view election.State) bool {
 		return alive
 	})
 	if view.IsDown() {
-		return running || in.n.neverPrimary.Load() // registrations also expire while a laptop sleeps
+		return running || !in.m.Standing().MayDefineState() // registrations also expire while a laptop sleeps
 	}
 	return !running // the registrations of killed processes have yet to expire
 }

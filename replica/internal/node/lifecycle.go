@@ -286,7 +286,7 @@ func (in *incarnation) firstView() (election.State, error) {
 			return view, err
 		default:
 			in.log.RateLimited(in.n.clock(), slog.LevelInfo, "waiting until the group can be joined or created",
-				"never_primary", in.n.neverPrimary.Load(), "unresponsive", fmt.Sprint(view.InSync),
+				"standing", in.m.Standing().String(), "unresponsive", fmt.Sprint(view.InSync),
 				"registered", len(view.Replicas))
 		}
 		if err := in.pauseBeforeRetry(0, nil); err != nil {

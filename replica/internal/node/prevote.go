@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // probeSample is how many clients a candidate asks to check the primary if one confirmation is
@@ -113,8 +114,8 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 			if resp.GetIncarnation() == r.Incarnation {
 				witnesses = append(witnesses, r.Name)
 			}
-			preferred := incomplete && registered && !resp.GetLogIncomplete() && !resp.GetQuarantined() &&
-				!resp.GetNeverPrimary()
+			s := membership.Standing(resp.GetStanding())
+			preferred := incomplete && registered && s.HasGoodCopy() && s.MayLead()
 			if r.Member == m && (resp.GetPrimaryConnected() || preferred) {
 				vetoed = true
 			}

@@ -10,14 +10,15 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // Promote lifts the quarantine and makes this node the primary.
 func (n *Node) Promote(ctx context.Context, force bool) error {
-	if n.neverPrimary.Load() {
-		return member.ErrNeverPrimary
-	}
 	in, reason := n.current(), n.quarantine.Reason()
+	if in != nil && !in.m.Standing().MayDefineState() {
+		return membership.IneligibleError{Standing: in.m.Standing()}
+	}
 	if in == nil || reason == "" {
 		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", n.config.Name)
 	}
@@ -86,7 +87,8 @@ func (in *incarnation) findEligiblePeer(ctx context.Context, view election.State
 			continue
 		}
 		resp, err := in.requestPreVote(ctx, r, view.Epoch)
-		if err == nil && resp.GetIncarnation() == r.Incarnation && !resp.GetQuarantined() && !resp.GetLogIncomplete() {
+		if err == nil && resp.GetIncarnation() == r.Incarnation &&
+			membership.Standing(resp.GetStanding()).HasGoodCopy() {
 			return r.Name
 		}
 	}

@@ -130,7 +130,7 @@ func (n *Node) restoreArchive(ctx context.Context, file *io.SectionReader, old u
 	if err := n.config.checkArchive(a.Header); err != nil {
 		return err
 	}
-	if n.neverPrimary.Load() {
+	if !n.current().m.Standing().MayDefineState() {
 		return errors.New("replica: restore snapshot: this replica may not become primary; stop it and try again")
 	}
 	plan := &startPlan{replaces: old, source: &archiveJournal{archive: a}, origin: a.Header.GetGroupId()}

@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
 )
 
@@ -27,7 +28,6 @@ type Status struct {
 	Memory                                  *budget.Budget
 	LastFailover                            Failover
 	Poison                                  PoisonEntry
-	NeverPrimary                            bool
 	Timeline                                *pb.Timeline // read-only; may be nil
 	BlockedKeys                             []locks.Blocked
 	Shard                                   *executor.ShardStatus
@@ -54,13 +54,14 @@ type PoisonEntry struct {
 // Status returns the node's current status.
 func (n *Node) Status() Status {
 	s := Status{NotReadyReason: n.notReadyReason(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
-	s.NeverPrimary, s.Timeline, s.BlockedKeys = n.neverPrimary.Load(), n.timeline.Load(), n.app.BlockedKeys()
+	s.Timeline, s.BlockedKeys = n.timeline.Load(), n.app.BlockedKeys()
 	s.Shard, s.Certificate = n.app.ShardStatus(), n.peerAuth.Certificate()
 	if f := n.failover.Load(); f != nil {
 		s.LastFailover = *f
 	}
 	if in := n.current(); in == nil {
 		s.Role, s.Memory = member.RoleJoining, budget.New(n.config.MemoryLimit)
+		s.Standing = membership.NeverPrimary.If(n.config.NeverPrimary)
 	} else {
 		s.Status, s.Executed, s.Memory = in.m.Status(), in.machine.Executed(), in.memory
 		s.FetchedBytes = in.fetchedBytes.Load()

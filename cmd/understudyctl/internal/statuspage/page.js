@@ -82,12 +82,11 @@ function rateCard(group) {
 }
 
 function replicaState(replica) {
-  const { Transfer: transfer, NeverPrimary, Passive, Quarantine } = replica.Status;
+  const { Transfer: transfer, Ineligible, Passive } = replica.Status;
   if (transfer) {
     return `${transfer.Phase}: ${size(transfer.CheckpointBytes)}, ${number(transfer.Backlog)} entries left`;
   }
-  return [replica.Ready ? 'ready' : 'not ready', Quarantine && 'quarantined', Passive && 'passive',
-    NeverPrimary && 'never primary'].filter(Boolean).join(', ');
+  return [replica.Ready ? 'ready' : 'not ready', Passive && 'passive', Ineligible].filter(Boolean).join(', ');
 }
 
 function replicaRow(replica) {
