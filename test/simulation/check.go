@@ -51,6 +51,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 		return v.violations
 	}
 	v.checkAgreement()
+	v.checkReinterpreted()
 	v.checkLedger()
 	kept := v.checkCalls()
 	v.checkStreams()
@@ -173,14 +174,19 @@ func (v *verifier) checkCalls() (kept []Call) {
 				break
 			}
 			v.checkLostReply(c, at)
-			continue
+			if at == 0 || c.Request.Method != recordedDo {
+				continue
+			}
+			// Only the result was lost, and a new primary has run the handler again.
+			rec.Coverage.add("a recorded write was repeated after its reply was lost", 1)
+			c.Outcome = Unknown
 		case Rejected:
 			rec.Coverage.add("a call was rejected", 1)
 			if at != 0 {
 				v.failf("rejected call %v was executed as entry %d", c, at)
 			}
 		case Unknown:
-			if c.Code == codes.DataLoss && !v.mayLoseData() {
+			if c.Code == codes.DataLoss && !v.mayLoseData() && !v.rec.Discarded.overlaps(0, c.Ended) {
 				v.failf("data loss: a client received DataLoss although only replicas failed: %v", c)
 			}
 			if c.Request.Read {
@@ -207,12 +213,12 @@ func (v *verifier) checkLostReply(c Call, at int) {
 	if c.Buffered { // use the start time: the reply may have been buffered before DataLoss was reported
 		accepted = c.Began
 	}
-	loss := v.rec.Loss
+	loss, discarded := v.rec.Loss, v.rec.Discarded.overlaps(c.Began, c.Ended)
 	switch {
-	case c.Stable && !(loss.Possible && loss.Damaged && v.rec.Plan.Disks == journal.Async):
+	case !discarded && c.Stable && !(loss.Possible && loss.Damaged && v.rec.Plan.Disks == journal.Async):
 		v.failf("data loss: Stable call %v is not in the ledger (entry %d: %v)",
 			c, at, entryAt(v.order, at-1+len(v.order)*boolToInt(at == 0)))
-	case loss.Possible && loss.wasDurable(c.Ended) && !v.hasClientFault() && !c.Buffered:
+	case !discarded && loss.Possible && loss.wasDurable(c.Ended) && !v.hasClientFault() && !c.Buffered:
 		v.failf("durability: %v was accepted long before any power cut but is not in the ledger", c)
 	case v.dataLossAt[c.Host] >= accepted && v.dataLossAt[c.Host] > 0:
 		v.rec.Coverage.add("a lost reply was reported as DataLoss", 1)
@@ -410,11 +416,14 @@ func (v *verifier) checkEpochs() {
 func (v *verifier) checkLiveness() {
 	p := v.rec.Plan
 	for _, c := range v.rec.Calls {
-		if c.Overrun || c.Request.Method == oneWay {
+		if c.Overrun || c.Reinterpreted || c.Request.Method == oneWay {
 			continue
 		}
 		ended := cmp.Or(c.FirstFailed, c.Ended)
 		must := c.Final || p.Liveness && ended > max(p.HealAt, v.rec.Alive) && !v.rec.Gone[c.Host]
+		if v.rec.Disaster.overlaps(c.Began, c.Ended) && c.Outcome == Rejected {
+			continue // the group was down
+		}
 		if p.MinInSync > 1 && c.Outcome == Rejected && !c.Final {
 			continue // the group is still below MinInSync
 		}

@@ -109,7 +109,7 @@ func (f Fault) affectsPrimary() bool {
 // paused, the store keeps its data, and the primary reaches the store and its clients.
 func (v *verifier) checkHealthyPrimary() {
 	p := v.rec.Plan
-	if p.Hostile || p.Second != nil || slices.ContainsFunc(p.Faults, Fault.affectsPrimary) {
+	if p.Hostile || p.Second != nil || p.Disaster != nil || slices.ContainsFunc(p.Faults, Fault.affectsPrimary) {
 		return
 	}
 	v.rec.Coverage.add(healthyPrimary, 1)

@@ -94,10 +94,13 @@ func (p Plan) keyOptions() []replica.Option {
 	return opts
 }
 
-// vary returns a unary request with a random Variant, if the plan has Keys.
+// vary returns a unary request with a random Variant, if the plan has Keys or recorded writes.
 func (p Plan) vary(d rng, r Request) Request {
 	k := p.Keys
 	if k == nil {
+		if p.RecordedPct > 0 && !r.Read && r.Op != "move" && d.percent(p.RecordedPct) {
+			r.Method = recordedDo
+		}
 		return r
 	}
 	switch {

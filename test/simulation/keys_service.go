@@ -71,8 +71,11 @@ var (
 
 // fullMethod returns the full name of a Variant.Method.
 func fullMethod(name string) string {
-	if name == oneWay {
+	switch name {
+	case oneWay:
 		return "/simulation.OneWay/" + name
+	case recordedDo:
+		return "/simulation.Storage/" + name
 	}
 	return "/simulation.Keyed/" + name
 }

@@ -47,6 +47,12 @@ type Plan struct {
 	CancelPct     int `json:",omitempty"` // percentage of streaming calls that are canceled
 	// Passive is a bit mask: replica i is passive if bit i is set.
 	Passive int `json:",omitempty"`
+	// Cold is the bit mask of the passive replicas that restore their service only at a takeover.
+	Cold int `json:",omitempty"`
+	// LogReplay makes a service without tables use replica.LogReplay instead of snapshots.
+	LogReplay bool `json:",omitempty"`
+	// RecordedPct is the percentage of the calls to a service without tables that record writes.
+	RecordedPct int `json:",omitempty"`
 	// Disks is the durability of the journals. With journals, all replicas may crash at once.
 	Disks journal.Durability `json:",omitempty"`
 	// Second is the plan of a group that this group's handlers call, or nil.
@@ -55,6 +61,12 @@ type Plan struct {
 	Rejections []Rejection `json:",omitempty"`
 	// Upgrade is a deployment that follows the faults, or nil.
 	Upgrade *Upgrade `json:",omitempty"`
+	// Disaster is a loss of the store or of all replicas that follows the faults, or nil.
+	Disaster *Disaster `json:",omitempty"`
+	// Replace, unless empty, is how an operator replaces a lost group before the workload starts.
+	Replace string `json:",omitempty"`
+	// ForceByCommand means that the operator never uses replica.WithForceRecovery.
+	ForceByCommand bool `json:",omitempty"`
 	// OutageOnly means that the only fault is an outage of the store, so no call may fail.
 	OutageOnly bool `json:",omitempty"`
 	// Keys makes the service use tables and keys. If nil, the service takes its own snapshots.
@@ -131,6 +143,15 @@ func (p Plan) String() string {
 	for _, f := range p.Faults {
 		fmt.Fprintf(&b, "  %v\n", f)
 	}
+	if p.Cold != 0 || p.LogReplay || p.RecordedPct > 0 {
+		fmt.Fprintf(&b, "  cold=%b log_replay=%v recorded=%d%%\n", p.Cold, p.LogReplay, p.RecordedPct)
+	}
+	if p.Replace != "" || p.ForceByCommand {
+		fmt.Fprintf(&b, "  replace=%q force_by_command=%v\n", p.Replace, p.ForceByCommand)
+	}
+	if p.Disaster != nil {
+		fmt.Fprintf(&b, "  disaster %+v\n", *p.Disaster)
+	}
 	if p.Keys != nil {
 		fmt.Fprintf(&b, "  keys %+v\n", *p.Keys)
 	}
@@ -206,6 +227,8 @@ func Draw(seed uint64, live bool) Plan {
 		p.drawShards(d)
 	}
 	p.drawRejections(newRNG(seed, 3600))
+	p.drawStateModes()
+	p.drawOperations()
 	return p
 }
 

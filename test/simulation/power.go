@@ -199,7 +199,7 @@ func (n *nemesis) mayLoseDisk(i int, serving bool) bool {
 // because it could wait indefinitely for a lost disk. A serving primary does not rule that out: it
 // may be deposed before it has evicted the replica with that disk.
 func (n *nemesis) needsForceRecovery() bool {
-	if n == nil || n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() {
+	if n == nil || n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() || n.r.plan.ForceByCommand {
 		return false
 	}
 	n.mu.Lock()

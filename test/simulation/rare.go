@@ -140,6 +140,16 @@ var Rare = []string{
 	outboxRejected,
 	outboxUndone,
 	stockRetried,
+	coldTookOver,
+	logReplayed,
+	writeApplied,
+	forcedByCommand,
+	reattached,
+	restoredFile,
+	restoredJournal,
+	replaced,
+	promoted,
+	promotedReplay,
 }
 
 func (c Coverage) failover(f replica.Failover) {

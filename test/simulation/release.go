@@ -1,7 +1,9 @@
 package simulation
 
 import (
+	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -18,7 +20,8 @@ import (
 // effect.
 type Upgrade struct {
 	// Strategy is "rolling" (one replica at a time), "full" (all at once; needs disks) or "canary"
-	// (one backup, after which the primary executes legacy requests and is restarted).
+	// (one backup, after which the primary executes legacy requests and is restarted). With the
+	// promote strategies below, an operator accepts the new release.
 	Strategy string
 	End      string        // the fault that ends a process: "stop", "crash" or "power cut"
 	Defect   string        // the new release "rejects" or "miscounts" legacy requests
@@ -29,9 +32,15 @@ type Upgrade struct {
 const (
 	legacyID = "legacy"
 
-	upgraded   = "a release that behaves differently was deployed"
-	mismatched = "replay does not match the original execution; quarantining this replica"
-	rolledBack = "a release refused to serve and was rolled back"
+	promoteFull   = "promote after replay" // like "full", but without a rollback
+	promoteForced = "promote by force"     // like "canary", while the primary is serving
+	promoteLast   = "promote the last"     // like "canary", after all other replicas have ended
+
+	upgraded       = "a release that behaves differently was deployed"
+	mismatched     = "replay does not match the original execution; quarantining this replica"
+	promoted       = "a quarantined replica was promoted"
+	promotedReplay = "a replica was promoted after its replay did not match"
+	rolledBack     = "a release refused to serve and was rolled back"
 )
 
 // drawUpgrade adds an Upgrade to the plan.
@@ -87,10 +96,14 @@ func (r *run) upgrade() {
 			r.deploy(u.Defect, i)
 			r.requireReady(all...)
 		}
-	case "full":
+	case "full", promoteFull:
 		r.sendLegacyRequests()
 		r.deploy(u.Defect, all...)
-		if !r.awaitReady(5*time.Second, all...) {
+		switch {
+		case r.awaitReady(5*time.Second, all...):
+		case u.Strategy == promoteFull:
+			r.promoteReplayed()
+		default:
 			r.coverage.add(rolledBack, 1)
 			r.deploy("", all...)
 		}
@@ -102,8 +115,72 @@ func (r *run) upgrade() {
 		r.deploy("", primary)
 		r.requireReady(primary)
 		r.deploy("", (primary+1+u.First%(n-1))%n)
+	case promoteForced, promoteLast:
+		r.promoteCanary((hostIndex(r.nemesis.host("primary")) + 1 + u.First%(n-1)) % n)
 	}
 	r.requireReady(all...)
+}
+
+// promoteReplayed promotes one of the replicas that have replayed the legacy requests with other
+// results. The operator accepts that these requests change their effect, but not that they vanish.
+func (r *run) promoteReplayed() {
+	next := r.plan.Upgrade.First
+	r.retry("promote", func(ctx context.Context) error {
+		defer func() { next++ }()
+		return r.cluster.Replica(next%r.plan.Replicas).Promote(ctx, false)
+	})
+	r.coverage.add(promotedReplay, 1)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for i := range r.calls {
+		if c := &r.calls[i]; strings.HasPrefix(c.Request.ID, legacyID) && c.Outcome == Accepted {
+			c.Outcome, c.Reinterpreted = Unknown, true
+		}
+	}
+}
+
+// checkReinterpreted checks that the ledger has each call that promoteReplayed has marked. It
+// updates the request of those that the new release has miscounted.
+func (v *verifier) checkReinterpreted() {
+	for i := range v.rec.Calls {
+		c := &v.rec.Calls[i]
+		if !c.Reinterpreted {
+			continue
+		}
+		if at := slices.IndexFunc(v.order, func(e Entry) bool { return e.Request.ID == c.Request.ID }); at < 0 {
+			v.failf("data loss: the promoted replica does not have %v", *c)
+		} else if v.order[at].Request.A == c.Request.A+1 {
+			c.Request.A++
+		}
+	}
+}
+
+// promoteCanary upgrades one backup, which the legacy requests then quarantine. It promotes that
+// backup and upgrades the others. No call changes its effect, because the backup has fetched the
+// primary's state by then.
+func (r *run) promoteCanary(canary int) {
+	u, all := r.plan.Upgrade, r.allReplicas()
+	r.deploy(u.Defect, canary)
+	r.requireReady(all...)
+	r.sendLegacyRequests()
+	if r.cluster.Replica(canary).Status().Quarantine == "" {
+		r.t.Fatalf("upgrade: replica %d executed the legacy requests differently, but is not quarantined", canary)
+	}
+	others := slices.Delete(slices.Clone(all), canary, canary+1)
+	restart := func() {}
+	if u.Strategy == promoteLast {
+		restart = r.terminate(others...)
+	}
+	r.retry("promote", func(ctx context.Context) error {
+		return r.cluster.Replica(canary).Promote(ctx, u.Strategy == promoteForced)
+	})
+	r.coverage.add(promoted, 1)
+	if restart(); u.Strategy == promoteForced {
+		for _, i := range others {
+			r.deploy(u.Defect, i)
+			r.requireReady(i)
+		}
+	}
 }
 
 // sendLegacyRequests makes calls that only the old release handles correctly.
@@ -122,6 +199,13 @@ func (r *run) sendLegacyRequests() {
 // deploy terminates replicas together and restarts them with the release that has the given defect.
 func (r *run) deploy(defect string, replicas ...int) {
 	r.trace("deploy %q on %v", defect, replicas)
+	restart := r.terminate(replicas...)
+	r.defect = defect
+	restart()
+}
+
+// terminate ends replicas together, and returns a function that restarts them.
+func (r *run) terminate(replicas ...int) (restart func()) {
 	var restarts []func()
 	for _, i := range replicas {
 		if restart := r.nemesis.crash(i, r.plan.Upgrade.End); restart != nil {
@@ -129,9 +213,10 @@ func (r *run) deploy(defect string, replicas ...int) {
 		}
 	}
 	time.Sleep(time.Second)
-	r.defect = defect
-	for _, restart := range restarts {
-		restart()
+	return func() {
+		for _, restart := range restarts {
+			restart()
+		}
 	}
 }
 
@@ -152,6 +237,6 @@ func (r *run) awaitReady(timeout time.Duration, replicas ...int) bool {
 // requireReady ends the run unless the replicas become ready.
 func (r *run) requireReady(replicas ...int) {
 	if !r.awaitReady(2*time.Minute, replicas...) {
-		r.t.Fatalf("upgrade: replicas %v did not become ready", replicas)
+		r.t.Fatalf("liveness: replicas %v did not become ready", replicas)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -37,6 +38,8 @@ type Record struct {
 	Faults         int
 	StalePeriods   []stalePeriod // when the store was stale
 	Alive          time.Duration // when the group was up again after the last fault
+	Disaster       span          // when the plan's Disaster was in progress
+	Discarded      span          // a restore may have discarded the writes of the calls that overlap it
 	Disconnects    []disconnect
 	Loss           Loss
 	LeakedHandlers int // stream handlers still running after all callers finished
@@ -73,6 +76,12 @@ type run struct {
 	alive    time.Duration // when the group was up again after the last fault
 	leaked   int           // stream handlers still running at the end
 	defect   string        // Upgrade.Defect for replicas that start from now on
+
+	extra               []replica.Option // for replicas that start from now on
+	instances           instances
+	coldStates          map[int]snapshot // the final states of cold backups, by replica index
+	visiting            atomic.Bool      // see visitColdBackups
+	disaster, discarded span             // see Record
 
 	groups []*run        // this run, followed by those of the service's further shards
 	root   *run          // for a further shard: the run that has the workload
@@ -135,7 +144,7 @@ func Run(t testing.TB, p Plan, log io.Writer) Record {
 
 func newRun(p Plan) *run {
 	return &run{plan: p, left: map[string]bool{}, coverage: newCoverage(), moves: map[string]move{},
-		started: newPhase(), healed: newPhase(), over: newPhase()}
+		coldStates: map[int]snapshot{}, started: newPhase(), healed: newPhase(), over: newPhase()}
 }
 
 // play runs one group through its workload, faults and final calls.
@@ -208,6 +217,10 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.upgrade()
 		healed = r.elapsed()
 	}
+	if p.Disaster != nil {
+		r.surviveDisaster()
+		healed = r.elapsed()
+	}
 	if p.MinInSync > 1 {
 		r.awaitInSync()
 	}
@@ -223,6 +236,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	if p.Shards != nil {
 		r.checkLayout()
 	}
+	r.visitColdBackups()
 	for _, g := range r.groups {
 		g.cluster.AwaitExecuted()
 	}
@@ -245,17 +259,21 @@ func (r *run) heal() {
 	}
 }
 
-// awaitHandlers waits for all stream handlers to return, and counts those that do not.
+// awaitHandlers waits for all stream handlers to return, and counts those that do not. It skips
+// cold backups, whose service stays as it was when they last were the primary.
 func (r *run) awaitHandlers() {
 	until := r.elapsed() + recoveryTimeout
 	for {
-		r.leaked = 0
+		running := 0
 		for _, g := range r.groups {
 			for i := range r.plan.Replicas {
-				r.leaked += g.cluster.State(i).(*Service).handlers()
+				if !r.plan.isCold(i) || g.cluster.View().Primary.Name == g.replicaHost(i) {
+					running += r.service(g, i).handlers()
+				}
 			}
 		}
-		if r.leaked == 0 || r.elapsed() > until {
+		if running == 0 || r.elapsed() > until {
+			r.leaked += running
 			return
 		}
 		time.Sleep(10 * time.Millisecond)
@@ -295,12 +313,18 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	if p.Keys != nil {
 		opts = append(opts, understudytest.Tables(allTables()...))
 	}
+	if p.LogReplay {
+		opts = append(opts, understudytest.LogReplay(maxReplayLogBytes))
+	}
 	if len(p.Rejections) > 0 {
 		opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(r.rejectOneWay)))
 	}
 	r.cluster = understudytest.New(t, p.Replicas, r.register, opts...)
 	for i := range p.Replicas {
 		r.copies.track(i, r.cluster.Replica(i))
+	}
+	if p.Replace != "" {
+		r.replaceGroup()
 	}
 	if p.Shards != nil {
 		r.startShards()
@@ -332,10 +356,19 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	r.began = time.Now() // the plan's times are relative to this
 }
 
-// register creates and registers the service of a starting replica.
+// register creates and registers the service of a starting replica, or of a log replay.
 func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 	state := Register(r.plan, r.coverage)(s).(*Service)
-	state.nested, state.defect, state.process = r.nested, r.defect, r.plan.Seed<<16+uint64(r.processes)
+	first := state
+	if r.plan.LogReplay {
+		first = r.instances.add(s, state)
+	}
+	if first == state {
+		state.nested, state.defect, state.process = r.nested, r.defect, r.plan.Seed<<16+uint64(r.processes)
+	} else {
+		state.nested, state.process = first.nested, first.process
+		r.coverage.add(logReplayed, 1)
+	}
 	if r.first != nil && r.first.plan.Keys != nil {
 		state.endOneWay = r.failOneWay
 		s.RegisterService(&oneWayDesc, state)
@@ -358,7 +391,15 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	if r.plan.Stock {
 		opts = append(opts, replica.WithStockClients(replica.Anonymous))
 	}
-	if r.isPassive(host) {
+	if r.plan.RecordedPct > 0 {
+		opts = append(opts, replica.WithPrimaryOnly(fullMethod(recordedDo)))
+	}
+	if r.groupOf(host) == r {
+		opts = append(opts, r.extra...)
+	}
+	if r.plan.isCold(hostIndex(host)) {
+		opts = append(opts, replica.WithPassive(replica.Cold))
+	} else if r.isPassive(host) {
 		opts = append(opts, replica.WithPassive(replica.Warm))
 	}
 	if r.plan.Disks != journal.InMemory {
@@ -442,8 +483,9 @@ func (r *run) failover(f replica.Failover) {
 	r.trace("epoch  %d: %s takes over from %s at %d; %d peers, %d sessions, %d timed out", f.Epoch, f.To, f.From,
 		f.FirstOrderNum, f.PeersAnswered, f.SessionsAwaited, f.SessionsTimedOut)
 	r.coverage.failover(f)
-	if r.isPassive(f.To) {
+	if r.isPassive(f.To) && !r.visiting.Load() {
 		r.coverage.add(passiveTookOver, 1)
+		r.coverage.add(coldTookOver, boolToInt(r.plan.isCold(hostIndex(f.To))))
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -489,7 +531,8 @@ func (r *run) trace(format string, args ...any) {
 
 // record collects the results of the run.
 func (r *run) record(failures *failureRecorder) Record {
-	rec := Record{Plan: r.plan, Began: r.began, Problems: failures.all()}
+	rec := Record{Plan: r.plan, Began: r.began, Problems: failures.all(), Disaster: r.disaster,
+		Discarded: r.discarded}
 	if r.nemesis != nil {
 		rec.Faults, rec.StalePeriods, rec.Loss = r.nemesis.injected, r.nemesis.stalePeriods, r.nemesis.loss()
 		for _, g := range r.groups[1:] {
@@ -501,7 +544,8 @@ func (r *run) record(failures *failureRecorder) Record {
 			rec.Replicas = append(rec.Replicas, r.dump(i))
 			r.coverage.replica(r.cluster.Replica(i).Status())
 		}
-		if r.second == nil && r.plan.Keys == nil && !r.plan.Stock { // their extra entries would inflate this count
+		// The extra entries of these plans would distort the count.
+		if p := r.plan; r.second == nil && p.Keys == nil && !p.Stock && p.RecordedPct == 0 && p.Replace == "" {
 			r.coverage.add("a session's end was replicated",
 				int(r.cluster.Replica(0).Status().Executed)-len(rec.Replicas[0].Ledger)-
 					r.coverage.Counts()["opened session"]-r.coverage.Counts()[retriedOrdered])
@@ -531,10 +575,13 @@ func (r *run) record(failures *failureRecorder) Record {
 
 // dump returns the final state of replica i.
 func (r *run) dump(i int) snapshot {
+	if state, ok := r.coldStates[i]; ok {
+		return state
+	}
 	if r.plan.Shards != nil {
 		return r.dumpShards(i)
 	}
-	return r.cluster.State(i).(*Service).dump(r.cluster.Replica(i).ReadContext(context.Background()))
+	return r.service(r, i).dump(r.cluster.Replica(i).ReadContext(context.Background()))
 }
 
 // failureRecorder is a testing.TB that records failures instead of failing the test.

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -131,6 +132,7 @@ type Service struct {
 	process  uint64        // differs between processes
 
 	endOneWay func(context.Context) error // see run.failOneWay
+	closed    atomic.Bool                 // a log replay has discarded this instance
 
 	mu     sync.Mutex // guards the fields below, which the checks read too
 	Cells  Cells
@@ -155,6 +157,9 @@ func Register(p Plan, c Coverage) func(grpc.ServiceRegistrar) replica.Snapshotte
 				desc.Methods = desc.Methods[:2]
 			}
 			r.RegisterService(&desc, s)
+		}
+		if p.RecordedPct > 0 {
+			r.RegisterService(&storageDesc, s)
 		}
 		if p.StreamWorkers > 0 {
 			r.RegisterService(&streamsDesc, s)
@@ -182,12 +187,26 @@ func (s *Service) do(ctx context.Context, in string) (string, error) {
 	if e.Request.Op == "move" {
 		e.Move = s.nested.move(ctx, e.Request)
 	}
+	if e.Request.Method == recordedDo {
+		return s.recordWrite(ctx, e)
+	}
+	e, index := s.appendEntry(e)
+	return replyTo(ctx, e, index)
+}
+
+// appendEntry executes e's request, and returns e with its result and its 1-based ledger index.
+func (s *Service) appendEntry(e Entry) (_ Entry, index int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.Cells, e.Result = s.Cells.Apply(e.Request)
 	s.pause()
 	s.Ledger = append(s.Ledger, e)
-	out, err := encodeReply(ctx, e.reply(len(s.Ledger)))
+	return e, len(s.Ledger)
+}
+
+// replyTo returns the handler's results for an executed entry.
+func replyTo(ctx context.Context, e Entry, index int) (string, error) {
+	out, err := encodeReply(ctx, e.reply(index))
 	if err != nil {
 		return "", err
 	}

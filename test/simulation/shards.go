@@ -60,7 +60,8 @@ func (p *Plan) drawShards(d rng) {
 		return
 	}
 	p.Shards = &Shards{Groups: oneOf(d, 2, 2, 3), Movers: oneOf(d, 1, 1, 2), CrashPct: oneOf(d, 0, 30)}
-	p.Hostile, p.OutageOnly, p.Upgrade = false, false, nil // their checks assume one group
+	p.Hostile, p.OutageOnly, p.Upgrade, p.Disaster = false, false, nil, nil // their checks assume one group
+	p.LogReplay, p.RecordedPct = false, 0                                   // shards need tables
 	if p.Scope == Backup {
 		p.Scope = Replicas
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"regexp"
 	"runtime"
 	"strings"
 	"testing"
@@ -24,6 +25,7 @@ var (
 	save         = flag.String("save", "", "TestSeed: save the plan to this file, for use as a regression test")
 	verbose      = flag.Bool("log", false, "TestSeed: also print the logs of replicas and clients")
 	sharded      = flag.Bool("sharded", false, "make every seed move slots between shards")
+	only         = flag.String("only", "", "TestSimulate: skip the seeds whose printed plan does not match this regexp")
 	checkTimeout = flag.Duration("check-timeout", 20*time.Second, "time limit for each linearizability check")
 )
 
@@ -86,16 +88,23 @@ func TestSimulate(t *testing.T) {
 	if *seeds == 0 {
 		t.Skip("requires -seeds; use make simulate")
 	}
+	wanted, err := regexp.Compile(*only)
+	if err != nil {
+		t.Fatal(err)
+	}
 	if *workerCount == 0 && *cores > 1 {
 		runWorkers(t, min(*cores, *seeds))
 	} else {
 		for k := uint64(0); k < uint64(*seeds); k += uint64(max(*workerCount, 1)) {
+			if !wanted.MatchString(planOf(*first + k).String()) {
+				continue
+			}
 			t.Run(fmt.Sprint(*first+k), func(t *testing.T) {
 				simulate(t, *first+k)
 			})
 		}
 	}
-	if *seeds < minCoverageSeeds || *workerCount > 0 {
+	if *seeds < minCoverageSeeds || *workerCount > 0 || *only != "" {
 		return
 	}
 	events := Rare

@@ -260,7 +260,8 @@ func (s *activeStream) finish() {
 		case c.Code == codes.Aborted && s.r.plan.Shards != nil:
 			c.Outcome, c.Overrun = Unknown, true
 			s.r.coverage.add(streamOutmoved, 1)
-		case s.isOverrun(), c.Code == codes.Aborted && s.Method == "Upload": // a joining replica aborts uploads
+		// A joining replica aborts the streams that it cannot resume.
+		case s.isOverrun(), c.Code == codes.Aborted && (s.Method == "Upload" || s.r.plan.LogReplay):
 			c.Outcome, c.Overrun = Unknown, true
 		}
 		s.r.recordCall(c)

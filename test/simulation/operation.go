@@ -1,0 +1,318 @@
+package simulation
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// Disaster is a loss that the group survives only with an operator's help. It follows the plan's
+// faults, so it meets the state that they left behind, and the clients keep calling during it.
+type Disaster struct {
+	// Remedy is "reattach" (the store loses its data), "snapshot" (all replicas lose their state, and
+	// a snapshot file is restored) or "journal" (the same, but one journal is left).
+	Remedy string
+	Wait   time.Duration // between the steps
+	// Crash is a role. With "reattach" it crashes while the store is empty. Otherwise it crashes once
+	// the group is running again. It may be empty.
+	Crash   string
+	Replica int // the one that restores the state
+}
+
+// The values of Plan.Replace.
+const (
+	byCommand = "command" // understudyctl replace-group
+	byOption  = "option"  // every later process has replica.WithReplaceGroup
+)
+
+const (
+	reattached      = "a group was re-attached to an empty store"
+	restoredFile    = "a group was restored from a snapshot file"
+	restoredJournal = "a group was restored from a journal"
+	replaced        = "a group was replaced"
+)
+
+// maxDisasterLoad limits the workload of a Disaster, so that a stuck command fails quickly.
+const maxDisasterLoad = 15 * time.Second
+
+// drawOperations adds the operator's commands to some plans.
+func (p *Plan) drawOperations() {
+	p.ForceByCommand = p.Disks != journal.InMemory && newRNG(p.Seed, 3710).percent(50)
+	if d := newRNG(p.Seed, 3711); d.percent(6) {
+		p.Replace = oneOf(d, byCommand, byOption)
+	}
+	switch d, u := newRNG(p.Seed, 3712), p.Upgrade; {
+	case u == nil:
+	case u.Strategy == "full" && d.percent(50):
+		u.Strategy, u.Defect = promoteFull, "miscounts"
+	case u.Strategy != "full" && p.Passive == 0 && d.percent(25): // a passive canary notices nothing
+		u.Strategy = oneOf(d, promoteForced, promoteLast)
+	}
+	d := newRNG(p.Seed, 3713)
+	if p.Scope == Backup || p.Hostile || p.OutageOnly || p.Upgrade != nil || p.Shards != nil || !d.percent(35) {
+		return
+	}
+	remedies := []string{"reattach"}
+	if p.Second == nil { // a restore would make the two banks inconsistent
+		if remedies = append(remedies, "snapshot"); p.Disks != journal.InMemory {
+			remedies = append(remedies, "journal", "journal")
+		}
+	}
+	p.Disaster = &Disaster{
+		Remedy: oneOf(d, remedies...), Crash: oneOf(d, "", "primary", "primary", "backup0"),
+		Wait:    d.between(time.Millisecond, oneOf(d, 20*time.Millisecond, 1500*time.Millisecond)),
+		Replica: d.IntN(p.Replicas),
+	}
+}
+
+// retry repeats an operator's command until it succeeds, and ends the run if it never does.
+func (r *run) retry(name string, command func(context.Context) error) {
+	ctx, cancel := context.WithTimeout(r.ctx, 2*recoveryTimeout)
+	defer cancel()
+	for err := command(ctx); err != nil; err = command(ctx) {
+		if r.trace("      cannot %s: %v", name, err); ctx.Err() != nil {
+			r.t.Fatalf("liveness: cannot %s: %v", name, err)
+		}
+		time.Sleep(500 * time.Millisecond)
+	}
+	r.trace("done   %s", name)
+}
+
+// command retries a call to the Admin service of replica i.
+func (r *run) command(name string, i int, f func(context.Context, pb.AdminClient) error) {
+	r.retry(name, func(ctx context.Context) error {
+		to, ok := r.cluster.View().Replica(r.replicaHost(i))
+		if !ok {
+			return errors.New("the replica is not registered")
+		}
+		return r.admin(ctx, to, recoveryTimeout, f)
+	})
+}
+
+func (r *run) allReplicas() (all []int) {
+	for i := range r.plan.Replicas {
+		all = append(all, i)
+	}
+	return all
+}
+
+// destroyGroup kills all replicas at once and gives them empty disks. It returns the old disks.
+func (r *run) destroyGroup() (old []*fakedisk.Disk) {
+	r.trace("all replicas lose their state")
+	old = slices.Clone(r.disks)
+	for i := range r.plan.Replicas {
+		r.cluster.Crash(i)
+		old[i].Crash()
+	}
+	for i := range r.plan.Replicas {
+		r.cluster.Kill(i)
+		r.disks[i] = fakedisk.New(r.plan.Disks, syncLatency)
+	}
+	return old
+}
+
+func (r *run) startReplica(i int) {
+	r.cluster.Start(i)
+	r.copies.track(i, r.cluster.Replica(i))
+}
+
+// replaceGroup destroys a group that has executed a call, and replaces it. The workload then runs
+// on the replacement, whose ledger must not contain that call.
+func (r *run) replaceGroup() {
+	conn := r.cluster.Dial("former", r.dialOptions()...)
+	defer conn.Close()
+	call := func() error {
+		ctx, cancel := context.WithTimeout(r.ctx, recoveryTimeout)
+		defer cancel()
+		_, err := Invoke(ctx, conn, Request{ID: "before the replacement", Op: "add", A: 1})
+		return err
+	}
+	if err := call(); err != nil {
+		r.t.Fatalf("liveness: a call failed without any fault: %v", err)
+	}
+	old := r.cluster.View().Group.ID
+	r.destroyGroup()
+	if r.plan.Replace == byOption {
+		r.extra = []replica.Option{replica.WithReplaceGroup(strconv.FormatUint(old, 16))}
+	}
+	for i := range r.plan.Replicas {
+		r.startReplica(i)
+	}
+	if r.plan.Replace == byCommand {
+		r.command("replace the group", 0, func(ctx context.Context, c pb.AdminClient) error {
+			_, err := c.ReplaceGroup(ctx, &pb.ReplaceGroupRequest{Group: group, Replaces: old})
+			return err
+		})
+	}
+	r.requireReady(r.allReplicas()...)
+	if err := call(); status.Code(err) != codes.DataLoss {
+		r.t.Fatalf("silent loss: a client of the replaced group got %v, want DataLoss", err)
+	}
+	r.coverage.add(replaced, 1)
+}
+
+// surviveDisaster executes the plan's Disaster.
+func (r *run) surviveDisaster() {
+	r.requireReady(r.allReplicas()...)
+	r.disaster.from = r.elapsed()
+	defer func() { r.disaster.to = r.elapsed() }()
+	stop := make(chan struct{})
+	var workers sync.WaitGroup
+	stopWorkers := sync.OnceFunc(func() { close(stop) })
+	defer time.AfterFunc(maxDisasterLoad, stopWorkers).Stop()
+	defer workers.Wait()
+	defer stopWorkers()
+	const firstWorker = 20 // above those of the plan's workload
+	for i, c := range r.clients[:r.plan.Clients] {
+		workers.Go(func() { c.runWorker(firstWorker+i, stop) })
+		if r.plan.StreamWorkers > 0 && i < 2 {
+			workers.Go(func() { c.runStreamWorker(firstWorker+i, stop) })
+		}
+	}
+	d := r.plan.Disaster
+	time.Sleep(firstWorker*1237*time.Microsecond + d.Wait) // the workers start staggered
+	if d.Remedy == "reattach" {
+		r.reattach()
+	} else {
+		r.restore()
+	}
+	time.Sleep(d.Wait)
+	if d.Remedy == "reattach" { // the new store must be able to elect a successor
+		r.requireReady(r.allReplicas()...)
+		r.crashRole("primary")()
+	} else {
+		r.crashRole(d.Crash)()
+	}
+	stopWorkers()
+	r.requireReady(r.allReplicas()...)
+}
+
+// crashRole crashes the replica that has a role, if the group can survive that. The returned
+// function restarts it.
+func (r *run) crashRole(role string) func() {
+	var restart func()
+	if role != "" {
+		restart = r.nemesis.inject(Fault{At: r.elapsed(), Kind: "crash", Hosts: []string{role}}, nil)
+	}
+	return func() {
+		if restart != nil {
+			time.Sleep(20 * time.Millisecond)
+			restart()
+		}
+	}
+}
+
+// reattach empties the store for good, and writes the group's record to it again.
+func (r *run) reattach() {
+	n, d := r.nemesis, r.plan.Disaster
+	before := n.view()
+	if n.inject(Fault{At: r.elapsed(), Kind: "store emptied"}, nil) == nil {
+		return
+	}
+	time.Sleep(d.Wait)
+	restart := r.crashRole(d.Crash)
+	time.Sleep(d.Wait)
+	var running []int
+	var stopped []string
+	for i := range r.plan.Replicas {
+		if n.isCrashed(i) {
+			stopped = append(stopped, r.replicaHost(i))
+		} else {
+			running = append(running, i)
+		}
+	}
+	at := hostIndex(before.Primary.Name)
+	if n.isCrashed(at) {
+		at = running[d.Replica%len(running)]
+	}
+	r.retry("reattach", func(ctx context.Context) error { return r.cluster.Replica(at).Reattach(ctx, stopped...) })
+	n.mu.Lock()
+	n.original = nil
+	n.mu.Unlock()
+	restart()
+	r.coverage.add(reattached, 1)
+}
+
+// restore destroys the group, and re-creates it from a snapshot file or from the primary's journal.
+func (r *run) restore() {
+	d, old := r.plan.Disaster, r.cluster.View()
+	var file []byte
+	if d.Remedy == "snapshot" {
+		file = r.saveSnapshot(old.Primary)
+		time.Sleep(d.Wait)
+	} else {
+		r.discarded.from = r.elapsed() - maxUnsynced
+	}
+	disks := r.destroyGroup()
+	r.discarded.to = r.elapsed()
+	if d.Remedy == "journal" {
+		source := disks[hostIndex(old.Primary.Name)]
+		r.t.Cleanup(source.Crash)
+		common := r.extra
+		r.extra = []replica.Option{replica.WithRecoverFrom(source.Open())}
+		r.startReplica(d.Replica)
+		r.extra = common
+	}
+	for i := range r.plan.Replicas {
+		if d.Remedy == "snapshot" || i != d.Replica {
+			r.startReplica(i)
+		}
+	}
+	if d.Remedy == "snapshot" {
+		r.restoreSnapshot(file, old.Group.ID)
+	}
+	r.retry("await the restored group", r.cluster.Replica(d.Replica).Ready)
+	r.coverage.add(map[string]string{"snapshot": restoredFile, "journal": restoredJournal}[d.Remedy], 1)
+}
+
+func (r *run) saveSnapshot(primary election.Member) []byte {
+	var file bytes.Buffer
+	r.command("save a snapshot", hostIndex(primary.Name), func(ctx context.Context, c pb.AdminClient) error {
+		r.discarded.from = r.elapsed()
+		file.Reset()
+		stream, err := c.SaveSnapshot(ctx, &pb.SaveSnapshotRequest{Group: group, AbortStreams: true})
+		if err != nil {
+			return err
+		}
+		return archive.ReceiveChunks(&file, stream.Recv)
+	})
+	return file.Bytes()
+}
+
+func (r *run) restoreSnapshot(file []byte, old uint64) {
+	r.command("restore the snapshot", r.plan.Disaster.Replica, func(ctx context.Context, c pb.AdminClient) error {
+		stream, err := c.RestoreSnapshot(ctx)
+		if err != nil {
+			return err
+		}
+		if err = stream.Send(&pb.RestoreSnapshotRequest{Group: group, Replaces: old}); err == nil {
+			_, err = archive.ChunkWriter(func(chunk []byte) error {
+				return stream.Send(&pb.RestoreSnapshotRequest{Chunk: chunk})
+			}).Write(file)
+		}
+		if err != nil && !errors.Is(err, io.EOF) {
+			return fmt.Errorf("send the file: %w", err)
+		}
+		_, err = stream.CloseAndRecv()
+		return err
+	})
+}
+
+// overlaps reports whether s is not empty and has a moment in common with the given interval.
+func (s span) overlaps(from, to time.Duration) bool { return s.to > 0 && from <= s.to && to >= s.from }
