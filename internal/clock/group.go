@@ -14,14 +14,16 @@ const (
 )
 
 // Group is one replica's estimate of its group's time. It follows the replica's wall clock while
-// that is within Tolerance, and otherwise advances with the elapsed time. Only Set moves it
-// further. It is not safe for concurrent use.
+// that is within Tolerance, and otherwise advances with the elapsed time. Small steps forward add
+// up, so that it does not follow a clock that runs fast. Only Set moves it further. It is not safe
+// for concurrent use.
 type Group struct {
 	wall    func() time.Time
 	elapsed Clock
 
 	origin Reading
 	readAt time.Duration // the elapsed time at the last call of Now or Set
+	gained time.Duration // how much of Tolerance the steps forward have used
 
 	dispute time.Duration // the last result of Vote, if it exceeded Tolerance
 	since   time.Duration // the elapsed time when the dispute began
@@ -40,18 +42,24 @@ func NewGroup(wall func() time.Time, elapsed Clock) *Group {
 func (g *Group) Reading(t time.Time) Reading { return Reading{t.Round(0).Add(-g.elapsed())} }
 
 // Set makes t the group's time.
-func (g *Group) Set(t time.Time) { g.origin, g.readAt, g.dispute = g.Reading(t), g.elapsed(), 0 }
+func (g *Group) Set(t time.Time) {
+	g.origin, g.readAt, g.gained, g.dispute = g.Reading(t), g.elapsed(), 0, 0
+}
 
 // Now returns the group's time, and how far the wall clock is ahead of it. skew is 0 if the wall
 // clock is within Tolerance.
 func (g *Group) Now() (now time.Time, skew time.Duration) {
 	wall, elapsed := g.wall().Round(0), g.elapsed()
-	drift := (elapsed - g.readAt) / 10 // the protocol's bound on the elapsed clock's error
+	if g.origin == (Reading{}) {
+		g.Set(wall)
+	}
+	drift := (elapsed - g.readAt) / 8 // covers the protocol's bound of 10% on the elapsed clock's error
 	now, g.readAt = g.origin.at.Add(elapsed), elapsed
-	if skew = wall.Sub(now); skew.Abs() > Tolerance+drift && g.origin != (Reading{}) {
+	if skew = wall.Sub(now); skew < -Tolerance-drift || skew > Tolerance+drift-g.gained {
+		g.gained = max(g.gained-drift, 0)
 		return now, skew
 	}
-	g.origin.at = wall.Add(-elapsed)
+	g.origin.at, g.gained = wall.Add(-elapsed), max(g.gained+skew-drift, 0)
 	return wall, 0
 }
 

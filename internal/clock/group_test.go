@@ -79,3 +79,20 @@ func TestGroupTimeIgnoresADelayedHeartbeat(t *testing.T) {
 		}
 	}
 }
+
+func TestGroupTimeDoesNotFollowAFastWallClock(t *testing.T) {
+	t.Parallel()
+	start := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
+	for rate, follows := range map[float64]bool{1 / 0.9: true, 1 / 1.1: true, 2: false, 30: false} {
+		var elapsed time.Duration
+		g := NewGroup(func() time.Time { return start.Add(time.Duration(float64(elapsed) * rate)) },
+			func() time.Duration { return elapsed })
+		for ; elapsed < time.Hour; elapsed += 100 * time.Millisecond {
+			g.Now()
+		}
+		now, skew := g.Now()
+		if ahead := now.Sub(start) - elapsed; follows != (skew == 0) || !follows && ahead > 2*Tolerance {
+			t.Errorf("at rate %.2f: got %v ahead and a skew of %v", rate, ahead, skew)
+		}
+	}
+}
