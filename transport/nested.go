@@ -213,6 +213,9 @@ func (g *groupCall) send(
 		defer info.Track(calls.outgoing(g.to, ch.client.SendDeadlockProbe))()
 		ch.setResult(o, info.Ticket, c.invoke(ctx, g.method, g.req, resp, conn, g.invoker, opts,
 			caller{ticket: &info.Ticket, result: o}))
+		if o.Retryable && g.hasOwnKey() { // the callee's side effects get the same keys only with that key
+			o.NoEffect = false
+		}
 	case c.cfg.isUnreplicated(g.method):
 		if ctx, o.Err = c.routeUnreplicated(ctx, g.method, conn, opts); o.Err == nil {
 			o.NoEffect = false
@@ -223,6 +226,14 @@ func (g *groupCall) send(
 		o.Err = c.invoke(ctx, g.method, g.req, resp, conn, g.invoker, opts,
 			caller{nested: true, readOnly: true})
 	}
+}
+
+// hasOwnKey reports whether the call has an idempotency key that a second run of the handler might
+// not repeat, because it is not that of the handler's request.
+func (g *groupCall) hasOwnKey() bool {
+	md, _ := metadata.FromOutgoingContext(g.ctx)
+	key := md[wire.IdempotencyKey]
+	return len(key) > 0 && !slices.Equal(key, metadata.ValueFromIncomingContext(g.ctx, wire.IdempotencyKey))
 }
 
 // ExternalDialOptions returns the options for a connection on which replicated handlers call an

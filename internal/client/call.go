@@ -46,10 +46,8 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 			mayRead = false
 		default:
 			if !r.survivesRecovery(err) {
-				if err != nil {
-					r.Retryable = v == verdictAccept && c.reply.isRetryable()
-					r.NoEffect = r.Retryable || v == verdictRejected || v == verdictCanceled && !c.maybeExecuted
-				}
+				r.Retryable = v == verdictAccept && c.reply.isRetryable() // even if an interceptor hid the error
+				r.NoEffect = r.Retryable || v == verdictRejected || v == verdictCanceled && !c.maybeExecuted
 				return err
 			}
 			r.MaybeExecuted = r.SeqNum != 0 && c.maybeExecuted

@@ -50,6 +50,8 @@ type EffectInfo struct {
 	Retry  bool    // an earlier primary may already have performed the effect
 	Ticket Ticket  // zero unless the called group must deduplicate the call
 	Track  Tracker // set for a call to another group
+
+	FromOutbox bool // the handler's request comes from an outbox
 }
 
 // EffectResult is the result of an Effect: a message, or an error that is converted to a status.
@@ -61,7 +63,7 @@ type EffectResult struct {
 	NotExecuted     bool // the callee will never execute this call; retry it with a new ticket
 	Moved           bool // the callee does not own the call's slot; implies NotExecuted
 	NoEffect        bool // a call to another group has changed nothing there, and never will
-	Retryable       bool // the callee has failed temporarily; implies NoEffect
+	Retryable       bool // the callee has failed temporarily, and has rolled the call back
 }
 
 // effectGuard rejects a unary handler's side effect if another is running or the handler has

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -157,6 +158,54 @@ func TestOutboxResendsInOrderAfterTemporaryFailure(t *testing.T) {
 			})
 		}
 	}
+}
+
+// The filter also sees the errors of the calls that were postponed, whose handlers have not run.
+func TestOutboxResendsAlthoughAReplyFilterHidesTheError(t *testing.T) {
+	hide := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		resp, err := next(ctx, req)
+		if err != nil && info.FullMethod == methodPost {
+			return new(emptypb.Empty), nil
+		}
+		return resp, err
+	}
+	synctest.Test(t, func(t *testing.T) {
+		var o outage
+		y := receiverFaults["handler"](t, &o, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(hide)))
+		o.start(codes.Unavailable)
+		wantRow(t, "1,2,3,4,", newPoster(t, y).Dial("client"), "log", "1", "2", "3", "4")
+		time.Sleep(2 * time.Second)
+		o.Store(nil)
+		time.Sleep(5 * time.Second)
+		wantRow(t, "1,2,3,4,", y.Dial("client"), "log")
+	})
+}
+
+// Each call of a full outbox needs room in that outbox for its callback.
+func TestFullOutboxDrainsAlthoughItsCallsPostCallbacks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var self *grpc.ClientConn
+		padding := strings.Repeat("x", 1000<<10)
+		post := func(ctx context.Context, key, word string) error {
+			return self.Invoke(ctx, methodPost, &typepb.Type{Name: key, Oneofs: []string{word}, Edition: padding},
+				new(emptypb.Empty))
+		}
+		c := newAppenders(t, "x", func(ctx context.Context, _, word string) error {
+			switch word {
+			case "fill":
+				for post(ctx, "calls", "call") == nil {
+				}
+			case "call":
+				return post(ctx, "callbacks", "b")
+			}
+			return nil
+		})
+		self = c.Dial("self")
+		conn := c.Dial("client")
+		wantRow(t, "fill,", conn, "start", "fill")
+		time.Sleep(5 * time.Second)
+		wantRow(t, strings.Repeat("b,", 16), conn, "callbacks")
+	})
 }
 
 func TestOutboxCountsFinalFailures(t *testing.T) {
@@ -400,6 +449,47 @@ func TestTemporaryErrorIsStoredOnlyIfRerunIsUnsafe(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		wantRow(t, "once,", y.Dial("check"), "posts")
+	})
+}
+
+// The callee allows a retry with the same idempotency key, but a second run may choose another.
+func TestRerunDoesNotRepeatTheSideEffectOfACallee(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var o outage
+		var p provider
+		toY := newAppenders(t, "y", payThenCheck(&p, &o)).Dial("x")
+		x := newAppenders(t, "x", func(ctx context.Context, _, word string) error {
+			key := metadata.ValueFromIncomingContext(ctx, "idempotency-key")[0]
+			if word == "random" {
+				key = fmt.Sprint(understudy.Rand(ctx).Uint64())
+			}
+			return callWithKey(ctx, toY, methodRun, key, word)
+		})
+		conn := x.Dial("client")
+		for word, want := range map[string]codes.Code{"passed": codes.OK, "random": codes.Unavailable} {
+			o.start(codes.Unavailable)
+			wantCode(t, word, callWithKey(t.Context(), conn, methodRun, word, word), codes.Unavailable)
+			o.Store(nil)
+			wantCode(t, word+": the retry", callWithKey(t.Context(), conn, methodRun, word, word), want)
+		}
+		p.wantPaid(t, "passed", "random")
+	})
+}
+
+func TestSideEffectOfAKeylessCallKeepsItsKeyAfterARestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var p provider
+		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			r.RegisterService(&interpreterDesc, payThenCheck(&p, new(outage)))
+			return nil
+		}, understudytest.Tables(words), understudytest.Logger(verbose), withDisks,
+			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+		g := shard{&rowGroup{t: t, Cluster: c}, c.Group()}
+		restore := g.save()
+		mustSucceed(t, callWithKey(t.Context(), g.Dial("client"), methodRun, "1", "ada"))
+		restore()
+		mustSucceed(t, callWithKey(t.Context(), g.Dial("retry"), methodRun, "1", "ada"))
+		p.wantPaid(t, "ada")
 	})
 }
 

@@ -43,8 +43,8 @@ func (t *Turn) effectKey(name string, earlier int) string {
 		call = t.idempotent.LockKey()
 	case t.idempotent != nil && t.keys != nil: // the key may have moved to another shard
 		call = fmt.Sprintf("%s %q", t.idempotent.LockKey(), t.keys[0])
-	case t.idempotent != nil: // every shard may receive the same call
-		call = fmt.Sprintf("%s %x", t.idempotent.LockKey(), t.m.group())
+	case t.idempotent != nil: // the caller may name each shard in turn
+		call = fmt.Sprintf("%s in %q", t.idempotent.LockKey(), t.scanScope.Group())
 	default:
 		entry = turn.EffectID(t.m.group(), t.entry, 0)
 	}

@@ -167,7 +167,7 @@ func (a attempt) perform(ctx context.Context) *pb.EffectResult {
 		return resultToProto(a.p.Do(ctx, a.info))
 	}
 	id := nested.CallID{Turn: uint64(a.t.entry.OrderNum), Effect: uint64(a.p.number)}
-	a.info.Track = a.t.m.tracker(&a.t.lock)
+	a.info.Track, a.info.FromOutbox = a.t.m.tracker(&a.t.lock), a.t.isMessage
 	res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, a.info)
 	if err != nil {
 		return nil

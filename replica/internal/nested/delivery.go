@@ -26,13 +26,16 @@ const (
 	anySlot = math.MaxInt
 )
 
-var errNoConnection = errors.New("this replica has no open connection to the group; pass one to replica.WithCallees")
+var (
+	errNoConnection = errors.New("this replica has no open connection to the group; pass one to replica.WithCallees")
+	errHidden       = errors.New("the call was not executed, but a server interceptor removed its error")
+)
 
 // post adds a call to the outbox, where it stays until its turn commits and the callee executes it.
-func (s *Sender) post(id CallID, call *pb.OneWayCall) error {
+func (s *Sender) post(id CallID, call *pb.OneWayCall, fromOutbox bool) error {
 	call.Call, call.PostedAt = id.toProto(), time.Now().UnixMicro()
 	return s.update(func() error {
-		if err := s.caller.outbox.checkQuota(call); err != nil {
+		if err := s.caller.outbox.checkQuota(call, fromOutbox); err != nil {
 			return err
 		}
 		_, err := s.append(&pb.CallerUpdate{Posted: []*pb.OneWayCall{call}})
@@ -279,6 +282,9 @@ func (s *Sender) finishBatch(
 	first := slices.IndexFunc(results, func(res turn.EffectResult) bool { return res.Retryable })
 	for i, res := range results {
 		call, resend := batch[i], res.NotExecuted || res.Retryable
+		if res.Retryable && res.Err == nil {
+			res.Err = errHidden
+		}
 		if i == first {
 			delay, resend = s.backOff(call, res.Err)
 		}

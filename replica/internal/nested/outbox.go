@@ -51,17 +51,23 @@ func (m *message) toProto() *pb.OneWayCall {
 
 // checkQuota returns an error if call does not fit. Only the primary checks, because the usage
 // depends on how far concurrent turns have run.
-func (o *outbox) checkQuota(call *pb.OneWayCall) error {
-	size, q := proto.Size(call), o.queues[call.GetTarget()]
+//
+// A handler whose request comes from an outbox has twice the limits. Otherwise full outboxes whose
+// calls post callbacks would wait for each other.
+func (o *outbox) checkQuota(call *pb.OneWayCall, fromOutbox bool) error {
+	size, q, n := proto.Size(call), o.queues[call.GetTarget()], 1
 	if q == nil {
 		q = new(queue)
+	}
+	if fromOutbox {
+		n = 2
 	}
 	switch {
 	case size > maxOneWayBytes:
 		return status.Errorf(codes.ResourceExhausted,
 			"understudy: call %s: a handler's one-way call has %d bytes (limit %d)",
 			call.GetMethod(), size, maxOneWayBytes)
-	case q.messages.Len() >= maxQueueCalls || q.bytes+size > maxQueueBytes || o.bytes+size > maxOutboxBytes:
+	case q.messages.Len() >= n*maxQueueCalls || q.bytes+size > n*maxQueueBytes || o.bytes+size > n*maxOutboxBytes:
 		return status.Errorf(codes.ResourceExhausted,
 			"understudy: call %s: the outbox is full: %d calls wait for group %q, and %d bytes for all groups",
 			call.GetMethod(), q.messages.Len(), call.GetTarget(), o.bytes)

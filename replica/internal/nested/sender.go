@@ -126,7 +126,7 @@ func (s *Sender) call(
 		return e.Do(ctx, info), nil
 	}
 	if plan.OneWay != nil {
-		return posted, s.post(id, plan.OneWay)
+		return posted, s.post(id, plan.OneWay, info.FromOutbox)
 	}
 	return s.sendTicketed(ctx, id, e, info, grant{})
 }
