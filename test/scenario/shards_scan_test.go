@@ -71,8 +71,11 @@ func (*scanner) read(ctx context.Context, _ *script) (*script, error) {
 	return keys, nil
 }
 
-// write appends to every row, and returns the keys.
+// write appends to every row, and returns the keys. The request "effect" adds a side effect.
 func (s *scanner) write(ctx context.Context, in *script) (*script, error) {
+	if in.GetValue() == "effect" {
+		_, _ = understudy.SideEffect(ctx, "effect", noEffect)
+	}
 	for key, row := range rowTable.All(ctx, "") {
 		rowTable.Put(ctx, key, wrapperspb.String(row.GetValue()+"x"))
 	}
@@ -269,19 +272,95 @@ func TestShardsOutboxScansOnlyWhatItNames(t *testing.T) {
 }
 
 func TestShardsTimerScansWhatItsCallNamed(t *testing.T) {
-	for group, want := range map[string]string{"": "", "test": "x"} {
-		t.Run("group="+group, func(t *testing.T) {
-			withScans(t, func(t *testing.T, g scanGroup) {
-				g.InitShards()
-				_, err := scan(t.Context(), g.conn, "Later", "", transport.CallGroup(group))
-				mustSucceed(t, err)
-				g.releaseKey("b", g.other)
-				time.Sleep(2 * time.Minute)
-				g.wantRow("") // the timer waits for the move
-				g.other.TakeKeys("b")
-				time.Sleep(time.Second)
-				g.wantRow(want)
-			})
-		})
-	}
+	withScans(t, func(t *testing.T, g scanGroup) {
+		g.InitShards()
+		_, err := scan(t.Context(), g.conn, "Later", "", transport.CallGroup(g.name))
+		mustSucceed(t, err)
+		g.releaseKey("b", g.other)
+		time.Sleep(2 * time.Minute)
+		g.wantRow("") // the timer waits for the move
+		g.other.TakeKeys("b")
+		time.Sleep(time.Second)
+		g.wantRow("x")
+	})
+}
+
+func TestShardsFirstMoveWaitsForATimerOfTheWholeService(t *testing.T) {
+	withScans(t, func(t *testing.T, g scanGroup) {
+		_, err := scan(t.Context(), g.conn, "Later", "")
+		mustSucceed(t, err)
+		g.InitShards()
+		wantStatus(t, g.releaseTo(g.other, slotsOf("b", g.get().GetSlots()[0].GetGeneration()+1)),
+			codes.FailedPrecondition)
+		time.Sleep(2 * time.Minute)
+		g.other.TakeKeys("b")
+		g.wantRow("x")
+	})
+}
+
+func withIdempotencyKey(ctx context.Context, key string) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, "idempotency-key", key)
+}
+
+func TestShardsRetryOfAKeylessCallExecutesOnceAfterADrain(t *testing.T) {
+	withScans(t, func(t *testing.T, g scanGroup) {
+		ctx, stale := withIdempotencyKey(t.Context(), "1"), g.dialStale("stale")
+		_, err := scan(ctx, g.conn, "Write", "")
+		mustSucceed(t, err)
+		g.InitShards()
+		g.Balance(g.other.Cluster)
+		g.Drain()
+		time.Sleep(time.Second)
+		for _, conn := range []*grpc.ClientConn{g.conn, g.other.DialStock("stock", []int{1})} {
+			if got, err := scan(ctx, conn, "Write", ""); len(got) != 2 || err != nil {
+				t.Errorf("the retry returned %q, %v", got, err)
+			}
+		}
+		if got, err := scan(ctx, stale, "Write", ""); err == nil && len(got) != 2 {
+			t.Errorf("the retry with an old map returned %q", got)
+		}
+		g.shard = g.other
+		g.wantRow("x")
+	})
+}
+
+// Otherwise the first group would return its stored reply, and no call would cover the row "b".
+func TestShardsStoredReplyDoesNotPassForAScanOfOtherSlots(t *testing.T) {
+	withScans(t, func(t *testing.T, g scanGroup) {
+		g.InitShards()
+		g.other.TakeKeys("b")
+		write := func() error {
+			time.Sleep(time.Second)
+			listed, err := transport.Groups(t.Context(), g.conn)
+			mustSucceed(t, err)
+			_, err = scan(withIdempotencyKey(t.Context(), "1"), g.conn, "Write", "", transport.CallGroup(listed[0]))
+			return err
+		}
+		mustSucceed(t, write())
+		mustSucceed(t, write())
+		g.TakeKeys("b")
+		wantStatus(t, write(), codes.InvalidArgument)
+		g.wantRow("x")
+	})
+}
+
+// Unavailable and FailedPrecondition would tell the caller that it is safe to call again.
+func TestShardsScanThatFailsAfterASideEffectHasAnUnknownOutcome(t *testing.T) {
+	withScans(t, func(t *testing.T, g scanGroup) {
+		g.InitShards()
+		listed, err := transport.Groups(t.Context(), g.conn)
+		mustSucceed(t, err)
+		want := func(ctx context.Context, code codes.Code) {
+			for _, method := range []string{"Write", "Primary"} {
+				_, err := scan(ctx, g.conn, method, "effect")
+				wantCode(t, method, err, code)
+			}
+		}
+		g.releaseKey("b", g.other)
+		want(t.Context(), codes.Unknown)
+		want(withIdempotencyKey(t.Context(), "1"), codes.Unavailable) // the side effect keeps its key
+		g.other.TakeKeys("b")
+		_, err = scan(withIdempotencyKey(t.Context(), "2"), g.conn, "Write", "effect", transport.CallGroup(listed[0]))
+		wantStatus(t, err, codes.Unknown)
+	})
 }

@@ -46,13 +46,28 @@ func (t *Turn) bindIdempotencyKey() {
 			t.idempotent = idempotency.NewMessage(t.method.Name, caller, request)
 		}
 	}
-	if t.idempotent == nil || t.keys == nil {
+	if t.idempotent == nil {
 		return
 	}
-	t.idempotent.SetSlot(slot.Of(t.keys[0]))
-	if key := t.idempotent.LockKey(); !slices.Contains(t.keys, key) {
+	if t.keys == nil && t.scope == scopeKeys {
+		t.isGlobal = scopeOf(caller) == "" && !t.isMessage // an outbox keeps such calls with one group
+		t.idempotent.SetScope(scopeOf(caller))
+	}
+	if keys := t.slotKeys(); keys != nil {
+		t.idempotent.SetSlot(slot.Of(keys[0]))
+	}
+	if key := t.idempotent.LockKey(); t.keys != nil && !slices.Contains(t.keys, key) {
 		t.lock.Keys = append(slices.Clip(t.keys), key)
 	}
+}
+
+// slotKeys returns the keys whose slot the group must own, or nil. A call to the whole service uses
+// the slot of the empty key, so that the record of its idempotency key moves to where a retry runs.
+func (t *Turn) slotKeys() []string {
+	if t.isGlobal {
+		return []string{""}
+	}
+	return t.keys
 }
 
 // runOnce runs a unary handler, unless an earlier call had the same idempotency key.

@@ -218,7 +218,7 @@ func (a *ShardAdmin) Release(ctx context.Context, slots []*pb.Slot, to string) e
 	if to == a.group {
 		return status.Error(codes.InvalidArgument, "understudy: a group cannot release slots to itself")
 	}
-	return a.update(ctx, slots, a.checkSharded, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
+	return a.update(ctx, slots, a.checkRelease, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
 		isNext := want.GetGeneration() > 0 && have.generation == want.GetGeneration()-1
 		switch {
 		case have.state == slotOwned && isNext:
@@ -228,6 +228,21 @@ func (a *ShardAdmin) Release(ctx context.Context, slots []*pb.Slot, to string) e
 		}
 		return nil, errSlotState(codes.Aborted, "release", want, have)
 	})
+}
+
+// checkRelease returns an error if the group is not a shard, or has all slots and a timer that
+// needs them all. Nothing would retry the failed scan of that timer.
+func (a *ShardAdmin) checkRelease() error {
+	if err := a.checkSharded(); err != nil || a.m.app.owned().Len() < slot.Count {
+		return err
+	}
+	timers := a.m.timers.filter(func(t *pb.Timer) bool { return isKeyless(t) && !t.GetGroupScope() })
+	if len(timers) > 0 {
+		return status.Errorf(codes.FailedPrecondition, "understudy: a timer without keys expects the whole service; "+
+			"wait until the pending timer of %s has fired, and set the next one in a call that names the group",
+			timers[0].GetMethod())
+	}
+	return nil
 }
 
 // Drop implements Admin.DropSlots.

@@ -177,7 +177,9 @@ func (r *primaryRun) encode() ([]byte, error) {
 	if r.reply.st == nil {
 		result.Writes = r.env.Tx.TakeWrites()
 	}
-	if err := r.env.Tx.Err(); err != nil {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err := txError(r.env.Tx, r.names, len(r.names) > 0 && !r.t.hasStableKeys()); err != nil {
 		return nil, err
 	}
 	return Marshal(result)

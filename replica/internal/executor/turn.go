@@ -36,6 +36,7 @@ type Turn struct {
 	fromLog      bool      // another primary ordered the entry
 
 	keys       []string          // the rows that the handler may access; nil for all
+	isGlobal   bool              // the request has an idempotency key, no keys, and names no group
 	owned      *slot.Share       // the group's slots at the turn's entry; nil unless the service is sharded
 	scanScope  slot.Scope        // what a scan must cover; set by runUnary
 	moved      error             // set by Begin if the keys are in none of them
@@ -168,7 +169,7 @@ func (t *Turn) Check(now int64) error {
 	if err := t.m.app.replayLog.checkLimit(); err != nil && t.method != nil && !t.method.ReadOnly {
 		return err
 	}
-	if err := t.m.app.checkSlot(t.m.app.owned(), t.keys); isMoved(err) {
+	if err := t.m.app.checkSlot(t.m.app.owned(), t.slotKeys()); isMoved(err) {
 		return nil // the reply must be logged, or a delayed copy could run once the slot has arrived
 	} else if err != nil {
 		return err
@@ -295,7 +296,7 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.entry, t.step.orderNum, t.step.replayed = o, o.OrderNum, t.fromLog
 	t.retentionTime = t.m.RetentionTime(o.Time)
 	t.owned = t.m.app.owned()
-	t.moved = t.m.app.checkSlot(t.owned, t.keys)
+	t.moved = t.m.app.checkSlot(t.owned, t.slotKeys())
 	t.m.steps.begin(t)
 	if h := t.m.app.replayLog; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
 		h.record(o, t.answeredUpTo, t.body, t.m.secret)

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -113,9 +114,25 @@ func (t *Turn) endHandler() {
 	t.env.End()
 	t.reply.OrderNum = t.step.orderNum // the reply also depends on the effect results
 	if tx := t.env.Tx; tx != nil {
-		t.fail(tx.Err())
+		if fx := t.effects; fx != nil {
+			t.fail(txError(tx, fx.names, fx.unrepeatable))
+		} else {
+			t.fail(tx.Err())
+		}
 		t.commit(tx.TakeWrites())
 	}
+}
+
+// txError returns the error of a transaction. That of a scan tells the caller to call again, so it
+// becomes Unknown if that could repeat one of the handler's effects. Only after Unavailable can the
+// caller keep its idempotency key, and thereby the keys of the named side effects.
+func txError(tx *tables.Tx, names effectNames, unrepeatable bool) error {
+	err := tx.Err()
+	if slot.IsScanError(err) && (unrepeatable || len(names) > 0 && status.Code(err) != codes.Unavailable) {
+		return status.Errorf(codes.Unknown,
+			"understudy: a scan failed after a side effect or nested call, which is not rolled back: %v", err)
+	}
+	return err
 }
 
 // fail replaces the reply with err, unless err is nil.

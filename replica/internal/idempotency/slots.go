@@ -7,7 +7,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// noSlot is the slot of a call without keys. Its row never moves.
+// noSlot is the slot of a call without keys that names its group. Its row never moves.
 const noSlot = slot.Count
 
 // rowKey is the scope in which an idempotency key is unique.
@@ -25,6 +25,12 @@ func (t *Table) keyOf(c *Call) rowKey {
 
 // SetSlot assigns c to the slot of its keys.
 func (c *Call) SetSlot(id slot.ID) { c.slot = id }
+
+// SetScope makes the scope of a call without keys part of its request, so that a stored reply does
+// not answer a scan of other slots.
+func (c *Call) SetScope(s slot.Scope) {
+	c.raw, c.canonical = hash(string(s), c.raw[:]), hash(string(s), c.canonical[:])
+}
 
 // IsIn reports whether c belongs to one of the slots.
 func (c *Call) IsIn(slots *slot.Set) bool { return c.slot != noSlot && slots.Has(c.slot) }
