@@ -22,7 +22,8 @@ var messageDirs = []string{"election/kubernetes", "election/record",
 	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
 	"replica/internal/node", "replica/internal/server", "internal/tables", "internal/method", "internal/slot",
 	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor",
-	"replica/internal/peerauth", "replica/internal/membership"}
+	"replica/internal/peerauth", "replica/internal/membership",
+	"replica/internal/transfer"}
 
 func TestErrorsAndWarningsAreDocumented(t *testing.T) {
 	t.Parallel()

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -137,7 +138,7 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 func (m *Machine) prerequisite(e *Entry) orderstate.OrderNum {
 	switch {
 	case m.guard.Isolates(e.Time),
-		e.Kind == orderstate.EffectResult && IsShardUpdate(e.Logged.Body.(*Body).Payload): // instead of a fence
+		e.Kind == orderstate.EffectResult && IsShardUpdate(e.Logged.Body.(*wire.Body).Payload): // instead of a fence
 		return e.OrderNum - 1
 	case e.Kind == orderstate.Timer:
 		return timerID(e.SeqNum).committedAt()
@@ -151,7 +152,7 @@ func (m *Machine) dispatchResult(ctx context.Context, e *Entry) error {
 		return err
 	}
 	s.orderNum, s.replayed = e.OrderNum, true
-	r := decodeResult(e.Logged.Body.(*Body).Payload)
+	r := decodeResult(e.Logged.Body.(*wire.Body).Payload)
 	t := m.steps.claim(r.turn())
 	if t == nil && r.GetCaller() == nil && r.GetShard() == nil && isFinal(m.Checksums.Get(e.OrderNum)) {
 		m.Verify(Result{OrderNum: e.OrderNum, Defect: "a side effect that this replica did not request"})

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -249,7 +250,7 @@ func (t *Turn) releaseResults() {
 func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
 	if h := m.app.replayLog; h != nil && (len(r.encoded) > 0 || !h.canOmit(s.orderNum)) {
 		h.record(orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.EffectResult}, 0,
-			&Body{Payload: r.encoded}, m.secret)
+			&wire.Body{Payload: r.encoded}, m.secret)
 	}
 	m.caller.Apply(r.EffectResult)
 	m.stepped.Add(r.GetTimeStepUs())

@@ -1,15 +1,12 @@
 package executor
 
-import "github.com/understudy-rpc/understudy/orderstate"
-
-// Body is the content of a logged request or stream message.
-type Body struct {
-	Method  string // empty for stream messages after the first; their payload identifies the stream
-	Payload []byte
-}
+import (
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+)
 
 // streamReply returns a placeholder for the reply log if b opens a stream, and nil otherwise.
-func (b *Body) streamReply(k orderstate.OrderNum) *Reply {
+func streamReply(b *wire.Body, k orderstate.OrderNum) *Reply {
 	if b.Method == "" {
 		return nil
 	}

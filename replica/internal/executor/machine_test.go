@@ -24,6 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -90,14 +91,14 @@ func run(t *Turn, o orderstate.OrderInfo, i *Invocation, reply *Reply) any {
 
 func (m *Machine) runControl(o orderstate.OrderInfo) { run(m.NewControlTurn(o.Kind), o, nil, nil) }
 
-func (m *Machine) runInput(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, body *Body) {
+func (m *Machine) runInput(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, body *wire.Body) {
 	run(m.NewTurn(&orderstate.Message{AnsweredUpTo: answeredUpTo, Body: body}), o, nil, nil)
 }
 
 func (m *Machine) runCall(i *Invocation, o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, reply *Reply) any {
 	m.app.Register(i.Method)
-	return run(m.NewTurn(&orderstate.Message{AnsweredUpTo: answeredUpTo, Body: &Body{Method: i.Method.Name}}), o, i,
-		reply)
+	return run(m.NewTurn(&orderstate.Message{AnsweredUpTo: answeredUpTo, Body: &wire.Body{Method: i.Method.Name}}),
+		o, i, reply)
 }
 
 // fireTimer executes the earliest timer as the next entry.
@@ -111,7 +112,7 @@ func (m *Machine) fireTimer() {
 // result returns entry k, which is the result of side effect index of the turn at entry of.
 func result(k, of orderstate.OrderNum, index uint64, value string) Entry {
 	payload := encodeResult(&pb.EffectResult{Turn: uint64(of), EffectIndex: index, Message: []byte(value)}, 100)
-	e := Entry{Logged: orderstate.Message{Body: &Body{Payload: payload}}}
+	e := Entry{Logged: orderstate.Message{Body: &wire.Body{Payload: payload}}}
 	e.OrderInfo = orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.EffectResult}
 	return e
 }
@@ -125,7 +126,7 @@ func request(t *testing.T, n int, line string) Entry {
 	}
 	o := orderstate.OrderInfo{OrderNum: orderstate.OrderNum(n + 1), Session: 1, SeqNum: orderstate.SeqNum(n)}
 	return Entry{Ordered: orderstate.Ordered{OrderInfo: o},
-		Logged: orderstate.Message{MessageID: o.Message(), Body: &Body{Method: method, Payload: b}}}
+		Logged: orderstate.Message{MessageID: o.Message(), Body: &wire.Body{Method: method, Payload: b}}}
 }
 
 // loggedReply returns the logged reply to request n of session 1, or nil.
@@ -213,7 +214,7 @@ func TestReplayExecutesEntriesInOrder(t *testing.T) {
 	}
 	m := newMachine(store)
 	turns := []Entry{request(t, 1, "a"), request(t, 2, "exits"), request(t, 3, "b"), request(t, 4, "c")}
-	turns[2].Logged.Body = &Body{Method: "/a.B/Later"}
+	turns[2].Logged.Body = &wire.Body{Method: "/a.B/Later"}
 	executed := 0
 	for len(turns) > 0 {
 		finished := make(chan struct{})

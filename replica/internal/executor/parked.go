@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -70,7 +71,8 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 	if p.GetTimer() != nil {
 		t, o.Kind = m.NewTimerTurn(p.GetTimer()), orderstate.Timer
 	} else {
-		t = m.NewTurn(&orderstate.Message{MessageID: o.Message(), Body: &Body{p.GetMethod(), p.GetRequest()}})
+		t = m.NewTurn(&orderstate.Message{MessageID: o.Message(),
+			Body: &wire.Body{Method: p.GetMethod(), Payload: p.GetRequest()}})
 	}
 	t.entry, t.step.orderNum, t.fromLog, t.lock.Ordered = o, orderstate.OrderNum(p.GetStep()), true, true
 	t.retentionTime = p.GetRetentionTime()

@@ -175,6 +175,6 @@ func entryFromProto(p *pb.ReplayEntry) (e Entry) {
 		First: orderstate.Epoch(p.GetFirstEpoch()), Session: orderstate.Session(p.GetSession()),
 		SeqNum: orderstate.SeqNum(p.GetSeqNum()), Kind: orderstate.Kind(p.GetKind()), Digest: p.GetDigest()}
 	e.Logged = orderstate.Message{MessageID: e.Message(), AnsweredUpTo: orderstate.SeqNum(p.GetAnsweredUpTo()),
-		Body: &Body{Method: p.GetMethod(), Payload: p.GetPayload()}}
+		Body: &wire.Body{Method: p.GetMethod(), Payload: p.GetPayload()}}
 	return e
 }

@@ -74,7 +74,7 @@ func (l *ReplayLog) checkLimit() error {
 }
 
 // record appends an entry whose step begins. Calls must be made in log order. body may be nil.
-func (l *ReplayLog) record(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, body *Body, secret []byte) {
+func (l *ReplayLog) record(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, body *wire.Body, secret []byte) {
 	if l == nil {
 		return
 	}

@@ -7,6 +7,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // SetHooks installs test hooks and sets r.Replayer.
@@ -29,7 +30,7 @@ func (r *replayer) Execute(turn replay.Turn) replay.Output {
 	before, _ := r.m.Digests.sum(first.OrderNum - 1)
 	after, _ := r.m.Digests.sum(first.OrderNum)
 	out := replay.Output{OrderNum: uint64(first.OrderNum), Digest: after.minus(before).encode()}
-	if _, ok := first.Logged.Body.(*Body); ok {
+	if _, ok := first.Logged.Body.(*wire.Body); ok {
 		out.Method = r.m.Digests.method(first.OrderNum)
 	}
 	return out

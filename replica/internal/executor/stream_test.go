@@ -106,7 +106,7 @@ func (s *script) input(id orderstate.MessageID, part pb.StreamMessageType, text 
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	body := &Body{Payload: in.Wrap(message)}
+	body := &wire.Body{Payload: in.Wrap(message)}
 	if part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
 		body.Method = chatMethod
 	}
@@ -768,14 +768,14 @@ func BenchmarkStreamTurn(b *testing.B) {
 	message, _ := proto.Marshal(wrapperspb.String(strings.Repeat("x", 100)))
 	open := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
 	m.runInput(orderstate.OrderInfo{OrderNum: 2, Session: 1, SeqNum: 1}, 0,
-		&Body{Method: chatMethod, Payload: open.Wrap(nil)})
+		&wire.Body{Method: chatMethod, Payload: open.Wrap(nil)})
 	b.ReportAllocs()
 	var buf []byte
 	for i := range uint64(b.N) {
 		in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: i + 2, Accepted: i}
 		buf = in.Wrap(message)
 		m.runInput(orderstate.OrderInfo{OrderNum: orderstate.OrderNum(i + 3), Session: 1,
-			SeqNum: orderstate.SeqNum(i + 2)}, orderstate.SeqNum(i+1), &Body{Payload: buf})
+			SeqNum: orderstate.SeqNum(i + 2)}, orderstate.SeqNum(i+1), &wire.Body{Payload: buf})
 	}
 	b.StopTimer()
 	m.DrainStreams()

@@ -28,12 +28,12 @@ type Turn struct {
 	m            *Machine
 	entry        orderstate.OrderInfo
 	answeredUpTo orderstate.SeqNum
-	body         *Body     // nil unless the entry is a request
-	timer        *pb.Timer // nil unless the entry fires a timer that this replica has
-	method       *Method   // nil for control entries, later stream messages and unknown methods
-	name         *string   // of the method, for diagnostics; never nil
-	invalid      error     // why the request has no valid keys
-	fromLog      bool      // another primary ordered the entry
+	body         *wire.Body // nil unless the entry is a request
+	timer        *pb.Timer  // nil unless the entry fires a timer that this replica has
+	method       *Method    // nil for control entries, later stream messages and unknown methods
+	name         *string    // of the method, for diagnostics; never nil
+	invalid      error      // why the request has no valid keys
+	fromLog      bool       // another primary ordered the entry
 
 	keys       []string          // the rows that the handler may access; nil for all
 	isGlobal   bool              // the request has an idempotency key, no keys, and names no group
@@ -104,7 +104,7 @@ func (m *Machine) newTurn(s scope) *Turn {
 // NewTurn returns the turn for a request or a stream message.
 func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
 	t := m.newTurn(scopeState)
-	t.body, t.answeredUpTo, t.lock.Session = request.Body.(*Body), request.AnsweredUpTo, uint64(request.Session)
+	t.body, t.answeredUpTo, t.lock.Session = request.Body.(*wire.Body), request.AnsweredUpTo, uint64(request.Session)
 	if t.name = &t.body.Method; t.body.Method != "" {
 		t.bind(m.app.methods[t.body.Method], t.body.Payload)
 	}
@@ -422,7 +422,7 @@ func (t *Turn) runTimer() {
 
 // runInput runs the handlers that a stream message has unblocked.
 func (t *Turn) runInput() {
-	t.reply = t.body.streamReply(t.entry.OrderNum)
+	t.reply = streamReply(t.body, t.entry.OrderNum)
 	st, rt := t.stream, t.m.streams.streamRuntime
 	if st != nil {
 		rt = st.runtime

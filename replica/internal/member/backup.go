@@ -192,10 +192,10 @@ func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
 			}
 		}
 	}
-	if bk.m.writer.journal == nil {
+	if !bk.m.Journal.Enabled() {
 		bk.acknowledgeRange(bk.state.Last()-orderstate.OrderNum(ch.Appended), bk.state.Last())
 	} else if bk.m.upstream.ackPending() || slices.ContainsFunc(newest, bk.isAwaited) {
-		bk.m.writer.flush(bk.history())
+		bk.m.flushJournal()
 	}
 }
 
@@ -315,7 +315,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		}
 	}
 	if u.handleAckRequest(orderstate.OrderNum(resp.GetAcknowledge())) {
-		bk.m.writer.flush(bk.history())
+		bk.m.flushJournal()
 	}
 	if resp.GetInSync() && !bk.inSync {
 		bk.inSync = true
@@ -355,7 +355,7 @@ func (bk *backup) logMessage(stream *messageAssembler, p *pb.LoggedMessage) (ch 
 	if p == nil {
 		return ch, err
 	}
-	m, err := bk.m.decodeMessage(p)
+	m, err := bk.m.seal.MessageFromProto(p)
 	if err == nil {
 		_, ch = bk.state.AddMessage(m)
 	}

@@ -128,7 +128,7 @@ func (m *Member) AcceptBackup(
 // it is in-sync and the joiner may overwrite its journal, which power failure recovery would need.
 // One kept in-sync only for MinInSync is exempt, because the new journal can recover it.
 func (m *Member) hasFormerIncarnation(joiner election.Member) bool {
-	return m.writer.journal != nil && m.role.peerSet().contains(func(p *peer) bool {
+	return m.Journal.Enabled() && m.role.peerSet().contains(func(p *peer) bool {
 		return p.member.Name == joiner.Name && p.member != joiner && p.stage.isMember() && !p.retained
 	})
 }

@@ -8,7 +8,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // splitMessage splits a logged request into chunks. The receiver then sees progress during a large
@@ -92,56 +91,11 @@ func splitRun(r orderstate.Run, n int) (older, newer orderstate.Run) {
 	return older, newer
 }
 
-// decodeMessage validates and converts a logged request from a peer or a journal.
-func (cm *common) decodeMessage(p *pb.LoggedMessage) (orderstate.Message, error) {
-	id := orderstate.MessageID{Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum())}
-	if id.SeqNum == 0 && p.GetIsEffectResult() {
-		return cm.Message(id, 0, "", p.GetMessage()), nil
-	}
-	if id.SeqNum == 0 {
-		if len(p.GetMessage()) != len(orderstate.Nonce{}) {
-			return orderstate.Message{},
-				fmt.Errorf("replica: open entry of session %d has an invalid nonce length %d", id.Session,
-					len(p.GetMessage()))
-		}
-		n := orderstate.Nonce(p.GetMessage())
-		return orderstate.Message{MessageID: id, Digest: cm.seal.DigestOpening(n), Nonce: n, Size: entryOverhead}, nil
-	}
-	if p.GetOutstanding() == 0 || p.GetOutstanding() > p.GetSeqNum() {
-		return orderstate.Message{}, fmt.Errorf("replica: message %v has an invalid outstanding count %d",
-			id, p.GetOutstanding())
-	}
-	answeredUpTo := orderstate.SeqNum(p.GetSeqNum() - p.GetOutstanding())
-	return cm.Message(id, answeredUpTo, p.GetMethod(), p.GetMessage()), nil
-}
-
-// entryOverhead is the measured heap usage of a logged request, in bytes, excluding its payload.
-const entryOverhead = 320
-
 // Message builds the log representation of a request.
 func (cm *common) Message(
 	id orderstate.MessageID, answeredUpTo orderstate.SeqNum, method string, payload []byte,
 ) orderstate.Message {
-	return orderstate.Message{
-		MessageID: id, AnsweredUpTo: answeredUpTo, Digest: cm.seal.Digest(id, answeredUpTo, method, payload),
-		Body: &executor.Body{Method: method, Payload: payload}, Size: entryOverhead + len(payload),
-	}
-}
-
-// loggedMessage converts m to its wire form. The payload of a session's open entry is its nonce.
-func loggedMessage(m orderstate.Message) *pb.LoggedMessage {
-	p := new(pb.LoggedMessage)
-	fillLoggedMessage(p, m)
-	return p
-}
-
-func fillLoggedMessage(p *pb.LoggedMessage, m orderstate.Message) {
-	p.Session, p.SeqNum, p.Outstanding = uint64(m.Session), uint64(m.SeqNum), uint64(m.SeqNum-m.AnsweredUpTo)
-	if body, ok := m.Body.(*executor.Body); ok {
-		p.Method, p.Message, p.IsEffectResult = body.Method, body.Payload, m.SeqNum == 0
-	} else {
-		p.Method, p.Message, p.IsEffectResult = "", m.Nonce[:], false
-	}
+	return cm.seal.Message(id, answeredUpTo, method, payload)
 }
 
 // verifyRuns returns the batches of order entries with valid MACs. It counts and logs the others.
@@ -158,26 +112,4 @@ func (cm *common) verifyRuns(announced []orderstate.Announcement) []orderstate.R
 		runs = append(runs, r)
 	}
 	return runs
-}
-
-// sealRuns groups entries into authenticated batches, each contiguous and within one epoch.
-func (cm *common) sealRuns(h *orderstate.History, known []orderstate.Ordered) ([]*pb.Run, error) {
-	var runs []*pb.Run
-	for len(known) > 0 {
-		first := known[0]
-		start, ok := h.StartOf(first.Epoch)
-		if !ok {
-			return nil, fmt.Errorf("replica: the start of epoch %d is unknown", first.Epoch)
-		}
-		r := orderstate.Run{Envelope: orderstate.Envelope{Epoch: first.Epoch, EpochFirst: start, First: first.OrderNum},
-			Entries: make([]orderstate.OrderInfo, 0, min(len(known), wire.MaxRun))}
-		for r.Count < len(known) && r.Count < wire.MaxRun && known[r.Count].Epoch == first.Epoch &&
-			known[r.Count].OrderNum == first.OrderNum+orderstate.OrderNum(r.Count) {
-			r.Entries = append(r.Entries, known[r.Count].OrderInfo)
-			r.Count++
-		}
-		known = known[r.Count:]
-		runs = append(runs, wire.RunToProto(cm.seal.Close(r), false))
-	}
-	return runs, nil
 }

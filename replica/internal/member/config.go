@@ -19,9 +19,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // Config is the immutable configuration of a Member.
@@ -41,7 +41,7 @@ type Config struct {
 	Wall           func() time.Time
 	Log            *logs.Logger
 	Store          StoreGuard
-	Journal        journal.Journal   // nil disables persistence
+	Journal        *wal.Writer       // guarded by the member's mu; nil disables persistence
 	AcceptDataLoss bool              // recovery need not wait for replicas with newer data
 	Executor       *executor.Machine // runs the service in this incarnation
 	Memory         *budget.Budget    // budget of this incarnation, shared with Executor

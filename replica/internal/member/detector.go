@@ -39,7 +39,7 @@ func (m *Member) excludePause(pause, now time.Duration) {
 		}
 	}
 	m.paused += pause
-	shift(&m.writer.since, &m.contact.strandedAt)
+	shift(&m.writeBegan, &m.contact.strandedAt)
 	if m.upstream != nil {
 		shift(&m.upstream.lastRecv)
 	}

@@ -198,7 +198,7 @@ func (tr *Tracker) hasAcknowledged(p *peer, k orderstate.OrderNum) bool {
 
 // stableWithout reports whether entry k would be stable without the members that match.
 func (tr *Tracker) stableWithout(match func(*peer) bool, k orderstate.OrderNum) bool {
-	return tr.pr.state.Stable() >= k || tr.m.writer.isDurable(k) &&
+	return tr.pr.state.Stable() >= k || tr.m.Journal.IsDurable(k) &&
 		!tr.peers.contains(func(p *peer) bool { return p.stage.isRequired() && !match(p) && !tr.hasAcknowledged(p, k) })
 }
 

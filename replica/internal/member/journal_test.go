@@ -16,7 +16,11 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
+
+// The limits of package wal: for a payload that it copies, and for the requests in a record.
+const maxCopyBytes, maxRecordBytes = 16 << 10, 1 << 20
 
 // fakeJournal collects records in memory. They become durable when the test calls SetDurable.
 type fakeJournal struct {
@@ -62,7 +66,7 @@ func (w *fakeJournal) load(t *testing.T, m *Member) *orderstate.Backup {
 			}
 		}
 		for _, p := range kept.GetMessages() {
-			msg, err := m.decodeMessage(p)
+			msg, err := m.seal.MessageFromProto(p)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -75,8 +79,7 @@ func (w *fakeJournal) load(t *testing.T, m *Member) *orderstate.Backup {
 // addJournal gives m a fakeJournal and a key for authenticating order entries.
 func addJournal(m *Member) *fakeJournal {
 	w := new(fakeJournal)
-	m.Journal, m.seal = w, wire.NewSeal(make([]byte, secretSize))
-	m.writer = newJournalWriter(m.common)
+	m.Journal, m.seal = wal.NewWriter(w, memory), wire.NewSeal(make([]byte, secretSize))
 	return w
 }
 
@@ -114,8 +117,8 @@ func TestJournalMatchesPrimaryLog(t *testing.T) {
 	for _, o := range h.Above(0) {
 		a, _ := again.Lookup(o.Message())
 		b, _ := h.Lookup(o.Message())
-		want, _ := b.Body.(*executor.Body)
-		got, _ := a.Body.(*executor.Body)
+		want, _ := b.Body.(*wire.Body)
+		got, _ := a.Body.(*wire.Body)
 		if want != nil && (got.Method != want.Method || !bytes.Equal(got.Payload, want.Payload)) ||
 			a.Nonce != b.Nonce || a.Digest != b.Digest {
 			t.Errorf("journaled request of entry %v differs from the primary's", o)
@@ -190,7 +193,7 @@ func TestClosedMemberDoesNotWriteJournal(t *testing.T) {
 	m.Close()
 	wrote := len(w.records)
 	m.mu.Lock()
-	m.writer.markDurable(uint64(wrote))
+	m.Journal.SetDurable(uint64(wrote))
 	pr.state.Open(orderstate.Nonce{1}, m.seal.DigestOpening(orderstate.Nonce{1}), nil, 1)
 	pr.Tracker.flushPending = true
 	m.mu.Unlock()
@@ -204,8 +207,8 @@ func TestClosedMemberDoesNotWriteJournal(t *testing.T) {
 func TestMemberRejectsPeersWhileLoadingJournal(t *testing.T) {
 	t.Parallel()
 	m, _ := newTestMember(t, "a", clock.System())
-	owner := journal.Owner{Group: 7, Service: "s", Replica: "a", Secret: make([]byte, secretSize)}
-	h, err := NewRecovery(m, owner, executor.ProtocolState{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
+	h, err := NewRecovery(m, 7, make([]byte, secretSize), executor.ProtocolState{},
+		election.State{Epoch: 1, Group: election.Group{ID: 7}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -227,8 +230,8 @@ func TestMemberRejectsPeersWhileLoadingJournal(t *testing.T) {
 func TestRecoveringReplicaReportsIncompleteLogInAnyEpoch(t *testing.T) {
 	t.Parallel()
 	m, _ := newTestMember(t, "a", clock.System())
-	owner := journal.Owner{Group: 7, Service: "s", Replica: "a", Secret: make([]byte, secretSize)}
-	h, err := NewRecovery(m, owner, executor.ProtocolState{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
+	h, err := NewRecovery(m, 7, make([]byte, secretSize), executor.ProtocolState{},
+		election.State{Epoch: 1, Group: election.Group{ID: 7}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -267,7 +270,7 @@ func TestStableReplyWaitsForPrimaryDiskSync(t *testing.T) {
 	if !(pendingOutput{pr, 1, 5, true, false}).isSafe() || pr.state.Stable() != 5 {
 		t.Errorf("after the sync: want the reply released and stable point 5, got stable point %d", pr.state.Stable())
 	}
-	if m.writer.since != 0 || m.writer.hasUnwritten(pr.history()) {
+	if m.writeBegan != 0 || m.Journal.HasUnwritten(pr.history()) {
 		t.Error("journal writer still has pending data after the last sync")
 	}
 }
@@ -289,8 +292,8 @@ func TestJournalRecordsLateEpochStart(t *testing.T) {
 		t.Fatal(err)
 	}
 	got := wire.StartsFromProto(record.GetStarts())
-	if len(got) != 1 || got[0] != late || m.writer.durable.epoch != 3 {
-		t.Errorf("last record has starts %v, durable epoch %d; want %v, 3", got, m.writer.durable.epoch, late)
+	if len(got) != 1 || got[0] != late || m.Journal.Durable().Epoch != 3 {
+		t.Errorf("last record has starts %v, durable epoch %d; want %v, 3", got, m.Journal.Durable().Epoch, late)
 	}
 }
 

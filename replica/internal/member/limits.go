@@ -36,8 +36,6 @@ const (
 	maxUnackedEntries     = 64      // entries that trigger a backup's acknowledgement
 	maxUnackedBytes       = 1 << 20 // with a larger log, a backup acknowledges every entry immediately
 	maxLog                = 1 << 18 // entries of the log
-	// journalCheckpointTurns entries trigger a checkpoint; twice as many at the primary.
-	journalCheckpointTurns = 1 << 16
 	// maxOutstanding limits both a session's unordered requests and its unacknowledged replies.
 	maxOutstanding = 1 << 13
 	maxSessions    = 10_000   // per group; also limits the streams that wait for a session

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // Member is the protocol state of one incarnation of a replica. It is safe for concurrent use.
@@ -39,7 +40,7 @@ type Member struct {
 	suspicion *Suspicion // evidence that the primary has failed; nil while its messages arrive
 	stopping  bool       // a graceful stop has begun
 
-	writer           journalWriter
+	writeBegan       time.Duration // when the journal record in flight was written; 0 if there is none
 	clients          clients
 	replaceGroup     uint64           // ID of the group that an operator asked to replace, or 0
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
@@ -49,11 +50,13 @@ type Member struct {
 // New returns a member without a state. ctx spans the incarnation, and end must cancel it.
 func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 	c.Quarantine, c.Timeline = cmp.Or(c.Quarantine, new(Quarantine)), cmp.Or(c.Timeline, new(Timeline))
+	c.Journal = cmp.Or(c.Journal, new(wal.Writer))
 	c.NeverPrimary = cmp.Or(c.NeverPrimary, new(atomic.Bool))
 	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
-	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1)}
+	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1),
+		journal: make(chan struct{}, 1)}
 	m.time.Group = clock.NewGroup(c.Wall, c.Clock)
-	m.writer, m.clients = newJournalWriter(m.common), newClients(m)
+	m.clients = newClients(m)
 	if c.Standby != SemiActive {
 		m.standby = &standby{common: m.common}
 	}
@@ -64,11 +67,11 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 func (m *Member) Close() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for h := m.role.history(); m.writer.hasUnwritten(h); { // the next incarnation reads the journal
-		m.writer.writeRecord(h)
+	for h := m.role.history(); m.Journal.HasUnwritten(h); { // the next incarnation reads the journal
+		m.writeRecord(h)
 	}
-	m.writer.writeChecksums()
-	m.writer.closed = true
+	m.writeChecksums()
+	m.Journal.Close()
 	m.role = stopped{m.role}
 	m.Executor.Close()
 	m.notify(changes{state: true})
@@ -92,13 +95,14 @@ type signals struct {
 	waiting    int           // goroutines waiting on progress
 	ackWaiters int           // those of them that need acknowledgements from backups
 	work       chan struct{} // capacity 1; signalled when there may be entries to execute
+	journal    chan struct{} // capacity 1; see JournalDue
 }
 
 // notify schedules the writes and messages that follow from a change, and wakes the waiters.
 func (m *Member) notify(ch changes) {
 	pr := m.primary()
-	if m.writer.journal != nil && m.ctx.Err() == nil {
-		m.writer.schedule(m.role.history(), pr != nil && pr.Tracker.peers.members() == 0)
+	if m.Journal.Enabled() && m.ctx.Err() == nil {
+		m.scheduleJournal(pr != nil && pr.Tracker.peers.members() == 0)
 	}
 	if bk := m.role.asBackup(); bk != nil && (ch.Appended > 0 || ch.Missing) {
 		bk.handleLogGrowth(ch.Changes)
@@ -152,8 +156,8 @@ func (m *Member) notify(ch changes) {
 // entries that are not in the journal yet, which can be stable while this replica is joining.
 func (m *Member) compactLog() {
 	executed := m.Executor.Executed()
-	if m.writer.journal != nil {
-		executed = min(executed, m.writer.written.last)
+	if m.Journal.Enabled() {
+		executed = min(executed, m.Journal.Written())
 	}
 	if bk := m.role.asBackup(); bk != nil {
 		bk.state.Compact(executed)
@@ -202,7 +206,7 @@ func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
 		m.role.peerSet().wake()
 	}
 	if pr == nil || !pr.Tracker.flushPending {
-		m.writer.flush(m.role.history())
+		m.flushJournal()
 	}
 	for !cond() {
 		if m.signals.replicated == nil {
@@ -223,7 +227,7 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	m.signals.waiting++
 	defer func() { m.signals.waiting-- }()
 	if pr := m.primary(); pr == nil || !pr.Tracker.flushPending { // otherwise SendNull flushes the journal
-		m.writer.flush(m.role.history())
+		m.flushJournal()
 	}
 	for !cond() {
 		if err := m.awaitSignal(ctx, m.signals.changed, m.signals.progress); err != nil {

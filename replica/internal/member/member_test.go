@@ -404,7 +404,7 @@ func (g *scriptedGroup) prepare(c *scriptedReplica) error {
 		return err
 	}
 	bk.start = nil
-	runs, err := bk.m.sealRuns(bk.state.History(), known)
+	runs, err := bk.m.seal.CloseAll(bk.state.History(), known)
 	if err != nil {
 		return err
 	}

@@ -206,7 +206,7 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	wantUsage("ordered:", 0, empty+size+entryOverhead)
+	wantUsage("ordered:", 0, empty+size+wire.MessageOverhead)
 	entry.Run()
 	r.EndTurn(entry)
 	m.mu.Lock()

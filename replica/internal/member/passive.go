@@ -6,17 +6,13 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// State is a complete checkpoint from another replica that has not been restored yet.
-type State interface {
-	// Checkpoint opens the checkpoint. It may be called repeatedly until Close.
-	Checkpoint() (*checkpoint.Checkpoint, error)
-	Close() error
-}
+// Staged is a checkpoint that has not been restored yet. The member holds it for a passive backup,
+// and returns it from BeginRestore or closes it.
+type Staged interface{ Close() error }
 
 // standby is the state of a passive backup (FIG. 2), which keeps a checkpoint and the subsequent
 // log instead of executing. A nil *standby represents a semi-active backup. It is guarded by mu.
@@ -24,7 +20,7 @@ type standby struct {
 	*common
 
 	at          orderstate.OrderNum // last entry in the checkpoint
-	state       State               // nil once the service has restored it
+	state       Staged              // nil once the service has restored it
 	restoring   bool                // a restore is in progress
 	since       time.Duration       // when the checkpoint was adopted
 	awake       bool                // executes entries because it is about to become primary
@@ -34,13 +30,13 @@ type standby struct {
 	blockedBy   string              // method whose streaming calls delay the next checkpoint
 	restoreTime time.Duration       // duration of the restore during a takeover
 
-	superseded State         // an older checkpoint that Restore may still be reading
+	superseded Staged        // an older checkpoint that Restore may still be reading
 	refreshing bool          // a warm backup is fetching a checkpoint with permission to pause
 	restoredAt time.Duration // when the latest restore ended
 }
 
 // reset sets the initial checkpoint. state is nil if the service has already restored it.
-func (s *standby) reset(at orderstate.OrderNum, state State) {
+func (s *standby) reset(at orderstate.OrderNum, state Staged) {
 	if s != nil {
 		*s = standby{common: s.common, at: at, state: state, since: s.Clock()}
 	}
@@ -169,7 +165,7 @@ func (m *Member) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method str
 
 // AdoptCheckpoint replaces the backup's checkpoint once the new one is stable, so that no later
 // epoch can replace its entries. It takes ownership of state only on success.
-func (m *Member) AdoptCheckpoint(ctx context.Context, state State, at orderstate.OrderNum, in orderstate.Epoch) error {
+func (m *Member) AdoptCheckpoint(ctx context.Context, state Staged, at orderstate.OrderNum, in orderstate.Epoch) error {
 	s := m.standby
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -196,7 +192,7 @@ func (m *Member) AdoptCheckpoint(ctx context.Context, state State, at orderstate
 
 // BeginRestore returns the checkpoint to restore now, or nil, and the group's secret. A cold backup
 // restores only to become primary. Only the goroutine that calls Replay may call it.
-func (m *Member) BeginRestore() (state State, secret []byte) {
+func (m *Member) BeginRestore() (state Staged, secret []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := m.standby

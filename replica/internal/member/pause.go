@@ -12,9 +12,7 @@ func (cm *common) isPaused() bool { return cm.Executor.InSnapshotOrRestore() }
 func (m *Member) RequestCheckpoint() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	w := &m.writer
-	overdue := w.logged >= m.Memory.Limit()/8*3 || w.written.last >= w.checkpointAt+journalCheckpointTurns/2*3
-	return overdue || m.standby != nil || m.requestPause()
+	return m.Journal.CheckpointOverdue() || m.standby != nil || m.requestPause()
 }
 
 // requestPause requests the primary's permission to pause, and reports whether it has been granted.

@@ -1,9 +1,6 @@
 package member
 
 import (
-	"context"
-	"time"
-
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -12,7 +9,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // CheckGroup returns an error unless this replica has the state of the given group. It must succeed
@@ -98,7 +94,7 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 	m.contact.observePrimary(false, false)
 	m.fence, bk.start = elected.GetInSyncRevision(), nil
 	starts := wire.StartsToProto(bk.state.History().Starts())
-	runs, err := bk.m.sealRuns(bk.state.History(), known)
+	runs, err := bk.m.seal.CloseAll(bk.state.History(), known)
 	if m.upstream != nil {
 		m.upstream.cancel(errNewEpoch)
 	}
@@ -130,126 +126,5 @@ func (m *Member) FetchMessage(id *pb.MessageID) []*pb.LoggedMessage {
 	if !ok {
 		return nil
 	}
-	return splitMessage(loggedMessage(logged))
-}
-
-// Snapshot captures the state between two turns, at or after the requested entry. While
-// non-resumable streaming calls are open it waits, and calls onBlocked with their method once per
-// second. Unless req.WaitForStreams is set, the primary eventually aborts those calls and orders a
-// checkpoint barrier.
-func (m *Member) Snapshot(
-	ctx context.Context, req *pb.FetchCheckpointRequest, onBlocked func(method string) error,
-) (*executor.Snapshot, error) {
-	e := orderstate.Epoch(req.GetEpoch())
-	m.recordSnapshotRequest(req)
-	if err := m.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
-		return nil, err
-	}
-	type result struct {
-		snapshot *executor.Snapshot
-		err      error
-	}
-	snapshot := func() (r result) {
-		past, err := m.protocolState(e)
-		if r.err = err; err == nil {
-			r.snapshot, r.err = m.Executor.Snapshot(past)
-		}
-		return r
-	}
-	atBarrier := make(chan result, 1)
-	for n := 0; ; n++ {
-		if err := m.Executor.LockState(ctx); err != nil {
-			return nil, err
-		}
-		method, _ := m.Executor.NonResumableStreams()
-		if method == "" {
-			defer m.Executor.UnlockState()
-			r := snapshot()
-			return r.snapshot, r.err
-		}
-		if n == 0 {
-			defer m.Executor.OnBarrier(func() { atBarrier <- snapshot() })()
-			if !req.GetWaitForStreams() {
-				m.addBlockedSnapshots(1)
-				defer m.addBlockedSnapshots(-1)
-			}
-		}
-		m.Executor.UnlockState()
-		select {
-		case r := <-atBarrier:
-			return r.snapshot, r.err
-		case <-time.After(PollInterval):
-		case <-ctx.Done():
-			return nil, context.Cause(ctx)
-		}
-		if n%10 == 9 {
-			if err := onBlocked(method); err != nil {
-				return nil, err
-			}
-		}
-	}
-}
-
-// errEpochChanged makes the requester restart a state transfer that began in another epoch.
-var errEpochChanged = status.Error(codes.Unavailable, "understudy: the epoch has changed")
-
-// inEpoch reports whether r is the primary of epoch e, or a backup that knows where e starts. Only
-// then are its executed entries known to be part of that epoch's log.
-func inEpoch(r role, e orderstate.Epoch) bool {
-	if bk, ok := r.(*backup); ok {
-		in, _, ok := bk.state.Acknowledgement()
-		return ok && in == e
-	}
-	pr, ok := r.(*Primary)
-	return ok && pr.Epoch == e
-}
-
-// awaitExecuted waits until this replica has executed entry minimum in epoch e. It acquires mu.
-func (m *Member) awaitExecuted(ctx context.Context, e orderstate.Epoch, minimum orderstate.OrderNum) error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	err := m.awaitProgress(ctx, func() bool {
-		return m.role.epoch() > e || m.Executor.Executed() >= minimum && inEpoch(m.role, e)
-	})
-	if err == nil && !inEpoch(m.role, e) {
-		err = errEpochChanged
-	}
-	return err
-}
-
-// addBlockedSnapshots adjusts the number of snapshots that wait for streams. It acquires mu.
-func (m *Member) addBlockedSnapshots(n int) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.blockedSnapshots += n
-}
-
-// protocolState is like executedProtocolState, but fails outside epoch e and for a quarantined
-// state. It acquires mu.
-func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if !inEpoch(m.role, e) {
-		return executor.ProtocolState{}, errEpochChanged
-	}
-	if m.Quarantine.evidence().state != nil {
-		return executor.ProtocolState{}, ErrQuarantined
-	}
-	return m.executedProtocolState(), nil
-}
-
-// executedProtocolState returns the protocol state as of the last executed entry. The caller must
-// hold the state lock and mu.
-func (m *Member) executedProtocolState() executor.ProtocolState {
-	h, executed := m.role.history(), m.Executor.Executed()
-	past := executor.ProtocolState{
-		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.storeVersion(),
-		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.clients.absent)),
-		Methods: m.Methods.List(),
-	}
-	now := m.Clock()
-	for s, since := range m.clients.absent {
-		past.Absent[s] = now - since
-	}
-	return past
+	return splitMessage(wire.MessageToProto(logged))
 }

@@ -154,7 +154,7 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 		return nil
 	}
 	limit := pr.m.Timeouts().Reconcile()
-	if pr.m.writer.isSlow() {
+	if pr.m.writeExceeds(pr.m.Clock(), PollInterval) {
 		limit += pr.m.Timeouts().Stall() // long enough for a stalled disk to cause a failover
 	}
 	waiting, cancel := withQuotaTimeout(ctx, limit)
@@ -226,8 +226,8 @@ func (pr *Primary) runTurn(ctx context.Context, t *executor.Turn, order orderFun
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.finishTurn(); m.writer.hasChecksums() {
-		signal(m.writer.due)
+	if m.finishTurn(); m.hasUnwrittenChecksums() {
+		signal(m.signals.journal)
 	}
 	return nil
 }
@@ -294,7 +294,7 @@ func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epo
 	if err != nil {
 		return nil, err
 	}
-	if m.writer.journal != nil {
+	if m.Journal.Enabled() {
 		primary.SetDurable(0, origin.Executed)
 	}
 	m.Executor.Bootstrap(secret)
@@ -308,7 +308,7 @@ func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epo
 		m.view = created
 	}
 	m.applyGroupRecord(group)
-	m.writer.startAt(history)
+	m.Journal.StartAt(history, 0)
 	m.group, m.secret, m.seal, m.fence = group.ID, secret, wire.NewSeal(secret), int64(e)
 	return newPrimary(m, primary, nil, peerSet{}), nil
 }
@@ -386,7 +386,7 @@ func (pr *Primary) SendNull() {
 	}
 	if pr.Tracker.flushPending {
 		pr.Tracker.flushPending = false
-		pr.m.writer.flush(pr.m.role.history()) // it may have been deposed meanwhile
+		pr.m.flushJournal() // it may have been deposed meanwhile
 	}
 }
 

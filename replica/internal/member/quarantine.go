@@ -11,13 +11,11 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/encoding/protowire"
-	"google.golang.org/protobuf/proto"
-
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // Quarantine records the evidence that a replica differs from its group. A quarantined replica
@@ -201,64 +199,38 @@ func (m *Member) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
 // saveQuarantine appends the recorded mismatches to the journal if they have changed, or if there
 // are any and repeat is set. It returns the number of the record, or 0 if it appended none.
 func (m *Member) saveQuarantine(repeat bool) uint64 {
-	w, e := &m.writer, m.Quarantine.evidence()
+	e := m.Quarantine.evidence()
 	// During WithRecoverFrom the journal is the new group's, and must stay empty.
-	if w.journal == nil || w.closed || m.role.history() == nil || m.role.epoch() == recoveryEpoch {
+	if m.role.history() == nil || m.role.epoch() == recoveryEpoch {
 		return 0
 	}
 	if e.state != nil && e.state.Replayed { // a restart verifies the entry again, perhaps with other settings
 		e.state = nil
 	}
-	now := evidence{state: e.state, release: e.release}
-	if now == w.quarantine && (!repeat || now == evidence{}) {
-		return 0
-	}
-	w.quarantine = now
-	record, err := proto.Marshal(&pb.JournalRecord{Quarantine: &pb.Quarantine{
-		Build: m.Build, State: mismatchToProto(e.state), Release: mismatchToProto(e.release),
-	}})
-	if err != nil {
-		m.end(err)
-		return 0
-	}
-	defer w.journal.RequestSync()
-	return w.journal.Append(record)
+	return m.Journal.WriteQuarantine(
+		&pb.Quarantine{Build: m.Build, State: mismatchToProto(e.state), Release: mismatchToProto(e.release)}, repeat)
 }
 
 // RetainQuarantine appends the recorded mismatches to the journal again and waits until they are
 // durable. It must precede the commit of a checkpoint, which drops earlier records.
-func (m *Member) RetainQuarantine(ctx context.Context) (err error) {
+func (m *Member) RetainQuarantine(ctx context.Context) error {
 	m.mu.Lock()
 	number := m.saveQuarantine(true)
 	m.mu.Unlock()
-	if number > 0 {
-		_, err = m.Journal.WaitDurable(ctx, number-1)
-	}
-	return err
+	return m.Journal.Await(ctx, number)
 }
 
-var quarantineField = new(pb.JournalRecord).ProtoReflect().Descriptor().Fields().ByName("quarantine").Number()
-
-// QuarantineRecord decodes a journal record that holds a quarantine. For others it returns nil.
-func QuarantineRecord(record []byte) *pb.Quarantine {
-	if field, _, _ := protowire.ConsumeTag(record); field != quarantineField {
-		return nil
+// LoadQuarantine restores the mismatches saved in a journal. It drops those that a different build
+// recorded, unless the checkpoint may include the mismatched entry and thus hold a wrong state.
+func (m *Member) LoadQuarantine(log *wal.Log) {
+	saved, checkpoint := log.Quarantine, noLimit
+	if log.Base != nil {
+		checkpoint = orderstate.OrderNum(log.Base.Header.GetExecuted())
 	}
-	var decoded pb.JournalRecord
-	if proto.Unmarshal(record, &decoded) != nil {
-		return nil // recovery rejects the journal
-	}
-	return decoded.GetQuarantine()
-}
-
-// LoadQuarantine restores the mismatches saved in a journal whose checkpoint ends at entry
-// checkpoint. It drops those that a different build recorded, unless the checkpoint includes the
-// mismatched entry and may therefore hold a wrong state.
-func (m *Member) LoadQuarantine(saved *pb.Quarantine, checkpoint orderstate.OrderNum) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	state, release := mismatchFromProto(saved.GetState()), mismatchFromProto(saved.GetRelease())
-	m.writer.quarantine = evidence{state: state, release: release}
+	m.Journal.SetQuarantine(saved)
 	sameBuild := saved.GetBuild() == m.Build
 	if state != nil && (sameBuild || checkpoint >= state.First && !m.Quarantine.Stateless) {
 		m.Quarantine.add(state, 0, true)
@@ -273,7 +245,8 @@ func mismatchToProto(d *executor.Mismatch) *pb.Mismatch {
 	if d == nil {
 		return nil
 	}
-	return &pb.Mismatch{First: uint64(d.First), Last: uint64(d.Last), Method: d.Method, Description: d.Detail}
+	return &pb.Mismatch{First: uint64(d.First), Last: uint64(d.Last), Method: d.Method,
+		Description: strings.ToValidUTF8(d.Detail, "?")} // it may quote an error
 }
 
 func mismatchFromProto(p *pb.Mismatch) *executor.Mismatch {

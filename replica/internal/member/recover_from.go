@@ -6,12 +6,10 @@ import (
 	"math"
 	"sync"
 
-	"google.golang.org/protobuf/proto"
-
-	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // recoveryEpoch is the last epoch of a group that is being recovered. It is higher than any elected
@@ -28,15 +26,16 @@ type GroupRecovery struct {
 	executor.EffectLog
 	m       *Member
 	log     *Recovery
-	journal journal.Journal
+	journal *wal.Writer
 
 	mu      sync.Mutex          // held while a result is ordered; guards the fields below
 	settled orderstate.OrderNum // the last entry before the results that are being ordered
 	last    orderstate.OrderNum // the newest entry, including results
 }
 
-// NewGroupRecovery prepares to recover log, which was read from old. Call it before log.ExecuteAll.
-func NewGroupRecovery(log *Recovery, old journal.Journal) *GroupRecovery {
+// NewGroupRecovery prepares to recover log, which was read from the journal of old. Call it before
+// log.ExecuteAll.
+func NewGroupRecovery(log *Recovery, old *wal.Writer) *GroupRecovery {
 	r := &GroupRecovery{EffectLog: log.m, m: log.m, log: log, journal: old}
 	log.m.Executor.SetEffectLog(r)
 	return r
@@ -106,14 +105,8 @@ func (r *GroupRecovery) OrderEffect(
 	if ctx.Err() != nil || r.m.ctx.Err() != nil {
 		return ErrNotPrimary
 	}
-	record, err := proto.Marshal(&pb.JournalRecord{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.settled),
-		EffectResult: outcome}})
-	if err == nil {
-		n := r.journal.Append(record)
-		r.journal.RequestSync()
-		_, err = r.journal.WaitDurable(r.m.ctx, n-1)
-	}
-	if err != nil {
+	number := r.journal.WriteResult(&pb.RecoveryResult{Turn: uint64(r.settled), EffectResult: outcome})
+	if err := r.journal.Await(r.m.ctx, number); err != nil {
 		r.m.end(fmt.Errorf("replica: WithRecoverFrom: %w", err))
 		return ErrNotPrimary
 	}

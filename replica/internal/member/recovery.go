@@ -8,16 +8,14 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // Recovery rebuilds a backup from the journal of an earlier incarnation that is still in-sync. The
@@ -44,62 +42,41 @@ type Recovery struct {
 
 // NewRecovery begins a recovery at the journal's checkpoint. m must have no state yet. Call
 // ReplayRecord for each later record and then Start, or discard the Recovery.
-func NewRecovery(m *Member, of journal.Owner, past executor.ProtocolState, view election.State) (*Recovery, error) {
+func NewRecovery(
+	m *Member, group uint64, secret []byte, past executor.ProtocolState, view election.State,
+) (*Recovery, error) {
 	history, err := orderstate.NewHistory(past.Executed, past.LastTime, past.Starts, past.Sessions)
 	if err != nil {
 		return nil, err
 	}
-	b, err := orderstate.RecoverBackup(history, orderstate.Epoch(view.Epoch), m.writer.journal != nil)
+	b, err := orderstate.RecoverBackup(history, orderstate.Epoch(view.Epoch), m.Journal.Enabled())
 	if err != nil {
 		return nil, err
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.secret, m.seal = of.Secret, wire.NewSeal(of.Secret)
+	m.secret, m.seal = secret, wire.NewSeal(secret)
 	m.resetChecksums(history, b.Epoch())
-	if past.Store != nil && view.Group.ID == of.Group {
-		m.recoverStoreVersion(of.Group, past.Store)
+	if past.Store != nil && view.Group.ID == group {
+		m.recoverStoreVersion(group, past.Store)
 	}
-	return &Recovery{m: m, group: of.Group, backup: b, past: past, view: view,
+	return &Recovery{m: m, group: group, backup: b, past: past, view: view,
 		changed: m.Methods.Compare(past.Methods)}, nil
 }
 
 var errJournalGap = errors.New("replica: the peer's journal does not continue the local journal")
 
-// ReplayRecord adds a journal record to the log. After BeginPeerRecords, the first record with
-// entries must include the last local entry.
-func (rec *Recovery) ReplayRecord(record []byte) error {
-	var decoded pb.JournalRecord
-	if err := proto.Unmarshal(record, &decoded); err != nil {
-		return err
-	}
-	announced, err := wire.RunsFromProto(decoded.GetOrder())
+// ReplayRecord adds a record of the replica's own journal to the log.
+func (rec *Recovery) ReplayRecord(record wal.Record) error {
+	entries, err := record.Open(rec.m.seal)
 	if err != nil {
 		return err
 	}
-	starts := wire.StartsFromProto(decoded.GetStarts())
-	var order []orderstate.Ordered
-	for _, a := range announced {
-		r, err := rec.m.seal.Open(a)
-		if err != nil {
-			return err
-		}
-		// A peer sends only part of its journal, which may omit the record with the epoch's start.
-		starts = append(starts, orderstate.Start{Epoch: r.Epoch, First: r.EpochFirst})
-		for _, o := range r.Entries {
-			order = append(order, orderstate.Ordered{OrderInfo: o, Epoch: r.Epoch})
-		}
+	order := entries.Order
+	if record.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // another group may use another store
+		rec.m.recoverStoreVersion(rec.group, record.GetStoreVersion())
 	}
-	messages := make([]orderstate.Message, len(decoded.GetMessages()))
-	for i, p := range decoded.GetMessages() {
-		if messages[i], err = rec.m.decodeMessage(p); err != nil {
-			return err
-		}
-	}
-	if decoded.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // another group may use another store
-		rec.m.recoverStoreVersion(rec.group, decoded.GetStoreVersion())
-	}
-	if result := decoded.GetRecoveryResult(); result != nil {
+	if result := record.GetRecoveryResult(); result != nil {
 		rec.results = append(rec.results, result)
 	} else if len(order) > 0 {
 		rec.results = nil // the group ran again after an interrupted GroupRecovery, so drop that recovery's results
@@ -110,13 +87,13 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 		}
 		rec.overlaps = true
 	}
-	if err := rec.backup.Replay(starts, order, messages); err != nil {
+	if err := rec.backup.Replay(entries.Starts, order, entries.Messages); err != nil {
 		return err
 	}
-	rec.checkMethods(decoded.GetMethods(), order)
+	rec.checkMethods(record.GetMethods(), order)
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()
-	rec.m.storeChecksums(decoded.GetChecksums(), rec.Last())
+	rec.m.storeChecksums(record.GetChecksums(), rec.Last())
 	rec.m.replay.recovered.Store(uint64(rec.Last()))
 	return nil
 }
@@ -127,14 +104,43 @@ func (rec *Recovery) Last() orderstate.OrderNum { return rec.backup.Last() }
 // LastTime returns the recorded time of the last entry, in microseconds since 1970.
 func (rec *Recovery) LastTime() int64 { return rec.backup.History().LastTime() }
 
-// IsLogHalfFull reports whether the recovered log is too large to join with. The replica would be
-// evicted while it executes the backlog, and return with an even larger one.
-func (rec *Recovery) IsLogHalfFull() bool {
-	return rec.backup.History().Logged() >= rec.m.Memory.LogLimit()/2
+// BeginPeerRecords prepares for AddPeerRecord. After an error of either, the replica must join from
+// a checkpoint instead.
+func (rec *Recovery) BeginPeerRecords() error {
+	rec.m.mu.Lock()
+	defer rec.m.mu.Unlock()
+	rec.localLast = rec.Last()
+	return rec.checkJoinable()
 }
 
-// BeginPeerRecords marks the following records as coming from another replica's journal.
-func (rec *Recovery) BeginPeerRecords() { rec.localLast = rec.backup.Last() }
+// AddPeerRecord adds a record of another replica's journal to the log and to the local journal. The
+// first record with entries must include the last local entry.
+func (rec *Recovery) AddPeerRecord(record wal.Record) error {
+	if err := rec.ReplayRecord(record); err != nil {
+		return err
+	}
+	rec.m.mu.Lock()
+	defer rec.m.mu.Unlock()
+	if err := rec.checkJoinable(); err != nil {
+		return err
+	}
+	rec.m.Journal.Copy(record)
+	return nil
+}
+
+// checkJoinable returns an error if another release accepted a recovered entry, or if the log is
+// half full. The replica would be evicted while it executes such a backlog, and return with an even
+// larger one.
+func (rec *Recovery) checkJoinable() error {
+	if r := rec.m.otherRelease(rec.past.Executed, rec.Last()); r != nil {
+		return fmt.Errorf("replica: the log has entries of another release (version %q, build %x)",
+			r.GetVersion(), r.GetBuild())
+	}
+	if rec.backup.History().Logged() >= rec.m.Memory.LogLimit()/2 {
+		return errors.New("replica: too many journal entries since the last checkpoint")
+	}
+	return nil
+}
 
 // Join returns the recovered log as a backup of a running epoch. The log must reach entry minimum,
 // and the peer's records must have confirmed the last local entry.
@@ -149,23 +155,9 @@ func (rec *Recovery) Join(
 	return rec.backup, rec.past.Absent, err
 }
 
-// LastEntryInRecord returns the last order number in a journal record, or 0 if there is none.
-func LastEntryInRecord(record []byte) (orderstate.OrderNum, error) {
-	var decoded pb.JournalRecord
-	err := proto.Unmarshal(record, &decoded)
-	if runs := decoded.GetOrder(); len(runs) > 0 {
-		last := runs[len(runs)-1]
-		return orderstate.OrderNum(last.GetFirst() + uint64(last.GetCount()) - 1), err
-	}
-	if c := decoded.GetChecksums(); len(c.GetValues()) > 0 && len(decoded.GetStarts()) == 0 {
-		return orderstate.OrderNum(c.GetFirst() + uint64(len(c.GetValues())) - 1), err
-	}
-	return 0, err
-}
-
 // Start makes the member an in-sync backup with the recovered log. later is the checkpoint, or nil
 // if the service has already restored it.
-func (rec *Recovery) Start(later State) {
+func (rec *Recovery) Start(later Staged) {
 	m, bk := rec.m, newBackup(rec.m, rec.backup, nil)
 	bk.inSync, bk.recovering, bk.staleness = true, true, rec.Staleness
 	m.mu.Lock()
@@ -176,14 +168,14 @@ func (rec *Recovery) Start(later State) {
 	}
 	m.role, m.group, m.knownPrimary, m.fence = bk, rec.group, rec.view.Primary, rec.view.InSyncRevision
 	m.applyGroupRecord(rec.view.Group) // clients can attach now, and need the protocol version
-	m.writer.initBackup(rec.backup)
+	m.startBackupJournal(rec.backup)
 	m.standby.reset(rec.backup.History().CompactedTo(), later)
 	m.notify(changes{state: true})
 }
 
 // ExecuteAll executes the whole recovered log without a primary, and waits until that is done. The
 // incarnation cannot join a group afterwards. later is as in Start.
-func (rec *Recovery) ExecuteAll(ctx context.Context, later State) error {
+func (rec *Recovery) ExecuteAll(ctx context.Context, later Staged) error {
 	if _, err := rec.backup.Start(recoveryEpoch, rec.backup.Last()+1, nil); err != nil {
 		return err
 	}
@@ -227,7 +219,7 @@ func (m *Member) MayBeIncomplete() bool {
 // only at level Stable, and only if it is synced and not stale.
 func (bk *backup) mayBeIncomplete() bool {
 	stale := bk.staleness.Copied || bk.isBehind()
-	return bk.recovering && (bk.m.level() != understudy.Stable || !bk.m.writer.survivesPowerLoss() || stale) &&
+	return bk.recovering && (bk.m.level() != understudy.Stable || !bk.m.Journal.SurvivesPowerLoss() || stale) &&
 		!bk.m.AcceptDataLoss
 }
 

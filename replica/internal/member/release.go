@@ -75,7 +75,7 @@ func (o pendingOutput) mayBeStale() bool {
 
 // isSafe reports whether the output's entries are as replicated and durable as its level requires.
 func (o pendingOutput) isSafe() bool {
-	return o.isReplicated() && (!o.stable || o.m.writer.isDurable(o.k))
+	return o.isReplicated() && (!o.stable || o.m.Journal.IsDurable(o.k))
 }
 
 // isReplicated reports whether the backups have acknowledged enough for the output to be sent. At

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
@@ -34,7 +35,7 @@ func newReplayBackup(t *testing.T, handler func(m *Member)) *Member {
 		q := orderstate.SeqNum(i + 1)
 		(&ClientStream{m: m, session: 1}).logFrame(orderstate.Message{
 			MessageID: orderstate.MessageID{Session: 1, SeqNum: q}, Digest: uint64(q),
-			Body: &executor.Body{Method: "/a/b"},
+			Body: &wire.Body{Method: "/a/b"},
 		})
 		run.Entries = append(run.Entries,
 			orderstate.OrderInfo{OrderNum: orderstate.OrderNum(i + 2), Session: 1, SeqNum: q, First: 1,
@@ -149,7 +150,7 @@ func TestCheckpointIsNotAdoptedDuringExecution(t *testing.T) {
 			m.mu.Lock()
 			(&ClientStream{m: m, session: 1}).logFrame(orderstate.Message{
 				MessageID: orderstate.MessageID{Session: 1, SeqNum: newest - 1}, Digest: newest,
-				Body: &executor.Body{Method: "/a/b"},
+				Body: &wire.Body{Method: "/a/b"},
 			})
 			_, err := m.backup().receive([]orderstate.Run{{
 				Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: newest, Count: 1},

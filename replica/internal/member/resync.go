@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // Resync is one attempt to resolve a mismatch, by comparing a backup's state with the primary's or
@@ -20,9 +21,9 @@ type Resync struct {
 	Ctx      context.Context // ends when the stream to the primary does, or the log is half full
 	Primary  election.Replica
 	Request  *pb.FetchCheckpointRequest
-	Replace  bool            // the state must be replaced rather than compared
-	Position JournalPosition // the journal records that the primary's checkpoint supersedes
-	Secret   []byte          // the group's
+	Replace  bool         // the state must be replaced rather than compared
+	Position wal.Position // the journal records that the primary's checkpoint supersedes
+	Secret   []byte       // the group's
 
 	bk     *backup
 	cancel context.CancelCauseFunc
@@ -83,9 +84,9 @@ func (m *Member) BeginResync() (*Resync, error) {
 			!bk.canCompareState(), Secret: m.secret, bk: bk, limit: bk.state.Dispatched(),
 	}
 	if r.Replace {
-		m.writer.generation++
+		m.Journal.Invalidate()
 	}
-	r.Position = m.writer.position()
+	r.Position = m.Journal.End()
 	r.Request = &pb.FetchCheckpointRequest{
 		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(bk.epoch()),
 		ExecutedAtLeast: uint64(bk.state.Last()),

@@ -6,6 +6,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
@@ -97,7 +98,7 @@ func hasShardUpdate(h *orderstate.History, entries []orderstate.Ordered) bool {
 		if o.Kind != orderstate.EffectResult {
 			continue
 		}
-		if msg, ok := h.Lookup(o.Message()); ok && executor.IsShardUpdate(msg.Body.(*executor.Body).Payload) {
+		if msg, ok := h.Lookup(o.Message()); ok && executor.IsShardUpdate(msg.Body.(*wire.Body).Payload) {
 			return true
 		}
 	}
@@ -109,10 +110,5 @@ func hasShardUpdate(h *orderstate.History, entries []orderstate.Ordered) bool {
 func (m *Member) NeedsSync(upTo uint64) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	w := &m.writer
-	needed := w.syncAt != 0 && w.syncAt <= upTo
-	if needed {
-		w.syncAt = 0
-	}
-	return needed
+	return m.Journal.TakeSync(upTo)
 }

@@ -139,5 +139,5 @@ func (t *Takeover) waitsForMinInSync(peer election.Member) bool {
 func (m *Member) LastDurable() orderstate.OrderNum {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.writer.durable.last
+	return m.Journal.Durable().Last
 }

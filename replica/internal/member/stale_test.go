@@ -16,7 +16,7 @@ func TestSupersedingEpochIsNotJournaled(t *testing.T) {
 	m, _ := newTestMember(t, "a", clock.System())
 	makeBackup(t, m)
 	w, bk := addJournal(m), m.backup()
-	m.writer.initBackup(bk.state)
+	m.startBackupJournal(bk.state)
 	if _, err := bk.state.Prepare(2); err != nil {
 		t.Fatal(err)
 	}

@@ -48,8 +48,8 @@ func (m *Member) Fence(ctx context.Context, generation int64) (previous int64, e
 		return previous, nil
 	}
 	number, err := m.appendStoreVersion()
-	if number != 0 {
-		_, err = m.Journal.WaitDurable(ctx, number-1)
+	if err == nil {
+		err = m.Journal.Await(ctx, number)
 	}
 	return previous, err
 }
@@ -58,12 +58,12 @@ func (m *Member) Fence(ctx context.Context, generation int64) (previous int64, e
 func (m *Member) appendStoreVersion() (number uint64, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	w := &m.writer
-	if w.journal == nil || w.closed || m.role.history() == nil {
+	if m.role.history() != nil {
+		number = m.Journal.WriteStoreVersion(m.storeVersion())
+	}
+	if number == 0 {
 		return 0, context.Cause(m.ctx)
 	}
-	number = w.journal.Append(encodeRecord(&pb.JournalRecord{StoreVersion: m.storeVersion()}, nil, nil)...)
-	w.journal.RequestSync()
 	return number, nil
 }
 

@@ -29,7 +29,7 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	var k orderstate.OrderNum
 	order := func(s orderstate.Session, q orderstate.SeqNum, in wire.Input, message []byte) {
 		k++
-		body := &executor.Body{Method: name, Payload: in.Wrap(message)}
+		body := &wire.Body{Method: name, Payload: in.Wrap(message)}
 		run(m.Executor.NewTurn(&orderstate.Message{Body: body}),
 			orderstate.OrderInfo{OrderNum: k, Session: s, SeqNum: q})
 	}

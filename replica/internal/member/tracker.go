@@ -206,7 +206,7 @@ func (tr *Tracker) sendMessage(bs *BackupStream, id orderstate.MessageID) {
 func (tr *Tracker) queueMessage(bs *BackupStream, id orderstate.MessageID) {
 	if m, ok := tr.pr.state.History().Lookup(id); ok {
 		out := bs.reserve(m.Size)
-		out.Messages = append(out.Messages, loggedMessage(m))
+		out.Messages = append(out.Messages, wire.MessageToProto(m))
 	}
 }
 
@@ -382,7 +382,7 @@ func (tr *Tracker) expectsSuccessor() bool {
 	joining := tr.peers.contains(func(p *peer) bool {
 		return p.isConnected(now) && (p.stream.isJoining() || p.mayBeEvicted())
 	})
-	if tr.m.writer.journal != nil {
+	if tr.m.Journal.Enabled() {
 		return joining && tr.pr.trustsStore(now)
 	}
 	return (joining || now < tr.rejoinBy) && now < tr.pr.trustedUntil+tr.m.Timeouts().Reconcile()

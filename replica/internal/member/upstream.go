@@ -145,7 +145,7 @@ func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
 // Join turns a joiner into a backup and starts replaying the spool. state is the unrestored
 // checkpoint of a passive backup, and nil otherwise.
 func (u *Upstream) Join(
-	b *orderstate.Backup, state State, absent map[orderstate.Session]time.Duration, w *pb.ReplicateWelcome,
+	b *orderstate.Backup, state Staged, absent map[orderstate.Session]time.Duration, w *pb.ReplicateWelcome,
 	start *pb.EpochStart,
 ) error {
 	m := u.m
@@ -162,7 +162,7 @@ func (u *Upstream) Join(
 		m.resetChecksums(b.History(), b.Epoch())
 	}
 	m.replay.recovered.Store(uint64(b.Last()))
-	m.writer.initBackup(b)
+	m.startBackupJournal(b)
 	m.Quarantine.replaced(noLimit) // a replica with a pending mismatch joins from the primary's checkpoint
 	m.saveQuarantine(true)
 	m.standby.reset(b.History().CompactedTo(), state)

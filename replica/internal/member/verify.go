@@ -101,17 +101,16 @@ func (cm *common) storeChecksums(c *pb.Checksums, limit orderstate.OrderNum) {
 	}
 }
 
-// nextChecksums returns the next batch of checksums in (*cursor, upTo], and advances the cursor.
-func (cm *common) nextChecksums(cursor *orderstate.OrderNum, upTo orderstate.OrderNum) *pb.Checksums {
-	first, values := cm.Executor.Checksums.Range(*cursor, upTo, checksumBatch)
-	*cursor = first - 1 + orderstate.OrderNum(len(values))
+// nextChecksums returns the first batch of checksums in (after, upTo].
+func (cm *common) nextChecksums(after, upTo orderstate.OrderNum) *pb.Checksums {
+	first, values := cm.Executor.Checksums.Range(after, upTo, checksumBatch)
 	return &pb.Checksums{First: uint64(first), Values: values, Releases: cm.replay.releases}
 }
 
 // checksumsFrom returns the first entry whose checksum this backup requests from its primary. It
 // returns 0 for a backup without a journal that executes at once, which never replays later.
 func (m *Member) checksumsFrom() uint64 {
-	if m.standby == nil && m.writer.journal == nil {
+	if m.standby == nil && !m.Journal.Enabled() {
 		return 0
 	}
 	if h := m.role.history(); h != nil {
@@ -129,7 +128,8 @@ func (bs *BackupStream) sendChecksums(resp *pb.ReplicateResponse) {
 	if !bs.wantsChecksums || m.Executor.Checksums.Last() <= bs.checksummed {
 		return
 	}
-	resp.Checksums = m.nextChecksums(&bs.checksummed, math.MaxUint64)
+	resp.Checksums = m.nextChecksums(bs.checksummed, math.MaxUint64)
+	bs.checksummed = orderstate.OrderNum(resp.Checksums.First+uint64(len(resp.Checksums.Values))) - 1
 	if len(resp.Checksums.Values) == checksumBatch {
 		signal(bs.out.wake)
 	}
@@ -251,30 +251,4 @@ func (m *Member) awaitSuccessorReplay(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	_, _ = pr.Handover.AwaitSuccessor(ctx, "") // a successor verifies the rest when it takes over
-}
-
-// CheckRelease returns an error if another release accepted any of the recovered entries.
-func (rec *Recovery) CheckRelease() error {
-	rec.m.mu.Lock()
-	defer rec.m.mu.Unlock()
-	if r := rec.m.otherRelease(rec.past.Executed, rec.Last()); r != nil {
-		return fmt.Errorf("replica: the log has entries of another release (version %q, build %x)",
-			r.GetVersion(), r.GetBuild())
-	}
-	return nil
-}
-
-// hasChecksums reports whether there are new checksums of entries that the journal already holds.
-func (w *journalWriter) hasChecksums() bool {
-	return w.journal != nil && !w.closed && w.checksummed < min(w.written.last, w.Executor.Checksums.Last())
-}
-
-// writeChecksums journals, in separate records, the checksums that were not written along with
-// entries. Nothing waits for these records, and they do not delay the next write.
-func (w *journalWriter) writeChecksums() {
-	for w.hasChecksums() {
-		record := encodeRecord(&pb.JournalRecord{Checksums: w.nextChecksums(&w.checksummed, w.written.last)}, nil, nil)
-		w.logged += len(record[0])
-		w.journal.Append(record...)
-	}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
 // upstream is the stream to the primary.
@@ -197,7 +198,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 	var start *pb.EpochStart
 	states := make(chan *joinState, 1)
 	failed := make(chan error, 2)                  // one slot for each goroutine below
-	transfer, stop := ctx, context.CancelFunc(nil) // replaced when the transfer starts
+	stateCtx, stop := ctx, context.CancelFunc(nil) // replaced when the transfer starts
 	responses := make(chan *pb.ReplicateResponse)
 	go func() {
 		for {
@@ -228,10 +229,10 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			}
 			in.joinAccepted.Store(true)
 			var stallCtx context.Context
-			var timer *stallTimer
-			stallCtx, timer, stop = withStallTimer(ctx, in.m.Timeouts().Transfer(), &errStalled)
+			var timer *transfer.StallTimer
+			stallCtx, timer, stop = transfer.WithStallTimer(ctx, in.m.Timeouts().Transfer(), transfer.ErrStalled)
 			defer stop()
-			transfer = stallCtx
+			stateCtx = stallCtx
 			// Use spawn so that the next incarnation waits: both would restore into the same
 			// service.
 			in.spawn(func() {
@@ -244,7 +245,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			in.startAcks(ctx, stream, u)
 		case state := <-states:
 			stop()
-			transfer = ctx
+			stateCtx = ctx
 			if err := u.Join(state.backup, state.deferred, state.absent, welcome, start); err != nil {
 				return err
 			}
@@ -255,8 +256,8 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			}
 		case err := <-failed:
 			return err
-		case <-transfer.Done(): // also covers a closed stream, which the receiver may not report
-			return context.Cause(transfer)
+		case <-stateCtx.Done(): // also covers a closed stream, which the receiver may not report
+			return context.Cause(stateCtx)
 		}
 	}
 }
@@ -323,7 +324,7 @@ func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []o
 	if err != nil {
 		return err
 	}
-	ctx, timer, stop := withStallTimer(ctx, in.m.Timeouts().Step(), &errFetchStalled)
+	ctx, timer, stop := transfer.WithStallTimer(ctx, in.m.Timeouts().Step(), errFetchStalled)
 	defer stop()
 	messages, req := member.NewFetch(in.m, ids)
 	stream, err := peer.Fetch(ctx, req)
@@ -341,7 +342,7 @@ func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []o
 			}
 			return err
 		}
-		timer.reset()
+		timer.Reset()
 		if enough, err = messages.Receive(resp.GetMessages()); err != nil {
 			return err
 		}

@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 const (
@@ -69,23 +70,39 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 		view := in.m.View()
 		return mayWait() && in.n.app.Executing() != "" && (view.Primary != in.self || len(view.InSync) == 1)
 	}
-	limit := func() (context.Context, func()) { return withIdleTimeout(ctx, in.m.Timeouts().Step(), busy) }
-	state, at, err := in.m.FinalSnapshot(ctx, limit)
-	if end(); err != nil {
-		if state != nil {
-			_ = state.Write(io.Discard) // lets the service release its snapshot
-		}
+	at, _ := in.m.CheckpointDue()
+	if err := in.m.RetainQuarantine(ctx); err != nil { // not possible once the incarnation has ended
 		return err
 	}
+	execution, stop := withIdleTimeout(ctx, in.m.Timeouts().Step(), busy)
+	defer stop()
+	state, err := in.m.Capture(execution,
+		member.CaptureOptions{AtLeast: at.Last, AnyEpoch: true, Confirm: member.ConfirmStable})
+	if err != nil {
+		return err
+	}
+	confirmation, cancel := context.WithTimeout(ctx, in.m.Timeouts().Step())
+	defer cancel()
+	err = state.AwaitConfirmed(confirmation)
+	if end(); err != nil {
+		_ = state.Write(io.Discard)
+		return err
+	}
+	return in.saveCheckpoint(state, func(c journal.CheckpointWriter) error { return in.commitCheckpoint(ctx, c, at) })
+}
+
+// saveCheckpoint writes state to a new checkpoint of the journal, and passes that to commit.
+func (in *incarnation) saveCheckpoint(state *member.Captured, commit func(journal.CheckpointWriter) error) error {
 	c, err := in.n.config.Journal.NewCheckpoint()
 	if err != nil {
+		_ = state.Write(io.Discard)
 		return err
 	}
 	defer c.Close()
 	if err := state.Write(c); err != nil {
 		return err
 	}
-	return in.commitCheckpoint(ctx, c, at)
+	return commit(c)
 }
 
 // checkpointLoop writes a checkpoint when the journal's log is large or old, or the disk is full.
@@ -132,28 +149,29 @@ func (in *incarnation) isDiskFull() bool {
 
 // writeCheckpoint writes a checkpoint and commits it once its entries are stable (the stable
 // checkpoint rule). A later epoch may replace unstable entries, which a checkpoint could not undo.
-func (in *incarnation) writeCheckpoint(at member.JournalPosition) error {
-	state, err := in.m.JournalSnapshot(in.ctx, at.Last)
-	if err != nil || state == nil {
+func (in *incarnation) writeCheckpoint(at wal.Position) error {
+	options, ok := in.m.CheckpointOptions(at)
+	if !ok {
+		return nil
+	}
+	state, err := in.m.Capture(in.ctx, options)
+	switch {
+	case errors.Is(err, member.ErrStreamsOpen): // try again later
+		return nil
+	case err != nil:
 		return err
 	}
-	c, err := in.n.config.Journal.NewCheckpoint()
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	if err := state.Write(c); err != nil {
-		return err
-	}
-	if err := in.m.AwaitConfirmed(in.ctx, state); err != nil {
-		return err
-	}
-	return in.commitWhenStable(c, state.Executed(), at)
+	return in.saveCheckpoint(state, func(c journal.CheckpointWriter) error {
+		if err := state.AwaitConfirmed(in.ctx); err != nil {
+			return err
+		}
+		return in.commitWhenStable(c, state.Executed(), at)
+	})
 }
 
 // commitWhenStable commits a checkpoint as of entry executed, once that entry is stable.
 func (in *incarnation) commitWhenStable(
-	c journal.CheckpointWriter, executed orderstate.OrderNum, at member.JournalPosition,
+	c journal.CheckpointWriter, executed orderstate.OrderNum, at wal.Position,
 ) error {
 	for !in.m.IsStable(executed) {
 		if err := in.pause(member.PollInterval); err != nil {
@@ -165,7 +183,7 @@ func (in *incarnation) commitWhenStable(
 
 // commitCheckpoint replaces the journal's records up to at with c, whose entries must be stable.
 func (in *incarnation) commitCheckpoint(
-	ctx context.Context, c journal.CheckpointWriter, at member.JournalPosition,
+	ctx context.Context, c journal.CheckpointWriter, at wal.Position,
 ) error {
 	// With Async journals, give the peers time to flush the entries.
 	select {
@@ -190,13 +208,4 @@ func (in *incarnation) commitCheckpoint(
 	}
 	in.m.RecordCheckpoint(at)
 	return nil
-}
-
-// commitFetched commits a checkpoint that a passive backup has fetched, if there is a journal.
-func (in *incarnation) commitFetched(from checkpointSink, at member.JournalPosition) {
-	if k, ok := from.(*journalSink); ok {
-		if err := in.commitCheckpoint(in.ctx, k.w, at); err != nil && in.ctx.Err() == nil {
-			in.log.Warn("cannot write checkpoint", "err", err)
-		}
-	}
 }

@@ -12,6 +12,8 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // incarnation holds the goroutines and connections of one membership in the group, from joining
@@ -40,7 +42,7 @@ type incarnation struct {
 	recoveredFrom uint64
 	peers         *peers
 
-	fetchedBytes atomic.Int64 // total size of the checkpoint chunks received
+	stager *transfer.Stager
 
 	recovering atomic.Bool   // the journal of WithRecoverFrom is being replayed
 	recordLock chan struct{} // a cancelable mutex; see lockRecord
@@ -54,7 +56,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	in := &incarnation{
 		n: n, self: election.Member{Name: n.config.Name, Incarnation: randomID()},
 		machine: executor.New(n.app, memory), memory: memory, serveCtx: ctx, peers: newPeers(n),
-		recordLock: make(chan struct{}, 1), plan: n.nextPlan(),
+		recordLock: make(chan struct{}, 1), plan: n.nextPlan(), stager: n.newStager(memory),
 	}
 	in.log = n.log.With("replica", in.self.String())
 	in.ctx, in.end = context.WithCancelCause(ctx)
@@ -66,7 +68,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		Methods:         n.Server.Manifest(),
 		CheckCompatible: n.config.checkCompatible,
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,
-		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: n.config.Journal,
+		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: wal.NewWriter(n.config.Journal, memory.Limit()),
 		AcceptDataLoss: n.config.AcceptDataLoss, SpoolDir: n.config.SpoolDir,
 		Standby: n.config.Standby, Quarantine: &n.quarantine, NoSnapshot: !n.config.hasSnapshot(),
 		Timeline: &n.timeline, NeverPrimary: &n.neverPrimary, Development: n.config.Development,

@@ -4,37 +4,35 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
-	"github.com/understudy-rpc/understudy/internal/checkpoint"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // fetchState obtains a joiner's state from its own journal, or from the donor that the primary has
 // named. Later entries arrive on the replication stream.
 func (in *incarnation) fetchState(
-	ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, start *pb.EpochStart,
+	ctx context.Context, timer *transfer.StallTimer, w *pb.ReplicateWelcome, start *pb.EpochStart,
 ) (state *joinState, err error) {
 	if start == nil || len(w.GetSecret()) != secretSize || w.GetGroup() == 0 {
 		return nil, errors.New("replica: malformed welcome from primary")
 	}
-	diverged, err := in.compareJournal(timer, start)
+	contents, err := in.loadJournal()
 	if err != nil {
 		return nil, err
 	}
+	log := wal.Read(contents, timer.Reset)
+	diverged := compareJournal(log, start)
 	if err = errJournalAhead; diverged.entries == 0 {
-		state, err = in.catchUp(ctx, timer, w, start)
+		state, err = in.catchUp(ctx, timer, log, w, start)
 	}
+	log.Close()
 	switch {
 	case err == nil:
 		return state, nil
@@ -44,112 +42,50 @@ func (in *incarnation) fetchState(
 		in.log.Info("cannot catch up from journal; fetching a checkpoint", "err", err)
 	}
 	in.n.joins.avoidDonor(w.GetDonor()) // cleared if the transfer succeeds
-	sink, err := in.newSink()
-	if err != nil {
-		return nil, err
-	}
-	defer sink.Close()
-	snapshot, err := in.fetchCheckpoint(ctx, timer, sink, w.GetDonorAddr(), &pb.FetchCheckpointRequest{
+	staged, err := in.fetchCheckpoint(ctx, timer, w.GetDonorAddr(), &pb.FetchCheckpointRequest{
 		Group: w.GetGroup(), Replica: in.self.Name, Incarnation: in.self.Incarnation, Epoch: start.GetEpoch(),
 		ExecutedAtLeast: w.GetRetainedAbove(),
 	}, func(string) error { return nil })
 	if err != nil {
 		return nil, fmt.Errorf("replica: fetch checkpoint from %s: %w", w.GetDonor(), err)
 	}
+	defer staged.Close()
 	in.n.joins.avoidDonor("")
-	protocol, saved, err := executor.ReadHeader(snapshot.Header)
-	if err != nil {
-		return nil, err
-	}
-	history, err := orderstate.NewHistory(protocol.Executed, protocol.LastTime, protocol.Starts, protocol.Sessions)
-	if err != nil {
-		return nil, err
-	}
-	backup, err := orderstate.NewBackup(history, orderstate.Epoch(start.GetEpoch()),
-		orderstate.OrderNum(start.GetFirstOrderNum()))
-	if err != nil {
-		return nil, err
-	}
-	isCold := in.n.config.Standby == member.Cold
-	if !isCold {
-		err = in.restore(ctx, timer, w.GetSecret(), protocol.Executed, saved, snapshot)
-	}
-	if err == nil {
-		err = in.resetJournal(sink, w, diverged)
-	}
-	if err != nil {
-		return nil, err
-	}
-	state = &joinState{backup, nil, protocol.Absent}
-	if isCold {
-		state.deferred = sink.Detach()
-	}
-	return state, nil
-}
-
-// restore acquires the turn and restores a checkpoint into the service.
-func (in *incarnation) restore(
-	ctx context.Context, timer *stallTimer, secret []byte, executed orderstate.OrderNum, saved executor.SavedState,
-	snapshot *checkpoint.Checkpoint,
-) error {
-	timer.setTimeout(in.m.Timeouts().Transfer(), &errRestoreBlocked)
-	if err := in.machine.LockState(ctx); err != nil {
-		return context.Cause(ctx)
-	}
-	defer in.machine.UnlockState()
-	timer.setTimeout(member.PauseTimeout, &errRestoreStalled)
-	return in.machine.Restore(secret, executed, saved, progressReader{ctx, snapshot.State(), timer})
-}
-
-// fetchCheckpoint downloads and verifies a donor's checkpoint. While non-resumable streams block
-// the donor, onBlocked is called every second with their method, and may return an error to abort.
-func (in *incarnation) fetchCheckpoint(
-	ctx context.Context, timer *stallTimer, into checkpointSink, donor string, req *pb.FetchCheckpointRequest,
-	onBlocked func(method string) error,
-) (*checkpoint.Checkpoint, error) {
-	peer, err := in.peers.client(donor)
-	if err != nil {
-		return nil, err
-	}
-	stream, err := peer.FetchCheckpoint(ctx, req, grpc.CallContentSubtype(wire.CodecName))
-	if err != nil {
-		return nil, err
-	}
-	for resp := new(pb.FetchCheckpointResponse); ; {
-		err := stream.RecvMsg(resp)
-		switch {
-		case errors.Is(err, io.EOF):
-			return into.Checkpoint()
-		case ctx.Err() != nil:
-			return nil, context.Cause(ctx)
-		case err != nil:
-			return nil, err
-		}
-		timer.reset()
-		if method := resp.GetBlockingMethod(); method != "" {
-			err = onBlocked(method)
-		} else {
-			in.fetchedBytes.Add(int64(len(resp.GetChunk())))
-			_, err = into.Write(resp.GetChunk())
-		}
-		if err != nil {
-			return nil, err
-		}
-	}
+	state = new(joinState)
+	state.deferred, err = in.install(ctx, staged, installation{
+		secret: w.GetSecret(), timer: timer,
+		prepare: func(past executor.ProtocolState) error { return state.startAt(past, start) },
+		commit:  func() error { return in.resetJournal(staged.Uncommitted, w, diverged) },
+	})
+	return state, err
 }
 
 // joinState is the state that a joiner has obtained from a donor or from its journal.
 type joinState struct {
 	backup   *orderstate.Backup
-	deferred member.State                         // the checkpoint that a cold backup restores at takeover
+	deferred member.Staged                        // the checkpoint that a cold backup restores at takeover
 	absent   map[orderstate.Session]time.Duration // how long each client has been disconnected
 }
+
+// startAt gives s an empty log that follows a checkpoint.
+func (s *joinState) startAt(past executor.ProtocolState, start *pb.EpochStart) error {
+	history, err := orderstate.NewHistory(past.Executed, past.LastTime, past.Starts, past.Sessions)
+	if err != nil {
+		return err
+	}
+	s.absent = past.Absent
+	s.backup, err = orderstate.NewBackup(history, orderstate.Epoch(start.GetEpoch()),
+		orderstate.OrderNum(start.GetFirstOrderNum()))
+	return err
+}
+
+var errNoUsableJournal = errors.New("replica: no usable journal")
 
 // catchUp restores a joiner from its own journal and fetches the missing entries from the donor's.
 // If it fails, the joiner needs a full checkpoint.
 func (in *incarnation) catchUp(
-	ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, start *pb.EpochStart,
-) (state *joinState, err error) {
+	ctx context.Context, timer *transfer.StallTimer, log *wal.Log, w *pb.ReplicateWelcome, start *pb.EpochStart,
+) (*joinState, error) {
 	if !in.n.hasJournal() || in.n.quarantine.Pending() {
 		return nil, errNoUsableJournal
 	}
@@ -157,108 +93,35 @@ func (in *incarnation) catchUp(
 		in.n.crashes.clearRecord()
 		return nil, errNoUsableJournal
 	}
-	contents, err := in.loadJournal()
-	if err != nil || contents.Owner.Group != w.GetGroup() || contents.IsEmpty() {
-		return nil, errors.Join(err, errNoUsableJournal)
+	if log.Owner.Group != w.GetGroup() || log.IsEmpty() {
+		return nil, errNoUsableJournal
+	}
+	donor, err := in.peers.client(w.GetDonorAddr())
+	if err != nil {
+		return nil, err
 	}
 	view := in.m.View()
 	view.Epoch = start.GetEpoch()
-	rec, deferred, err := in.restoreJournal(ctx, timer, contents, view, func(rec *member.Recovery) error {
-		return in.receiveLog(ctx, timer, w, rec)
+	how := installation{timer: timer, commit: in.claimJournal}
+	rec, deferred, err := in.installJournal(ctx, log, view, how, func(rec *member.Recovery) error {
+		if err := rec.BeginPeerRecords(); err != nil {
+			return err
+		}
+		req := &pb.FetchLogRequest{Group: w.GetGroup(), From: uint64(rec.Last())}
+		return transfer.FetchLog(ctx, timer, donor, req, rec.AddPeerRecord)
 	})
 	if err != nil {
 		return nil, err
 	}
-	err = journalIO(in.ctx, func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) })
-	if err == nil {
-		state = &joinState{deferred: deferred}
-		state.backup, state.absent, err = rec.Join(start, orderstate.OrderNum(w.GetRetainedAbove()))
-	}
+	backup, absent, err := rec.Join(start, orderstate.OrderNum(w.GetRetainedAbove()))
 	if err != nil {
 		if deferred != nil {
 			_ = deferred.Close()
 		}
 		return nil, err
 	}
-	in.log.Info("catching up from journal", "order_num", state.backup.Last())
-	return state, nil
-}
-
-var (
-	errNoUsableJournal = errors.New("replica: no usable journal")
-	errLogTooLong      = errors.New("replica: too many journal entries since the last checkpoint")
-)
-
-// receiveLog appends the donor's newer journal records to rec and to the local journal.
-func (in *incarnation) receiveLog(
-	ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, rec *member.Recovery,
-) error {
-	peer, err := in.peers.client(w.GetDonorAddr())
-	if err != nil {
-		return err
-	}
-	if err := rec.CheckRelease(); err != nil {
-		return err
-	}
-	rec.BeginPeerRecords()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	stream, err := peer.FetchLog(ctx, &pb.FetchLogRequest{Group: w.GetGroup(), From: uint64(rec.Last())})
-	if err != nil {
-		return err
-	}
-	for {
-		if rec.IsLogHalfFull() {
-			return errLogTooLong
-		}
-		resp, err := stream.Recv()
-		switch {
-		case errors.Is(err, io.EOF):
-			return nil
-		case ctx.Err() != nil:
-			return context.Cause(ctx)
-		case err != nil:
-			return err
-		}
-		timer.reset()
-		if err := rec.ReplayRecord(resp.GetRecord()); err != nil {
-			return err
-		}
-		if err := rec.CheckRelease(); err != nil {
-			return err
-		}
-		in.n.config.Journal.Append(resp.GetRecord())
-	}
-}
-
-// sendLog sends the journal's records starting at entry from. A concurrent checkpoint may remove
-// some of them, so the receiver must check for gaps.
-func (in *incarnation) sendLog(from orderstate.OrderNum, send func(record []byte) error) error {
-	if !in.m.JournalHas(from) {
-		return status.Errorf(codes.FailedPrecondition, "understudy: entry %d is not in this replica's journal", from)
-	}
-	contents, err := in.loadJournal()
-	if err != nil {
-		return err
-	}
-	for record, err := range contents.Records {
-		if err != nil {
-			return err
-		}
-		if last, err := member.LastEntryInRecord(record); err != nil || last != 0 && last < from {
-			if err != nil {
-				return err
-			}
-			continue
-		}
-		if member.QuarantineRecord(record) != nil {
-			continue
-		}
-		if err := send(record); err != nil {
-			return err
-		}
-	}
-	return nil
+	in.log.Info("catching up from journal", "order_num", backup.Last())
+	return &joinState{backup, deferred, absent}, nil
 }
 
 // retainedIncarnation returns the earlier incarnation of this replica that is still in the in-sync

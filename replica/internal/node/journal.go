@@ -6,14 +6,12 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
-	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // journalIO runs a blocking journal operation. If ctx ends first, f is left running.
@@ -67,32 +65,26 @@ func (in *incarnation) initJournal(group uint64, secret []byte) error {
 	if !in.n.hasJournal() {
 		return nil
 	}
-	if err := in.machine.LockState(in.ctx); err != nil {
-		return err
-	}
-	state, err := in.machine.Snapshot(in.machine.Origin())
-	in.machine.UnlockState()
+	state, err := in.m.Capture(in.ctx, member.CaptureOptions{AnyEpoch: true})
 	if err != nil {
 		return err
 	}
 	return journalIO(in.ctx, func() error {
-		c, err := in.n.config.Journal.NewCheckpoint()
-		if err != nil {
-			return err
-		}
-		defer c.Close()
-		if err := state.Write(c); err != nil {
-			return err
-		}
-		return in.n.config.Journal.Reset(in.owner(group, secret), in.self.Incarnation, c)
+		return in.saveCheckpoint(state, func(c journal.CheckpointWriter) error {
+			return in.n.config.Journal.Reset(in.owner(group, secret), in.self.Incarnation, c)
+		})
 	})
 }
 
+// claimJournal adds this incarnation to the writers of the journal, and syncs the journal.
+func (in *incarnation) claimJournal() error {
+	return journalIO(in.ctx, func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) })
+}
+
 // resetJournal replaces the journal's contents with the checkpoint that a joiner has fetched. The
-// replica must not become in-sync before that is durable.
-func (in *incarnation) resetJournal(from checkpointSink, w *pb.ReplicateWelcome, d divergence) error {
-	k, ok := from.(*journalSink)
-	if !ok {
+// replica must not become in-sync before that is durable. c is nil without a journal.
+func (in *incarnation) resetJournal(c journal.CheckpointWriter, w *pb.ReplicateWelcome, d divergence) error {
+	if c == nil {
 		return nil
 	}
 	if err := in.setAsideIfAhead(d); err != nil {
@@ -102,11 +94,11 @@ func (in *incarnation) resetJournal(from checkpointSink, w *pb.ReplicateWelcome,
 	former, retained := in.retainedIncarnation()
 	return journalIO(in.ctx, func() error {
 		if !retained {
-			return j.Reset(owner, in.self.Incarnation, k.w)
+			return j.Reset(owner, in.self.Incarnation, c)
 		}
 		// Keep the former in-sync incarnation as an owner, so that the journal can still be used
 		// for a takeover. This is safe because the snapshot has every acknowledged write.
-		if err := j.Reset(owner, former, k.w); err != nil {
+		if err := j.Reset(owner, former, c); err != nil {
 			return err
 		}
 		return j.AddIncarnation(in.self.Incarnation)
@@ -175,61 +167,13 @@ type divergence struct {
 	unknown error               // why the comparison was inconclusive, or nil
 }
 
-// compareJournal compares the journal with the history of the primary that sent start.
-func (in *incarnation) compareJournal(timer *stallTimer, start *pb.EpochStart) (divergence, error) {
-	if !in.n.hasJournal() {
-		return divergence{}, nil
+// compareJournal compares a journal with the history of the primary that sent start.
+func compareJournal(log *wal.Log, start *pb.EpochStart) (d divergence) {
+	if d.unknown = log.Err; d.unknown == nil && !log.IsEmpty() {
+		d.last = log.Last
+		d.entries, d.unknown = orderstate.CountDiverged(log.Starts, log.Last, wire.StartsFromProto(start.GetEarlier()))
 	}
-	contents, err := in.loadJournal()
-	if err != nil || contents.IsEmpty() {
-		return divergence{}, err
-	}
-	own, last, unreadable := readEpochs(timer, contents)
-	d := divergence{last: last, unknown: unreadable}
-	if unreadable == nil {
-		d.entries, d.unknown = orderstate.CountDiverged(own, last, wire.StartsFromProto(start.GetEarlier()))
-	}
-	return d, nil
-}
-
-// readEpochs returns the starts of the epochs that ordered a journal's entries, and the order
-// number of the last entry.
-func readEpochs(
-	timer *stallTimer, contents journal.Contents,
-) (starts []orderstate.Start, last orderstate.OrderNum, err error) {
-	if contents.Checkpoint != nil {
-		file, err := contents.Checkpoint()
-		if err != nil {
-			return nil, 0, err
-		}
-		defer file.Close()
-		checkpoint, err := checkpoint.Open(progressFile{file, timer}, file.Size())
-		if err != nil {
-			return nil, 0, err
-		}
-		h := checkpoint.Header
-		starts, last = wire.StartsFromProto(h.GetStarts()), orderstate.OrderNum(h.GetExecuted())
-	}
-	for b, err := range contents.Records {
-		var record pb.JournalRecord
-		if err == nil {
-			err = proto.Unmarshal(b, &record)
-		}
-		if err != nil {
-			return nil, 0, err
-		}
-		timer.reset()
-		for _, run := range record.GetOrder() {
-			s := orderstate.Start{
-				Epoch: orderstate.Epoch(run.GetEpoch()), First: orderstate.OrderNum(run.GetEpochFirst()),
-			}
-			if len(starts) == 0 || starts[len(starts)-1] != s {
-				starts = append(starts, s)
-			}
-			last = max(last, orderstate.OrderNum(run.GetFirst()+uint64(run.GetCount())-1))
-		}
-	}
-	return starts, last, nil
+	return d
 }
 
 // setAsideIfAhead preserves the journal unless the group is known to have all its entries. It must

@@ -6,8 +6,8 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
 // refreshLoop periodically fetches a peer's checkpoint, to limit the log that a passive backup must
@@ -34,17 +34,12 @@ const transferSpacing = 10
 
 // refresh fetches and adopts the donor's checkpoint, and returns the duration of the transfer.
 func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRequest) (took time.Duration, err error) {
-	ctx, timer, stop := withStallTimer(in.ctx, in.m.Timeouts().Transfer(), &errStalled)
+	ctx, timer, stop := transfer.WithStallTimer(in.ctx, in.m.Timeouts().Transfer(), transfer.ErrStalled)
 	defer stop()
-	sink, err := in.newSink()
-	if err != nil {
-		return 0, err
-	}
-	defer sink.Close()
 	at, _ := in.m.CheckpointDue()
 	req.ExecutedAtLeast = max(req.GetExecutedAtLeast(), uint64(at.Last)) // must cover the records it replaces
 	began := in.n.clock()
-	state, err := in.fetchCheckpoint(ctx, timer, sink, donor.PeerAddr, req, func(method string) error {
+	staged, err := in.fetchCheckpoint(ctx, timer, donor.PeerAddr, req, func(method string) error {
 		began = in.n.clock() // exclude the time for which the donor is blocked
 		return in.m.ReportRefreshBlocked(req, method)
 	})
@@ -52,52 +47,34 @@ func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRe
 	if err != nil {
 		return took, err
 	}
-	timer.reset()
-	ckpt := sink.Detach()
-	err = in.m.AdoptCheckpoint(ctx, ckpt, orderstate.OrderNum(state.Header.GetExecuted()),
-		orderstate.Epoch(req.GetEpoch()))
+	defer staged.Close()
+	timer.Reset()
+	c, err := staged.Checkpoint()
 	if err != nil {
-		_ = ckpt.Close()
 		return took, err
 	}
-	in.commitFetched(sink, at)
+	held := staged.Detach()
+	err = in.m.AdoptCheckpoint(ctx, held, orderstate.OrderNum(c.Header.GetExecuted()), orderstate.Epoch(req.GetEpoch()))
+	if err != nil {
+		_ = held.Close()
+		return took, err
+	}
+	if staged.Uncommitted != nil {
+		if err := in.commitCheckpoint(in.ctx, staged.Uncommitted, at); err != nil && in.ctx.Err() == nil {
+			in.log.Warn("cannot write checkpoint", "err", err)
+		}
+	}
 	return took, nil
 }
 
-// restoreDeferred restores a passive backup's checkpoint into the service. A failure may leave the
-// state partially restored, so handleRestoreError must retry or end the incarnation.
-func (in *incarnation) restoreDeferred(state member.State, secret []byte) {
+// restoreDeferred installs the checkpoint that a passive backup holds. After a failure the member
+// offers a checkpoint again, unless the incarnation has ended.
+func (in *incarnation) restoreDeferred(held member.Staged, secret []byte) {
 	began := in.n.clock()
-	if err := in.restoreCheckpoint(state, secret); err != nil {
-		in.handleRestoreError(err)
-		return
-	}
-	in.m.EndRestore(in.n.clock() - began)
-}
-
-// handleRestoreError ends the incarnation after a failed Restore, or pauses before a retry if this
-// replica may hold the last copy of the state.
-func (in *incarnation) handleRestoreError(err error) {
-	switch {
-	case in.ctx.Err() != nil:
-	case in.m.HasLastCopy():
-		in.log.Error("cannot restore what may be the only copy of the state; retrying", "err", err)
-		_ = in.pause(in.m.Timeouts().Step())
-	default:
-		in.end(err)
-	}
-}
-
-func (in *incarnation) restoreCheckpoint(state member.State, secret []byte) error {
-	ctx, timer, stop := withStallTimer(in.ctx, in.m.Timeouts().Transfer(), &errStalled)
+	ctx, timer, stop := transfer.WithStallTimer(in.ctx, in.m.Timeouts().Transfer(), transfer.ErrStalled)
 	defer stop()
-	ckpt, err := state.Checkpoint()
-	if err != nil {
-		return err
+	how := installation{secret: secret, timer: timer, deferred: true}
+	if _, err := in.install(ctx, held.(*transfer.Staged), how); err == nil {
+		in.m.EndRestore(in.n.clock() - began)
 	}
-	protocol, saved, err := executor.ReadHeader(ckpt.Header)
-	if err != nil {
-		return err
-	}
-	return in.restore(ctx, timer, secret, protocol.Executed, saved, ckpt)
 }

@@ -14,6 +14,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
 // peerServer serves the Peer service on the peer listener.
@@ -113,18 +114,21 @@ func (p *peerServer) FetchCheckpoint(
 	if p.n.quarantine.Reason() != "" {
 		return server.StatusOf(member.ErrQuarantined)
 	}
-	ctx, timer, stop := withStallTimer(stream.Context(), p.n.Timeouts().Transfer(), &errStalled)
-	defer stop()
-	sent := make(chan error, 1)
-	go func() { // Send blocks if the joiner stops reading
-		sent <- sendCheckpoint(ctx, m, req, stream, timer)
-	}()
-	select {
-	case err = <-sent:
-	case <-ctx.Done():
-		err = context.Cause(ctx)
+	send := func(ctx context.Context, timer *transfer.StallTimer) error {
+		sender := transfer.NewSender(ctx, stream, timer)
+		defer sender.KeepAlive(member.PauseTimeout, m.Executor.InSnapshotOrRestore)()
+		options := m.DonorOptions(req)
+		options.OnBlocked = sender.ReportBlocked
+		state, err := m.Capture(ctx, options)
+		if err != nil {
+			return err
+		}
+		if err := sender.Send(state.Write); err != nil {
+			return err
+		}
+		return state.AwaitConfirmed(ctx) // the receiver uses the checkpoint only if the stream succeeds
 	}
-	return server.StatusOf(err)
+	return server.StatusOf(transfer.Serve(stream.Context(), p.n.Timeouts().Transfer(), send))
 }
 
 // FetchLog implements pb.PeerServer.
@@ -132,22 +136,18 @@ func (p *peerServer) FetchLog(req *pb.FetchLogRequest, stream grpc.ServerStreami
 	if _, err := p.memberOf(req.GetGroup()); err != nil {
 		return err
 	}
-	ctx, timer, stop := withStallTimer(stream.Context(), p.n.Timeouts().Transfer(), &errStalled)
-	defer stop()
-	sent := make(chan error, 1)
-	go func() { // if the joiner stops reading, Send blocks until this handler returns
-		in := p.n.current()
-		sent <- in.sendLog(orderstate.OrderNum(req.GetFrom()), func(record []byte) error {
-			timer.reset()
-			return stream.Send(&pb.FetchLogResponse{Record: record})
-		})
-	}()
-	select {
-	case err := <-sent:
-		return server.StatusOf(err)
-	case <-ctx.Done():
-		return server.StatusOf(context.Cause(ctx))
+	in, from := p.n.current(), orderstate.OrderNum(req.GetFrom())
+	if !in.m.JournalHas(from) {
+		return status.Errorf(codes.FailedPrecondition, "understudy: entry %d is not in this replica's journal", from)
 	}
+	send := func(_ context.Context, timer *transfer.StallTimer) error {
+		contents, err := in.loadJournal()
+		if err != nil {
+			return err
+		}
+		return transfer.SendLog(stream, timer, contents, from)
+	}
+	return server.StatusOf(transfer.Serve(stream.Context(), p.n.Timeouts().Transfer(), send))
 }
 
 // Replicate implements pb.PeerServer. It is the primary's end of a replication stream.
@@ -262,7 +262,7 @@ func (p *peerServer) Fingerprint(
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeoutCause(stream.Context(), p.n.Timeouts().Transfer(), errStalled)
+	ctx, cancel := context.WithTimeoutCause(stream.Context(), p.n.Timeouts().Transfer(), transfer.ErrStalled)
 	defer cancel()
 	f, err := m.Fingerprint(ctx, req.GetCheckpoint())
 	if err != nil {

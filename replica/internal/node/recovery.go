@@ -10,12 +10,11 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
-	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // recoverOwnJournal restores the journal if there is no live primary and an incarnation that wrote
@@ -42,7 +41,9 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 			"to join the current group without this data, move the directory away",
 			&journal.OwnerError{Has: has, Wants: wants})}
 	}
-	in.loadQuarantine(contents)
+	log := wal.Read(contents, func() {})
+	defer log.Close()
+	in.m.LoadQuarantine(log)
 	at := slices.IndexFunc(view.InSync, func(m election.Member) bool { return m.Name == in.self.Name })
 	if at >= 0 && !contents.IsEmpty() && !slices.Contains(contents.Incarnations, view.InSync[at].Incarnation) {
 		in.log.Warn("journal is from an earlier incarnation and cannot be used for a takeover",
@@ -59,13 +60,12 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 		return err
 	}
 	began := in.n.clock()
-	rec, state, err := in.restoreJournal(in.ctx, nil, contents, view, func(rec *member.Recovery) error {
-		return in.checkWatermark(view, rec.Last())
-	})
+	rec, state, err := in.installJournal(in.ctx, log, view, installation{commit: in.claimJournal},
+		func(rec *member.Recovery) error { return in.checkWatermark(view, rec.Last()) })
 	switch {
 	case in.ctx.Err() != nil:
 		return context.Cause(in.ctx)
-	case errors.As(err, new(*MismatchError)):
+	case errors.As(err, new(*MismatchError)), errors.As(err, new(journalError)):
 		return err
 	case errors.Is(err, errBelowWatermark):
 		in.staleJournal.Store(true)
@@ -77,10 +77,6 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 	case err != nil:
 		in.log.Error("cannot recover from journal; joining as a new replica", "err", err)
 		return nil
-	}
-	err = journalIO(in.ctx, func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) })
-	if err != nil {
-		return err
 	}
 	if contents.Copied {
 		in.log.Warn("journal is a copy and may be stale; it must be compared with all in-sync replicas")
@@ -132,66 +128,6 @@ func (in *incarnation) watchLivePrimary() {
 	}
 }
 
-// restoreJournal reads the journal's log, calls extend, and restores the checkpoint into the
-// service. On a cold backup it returns the checkpoint instead of restoring it.
-func (in *incarnation) restoreJournal(
-	ctx context.Context, timer *stallTimer, contents journal.Contents, view election.State,
-	extend func(*member.Recovery) error,
-) (rec *member.Recovery, deferred member.State, err error) {
-	if contents.Checkpoint == nil {
-		return nil, nil, errors.New("replica: journal has no checkpoint")
-	}
-	file, err := contents.Checkpoint()
-	if err != nil {
-		return nil, nil, err
-	}
-	defer func() {
-		if deferred == nil {
-			_ = file.Close()
-		}
-	}()
-	state, err := checkpoint.Open(progressFile{file, timer}, file.Size())
-	if err != nil {
-		return nil, nil, err
-	}
-	known, saved, err := executor.ReadHeader(state.Header)
-	if err != nil {
-		return nil, nil, err
-	}
-	rec, err = member.NewRecovery(in.m, contents.Owner, known, view)
-	if err != nil {
-		return nil, nil, err
-	}
-	for record, err := range contents.Records {
-		if timer.reset(); err == nil {
-			err = rec.ReplayRecord(record)
-		}
-		if err != nil {
-			return nil, nil, err
-		}
-	}
-	if err := extend(rec); err != nil {
-		return nil, nil, err
-	}
-	if rec.Conflict != nil {
-		return nil, nil, mismatchedMethod(rec.Conflict, "the journal")
-	}
-	in.guard.history.cover(rec.LastTime())
-	if in.n.config.Standby == member.Cold {
-		return rec, checkpointFile{file}, nil
-	}
-	from := state.State()
-	if timer != nil {
-		timer.setTimeout(member.PauseTimeout, &errRestoreStalled)
-		from = progressReader{ctx, from, timer}
-	}
-	if err := in.machine.LockState(ctx); err != nil {
-		return nil, nil, context.Cause(ctx)
-	}
-	defer in.machine.UnlockState()
-	return rec, nil, in.machine.Restore(contents.Owner.Secret, known.Executed, saved, from)
-}
-
 // awaitRestartingPeers gives the peers time to restart before a recovered replica campaigns.
 func (in *incarnation) awaitRestartingPeers() {
 	if in.recovery != nil {
@@ -223,12 +159,15 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	if err != nil {
 		return journalError{fmt.Errorf("replica: WithRecoverFrom: %w", err)}
 	}
-	in.loadQuarantine(contents)
+	log := wal.Read(contents, func() {})
+	defer log.Close()
+	in.m.LoadQuarantine(log)
 	defer in.offerPromotion(view)()
-	rec, deferred, err := in.restoreJournal(in.ctx, nil, contents, view, func(*member.Recovery) error { return nil })
+	rec, deferred, err := in.installJournal(in.ctx, log, view, installation{},
+		func(*member.Recovery) error { return nil })
 	var recovery *member.GroupRecovery
 	if err == nil {
-		recovery = member.NewGroupRecovery(rec, old)
+		recovery = member.NewGroupRecovery(rec, wal.NewWriter(old, in.memory.Limit()))
 		err = rec.ExecuteAll(in.ctx, deferred)
 	}
 	var state *pb.CheckpointHeader

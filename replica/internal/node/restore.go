@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
 // startPlan describes how an incarnation treats a group that is down. It comes from the replica's
@@ -109,7 +110,7 @@ func (a *adminServer) RestoreSnapshot(
 	if in == nil {
 		return errNotRunning
 	}
-	spool := in.newSpool()
+	spool := in.stager.NewSpool()
 	defer spool.Close()
 	if err := archive.ReceiveChunks(spool, stream.Recv); err != nil {
 		return adminError(ctx, err)
@@ -133,7 +134,7 @@ func (n *Node) restoreArchive(ctx context.Context, file *io.SectionReader, old u
 	if !n.current().m.Standing().MayDefineState() {
 		return errors.New("replica: restore snapshot: this replica may not become primary; stop it and try again")
 	}
-	plan := &startPlan{replaces: old, source: &archiveJournal{archive: a}, origin: a.Header.GetGroupId()}
+	plan := &startPlan{replaces: old, source: transfer.ArchiveJournal(a), origin: a.Header.GetGroupId()}
 	if err := n.restartWith(ctx, old, plan); err != nil {
 		return err
 	}
@@ -180,27 +181,3 @@ func (c *Config) checkArchive(h *pb.SnapshotHeader) error {
 	}
 	return nil
 }
-
-// archiveJournal presents a snapshot file as a journal. It discards appended records.
-type archiveJournal struct {
-	journal.Memory
-	archive *archive.Archive
-}
-
-// Load implements journal.Journal.
-func (j *archiveJournal) Load() (journal.Contents, error) {
-	h := j.archive.Header
-	return journal.Contents{
-		Owner: journal.Owner{
-			Group: h.GetGroupId(), Service: h.GetGroup(), Replica: h.GetReplica(), Secret: h.GetSecret(),
-		},
-		Incarnations: []uint64{0}, // unknown, but a journal without any counts as empty
-		Checkpoint:   func() (journal.File, error) { return sectionFile{j.archive.Checkpoint}, nil },
-		Records:      j.archive.Records,
-	}, nil
-}
-
-type sectionFile struct{ *io.SectionReader }
-
-// Close implements journal.File.
-func (sectionFile) Close() error { return nil }

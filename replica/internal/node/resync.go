@@ -2,18 +2,15 @@ package node
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"log/slog"
-	"math"
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/checkpoint"
-	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
 // rejoinBackoff returns the pause after n consecutive failures to join or to stay consistent.
@@ -76,7 +73,7 @@ func (in *incarnation) resync() (replaced bool, err error) {
 // compareState reports whether the state equals the primary's at the same entry.
 func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	// Both replicas call Snapshot, which may be slow. r.Ctx ends if the primary fails.
-	ctx, timer, stop := withStallTimer(r.Ctx, member.PauseTimeout, &errStalled)
+	ctx, timer, stop := transfer.WithStallTimer(r.Ctx, member.PauseTimeout, transfer.ErrStalled)
 	defer stop()
 	peer, err := in.peers.client(r.Primary.PeerAddr)
 	if err != nil {
@@ -90,7 +87,7 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	timer.reset()
+	timer.Reset()
 	k := orderstate.OrderNum(resp.GetExecuted())
 	var own *executor.Fingerprint
 	var snapshotErr error
@@ -103,10 +100,10 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	}
 	var sum []byte
 	if snapshotErr == nil {
-		sum, snapshotErr = own.Sum(progressWriter(func() error { timer.reset(); return in.ctx.Err() }))
+		sum, snapshotErr = own.Sum(progressWriter(func() error { timer.Reset(); return in.ctx.Err() }))
 	}
 	for len(resp.GetSum()) == 0 {
-		timer.reset()
+		timer.Reset()
 		if resp, err = stream.Recv(); err != nil {
 			return false, err
 		}
@@ -125,14 +122,9 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 
 // replaceState fetches the primary's checkpoint, and restores it once it has arrived in full.
 func (in *incarnation) replaceState(r *member.Resync) error {
-	ctx, timer, stop := withStallTimer(r.Ctx, in.m.Timeouts().Transfer(), &errStalled)
+	ctx, timer, stop := transfer.WithStallTimer(r.Ctx, in.m.Timeouts().Transfer(), transfer.ErrStalled)
 	defer stop()
-	sink, err := in.newSink()
-	if err != nil {
-		return err
-	}
-	defer sink.Close()
-	ckpt, err := in.fetchCheckpoint(ctx, timer, sink, r.Primary.PeerAddr, r.Request, func(method string) error {
+	staged, err := in.fetchCheckpoint(ctx, timer, r.Primary.PeerAddr, r.Request, func(method string) error {
 		if r.Request.GetWaitForStreams() {
 			return fmt.Errorf("replica: open streaming calls prevent a checkpoint: %s", method)
 		}
@@ -141,36 +133,20 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	if err != nil {
 		return err
 	}
-	protocol, saved, err := executor.ReadHeader(ckpt.Header)
-	if err != nil {
+	defer staged.Close()
+	var k orderstate.OrderNum
+	how := installation{secret: r.Secret, resync: r, prepare: func(past executor.ProtocolState) error {
+		k = past.Executed
+		return nil
+	}}
+	if staged.Uncommitted != nil {
+		how.commit = func() error { return in.commitWhenStable(staged.Uncommitted, k, r.Position) }
+	}
+	if _, err := in.install(ctx, staged, how); err != nil {
 		return err
 	}
-	var replayErr error
-	err = r.AtEntry(ctx, protocol.Executed, func() {
-		for in.ctx.Err() == nil {
-			err := in.machine.Restore(r.Secret, protocol.Executed, saved,
-				progressReader{in.ctx, ckpt.State(), nil})
-			if err == nil {
-				return
-			}
-			if errors.Is(err, executor.ErrReplayFailed) { // the old state is intact, and stays quarantined
-				replayErr = err
-				in.machine.AdoptDigest(ckpt.Header.GetDigest())
-				return
-			}
-			in.handleRestoreError(err)
-		}
-	})
-	if err = errors.Join(err, replayErr); err != nil {
-		return err
-	}
-	if k, ok := sink.(*journalSink); ok {
-		if err := in.commitWhenStable(k.w, protocol.Executed, r.Position); err != nil {
-			return err
-		}
-	}
-	r.Replaced(protocol.Executed)
-	in.log.Info("replaced the state with the primary's", "order_num", uint64(protocol.Executed))
+	r.Replaced(k)
+	in.log.Info("replaced the state with the primary's", "order_num", uint64(k))
 	return nil
 }
 
@@ -179,30 +155,3 @@ type progressWriter func() error
 
 // Write implements io.Writer.
 func (f progressWriter) Write(b []byte) (int, error) { return len(b), f() }
-
-// loadQuarantine restores the quarantine that the journal records. Read errors are left to
-// recovery, which rejects such a journal.
-func (in *incarnation) loadQuarantine(contents journal.Contents) {
-	if contents.IsEmpty() {
-		return
-	}
-	var saved *pb.Quarantine
-	for record, err := range contents.Records {
-		if err != nil {
-			break
-		}
-		if q := member.QuarantineRecord(record); q != nil {
-			saved = q
-		}
-	}
-	checkpointAt := orderstate.OrderNum(math.MaxUint64)
-	if saved.GetState() != nil && contents.Checkpoint != nil {
-		if file, err := contents.Checkpoint(); err == nil {
-			defer file.Close()
-			if c, err := checkpoint.Open(file, file.Size()); err == nil {
-				checkpointAt = orderstate.OrderNum(c.Header.GetExecuted())
-			}
-		}
-	}
-	in.m.LoadQuarantine(saved, checkpointAt)
-}

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/archive"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
 // maxBlockedSeconds is how long SaveSnapshot waits for streams that it may not abort.
@@ -27,24 +28,16 @@ func (a *adminServer) SaveSnapshot(
 	if in == nil {
 		return errNotRunning
 	}
-	ctx, timer, stop := withStallTimer(stream.Context(), member.PauseTimeout, &errStalled)
-	defer stop()
-	sent := make(chan error, 1)
-	go func() { // if the receiver stops reading, Send blocks until this handler returns
-		sent <- in.writeArchive(ctx, req.GetAbortStreams(), archive.ChunkWriter(func(chunk []byte) error {
-			timer.reset()
+	send := func(ctx context.Context, timer *transfer.StallTimer) error {
+		return in.writeArchive(ctx, req.GetAbortStreams(), archive.ChunkWriter(func(chunk []byte) error {
+			timer.Reset()
 			return stream.Send(&pb.SaveSnapshotResponse{Chunk: chunk})
 		}))
-	}()
-	select {
-	case err := <-sent:
-		if err != nil {
-			return adminError(ctx, err)
-		}
-		return nil
-	case <-ctx.Done():
-		return adminError(ctx, context.Cause(ctx))
 	}
+	if err := transfer.Serve(stream.Context(), member.PauseTimeout, send); err != nil {
+		return adminError(stream.Context(), err)
+	}
+	return nil
 }
 
 // writeArchive writes a snapshot file. It requires the primary, because only the primary has
@@ -54,15 +47,18 @@ func (in *incarnation) writeArchive(ctx context.Context, abortStreams bool, w io
 	if primary == nil {
 		return errors.New("replica: save snapshot: this replica is not a serving primary")
 	}
-	blocked := 0
-	req := &pb.FetchCheckpointRequest{Epoch: uint64(primary.Epoch), WaitForStreams: !abortStreams}
-	state, err := in.m.Snapshot(ctx, req, func(method string) error {
-		if blocked++; abortStreams || blocked < maxBlockedSeconds {
-			return nil
+	options := member.CaptureOptions{Epoch: primary.Epoch, Streams: member.AbortStreams}
+	if blocked := 0; !abortStreams {
+		options.Streams = member.AwaitStreams
+		options.OnBlocked = func(method string) error {
+			if blocked++; blocked < maxBlockedSeconds {
+				return nil
+			}
+			return fmt.Errorf("replica: save snapshot: an open stream of %s cannot be saved; "+
+				"use understudy.StreamState in its handler, or pass --abort-streams", method)
 		}
-		return fmt.Errorf("replica: save snapshot: an open stream of %s cannot be saved; "+
-			"use understudy.StreamState in its handler, or pass --abort-streams", method)
-	})
+	}
+	state, err := in.m.Capture(ctx, options)
 	if err != nil {
 		return err
 	}

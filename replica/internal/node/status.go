@@ -64,7 +64,7 @@ func (n *Node) Status() Status {
 		s.Standing = membership.NeverPrimary.If(n.config.NeverPrimary)
 	} else {
 		s.Status, s.Executed, s.Memory = in.m.Status(), in.machine.Executed(), in.memory
-		s.FetchedBytes = in.fetchedBytes.Load()
+		s.FetchedBytes = in.stager.Fetched.Load()
 		s.Ordered = max(s.Ordered, s.Executed) // Executed was read later
 		if e := in.guard.delayed.Load(); e != nil {
 			s.Poison = *e

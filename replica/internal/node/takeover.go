@@ -8,6 +8,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
 // takeover performs a new primary's I/O from its election until it has selected the epoch's log.
@@ -126,7 +127,7 @@ func (to *takeover) prepare(m election.Member) error {
 	if err != nil {
 		return err
 	}
-	ctx, timer, stop := withStallTimer(to.in.ctx, to.in.m.Timeouts().Failure(), &errPeerStalled)
+	ctx, timer, stop := transfer.WithStallTimer(to.in.ctx, to.in.m.Timeouts().Failure(), errPeerStalled)
 	defer stop()
 	stream, err := peer.Prepare(ctx, to.t.PrepareRequest())
 	if err != nil {
@@ -140,7 +141,7 @@ func (to *takeover) prepare(m election.Member) error {
 		if err != nil {
 			return err
 		}
-		timer.reset()
+		timer.Reset()
 		if done, err = to.t.Receive(m, resp); err != nil {
 			return err
 		}

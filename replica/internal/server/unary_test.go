@@ -16,7 +16,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
@@ -59,7 +58,7 @@ func BenchmarkUnaryProcess(b *testing.B) {
 		Self: election.Member{Name: "a", Incarnation: 1}, MinInSync: 1, Clock: now, Wall: time.Now, Log: log,
 		Store:    storeguard.New(memory.NewStore().Client("test")),
 		Executor: executor.New(app, limit),
-		Memory:   limit, Stats: new(member.Stats), Journal: new(journal.Memory), Quarantine: new(member.Quarantine),
+		Memory:   limit, Stats: new(member.Stats), Quarantine: new(member.Quarantine),
 	})
 	l, err := m.Bootstrap(election.Group{ID: 7, Protocol: 1}, make([]byte, 32), 1)
 	if err != nil {

@@ -1,0 +1,89 @@
+package wire
+
+import (
+	"fmt"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Body is the content of a logged request or stream message.
+type Body struct {
+	Method  string // empty for stream messages after the first; their payload identifies the stream
+	Payload []byte
+}
+
+// MessageOverhead is the measured heap usage of a logged request, in bytes, excluding its payload.
+const MessageOverhead = 320
+
+// Message builds the log representation of a request.
+func (s *Seal) Message(
+	id orderstate.MessageID, answeredUpTo orderstate.SeqNum, method string, payload []byte,
+) orderstate.Message {
+	return orderstate.Message{
+		MessageID: id, AnsweredUpTo: answeredUpTo, Digest: s.Digest(id, answeredUpTo, method, payload),
+		Body: &Body{Method: method, Payload: payload}, Size: MessageOverhead + len(payload),
+	}
+}
+
+// MessageFromProto validates and converts a logged request from a peer or a journal.
+func (s *Seal) MessageFromProto(p *pb.LoggedMessage) (orderstate.Message, error) {
+	id := orderstate.MessageID{Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum())}
+	if id.SeqNum == 0 && p.GetIsEffectResult() {
+		return s.Message(id, 0, "", p.GetMessage()), nil
+	}
+	if id.SeqNum == 0 {
+		if len(p.GetMessage()) != len(orderstate.Nonce{}) {
+			return orderstate.Message{},
+				fmt.Errorf("wire: open entry of session %d has an invalid nonce length %d", id.Session,
+					len(p.GetMessage()))
+		}
+		n := orderstate.Nonce(p.GetMessage())
+		return orderstate.Message{MessageID: id, Digest: s.DigestOpening(n), Nonce: n, Size: MessageOverhead}, nil
+	}
+	if p.GetOutstanding() == 0 || p.GetOutstanding() > p.GetSeqNum() {
+		return orderstate.Message{}, fmt.Errorf("wire: message %v has an invalid outstanding count %d",
+			id, p.GetOutstanding())
+	}
+	answeredUpTo := orderstate.SeqNum(p.GetSeqNum() - p.GetOutstanding())
+	return s.Message(id, answeredUpTo, p.GetMethod(), p.GetMessage()), nil
+}
+
+// MessageToProto converts m to its wire form. The payload of a session's open entry is its nonce.
+func MessageToProto(m orderstate.Message) *pb.LoggedMessage {
+	p := new(pb.LoggedMessage)
+	FillMessage(p, m)
+	return p
+}
+
+// FillMessage is like MessageToProto, but reuses p.
+func FillMessage(p *pb.LoggedMessage, m orderstate.Message) {
+	p.Session, p.SeqNum, p.Outstanding = uint64(m.Session), uint64(m.SeqNum), uint64(m.SeqNum-m.AnsweredUpTo)
+	if body, ok := m.Body.(*Body); ok {
+		p.Method, p.Message, p.IsEffectResult = body.Method, body.Payload, m.SeqNum == 0
+	} else {
+		p.Method, p.Message, p.IsEffectResult = "", m.Nonce[:], false
+	}
+}
+
+// CloseAll groups entries into authenticated batches, each contiguous and within one epoch.
+func (s *Seal) CloseAll(h *orderstate.History, known []orderstate.Ordered) ([]*pb.Run, error) {
+	var runs []*pb.Run
+	for len(known) > 0 {
+		first := known[0]
+		start, ok := h.StartOf(first.Epoch)
+		if !ok {
+			return nil, fmt.Errorf("wire: the start of epoch %d is unknown", first.Epoch)
+		}
+		r := orderstate.Run{Envelope: orderstate.Envelope{Epoch: first.Epoch, EpochFirst: start, First: first.OrderNum},
+			Entries: make([]orderstate.OrderInfo, 0, min(len(known), MaxRun))}
+		for r.Count < len(known) && r.Count < MaxRun && known[r.Count].Epoch == first.Epoch &&
+			known[r.Count].OrderNum == first.OrderNum+orderstate.OrderNum(r.Count) {
+			r.Entries = append(r.Entries, known[r.Count].OrderInfo)
+			r.Count++
+		}
+		known = known[r.Count:]
+		runs = append(runs, RunToProto(s.Close(r), false))
+	}
+	return runs, nil
+}

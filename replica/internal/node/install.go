@@ -1,0 +1,193 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
+)
+
+var (
+	errRestoreStalled = fmt.Errorf("replica: Restore has neither read nor returned for %v", member.PauseTimeout)
+	errRestoreBlocked = errors.New("replica: Restore is blocked by a handler that has not returned")
+)
+
+// installation describes how a staged state becomes the replica's.
+type installation struct {
+	secret []byte // the group's
+	// timer must cancel the context of install. It is nil if a slow Restore must be awaited.
+	timer *transfer.StallTimer
+	// prepare may refuse the state while the service is still unchanged. It may be nil.
+	prepare func(executor.ProtocolState) error
+	// commit makes the journal hold the state. It may be nil.
+	commit func() error
+
+	// At most one of these is set. Otherwise this is the first state of the incarnation.
+	deferred bool           // a passive backup restores the checkpoint that it holds
+	resync   *member.Resync // a backup replaces its state once it has executed the same entries
+}
+
+// install is the only way in which a state reaches the service. It restores the checkpoint before
+// it commits it, so the journal keeps the old state until the new one has proved usable. A cold
+// backup does not restore its first state; install then returns the checkpoint for it to hold.
+func (in *incarnation) install(
+	ctx context.Context, s *transfer.Staged, how installation,
+) (unrestored member.Staged, err error) {
+	isCold := in.n.config.Standby == member.Cold && !how.deferred && how.resync == nil
+	c, past, saved, err := decodeStaged(s)
+	if err == nil && how.prepare != nil {
+		err = how.prepare(past)
+	}
+	restore := func(ctx context.Context) error {
+		how.timer.SetTimeout(member.PauseTimeout, errRestoreStalled)
+		return in.machine.Restore(how.secret, past.Executed, saved, how.timer.Reader(ctx, c.State()))
+	}
+	switch {
+	case err != nil || isCold:
+	case how.resync != nil:
+		err = in.restoreAtEntry(ctx, how.resync, c.Header, restore)
+	default:
+		err = in.restoreNow(ctx, how.timer, restore)
+	}
+	switch {
+	case err != nil && how.deferred:
+		in.handleRestoreError(err)
+	case err == nil && how.commit != nil:
+		err = how.commit()
+	}
+	if err != nil || !isCold {
+		return nil, err
+	}
+	return s.Detach(), nil
+}
+
+func decodeStaged(
+	s *transfer.Staged,
+) (c *checkpoint.Checkpoint, past executor.ProtocolState, saved executor.SavedState, err error) {
+	if c, err = s.Checkpoint(); err == nil {
+		past, saved, err = executor.ReadHeader(c.Header)
+	}
+	return c, past, saved, err
+}
+
+// restoreNow calls restore as soon as it has the state lock.
+func (in *incarnation) restoreNow(
+	ctx context.Context, timer *transfer.StallTimer, restore func(context.Context) error,
+) error {
+	timer.SetTimeout(in.m.Timeouts().Transfer(), errRestoreBlocked)
+	if err := in.machine.LockState(ctx); err != nil {
+		return cmp.Or(context.Cause(ctx), err)
+	}
+	defer in.machine.UnlockState()
+	return restore(ctx)
+}
+
+// restoreAtEntry calls restore once the backup has executed the entries of the checkpoint with the
+// header h. From then on only the end of the incarnation interrupts it.
+func (in *incarnation) restoreAtEntry(
+	ctx context.Context, r *member.Resync, h *pb.CheckpointHeader, restore func(context.Context) error,
+) error {
+	var failure error
+	err := r.AtEntry(ctx, orderstate.OrderNum(h.GetExecuted()), func() {
+		for in.ctx.Err() == nil {
+			if failure = restore(in.ctx); failure == nil {
+				return
+			}
+			if errors.Is(failure, executor.ErrReplayFailed) { // the old state is intact, and stays quarantined
+				in.machine.AdoptDigest(h.GetDigest())
+				return
+			}
+			in.handleRestoreError(failure)
+		}
+	})
+	return errors.Join(err, failure)
+}
+
+// handleRestoreError handles a failure that may have left a backup's state partly restored. It ends
+// the incarnation, or pauses before a retry if this replica may hold the last copy of the state.
+func (in *incarnation) handleRestoreError(err error) {
+	switch {
+	case in.ctx.Err() != nil:
+	case in.m.HasLastCopy():
+		in.log.Error("cannot restore what may be the only copy of the state; retrying", "err", err)
+		_ = in.pause(in.m.Timeouts().Step())
+	default:
+		in.end(err)
+	}
+}
+
+// installJournal installs the state in a journal, and returns its log for the member to adopt. It
+// calls extend once it has read the log, before it changes the service.
+func (in *incarnation) installJournal(
+	ctx context.Context, log *wal.Log, view election.State, how installation, extend func(*member.Recovery) error,
+) (rec *member.Recovery, unrestored member.Staged, err error) {
+	s, err := transfer.FromJournal(log)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer s.Close()
+	how.secret = log.Owner.Secret
+	how.prepare = func(past executor.ProtocolState) (err error) {
+		if rec, err = member.NewRecovery(in.m, log.Owner.Group, log.Owner.Secret, past, view); err != nil {
+			return err
+		}
+		for record, err := range s.Log {
+			if how.timer.Reset(); err == nil {
+				err = rec.ReplayRecord(record)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		if err := extend(rec); err != nil {
+			return err
+		}
+		if rec.Conflict != nil {
+			return mismatchedMethod(rec.Conflict, "the journal")
+		}
+		in.guard.history.cover(rec.LastTime())
+		return nil
+	}
+	unrestored, err = in.install(ctx, s, how)
+	return rec, unrestored, err
+}
+
+// fetchCheckpoint stages the checkpoint of the donor at addr. See transfer.Stager.Fetch.
+func (in *incarnation) fetchCheckpoint(
+	ctx context.Context, timer *transfer.StallTimer, addr string, req *pb.FetchCheckpointRequest,
+	onBlocked func(method string) error,
+) (*transfer.Staged, error) {
+	donor, err := in.peers.client(addr)
+	if err != nil {
+		return nil, err
+	}
+	return in.stager.Fetch(ctx, timer, donor, req, onBlocked)
+}
+
+// newStager returns the stager of an incarnation with the given memory budget.
+func (n *Node) newStager(memory *budget.Budget) *transfer.Stager {
+	st := &transfer.Stager{NewSpool: func() *checkpoint.Spool {
+		return checkpoint.NewSpool(n.config.SpoolDir, min(memory.Limit()/8, 16<<20), &memory.Transfer)
+	}}
+	if n.hasJournal() {
+		st.NewCheckpoint = func() (journal.CheckpointWriter, error) {
+			c, err := n.config.Journal.NewCheckpoint()
+			if err != nil {
+				return nil, journalError{err}
+			}
+			return c, nil
+		}
+	}
+	return st
+}

@@ -1,0 +1,129 @@
+package wal
+
+import (
+	"cmp"
+	"io"
+	"iter"
+
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Log describes the contents of a journal. It must be closed.
+type Log struct {
+	journal.Contents
+
+	// Err is the first failure to read the checkpoint or a record. If it is not nil, the journal
+	// cannot be restored, and only Contents, Base and Quarantine are valid.
+	Err error
+
+	// Base is the verified checkpoint, and File holds it. Both are nil if the journal has no
+	// readable checkpoint.
+	Base *checkpoint.Checkpoint
+	File journal.File
+
+	Starts     []orderstate.Start  // of the epochs that ordered the entries
+	Last       orderstate.OrderNum // the last entry
+	Quarantine *pb.Quarantine      // the newest one, or nil
+}
+
+// Read verifies the checkpoint of c and scans its records. It calls progress after each read.
+func Read(c journal.Contents, progress func()) *Log {
+	l := &Log{Contents: c}
+	if c.IsEmpty() {
+		return l
+	}
+	if c.Checkpoint != nil {
+		l.Err = l.openCheckpoint(progress) // continue regardless: a quarantine must not be forgotten
+	}
+	for r, err := range l.All() {
+		progress()
+		if err != nil {
+			l.Err = cmp.Or(l.Err, err)
+			continue
+		}
+		l.Quarantine = cmp.Or(r.GetQuarantine(), l.Quarantine)
+		for _, run := range r.GetOrder() {
+			s := orderstate.Start{
+				Epoch: orderstate.Epoch(run.GetEpoch()), First: orderstate.OrderNum(run.GetEpochFirst()),
+			}
+			if len(l.Starts) == 0 || l.Starts[len(l.Starts)-1] != s {
+				l.Starts = append(l.Starts, s)
+			}
+			l.Last = max(l.Last, lastOf(run))
+		}
+	}
+	return l
+}
+
+func (l *Log) openCheckpoint(progress func()) error {
+	file, err := l.Checkpoint()
+	if err != nil {
+		return err
+	}
+	watched := &watchedFile{file, progress}
+	if l.Base, err = checkpoint.Open(watched, file.Size()); err != nil {
+		_ = file.Close()
+		return err
+	}
+	watched.progress = func() {} // Base may outlive the caller's timer
+	h := l.Base.Header
+	l.File, l.Starts, l.Last = file, wire.StartsFromProto(h.GetStarts()), orderstate.OrderNum(h.GetExecuted())
+	return nil
+}
+
+// watchedFile calls progress for each read.
+type watchedFile struct {
+	io.ReaderAt
+	progress func()
+}
+
+// ReadAt implements io.ReaderAt.
+func (f *watchedFile) ReadAt(b []byte, at int64) (int, error) {
+	f.progress()
+	return f.ReaderAt.ReadAt(b, at)
+}
+
+// All iterates over the records. It reads them again, because a log may not fit in memory twice.
+func (l *Log) All() iter.Seq2[Record, error] { return decodeAll(l.Records) }
+
+// Close closes File, unless a new owner has set it to nil.
+func (l *Log) Close() {
+	if l.File != nil {
+		_ = l.File.Close() // it was only read
+	}
+	l.Base, l.File = nil, nil
+}
+
+// Tail iterates over the records of c that a peer needs to continue its log at entry from. A
+// quarantine concerns only this replica, and is omitted.
+func Tail(c journal.Contents, from orderstate.OrderNum) iter.Seq2[Record, error] {
+	return func(yield func(Record, error) bool) {
+		for r, err := range decodeAll(c.Records) {
+			omit := err == nil && (r.GetQuarantine() != nil || r.last() != 0 && r.last() < from)
+			if !omit && !yield(r, err) {
+				return
+			}
+		}
+	}
+}
+
+func decodeAll(records iter.Seq2[[]byte, error]) iter.Seq2[Record, error] {
+	return func(yield func(Record, error) bool) {
+		if records == nil {
+			return
+		}
+		for b, err := range records {
+			if err != nil {
+				yield(Record{}, err)
+				return
+			}
+			if !yield(Decode(b)) {
+				return
+			}
+		}
+	}
+}
