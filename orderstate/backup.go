@@ -429,7 +429,7 @@ func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error
 	if err := b.adopt(table); err != nil {
 		return Changes{}, err
 	}
-	b.h.prune()
+	b.h.prune(b.pendingDestOrder)
 	b.started, b.validIn, b.base = true, e, first-1
 	clear(b.attached)
 	last := b.Last()

@@ -34,7 +34,7 @@ func TestDurableHistoryRetainsRecentStarts(t *testing.T) {
 		t.Fatal(err)
 	}
 	h.durable.learn(0, 0)
-	if h.prune(); len(h.Starts()) != retainedStarts {
+	if h.prune(nil); len(h.Starts()) != retainedStarts {
 		t.Errorf("%d starts remain, want %d", len(h.Starts()), retainedStarts)
 	}
 }

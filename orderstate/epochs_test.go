@@ -98,3 +98,26 @@ func TestPruneDropsEmptyEpochs(t *testing.T) {
 		t.Errorf("starts = %v, want [{2000 7} {2002 8}]", got)
 	}
 }
+
+// A backup records an inherited entry under the epoch that sent it. That epoch's start must outlive
+// the next election, or the backup could neither journal the entry nor send it to a later primary.
+func TestPruneKeepsEmptyEpochThatSentInheritedEntries(t *testing.T) {
+	for _, hasMessage := range []bool{true, false} { // without its message the entry stays pending
+		p, err := NewPrimary(newPrimary(t, []Replica{"b"}, 1).h, 2, 0, []Replica{"b"}, 32)
+		must(t, err)
+		b := newBackup(t)
+		mustChange(t)(b.Start(2, p.First(), nil))
+		if mustChange(t)(b.Receive(p.run(0, p.Last(), nil))); hasMessage {
+			feed(t, b, p, 0)
+		}
+		mustChange(t)(b.Start(3, p.First(), nil))
+		known, err := b.Prepare(4)
+		must(t, err)
+		if len(known) != 1 {
+			t.Fatalf("Prepare returned %v, want one entry", known)
+		}
+		if _, ok := b.History().StartOf(known[0].Epoch); !ok {
+			t.Errorf("hasMessage=%v: starts %v lack epoch %d", hasMessage, b.History().Starts(), known[0].Epoch)
+		}
+	}
+}

@@ -281,7 +281,27 @@ func (h *History) CompactedTo() OrderNum { return h.compacted }
 
 // prune drops unneeded epoch starts, once per epoch. It keeps those that affect the log or any
 // entry since the oldest open session began, so that a returning client can detect lost replies.
-func (h *History) prune() {
+//
+// It also keeps the epoch of every entry in the log or in pending, because sending or journaling an
+// entry needs that start. An epoch that ordered nothing may still have sent inherited entries.
+func (h *History) prune(pending map[OrderNum]Ordered) {
+	all := h.epochs.clone()
+	h.pruneStarts()
+	keep := func(o Ordered) {
+		if first, ok := all.first(o.Epoch); ok {
+			_ = h.epochs.learn(Start{o.Epoch, first}) // it was in the table, so it cannot conflict
+		}
+	}
+	for _, o := range h.order.all() {
+		keep(o)
+	}
+	for _, o := range pending {
+		keep(o)
+	}
+}
+
+// pruneStarts is the part of prune that considers only order numbers.
+func (h *History) pruneStarts() {
 	below := h.compacted
 	for n, s := range h.sessions.known {
 		if s.expired == 0 {

@@ -71,7 +71,7 @@ func NewPrimary(
 	if err := h.epochs.learn(Start{epoch, first}); err != nil {
 		return nil, err
 	}
-	h.prune()
+	h.prune(nil)
 	p := &Primary{
 		h: h, epoch: epoch, first: first, stable: min(stable, h.Last()), max: pendingSourceOrderMax,
 		members: map[Replica]acknowledgement{}, number: 1, reflected: map[Session]OrderNum{},
