@@ -44,8 +44,8 @@ type Call struct {
 	Reply        *Reply
 	Copies       int // replicas that had the write when it was acknowledged; 0 if not counted
 
-	// Reinterpreted means that the call succeeded, and that an operator then promoted a replica that
-	// may have replayed it with another result. Its Outcome is Unknown.
+	// Reinterpreted means that the call succeeded, and that an operator then promoted a replica
+	// that may have replayed it with another result. Its Outcome is Unknown.
 	Reinterpreted bool
 
 	// FirstFailed is when a nested call first returned its error, or 0. Ended is later if a replica

@@ -25,12 +25,12 @@ import (
 // Disaster is a loss that the group survives only with an operator's help. It follows the plan's
 // faults, so it meets the state that they left behind, and the clients keep calling during it.
 type Disaster struct {
-	// Remedy is "reattach" (the store loses its data), "snapshot" (all replicas lose their state, and
-	// a snapshot file is restored) or "journal" (the same, but one journal is left).
+	// Remedy is "reattach" (the store loses its data), "snapshot" (all replicas lose their state,
+	// and a snapshot file is restored) or "journal" (the same, but one journal is left).
 	Remedy string
 	Wait   time.Duration // between the steps
-	// Crash is a role. With "reattach" it crashes while the store is empty. Otherwise it crashes once
-	// the group is running again. It may be empty.
+	// Crash is a role. With "reattach" it crashes while the store is empty. Otherwise it crashes
+	// once the group is running again. It may be empty.
 	Crash   string
 	Replica int // the one that restores the state
 }
