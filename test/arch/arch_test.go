@@ -85,7 +85,7 @@ var layers = []layer{
 		"it moves and verifies bytes; only package node installs a state"},
 	{"replica/internal/member", []string{".", "proto", "orderstate", "replica/internal/wal", "internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/method", "election", "replica/internal/executor",
-		"replica/internal/membership"},
+		"replica/internal/lifecycle", "replica/internal/membership"},
 		"it holds protocol state under one lock; packages node and server do the I/O"},
 	{"replica/internal/membership", []string{"election/record", "orderstate"},
 		"its decisions depend only on their arguments, so the model checker can run them"},
@@ -107,6 +107,10 @@ var layers = []layer{
 	{"internal/tables", []string{"internal/wire"}, "it holds rows, independently of how they are replicated"},
 	{"internal/method", []string{"proto", "internal/tables"}, "it only interprets options and requests"},
 	{"replica/internal/peerauth", []string{"proto"}, "it decides by certificate and method name alone"},
+	{"replica/internal/lifecycle", []string{"election/record", "replica/internal/membership"},
+		"it only decides; package node performs the actions"},
+	{"replica/internal/peer", []string{"election/record", "proto", "internal/wire"},
+		"it connects to other replicas, whatever this one's role"},
 	{"replica/internal/work", nil, "it only manages goroutines"},
 	{"replica/internal/locks", nil, "scheduling precedes ordering, so it needs no protocol state"},
 	{"replica/internal/nested", []string{"proto", "orderstate", "internal/turn"},
@@ -133,6 +137,7 @@ var bans = []ban{
 	{imports: []string{"os", "math/rand", "crypto/rand", "runtime", "log"}, in: "orderstate",
 		reason: "results must depend only on arguments"},
 	pure("election/record"),
+	pure("replica/internal/lifecycle"),
 	pure("replica/internal/membership"),
 	{imports: []string{"google.golang.org/grpc"}, in: "internal/client",
 		reason: "package transport does the I/O, so the client is testable without a connection"},
@@ -164,7 +169,8 @@ func pure(dir string) ban {
 var standardOnly = []string{"orderstate"}
 
 // sequential lists the directories that use no goroutines or channels.
-var sequential = []string{"election/record", "orderstate", "replica/internal/membership"}
+var sequential = []string{"election/record", "orderstate", "replica/internal/lifecycle",
+	"replica/internal/membership"}
 
 // noGoroutines lists the directories that may block but may not start goroutines.
 var noGoroutines = []string{"replica/internal/member"}

@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -37,24 +38,23 @@ type Config struct {
 	Metadata        []string                   // keys that handlers may read
 	CheckCompatible func(election.State) error // returns an error if this replica cannot join the group
 
-	Clock          clock.Clock
-	Wall           func() time.Time
-	Log            *logs.Logger
-	Store          StoreGuard
-	Journal        *wal.Writer       // guarded by the member's mu; nil disables persistence
-	AcceptDataLoss bool              // recovery need not wait for replicas with newer data
-	Executor       *executor.Machine // runs the service in this incarnation
-	Memory         *budget.Budget    // budget of this incarnation, shared with Executor
-	Methods        method.Manifest
-	SpoolDir       string // for temporary files; empty means os.TempDir
-	HasReadOnly    bool   // the service has a read-only method
-	Standby        Standby
-	Stats          *Stats
-	Quarantine     *Quarantine  // shared by all incarnations
-	Timeline       *Timeline    // shared by all incarnations
-	NeverPrimary   *atomic.Bool // shared by all incarnations
-	Development    bool         // see replica.WithDevelopment
-	NoSnapshot     bool         // the service has no snapshot to compare
+	Clock        clock.Clock
+	Wall         func() time.Time
+	Log          *logs.Logger
+	Store        StoreGuard
+	Journal      *wal.Writer // guarded by the member's mu; nil disables persistence
+	Plan         lifecycle.Plan
+	Executor     *executor.Machine // runs the service in this incarnation
+	Memory       *budget.Budget    // budget of this incarnation, shared with Executor
+	Methods      method.Manifest
+	SpoolDir     string // for temporary files; empty means os.TempDir
+	HasReadOnly  bool   // the service has a read-only method
+	Standby      Standby
+	Stats        *Stats
+	Quarantine   *Quarantine  // shared by all incarnations
+	Timeline     *Timeline    // shared by all incarnations
+	NeverPrimary *atomic.Bool // shared by all incarnations
+	NoSnapshot   bool         // the service has no snapshot to compare
 }
 
 // Standby selects how a replica behaves as a backup.

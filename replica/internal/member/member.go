@@ -42,7 +42,6 @@ type Member struct {
 
 	writeBegan       time.Duration // when the journal record in flight was written; 0 if there is none
 	clients          clients
-	replaceGroup     uint64           // ID of the group that an operator asked to replace, or 0
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
 	taken            []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"time"
 
@@ -15,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -206,21 +206,14 @@ func (rec *Recovery) AwaitPeers(ctx context.Context) {
 	})
 }
 
-// MayBeIncomplete reports whether this recovering replica may be missing acknowledged writes. If
-// so, its takeover must wait for all in-sync replicas, unless an operator accepts data loss.
-func (m *Member) MayBeIncomplete() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	bk := m.backup()
-	return bk != nil && bk.mayBeIncomplete()
-}
-
-// mayBeIncomplete implements MayBeIncomplete. A journal is known to have every acknowledged write
-// only at level Stable, and only if it is synced and not stale.
+// mayBeIncomplete reports whether this recovering replica may be missing acknowledged writes. If
+// so, its takeover must wait for all in-sync replicas, unless an operator accepts data loss. A
+// journal is known to have every acknowledged write only at level Stable, and only if it is synced
+// and not stale.
 func (bk *backup) mayBeIncomplete() bool {
 	stale := bk.staleness.Copied || bk.isBehind()
 	return bk.recovering && (bk.m.level() != understudy.Stable || !bk.m.Journal.SurvivesPowerLoss() || stale) &&
-		!bk.m.AcceptDataLoss
+		!bk.m.Plan.WithoutAny
 }
 
 // ForceRecover lets a recovery continue without the named replica, at the risk of losing writes.
@@ -232,11 +225,11 @@ func (m *Member) ForceRecover(name string) (missing []string, err error) {
 	if t == nil || !t.former.mayBeIncomplete() {
 		return nil, errors.New("replica: force recovery: this replica is not waiting for any peer")
 	}
-	if !slices.Contains(t.abandoned, name) {
+	if !slices.Contains(t.plan.Without, name) {
 		if !slices.Contains(t.missingJournals(), name) {
 			return nil, fmt.Errorf("replica: force recovery: this replica is not waiting for %q", name)
 		}
-		t.abandoned = append(t.abandoned, name)
+		t.plan.Without = append(slices.Clip(t.plan.Without), name)
 	}
 	return t.missingJournals(), nil
 }
@@ -249,7 +242,7 @@ func (t *Takeover) missingJournals() (names []string) {
 	}
 	for _, p := range t.peers {
 		r, ok := t.m.view.Replica(p.member.Name)
-		if (!ok || !r.Is(p.member)) && !slices.Contains(t.abandoned, p.member.Name) {
+		if (!ok || !r.Is(p.member)) && !slices.Contains(t.plan.Without, p.member.Name) {
 			names = append(names, p.member.Name)
 		}
 	}
@@ -257,49 +250,23 @@ func (t *Takeover) missingJournals() (names []string) {
 	return names
 }
 
-// PeerTimeout returns how long the takeover waits for a peer before it may evict it (the recovery
-// peer wait rule). A recovering replica gives the peer time to restart, unless the peer has already
-// restarted without its journal. If its own log may be incomplete, it waits indefinitely.
-func (t *Takeover) PeerTimeout(peer election.Member) time.Duration {
-	t.m.mu.Lock()
-	defer t.m.mu.Unlock()
-	switch {
-	case !t.former.recovering, slices.Contains(t.abandoned, peer.Name):
-		return t.m.Timeouts().Failure()
-	case t.former.mayBeIncomplete():
-		return math.MaxInt64
-	}
-	if r, ok := t.m.view.Replica(peer.Name); ok && !r.Is(peer) {
-		return t.m.Timeouts().Failure()
-	}
-	if t.waitsForMinInSync(peer) {
-		return math.MaxInt64
-	}
-	return t.m.Timeouts().Recovery()
+// PeerWait returns the takeover's inputs to the decision about peer.
+func (t *Takeover) PeerWait(peer election.Member) lifecycle.PeerWait {
+	m := t.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	p := t.peers[replicaID(peer)]
+	return lifecycle.PeerWait{Peer: peer, Epoch: uint64(t.election.Epoch), Acknowledged: uint64(m.role.epoch()),
+		Complete: t.isOver(), Awaited: !t.isOver() && p != nil && !p.retained,
+		Recovering: t.former.recovering, LogIncomplete: t.former.mayBeIncomplete(),
+		View: m.view, Plan: t.plan, MinInSync: m.MinInSync, Timeouts: m.Timeouts()}
 }
 
-// BeginForcing reports whether only an operator's consent lets the takeover continue without peer.
-// The caller must then set election.Group.Forced before it retains or evicts the peer.
-func (t *Takeover) BeginForcing(peer election.Member) bool {
+// MarkForced records that the takeover continues only with an operator's consent.
+func (t *Takeover) MarkForced() {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
-	if p := t.peers[replicaID(peer)]; t.isOver() || p == nil || p.retained {
-		return false
-	}
-	forces := t.former.recovering && (t.m.AcceptDataLoss || slices.Contains(t.abandoned, peer.Name))
-	t.forced = t.forced || forces
-	return forces
-}
-
-// RecoveredIncarnation returns the registered incarnation that has recovered the journal of peer.
-func (t *Takeover) RecoveredIncarnation(peer election.Member) (election.Member, bool) {
-	t.m.mu.Lock()
-	defer t.m.mu.Unlock()
-	if p := t.peers[replicaID(peer)]; t.isOver() || p != nil && p.retained {
-		return election.Member{}, false // the takeover no longer waits for it, so it must join
-	}
-	r, ok := t.m.view.Replica(peer.Name)
-	return r.Member, ok && r.Member != peer && r.Is(peer)
+	t.forced = true
 }
 
 // Adopt makes the takeover wait for recovered, which has replaced peer in the store's in-sync set.

@@ -48,19 +48,6 @@ func (m *Member) IsRecovering() bool {
 	return bk != nil && bk.recovering
 }
 
-// DefersToPeer reports whether the replica must not campaign, because an eligible peer is known to
-// have stable entries that this replica is missing.
-func (m *Member) DefersToPeer(view election.State) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	bk := m.backup()
-	if bk == nil || !bk.isBehind() {
-		return false
-	}
-	r, ok := view.Replica(bk.staleness.Behind.Peer)
-	return ok && view.Eligible(r)
-}
-
 // isBehind reports whether a peer is known to have stable entries that this replica is missing.
 // That knowledge expires once the replica has taken part in a later epoch.
 func (bk *backup) isBehind() bool {
@@ -121,18 +108,6 @@ func (t *Takeover) checkFetched() error {
 		}
 	}
 	return nil
-}
-
-// waitsForMinInSync reports whether a recovering replica keeps waiting for a peer because too few
-// replicas are running. Starting the epoch would not allow any write, and would supersede the
-// peer's entries if this journal is stale.
-func (t *Takeover) waitsForMinInSync(peer election.Member) bool {
-	if t.isOver() || t.m.MinInSync <= 1 || t.m.AcceptDataLoss {
-		return false
-	}
-	r, ok := t.m.view.Replica(peer.Name)
-	restarted := ok && r.Member != peer // the takeover is about to send it Prepare
-	return restarted || len(t.m.view.Replicas) < t.m.MinInSync
 }
 
 // LastDurable returns the last entry that the journal has reported as durable.

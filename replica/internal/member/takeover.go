@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 )
 
 // Takeover is the role of an elected backup while it collects the previous epoch's entries from
@@ -26,8 +27,8 @@ type Takeover struct {
 	state     *orderstate.Takeover
 	peers     peerSet                     // in-sync, and not evicted
 	peerLogs  []peerLog                   // of the peers that have answered
-	abandoned []string                    // names passed to ForceRecover
-	forced    bool                        // see BeginForcing
+	plan      lifecycle.Plan              // the member's, with the names passed to ForceRecover
+	forced    bool                        // see MarkForced
 	resending map[orderstate.Session]bool // sessions asked to resend their requests; false once done
 	awaited   int                         // session acknowledgements left before Reconcile is woken
 }
@@ -89,7 +90,8 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 	if bk == nil {
 		return nil, nil, context.Cause(m.ctx)
 	}
-	t := &Takeover{m: m, former: bk, election: e, peers: peerSet{}, resending: map[orderstate.Session]bool{}}
+	t := &Takeover{m: m, former: bk, election: e, plan: m.Plan, peers: peerSet{},
+		resending: map[orderstate.Session]bool{}}
 	var peers []election.Member
 	var ids []orderstate.Replica
 	for _, other := range e.View.InSync { // includes the former primary after a handover

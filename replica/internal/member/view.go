@@ -7,8 +7,10 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 )
 
 // ObserveView applies a view of the store. If the view is stale, it records only the error.
@@ -53,14 +55,19 @@ func (m *Member) View() election.State {
 	return m.view
 }
 
-// AcknowledgedView returns the newest view, with the primary and the epoch that this replica has
-// acknowledged. It also returns an error if the replica is incompatible with the group.
-func (m *Member) AcknowledgedView() (election.State, error) {
+// UpdateCandidate sets the inputs of c that describe this replica. It returns an error if the
+// replica is incompatible with the group.
+func (m *Member) UpdateCandidate(c *lifecycle.Candidate) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	view := m.view
-	view.Primary, view.Epoch = m.knownPrimary, uint64(m.role.epoch())
-	return view, m.checkCompatible()
+	c.Acknowledged, c.AcknowledgedEpoch = m.knownPrimary, uint64(m.role.epoch())
+	c.Standing, c.Stable = m.standing(), m.level() == understudy.Stable
+	c.MinInSync, c.Timeouts = m.MinInSync, m.Timeouts()
+	bk := m.backup()
+	if c.Ahead, c.LogIncomplete = "", bk != nil && bk.mayBeIncomplete(); bk != nil && bk.isBehind() {
+		c.Ahead = bk.staleness.Behind.Peer
+	}
+	return m.checkCompatible()
 }
 
 // checkCompatible returns an error if the group was replaced or this replica cannot join it. Once
@@ -98,28 +105,20 @@ func registered(view election.State, other election.Member) (election.Replica, b
 }
 
 // FindPrimary waits until the store names a registered primary, and records it. It returns
-// immediately if the member has a state. A non-zero result is the ID of a failed group that an
-// operator has asked this replica to replace instead.
-func (m *Member) FindPrimary() (replaces uint64, err error) {
+// immediately if the member has a state.
+func (m *Member) FindPrimary() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.role != (joining{}) {
-		return 0, nil
+		return nil
 	}
 	for warned := false; ; {
-		if m.Development && m.view.Group.Development && m.view.IsDown() {
-			return 0, errDevelopmentGroupDown // the next incarnation replaces the group
-		}
 		if err := m.checkCompatible(); err != nil {
-			return 0, err
+			return err
 		}
 		if _, ok := registered(m.view, m.view.Primary); ok && m.view.Primary != m.Self {
 			m.knownPrimary, m.fence = m.view.Primary, m.view.InSyncRevision
-			return 0, nil
-		}
-		if old := m.replaceGroup; old != 0 {
-			m.replaceGroup = 0
-			return old, nil
+			return nil
 		}
 		if !warned && m.view.Group.Reserved {
 			warned = true
@@ -129,19 +128,9 @@ func (m *Member) FindPrimary() (replaces uint64, err error) {
 			m.Log.Error(errDown.Error(), "group_id", fmt.Sprintf("%x", m.view.Group.ID))
 		}
 		if err := m.awaitSignal(m.ctx, m.signals.changed, nil); err != nil {
-			return 0, err
+			return err
 		}
 	}
-}
-
-// ReplaceGroup asks a replica that is waiting in FindPrimary to replace a group that is down. Its
-// checks are preliminary; the store transaction decides.
-func (m *Member) ReplaceGroup(old uint64) error {
-	return m.IfDown(old, func() error {
-		m.replaceGroup = old
-		m.notify(changes{state: true})
-		return nil
-	})
 }
 
 // Identity returns the ID and the secret of the member's group, or zero values before it joins.
@@ -167,15 +156,9 @@ func (m *Member) IfDown(old uint64, f func() error) error {
 	case m.role != (joining{}):
 		return errors.New("replica: cannot replace the group: this replica has its state; wait for it to recover")
 	case !m.view.IsDown():
-		return GroupNotDownError(old, m.view.InSync)
+		return lifecycle.GroupNotDownError(old, m.view.InSync)
 	}
 	return f()
-}
-
-// GroupNotDownError returns the error for an attempt to replace a group that is still running.
-func GroupNotDownError(group uint64, inSync []election.Member) error {
-	return fmt.Errorf("replica: cannot replace group %x: in-sync replicas are still running (%v); stop them first",
-		group, inSync)
 }
 
 // AwaitEpoch waits until this replica has answered the Prepare of epoch e or a later one. It
@@ -204,7 +187,6 @@ var (
 	errReplaced = errors.New(
 		"replica: the group was replaced: an operator re-created it without this replica's state",
 	)
-	errDevelopmentGroupDown = errors.New("replica: the development group has stopped")
 
 	errDown = errors.New("replica: the group is down: all in-sync replicas have stopped or cannot reach " +
 		"etcd. Restart them with their journals. If that is impossible, keep the data by passing " +

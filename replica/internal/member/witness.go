@@ -4,10 +4,10 @@ import (
 	"context"
 	"time"
 
-	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 )
 
 // A Suspicion is a backup's evidence that one primary has failed. It is discarded when a message
@@ -112,49 +112,41 @@ func (s *Suspicion) addWitness(session orderstate.Session, stamp uint64) {
 	}
 }
 
-// Clients returns the number of clients that the group had when the suspicion began.
-func (s *Suspicion) Clients() int { return s.clients }
-
-// AwaitWitnesses reports whether n clients have confirmed that the primary is unavailable. It
-// waits for them until ctx ends or the member follows another primary.
-func (s *Suspicion) AwaitWitnesses(ctx context.Context, n int) bool {
+// AwaitWitnesses waits until the clients' responses decide v, ctx ends, or the member follows
+// another primary. It returns the responses.
+func (s *Suspicion) AwaitWitnesses(ctx context.Context, v lifecycle.PreVote) lifecycle.Clients {
 	m := s.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for len(s.witnesses) < n && !s.hasNewClientWitness() {
+	for v.Clients = s.evidence(); v.Verdict() == lifecycle.Pending; v.Clients = s.evidence() {
 		if m.knownPrimary != s.primary || m.awaitSignal(ctx, m.signals.changed, s.confirmed) != nil {
-			return false
+			break
 		}
 	}
-	return true
+	return v.Clients
 }
 
-// hasNewClientWitness reports whether a client that waits for its first session cannot connect to
-// the primary. If the group has other clients, it counts only after the witness timeout and only at
-// Stable, where a takeover cannot lose their acknowledged writes.
-func (s *Suspicion) hasNewClientWitness() bool {
-	timedOut := s.waiting && s.m.Clock()-s.waitingSince >= s.m.Timeouts().Witness()
-	if s.clients > 0 && (!timedOut || s.m.level() != understudy.Stable) {
-		return false
-	}
-	for cs := range s.m.clients.attached {
-		if !cs.bound && cs.mayWitness() && cs.unreachablePrimary == s.primary.Incarnation {
-			return true
-		}
-	}
-	return false
-}
-
-// ContinueWait returns how long the backup has waited for clients to confirm the primary's failure.
-// The first call, and the first after ResetWait, starts the wait.
-func (s *Suspicion) ContinueWait() time.Duration {
+// ContinueWait returns the clients' responses so far. The first call, and the first after
+// ResetWait, starts the wait for them.
+func (s *Suspicion) ContinueWait() lifecycle.Clients {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
-	now := s.m.detectorTime()
 	if !s.waiting {
-		s.waiting, s.waitingSince = true, now
+		s.waiting, s.waitingSince = true, s.m.detectorTime()
 	}
-	return now - s.waitingSince
+	return s.evidence()
+}
+
+func (s *Suspicion) evidence() lifecycle.Clients {
+	now := s.m.detectorTime()
+	c := lifecycle.Clients{Total: s.clients, Witnesses: len(s.witnesses), Waited: now - s.waitingSince}
+	if len(s.m.clients.attached) == len(s.m.clients.bySession) { // every stream has a session
+		return c
+	}
+	for cs := range s.m.clients.attached {
+		c.Newcomer = c.Newcomer || !cs.bound && cs.mayWitness() && cs.unreachablePrimary == s.primary.Incarnation
+	}
+	return c
 }
 
 // ResetWait discards the time waited so far.

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/protostruct"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -135,17 +137,11 @@ func (a *adminServer) ReplaceGroup(
 	if err := a.checkGroup(req.GetGroup()); err != nil {
 		return nil, err
 	}
-	in := a.n.current()
-	if in == nil {
+	if a.n.current() == nil {
 		return nil, errNotRunning
 	}
-	if err := in.checkCanBootstrap(); err != nil { // check now: failing later would end Serve
-		return nil, adminError(ctx, err)
-	}
-	if err := in.checkStopped(in.m.View()); err != nil {
-		return nil, adminError(ctx, err)
-	}
-	if err := in.m.ReplaceGroup(req.GetReplaces()); err != nil {
+	err := a.n.restartWith(ctx, req.GetReplaces(), &startPlan{Plan: lifecycle.Plan{Replaces: req.GetReplaces()}})
+	if err != nil && !errors.Is(err, errNotRecovered) { // otherwise another replica was faster
 		return nil, adminError(ctx, err)
 	}
 	if err := a.n.Ready(ctx); err != nil {

@@ -26,17 +26,8 @@ type upstream = grpc.BidiStreamingClient[pb.ReplicateRequest, pb.ReplicateRespon
 // runBackup joins the group, replicates from successive primaries, and campaigns when the primary
 // appears to have failed. It returns the error that ends the incarnation.
 func (in *incarnation) runBackup() error {
-	for {
-		replaces, err := in.m.FindPrimary()
-		if err != nil {
-			return err
-		}
-		if replaces == 0 {
-			break
-		}
-		if err := in.bootstrap(in.m.View(), replaces); err != nil {
-			return err
-		}
+	if err := in.m.FindPrimary(); err != nil {
+		return err
 	}
 	for {
 		before := in.m.Status().Epoch
@@ -105,7 +96,7 @@ func (in *incarnation) replicate() error {
 		return err
 	}
 	defer u.Close()
-	peer, err := in.peers.client(u.Primary.PeerAddr)
+	peer, err := in.peers.Client(u.Primary.PeerAddr)
 	if err != nil {
 		return err
 	}
@@ -320,7 +311,7 @@ var errFetchStalled = errors.New("replica: fetch stalled")
 
 // fetch requests messages from a peer and adds them to the log.
 func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []orderstate.MessageID) error {
-	peer, err := in.peers.client(from.PeerAddr)
+	peer, err := in.peers.Client(from.PeerAddr)
 	if err != nil {
 		return err
 	}

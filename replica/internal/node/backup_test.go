@@ -114,7 +114,7 @@ func joinAsBackup(t *testing.T, in *incarnation, closeStream context.CancelCause
 	t.Helper()
 	primary := election.Replica{Member: election.Member{Name: "a", Incarnation: 1}}
 	in.m.ObserveView(election.State{Primary: primary.Member, Replicas: []election.Replica{primary}})
-	if _, err := in.m.FindPrimary(); err != nil {
+	if err := in.m.FindPrimary(); err != nil {
 		t.Fatal(err)
 	}
 	u, err := in.m.NewUpstream(closeStream)

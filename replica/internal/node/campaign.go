@@ -3,21 +3,35 @@ package node
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
+	"math"
 	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/orderstate"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// campaign runs for election if the pre-vote confirms that the primary is unreachable and etcd
-// shows no newer epoch. cause is the error that ended replication. It returns nil, nil if the
-// replica should try to replicate again.
+// probeSample is how many clients a candidate asks to check the primary if one confirmation is
+// enough. Asking thousands would compete with the takeover for CPU.
+const probeSample = 16
+
+// campaign performs the actions of a lifecycle.Candidate.
+type campaign struct {
+	lifecycle.Candidate
+	in        *incarnation
+	ctx       context.Context // ends when a new primary has prepared this replica
+	result    electionResult
+	suspicion *member.Suspicion // nil until the first ping
+	began     time.Duration
+	hung      bool // the primary's heartbeat timed out, as opposed to its connection being reset
+}
+
+// campaign makes one attempt to replace the primary of epoch. cause is the error that ended
+// replication. It returns nil, nil if the replica should try to replicate again.
 func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionResult, error) {
 	ctx, cancel := context.WithCancel(in.ctx)
 	defer cancel()
@@ -25,102 +39,169 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 		in.m.AwaitEpoch(ctx, epoch+1)
 		cancel()
 	}()
-	known, err := in.m.AcknowledgedView()
-	if err != nil {
-		return nil, err
-	}
-	e := electionResult{Election: member.Election{Former: known.Primary}, suspected: time.Now(),
-		reason: in.describeLoss(cause)}
-	if view := in.m.View(); view.Primary == in.self && view.Epoch > uint64(epoch) { // the primary handed over
-		return in.electionOutcome(epoch, e)
-	}
-	vote := in.startPreVote(known, errors.Is(cause, errHeartbeatTimeout))
-	if in.pingPrimary(ctx, known) { // only the connection failed
-		vote.suspicion.ResetWait()
-		return nil, nil
-	}
-	view, err := in.readWhilePrimaryIsDown(ctx, known)
-	if storeguard.IsStale(err) {
-		view.StoreError = err
-		in.m.ObserveView(view)
-	}
-	if err != nil {
-		vote.suspicion.ResetWait() // without etcd the primary could not have evicted this replica
-		return nil, in.pauseBeforeRetry(epoch, err)
-	}
-	in.m.ObserveView(view)
-	if known, err = in.m.AcknowledgedView(); err != nil {
-		return nil, err
-	}
-	switch {
-	case view.Primary == in.self:
-		// Either the primary handed over, or an earlier campaign with an unknown outcome committed
-		// late.
-		return in.electionOutcome(epoch, e)
-	case !view.Eligible(in.reg.Replica()):
-		return nil, errEvicted
-	case orderstate.Epoch(known.Epoch) > epoch:
-		return nil, nil // a new primary has sent Prepare in the meantime
-	// The store was replaced or rolled back.
-	case view.Epoch < known.Epoch:
-		return nil, in.pauseBeforeRetry(epoch,
-			fmt.Errorf("replica: store has epoch %d, older than acknowledged epoch %d", view.Epoch, known.Epoch))
-	case view.Primary != known.Primary || view.Epoch > known.Epoch && in.pingPrimary(ctx, view):
-		// Another replica was elected and will send Prepare. (If that replica is already known and
-		// unreachable, it has failed too, and the campaign continues.)
-		return nil, in.awaitEpoch(view)
-	}
-	if in.m.ReplayBeforeCampaign() {
-		return nil, in.pauseBeforeRetry(epoch, nil)
-	}
-	if in.m.Quarantined() {
-		return nil, in.awaitPromotion(epoch)
-	}
-	if in.m.DefersToPeer(view) || in.yieldToActiveBackup(view) {
-		return nil, in.pauseBeforeRetry(epoch, nil)
-	}
-	peers, vetoed := vote.pollPeers(ctx, view)
-	if vetoed {
-		vote.suspicion.ResetWait()
-		if err := in.pauseBeforeRetry(epoch, nil); err != nil {
+	c := &campaign{in: in, ctx: ctx, began: in.n.clock(), hung: errors.Is(cause, errHeartbeatTimeout),
+		result: electionResult{suspected: time.Now(), reason: in.describeLoss(cause)}}
+	c.Self, c.Epoch, c.View = in.reg.Replica(), uint64(epoch), in.m.View()
+	for first := true; ; first = false {
+		if err := in.m.UpdateCandidate(&c.Candidate); err != nil {
 			return nil, err
 		}
-	}
-	if vetoed || !vote.decide(ctx, view, len(peers)) {
-		if vote.suspicion.WithdrawalDue() {
-			return nil, in.withdraw(view)
+		if first {
+			c.result.Former = c.Acknowledged
 		}
-		return nil, context.Cause(in.ctx)
+		action, reason := c.Next()
+		if action >= lifecycle.Reconnect {
+			return c.finish(action, reason)
+		}
+		if ok, err := c.gather(action); !ok {
+			return nil, c.pause(err)
+		}
 	}
-	if err := in.n.store.Check(view); err != nil { // a peer has seen a newer store version
-		return nil, in.pauseBeforeRetry(epoch, err)
+}
+
+func (c *campaign) pause(cause error) error {
+	return c.in.pauseBeforeRetry(orderstate.Epoch(c.Epoch), cause)
+}
+
+// gather obtains an input. If it returns false, the attempt ends with a pause.
+func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error) {
+	in := c.in
+	known := in.m.View()
+	known.Primary, known.Epoch = c.Acknowledged, c.AcknowledgedEpoch
+	switch action {
+	case lifecycle.PingAcknowledged:
+		c.suspicion = in.m.Suspect(c.Acknowledged)
+		if len(c.View.InSync) > 2 { // the clients check the primary while this replica does
+			c.suspicion.Probe(probeSample)
+		} else {
+			c.suspicion.Probe(math.MaxInt)
+		}
+		if c.AcknowledgedPing = in.pingPrimary(c.ctx, known); c.AcknowledgedPing == lifecycle.PingAnswered {
+			c.suspicion.ResetWait()
+		}
+	case lifecycle.ReadRecord:
+		view, err := in.readWhilePrimaryIsDown(c.ctx, known)
+		if storeguard.IsStale(err) {
+			view.StoreError = err
+			in.m.ObserveView(view)
+		}
+		if err != nil {
+			c.suspicion.ResetWait() // without etcd the primary could not have evicted this replica
+			return false, err
+		}
+		in.m.ObserveView(view)
+		c.View, c.Read = view, true
+	case lifecycle.PingRecorded:
+		c.RecordedPing = in.pingPrimary(c.ctx, c.View)
+	case lifecycle.ReplayLog:
+		c.Replayed = !in.m.ReplayBeforeCampaign()
+		return c.Replayed, nil
+	case lifecycle.Yield:
+		ctx, cancel := context.WithTimeout(in.ctx, c.Timeouts.Failure())
+		defer cancel()
+		c.Yielded = !in.m.AwaitEpoch(ctx, orderstate.Epoch(c.View.Epoch)+1)
+		return c.Yielded, nil
+	case lifecycle.PollPeers:
+		c.Peers, c.Polled = in.poll(c.ctx, in.preVoteQuery(c.View.Epoch), c.Voters()...), true
+		if c.Verdict() != lifecycle.Vetoed {
+			c.Clients = c.suspicion.ContinueWait()
+		}
+	case lifecycle.AwaitClients:
+		c.awaitClients()
 	}
-	if s := in.m.Standing(); !s.MayLead() {
-		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "not campaigning", "standing", s.String())
-		return nil, in.pauseBeforeRetry(epoch, nil)
+	return true, nil
+}
+
+// awaitClients waits for witnesses among the clients. The wait is short after a connection reset,
+// so that the backup can reconnect before it is evicted, and longer after a timeout.
+func (c *campaign) awaitClients() {
+	if !c.HasMajority() {
+		c.suspicion.Probe(math.MaxInt)
+	}
+	reconnect := min(member.RetryInterval, c.Timeouts.Reconnect(0))
+	timeout := reconnect / 2
+	if c.hung || c.in.n.clock()-c.began >= reconnect {
+		timeout = 2 * c.in.m.PreVoteTimeout()
+	}
+	ctx, cancel := context.WithTimeout(c.ctx, timeout)
+	defer cancel()
+	c.Clients, c.Listened = c.suspicion.AwaitWitnesses(ctx, c.PreVote), true
+}
+
+// finish performs the action that ends the attempt.
+func (c *campaign) finish(action lifecycle.CandidateAction, reason string) (*electionResult, error) {
+	in, epoch := c.in, orderstate.Epoch(c.Epoch)
+	switch action {
+	case lifecycle.TakeOver:
+		return in.electionOutcome(epoch, c.result)
+	case lifecycle.Elect:
+		return c.elect()
+	case lifecycle.Reconnect:
+		return nil, nil
+	case lifecycle.Follow:
+		return nil, in.awaitEpoch(c.View)
+	case lifecycle.Rejoin:
+		return nil, errEvicted
+	case lifecycle.AwaitPromotion:
+		return nil, in.awaitPromotion(epoch)
+	case lifecycle.Abstain:
+		return nil, c.abstain()
+	}
+	if reason != "" {
+		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "not campaigning", "reason", reason)
+	}
+	return nil, c.pause(nil)
+}
+
+// abstain ends an attempt whose pre-vote has failed.
+func (c *campaign) abstain() error {
+	if c.Verdict() == lifecycle.Vetoed {
+		c.suspicion.ResetWait()
+		if err := c.pause(nil); err != nil {
+			return err
+		}
+	} else if c.TimedOut() {
+		c.in.log.RateLimited(c.in.n.clock(), slog.LevelWarn,
+			"primary is unreachable but still registered; check this replica's network",
+			"primary", c.View.Primary.String(), "peer_witnesses", len(c.Witnesses()), "clients", c.Clients.Total)
+	}
+	if c.suspicion.WithdrawalDue() {
+		return c.in.withdraw(c.View)
+	}
+	return context.Cause(c.in.ctx)
+}
+
+// elect asks the store for the primary role.
+func (c *campaign) elect() (*electionResult, error) {
+	in, view := c.in, c.View
+	if c.Verdict() == lifecycle.Unopposed {
+		in.log.RateLimited(in.n.clock(), slog.LevelInfo,
+			"campaigning without witnesses: too few peers and clients confirmed the primary's failure in time",
+			"clients", c.Clients.Total)
+	}
+	if in.n.store.Check(view) != nil { // usually a peer has just won; the next read shows if the store is stale
+		return nil, c.pause(nil)
 	}
 	if in.acceptedStale.Load() && in.m.IsRecovering() { // the election makes the watermark obsolete
-		if err := in.setForced(ctx, orderstate.Epoch(view.Epoch), true); err != nil {
-			return nil, in.pauseBeforeRetry(epoch, err)
+		if err := in.setForced(c.ctx, orderstate.Epoch(view.Epoch), true); err != nil {
+			return nil, c.pause(err)
 		}
 	}
-	keep := in.m.IsRecovering() || in.mustRetainPrimary(view, append(peers, in.self.Name))
-	_, err = in.n.store.Elect(ctx, in.reg, view.Epoch, keep)
-	switch {
+	keep := in.m.IsRecovering() || in.mustRetainPrimary(view, append(c.Witnesses(), in.self.Name))
+	switch _, err := in.n.store.Elect(c.ctx, in.reg, view.Epoch, keep); {
 	case err != nil && uint64(in.m.Status().Epoch) > view.Epoch: // another replica has won
 	case err == nil || election.IsUnknown(err):
-		return in.electionOutcome(epoch, e)
+		return in.electionOutcome(orderstate.Epoch(c.Epoch), c.result)
 	case in.ctx.Err() != nil:
 		return nil, context.Cause(in.ctx)
 	// This replica lost the race, was evicted, or is renewing its registration. The retry finds out
 	// which.
 	case errors.Is(err, election.ErrElectionLost), errors.Is(err, election.ErrNotInSync),
-		errors.Is(err, election.ErrNotRegistered), errors.Is(err, election.ErrPrimary), ctx.Err() != nil:
+		errors.Is(err, election.ErrNotRegistered), errors.Is(err, election.ErrPrimary), c.ctx.Err() != nil:
 	default:
-		in.log.RateLimited(in.n.clock(), slog.LevelWarn, "campaign failed; the group has no primary",
-			"err", err)
+		in.log.RateLimited(in.n.clock(), slog.LevelWarn, "campaign failed; the group has no primary", "err", err)
 	}
-	return nil, in.pauseBeforeRetry(epoch, nil)
+	return nil, c.pause(nil)
 }
 
 // readWhilePrimaryIsDown reads the store, but gives up if the primary of view responds again.
@@ -130,29 +211,12 @@ func (in *incarnation) readWhilePrimaryIsDown(ctx context.Context, view election
 	defer cancel()
 	in.spawn(func() {
 		for !closedWithin(in.m.Timeouts().Heartbeat(), ctx.Done()) {
-			if in.pingPrimary(ctx, view) {
+			if in.pingPrimary(ctx, view) == lifecycle.PingAnswered {
 				cancel()
 			}
 		}
 	})
 	return in.n.store.ReadOnce(ctx)
-}
-
-// yieldToActiveBackup delays the campaign of a passive or lagging backup if another, semi-active
-// backup may take over faster. It reports whether a new epoch began within the heartbeat timeout.
-func (in *incarnation) yieldToActiveBackup(view election.State) bool {
-	if !in.m.Standing().IsSlowToServe() {
-		return false
-	}
-	for _, other := range view.InSync {
-		if r, ok := view.Replica(other.Name); ok && r.Member == other && !r.Passive && other != view.Primary &&
-			other != in.self {
-			ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Failure())
-			defer cancel()
-			return in.m.AwaitEpoch(ctx, orderstate.Epoch(view.Epoch)+1)
-		}
-	}
-	return false
 }
 
 // electionOutcome reads the store to learn whether this replica won. The read is needed even after
@@ -185,29 +249,14 @@ type electionResult struct {
 	reason    string // why the former primary was suspected
 }
 
-// pingPrimary reports whether the primary of view responds and still acts as primary.
-func (in *incarnation) pingPrimary(ctx context.Context, view election.State) bool {
+// pingPrimary checks whether the primary of view responds and still acts as primary.
+func (in *incarnation) pingPrimary(ctx context.Context, view election.State) lifecycle.Ping {
 	r, ok := view.Locate(view.Primary)
-	if !ok || r.Member == in.self || in.m.ShouldReplacePrimary() {
-		return false
+	if ok && r.Member != in.self && !in.m.ShouldReplacePrimary() &&
+		in.poll(ctx, in.preVoteQuery(view.Epoch), r)[0].PrimaryConnected {
+		return lifecycle.PingAnswered
 	}
-	resp, _ := in.requestPreVote(ctx, r, view.Epoch)
-	return resp.GetPrimaryConnected()
-}
-
-// requestPreVote asks r whether it is connected to the primary of epoch.
-func (in *incarnation) requestPreVote(
-	ctx context.Context, r election.Replica, epoch uint64,
-) (*pb.PreVoteResponse, error) {
-	peer, err := in.peers.client(r.PeerAddr)
-	if err != nil {
-		return nil, err
-	}
-	ctx, cancel := context.WithTimeout(ctx, in.m.PreVoteTimeout())
-	defer cancel()
-	resp, err := peer.PreVote(ctx, in.m.PreVoteRequest(epoch))
-	in.m.ObserveStoreVersion(resp.GetStoreVersion())
-	return resp, err
+	return lifecycle.PingFailed
 }
 
 // awaitEpoch briefly waits for the new primary's Prepare request. If none arrives, the backup
@@ -231,4 +280,32 @@ func (in *incarnation) mustRetainPrimary(view election.State, responsive []strin
 		}
 	}
 	return in.n.hasJournal() && max(remaining, 1) < in.n.config.MinInSync
+}
+
+// withdraw removes the candidate's registration briefly. A primary whose lease has expired waits
+// for every registered member, since one might have succeeded it before a rollback of etcd. The
+// withdrawal is how a backup that reaches only etcd confirms that it knows no later epoch than that
+// of view. The backup keeps its state and stays in the in-sync set.
+func (in *incarnation) withdraw(view election.State) error {
+	self := in.reg.Replica()
+	if _, ok := in.m.Registered(view.Primary); !ok || in.n.store.Check(view) != nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
+	_ = in.reg.Close(ctx) // ignore a failure to deregister: the next call of withdraw tries again
+	cancel()
+	ctx, cancel = context.WithTimeout(in.ctx, in.m.Timeouts().Step())
+	in.m.AwaitPrimaryChange(ctx, view)
+	cancel()
+	for in.m.View().Eligible(self) {
+		reg, err := in.n.store.Register(in.ctx, self, election.Member{})
+		if err == nil {
+			in.setRegistration(reg)
+			return nil
+		}
+		if err := in.pause(member.PollInterval); err != nil {
+			return err
+		}
+	}
+	return errEvicted
 }

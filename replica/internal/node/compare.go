@@ -106,7 +106,7 @@ func (in *incarnation) pauseBackups(
 		pausing.Go(func() {
 			ctx, cancel := context.WithCancel(ctx)
 			defer time.AfterFunc(2*in.m.Timeouts().Step(), cancel).Stop() // the others are paused meanwhile
-			peer, err := in.peers.client(r.PeerAddr)
+			peer, err := in.peers.Client(r.PeerAddr)
 			if b.err = err; err == nil {
 				b.stream, b.err = peer.HashState(ctx)
 			}

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/peer"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
@@ -40,24 +41,26 @@ type incarnation struct {
 	reg           election.Registration
 	recovery      *member.Recovery // set if the journal of in-sync incarnation recoveredFrom was restored
 	recoveredFrom uint64
-	peers         *peers
+	peers         *peer.Pool
 
 	stager *transfer.Stager
 
 	recovering atomic.Bool   // the journal of WithRecoverFrom is being replayed
 	recordLock chan struct{} // a cancelable mutex; see lockRecord
 
-	recoverySkipped bool        // the journal could be recovered, but a primary was serving
-	joinAccepted    atomic.Bool // the primary has sent its welcome to this joiner
+	startReason  atomic.Pointer[string] // why lifecycle.Start waits, or nil
+	joinAccepted atomic.Bool            // the primary has sent its welcome to this joiner
 }
 
 func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	memory := budget.New(n.config.MemoryLimit)
 	in := &incarnation{
 		n: n, self: election.Member{Name: n.config.Name, Incarnation: randomID()},
-		machine: executor.New(n.app, memory), memory: memory, serveCtx: ctx, peers: newPeers(n),
+		machine: executor.New(n.app, memory), memory: memory, serveCtx: ctx,
 		recordLock: make(chan struct{}, 1), plan: n.nextPlan(), stager: n.newStager(memory),
 	}
+	in.peers = peer.NewPool(peer.Config{Clock: n.clock, Timeouts: n.Timeouts, Dial: n.config.Dial,
+		Credentials: n.peerAuth.DialCredentials(), MaxMessage: maxPeerMessage})
 	in.log = n.log.With("replica", in.self.String())
 	in.ctx, in.end = context.WithCancelCause(ctx)
 	in.m = member.New(in.ctx, in.end, member.Config{
@@ -69,9 +72,9 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		CheckCompatible: n.config.checkCompatible,
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,
 		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: wal.NewWriter(n.config.Journal, memory.Limit()),
-		AcceptDataLoss: n.config.AcceptDataLoss, SpoolDir: n.config.SpoolDir,
+		Plan: in.plan.Plan, SpoolDir: n.config.SpoolDir,
 		Standby: n.config.Standby, Quarantine: &n.quarantine, NoSnapshot: !n.config.hasSnapshot(),
-		Timeline: &n.timeline, NeverPrimary: &n.neverPrimary, Development: n.config.Development,
+		Timeline: &n.timeline, NeverPrimary: &n.neverPrimary,
 	})
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)
@@ -85,7 +88,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 func (in *incarnation) close() {
 	in.end(errStopped)
 	in.m.Close()
-	in.peers.close()
+	in.peers.Close()
 	if in.reg != nil {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(in.ctx), member.PollInterval)
 		_ = in.reg.Close(ctx) // best effort: the lease expires by itself

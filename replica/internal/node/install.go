@@ -168,7 +168,7 @@ func (in *incarnation) fetchCheckpoint(
 	ctx context.Context, timer *transfer.StallTimer, addr string, req *pb.FetchCheckpointRequest,
 	onBlocked func(method string) error,
 ) (*transfer.Staged, error) {
-	donor, err := in.peers.client(addr)
+	donor, err := in.peers.Client(addr)
 	if err != nil {
 		return nil, err
 	}

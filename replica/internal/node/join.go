@@ -96,7 +96,7 @@ func (in *incarnation) catchUp(
 	if log.Owner.Group != w.GetGroup() || log.IsEmpty() {
 		return nil, errNoUsableJournal
 	}
-	donor, err := in.peers.client(w.GetDonorAddr())
+	donor, err := in.peers.Client(w.GetDonorAddr())
 	if err != nil {
 		return nil, err
 	}

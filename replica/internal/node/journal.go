@@ -45,21 +45,6 @@ func (in *incarnation) owner(group uint64, secret []byte) journal.Owner {
 	return journal.Owner{Group: group, Service: in.n.group, Replica: in.self.Name, Secret: secret}
 }
 
-// checkCanBootstrap returns an error if the journal already belongs to a group.
-func (in *incarnation) checkCanBootstrap() error {
-	if !in.n.hasJournal() {
-		return nil
-	}
-	contents, err := in.loadJournal()
-	if err == nil && contents.Owner.Group != 0 {
-		err = startError{fmt.Errorf("replica: bootstrap: journal belongs to %v, but a new group needs an empty one; "+
-			"stop all old replicas and move their directories away; to keep the data, then pass the newest "+
-			"(see understudyctl inspect) to understudyctl snapshot restore or replica.WithRecoverFrom; otherwise the "+
-			"new group starts without the data", contents.Owner)}
-	}
-	return err
-}
-
 // initJournal writes the initial checkpoint of a new group.
 func (in *incarnation) initJournal(group uint64, secret []byte) error {
 	if !in.n.hasJournal() {

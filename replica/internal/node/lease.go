@@ -2,13 +2,12 @@ package node
 
 import (
 	"context"
-	"sync"
+	"slices"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 )
 
 // maxPendingRenewals limits concurrent renewals. Each times out after one confirmation.
@@ -138,42 +137,21 @@ func (p *primaryLoop) whileConfirmed(ctx context.Context) (context.Context, cont
 // reports whether every registered in-sync one responded.
 func (in *incarnation) pollStoreVersions() bool {
 	view := in.m.View()
-	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
-	defer cancel()
-	var wg sync.WaitGroup
-	var unanswered atomic.Bool
+	var required, others []election.Replica
 	for _, r := range view.Addressable() {
-		_, registered := view.Replica(r.Name)
-		switch {
+		switch _, registered := view.Replica(r.Name); {
 		case r.Member == in.self:
 		case registered && view.IsInSync(r.Member):
-			wg.Go(func() {
-				if !in.pollStoreVersion(ctx, r) {
-					unanswered.Store(true)
-				}
-			})
-		default: // poll the others too, but do not wait for their responses
-			in.spawn(func() {
-				ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
-				defer cancel()
-				in.pollStoreVersion(ctx, r)
-			})
+			required = append(required, r)
+		default:
+			others = append(others, r)
 		}
 	}
-	wg.Wait()
-	return !unanswered.Load()
-}
-
-// pollStoreVersion fetches r's store version, and reports whether that incarnation responded.
-func (in *incarnation) pollStoreVersion(ctx context.Context, r election.Replica) bool {
-	peer, err := in.peers.client(r.PeerAddr)
-	if err != nil {
-		return false
+	q := in.versionQuery(in.m.Timeouts().Step())
+	for _, r := range others { // each on its own, so that one that hangs delays no version
+		in.spawn(func() { in.poll(in.ctx, q, r) })
 	}
-	resp, err := peer.PreVote(ctx, in.m.PreVoteRequest(0), grpc.WaitForReady(true))
-	if err != nil || resp.GetStoreVersion() == nil {
-		return false
-	}
-	in.m.ObserveStoreVersion(resp.GetStoreVersion())
-	return resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation
+	return !slices.ContainsFunc(in.poll(in.ctx, q, required...), func(r lifecycle.Response) bool {
+		return !r.IsAlive() || !r.KnowsGroup
+	})
 }

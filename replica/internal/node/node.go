@@ -1,8 +1,8 @@
 // Package node runs a replica's goroutines and its connections to etcd, its peers and its journal.
-// It drives package member, which holds the protocol state, and gives each new member to package
-// server, which serves the clients.
+// It drives package member, which holds the protocol state, performs the actions that package
+// lifecycle chooses, and gives each new member to package server, which serves the clients.
 //
-// A node runs a sequence of incarnations (serve.go, lifecycle.go). Each obtains the state from a
+// A node runs a sequence of incarnations (serve.go, run.go). Each obtains the state from a
 // peer (join.go) or its journal (recovery.go) and replicates from the primary (backup.go). If the
 // primary fails, it may campaign (campaign.go), take over (takeover.go) and serve as the primary
 // (primary.go, lease.go) until it is deposed.

@@ -44,6 +44,9 @@ func (p *peerServer) memberOf(group uint64) (*member.Member, error) {
 	return in.m, in.m.CheckGroup(group)
 }
 
+// maxPeerMessage limits a message between replicas: a full send queue plus one maximal request.
+const maxPeerMessage = member.MaxQueueBytes + wire.MaxMessage + 1<<20
+
 var errNotRunning = status.Error(codes.Unavailable, "understudy: replica is not running")
 
 // PreVote implements pb.PeerServer.

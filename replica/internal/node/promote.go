@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -82,17 +83,10 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 
 // findEligiblePeer returns the name of an in-sync peer that responds and can serve, or "".
 func (in *incarnation) findEligiblePeer(ctx context.Context, view election.State) string {
-	for _, r := range view.Replicas {
-		if r.Name == in.self.Name || !view.Eligible(r) {
-			continue
-		}
-		resp, err := in.requestPreVote(ctx, r, view.Epoch)
-		if err == nil && resp.GetIncarnation() == r.Incarnation &&
-			membership.Standing(resp.GetStanding()).HasGoodCopy() {
-			return r.Name
-		}
-	}
-	return ""
+	peers := slices.DeleteFunc(slices.Clone(view.Replicas), func(r election.Replica) bool {
+		return r.Name == in.self.Name || !view.Eligible(r)
+	})
+	return in.poll(ctx, in.preVoteQuery(view.Epoch), peers...).Replacement()
 }
 
 // requestHandover asks the primary, if another replica is registered as such, to hand over to this
@@ -103,7 +97,7 @@ func (in *incarnation) requestHandover(ctx context.Context) error {
 	if !ok || primary.Member == in.self {
 		return nil
 	}
-	conn, err := in.peers.conn(primary.PeerAddr)
+	conn, err := in.peers.Conn(primary.PeerAddr)
 	if err != nil {
 		return err
 	}

@@ -98,18 +98,18 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	if previous, err = in.m.Fence(ctx, generation); err != nil {
 		return 0, err
 	}
-	view, req := in.m.View(), in.m.PreVoteRequest(0)
-	req.FenceGeneration = generation
-	replicas := slices.Concat(r.stale.Replicas, view.Addressable())
-	responses := in.pollReplicas(ctx, req, replicas, in.m.Timeouts().Step())
+	view, q := in.m.View(), in.versionQuery(in.m.Timeouts().Step())
+	q.Request.FenceGeneration = generation
+	responses := in.poll(ctx, q, in.others(r.stale.Replicas, view.Addressable())...)
 	members, err := r.updateClaim()
 	if err != nil {
 		return 0, err
 	}
 	for _, resp := range responses {
-		previous = max(previous, resp.GetPreviousGeneration())
-		switch m := (election.Member{Name: resp.GetReplica(), Incarnation: resp.GetIncarnation()}); {
-		case m == view.Primary || resp.GetAcknowledgedEpoch() > r.claim.Epoch:
+		previous = max(previous, resp.Generation)
+		switch m := resp.From; {
+		case !resp.KnowsGroup:
+		case m == view.Primary || resp.Epoch > r.claim.Epoch:
 			return 0, fmt.Errorf("%v is the primary or has a later epoch", m)
 		case !slices.Contains(members, m):
 		case slices.Contains(r.without, m.Name):
@@ -117,7 +117,7 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 		}
 	}
 	for _, m := range members {
-		if m != in.self && !slices.Contains(r.without, m.Name) && !in.hasConfirmed(m, replicas, responses) {
+		if m != in.self && !slices.Contains(r.without, m.Name) && !responses.Confirms(m, in.n.hasJournal()) {
 			return 0, fmt.Errorf("no confirmation of the epoch from %v; reconnect it, or stop it and pass --without", m)
 		}
 	}

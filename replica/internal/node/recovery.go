@@ -4,58 +4,31 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-
-	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-// recoverOwnJournal restores the journal if there is no live primary and an incarnation that wrote
-// it is still in-sync (the journal identity rule). This replica can then be elected on that
-// incarnation's behalf. It must be called before register.
-func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) error {
-	if !in.n.hasJournal() {
-		return nil
-	}
-	contents, err := in.loadJournal()
-	if err != nil {
-		return err
-	}
-	if contents.Corrupt != nil {
-		in.log.Error("journal is corrupt and was set aside", "err", contents.Corrupt)
-	}
-	has, wants := contents.Owner, in.owner(view.Group.ID, nil)
-	switch {
-	case has.Group == 0 || bootstrap:
-		return nil
-	case has.Group != wants.Group || has.Service != wants.Service || has.Replica != wants.Replica:
-		return startError{fmt.Errorf("replica: %w; check the directory, the name and the etcd endpoints; to keep "+
-			"the data of a group that etcd has lost, use understudyctl snapshot restore or replica.WithRecoverFrom; "+
-			"to join the current group without this data, move the directory away",
-			&journal.OwnerError{Has: has, Wants: wants})}
-	}
+// openJournal loads the quarantine from the replica's own journal, and recovers the journal if
+// step says so. It must be called before register.
+func (in *incarnation) openJournal(view election.State, contents journal.Contents, step lifecycle.StartStep) error {
 	log := wal.Read(contents, func() {})
 	defer log.Close()
-	in.m.LoadQuarantine(log)
-	at := slices.IndexFunc(view.InSync, func(m election.Member) bool { return m.Name == in.self.Name })
-	if at >= 0 && !contents.IsEmpty() && !slices.Contains(contents.Incarnations, view.InSync[at].Incarnation) {
-		in.log.Warn("journal is from an earlier incarnation and cannot be used for a takeover",
-			"in_sync", view.InSync[at].String())
-	}
-	if at < 0 || !slices.Contains(contents.Incarnations, view.InSync[at].Incarnation) {
+	if in.m.LoadQuarantine(log); step.Action != lifecycle.StartRecover {
 		return nil
 	}
-	if in.hasLivePrimary(view) {
-		in.recoverySkipped = true
-		return nil
-	}
+	return in.recoverOwnJournal(view, log, step.InSync)
+}
+
+// recoverOwnJournal restores the journal of an in-sync incarnation, on whose behalf this replica
+// can then be elected. If the journal is unusable, it leaves in.recovery nil.
+func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of election.Member) error {
 	if err := in.n.config.checkCompatible(view); err != nil {
 		return err
 	}
@@ -78,54 +51,18 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 		in.log.Error("cannot recover from journal; joining as a new replica", "err", err)
 		return nil
 	}
-	if contents.Copied {
+	if log.Copied {
 		in.log.Warn("journal is a copy and may be stale; it must be compared with all in-sync replicas")
-		if in.plan.acceptStale && len(view.InSync) == 1 { // no peer can supply a move that the copy lacks
+		if in.plan.AcceptStale && len(view.InSync) == 1 { // no peer can supply a move that the copy lacks
 			in.acceptedStale.Store(true)
 		}
 	}
-	rec.Staleness = member.Staleness{Copied: contents.Copied, Behind: in.n.behind}
+	rec.Staleness = member.Staleness{Copied: log.Copied, Behind: in.n.behind}
 	rec.Start(state)
-	in.recovery, in.recoveredFrom = rec, view.InSync[at].Incarnation
-	in.log.Info("recovered state from journal", "previous_incarnation", view.InSync[at].String(),
+	in.recovery, in.recoveredFrom = rec, of.Incarnation
+	in.log.Info("recovered state from journal", "previous_incarnation", of.String(),
 		"duration", in.n.clock()-began)
 	return nil
-}
-
-// hasLivePrimary reports whether the primary of view responds and has completed its takeover. A
-// takeover in progress may be waiting for this replica's journal.
-func (in *incarnation) hasLivePrimary(view election.State) bool {
-	r, ok := view.Locate(view.Primary)
-	if !ok {
-		return false
-	}
-	peer, err := in.peers.client(r.PeerAddr)
-	if err != nil {
-		return false
-	}
-	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
-	defer cancel()
-	resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{}, grpc.WaitForReady(false))
-	// The epoch is older if the replica has yet to begin its takeover, and newer if it was deposed.
-	return err == nil && resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation &&
-		resp.GetAcknowledgedEpoch() == view.Epoch && !resp.GetTakingOver()
-}
-
-var errRecoveryNeeded = errors.New("replica: the primary stopped serving, and a takeover may need this journal")
-
-// watchLivePrimary ends an incarnation that skipped recovery if the primary stops serving before it
-// accepts the join. The next incarnation then recovers the journal. Otherwise this replica would
-// wait for a takeover that waits for its journal. Once the primary has accepted the join, a failure
-// of the replication stream ends the incarnation.
-func (in *incarnation) watchLivePrimary() {
-	for in.pause(in.m.Timeouts().Failure()) == nil {
-		if _, retained := in.retainedIncarnation(); !retained || in.joinAccepted.Load() {
-			return
-		}
-		if !in.hasLivePrimary(in.m.View()) && !in.joinAccepted.Load() {
-			in.end(errRecoveryNeeded)
-		}
-	}
 }
 
 // awaitRestartingPeers gives the peers time to restart before a recovered replica campaigns.
@@ -144,9 +81,6 @@ var errRecovered = errors.New("replica: old journal replayed; bootstrapping the 
 // recoverOldGroup restores and replays the source of the start plan, and returns the error
 // that ends the incarnation. executeLoop must be running.
 func (in *incarnation) recoverOldGroup(view election.State) error {
-	if err := in.checkCanBootstrap(); err != nil { // before any side effect
-		return err
-	}
 	old := in.plan.source
 	in.guard.history = loadCrashHistory(old, in.n.wall())
 	in.spawn(func() {
@@ -192,7 +126,7 @@ func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverReq
 			return nil, errors.New("replica: force recovery: this replica has not rejected its journal as stale")
 		}
 		in.log.Warn("operator forced recovery from a stale journal; later writes are lost")
-		return nil, in.n.restartWith(ctx, in.m.View().Group.ID, &startPlan{acceptStale: true})
+		return nil, in.n.restartWith(ctx, in.m.View().Group.ID, &startPlan{Plan: lifecycle.Plan{AcceptStale: true}})
 	}
 	if missing, err = in.m.ForceRecover(req.GetReplica()); err == nil {
 		in.log.Warn("operator forced recovery without a replica; its writes may be lost", "peer", req.GetReplica())

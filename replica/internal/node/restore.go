@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"google.golang.org/grpc"
 
@@ -12,18 +13,17 @@ import (
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
-// startPlan describes how an incarnation treats a group that is down. It comes from the replica's
-// options, or from an operator's command.
+// startPlan is a plan with the resources that it needs.
 type startPlan struct {
-	replaces    uint64          // the ID of the group to replace, or 0
-	source      journal.Journal // the state of the new group; may be nil
-	origin      uint64          // the ID of the group that wrote source
-	acceptStale bool            // the replica's own journal may end below its watermark
-	result      chan error      // capacity 1; nil unless the plan comes from a command
+	lifecycle.Plan
+	source journal.Journal // the state that the plan restores, or nil
+	origin uint64          // the ID of the group that wrote source
+	result chan error      // capacity 1; nil unless the plan comes from a command
 }
 
 var (
@@ -37,14 +37,14 @@ func (n *Node) nextPlan() *startPlan {
 		return p
 	}
 	c := &n.config
-	return &startPlan{replaces: c.Replaces, source: c.RecoverFrom, origin: c.RecoverGroupID,
-		acceptStale: c.AcceptDataLoss}
+	return &startPlan{source: c.RecoverFrom, origin: c.RecoverGroupID, Plan: lifecycle.Plan{Replaces: c.Replaces,
+		Restores: c.RecoverFrom != nil, AcceptStale: c.AcceptDataLoss, WithoutAny: c.AcceptDataLoss}}
 }
 
 // restartWith ends the current incarnation, which must be waiting for the given group, and waits
 // until the next ones have carried out p. It ignores ctx from then on, because they use p.source.
 func (n *Node) restartWith(ctx context.Context, group uint64, p *startPlan) error {
-	p.result = make(chan error, 1)
+	p.result, p.WithoutAny = make(chan error, 1), n.config.AcceptDataLoss
 	for {
 		in := n.current()
 		err := in.submit(ctx, group, p)
@@ -67,13 +67,19 @@ func (n *Node) restartWith(ctx context.Context, group uint64, p *startPlan) erro
 // submit ends the incarnation and makes p the plan of the next one, if the group is down.
 func (in *incarnation) submit(ctx context.Context, group uint64, p *startPlan) error {
 	view, err := in.n.store.ReadOnce(ctx)
-	if err == nil && p.source != nil {
-		err = in.checkNoSurvivor(ctx, view)
+	if err == nil && p.Restores {
+		peers := slices.DeleteFunc(slices.Clone(view.Replicas), func(r election.Replica) bool {
+			return r.Name == in.self.Name
+		})
+		err = in.poll(ctx, identityQuery(in.m.Timeouts().Transfer()), peers...).CheckNoSurvivor()
 	}
 	if err != nil {
 		return err
 	}
 	in.m.ObserveView(view) // the watch may lag
+	if err := in.checkPlan(group, p.Plan, view); err != nil {
+		return err
+	}
 	return in.m.IfDown(group, func() error {
 		if !in.n.command.CompareAndSwap(nil, p) {
 			return errors.New("replica: another recovery is in progress")
@@ -81,6 +87,19 @@ func (in *incarnation) submit(ctx context.Context, group uint64, p *startPlan) e
 		in.end(errCommand)
 		return nil
 	})
+}
+
+// checkPlan returns the error with which the next incarnation would fail to carry out plan, so that
+// a mistaken command does not disturb this one.
+func (in *incarnation) checkPlan(group uint64, plan lifecycle.Plan, view election.State) error {
+	if err := in.m.IfDown(group, func() error { return nil }); err != nil { // the journal may be in use
+		return err
+	}
+	start, err := in.newStarter(plan)
+	if err != nil {
+		return err
+	}
+	return start.next(view).Err
 }
 
 // finishCommand sends the result of the incarnation's plan to the operator. It returns false if
@@ -134,36 +153,12 @@ func (n *Node) restoreArchive(ctx context.Context, file *io.SectionReader, old u
 	if !n.current().m.Standing().MayDefineState() {
 		return errors.New("replica: restore snapshot: this replica may not become primary; stop it and try again")
 	}
-	plan := &startPlan{replaces: old, source: transfer.ArchiveJournal(a), origin: a.Header.GetGroupId()}
+	plan := &startPlan{Plan: lifecycle.Plan{Replaces: old, Restores: true},
+		source: transfer.ArchiveJournal(a), origin: a.Header.GetGroupId()}
 	if err := n.restartWith(ctx, old, plan); err != nil {
 		return err
 	}
 	return n.Ready(ctx)
-}
-
-// checkNoSurvivor returns an error if a registered replica may hold state, for example of a group
-// that the store has lost. It would discard that state to join the restored group.
-func (in *incarnation) checkNoSurvivor(ctx context.Context, view election.State) error {
-	ctx, cancel := context.WithTimeout(ctx, in.m.Timeouts().Transfer())
-	defer cancel()
-	for _, r := range view.Replicas {
-		if r.Name == in.self.Name {
-			continue
-		}
-		peer, err := in.peers.client(r.PeerAddr)
-		if err != nil {
-			return err
-		}
-		resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{})
-		if err != nil {
-			return fmt.Errorf("replica: restore snapshot: %s is registered but does not respond: %w", r.Name, err)
-		}
-		if resp.GetAcknowledgedEpoch() != 0 {
-			return fmt.Errorf("replica: restore snapshot: %s still has state; "+
-				"stop it to discard that state, or see understudyctl reattach", r.Name)
-		}
-	}
-	return nil
 }
 
 // checkArchive returns an error unless this replica can restore a snapshot with the header h.

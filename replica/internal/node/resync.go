@@ -75,7 +75,7 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	// Both replicas call Snapshot, which may be slow. r.Ctx ends if the primary fails.
 	ctx, timer, stop := transfer.WithStallTimer(r.Ctx, member.PauseTimeout, transfer.ErrStalled)
 	defer stop()
-	peer, err := in.peers.client(r.Primary.PeerAddr)
+	peer, err := in.peers.Client(r.Primary.PeerAddr)
 	if err != nil {
 		return false, err
 	}

@@ -4,15 +4,9 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"slices"
-	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-
-	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -65,13 +59,13 @@ func (s *storeRepairer) repair() error {
 		return storeguard.ErrDiverged // do not contact the peers: this replica's store version would stop their primary
 	}
 	claim, members := s.primary.Claim()
-	replicas := slices.Concat(stale.Replicas, view.Addressable())
-	responses := s.in.exchangeStoreVersions(ctx, replicas, s.in.m.Timeouts().Step())
-	for _, resp := range responses {
-		claim.Revision = max(claim.Revision, resp.GetStoreVersion().GetRevision())
+	poll := s.in.poll(ctx, s.in.versionQuery(s.in.m.Timeouts().Step()),
+		s.in.others(stale.Replicas, view.Addressable())...)
+	for _, r := range poll {
+		claim.Revision = max(claim.Revision, r.StoreRevision)
 	}
 	for _, m := range members {
-		if !s.in.hasConfirmed(m, replicas, responses) {
+		if !poll.Confirms(m, s.in.n.hasJournal()) {
 			return fmt.Errorf("replica: no confirmation of the epoch from %v; reconnect that replica, restore "+
 				"the store's latest data, or use understudyctl reattach", m)
 		}
@@ -84,70 +78,13 @@ func (s *storeRepairer) repair() error {
 	return nil
 }
 
-// hasConfirmed reports whether the responses prove that m holds no unknown later epoch. Either m
-// itself responded, or a new process has its address and there is no journal in which such an epoch
-// could have survived.
-func (in *incarnation) hasConfirmed(
-	m election.Member, replicas []election.Replica, responses map[string]*pb.PreVoteResponse,
-) bool {
-	return slices.ContainsFunc(replicas, func(r election.Replica) bool {
-		resp := responses[r.PeerAddr]
-		return resp.GetReplica() == m.Name &&
-			(resp.GetIncarnation() == m.Incarnation || r.Member == m && !in.n.hasJournal())
-	})
-}
-
-// exchangeStoreVersions sends the local store version to the given replicas and learns theirs. It
-// returns the responses that arrive within the timeout, by peer address.
-func (in *incarnation) exchangeStoreVersions(
-	ctx context.Context, replicas []election.Replica, timeout time.Duration,
-) map[string]*pb.PreVoteResponse {
-	return in.pollReplicas(ctx, in.m.PreVoteRequest(0), replicas, timeout)
-}
-
-// pollReplicas is like exchangeStoreVersions, but sends req.
-func (in *incarnation) pollReplicas(
-	ctx context.Context, req *pb.PreVoteRequest, replicas []election.Replica, timeout time.Duration,
-) map[string]*pb.PreVoteResponse {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	var (
-		wg        sync.WaitGroup
-		mu        sync.Mutex
-		responses = map[string]*pb.PreVoteResponse{}
-		asked     = map[string]bool{in.n.peerAddr: true}
-	)
-	for _, r := range replicas {
-		if asked[r.PeerAddr] {
-			continue
-		}
-		asked[r.PeerAddr] = true
-		wg.Go(func() {
-			peer, err := in.peers.client(r.PeerAddr)
-			if err != nil {
-				return
-			}
-			resp, err := peer.PreVote(ctx, req, grpc.WaitForReady(true))
-			if err != nil || resp.GetStoreVersion() == nil {
-				return
-			}
-			in.m.ObserveStoreVersion(resp.GetStoreVersion())
-			mu.Lock()
-			defer mu.Unlock()
-			responses[r.PeerAddr] = resp
-		})
-	}
-	wg.Wait()
-	return responses
-}
-
 // checkEpoch returns an error if this replica knows of a later epoch. After a gap in its
 // reads of the store it asks the other replicas first: an election and a rollback that both fall
 // into the gap leave no trace in the store. Without a gap it does not wait.
 func (p *primaryLoop) checkEpoch() error {
 	in, e := p.in, uint64(p.primary.Epoch)
 	if p.primary.HasRecentGap() {
-		in.exchangeStoreVersions(p.primary.Ctx, in.m.View().Addressable(), in.m.PreVoteTimeout())
+		in.poll(p.primary.Ctx, in.versionQuery(in.m.PreVoteTimeout()), in.others(in.m.View().Addressable())...)
 	}
 	if latest := in.n.store.Known().Epoch; latest > e {
 		return fmt.Errorf("replica: epoch %d was superseded by epoch %d", e, latest)

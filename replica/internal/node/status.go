@@ -111,6 +111,9 @@ func (n *Node) notReadyReason() string {
 	if reason := in.stuck.Load(); reason != nil {
 		return *reason
 	}
+	if reason := in.startReason.Load(); reason != nil {
+		return *reason
+	}
 	notReady, joining := in.m.NotReadyReason()
 	if reason := n.joins.failure(); joining && reason != "" {
 		notReady += " (the last attempt to join failed: " + reason + ")"

@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
@@ -43,63 +44,81 @@ func (in *incarnation) takeOver(e electionResult) error {
 	})
 }
 
-// prepareOrEvict retries Prepare on an in-sync peer until it responds or must be evicted.
+// prepareOrEvict sends Prepare to an in-sync peer until it responds, and performs the actions of
+// lifecycle.PeerWait in between.
 func (to *takeover) prepareOrEvict(m election.Member) {
-	warned := false
-	for began := to.in.m.RunTime(); to.in.ctx.Err() == nil; {
+	in, warned := to.in, false
+	for began := in.m.RunTime(); in.ctx.Err() == nil; {
 		err := to.prepare(m)
 		if err == nil {
 			return
 		}
-		if to.t.IsComplete() && (to.in.m.Status().Epoch > to.epoch || to.in.m.View().Epoch > uint64(to.epoch)) {
-			return // this replica has handed over, or is deposed
-		}
-		if restarted, ok := to.t.RecoveredIncarnation(m); ok && to.adopt(m, restarted) == nil {
-			m, began = restarted, to.in.m.RunTime()
-			continue
-		}
-		waited, timeout := to.in.m.RunTime()-began, to.t.PeerTimeout(m)
-		if waited > to.in.m.Timeouts().Recovery() && timeout > waited && !warned {
+		w := to.t.PeerWait(m)
+		w.Behind, w.Waited = errors.Is(err, member.ErrPeerBehind), in.m.RunTime()-began
+		if w.Waited > w.Timeouts.Recovery() && w.Timeout() > w.Waited && !warned {
 			warned = true
-			to.in.log.Warn("waiting for an in-sync replica whose journal may be newer", "peer", m.String(),
-				"err", err)
+			in.log.Warn("waiting for an in-sync replica whose journal may be newer", "peer", m.String(), "err", err)
 		}
-		if timeout > to.in.m.Timeouts().Failure() && to.in.m.View().Epoch > uint64(to.epoch) { // deposed while waiting
-			to.in.end(member.ErrDeposed)
+		switch next := to.act(w, err); {
+		case next.IsZero():
 			return
-		}
-		if waited > timeout && to.t.BeginForcing(m) {
-			if to.in.setForced(to.in.ctx, to.epoch, true) != nil {
-				to.in.end(member.ErrDeposed)
-				return
-			}
-		}
-		// A peer kept in-sync for MinInSync is retried until it answers, so that it keeps its
-		// state.
-		if behind := errors.Is(err, member.ErrPeerBehind); behind || waited > timeout && !to.t.Retain(m) {
-			if to.t.IsComplete() {
-				return
-			}
-			if behind {
-				to.in.log.Warn("evicting a peer whose log is stale", "peer", m.String(), "err", err)
-			} else {
-				to.in.log.Info("evicting an unresponsive in-sync peer", "peer", m.String(), "err", err)
-			}
-			cause := fmt.Errorf("it did not take part in the takeover: %w", err)
-			err = to.in.removeInSync(to.in.ctx, to.epoch, m)
-			switch {
-			case err == nil:
-				to.in.m.RecordEviction(m, cause)
-				to.t.FinishEviction(m)
-				return
-			case errors.Is(err, election.ErrDeposed):
-				to.in.end(member.ErrDeposed)
-			}
-		}
-		if to.in.pauseBeforeRetry(to.epoch, nil) != nil {
+		case next != m:
+			m, began = next, in.m.RunTime()
+		case in.pauseBeforeRetry(to.epoch, nil) != nil:
 			return
 		}
 	}
+}
+
+// act returns the member to send Prepare to next, or the zero value if there is none. cause is the
+// error of the last Prepare.
+func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member) {
+	for {
+		switch action := w.Next(); action {
+		case lifecycle.AdoptPeer:
+			if recovered, _ := w.Recovered(); to.adopt(w.Peer, recovered) == nil {
+				return recovered
+			}
+			w.AdoptionFailed = true
+		case lifecycle.Force:
+			to.t.MarkForced()
+			if w.Forced = to.in.setForced(to.in.ctx, to.epoch, true) == nil; !w.Forced {
+				to.in.end(member.ErrDeposed)
+				return next
+			}
+		case lifecycle.GiveUpPeer, lifecycle.EvictPeer:
+			// A retained peer is retried until it answers, so that it keeps its state.
+			if action == lifecycle.GiveUpPeer && to.t.Retain(w.Peer) || !to.t.IsComplete() && !to.evict(w, cause) {
+				return w.Peer
+			}
+			return next
+		case lifecycle.StepDown:
+			to.in.end(member.ErrDeposed)
+			return next
+		case lifecycle.ForgetPeer:
+			return next
+		default:
+			return w.Peer
+		}
+	}
+}
+
+// evict removes a peer from the in-sync set, and reports whether that has succeeded.
+func (to *takeover) evict(w lifecycle.PeerWait, cause error) bool {
+	if w.Behind {
+		to.in.log.Warn("evicting a peer whose log is stale", "peer", w.Peer.String(), "err", cause)
+	} else {
+		to.in.log.Info("evicting an unresponsive in-sync peer", "peer", w.Peer.String(), "err", cause)
+	}
+	err := to.in.removeInSync(to.in.ctx, to.epoch, w.Peer)
+	switch {
+	case err == nil:
+		to.in.m.RecordEviction(w.Peer, fmt.Errorf("it did not take part in the takeover: %w", cause))
+		to.t.FinishEviction(w.Peer)
+	case errors.Is(err, election.ErrDeposed):
+		to.in.end(member.ErrDeposed)
+	}
+	return err == nil
 }
 
 // adopt replaces m in the in-sync set with the incarnation that recovered m's journal.
@@ -123,7 +142,7 @@ func (to *takeover) prepare(m election.Member) error {
 	if !ok {
 		return errors.New("replica: peer is not registered")
 	}
-	peer, err := to.in.peers.client(r.PeerAddr)
+	peer, err := to.in.peers.Client(r.PeerAddr)
 	if err != nil {
 		return err
 	}

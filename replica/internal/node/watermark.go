@@ -29,7 +29,7 @@ func (in *incarnation) checkWatermark(view election.State, last orderstate.Order
 	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum {
 		return nil
 	}
-	if in.plan.acceptStale {
+	if in.plan.AcceptStale {
 		in.acceptedStale.Store(true)
 		return nil
 	}

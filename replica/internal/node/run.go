@@ -1,51 +1,43 @@
 package node
 
 import (
-	"context"
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
-	"log/slog"
-	"net"
-	"os"
-	"slices"
-	"sync"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
 // run runs the incarnation and returns the reason it ended. The caller must then close it, but not
 // in a defer: after a panic, close could deadlock on the member's lock and hide the panic.
 func (in *incarnation) run() error {
-	view, err := in.firstView()
-	if err == nil {
-		view, err = in.awaitExpiry(view)
-	}
+	start, err := in.newStarter(in.plan.Plan)
 	if err != nil {
 		return err
 	}
+	step, err := start.decide()
+	if err != nil {
+		return err
+	}
+	view := start.View
 	in.guard.update(view)
-	replaces := in.groupToReplace(view)
-	bootstrap, err := in.shouldBootstrap(view, replaces)
-	if err != nil {
-		return err
-	}
-	if bootstrap && in.plan.source != nil && in.n.recovered == nil {
+	if step.Action == lifecycle.StartRestore {
 		in.spawn(in.executeLoop)
 		return in.recoverOldGroup(view)
 	}
-	if err := in.recoverOwnJournal(view, bootstrap); err != nil {
-		return err
+	if start.Journal.Group != 0 {
+		if err := in.openJournal(view, start.contents, step); err != nil {
+			return err
+		}
+		start.Journal.Unusable = step.Action == lifecycle.StartRecover && in.recovery == nil
 	}
-	if !bootstrap && in.plan.source != nil && in.recovery == nil && view.IsDown() {
+	if step.Action != lifecycle.StartCreate && in.plan.Restores && in.recovery == nil && view.IsDown() {
 		in.log.Warn("ignoring WithRecoverFrom: the journal's group was already replaced", "remedy", fmt.Sprintf(
 			"start or recover the replicas of group %x; to discard its writes and recover this journal instead, "+
 				"add replica.WithReplaceGroup with that ID", view.Group.ID))
@@ -66,13 +58,14 @@ func (in *incarnation) run() error {
 	if in.n.config.Standby != member.SemiActive {
 		in.spawn(in.refreshLoop)
 	}
-	if in.recoverySkipped {
-		in.spawn(in.watchLivePrimary)
-	}
-	if bootstrap {
-		if err := in.bootstrap(view, replaces); err != nil {
+	if step.Action == lifecycle.StartCreate {
+		if err := in.bootstrap(view, step.Replaces); err != nil {
 			return err
 		}
+	}
+	if in.m.Status().Role == member.RoleJoining {
+		start.contents = journal.Contents{} // the join may replace the journal
+		in.spawn(start.reconsider)
 	}
 	in.n.recovered = nil // another replica is primary, and its state replaces the recovered one
 	if in.recovery != nil {
@@ -103,7 +96,7 @@ func (in *incarnation) lazyUpdateLoop() {
 			}
 			in.m.SendPeriodicUpdates(orderstate.Session(i), orderstate.Session(batches))
 		}
-		in.peers.prune(in.m.View())
+		in.peers.Prune(in.m.View())
 	}
 }
 
@@ -141,9 +134,9 @@ func (in *incarnation) register(view election.State) error {
 		case !errors.As(err, &taken):
 			return err
 		}
-		alive, probeErr := in.probeNameHolder(taken.Holder)
-		switch {
-		case alive:
+		holder := in.identify(taken.Holder)
+		switch probeErr := holder.Inconclusive(); {
+		case holder.IsAlive():
 			return err
 		case probeErr != nil: // retry until the probe is conclusive or the registration expires
 			if waiting == nil || waiting.Error() != probeErr.Error() {
@@ -171,7 +164,7 @@ func (in *incarnation) checkLonePrimary(view election.State) error {
 		if r.Name != in.self.Name || !isOnlyInSync(view, r.Member) {
 			continue
 		}
-		if alive, _ := in.probeNameHolder(r); alive {
+		if in.identify(r).IsAlive() {
 			return &election.NameTakenError{Holder: r}
 		}
 	}
@@ -196,9 +189,6 @@ func (in *incarnation) setRegistration(reg election.Registration) {
 // replace, or 0. It returns nil if this replica should continue as a backup, because another one
 // created the group first or after a handover.
 func (in *incarnation) bootstrap(view election.State, old uint64) error {
-	if err := in.checkCanBootstrap(); err != nil {
-		return err
-	}
 	secret, id := newSecret(), randomID()
 	group := election.Group{ID: id, Protocol: in.n.config.Protocol, Level: in.n.config.Level.String(),
 		Durability: durabilityOf(in.n.config.Journal), Recovered: in.n.recovered != nil,
@@ -274,98 +264,6 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	return nil
 }
 
-// firstView reads the store, and retries while its data is stale or the replica can neither join
-// nor create the group.
-func (in *incarnation) firstView() (election.State, error) {
-	for {
-		view, err := in.n.store.Read(in.ctx)
-		switch {
-		case storeguard.IsStale(err):
-			in.m.ObserveView(election.State{StoreError: err})
-		case err != nil || !in.mustAwaitGroup(view):
-			return view, err
-		default:
-			in.log.RateLimited(in.n.clock(), slog.LevelInfo, "waiting until the group can be joined or created",
-				"standing", in.m.Standing().String(), "unresponsive", fmt.Sprint(view.InSync),
-				"registered", len(view.Replicas))
-		}
-		if err := in.pauseBeforeRetry(0, nil); err != nil {
-			return election.State{}, err
-		}
-	}
-}
-
-// awaitExpiry waits until the group to be replaced is down, because registrations outlast killed
-// processes. It stops waiting if an in-sync replica responds, and returns the latest view.
-func (in *incarnation) awaitExpiry(view election.State) (_ election.State, err error) {
-	responds := func(r election.Replica) (alive bool) {
-		if view.Eligible(r) {
-			alive, _ = in.probeNameHolder(r)
-		}
-		return alive
-	}
-	for deadline := in.n.clock() + in.m.Timeouts().Recovery(); err == nil && in.n.clock() < deadline; {
-		if view.Group.IsZero() || view.Group.ID != in.plan.replaces || view.IsDown() ||
-			slices.ContainsFunc(view.Replicas, responds) {
-			break
-		}
-		if err = in.pause(member.PollInterval); err == nil {
-			view, err = in.firstView()
-		}
-	}
-	return view, err
-}
-
-// shouldBootstrap reports whether the group does not exist yet or must be replaced.
-func (in *incarnation) shouldBootstrap(view election.State, old uint64) (bool, error) {
-	switch {
-	case view.Group.IsZero() && in.n.config.NoBootstrap && old == 0:
-		return false, startError{errNoGroup}
-	case view.Group.IsZero():
-		return true, nil
-	case old == 0 || view.Group.HasReplaced(old):
-		return false, nil
-	case view.Group.ID != old:
-		return false, startError{fmt.Errorf(
-			"replica: WithReplaceGroup names group %x, but the store has unrelated group %x; to recover a "+
-				"journal over it, stop that group and pass its ID to WithReplaceGroup along with WithRecoverFrom", old,
-			view.Group.ID,
-		)}
-	case !view.IsDown():
-		return false, startError{member.GroupNotDownError(old, view.InSync)}
-	default:
-		return true, in.checkStopped(view)
-	}
-}
-
-// defersBootstrap reports whether another replica is registered in a store without the group. That
-// replica is about to create the group, or still serves one whose record the store has lost.
-func (in *incarnation) defersBootstrap(view election.State) bool {
-	return !in.n.config.NoBootstrap &&
-		slices.ContainsFunc(view.Replicas, func(r election.Replica) bool { return r.Name != in.self.Name })
-}
-
-var errNoGroup = errors.New("replica: the group does not exist in etcd, and WithoutBootstrap forbids creating it")
-
-// checkStopped returns an error if an in-sync replica responds at its last address. A group can
-// serve although all of its registrations have expired.
-func (in *incarnation) checkStopped(view election.State) error {
-	if view.Group.Reserved {
-		return nil
-	}
-	for _, r := range view.Unregistered {
-		alive, err := in.probeNameHolder(r)
-		if alive {
-			return startError{member.GroupNotDownError(view.Group.ID, []election.Member{r.Member})}
-		}
-		if err != nil {
-			in.log.Warn("in-sync replica does not respond; replacing its group assumes that it has stopped",
-				"member", r.Member.String(), "err", err)
-		}
-	}
-	return nil
-}
-
 // warnIfTimeoutDiffers reports a WithFailureTimeout option that an existing group overrides.
 func (in *incarnation) warnIfTimeoutDiffers(g election.Group) {
 	own, group := in.n.config.FailureTimeout, timeouts.From(g.FailureTimeout).Failure()
@@ -374,49 +272,3 @@ func (in *incarnation) warnIfTimeoutDiffers(g election.Group) {
 			"group_timeout", group, "configured", own)
 	}
 }
-
-// probeNameHolder checks whether r, which holds this replica's name, is still running. It returns
-// false, nil only if another incarnation with the same name, group and credentials responds at r's
-// address; that may be this process. A refused connection, failed handshake or timeout is
-// inconclusive and returns an error: the cause could be a firewall, different credentials or
-// another host's loopback address.
-func (in *incarnation) probeNameHolder(r election.Replica) (alive bool, probeErr error) {
-	if host, _, err := net.SplitHostPort(r.PeerAddr); err != nil || isLocalHost(host) && r.Host != hostID() {
-		return false, fmt.Errorf("replica: cannot probe %s: the address is local to another host", r.PeerAddr)
-	}
-	peer, err := in.peers.client(r.PeerAddr)
-	if err != nil {
-		return false, err
-	}
-	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
-	defer cancel()
-	resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{})
-	switch {
-	case err != nil:
-		return false, fmt.Errorf("replica: probe %s: %w", r.PeerAddr, err)
-	case resp.GetGroupName() != in.n.group || resp.GetReplica() != r.Name:
-		return false, fmt.Errorf("replica: probe %s: unexpected response from replica %s of group %s", r.PeerAddr,
-			resp.GetReplica(),
-			resp.GetGroupName())
-	}
-	return resp.GetIncarnation() == r.Incarnation, nil
-}
-
-// isLocalHost reports whether host always refers to the machine that dials it.
-func isLocalHost(host string) bool {
-	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && (ip.IsLoopback() || ip.IsUnspecified())
-}
-
-// hostID identifies the scope of loopback addresses: the boot ID and network namespace on Linux,
-// and the hostname elsewhere.
-var hostID = sync.OnceValue(func() string {
-	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	namespace, nsErr := os.Readlink("/proc/self/ns/net")
-	if err != nil || nsErr != nil {
-		name, _ := os.Hostname()
-		boot, namespace = []byte(name), ""
-	}
-	sum := sha256.Sum256(append(boot, namespace...))
-	return hex.EncodeToString(sum[:8])
-})

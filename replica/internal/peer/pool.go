@@ -1,7 +1,9 @@
-package node
+// Package peer connects a replica to the other replicas of its group, and polls them.
+package peer
 
 import (
 	"context"
+	"errors"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -10,20 +12,33 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
 
-	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// maxPeerMessage limits a message between replicas: a full send queue plus one maximal request.
-const maxPeerMessage = member.MaxQueueBytes + wire.MaxMessage + 1<<20
+// Config configures a Pool.
+type Config struct {
+	Clock       clock.Clock
+	Timeouts    func() timeouts.Set // returns the group's current timeouts
+	Credentials credentials.TransportCredentials
+	Dial        func(ctx context.Context, addr string) (net.Conn, error) // nil selects TCP
+	MaxMessage  int                                                      // bytes, in either direction
+}
 
-// peers is one incarnation's connections to the other replicas, by address.
-type peers struct {
-	n     *Node
+// minBackoff is the first delay before a connection is dialed again.
+const minBackoff = 10 * time.Millisecond
+
+var errClosed = errors.New("replica: stopped")
+
+// A Pool holds one incarnation's connections to the other replicas, by address. It is safe for
+// concurrent use.
+type Pool struct {
+	cfg   Config
 	mu    sync.Mutex // guards conns and their lastUsed fields
 	conns map[string]*peerConn
 }
@@ -35,52 +50,54 @@ type peerConn struct {
 	cc       *grpc.ClientConn
 	lastUsed time.Duration
 
-	n        *Node
+	cfg      *Config
 	lastRead atomic.Int64             // the value of clock when data last arrived
 	conn     atomic.Pointer[net.Conn] // the most recently dialed socket
 }
 
-func newPeers(n *Node) *peers { return &peers{n: n, conns: map[string]*peerConn{}} }
+// NewPool returns a pool without connections. The caller must close it.
+func NewPool(cfg Config) *Pool { return &Pool{cfg: cfg, conns: map[string]*peerConn{}} }
 
-// client returns a client for the peer at addr, connecting if necessary. The reconnect backoff is
+// Client returns a client for the peer at addr, connecting if necessary. The reconnect backoff is
 // capped at half the heartbeat timeout, so that every such timeout includes an attempt.
 // (ResetConnectBackoff would reconnect immediately, but it races with new subconnections.)
-func (p *peers) client(addr string) (pb.PeerClient, error) {
-	cc, err := p.conn(addr)
+func (p *Pool) Client(addr string) (pb.PeerClient, error) {
+	cc, err := p.Conn(addr)
 	if err != nil {
 		return nil, err
 	}
 	return pb.NewPeerClient(cc), nil
 }
 
-// conn returns the connection that client uses.
-func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
+// Conn returns the connection that Client uses.
+func (p *Pool) Conn(addr string) (*grpc.ClientConn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.conns == nil {
-		return nil, errStopped
+		return nil, errClosed
 	}
 	if c := p.conns[addr]; c != nil {
-		c.lastUsed = p.n.clock()
+		c.lastUsed = p.cfg.Clock()
 		return c.cc, nil
 	}
-	dial := p.n.config.Dial
+	dial := p.cfg.Dial
 	if dial == nil {
 		dial = func(ctx context.Context, addr string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", addr)
 		}
 	}
-	c := &peerConn{n: p.n, lastUsed: p.n.clock()}
+	c := &peerConn{cfg: &p.cfg, lastUsed: p.cfg.Clock()}
 	cc, err := grpc.NewClient("passthrough:///"+addr,
-		grpc.WithTransportCredentials(p.n.peerAuth.DialCredentials()), grpc.WithIdleTimeout(0),
+		grpc.WithTransportCredentials(p.cfg.Credentials), grpc.WithIdleTimeout(0),
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow), grpc.WithStaticConnWindowSize(wire.ConnWindow),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxPeerMessage), grpc.MaxCallSendMsgSize(maxPeerMessage)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(p.cfg.MaxMessage),
+			grpc.MaxCallSendMsgSize(p.cfg.MaxMessage)),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
-				BaseDelay: member.RetryInterval / 5, Multiplier: 1.6,
-				MaxDelay: min(p.n.Timeouts().Failure(), timeouts.Default) / 2,
+				BaseDelay: minBackoff, Multiplier: 1.6,
+				MaxDelay: min(p.cfg.Timeouts().Failure(), timeouts.Default) / 2,
 			},
-			MinConnectTimeout: 2 * p.n.Timeouts().Step(),
+			MinConnectTimeout: 2 * p.cfg.Timeouts().Step(),
 		}),
 		grpc.WithNoProxy(), grpc.WithDefaultCallOptions(grpc.ForceCodecV2(wire.Codec{})),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
@@ -101,9 +118,9 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 	return cc, nil
 }
 
-// prune closes connections to replicas that have left the view, which gRPC would otherwise redial
+// Prune closes connections to replicas that have left the view, which gRPC would otherwise redial
 // indefinitely. It keeps those that are connected or were recently used.
-func (p *peers) prune(view election.State) {
+func (p *Pool) Prune(view record.State) {
 	listed := map[string]bool{}
 	for _, r := range view.Addressable() {
 		listed[r.PeerAddr] = true
@@ -112,7 +129,7 @@ func (p *peers) prune(view election.State) {
 	var left []*peerConn
 	for addr, c := range p.conns {
 		if !listed[addr] && c.cc.GetState() != connectivity.Ready &&
-			p.n.clock()-c.lastUsed > 2*p.n.Timeouts().Failure() {
+			p.cfg.Clock()-c.lastUsed > 2*p.cfg.Timeouts().Failure() {
 			left = append(left, c)
 			delete(p.conns, addr)
 		}
@@ -123,7 +140,8 @@ func (p *peers) prune(view election.State) {
 	}
 }
 
-func (p *peers) close() {
+// Close closes all connections, and makes the other methods fail.
+func (p *Pool) Close() {
 	p.mu.Lock()
 	conns := p.conns
 	p.conns = nil
@@ -143,7 +161,7 @@ type trackedConn struct {
 func (t trackedConn) Read(b []byte) (int, error) {
 	n, err := t.Conn.Read(b)
 	if n > 0 {
-		t.c.lastRead.Store(int64(t.c.n.clock()))
+		t.c.lastRead.Store(int64(t.c.cfg.Clock()))
 	}
 	return n, err
 }
@@ -154,9 +172,9 @@ func (c *peerConn) closeIfUnresponsive(ctx context.Context, began time.Duration)
 	if ctx.Err() == nil {
 		return
 	}
-	lastRead, now := time.Duration(c.lastRead.Load()), c.n.clock()
+	lastRead, now := time.Duration(c.lastRead.Load()), c.cfg.Clock()
 	if conn := c.conn.Load(); conn != nil &&
-		(lastRead < now-c.n.Timeouts().Failure() || lastRead < began && now-began >= c.n.Timeouts().PreVote(0)) {
+		(lastRead < now-c.cfg.Timeouts().Failure() || lastRead < began && now-began >= c.cfg.Timeouts().PreVote(0)) {
 		_ = (*conn).Close()
 	}
 }
@@ -166,7 +184,7 @@ func (c *peerConn) unary(
 	ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
 ) error {
-	began := c.n.clock()
+	began := c.cfg.Clock()
 	err := invoke(ctx, method, req, reply, cc, opts...)
 	if err != nil {
 		c.closeIfUnresponsive(ctx, began)
@@ -179,7 +197,7 @@ func (c *peerConn) stream(
 	ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	began := c.n.clock()
+	began := c.cfg.Clock()
 	s, err := streamer(ctx, desc, cc, method, opts...)
 	if err != nil {
 		c.closeIfUnresponsive(ctx, began)

@@ -1,0 +1,105 @@
+package lifecycle
+
+import (
+	"math"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
+)
+
+// PeerWait holds the inputs from which an elected replica decides what to do about an in-sync peer
+// whose Prepare has just failed (the recovery peer wait rule).
+type PeerWait struct {
+	Peer   record.Member
+	Behind bool          // the peer has responded, but lacks entries that this replica no longer has
+	Waited time.Duration // for this incarnation of the peer
+
+	Epoch         uint64 // of the takeover
+	Acknowledged  uint64 // the highest epoch that this replica has acknowledged
+	Complete      bool   // the takeover has ended
+	Awaited       bool   // the takeover cannot end without a response or a decision about the peer
+	Recovering    bool   // this replica has recovered its journal, and has not served since
+	LogIncomplete bool   // that journal may lack acknowledged writes
+
+	View      record.State
+	Plan      Plan
+	MinInSync int
+	Timeouts  timeouts.Set
+
+	// These fields record the actions that were performed since the Prepare.
+	AdoptionFailed, Forced bool
+}
+
+// A PeerAction is what an elected replica does about a peer.
+type PeerAction uint8
+
+const (
+	// RetryPeer means to pause, and to send Prepare again.
+	RetryPeer PeerAction = iota
+	// AdoptPeer means to replace the peer in the in-sync set with the result of Recovered.
+	AdoptPeer
+	// Force means to mark the recovery as forced in the record, and then to ask again. Only an
+	// operator's consent lets the takeover continue, and a successor must know that.
+	Force
+	// GiveUpPeer means to continue without the peer. It is evicted, unless the floor retains it.
+	GiveUpPeer
+	// EvictPeer means to evict the peer whatever the floor, so that it rejoins.
+	EvictPeer
+	// ForgetPeer means that this replica has served and is no longer the primary.
+	ForgetPeer
+	// StepDown means that another replica was elected while this one waited.
+	StepDown
+)
+
+// Forever is the Timeout of a peer that only an operator can abandon.
+const Forever = time.Duration(math.MaxInt64)
+
+// Next returns the next action.
+func (w PeerWait) Next() PeerAction {
+	_, recovered := w.Recovered()
+	timeout, deposed := w.Timeout(), w.View.Epoch > w.Epoch
+	consented := w.Recovering && (w.Plan.WithoutAny || w.Plan.abandons(w.Peer.Name))
+	switch {
+	case w.Complete && (deposed || w.Acknowledged > w.Epoch):
+		return ForgetPeer
+	case recovered && w.Awaited && !w.AdoptionFailed: // otherwise it has to join
+		return AdoptPeer
+	case deposed && timeout > w.Timeouts.Failure():
+		return StepDown
+	case w.Waited > timeout && w.Awaited && consented && !w.Forced:
+		return Force
+	case w.Behind:
+		return EvictPeer
+	case w.Waited > timeout:
+		return GiveUpPeer
+	}
+	return RetryPeer
+}
+
+// Recovered returns the registered incarnation that has recovered the peer's journal, if any.
+func (w PeerWait) Recovered() (record.Member, bool) {
+	r, ok := w.View.Replica(w.Peer.Name)
+	return r.Member, ok && r.Member != w.Peer && r.Is(w.Peer)
+}
+
+// Timeout returns how long the takeover waits for the peer. A replica that never restarted has
+// every acknowledged write, so it waits only as long as for any failure. A recovering one gives the
+// peer time to restart, because the peer's journal may be newer.
+func (w PeerWait) Timeout() time.Duration {
+	r, registered := w.View.Replica(w.Peer.Name)
+	switch {
+	case !w.Recovering, w.Plan.abandons(w.Peer.Name):
+		return w.Timeouts.Failure()
+	case w.LogIncomplete:
+		return Forever
+	case registered && !r.Is(w.Peer): // it has restarted without its journal
+		return w.Timeouts.Failure()
+	case w.Complete, w.MinInSync <= 1, w.Plan.WithoutAny:
+	// With too few replicas the new epoch would allow no write, and would supersede the peer's
+	// entries if this journal is stale. A recovered peer is about to be adopted.
+	case len(w.View.Replicas) < w.MinInSync, registered && r.Member != w.Peer:
+		return Forever
+	}
+	return w.Timeouts.Recovery()
+}

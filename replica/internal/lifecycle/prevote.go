@@ -1,0 +1,101 @@
+package lifecycle
+
+import (
+	"time"
+
+	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
+)
+
+// PreVote holds the evidence with which a candidate distinguishes a failed primary from its own
+// isolation. The store elects any in-sync replica that asks, and an isolated one would abandon the
+// clients, and with them the acknowledged writes that it has not received. A candidate therefore
+// needs witnesses. The pre-vote only delays elections; their safety does not depend on it.
+type PreVote struct {
+	View    record.State
+	Peers   Poll
+	Clients Clients
+
+	LogIncomplete bool // the candidate has recovered a journal that may lack acknowledged writes
+	Stable        bool // the group's level is Stable
+	MinInSync     int
+	Timeouts      timeouts.Set
+}
+
+// Clients summarizes what the group's clients have told a candidate.
+type Clients struct {
+	Total     int  // the clients that a takeover would affect
+	Witnesses int  // those that have confirmed the primary's failure
+	Newcomer  bool // a client that has no session yet cannot connect to the primary
+	// Waited is how long the candidate has waited for them, over all attempts without a veto.
+	Waited time.Duration
+}
+
+// A Verdict is the outcome of a pre-vote.
+type Verdict uint8
+
+const (
+	// Pending means that the candidate has too few witnesses so far.
+	Pending Verdict = iota
+	// Vetoed means that a peer reaches the primary, or is a safer candidate.
+	Vetoed
+	// Witnessed means that the candidate has enough witnesses.
+	Witnessed
+	// Unopposed means that the candidate has too few, but that further waiting cannot help.
+	Unopposed
+)
+
+// Verdict evaluates the evidence. The table in docs/internals/protocol.md lists the cases.
+func (v PreVote) Verdict() Verdict {
+	holder, nameHeld := v.View.Replica(v.View.Primary.Name)
+	registered := nameHeld && holder.Member == v.View.Primary
+	restarted := nameHeld && !registered
+	c := v.Clients
+	switch {
+	case v.isVetoed():
+		return Vetoed
+	// Even a majority of the replicas can be isolated, so a client must confirm the failure.
+	case v.HasMajority() && (c.Witnesses > 0 || c.Total == 0 || restarted), c.Witnesses > c.Total/2:
+		return Witnessed
+	// At Stable, a takeover cannot lose the acknowledged writes of the other clients.
+	case c.Newcomer && (c.Total == 0 || v.TimedOut() && v.Stable):
+		return Witnessed
+	// A live primary normally evicts the candidate during the wait, but not if its writes to the
+	// store are slow or MinInSync forbids it. Its registration shows that it is still running.
+	case v.TimedOut() && (!registered || c.Total == 0 && v.MinInSync <= 1):
+		return Unopposed
+	}
+	return Pending
+}
+
+// TimedOut reports whether the candidate has waited long enough for a live primary to evict it.
+func (v PreVote) TimedOut() bool { return v.Clients.Waited >= v.Timeouts.Witness() }
+
+// Witnesses returns the names of the peers that have responded.
+func (v PreVote) Witnesses() (names []string) {
+	for _, r := range v.Peers {
+		if r.IsAlive() {
+			names = append(names, r.Asked.Name)
+		}
+	}
+	return names
+}
+
+// HasMajority reports whether the candidate and its peers are a majority of the in-sync set.
+func (v PreVote) HasMajority() bool { return 2*(1+len(v.Witnesses())) > len(v.View.InSync) }
+
+// isVetoed reports whether an in-sync peer is connected to the primary. A process that has
+// recovered a member's journal, or has taken the primary's name, has no veto.
+//
+// A candidate whose log may be incomplete also yields to any registered peer whose log may be
+// complete, including one that does not respond: that peer may have compacted the missing entries.
+func (v PreVote) isVetoed() bool {
+	for _, r := range v.Peers {
+		_, registered := v.View.Replica(r.Asked.Name)
+		safer := v.LogIncomplete && registered && r.Standing.HasGoodCopy() && r.Standing.MayLead()
+		if v.View.IsInSync(r.Asked.Member) && (r.PrimaryConnected || safer) {
+			return true
+		}
+	}
+	return false
+}

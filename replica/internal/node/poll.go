@@ -1,0 +1,111 @@
+package node
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/peer"
+)
+
+// poll sends q to the replicas, learns their store versions, and returns their responses in order.
+func (in *incarnation) poll(ctx context.Context, q peer.Query, replicas ...election.Replica) (p lifecycle.Poll) {
+	if len(replicas) == 0 {
+		return nil
+	}
+	var addrs []string
+	for _, r := range replicas {
+		addrs = append(addrs, r.PeerAddr)
+	}
+	results := in.peers.Poll(ctx, q, addrs...)
+	for _, r := range replicas {
+		result := results[r.PeerAddr]
+		in.m.ObserveStoreVersion(result.Response.GetStoreVersion())
+		p = append(p, toResponse(in.n.group, r, *result))
+	}
+	return p
+}
+
+// toResponse converts the result from the address of a replica of the named group.
+func toResponse(group string, asked election.Replica, result peer.Result) lifecycle.Response {
+	p, err := result.Response, result.Err
+	switch {
+	case err != nil:
+	case p.GetGroupName() != group:
+		err = fmt.Errorf("unexpected response from replica %s of group %s", p.GetReplica(), p.GetGroupName())
+	case p.GetIncarnation() != asked.Incarnation && isRemoteLoopback(asked): // this does not show that it has stopped
+		err = errors.New("the address is local to another host")
+	}
+	if err != nil {
+		return lifecycle.Response{Asked: asked, Err: fmt.Errorf("replica: probe %s: %w", asked.PeerAddr, err)}
+	}
+	return lifecycle.Response{Asked: asked,
+		From:  election.Member{Name: p.GetReplica(), Incarnation: p.GetIncarnation()},
+		Epoch: p.GetAcknowledgedEpoch(), PrimaryConnected: p.GetPrimaryConnected(), TakingOver: p.GetTakingOver(),
+		Standing:   membership.Standing(p.GetStanding()),
+		KnowsGroup: p.GetStoreVersion() != nil, StoreRevision: p.GetStoreVersion().GetRevision(),
+		Generation: p.GetPreviousGeneration()}
+}
+
+// identityQuery asks only who has an address, so it needs no state of the group.
+func identityQuery(timeout time.Duration) peer.Query {
+	return peer.Query{Request: new(pb.PreVoteRequest), Timeout: timeout}
+}
+
+// identify checks whether r is still running.
+func (in *incarnation) identify(r election.Replica) lifecycle.Response {
+	return in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), r)[0]
+}
+
+// preVoteQuery asks a replica whether it is connected to the primary of epoch.
+func (in *incarnation) preVoteQuery(epoch uint64) peer.Query {
+	return peer.Query{Request: in.m.PreVoteRequest(epoch), Timeout: in.m.PreVoteTimeout()}
+}
+
+// versionQuery sends the local store version to a replica, and asks for its own.
+func (in *incarnation) versionQuery(timeout time.Duration) peer.Query {
+	return peer.Query{Request: in.m.PreVoteRequest(0), Timeout: timeout, WaitForReady: true}
+}
+
+// others returns the replicas that have another address than this one.
+func (in *incarnation) others(replicas ...[]election.Replica) []election.Replica {
+	return slices.DeleteFunc(slices.Concat(replicas...), func(r election.Replica) bool {
+		return r.PeerAddr == in.n.peerAddr
+	})
+}
+
+// isRemoteLoopback reports whether r's address leads to this host, although r runs on another.
+func isRemoteLoopback(r election.Replica) bool {
+	host, _, err := net.SplitHostPort(r.PeerAddr)
+	return err != nil || isLocalHost(host) && r.Host != hostID()
+}
+
+// isLocalHost reports whether host always refers to the machine that dials it.
+func isLocalHost(host string) bool {
+	ip := net.ParseIP(host)
+	return host == "localhost" || ip != nil && (ip.IsLoopback() || ip.IsUnspecified())
+}
+
+// hostID identifies the scope of loopback addresses: the boot ID and network namespace on Linux,
+// and the hostname elsewhere.
+var hostID = sync.OnceValue(func() string {
+	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	namespace, nsErr := os.Readlink("/proc/self/ns/net")
+	if err != nil || nsErr != nil {
+		name, _ := os.Hostname()
+		boot, namespace = []byte(name), ""
+	}
+	sum := sha256.Sum256(append(boot, namespace...))
+	return hex.EncodeToString(sum[:8])
+})
