@@ -85,7 +85,7 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 	case "undeclared":
 		return s.execute(ctx, "add:x", []string{"undeclared"})
 	case "effect", "hold": // "hold" lasts until the test releases it
-		_, err := understudy.SideEffect(ctx, "effect", func(ctx context.Context) ([]byte, error) {
+		_, err := understudy.SideEffect(ctx, op, func(ctx context.Context) ([]byte, error) {
 			s.group.effects.Store(understudy.IdempotencyKey(ctx), true)
 			if op == "hold" {
 				select {
@@ -98,7 +98,7 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 		return err
 	case "sleep": // in a side effect
 		d, _ := time.ParseDuration(arg)
-		_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
+		_, err := understudy.SideEffect(ctx, op, func(context.Context) ([]byte, error) {
 			time.Sleep(d)
 			return nil, nil
 		})
