@@ -85,9 +85,11 @@ var layers = []layer{
 		"it moves and verifies bytes; only package node installs a state"},
 	{"replica/internal/member", []string{".", "proto", "orderstate", "replica/internal/wal", "internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/method", "election", "replica/internal/executor",
-		"replica/internal/lifecycle", "replica/internal/membership"},
+		"replica/internal/lease", "replica/internal/lifecycle", "replica/internal/membership"},
 		"it holds protocol state under one lock; packages node and server do the I/O"},
-	{"replica/internal/membership", []string{"election/record", "orderstate"},
+	{"replica/internal/lease", []string{"election/record"},
+		"its decisions depend only on their arguments, so the model checker can run them"},
+	{"replica/internal/membership", []string{"election/record", "orderstate", "replica/internal/lease"},
 		"its decisions depend only on their arguments, so the model checker can run them"},
 	{"replica/internal/forward", []string{".", "proto", "internal/wire", "internal/client", "election", "transport"},
 		"it is a client of the group, and has no access to the replica's state"},
@@ -138,6 +140,7 @@ var bans = []ban{
 		reason: "results must depend only on arguments"},
 	pure("election/record"),
 	pure("replica/internal/lifecycle"),
+	pure("replica/internal/lease"),
 	pure("replica/internal/membership"),
 	{imports: []string{"google.golang.org/grpc"}, in: "internal/client",
 		reason: "package transport does the I/O, so the client is testable without a connection"},
@@ -169,7 +172,7 @@ func pure(dir string) ban {
 var standardOnly = []string{"orderstate"}
 
 // sequential lists the directories that use no goroutines or channels.
-var sequential = []string{"election/record", "orderstate", "replica/internal/lifecycle",
+var sequential = []string{"election/record", "orderstate", "replica/internal/lease", "replica/internal/lifecycle",
 	"replica/internal/membership"}
 
 // noGoroutines lists the directories that may block but may not start goroutines.

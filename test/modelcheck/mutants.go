@@ -137,12 +137,6 @@ var detected = [][2]string{
 // Tested pairs the rules that are not modelled with the unit test that
 // fails without them.
 var Tested = [][2]string{
-	{"R10 primary lease: every member must echo", "TestLeaseNeedsEchoOfEveryMember"},
-	{"R10 primary lease: an echo counts from its stamp", "TestLeaseCountsFromStamp"},
-	{"R10 primary lease: a joiner being added must echo", "TestLeaseNeedsEchoOfPossibleMembers"},
-	{"R10 primary lease: a member being evicted must echo", "TestLeaseNeedsEchoOfPossibleMembers"},
-	{"R10 primary lease: echoes do not resume interrupted reads", "TestEchoesReplaceOnlyUnbrokenReads"},
-	{"R10 primary lease: a successor waits for the group's lease", "TestSuccessorUsesGroupTimeout"},
 	{"N3 stable ticket", "TestUnstableTicketIsNotSent"},
 	{"N3 inherited ticket", "TestSuccessorResendsTheSameTickets"},
 	{"N3 ticket order", "TestSuccessorResendsTheSameTickets"},

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 func TestRequestResumesWhenLogHasSpace(t *testing.T) {
@@ -23,7 +24,7 @@ func TestRequestResumesWhenLogHasSpace(t *testing.T) {
 			SeqNum: 1},
 			Size: memory}, m.primary().now())
 		m.executeControl(o)
-		addBackupStream(m, &peer{id: "backup", stage: stageInSync}, nil)
+		addBackupStream(m, "backup", membership.InSync, nil)
 		m.mu.Unlock()
 		time.AfterFunc(10*time.Millisecond, func() {
 			m.mu.Lock()
@@ -59,7 +60,7 @@ func TestNewPrimaryDropsUnorderedMessages(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	newPrimary(m, p, nil, peerSet{})
+	newPrimary(m, p, nil, membership.Peers{})
 	if err := m.primary().awaitLogSpace(t.Context(), 1); err != nil || p.History().Bytes() != 0 {
 		t.Errorf("log has %d bytes and awaitLogSpace = %v, want 0 and nil", p.History().Bytes(), err)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // backup is the backup role (FIG. 10). It reports to the primary which sessions are attached, that
@@ -41,7 +42,7 @@ func (bk *backup) epoch() orderstate.Epoch      { return bk.state.Epoch() }
 func (bk *backup) history() *orderstate.History { return bk.state.History() }
 func (bk *backup) stable() orderstate.OrderNum  { return bk.state.Stable() }
 func (bk *backup) wasInSync() bool              { return bk.inSync }
-func (*backup) peerSet() peerSet                { return nil }
+func (*backup) peers() membership.Peers         { return nil }
 func (bk *backup) asBackup() *backup            { return bk }
 
 func newBackup(m *Member, b *orderstate.Backup, start *pb.EpochStart) *backup {
@@ -132,7 +133,7 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 			continue
 		}
 		if cs.fetchingSince == 0 {
-			cs.fetchingSince = now
+			cs.fetchingSince = bk.m.runTime()
 		}
 		if before[id] || counted[id.Session] || !bk.isAttachable(cs) {
 			continue
@@ -165,7 +166,7 @@ func (bk *backup) expirePenalties() {
 
 // closeStalledStreams closes client streams that have stopped delivering requests.
 func (bk *backup) closeStalledStreams() {
-	now := bk.m.Clock()
+	now := bk.m.runTime()
 	for _, cs := range bk.m.clients.bySession {
 		if cs.fetchingSince != 0 && now-cs.fetchingSince > bk.m.Timeouts().Step() {
 			cs.out.cancel(errStreamStalled)
@@ -258,7 +259,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	runs := bk.m.verifyRuns(announced)
 	bk.m.mu.Lock()
 	defer bk.m.mu.Unlock()
-	u.recordRecv(bk.m.Clock())
+	u.recordRecv()
 	if resp.TurnTimeUs != nil { // set only in the last part of a split message
 		bk.primaryClients = int(min(resp.GetClients(), maxSessions))
 		u.mayPause, u.lag.head = resp.GetMayPause(), max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))

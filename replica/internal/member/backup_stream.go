@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -22,7 +23,7 @@ type BackupStream struct {
 	Primary *Primary
 
 	// The member's mu guards the remaining fields.
-	peer      *peer
+	peer      *membership.Peer
 	out       sendQueue[pb.ReplicateResponse]
 	maxQueued int                 // limit of out in bytes; constant
 	sent      orderstate.OrderNum // last order entry queued on this stream
@@ -30,33 +31,8 @@ type BackupStream struct {
 	expedited     orderstate.OrderNum // the last entry that sendExpedited has covered
 	relayed       []orderstate.MessageID
 	streamReports map[orderstate.Session]struct{} // sessions whose open streams must be forwarded
-	lastRecv      time.Duration
-	stamp         time.Duration // the newest stamp sent
-
-	lapsed     time.Duration // when the peer last resumed after a heartbeat timeout
-	snapshotAt time.Duration // when it requested this replica's snapshot; 0 if it has not
-
-	restoredAt   time.Duration       // when the peer first reported a restored state, or 0
-	keptAbove    orderstate.OrderNum // while joining: the log is retained above this entry
-	executed     orderstate.OrderNum // as the peer last reported
-	progressAt   time.Duration       // when executed last advanced or was up to date
-	resyncedAt   time.Duration       // when the peer was last seen resynchronising, or 0
-	full         bool                // the peer reports that its log is nearly full
-	ackTarget    orderstate.OrderNum // entry whose acknowledgement checkAckLag is timing, or 0
-	ackTargetAt  time.Duration
-	wantsBarrier bool // open streaming calls block the peer's snapshot
-	resyncing    bool // it has yet to compare or replace its state
-
-	catchingUp    bool // the joiner spools this stream
-	caughtUpAt    time.Duration
-	receivedAt    time.Duration // when the joiner last received more of the log or was up to date
-	receivedBytes uint64
-	pace          pace
-	lastAtConnect orderstate.OrderNum // the primary's last entry when the joiner connected
-
-	turns    turnTimer // since the peer was last up to date
-	paused   bool      // its Snapshot or Restore is running
-	mayPause bool
+	stamp         time.Duration                   // the newest stamp sent
+	removed       bool                            // the stream is no longer in Backups.streams
 
 	digested     orderstate.OrderNum // last entry whose digest was sent
 	wantsDigests bool                // the peer needs earlier digests to locate a mismatch
@@ -89,10 +65,12 @@ func (m *Member) AcceptBackup(
 	m.ObserveStoreVersion(hello.GetStoreVersion())
 	other := election.Member{Name: hello.GetReplica(), Incarnation: hello.GetIncarnation()}
 	notYet := func() bool {
-		p := m.role.peerSet()[replicaID(other)]
+		p := m.role.peers().Get(other)
 		// A member that was down during the takeover, but not evicted, will soon receive Prepare.
-		missedTakeover := p != nil && p.retained && hello.GetEpoch() < uint64(m.role.epoch())
-		return m.takeover() != nil || missedTakeover || hello.GetJoining() && m.hasFormerIncarnation(other)
+		missedTakeover := p != nil && p.IsRetained() && hello.GetEpoch() < uint64(m.role.epoch())
+		// Recovery from a power failure would need the journal that this joiner will overwrite.
+		overwrites := hello.GetJoining() && m.Journal.Enabled() && m.role.peers().HasFormerIncarnation(other)
+		return m.takeover() != nil || missedTakeover || overwrites
 	}
 	if notYet() {
 		ctx, cancel := context.WithTimeout(ctx, m.Timeouts().Heartbeat())
@@ -105,15 +83,15 @@ func (m *Member) AcceptBackup(
 		return nil, status.Error(codes.Unavailable, ErrNotPrimary.Text)
 	}
 	epoch := orderstate.Epoch(hello.GetEpoch())
-	p := pr.Tracker.peers[replicaID(other)]
-	member := p != nil && p.stage.isMember()
+	p := pr.peers().Get(other)
+	member := p != nil && p.IsMember()
 	switch {
 	case other.Validate() != nil || other == m.Self:
 		return nil, status.Errorf(codes.InvalidArgument, "understudy: %v cannot be a backup of %v", other, m.Self)
 	case epoch > pr.Epoch:
 		pr.Handover.stepDown()
 		return nil, status.Error(codes.Unavailable, ErrDeposed.Error())
-	case !hello.GetJoining() && (!member || epoch < pr.Epoch), p != nil && p.revoked:
+	case !hello.GetJoining() && (!member || epoch < pr.Epoch), p != nil && p.IsRevoked():
 		return nil, errEvicted
 	case hello.GetJoining() && (hello.GetLevel() < 1 || hello.GetLevel() > pb.Level(m.level()+1)):
 		return nil, status.Errorf(codes.FailedPrecondition, "understudy: the group's level is %v", m.level())
@@ -124,62 +102,46 @@ func (m *Member) AcceptBackup(
 	return pr.addStream(other, hello, cancelStream), nil
 }
 
-// hasFormerIncarnation reports whether a joiner's former incarnation must be evicted first, because
-// it is in-sync and the joiner may overwrite its journal, which power failure recovery would need.
-// One kept in-sync only for MinInSync is exempt, because the new journal can recover it.
-func (m *Member) hasFormerIncarnation(joiner election.Member) bool {
-	return m.Journal.Enabled() && m.role.peerSet().contains(func(p *peer) bool {
-		return p.member.Name == joiner.Name && p.member != joiner && p.stage.isMember() && !p.retained
-	})
-}
-
 // addStream registers the stream of a backup or a joiner, and chooses a joiner's snapshot donor.
 func (pr *Primary) addStream(
 	other election.Member, hello *pb.ReplicateHello, cancelStream context.CancelCauseFunc,
 ) *BackupStream {
-	m, tr, id := pr.m, pr.Tracker, replicaID(other)
-	p := tr.peers[id]
-	if p != nil && p.stream != nil {
-		p.stream.out.cancel(errors.New("replica: replaced by a newer stream from the same backup"))
-		tr.removeStream(p.stream)
+	m, b := pr.m, pr.Backups
+	if old := b.streamOf(pr.peers().Get(other)); old != nil {
+		old.out.cancel(errors.New("replica: replaced by a newer stream from the same backup"))
+		b.removeStream(old)
 	}
-	if p == nil || !p.stage.isMember() {
-		p = tr.peers.add(other, stageEmpty)
-	}
-	p.process, p.standing = hello.GetProcessId(), membership.Standing(hello.GetStanding())
+	p := b.tracker.Connect(membership.Hello{
+		Member: other, Process: hello.GetProcessId(), Standing: membership.Standing(hello.GetStanding()),
+	}, b.input())
 	if m.recordWall(p, hello.GetWall()); pr.state.History().LastTime() == 0 {
 		_ = pr.adjustTime(pr.Ctx) // before the first entry fixes the time; it orders nothing until then
 	}
 	bs := &BackupStream{Member: other, Primary: pr, peer: p, streamReports: map[orderstate.Session]struct{}{},
-		out: newSendQueue[pb.ReplicateResponse](&m.Memory.Queues, cancelStream), lastRecv: m.Clock(),
+		out:       newSendQueue[pb.ReplicateResponse](&m.Memory.Queues, cancelStream),
 		maxQueued: min(MaxQueueBytes, m.Memory.Limit()/4), sent: pr.state.Stable(), methods: hello.GetMethods()}
 	for s := range m.clients.openStreams {
 		bs.streamReports[s] = struct{}{}
 	}
-	pr.state.DetachAll(id)
 	w := &pb.ReplicateWelcome{Protocol: m.protocol(), Group: m.group, Secret: m.secret, StoreVersion: m.storeVersion(),
 		Build: m.Build, Methods: pr.methodsFor(bs),
 		Incarnation: m.Self.Incarnation}
 	if bs.isJoining() {
-		bs.sent = pr.state.History().CompactedTo()
-		if tr.hasRetained() {
-			// Start the joiner at the log's end. It may overwrite a failed member's journal, so it
-			// needs every acknowledged write.
-			bs.sent = pr.state.Last()
+		bs.sent = p.Received()
+		w.RetainedAbove, w.Donor, w.DonorAddr = uint64(bs.sent), m.Self.Name, m.PeerAddr
+		// After a digest mismatch, only the primary's state is known to be correct.
+		if r, ok := b.tracker.Donor(m.view, hello.GetAvoidDonor(), m.floor()); ok && !hello.GetDigestMismatch() {
+			w.Donor, w.DonorAddr = r.Name, r.PeerAddr
 		}
-		bs.keptAbove, bs.catchingUp, bs.receivedAt = bs.sent, !p.stage.isMember(), m.Clock()
-		bs.pace, bs.lastAtConnect = pace{at: m.Clock(), last: pr.state.Last()}, pr.state.Last()
-		w.RetainedAbove = uint64(bs.keptAbove)
-		w.Donor, w.DonorAddr = tr.donor(hello)
 	}
 	if from := orderstate.OrderNum(hello.GetChecksumsFrom()); from > 0 {
-		bs.wantsChecksums, bs.checksummed = true, max(from-1, bs.keptAbove)
+		bs.wantsChecksums, bs.checksummed = true, max(from-1, p.Received())
 	}
 	out := bs.out.enqueue()
 	out.Welcome, out.EpochStart = w, pr.start
-	p.stream, p.lost = bs, 0
+	b.streams = append(b.streams, bs)
 	bs.relayed = m.clients.relayedMessages(pr.state.PendingSourceOrder()) // the old stream may have lost them
-	tr.catchUp(bs)
+	b.catchUp(bs)
 	m.notify(changes{state: true}) // a joiner ends the steady state
 	return bs
 }
@@ -187,61 +149,47 @@ func (pr *Primary) addStream(
 // Receive processes a backup's acknowledgement and session changes. It returns true when a joiner
 // has entered the required set and the caller must add it to the in-sync set in the store.
 func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error) {
-	pr, m, p := bs.Primary, bs.Primary.m, bs.peer
+	pr, m, b, p := bs.Primary, bs.Primary.m, bs.Primary.Backups, bs.peer
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now := m.Clock()
-	if now-bs.lastRecv > bs.Primary.m.Timeouts().Failure() {
-		bs.lapsed = now
-	}
-	bs.lastRecv = now
-	if pr.isOver() || p.stream != bs {
+	if pr.isOver() || bs.removed {
 		return false, errEvicted
 	}
-	if bs.restoredAt == 0 && req.GetRestored() {
-		bs.restoredAt, bs.progressAt = bs.lastRecv, bs.lastRecv
-		p.stage = max(p.stage, stageRestored)
+	now := m.Clock()
+	b.apply(b.tracker.Report(p, bs.decodeReport(req), m.Executor.Executed(), m.runTimeAt(now)))
+	if req.GetNeedsDigests() && !bs.askedDigests {
+		signal(bs.out.wake)
 	}
-	if req.GetLogFull() && !bs.full { // it may have to be evicted
-		m.notify(changes{state: true})
-	}
-	bs.recordProgress(m.Executor.Executed(), req)
-	bs.recordPause(req.GetPaused(), req.GetWantsPause())
-	if bs.isJoining() {
-		bs.recordReceipt(req)
-	}
-	if s := membership.Standing(req.GetStanding()); p.standing != s || bs.resyncing != req.GetResyncing() {
-		p.standing, bs.resyncing = s, req.GetResyncing()
-		m.notify(changes{state: true})
-	}
+	bs.wantsDigests, bs.askedDigests = req.GetNeedsDigests(), req.GetNeedsDigests()
 	m.recordWall(p, req.GetWall())
-	pr.Tracker.updateAttached(bs, req)
+	b.updateAttached(bs, req)
 	a := req.GetAcknowledgement()
 	if a == nil || orderstate.Epoch(a.GetEpoch()) != pr.Epoch {
 		return false, nil
 	}
-	k := orderstate.OrderNum(a.GetOrderNum())
-	if p.retained && k < max(pr.state.Stable(), pr.state.History().CompactedTo()) {
-		return false, errEvicted // it cannot catch up from the log
+	r, err := b.tracker.Acknowledge(p, membership.Ack{
+		UpTo: orderstate.OrderNum(a.GetOrderNum()), HasClients: p.Stage() < membership.Required && b.allAttached(bs),
+	}, m.floor())
+	if errors.Is(err, membership.ErrBehind) {
+		return false, errEvicted
 	}
-	p.inEpoch = true
 	bs.receiveEcho(req, now)
-	if p.stage < stageRequired {
-		if bs.catchingUp || k < bs.keptAbove || k > pr.state.Last() || pr.Tracker.onProbation(bs) {
-			return false, nil
-		}
-		if bs.lastRecv-bs.caughtUpAt < bs.Primary.m.Timeouts().Failure() && !pr.Tracker.allAttached(bs) {
-			return false, nil // let clients connect to the joiner first, or admitting it would delay their replies
-		}
-		// Require the joiner's acknowledgements before it can be elected (membership order rule).
-		p.stage = stageRequired
-		m.notify(changes{Changes: pr.state.Require(p.id)})
-		admit = true
+	b.apply(r)
+	return slices.ContainsFunc(r.Actions, func(a membership.Action) bool { return a.Kind == membership.Admit }), err
+}
+
+func (bs *BackupStream) decodeReport(req *pb.ReplicateRequest) membership.Report {
+	r := membership.Report{
+		Standing: membership.Standing(req.GetStanding()), Restored: req.GetRestored(),
+		Executed: orderstate.OrderNum(req.GetExecuted()), LogFull: req.GetLogFull(), Resyncing: req.GetResyncing(),
+		NeedsBarrier: req.GetNeedsBarrier(), Paused: req.GetPaused(), WantsPause: req.GetWantsPause(),
+		CatchingUp: req.GetCatchingUp(), Received: orderstate.OrderNum(req.GetReceived()),
+		ReceivedBytes: req.GetReceivedBytes(), Sent: bs.sent,
 	}
-	ch, err := pr.state.Acknowledge(p.id, pr.Epoch, k)
-	// AwaitCaughtUp waits for a joiner's acknowledgement even if the stable point does not move.
-	m.notify(changes{Changes: ch, acked: bs.isJoining() || pr.Tracker.hasRetained()})
-	return admit, err
+	if r.Restored && !r.CatchingUp {
+		r.Received = orderstate.OrderNum(req.GetAcknowledgement().GetOrderNum())
+	}
+	return r
 }
 
 // Ready returns a channel that is signalled when a message is due before the next heartbeat.
@@ -251,14 +199,14 @@ func (bs *BackupStream) Ready() <-chan struct{} { return bs.out.wake }
 // parts, which must be sent first.
 func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.ReplicateResponse) {
 	bs.Primary.m.mu.Lock()
-	if bs.catchingUp && bs.peer.stream == bs {
+	if bs.peer.IsCatchingUp() && !bs.removed {
 		bs.fillFromLog()
 	}
 	bs.out.message().Stable = uint64(bs.Primary.state.Stable())
 	last = bs.out.take()
 	last.TurnTimeUs = proto.Uint64(uint64(bs.Primary.m.Executor.TurnTime() / time.Microsecond))
 	last.Clients = uint32(len(bs.Primary.m.clients.bySession) - len(bs.Primary.m.clients.forwarding))
-	last.MayPause = bs.mayPause
+	last.MayPause = bs.peer.MayPause()
 	last.IsSuccessor = bs.Primary.Handover.to == bs
 	if bs.Primary.served { // send no digests before serving: the primary's own state may still prove wrong
 		bs.sendDigests(bs.Primary.m.Executor.Digests, last)
@@ -282,25 +230,19 @@ func (bs *BackupStream) AwaitCaughtUp(ctx context.Context) bool {
 	pr, p := bs.Primary, bs.peer
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
-	if p.stream != bs {
+	if bs.removed {
 		return false // removeStream has taken it out of the required set
 	}
-	// The joiner may be missing entries that became stable before it was required. Its snapshot may
-	// also include entries that another backup is missing, and that the joiner could not supply as
-	// primary. So wait until all members have the whole log.
-	pr.Tracker.catchUp(bs)
+	pr.Backups.catchUp(bs)
 	target := pr.state.Last()
 	err := pr.m.awaitProgress(ctx, func() bool {
-		held, _ := pr.state.Acknowledged(p.id)
-		return p.stream != bs ||
-			held >= target && pr.Tracker.mayAdmit(target) && pr.isConfirmed(pr.m.Clock())
+		isDurable := pr.m.Journal.IsDurable(target)
+		return bs.removed || pr.Backups.tracker.MayAdmit(p, target, isDurable, pr.Backups.input()) && pr.isConfirmed()
 	})
-	if err != nil || p.stream != bs {
+	if err != nil || bs.removed {
 		return false
 	}
-	// From now on etcd may list the joiner as in-sync, even if its stream closes. It stays in the
-	// required set until its removal from etcd is certain.
-	p.stage = stageAdding
+	pr.Backups.tracker.BeginAdd(p)
 	return true
 }
 
@@ -312,24 +254,22 @@ func (bs *BackupStream) FinishAdd(err error) (settled bool) {
 	defer m.mu.Unlock()
 	timedOut := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
 	switch {
-	case err == nil && p.stream != nil:
-		p.stage = stageInSync
-		p.stream.enqueue(0).InSync = true
-		pr.Tracker.removeFormer(p)
-		m.Timeline.expect(pr.Tracker.availableNames())
-		m.recordEvent(&pb.Event{Kind: EventJoin, Replica: p.member.Name})
-		signal(pr.Tracker.Departures) // failed members that were kept for MinInSync may be evicted now
-		m.Log.Info("added joiner to the in-sync set", "joiner", p.member.String())
-		m.notify(changes{compactable: true, state: true})
-	case (timedOut || election.IsUnknown(err)) && p.stream == bs:
+	case err == nil && p.HasStream():
+		pr.Backups.streamOf(p).enqueue(0).InSync = true
+		pr.Backups.apply(pr.Backups.tracker.FinishAdd(p))
+		m.Timeline.expect(pr.Backups.availableNames())
+		m.recordEvent(&pb.Event{Kind: EventJoin, Replica: p.Member.Name})
+		signal(pr.Backups.Departures) // failed members that were kept for MinInSync may be evicted now
+		m.Log.Info("added joiner to the in-sync set", "joiner", p.Member.String())
+	case (timedOut || election.IsUnknown(err)) && !bs.removed:
 		return false
 	case err == nil || election.IsUnknown(err):
-		p.stage = stageInSync // etcd may list the joiner, so treat it as in-sync until it is evicted
+		pr.Backups.apply(pr.Backups.tracker.AbandonAdd(p, true))
 		bs.out.cancel(errors.New("replica: the joiner disconnected or etcd is unreachable"))
 	default:
-		m.Log.Warn("failed to add joiner to the in-sync set", "joiner", p.member.String(), "err", err)
+		m.Log.Warn("failed to add joiner to the in-sync set", "joiner", p.Member.String(), "err", err)
 		bs.out.cancel(err)
-		pr.Tracker.remove(p)
+		pr.Backups.apply(pr.Backups.tracker.AbandonAdd(p, false))
 	}
 	return true
 }
@@ -339,7 +279,7 @@ func (bs *BackupStream) Close() {
 	m := bs.Primary.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	bs.Primary.Tracker.removeStream(bs)
+	bs.Primary.Backups.removeStream(bs)
 }
 
 // AwaitSuccessor waits for a connected joiner if no backup is in-sync. It reports whether this
@@ -353,30 +293,21 @@ func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
 	if pr == nil {
 		return false
 	}
-	pr.Tracker.awaitResynced(ctx)
-	for pr.Tracker.isLast() {
-		if !pr.Tracker.expectsSuccessor() || ctx.Err() != nil {
+	pr.Backups.awaitResynced(ctx)
+	for pr.Backups.isLast() {
+		if !pr.Backups.expectsSuccessor() || ctx.Err() != nil {
 			return true
 		}
 		wait, cancel := context.WithTimeout(ctx, PollInterval)
-		_ = m.await(wait, func() bool { return !pr.Tracker.isLast() })
+		_ = m.await(wait, func() bool { return !pr.Backups.isLast() })
 		cancel()
 	}
 	return false
 }
 
-// MarkEvictionUnknown records that an attempt to evict a member had an unknown outcome.
-func (m *Member) MarkEvictionUnknown(other election.Member) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if p := m.role.peerSet()[replicaID(other)]; p != nil {
-		p.evictionUnknown = true
-	}
-}
-
-// isJoining reports whether the peer is not yet in-sync. The primary retains the log for a joiner,
+// isJoining reports whether the peer is not yet in-sync. The primary keeps the log for a joiner,
 // and sends it all requests along with their order.
-func (bs *BackupStream) isJoining() bool { return bs.peer.stage < stageInSync }
+func (bs *BackupStream) isJoining() bool { return bs.peer.IsJoining() }
 
 // sendDigests adds the digests of newly executed entries to resp.
 func (bs *BackupStream) sendDigests(d *executor.Digests, resp *pb.ReplicateResponse) {
@@ -413,7 +344,7 @@ func (bs *BackupStream) enqueue(bytes int) *pb.ReplicateResponse {
 // stream if the queue overflows, so that a slow backup cannot delay calls.
 func (bs *BackupStream) reserve(bytes int) *pb.ReplicateResponse {
 	bs.out.addSize(bytes)
-	if bs.out.size > bs.maxQueued && !bs.catchingUp {
+	if bs.out.size > bs.maxQueued && !bs.peer.IsCatchingUp() {
 		bs.out.cancel(errors.New("replica: the backup's send queue is full"))
 	}
 	return bs.out.message()
@@ -422,22 +353,4 @@ func (bs *BackupStream) reserve(bytes int) *pb.ReplicateResponse {
 func (bs *BackupStream) enqueueRun(sealed *pb.Run) {
 	out := bs.enqueue(len(sealed.Sealed))
 	out.SourceOrderInfo = append(out.SourceOrderInfo, sealed)
-}
-
-// recordProgress records how far the backup has executed. here is the primary's own position.
-func (bs *BackupStream) recordProgress(here orderstate.OrderNum, req *pb.ReplicateRequest) {
-	k := orderstate.OrderNum(req.GetExecuted())
-	bs.turns.observe(bs.lastRecv, here, bs.Primary.state.Last())
-	if k >= bs.Primary.state.Last() {
-		bs.turns.longest = 0
-	}
-	repairing := membership.Standing(req.GetStanding()).Has(membership.Quarantined) && req.GetResyncing()
-	if k > bs.executed || k >= here || bs.paused && !req.GetPaused() || repairing {
-		bs.progressAt = bs.lastRecv
-	}
-	bs.executed, bs.full, bs.wantsBarrier = max(bs.executed, k), req.GetLogFull(), req.GetNeedsBarrier()
-	if req.GetNeedsDigests() && !bs.askedDigests {
-		signal(bs.out.wake)
-	}
-	bs.wantsDigests, bs.askedDigests = req.GetNeedsDigests(), req.GetNeedsDigests()
 }

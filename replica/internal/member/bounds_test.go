@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // addSessions gives a backup the given number of sessions, and returns their streams.
@@ -244,7 +245,8 @@ func TestSendQueuesAreBounded(t *testing.T) {
 	}
 
 	ctx, cancelStream := context.WithCancelCause(t.Context())
-	bs := &BackupStream{out: newSendQueue[pb.ReplicateResponse](nil, cancelStream), maxQueued: MaxQueueBytes}
+	bs := &BackupStream{peer: new(membership.Peer),
+		out: newSendQueue[pb.ReplicateResponse](nil, cancelStream), maxQueued: MaxQueueBytes}
 	bs.enqueue(MaxQueueBytes)
 	if ctx.Err() != nil {
 		t.Error("backup stream was closed at exactly its queue limit")

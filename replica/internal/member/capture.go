@@ -261,7 +261,7 @@ func (m *Member) executedProtocolState() executor.ProtocolState {
 		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.clients.absent)),
 		Methods: m.Methods.List(),
 	}
-	now := m.Clock()
+	now := m.runTime()
 	for s, since := range m.clients.absent {
 		past.Absent[s] = now - since
 	}

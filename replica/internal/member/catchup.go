@@ -39,7 +39,7 @@ func (u *Upstream) appendToSpool(resp *pb.ReplicateResponse) error {
 	}
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
-	u.recordRecv(u.m.Clock())
+	u.recordRecv()
 	u.spooled.unread = u.spool.Size()
 	u.lag.head = max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
 	if w := resp.GetWelcome(); w != nil {
@@ -163,7 +163,7 @@ func (bs *BackupStream) fillFromLog() {
 	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: pr.Epoch, EpochFirst: pr.state.First()}}
 	for _, o := range h.Above(max(bs.sent, h.CompactedTo())) {
 		run.Entries, bs.sent = append(run.Entries, o.OrderInfo), o.OrderNum
-		pr.Tracker.sendMessage(bs, o.Message())
+		pr.Backups.sendMessage(bs, o.Message())
 		// A backup discards a request that arrives before the entry that opens its session, and
 		// this joiner could not fetch it again.
 		if o.Kind == orderstate.Open || len(run.Entries) == wire.MaxRun || bs.out.size >= wire.ChunkSize {
@@ -174,31 +174,4 @@ func (bs *BackupStream) fillFromLog() {
 		run.First, run.Count = run.Entries[0].OrderNum, len(run.Entries)
 		bs.enqueueRun(wire.RunToProto(pr.m.seal.Close(run), false)) // also schedules the next message
 	}
-}
-
-// recordReceipt releases the part of the log that a joiner no longer needs. A receipt is not an
-// acknowledgement, and never advances the stable point.
-func (bs *BackupStream) recordReceipt(req *pb.ReplicateRequest) {
-	k := req.GetReceived()
-	if bs.catchingUp && req.GetRestored() && !req.GetCatchingUp() {
-		bs.catchingUp, bs.caughtUpAt = false, bs.lastRecv
-		bs.Primary.Tracker.stopThrottle(bs)
-		bs.Primary.Tracker.catchUp(bs)
-	}
-	if !bs.catchingUp {
-		k = req.GetAcknowledgement().GetOrderNum()
-	}
-	kept := max(bs.keptAbove, min(orderstate.OrderNum(k), bs.sent))
-	if kept > bs.keptAbove || kept == bs.sent || req.GetReceivedBytes() > bs.receivedBytes {
-		bs.receivedAt = bs.lastRecv
-	}
-	bs.keptAbove, bs.receivedBytes = kept, req.GetReceivedBytes()
-	bs.Primary.m.notify(changes{compactable: true, acked: true})
-}
-
-// pinsLog reports whether the log has reached 1/divisor of its limit while this joiner prevents
-// compaction.
-func (bs *BackupStream) pinsLog(divisor int) bool {
-	pr := bs.Primary
-	return bs.keptAbove < min(pr.m.Executor.Executed(), pr.stable()) && pr.m.logExceeds(pr.history(), divisor)
 }

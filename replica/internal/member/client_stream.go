@@ -112,7 +112,7 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 	}
 	cs.handleControl(req)
 	if pr := m.primary(); pr != nil && req.GetOpenStreams() != nil {
-		pr.Tracker.forwardOpenStreams(cs.session)
+		pr.Backups.forwardOpenStreams(cs.session)
 	}
 	return m.clients.setOpenStreams(cs.session, req.GetOpenStreams())
 }
@@ -132,7 +132,7 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 	if req.GetPing() {
 		cs.out.enqueue().Pong = true
 		pr := cs.m.primary()
-		cs.out.enqueue().LeaseExpired = pr != nil && pr.leaseExpiry <= cs.m.Clock()
+		cs.out.enqueue().LeaseExpired = pr != nil && pr.lease.Expiry() <= cs.m.Clock()
 	}
 	cs.m.suspicion.addWitness(cs.session, req.GetWitness())
 	if cs.ticks.record(req.GetTick(), cs.m.Clock()) {
@@ -256,7 +256,7 @@ func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 		if cs.sendStable(p); p.Stable() < p.Last() {
 			pr.stableWaiters[cs] = struct{}{}
 			cs.m.notify(changes{Changes: orderstate.Changes{Push: true}})
-			pr.Tracker.peers.wake() // to request acknowledgements
+			pr.m.wakeBackups() // to request acknowledgements
 		}
 		return
 	}

@@ -23,7 +23,7 @@ type clients struct {
 	bySession  map[orderstate.Session]*ClientStream
 	forwarding map[orderstate.Session]struct{}      // the forwarding sessions in bySession
 	partial    int                                  // bytes buffered for incomplete frames
-	absent     map[orderstate.Session]time.Duration // when each disconnected session lost its stream
+	absent     map[orderstate.Session]time.Duration // run time when each session lost its stream
 
 	openStreams    map[orderstate.Session]*pb.OpenStreams // as each client last reported
 	streamRPCCount uint64                                 // total number of admitted streaming RPCs
@@ -58,7 +58,7 @@ type ClientStream struct {
 	frames        orderstate.SeqNum // highest request seqNum that this replica may acknowledge to the client
 	newest        orderstate.SeqNum // highest complete frame received
 	lastFrameAt   time.Duration     // when new request data last arrived
-	fetchingSince time.Duration     // when this backup began to fetch the session's requests, or 0
+	fetchingSince time.Duration     // run time when this backup began to fetch the session's requests, or 0
 	lastRelayAt   time.Duration     // when the primary last relayed a request of the session, or 0
 	dropped       bool              // a frame was dropped, so later ones must not be acknowledged
 	partial       int               // bytes buffered for an incomplete frame

@@ -94,6 +94,8 @@ type common struct {
 	activeProtocol atomic.Uint32
 	failureTimeout atomic.Int64 // the group's, in nanoseconds; 0 until it is known
 
+	run runClock // guarded by the member's mu
+
 	replay replayRecord
 
 	// The fields below are set when the member obtains a state, and are constant afterwards.

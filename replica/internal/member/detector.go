@@ -7,9 +7,11 @@ import "time"
 func (m *Member) Tick() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.lastTick = m.detectorTime()
+	now := m.Clock()
+	m.runTimeAt(now)
+	m.run.lastTick = now
 	if pr := m.primary(); pr != nil {
-		pr.renewFromEchoes(m.lastTick)
+		pr.renewFromEchoes(now)
 	}
 }
 
@@ -18,57 +20,34 @@ func (cm *common) UntilTick() time.Duration { return cm.Clock.UntilTick(cm.tickI
 
 func (cm *common) tickInterval() time.Duration { return min(cm.Timeouts().Heartbeat(), PollInterval) }
 
-// detectorTime returns the clock's reading for a failure detector. If this process was paused, it
-// first excludes the pause from the silence of peers and clients, whose messages may be waiting.
-// Leases, and a successor's wait for the old one, always count pauses.
-func (m *Member) detectorTime() time.Duration {
-	now, heartbeat := m.Clock(), m.Timeouts().Heartbeat()
-	if late := now - m.lastTick - heartbeat; m.lastTick != 0 && late > heartbeat {
-		m.lastTick = now
-		m.excludePause(late, now)
-	}
-	return now
+// runClock derives the run time from Config.Clock. The run time stops while this process is paused.
+// Failure detectors use it, because the messages of peers and clients may be waiting after a pause.
+// Leases, and a successor's wait for the old one, use Config.Clock, because they must count pauses.
+type runClock struct {
+	lastTick time.Duration // 0 until Tick is first called
+	lastRead time.Duration
+	paused   time.Duration // total duration of the detected pauses
 }
 
-func (m *Member) excludePause(pause, now time.Duration) {
-	shift := func(times ...*time.Duration) {
-		for _, t := range times {
-			if *t != 0 {
-				*t = min(*t+pause, now)
-			}
-		}
+// runTime returns the current run time. The caller must hold mu.
+func (cm *common) runTime() time.Duration { return cm.runTimeAt(cm.Clock()) }
+
+// runTimeAt is like runTime for a caller that has just read Config.Clock.
+func (cm *common) runTimeAt(now time.Duration) time.Duration {
+	c, heartbeat := &cm.run, cm.Timeouts().Heartbeat()
+	if late := now - c.lastTick - heartbeat; c.lastTick != 0 && late > heartbeat {
+		c.lastTick = now
+		c.paused += min(late, now-c.lastRead) // the run time never decreases
 	}
-	m.paused += pause
-	shift(&m.writeBegan, &m.contact.strandedAt)
-	if m.upstream != nil {
-		shift(&m.upstream.lastRecv)
-	}
-	if m.suspicion != nil {
-		shift(&m.suspicion.waitingSince)
-	}
-	if pr := m.primary(); pr != nil {
-		shift(&pr.stalledSince, &pr.Tracker.began)
-	}
-	for _, p := range m.role.peerSet() {
-		shift(&p.lost)
-		if bs := p.stream; bs != nil {
-			shift(&bs.lastRecv, &bs.progressAt, &bs.ackTargetAt, &bs.receivedAt)
-		}
-	}
-	for cs := range m.clients.attached {
-		shift(&cs.ticks.missed, &cs.fetchingSince)
-	}
-	for s, since := range m.clients.absent {
-		m.clients.absent[s] = min(since+pause, now)
-	}
+	c.lastRead = now
+	return now - c.paused
 }
 
 // RunTime reads a clock that stops while this process is paused.
 func (m *Member) RunTime() time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now := m.detectorTime()
-	return now - m.paused
+	return m.runTime()
 }
 
 // PreVoteTimeout returns how long to wait for a peer's response to a pre-vote.
@@ -76,18 +55,8 @@ func (m *Member) PreVoteTimeout() time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	rtt := m.rtt
-	for _, p := range m.role.peerSet() {
-		rtt = max(rtt, p.rtt)
+	for _, p := range m.role.peers() {
+		rtt = max(rtt, p.RTT())
 	}
 	return m.Timeouts().PreVote(rtt)
-}
-
-// extendReconnect restarts a disconnected member's time to reopen its stream, once per stream. A
-// backup pings the primary first, which on a slow link uses most of that time.
-func (ps peerSet) extendReconnect(incarnation uint64, now time.Duration) {
-	for _, p := range ps {
-		if p.member.Incarnation == incarnation && p.lost != 0 && !p.pinged {
-			p.lost, p.pinged = now, true
-		}
-	}
 }

@@ -18,12 +18,13 @@ func (m *Member) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 	if pr == nil {
 		return ErrNotPrimary
 	}
-	tr := pr.Tracker
-	tr.expedite(k)
-	tr.waitingEffects++
-	defer func() { tr.waitingEffects-- }()
+	b := pr.Backups
+	b.expedite(k)
+	b.waitingEffects++
+	defer func() { b.waitingEffects-- }()
 	err := m.awaitReplication(ctx, func() bool {
-		return pr.isOver() || tr.mayRunEffect(k) && !pr.Handover.paused && !m.Quarantined()
+		return pr.isOver() ||
+			b.tracker.MayRunEffect(k, m.Journal.IsDurable(k), b.input()) && !pr.Handover.paused && !m.Quarantined()
 	})
 	if err != nil || ctx.Err() != nil || pr.Ctx.Err() != nil {
 		return m.effectWaitError(ctx)
@@ -58,7 +59,7 @@ func (m *Member) OrderEffect(
 	}
 	o, ch := pr.state.OrderEffect(logged.Digest, logged.Body, logged.Size, pr.now())
 	apply(o.OrderNum)
-	pr.Tracker.expedited, ch.Push = o.OrderNum, !m.clients.bySession[s].deferPush()
+	pr.Backups.expedited, ch.Push = o.OrderNum, !m.clients.bySession[s].deferPush()
 	m.notify(changes{Changes: ch, executed: true})
 	return nil
 }
@@ -94,26 +95,26 @@ func (m *Member) Group() uint64 { return m.group }
 
 // expedite makes the entries up to k stable as soon as possible: the next SendNull sends their
 // messages too. Backups would otherwise wait for the clients, which batch their copies.
-func (tr *Tracker) expedite(k orderstate.OrderNum) {
-	if k > tr.pr.state.Stable() {
-		tr.expedited = max(tr.expedited, k)
-		signal(tr.pr.push)
+func (b *Backups) expedite(k orderstate.OrderNum) {
+	if k > b.pr.state.Stable() {
+		b.expedited = max(b.expedited, k)
+		signal(b.pr.push)
 	}
 }
 
 // sendExpedited queues the messages of the expedited entries whose order the backup was sent.
-func (tr *Tracker) sendExpedited(bs *BackupStream) {
-	p := tr.pr.state
-	after, upTo := max(bs.expedited, p.Stable()), min(tr.expedited, bs.sent)
+func (b *Backups) sendExpedited(bs *BackupStream) {
+	p := b.pr.state
+	after, upTo := max(bs.expedited, p.Stable()), min(b.expedited, bs.sent)
 	if after >= upTo || bs.isJoining() { // a joiner receives all messages anyway
 		return
 	}
 	bs.expedited = upTo
 	for _, o := range p.History().Between(after, upTo) {
-		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.id, o.Session) &&
-			!tr.m.clients.known[o.Session].shouldRelay(o.SeqNum)
+		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.ID, o.Session) &&
+			!b.m.clients.known[o.Session].shouldRelay(o.SeqNum)
 		if o.Kind == orderstate.EffectResult || fromClient && bs.out.size < bs.maxQueued/2 {
-			tr.sendMessage(bs, o.Message())
+			b.sendMessage(bs, o.Message())
 		}
 	}
 }

@@ -131,11 +131,6 @@ var (
 	// ErrHandedOver ends the epoch of a primary that remains in the group as a backup.
 	ErrHandedOver = errors.New("replica: handed over to another replica")
 
-	errNewEpoch    = errors.New("replica: another primary was elected")
-	errPrimary     = errors.New("replica: this replica is the primary")
-	errNoSuccessor = errors.New("replica: handover: no reachable in-sync backup")
-
-	errHeartbeatTimeout = errors.New("replica: heartbeat timeout")
-	errDeregistered     = errors.New("replica: member left the group")
-	errPinsLog          = errors.New("replica: a joiner stopped receiving, and the log reached half of its limit")
+	errNewEpoch = errors.New("replica: another primary was elected")
+	errPrimary  = errors.New("replica: this replica is the primary")
 )

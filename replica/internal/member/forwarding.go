@@ -46,7 +46,7 @@ func (pr *Primary) readIndex(ctx context.Context) (*pb.Acknowledgement, error) {
 	m, p := pr.m, pr.state
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if err := pr.Tracker.floorError(); err != nil {
+	if err := pr.Backups.floorError(); err != nil {
 		return nil, err
 	}
 	// Waiting for the earlier entries first lets concurrent reads share the next one.

@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // The fuzz targets check that no decodable message causes a panic or violates an invariant.
@@ -114,7 +115,8 @@ func FuzzBackupStreamReceive(f *testing.F) {
 		o, _, _ := m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
 		m.mu.Lock()
 		m.executeControl(o)
-		stream := addBackupStream(m, &peer{id: "backup", stage: stageInSync}, func(error) {})
+		stream := addBackupStream(m, "backup", membership.InSync, func(error) {})
+		stream.peer.ID = "backup" // as in the required set
 		m.mu.Unlock()
 		for range 2 {
 			if _, err := stream.Receive(&sent); err != nil {

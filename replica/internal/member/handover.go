@@ -3,6 +3,8 @@ package member
 import (
 	"context"
 	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -32,36 +34,33 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 		}
 	}()
 	// Wait for a joiner that is being added: the caller may already see it as in-sync in etcd.
-	isAdding := func(p *peer) bool { return p.stage == stageAdding && (name == "" || p.member.Name == name) }
-	for pr.Tracker.successor(name) == nil && pr.Tracker.peers.contains(isAdding) && pr.isConfirmed(m.Clock()) &&
-		ctx.Err() == nil && m.ctx.Err() == nil {
+	for ctx.Err() == nil && m.ctx.Err() == nil && pr.isConfirmed() {
+		if p, _ := pr.Backups.successor(name); p != nil || !pr.Backups.tracker.IsAdding(name) {
+			break
+		}
 		_ = m.awaitChange(ctx, PollInterval/4)
 	}
 	for target := m.Executor.Executed(); ; {
-		bs := pr.Tracker.successor(name)
+		p, err := pr.Backups.successor(name)
 		switch {
 		case pr.isOver() || !pr.serving && !pr.withheld:
 			return election.Member{}, ErrNotPrimary
-		case bs == nil && !pr.Tracker.standingOf(name).MayLead():
-			return election.Member{}, membership.IneligibleError{Standing: pr.Tracker.standingOf(name)}
-		case bs == nil && name == "":
-			return election.Member{}, errNoSuccessor
-		case bs == nil:
-			return election.Member{}, fmt.Errorf("replica: handover: %s is not in-sync or is unreachable", name)
-		case bs.executed >= target:
-			return bs.peer.member, nil
+		case err != nil:
+			return election.Member{}, err
+		case p.Report().Executed >= target:
+			return p.Member, nil
 		}
-		if h.to != bs {
+		if bs := pr.Backups.streamOf(p); h.to != bs {
 			h.to = bs
 			signal(bs.out.wake)
 		}
-		err := m.awaitChange(ctx, PollInterval/4) // heartbeats report the successor's progress
+		err = m.awaitChange(ctx, PollInterval/4) // heartbeats report the successor's progress
 		switch {
 		case m.ctx.Err() != nil:
 			return election.Member{}, err
 		case ctx.Err() != nil:
 			return election.Member{}, fmt.Errorf("replica: handover: %v has executed up to entry %d of %d: %w",
-				bs.peer.member, bs.executed, target, context.Cause(ctx))
+				p.Member, p.Report().Executed, target, context.Cause(ctx))
 		}
 	}
 }
@@ -70,10 +69,11 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 func (h *Handover) Successor() (election.Member, error) {
 	h.pr.m.mu.Lock()
 	defer h.pr.m.mu.Unlock()
-	if bs := h.pr.Tracker.successor(""); bs != nil {
-		return bs.peer.member, nil
+	p, err := h.pr.Backups.successor("")
+	if err != nil {
+		return election.Member{}, err
 	}
-	return election.Member{}, errNoSuccessor
+	return p.Member, nil
 }
 
 // MarkStopping records that a graceful stop has begun.
@@ -108,50 +108,11 @@ func (m *Member) ServingPrimary() *Primary {
 	return m.servingPrimary()
 }
 
-// successor returns the stream of the backup that should become primary in a handover, or nil. It
-// must be in-sync, connected and electable, and have the given name unless that is empty.
-func (tr *Tracker) successor(name string) (best *BackupStream) {
-	now := tr.m.Clock()
-	for _, p := range tr.peers {
-		bs := p.stream
-		if p.stage != stageInSync || !p.standing.MayLead() || !p.isConnected(now) ||
-			name != "" && p.member.Name != name {
-			continue
-		}
-		if best == nil || tr.isBetterSuccessor(bs, best) {
-			best = bs
-		}
-	}
-	return best
+// successor returns the backup that should become primary in a handover, or why there is none.
+func (b *Backups) successor(name string) (*membership.Peer, error) {
+	h := membership.Handover{Name: name, Clients: slices.Collect(maps.Keys(b.m.clients.bySession))}
+	return b.tracker.Successor(h, b.m.runTime())
 }
-
-// isBetterSuccessor reports whether bs is a better handover target than other. It prefers, in
-// order: fewer clients that cannot reach the backup, not being passive, more executed entries.
-func (tr *Tracker) isBetterSuccessor(bs, other *BackupStream) bool {
-	detached, otherDetached := tr.countDetached(bs), tr.countDetached(other)
-	switch a, b := tr.isPassive(bs), tr.isPassive(other); {
-	case detached != otherDetached:
-		return detached < otherDetached
-	case a != b:
-		return b
-	case bs.executed != other.executed:
-		return bs.executed > other.executed
-	default:
-		return bs.peer.id < other.peer.id
-	}
-}
-
-// countDetached returns the number of the primary's clients that are not attached to a backup.
-func (tr *Tracker) countDetached(bs *BackupStream) (n int) {
-	for s := range tr.m.clients.bySession {
-		if !tr.pr.state.AttachedAt(bs.peer.id, s) {
-			n++
-		}
-	}
-	return n
-}
-
-func (tr *Tracker) isPassive(bs *BackupStream) bool { return bs.peer.standing.Has(membership.Passive) }
 
 // Offer stops serving, waits until every in-sync replica has the whole log, and returns the first
 // order number of the next epoch. The caller then runs the store transaction, followed by StepDown
@@ -164,17 +125,15 @@ func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.O
 		return 0, ErrNotPrimary
 	}
 	pr.serving = false
-	for _, p := range pr.Tracker.peers { // send the requests too, because their clients may have disconnected
-		if bs := p.stream; bs != nil {
-			pr.Tracker.catchUp(bs)
-			pr.Tracker.sendMessages(bs, func(orderstate.Session) bool { return true })
-		}
+	for _, bs := range pr.Backups.streams { // send the requests too, because their clients may have disconnected
+		pr.Backups.catchUp(bs)
+		pr.Backups.sendMessages(bs, func(orderstate.Session) bool { return true })
 	}
 	h.drain(ctx)
 	err = m.awaitProgress(ctx, func() bool {
 		var ok bool
 		first, ok = pr.state.HandoverPoint()
-		return pr.isOver() || ok && h.mayLeaveTurns(stopping) && pr.isConfirmed(m.Clock())
+		return pr.isOver() || ok && h.mayLeaveTurns(stopping) && pr.isConfirmed()
 	})
 	switch {
 	case pr.isOver():
@@ -256,13 +215,11 @@ func (h *Handover) stepDown() {
 	if m.standby.reset(b.Last(), nil); m.standby != nil {
 		m.standby.executing = m.Executor.IsStateLocked()
 	}
-	m.role, pr.serving, pr.leaseExpiry, pr.confirmedUntil, pr.trustedUntil = f, false, 0, 0, 0
-	for _, p := range pr.Tracker.peers {
-		if f := p.stream; f != nil {
-			p.stream = nil
-			f.out.cancel(errNewEpoch)
-			f.out.drop()
-		}
+	m.role, pr.serving = f, false
+	pr.lease.Release()
+	pr.Backups.tracker.Stop()
+	for _, p := range pr.peers() {
+		pr.Backups.closeStream(p, errNewEpoch)
 	}
 	// The primary acknowledged client frames without logging them, so the clients must resend them.
 	for cs := range m.clients.attached {
@@ -270,12 +227,4 @@ func (h *Handover) stepDown() {
 	}
 	h.end(ErrHandedOver)
 	m.notify(changes{state: true, runnable: true})
-}
-
-// standingOf returns the conditions of the named backup, or of all backups if name is empty.
-func (tr *Tracker) standingOf(name string) (s membership.Standing) {
-	for _, p := range tr.peers {
-		s |= p.standing.If(name == "" || p.member.Name == name)
-	}
-	return s
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 const (
@@ -89,16 +90,31 @@ func newTestPrimary(t testing.TB) *Member {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	newPrimary(m, p, nil, peerSet{}).serving = true
+	newPrimary(m, p, nil, membership.Peers{}).serving = true
 	return m
 }
 
-// addBackupStream connects a peer to the primary m.
-func addBackupStream(m *Member, p *peer, cancelStream context.CancelCauseFunc) *BackupStream {
-	p.stream = &BackupStream{Member: p.member, Primary: m.primary(), peer: p,
-		out: newSendQueue[pb.ReplicateResponse](nil, cancelStream)}
-	m.primary().Tracker.peers[p.id] = p
-	return p.stream
+// addBackupStream connects a peer to the primary m, at the stage Empty, Required or InSync.
+func addBackupStream(m *Member, name string, s membership.Stage, cancelStream context.CancelCauseFunc) *BackupStream {
+	pr := m.primary()
+	b := pr.Backups
+	if s == membership.InSync {
+		pr.peers().AddInSync(memberOf(name))
+	}
+	bs := &BackupStream{Member: memberOf(name), Primary: pr, out: newSendQueue[pb.ReplicateResponse](nil, cancelStream),
+		peer: b.tracker.Connect(membership.Hello{Member: memberOf(name)}, b.input())}
+	b.streams = append(b.streams, bs)
+	if s == membership.Required {
+		bs.report(membership.Report{Restored: true})
+		_, _ = b.tracker.Acknowledge(bs.peer, membership.Ack{UpTo: bs.peer.Received(), HasClients: true}, m.floor())
+	}
+	return bs
+}
+
+// report passes a heartbeat to the tracker.
+func (bs *BackupStream) report(r membership.Report) {
+	m := bs.Primary.m
+	bs.Primary.Backups.tracker.Report(bs.peer, r, m.Executor.Executed(), m.runTime())
 }
 
 func wantCode(t *testing.T, err error, code codes.Code) {

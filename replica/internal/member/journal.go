@@ -52,7 +52,7 @@ func (m *Member) writeRecord(h *orderstate.History) {
 	m.dropSuperseded(h)
 	b.Checksums = m.nextChecksums(w.Checksummed(), b.Last)
 	b.Sync = !w.SurvivesPowerLoss() && hasShardUpdate(h, b.Entries)
-	m.writeBegan = max(m.Clock(), 1)
+	m.writeBegan = max(m.runTime(), 1)
 	if err := w.Write(h, b, m.seal, m.Methods); err != nil {
 		w.Close()
 		m.end(err)
@@ -122,7 +122,7 @@ func (m *Member) CheckDiskStall() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
-	if m.writeExceeds(m.detectorTime(), m.Timeouts().Stall()) && (pr == nil || !pr.Tracker.isLast()) {
+	if m.writeExceeds(m.runTime(), m.Timeouts().Stall()) && (pr == nil || !pr.Backups.isLast()) {
 		m.end(errDiskStalled)
 	}
 }

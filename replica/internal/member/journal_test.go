@@ -195,7 +195,7 @@ func TestClosedMemberDoesNotWriteJournal(t *testing.T) {
 	m.mu.Lock()
 	m.Journal.SetDurable(uint64(wrote))
 	pr.state.Open(orderstate.Nonce{1}, m.seal.DigestOpening(orderstate.Nonce{1}), nil, 1)
-	pr.Tracker.flushPending = true
+	pr.Backups.flushPending = true
 	m.mu.Unlock()
 	pr.SendNull()
 	m.FlushJournal()

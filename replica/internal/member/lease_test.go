@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // run executes commands of TestMember, separated by commas.
@@ -24,7 +25,7 @@ func newExpiredGroup(t *testing.T) (*scriptedGroup, *Primary) {
 	g := &scriptedGroup{t: t, now: time.Second, out: new(strings.Builder), all: map[string]*scriptedReplica{}}
 	g.run("bootstrap a, join b, send b, restore b, ack b, add b, join c, send c, restore c, ack c, add c, advance 1m")
 	pr := g.primary.m.primary()
-	pr.leaseExpiry = 0
+	pr.lease.Release()
 	return g, pr
 }
 
@@ -44,19 +45,21 @@ func TestLeaseNeedsEchoOfEveryMember(t *testing.T) {
 func TestLeaseCountsFromStamp(t *testing.T) {
 	g, pr := newExpiredGroup(t)
 	want := g.now + defaults.Lease()
-	if g.run("send b, advance 100ms, send c, advance 700ms, ack b, ack c"); pr.leaseExpiry != want {
-		t.Errorf("the lease ends at %v, want %v", pr.leaseExpiry, want)
+	if g.run("send b, advance 100ms, send c, advance 700ms, ack b, ack c"); pr.lease.Expiry() != want {
+		t.Errorf("the lease ends at %v, want %v", pr.lease.Expiry(), want)
 	}
 }
 
 func TestLeaseNeedsEchoOfPossibleMembers(t *testing.T) {
-	for name, change := range map[string]func(*peer){
-		"being added":   func(p *peer) { p.stage = stageAdding },
-		"being evicted": func(p *peer) { p.evictionUnknown = true },
-		"retained":      func(p *peer) { p.retained = true },
+	for name, change := range map[string]func(*membership.Tracker, *membership.Peer){
+		"being added":   (*membership.Tracker).BeginAdd,
+		"being evicted": func(_ *membership.Tracker, p *membership.Peer) { p.SetEvictionUnknown(true) },
+		"retained": func(tr *membership.Tracker, p *membership.Peer) {
+			tr.Peers.RetainUnanswered(p, nil, membership.Floor{MinInSync: 9})
+		},
 	} {
 		g, pr := newExpiredGroup(t)
-		change(g.all["c"].stream.peer)
+		change(pr.Backups.tracker, g.all["c"].stream.peer)
 		if g.run("send b, ack b"); pr.HasLease() {
 			t.Errorf("the lease was renewed without a member that is %s", name)
 		}
@@ -104,14 +107,14 @@ func TestPauseCountsAgainstLeaseButNotPeers(t *testing.T) {
 	g.run("send b, ack b, send c, ack c")
 	pr.m.Tick()
 	g.now += 2 * time.Second
-	if failed := pr.Tracker.CheckMembers(); len(failed) > 0 || pr.HasLease() {
+	if failed := pr.Backups.CheckMembers(); len(failed) > 0 || pr.HasLease() {
 		t.Errorf("after a pause: failed members %v, lease %v; want neither", failed, pr.HasLease())
 	}
 	for range 5 {
 		g.now += defaults.Heartbeat()
 		pr.m.Tick()
 	}
-	if failed := pr.Tracker.CheckMembers(); len(failed) != 2 {
+	if failed := pr.Backups.CheckMembers(); len(failed) != 2 {
 		t.Errorf("failed members %v, want both silent backups", failed)
 	}
 }

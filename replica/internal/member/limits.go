@@ -4,14 +4,13 @@ import "time"
 
 // Intervals that do not depend on the failure timeout. Package timeouts has the others.
 const (
-	PollInterval       = 100 * time.Millisecond // between checks of a condition that has no signal
-	RetryInterval      = 50 * time.Millisecond  // pause before a failed operation is retried
-	timerSlack         = time.Millisecond       // makes a timer for a deadline fire after it
-	storeCheckInterval = 5 * time.Second        // between a backup's reads of a healthy store
-	FetchDelay         = 20 * time.Millisecond  // wait for a missing request before fetching it
-	maxFetchDelay      = 10 * FetchDelay        // the same wait if the request is in transit
-	relayTimeout       = 15 * time.Second       // exceeds the 10 s between a low-rate client's direct sends
-	idleStableDelay    = 5 * time.Second        // an idle low-rate client then receives the stable point
+	PollInterval    = 100 * time.Millisecond // between checks of a condition that has no signal
+	RetryInterval   = 50 * time.Millisecond  // pause before a failed operation is retried
+	timerSlack      = time.Millisecond       // makes a timer for a deadline fire after it
+	FetchDelay      = 20 * time.Millisecond  // wait for a missing request before fetching it
+	maxFetchDelay   = 10 * FetchDelay        // the same wait if the request is in transit
+	relayTimeout    = 15 * time.Second       // exceeds the 10 s between a low-rate client's direct sends
+	idleStableDelay = 5 * time.Second        // an idle low-rate client then receives the stable point
 	// completedInterval limits how often a client's reports of finished calls free logged replies.
 	completedInterval   = 20 * time.Millisecond
 	streamDrainTimeout  = 10 * time.Second // non-resumable streams that block a join this long are aborted
@@ -19,14 +18,6 @@ const (
 	sessionPollInterval = time.Second      // how often a stream rechecks for its session
 	checkpointInterval  = 10 * time.Second // maximum age of a passive backup's checkpoint
 	checkpointReplay    = time.Second      // maximum estimated replay time of a passive backup
-)
-
-// Limits on the service's Snapshot and Restore, whose duration depends on the size of the state.
-const (
-	// PauseTimeout is how long either may run without observable progress before it counts as hung.
-	PauseTimeout = 5 * time.Minute
-	// blockingPauseTimeout replaces PauseTimeout while calls wait, and another replica could serve.
-	blockingPauseTimeout = time.Minute
 )
 
 // Size limits, in addition to Config.Memory.

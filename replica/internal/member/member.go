@@ -11,6 +11,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/lease"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -24,12 +26,10 @@ type Member struct {
 
 	view     election.State // newest accepted view of the store; may be out of date
 	storeErr error          // non-nil while the store is stale
-	contact  storeContact
+	contact  lease.Contact
 	time     groupTime
 
-	lastTick time.Duration // 0 until Tick is first called
-	paused   time.Duration // total duration of the detected pauses of this process
-	rtt      time.Duration // round-trip time to the primary
+	rtt time.Duration // round-trip time to the primary
 
 	knownPrimary election.Member // of the acknowledged epoch
 	fence        int64           // in-sync revision that the primary read after its election
@@ -54,7 +54,7 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
 	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1),
 		journal: make(chan struct{}, 1)}
-	m.time.Group = clock.NewGroup(c.Wall, c.Clock)
+	m.time = groupTime{Group: clock.NewGroup(c.Wall, c.Clock), peers: map[*membership.Peer]clock.Reading{}}
 	m.clients = newClients(m)
 	if c.Standby != SemiActive {
 		m.standby = &standby{common: m.common}
@@ -101,7 +101,7 @@ type signals struct {
 func (m *Member) notify(ch changes) {
 	pr := m.primary()
 	if m.Journal.Enabled() && m.ctx.Err() == nil {
-		m.scheduleJournal(pr != nil && pr.Tracker.peers.members() == 0)
+		m.scheduleJournal(pr != nil && !pr.peers().HasMembers())
 	}
 	if bk := m.role.asBackup(); bk != nil && (ch.Appended > 0 || ch.Missing) {
 		bk.handleLogGrowth(ch.Changes)
@@ -162,7 +162,7 @@ func (m *Member) compactLog() {
 		bk.state.Compact(executed)
 	}
 	if pr := m.primary(); pr != nil {
-		pr.state.Compact(min(executed, pr.Tracker.keptAbove()))
+		pr.state.Compact(min(executed, pr.Backups.tracker.CompactionLimit()))
 	}
 	if h := m.role.history(); h != nil {
 		m.compactChecksums(h.CompactedTo())
@@ -188,7 +188,7 @@ func (m *Member) awaitProgress(ctx context.Context, cond func() bool) error {
 	}
 	m.signals.ackWaiters++
 	defer func() { m.signals.ackWaiters-- }()
-	m.role.peerSet().wake()
+	m.wakeBackups()
 	return m.awaitDisk(ctx, cond)
 }
 
@@ -201,10 +201,10 @@ func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
 	m.signals.ackWaiters++
 	defer func() { m.signals.ackWaiters-- }()
 	pr := m.primary()
-	if pr == nil || pr.Tracker.expedited < pr.state.Last() { // otherwise SendNull requests the acknowledgements
-		m.role.peerSet().wake()
+	if pr == nil || pr.Backups.expedited < pr.state.Last() { // otherwise SendNull requests the acknowledgements
+		m.wakeBackups()
 	}
-	if pr == nil || !pr.Tracker.flushPending {
+	if pr == nil || !pr.Backups.flushPending {
 		m.flushJournal()
 	}
 	for !cond() {
@@ -225,7 +225,7 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	}
 	m.signals.waiting++
 	defer func() { m.signals.waiting-- }()
-	if pr := m.primary(); pr == nil || !pr.Tracker.flushPending { // otherwise SendNull flushes the journal
+	if pr := m.primary(); pr == nil || !pr.Backups.flushPending { // otherwise SendNull flushes the journal
 		m.flushJournal()
 	}
 	for !cond() {
@@ -268,8 +268,8 @@ type role interface {
 	epoch() orderstate.Epoch      // the acknowledged one; 0 without a state
 	history() *orderstate.History // the log; nil without a state
 	stable() orderstate.OrderNum
-	wasInSync() bool  // has been in-sync during this incarnation
-	peerSet() peerSet // nil except at the primary and during a takeover
+	wasInSync() bool         // has been in-sync during this incarnation
+	peers() membership.Peers // nil except at the primary and during a takeover
 
 	// asBackup returns the state in which a backup logs requests, also during its takeover. It
 	// returns nil in other roles; the primary receives requests as calls.
@@ -296,15 +296,15 @@ func (joining) epoch() orderstate.Epoch      { return 0 }
 func (joining) history() *orderstate.History { return nil }
 func (joining) stable() orderstate.OrderNum  { return 0 }
 func (joining) wasInSync() bool              { return false }
-func (joining) peerSet() peerSet             { return nil }
+func (joining) peers() membership.Peers      { return nil }
 func (joining) asBackup() *backup            { return nil }
 
 // stopped wraps the last role of a closed member.
 type stopped struct{ role }
 
-func (stopped) public() Role      { return RoleStopped }
-func (stopped) peerSet() peerSet  { return nil }
-func (stopped) asBackup() *backup { return nil }
+func (stopped) public() Role            { return RoleStopped }
+func (stopped) peers() membership.Peers { return nil }
+func (stopped) asBackup() *backup       { return nil }
 
 // primary returns the primary role, or nil.
 func (m *Member) primary() *Primary {

@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // TestMember runs the scripts in testdata, which drive members one event at a time, without
@@ -155,12 +156,12 @@ func (g *scriptedGroup) do(command []string) error {
 	case "ack":
 		return g.deliverToPrimary(pr, b)
 	case "add":
-		b.stream.peer.stage = stageAdding
+		pr.Backups.tracker.BeginAdd(b.stream.peer)
 		outcome := map[string]error{"unknown": &election.UnknownOutcomeError{}, "refused": election.ErrDeposed}
 		b.stream.FinishAdd(outcome[strings.Join(command[2:], "")])
 		g.printTracker(pr)
 	case "evict":
-		pr.Tracker.FinishEviction(FailedMember{b.m.Self, errHeartbeatTimeout})
+		pr.Backups.FinishEviction(FailedMember{b.m.Self, membership.ErrHeartbeatTimeout})
 		g.printTracker(pr)
 	case "disconnect":
 		b.stream.Close()
@@ -171,16 +172,16 @@ func (g *scriptedGroup) do(command []string) error {
 		d, err := time.ParseDuration(command[1])
 		g.now += d
 		for name, s := range g.all {
-			if s.stream != nil && !slices.Contains(command[2:], name) {
-				s.stream.lastRecv = g.now
+			if s.stream != nil && !s.stream.removed && !slices.Contains(command[2:], name) {
+				s.stream.report(s.stream.peer.Report())
 			}
 		}
 		return err
 	case "check":
-		for _, failed := range pr.Tracker.CheckMembers() {
+		for _, failed := range pr.Backups.CheckMembers() {
 			g.printf("%s has failed: %v", failed.Member.Name, failed.Cause)
 		}
-		pr.Tracker.DropFailedJoiners()
+		pr.Backups.DropFailedJoiners()
 	case "elect":
 		return g.elect(b)
 	case "prepare":
@@ -218,7 +219,8 @@ func (g *scriptedGroup) bootstrap(a *scriptedReplica) error {
 	if err != nil {
 		return err
 	}
-	pr.serving, pr.leaseExpiry = true, 1<<62
+	pr.serving = true
+	pr.lease.Confirm(1 << 61)
 	g.primary = a
 	return nil
 }
@@ -264,7 +266,7 @@ func (g *scriptedGroup) open(pr *Primary) error {
 	var o orderstate.OrderInfo
 	err := pr.controlTurn(g.t.Context(), pr.m.Executor.NewOpenTurn(nonce), func(at int64) (orderstate.OrderInfo, bool) {
 		o, _, _ = pr.state.Open(nonce, pr.m.seal.DigestOpening(nonce), nil, at)
-		pr.Tracker.sendControl(o)
+		pr.Backups.sendControl(o)
 		return o, false
 	})
 	g.printf("session %d is opened", o.Session)
@@ -358,12 +360,12 @@ func (g *scriptedGroup) deliverToPrimary(pr *Primary, b *scriptedReplica) error 
 // printTracker prints the primary's view of its peers.
 func (g *scriptedGroup) printTracker(pr *Primary) {
 	var all []string
-	for _, p := range pr.Tracker.peers {
-		stage := [...]string{"empty", "restored", "required", "adding", "in-sync"}[p.stage]
-		if p.stream == nil {
+	for _, p := range pr.peers() {
+		stage := [...]string{"empty", "restored", "required", "adding", "in-sync"}[p.Stage()]
+		if !p.HasStream() {
 			stage += " without a stream"
 		}
-		all = append(all, p.member.Name+" is "+stage)
+		all = append(all, p.Member.Name+" is "+stage)
 	}
 	slices.Sort(all)
 	_, required := pr.state.Required()
@@ -374,9 +376,9 @@ func (g *scriptedGroup) printTracker(pr *Primary) {
 func (g *scriptedGroup) elect(b *scriptedReplica) error {
 	former := g.primary.m.primary()
 	view := election.State{InSync: []election.Member{b.m.Self}}
-	for _, p := range former.Tracker.peers {
-		if p.stage.isMember() && p.member != b.m.Self {
-			view.InSync = append(view.InSync, p.member)
+	for _, p := range former.peers() {
+		if p.IsMember() && p.Member != b.m.Self {
+			view.InSync = append(view.InSync, p.Member)
 		}
 	}
 	slices.SortFunc(view.InSync, func(x, y election.Member) int { return strings.Compare(x.Name, y.Name) })
@@ -415,7 +417,7 @@ func (g *scriptedGroup) prepare(c *scriptedReplica) error {
 	if err := t.state.MergePeer(bk.state.History().Starts(), t.m.verifyRuns(announced)); err != nil {
 		return err
 	}
-	t.state.FinishPeer(replicaID(c.m.Self))
+	t.state.FinishPeer(membership.ID(c.m.Self))
 	g.printTakeover()
 	return nil
 }

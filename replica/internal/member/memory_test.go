@@ -9,7 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // useFakeClock makes the member's clock follow synctest's fake time.
@@ -27,10 +27,8 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 		m.seal = wire.NewSeal(make([]byte, secretSize))
 		pr := m.primary()
 		addBackup := func(name string) *BackupStream {
-			p := pr.Tracker.peers.add(memberOf(name), stageInSync)
-			bs := addBackupStream(m, p, nil)
-			bs.restoredAt = 1
-			m.notify(changes{Changes: pr.state.Require(p.id)})
+			bs := addBackupStream(m, name, membership.InSync, nil)
+			m.notify(changes{Changes: pr.state.Require(bs.peer.ID)})
 			return bs
 		}
 		m.mu.Lock()
@@ -50,14 +48,15 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 			for range 10 {
 				time.Sleep(100 * time.Millisecond)
 				m.mu.Lock()
-				slow.lastRecv, dead.lastRecv = m.Clock(), m.Clock()
-				slow.executed, dead.executed = m.Executor.Executed(), m.Executor.Executed() // not stalled
+				notStalled := membership.Report{Restored: true, Executed: m.Executor.Executed()}
+				slow.report(notStalled)
+				dead.report(notStalled)
 				m.mu.Unlock()
-				failed = append(failed, pr.Tracker.CheckMembers()...)
+				failed = append(failed, pr.Backups.CheckMembers()...)
 			}
 			m.mu.Lock()
 			defer m.mu.Unlock()
-			if _, err := pr.state.Acknowledge(slow.peer.id, 1, acknowledged); err != nil {
+			if _, err := pr.state.Acknowledge(slow.peer.ID, 1, acknowledged); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -81,15 +80,14 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 			t.Fatal("no backup was evicted")
 		}
 		for _, g := range failed {
-			if g.Member != dead.peer.member || !errors.Is(g.Cause, errAckTimeout) {
-				t.Errorf("evicted %+v, want the dead backup with errAckTimeout", g)
+			if g.Member != dead.peer.Member || !errors.Is(g.Cause, membership.ErrAckTimeout) {
+				t.Errorf("evicted %+v, want the dead backup with ErrAckTimeout", g)
 			}
 		}
 	})
 }
 
-// A backup's log can also be full because another replica blocks compaction. That is not its fault.
-func TestBackupWithFullLogIsEvictedOnlyIfLagging(t *testing.T) {
+func TestBackupReportsFullLog(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
 	m.mu.Lock()
@@ -102,24 +100,6 @@ func TestBackupWithFullLogIsEvictedOnlyIfLagging(t *testing.T) {
 		t.Error("log at three quarters of its limit is not reported as full")
 	}
 	m.mu.Unlock()
-
-	p := newTestPrimary(t)
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	o, _, _ := p.primary().state.Open(orderstate.Nonce{1}, 1, nil, p.primary().now())
-	p.executeControl(o)
-	at := addBackupStream(p, &peer{id: "backup", stage: stageInSync}, nil)
-	at.restoredAt = 1
-	at.recordProgress(1, &pb.ReplicateRequest{LogFull: true})
-	if err := p.primary().Tracker.checkProgress(at, 0); err != nil {
-		t.Errorf("checkProgress with all stable entries executed = %v, want nil", err)
-	}
-	if _, err := p.primary().state.Acknowledge("backup", 1, 1); err != nil {
-		t.Fatal(err)
-	}
-	if err := p.primary().Tracker.checkProgress(at, 0); !errors.Is(err, errBacklogFull) {
-		t.Errorf("checkProgress of a lagging backup = %v, want errBacklogFull", err)
-	}
 }
 
 // A backup with a full log fetches missing requests only when it has nothing left to execute.
@@ -230,7 +210,15 @@ func TestLogKeepsMinimumBudgetWhenRepliesFillMemory(t *testing.T) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
-	joiner := addBackupStream(m, &peer{id: "joiner", stage: stageEmpty}, nil)
+	now := time.Second
+	m.Clock = func() time.Duration { return now }
+	var cause error
+	addBackupStream(m, "joiner", membership.Empty, func(err error) { cause = err })
+	now += 2 * defaults.Failure()
+	pinsLog := func() bool {
+		pr.Backups.apply(pr.Backups.tracker.CheckJoiners(pr.Backups.input()))
+		return errors.Is(cause, membership.ErrPinsLog)
+	}
 	o, _, _ := pr.state.Open(orderstate.Nonce{1}, 1, nil, pr.now())
 	m.executeControl(o)
 	order := func(size int) {
@@ -245,10 +233,10 @@ func TestLogKeepsMinimumBudgetWhenRepliesFillMemory(t *testing.T) {
 	}
 	m.Memory.Replies.Add(memory)
 	order(memory/16 - 1)
-	if joiner.pinsLog(2) {
+	if pinsLog() {
 		t.Fatal("pinsLog = true below half of the log's budget")
 	}
-	if order(1); !joiner.pinsLog(2) {
+	if order(1); !pinsLog() {
 		t.Error("pinsLog = false at half of the log's budget")
 	}
 }
@@ -259,7 +247,7 @@ func TestHandoverFreesSendQueues(t *testing.T) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
-	joiner := addBackupStream(m, &peer{id: "joiner", stage: stageEmpty}, func(error) {})
+	joiner := addBackupStream(m, "joiner", membership.Empty, func(error) {})
 	joiner.maxQueued, joiner.out.account = memory, &m.Memory.Queues
 	joiner.enqueue(1 << 20)
 	o, _, _ := pr.state.Open(orderstate.Nonce{1}, 1, nil, pr.now())

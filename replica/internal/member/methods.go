@@ -12,9 +12,9 @@ import (
 // the other backups, which during an upgrade may have methods that the primary lacks.
 func (pr *Primary) methodsFor(bs *BackupStream) []*pb.MethodOptions {
 	all := method.Manifest{}
-	for _, p := range pr.Tracker.peers {
-		if bs.isJoining() && p.stream != nil && p.stage.isMember() {
-			for _, o := range p.stream.methods {
+	for _, other := range pr.Backups.streams {
+		if bs.isJoining() && other.peer.IsMember() {
+			for _, o := range other.methods {
 				all[o.GetMethod()] = o
 			}
 		}

@@ -191,7 +191,7 @@ func (cs *ClientStream) releaseBatch(out *pb.AttachResponse) (r orderstate.Run) 
 		last = max(last, orderstate.OrderNum(r.OrderNum))
 	}
 	h := wire.Header{OrderNum: last}
-	h.SetLeaseRemaining(pr.leaseExpiry - cs.ticks.at)
+	h.SetLeaseRemaining(pr.lease.Expiry() - cs.ticks.at)
 	p := pr.state
 	cs.lastOrder, cs.stableSent = max(cs.lastOrder, last), p.Stable()
 	out.Stable, out.StableEpoch = uint64(p.Stable()), uint64(p.Epoch())

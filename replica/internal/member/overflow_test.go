@@ -19,7 +19,7 @@ func newBackloggedPrimary(t testing.TB, entries int) (*Member, *ClientStream) {
 	m.seal = wire.NewSeal(make([]byte, secretSize))
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.primary().leaseExpiry = math.MaxInt64
+	m.primary().lease.Confirm(math.MaxInt64 / 2)
 	opening, _, _ := m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
 	if _, err := m.primary().state.Acknowledge("backup", 1, opening.OrderNum); err != nil {
 		t.Fatal(err)

@@ -235,9 +235,9 @@ func (m *Member) HasLastCopy() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.backup() != nil {
-		return !m.upstream.isConnected(m.Clock())
+		return !m.upstream.isConnected()
 	}
-	return m.role.peerSet().members() == 0
+	return !m.role.peers().HasMembers()
 }
 
 // CloseCheckpoint releases an unrestored checkpoint, which must have no remaining readers.

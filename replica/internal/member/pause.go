@@ -19,25 +19,10 @@ func (m *Member) RequestCheckpoint() bool {
 // The request expires unless it is repeated or the pause begins.
 func (m *Member) requestPause() bool {
 	bk, u, now := m.backup(), m.upstream, m.Clock()
-	if bk == nil || !bk.inSync || !u.isConnected(now) {
+	if bk == nil || !bk.inSync || !u.isConnected() {
 		return true
 	}
 	u.wantsPauseUntil = now + 2*PollInterval
 	u.scheduleAck()
 	return u.mayPause
-}
-
-// recordPause records whether a backup has paused or wants to, and grants the permission if no
-// other backup has it or has paused without it.
-func (bs *BackupStream) recordPause(paused, wanted bool) {
-	bs.paused = paused
-	isOther := func(p *peer) bool {
-		return p != bs.peer && p.stage == stageInSync && p.stream != nil && (p.stream.mayPause || p.stream.paused)
-	}
-	if !wanted {
-		bs.mayPause = false
-	} else if !bs.mayPause && !bs.Primary.Tracker.peers.contains(isOther) {
-		bs.mayPause = true
-		signal(bs.out.wake)
-	}
 }

@@ -54,9 +54,9 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	switch m.role.(type) {
 	case *Primary, *Takeover:
 		resp.PrimaryConnected = true
-		m.role.peerSet().extendReconnect(req.GetIncarnation(), m.Clock())
+		m.role.peers().RecordPing(req.GetIncarnation(), m.runTime())
 	case *backup:
-		resp.PrimaryConnected = m.upstream.isConnected(m.detectorTime()) && !m.shouldReplacePrimary()
+		resp.PrimaryConnected = m.upstream.isConnected() && !m.shouldReplacePrimary()
 	}
 	return resp
 }
@@ -91,7 +91,7 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
 	m.knownPrimary = election.Member{Name: elected.GetPrimary(), Incarnation: elected.GetIncarnation()}
-	m.contact.observePrimary(false, false)
+	m.contact.ObservePrimary(false, false)
 	m.fence, bk.start = elected.GetInSyncRevision(), nil
 	starts := wire.StartsToProto(bk.state.History().Starts())
 	runs, err := bk.m.seal.CloseAll(bk.state.History(), known)

@@ -11,11 +11,12 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
-	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/lease"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // Primary is the primary role for one epoch (FIG. 7, 8 and 9). Its exported fields, except
@@ -23,7 +24,7 @@ import (
 type Primary struct {
 	Epoch    orderstate.Epoch
 	Ctx      context.Context // ends when this replica stops being the primary
-	Tracker  *Tracker
+	Backups  *Backups
 	Reaper   *StreamReaper
 	Handover *Handover
 	Forced   bool // election.Group.Forced may be set; guarded by mu once ClearForced can run
@@ -33,20 +34,13 @@ type Primary struct {
 	tail  *orderstate.Tail // unexecuted entries inherited from the takeover; may be nil
 	start *pb.EpochStart   // of its epoch
 
-	timeouts       timeouts.Set  // of its epoch
-	confirmedUntil time.Duration // clock reading until which it may change the group's record
-
-	// See steady.go.
-	trustedUntil      time.Duration // like confirmedUntil, but echoes extend it too
-	checkedAt         time.Duration // the end of the last read of the store, or the echo that replaced it
-	recentGapUntil    time.Duration // until then, the last gap between reads counts as recent
-	confirmationUsers int           // unreleased calls of KeepConfirmed
+	lease             lease.Lease
+	confirmationUsers int // unreleased calls of KeepConfirmed
 
 	serving      bool                   // calls may be ordered
 	served       bool                   // it has started serving in this epoch
 	suspendedAt  orderstate.OrderNum    // the end of the log when suspendSlots returned
 	withheld     bool                   // only the quarantine keeps it from starting
-	leaseExpiry  time.Duration          // clock reading until which it may send replies
 	steady       *clock.Steady          // provides the timestamps of entries
 	steppedAt    orderstate.OrderNum    // the last entry that stepped the group's time
 	push         chan struct{}          // capacity 1; signalled when SendNull is due
@@ -76,9 +70,9 @@ type CatchUp struct {
 }
 
 // newPrimary switches the member to the primary role.
-func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers peerSet) *Primary {
+func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers membership.Peers) *Primary {
 	pr := &Primary{
-		Epoch: p.Epoch(), m: m, state: p, tail: tail, timeouts: m.Timeouts(), checkedAt: m.Clock(),
+		Epoch: p.Epoch(), m: m, state: p, tail: tail, lease: lease.New(m.Timeouts(), m.Clock()),
 		steady: clock.NewSteady(m.readTime, m.Clock), push: make(chan struct{}, 1), unsent: make(chan struct{}, 1),
 		start: &pb.EpochStart{
 			Epoch: uint64(p.Epoch()), FirstOrderNum: uint64(p.First()), Stable: uint64(p.Stable()),
@@ -94,13 +88,14 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers p
 	}
 	pr.Handover = &Handover{pr: pr}
 	pr.Ctx, pr.Handover.end = context.WithCancelCause(m.ctx)
-	pr.Reaper = &StreamReaper{pr: pr, began: m.Clock()}
-	pr.Tracker = &Tracker{m: m, pr: pr, peers: peers, Departures: make(chan struct{}, 1),
-		RelayDue: make(chan struct{}, 1), evictions: evictions{}, began: m.Clock()}
+	pr.Reaper = &StreamReaper{pr: pr, began: m.runTime()}
+	tracker, retained := membership.NewTracker(p, peers, m.Timeouts(), m.runTime())
+	pr.Backups = &Backups{m: m, pr: pr, tracker: tracker, Departures: make(chan struct{}, 1),
+		RelayDue: make(chan struct{}, 1)}
 	m.role, m.knownPrimary = pr, m.Self
 	m.dropSuperseded(p.History())
 	m.replay.addRelease(&pb.Release{First: uint64(p.First()), Build: m.Build, Version: m.version()})
-	now := m.Clock()
+	now := m.runTime()
 	for _, s := range p.History().Sessions() {
 		if m.clients.bySession[s] != nil {
 			continue
@@ -114,6 +109,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers p
 		}
 		m.clients.absent[s] = since
 	}
+	pr.Backups.apply(retained)
 	m.notify(changes{state: true, runnable: true}) // the inherited entries may now be executed
 	return pr
 }
@@ -123,7 +119,7 @@ func (pr *Primary) epoch() orderstate.Epoch      { return pr.state.Epoch() }
 func (pr *Primary) history() *orderstate.History { return pr.state.History() }
 func (pr *Primary) stable() orderstate.OrderNum  { return pr.state.Stable() }
 func (*Primary) wasInSync() bool                 { return true }
-func (pr *Primary) peerSet() peerSet             { return pr.Tracker.peers }
+func (pr *Primary) peers() membership.Peers      { return pr.Backups.tracker.Peers }
 func (*Primary) asBackup() *backup               { return nil }
 
 // isOver reports whether the member has left this role.
@@ -154,7 +150,7 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 		return nil
 	}
 	limit := pr.m.Timeouts().Reconcile()
-	if pr.m.writeExceeds(pr.m.Clock(), PollInterval) {
+	if pr.m.writeExceeds(pr.m.runTime(), PollInterval) {
 		limit += pr.m.Timeouts().Stall() // long enough for a stalled disk to cause a failover
 	}
 	waiting, cancel := withQuotaTimeout(ctx, limit)
@@ -250,11 +246,11 @@ func (pr *Primary) orderTurn(t *executor.Turn, order orderFunc) (ordered bool, e
 	return ordered, nil
 }
 
-// signalDepartures signals Tracker.Departures if a member has deregistered.
+// signalDepartures signals Backups.Departures if a member has deregistered.
 func (pr *Primary) signalDepartures() {
-	for _, p := range pr.Tracker.peers {
-		if p.hasLeft(pr.m.view) {
-			signal(pr.Tracker.Departures)
+	for _, p := range pr.peers() {
+		if p.HasLeft(pr.m.view) {
+			signal(pr.Backups.Departures)
 		}
 	}
 }
@@ -310,7 +306,7 @@ func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epo
 	m.applyGroupRecord(group)
 	m.Journal.StartAt(history, 0)
 	m.group, m.secret, m.seal, m.fence = group.ID, secret, wire.NewSeal(secret), int64(e)
-	return newPrimary(m, primary, nil, peerSet{}), nil
+	return newPrimary(m, primary, nil, membership.Peers{}), nil
 }
 
 // StartServing waits until the inherited entries are executed here and held by the in-sync backups
@@ -361,7 +357,7 @@ func (pr *Primary) NullDue() <-chan struct{} { return pr.push }
 // backup. At Stable it flushes the local journal last, because the backups' writes take longer.
 func (pr *Primary) SendNull() {
 	pr.m.mu.Lock()
-	pr.Tracker.relayPending = false
+	pr.Backups.relayPending = false
 	r := pr.state.Null()
 	pr.m.mu.Unlock()
 	var sealed *pb.Run
@@ -370,22 +366,18 @@ func (pr *Primary) SendNull() {
 	}
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
-	for _, p := range pr.Tracker.peers {
-		bs := p.stream
-		switch {
-		case bs == nil:
-			continue
-		case bs.sent+1 == r.First && sealed != nil && !bs.isJoining():
-			bs.sendRelayed(pr.Tracker)
+	for _, bs := range pr.Backups.streams {
+		if bs.sent+1 == r.First && sealed != nil && !bs.isJoining() {
+			bs.sendRelayed(pr.Backups)
 			bs.sent = r.Last()
 			bs.enqueueRun(sealed)
-		default:
-			pr.Tracker.catchUp(bs)
+		} else {
+			pr.Backups.catchUp(bs)
 		}
-		pr.Tracker.sendExpedited(bs)
+		pr.Backups.sendExpedited(bs)
 	}
-	if pr.Tracker.flushPending {
-		pr.Tracker.flushPending = false
+	if pr.Backups.flushPending {
+		pr.Backups.flushPending = false
 		pr.m.flushJournal() // it may have been deposed meanwhile
 	}
 }
@@ -425,7 +417,7 @@ func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 	if !pr.serving {
 		return nil
 	}
-	now, limit := pr.m.detectorTime(), pr.m.Timeouts().Session()
+	now, limit := pr.m.runTime(), pr.m.Timeouts().Session()
 	if pr.slotWaiters > 0 {
 		limit = pr.m.Timeouts().ClientAck()
 	}
@@ -460,7 +452,7 @@ func (pr *Primary) Expire(s orderstate.Session) {
 			return orderstate.OrderInfo{}, false
 		}
 		if !pr.mayExpire(s) { // a stream has opened in the meantime
-			pr.m.clients.absent[s] = pr.m.Clock()
+			pr.m.clients.absent[s] = pr.m.runTime()
 			return orderstate.OrderInfo{}, false
 		}
 		o, _, moved := pr.state.Expire(s, at)
@@ -474,24 +466,19 @@ func (pr *Primary) Expire(s orderstate.Session) {
 func (pr *Primary) StepDownIfStalled() bool {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
-	ahead := false
-	for _, p := range pr.Tracker.peers {
-		if p.stage.isMember() && p.stream != nil && p.stream.executed > pr.m.Executor.Executed() {
-			ahead = ahead || !pr.Tracker.isPassive(p.stream) // a passive backup would have to restore first
-		}
-	}
-	now := pr.m.detectorTime()
+	ahead := pr.Backups.tracker.HasBackupAhead(pr.m.Executor.Executed())
+	now := pr.m.runTime()
 	paused := pr.m.isPaused()
 	if !ahead || pr.m.Executor.Executed() != pr.stalledAt || pr.paused && !paused {
 		pr.stalledAt, pr.stalledSince = pr.m.Executor.Executed(), now
 	}
 	limit := pr.m.Timeouts().Stall()
 	if pr.paused = paused; paused {
-		limit = max(limit, blockingPauseTimeout)
+		limit = max(limit, membership.BlockingPauseTimeout)
 	}
 	if now-pr.stalledSince <= limit || pr.state.Stable() < pr.state.Last() {
 		return false
 	}
-	pr.m.end(errExecutionStalled)
+	pr.m.end(membership.ErrExecutionStalled)
 	return true
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -259,53 +258,17 @@ func mismatchFromProto(p *pb.Mismatch) *executor.Mismatch {
 	}
 }
 
-// WarnIfUnprotected logs a warning when the primary loses the last backup that could take over.
-// began is the start of the epoch on the member's clock.
-func (tr *Tracker) WarnIfUnprotected(began time.Duration) {
-	tr.m.mu.Lock()
-	defer tr.m.mu.Unlock()
-	var causes []string
-	now := tr.m.detectorTime()
-	for _, p := range tr.peers {
-		seen := max(began, p.lost)
-		if p.stream != nil {
-			seen = p.stream.lastRecv
-		}
-		switch {
-		case p.stage != stageInSync:
-		case !p.standing.MayLead():
-			causes = append(causes, p.member.Name+" is "+p.standing.Obstacles().String())
-		case now-seen > tr.m.Timeouts().Step():
-			causes = append(causes, p.member.Name+" is unreachable")
-		default:
-			tr.unprotected, tr.lastLoss = false, ""
-			return
-		}
-	}
-	if tr.lastLoss != "" {
-		causes = append(causes, tr.lastLoss)
-	}
-	if tr.unprotected || len(causes) == 0 || tr.pr.isOver() { // causes is empty if the group never had a backup
-		return
-	}
-	tr.unprotected = true
-	slices.Sort(causes)
-	tr.m.Log.Warn("primary has no backup that can take over", "cause", strings.Join(causes, "; "))
-}
-
 // awaitResynced gives quarantined backups time to fetch the state of a primary that is about to
 // stop and has no other successor.
-func (tr *Tracker) awaitResynced(ctx context.Context) {
-	timeout := tr.m.Timeouts().Transfer()
+func (b *Backups) awaitResynced(ctx context.Context) {
+	timeout := b.m.Timeouts().Transfer()
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = time.Until(deadline) * 3 / 4 // the rest is for the handover and the checkpoint
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	_ = tr.m.await(ctx, func() bool {
-		resyncing := func(p *peer) bool {
-			return p.standing.Has(membership.Quarantined) && p.stream != nil && p.stream.resyncing
-		}
-		return !tr.peers.contains(resyncing) || !tr.pr.serving || tr.successor("") != nil
+	_ = b.m.await(ctx, func() bool {
+		next, _ := b.successor("")
+		return !b.tracker.IsRepairing() || !b.pr.serving || next != nil
 	})
 }

@@ -31,7 +31,8 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	m := r.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now := m.detectorTime()
+	elapsed := m.Clock()
+	now := m.runTimeAt(elapsed)
 	if !r.pr.serving || now-r.lastCheck < PollInterval { // there may be thousands of sessions
 		return due
 	}
@@ -46,7 +47,7 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	}
 	for cs := range m.clients.attached {
 		add(cs.session, m.clients.pruneAbandoned(cs.session))
-		if cs.ticks.isFresh(now) {
+		if cs.ticks.isFresh(elapsed) {
 			continue
 		}
 		run := m.Executor.RunningStreams(cs.session)
@@ -60,12 +61,12 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		}
 	}
 	switch {
-	case m.blockedSnapshots == 0 && !r.pr.Tracker.wantsBarrier():
+	case m.blockedSnapshots == 0 && !r.pr.Backups.wantsBarrier():
 		r.blockedSince = 0
 	case r.blockedSince == 0:
 		r.blockedSince = now
 	case now-r.blockedSince > streamDrainTimeout,
-		r.pr.Tracker.belowFloor(): // no call can finish until the joiner is in-sync
+		r.pr.Backups.belowFloor(): // no call can finish until the joiner is in-sync
 		due.Join, r.blockedSince = true, 0
 	}
 	return due
@@ -135,7 +136,7 @@ func (r *StreamReaper) runAbort(t *executor.Turn, id orderstate.MessageID, cause
 type ticks struct {
 	newest uint64
 	at     time.Duration // when the newest heartbeat arrived
-	missed time.Duration // when the wait for the client's next heartbeat began, or 0
+	missed time.Duration // run time when the wait for the client's next heartbeat began, or 0
 }
 
 // record stores client heartbeat n, and reports whether the previous one was missing or too old.

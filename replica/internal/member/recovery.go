@@ -15,6 +15,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -162,7 +163,7 @@ func (rec *Recovery) Start(later Staged) {
 	bk.inSync, bk.recovering, bk.staleness = true, true, rec.Staleness
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now := m.Clock()
+	now := m.runTime()
 	for _, s := range rec.backup.History().Sessions() { // all clients are disconnected after a restart
 		m.clients.absent[s] = now
 	}
@@ -240,10 +241,10 @@ func (t *Takeover) missingJournals() (names []string) {
 	if !t.former.mayBeIncomplete() {
 		return nil
 	}
-	for _, p := range t.peers {
-		r, ok := t.m.view.Replica(p.member.Name)
-		if (!ok || !r.Is(p.member)) && !slices.Contains(t.plan.Without, p.member.Name) {
-			names = append(names, p.member.Name)
+	for _, p := range t.members {
+		r, ok := t.m.view.Replica(p.Member.Name)
+		if (!ok || !r.Is(p.Member)) && !slices.Contains(t.plan.Without, p.Member.Name) {
+			names = append(names, p.Member.Name)
 		}
 	}
 	slices.Sort(names)
@@ -255,9 +256,9 @@ func (t *Takeover) PeerWait(peer election.Member) lifecycle.PeerWait {
 	m := t.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	p := t.peers[replicaID(peer)]
+	p := t.members.Get(peer)
 	return lifecycle.PeerWait{Peer: peer, Epoch: uint64(t.election.Epoch), Acknowledged: uint64(m.role.epoch()),
-		Complete: t.isOver(), Awaited: !t.isOver() && p != nil && !p.retained,
+		Complete: t.isOver(), Awaited: !t.isOver() && p != nil && !p.IsRetained(),
 		Recovering: t.former.recovering, LogIncomplete: t.former.mayBeIncomplete(),
 		View: m.view, Plan: t.plan, MinInSync: m.MinInSync, Timeouts: m.Timeouts()}
 }
@@ -276,6 +277,6 @@ func (t *Takeover) Adopt(peer, recovered election.Member) {
 	if t.isOver() {
 		return
 	}
-	delete(t.peers, replicaID(peer))
-	t.state.ReplacePeer(replicaID(peer), t.peers.add(recovered, stageInSync).id)
+	delete(t.members, membership.ID(peer))
+	t.state.ReplacePeer(membership.ID(peer), t.members.AddInSync(recovered).ID)
 }

@@ -37,28 +37,28 @@ func (cl *clients) relayedMessages(order []orderstate.Ordered) (ids []orderstate
 
 // relay queues a request that only the primary received, for the next SendNull to forward. mayDelay
 // schedules a delayed SendNull. Backups that the client cannot reach were already sent the request.
-func (tr *Tracker) relay(r *Request, mayDelay bool) {
+func (b *Backups) relay(r *Request, mayDelay bool) {
 	if !r.info.shouldRelay(r.SeqNum) {
 		return
 	}
-	tr.m.Stats.Relayed.Add(1)
-	for _, p := range tr.peers {
-		if bs := p.stream; bs != nil && (bs.isJoining() || tr.pr.state.AttachedAt(p.id, r.Session)) {
+	b.m.Stats.Relayed.Add(1)
+	for _, bs := range b.streams {
+		if bs.isJoining() || b.pr.state.AttachedAt(bs.peer.ID, r.Session) {
 			bs.relayed = append(bs.relayed, r.MessageID)
 		}
 	}
-	if mayDelay && !tr.relayPending {
-		tr.relayPending = true
-		signal(tr.RelayDue)
+	if mayDelay && !b.relayPending {
+		b.relayPending = true
+		signal(b.RelayDue)
 	}
 }
 
 // sendRelayed queues the relayed requests. It skips joiners, which receive all requests anyway, and
 // backups with a half-full queue, which fetch them later.
-func (bs *BackupStream) sendRelayed(tr *Tracker) {
+func (bs *BackupStream) sendRelayed(b *Backups) {
 	for _, id := range bs.relayed {
 		if !bs.isJoining() && bs.out.size < bs.maxQueued/2 {
-			tr.sendMessage(bs, id)
+			b.sendMessage(bs, id)
 		}
 	}
 	bs.relayed = bs.relayed[:0]

@@ -52,7 +52,7 @@ func (o pendingOutput) release(kind releaseKind) error {
 	}
 	now, streams := o.m.Clock(), kind == streamOutput || kind == readOnlyOutput
 	switch {
-	case now >= o.leaseExpiry: // the lease has expired, and may be renewed
+	case now >= o.lease.Expiry(): // the lease has expired, and may be renewed
 		return errPending
 	case streams && !o.m.clients.hasFreshTick(o.session, now):
 		// Wait for a recent client heartbeat, from which the client measures the primary's lease.
@@ -83,7 +83,7 @@ func (o pendingOutput) isSafe() bool {
 // from a backup where it is detached, so those outputs wait here until entry k is stable.
 func (o pendingOutput) isReplicated() bool {
 	p := o.state
-	return !o.m.Executor.Abandoned() && p.CanReply(o.session, o.k) && o.Tracker.floorAllows(o.k, o.stable) &&
+	return !o.m.Executor.Abandoned() && p.CanReply(o.session, o.k) && o.Backups.floorAllows(o.k, o.stable) &&
 		(!o.stable || p.Stable() >= o.k || !o.needsStable && p.Attached(o.session))
 }
 
@@ -127,7 +127,7 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 		m.mu.Unlock()
 		return err
 	}
-	h.SetLeaseRemaining(pr.leaseExpiry - r.received)
+	h.SetLeaseRemaining(pr.lease.Expiry() - r.received)
 	client := m.clients.bySession[r.Session]
 	if client != nil && h.OrderNum > client.announced && (client.orderDue || r.SeqNum-r.AnsweredUpTo > maxHeaderCalls) {
 		client.scheduleOrder()

@@ -72,7 +72,7 @@ func (m *Member) finishReplay(turns []executor.Entry) {
 		switch t.Kind {
 		case orderstate.Open:
 			if m.clients.bySession[t.Session] == nil {
-				m.clients.absent[t.Session] = m.Clock()
+				m.clients.absent[t.Session] = m.runTime()
 			}
 		case orderstate.Expire:
 			m.forgetSession(t.Session)

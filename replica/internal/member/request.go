@@ -277,9 +277,9 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 			pr.m.clients.releaseQuota(r) // now charged to the log
 		}
 		if ch.Push { // always set if the session is detached at a backup
-			pr.Tracker.sendToDetached(r.MessageID)
+			pr.Backups.sendToDetached(r.MessageID)
 		}
-		pr.Tracker.relay(r, !push)
+		pr.Backups.relay(r, !push)
 		pr.wakeSuccessor(r.MessageID)
 	case orderstate.Duplicate:
 		r.stage = requestOrdered
@@ -288,7 +288,7 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 	push = push && !pr.m.clients.bySession[r.Session].deferPush()
 	// A change of the stable point is signalled when the turn ends.
 	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})
-	pr.Tracker.flushPending = pr.Tracker.flushPending || r.stable
+	pr.Backups.flushPending = pr.Backups.flushPending || r.stable
 	if v != orderstate.Fresh {
 		return verdictError(v)
 	}

@@ -3,8 +3,6 @@ package member
 import (
 	"context"
 	"errors"
-	"slices"
-	"strings"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -207,17 +205,4 @@ func (m *Member) Inspect(ctx context.Context, e orderstate.Epoch, k orderstate.O
 		return err
 	}
 	return f()
-}
-
-// InSyncBackups returns the backups that are in-sync or are being added, sorted by name.
-func (tr *Tracker) InSyncBackups() (backups []election.Member) {
-	tr.m.mu.Lock()
-	defer tr.m.mu.Unlock()
-	for _, p := range tr.peers {
-		if p.stage == stageInSync || p.stage == stageAdding {
-			backups = append(backups, p.member)
-		}
-	}
-	slices.SortFunc(backups, func(a, b election.Member) int { return strings.Compare(a.Name, b.Name) })
-	return backups
 }

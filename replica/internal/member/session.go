@@ -82,7 +82,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			}
 			continue
 		case cs.session == 0 && pr != nil:
-			if err := pr.Tracker.checkOpen(); err != nil {
+			if err := pr.Backups.checkOpen(); err != nil {
 				return err
 			}
 			if err := cl.awaitSessionSlot(ctx, pr); err != nil {
@@ -99,8 +99,8 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 					return orderstate.OrderInfo{}, false
 				}
 				cl.notifyOpened(cs.nonce)
-				cl.absent[o.Session] = m.Clock() // expires if the client has already disconnected
-				pr.Tracker.sendControl(o)
+				cl.absent[o.Session] = m.runTime() // expires if the client has already disconnected
+				pr.Backups.sendControl(o)
 				return o, false
 			})
 			m.mu.Lock()
@@ -263,10 +263,10 @@ func (cs *ClientStream) Detach() {
 	}
 	delete(cl.bySession, cs.session)
 	delete(cl.forwarding, cs.session)
-	cl.absent[cs.session] = m.Clock()
+	cl.absent[cs.session] = m.runTime()
 	switch role := m.role.(type) {
 	case *Primary:
-		role.Tracker.pushSession(cs.session)
+		role.Backups.pushSession(cs.session)
 	case *backup:
 		role.detach(cs.session)
 	case *Takeover:
@@ -291,7 +291,7 @@ func (cs *ClientStream) CloseSession(ctx context.Context) {
 	var last orderstate.OrderNum
 	t := m.Executor.NewControlTurn(orderstate.Expire)
 	_ = pr.controlTurn(ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
-		pr.Tracker.pushSession(cs.session) // the client will not resend its requests
+		pr.Backups.pushSession(cs.session) // the client will not resend its requests
 		if !pr.mayExpire(cs.session) {
 			return orderstate.OrderInfo{}, true // the session will time out
 		}

@@ -26,7 +26,7 @@ func (l shardLog) AwaitCapacity(ctx context.Context) error {
 	if l.pr.isOver() {
 		return ErrNotPrimary
 	}
-	if err := l.pr.Tracker.floorError(); err != nil {
+	if err := l.pr.Backups.floorError(); err != nil {
 		return status.Error(codes.Unavailable, status.Convert(err).Message())
 	}
 	// While the store marks a forced recovery, a successor would suspend the updated slots again.
@@ -44,7 +44,7 @@ func (l shardLog) AwaitDurable(ctx context.Context, k orderstate.OrderNum) error
 	defer m.mu.Unlock()
 	k = max(k, pr.state.First()-1)
 	err := m.awaitReplication(ctx, func() bool {
-		return pr.isOver() || pr.state.Stable() >= k && pr.Tracker.floorAllows(k, true) && m.Clock() < pr.leaseExpiry
+		return pr.isOver() || pr.state.Stable() >= k && pr.Backups.floorAllows(k, true) && m.Clock() < pr.lease.Expiry()
 	})
 	if err != nil || pr.isOver() {
 		return ErrNotPrimary

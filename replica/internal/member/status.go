@@ -1,7 +1,6 @@
 package member
 
 import (
-	"cmp"
 	"context"
 	"strings"
 	"time"
@@ -90,7 +89,7 @@ func (m *Member) Status() Status {
 		Role: m.role.public(), Level: m.level(), Protocol: m.protocol(), Primary: m.knownPrimary.Name,
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
 		Transfer: m.transferStatus(), Outbox: m.Executor.Outbox(), Standing: m.standing(),
-		Degraded: m.degradedReason(), StoreReadAge: m.contact.age(m.Clock()),
+		Degraded: m.degradedReason(), StoreReadAge: m.contact.Age(m.Clock()),
 	}
 	if h := m.role.history(); h != nil {
 		s.Sessions, s.Ordered = h.OpenSessions(), h.Last()
@@ -103,8 +102,8 @@ func (m *Member) Status() Status {
 		s.Lag = b.behind // it executes nothing until it takes over
 	}
 	if pr := m.primary(); pr != nil {
-		if bs := cmp.Or(pr.Tracker.draining, pr.Tracker.throttle.joiner); bs != nil {
-			s.ThrottledBy = bs.Member.Name
+		if p := pr.Backups.tracker.ThrottledBy(); p != nil {
+			s.ThrottledBy = p.Member.Name
 		}
 		for _, n := range pr.state.History().Sessions() {
 			if !pr.state.History().IsForwarding(n) {
@@ -116,7 +115,7 @@ func (m *Member) Status() Status {
 		s.Waiting += c.streams
 	}
 	for _, other := range m.view.InSync {
-		if p := m.role.peerSet()[replicaID(other)]; p != nil && p.retained {
+		if p := m.role.peers().Get(other); p != nil && p.IsRetained() {
 			s.Retained = append(s.Retained, other.Name)
 		} else {
 			s.InSync = append(s.InSync, other.Name)
@@ -164,7 +163,7 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 			return "it is replaying a snapshot, or the journal given to WithRecoverFrom", false
 		case !role.inSync:
 			return "it is catching up and is not in-sync yet", false
-		case !m.upstream.isConnected(m.Clock()):
+		case !m.upstream.isConnected():
 			return "it is not connected to the primary", false
 		case m.standby == nil && uint64(m.Executor.Executed()) < m.replay.recovered.Load():
 			return "it is replaying its journal", false
@@ -183,7 +182,7 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 		switch {
 		case !role.serving:
 			return "it is the primary but is not serving", false
-		case role.leaseExpiry <= m.Clock():
+		case role.lease.Expiry() <= m.Clock():
 			return "its primary lease has expired; check the connections to etcd and the backups", false
 		}
 	}

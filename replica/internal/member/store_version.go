@@ -114,17 +114,8 @@ func (pr *Primary) Claim() (c storeguard.Claim, members []election.Member) {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	c = storeguard.Claim{Epoch: uint64(pr.Epoch), InSyncRevision: pr.m.fence}
-	// etcd holds one incarnation per replica name. If two are peers, prefer the connected one.
-	byName := map[string]election.Member{}
-	for _, p := range pr.Tracker.peers {
-		if p.stage.isMember() {
-			members = append(members, p.member)
-		}
-		if p.stage == stageInSync && !p.revoked && (p.stream != nil || byName[p.member.Name].IsZero()) {
-			byName[p.member.Name] = p.member
-		}
-	}
+	byName := pr.peers().Electable()
 	byName[pr.m.Self.Name] = pr.m.Self
 	c.InSync = slices.Collect(maps.Values(byName))
-	return c, members
+	return c, pr.peers().Members()
 }

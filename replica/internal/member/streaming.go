@@ -125,7 +125,7 @@ func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, otherSessio
 	}
 	client := m.clients.bySession[s.Call.Session]
 	h.Tick = client.ticks.newest
-	h.SetLeaseRemaining(pr.leaseExpiry - client.ticks.at)
+	h.SetLeaseRemaining(pr.lease.Expiry() - client.ticks.at)
 	run, scratch := pr.prepareHeader(s.Call.Session, client, s.heldUpTo, h)
 	s.heldUpTo = max(s.heldUpTo, k) // the stream delivers these entries before the next output
 	m.mu.Unlock()

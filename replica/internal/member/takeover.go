@@ -12,7 +12,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lease"
 	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // Takeover is the role of an elected backup while it collects the previous epoch's entries from
@@ -25,7 +27,7 @@ type Takeover struct {
 	former    *backup // holds the log
 	election  Election
 	state     *orderstate.Takeover
-	peers     peerSet                     // in-sync, and not evicted
+	members   membership.Peers            // in-sync, and not evicted
 	peerLogs  []peerLog                   // of the peers that have answered
 	plan      lifecycle.Plan              // the member's, with the names passed to ForceRecover
 	forced    bool                        // see MarkForced
@@ -53,7 +55,7 @@ func (t *Takeover) epoch() orderstate.Epoch      { return t.former.epoch() }
 func (t *Takeover) history() *orderstate.History { return t.former.history() }
 func (t *Takeover) stable() orderstate.OrderNum  { return t.former.stable() }
 func (*Takeover) wasInSync() bool                { return true }
-func (t *Takeover) peerSet() peerSet             { return t.peers }
+func (t *Takeover) peers() membership.Peers      { return t.members }
 func (t *Takeover) asBackup() *backup            { return t.former }
 
 func (t *Takeover) isOver() bool { return t.m.role != role(t) }
@@ -90,13 +92,13 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 	if bk == nil {
 		return nil, nil, context.Cause(m.ctx)
 	}
-	t := &Takeover{m: m, former: bk, election: e, plan: m.Plan, peers: peerSet{},
+	t := &Takeover{m: m, former: bk, election: e, plan: m.Plan, members: membership.Peers{},
 		resending: map[orderstate.Session]bool{}}
 	var peers []election.Member
 	var ids []orderstate.Replica
 	for _, other := range e.View.InSync { // includes the former primary after a handover
 		if other != m.Self {
-			peers, ids = append(peers, other), append(ids, t.peers.add(other, stageInSync).id)
+			peers, ids = append(peers, other), append(ids, t.members.AddInSync(other).ID)
 		}
 	}
 	if err := t.begin(ids); err != nil {
@@ -104,7 +106,7 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 	}
 	m.role, m.knownPrimary, m.fence = t, m.Self, e.View.InSyncRevision
 	m.suspicion = nil
-	m.contact.observePrimary(false, false)
+	m.contact.ObservePrimary(false, false)
 	for cs := range m.clients.attached {
 		cs.sendNewEpoch()
 	}
@@ -168,7 +170,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 	if err := t.compareLogs(peer, resp); err != nil {
 		return false, err
 	}
-	t.m.recordWall(t.peers[replicaID(peer)], resp.GetWall())
+	t.m.recordWall(t.members.Get(peer), resp.GetWall())
 	err = t.state.MergePeer(wire.StartsFromProto(resp.GetStarts()), runs)
 	switch {
 	case errors.As(err, new(*orderstate.UnstableError)):
@@ -177,10 +179,8 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 		t.m.end(err) // the logs conflict, so continuing would be unsafe
 		return false, err
 	case resp.GetDone():
-		t.state.FinishPeer(replicaID(peer))
-		if p := t.peers[replicaID(peer)]; p != nil {
-			p.retained = false
-		}
+		t.state.FinishPeer(membership.ID(peer))
+		t.members.Get(peer).RecordAnswer()
 		t.m.notify(changes{state: true})
 	}
 	return resp.GetDone(), nil
@@ -192,8 +192,8 @@ func (t *Takeover) FinishEviction(peer election.Member) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	if !t.isOver() {
-		t.state.RemovePeer(replicaID(peer))
-		delete(t.peers, replicaID(peer))
+		t.state.RemovePeer(membership.ID(peer))
+		delete(t.members, membership.ID(peer))
 	}
 	t.m.notify(changes{state: true})
 }
@@ -258,8 +258,8 @@ func (t *Takeover) requestResend() (requested bool) {
 func (t *Takeover) Peers() (peers []election.Replica) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
-	for _, p := range t.peers {
-		if r, ok := t.m.view.Locate(p.member); ok && !p.retained {
+	for _, p := range t.members {
+		if r, ok := t.m.view.Locate(p.Member); ok && !p.IsRetained() {
 			peers = append(peers, r)
 		}
 	}
@@ -275,7 +275,7 @@ func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration 
 	for _, s := range sessions {
 		limit, hasStream := t.m.Timeouts().Reconcile(), t.m.clients.bySession[s] != nil
 		if !hasStream {
-			limit = t.formerLease()
+			limit = lease.SuccessorWait(t.election.View.Group)
 		}
 		if passed > limit {
 			t.m.logThrottled(slog.LevelInfo, "takeover timed out waiting for session",
@@ -310,15 +310,10 @@ func (t *Takeover) complete() (*Primary, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.PeersAnswered = t.peers.count((*peer).isAvailable)
-	pr := newPrimary(t.m, primary, tail, t.peers)
+	t.PeersAnswered = len(t.members.Available())
+	pr := newPrimary(t.m, primary, tail, t.members)
 	pr.Forced = t.forced || t.election.View.Group.Forced
-	pr.Tracker.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
-	pr.confirm(t.election.ReadAt) // saves the first replies an etcd read
-	for _, p := range t.peers {
-		if p.retained {
-			pr.Tracker.retain(p, errHeartbeatTimeout)
-		}
-	}
+	pr.Backups.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
+	pr.lease.Confirm(t.election.ReadAt) // saves the first replies an etcd read
 	return pr, nil
 }

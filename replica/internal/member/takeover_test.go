@@ -30,7 +30,7 @@ func TestTakeoverEndsWithItsIncarnation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	taking := &Takeover{m: m, former: bk, state: state, peers: peerSet{}, resending: map[orderstate.Session]bool{}}
+	taking := &Takeover{m: m, former: bk, state: state, resending: map[orderstate.Session]bool{}}
 	m.role = taking
 	m.ctx = &lateCancelContext{Context: context.Background()}
 	done := make(chan struct{})

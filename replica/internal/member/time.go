@@ -7,6 +7,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // This file keeps the group's time (the group time rule). Heartbeats carry it to the backups, so
@@ -17,6 +18,8 @@ type groupTime struct {
 	*clock.Group
 	isKnown  bool // a primary has sent or determined it
 	isSkewed bool // the wall clock differed from it at the last reading
+
+	peers map[*membership.Peer]clock.Reading // their wall clocks, as they last reported
 }
 
 func (g *groupTime) set(t time.Time) {
@@ -75,9 +78,9 @@ func (m *Member) receiveTime(resp *pb.ReplicateResponse) {
 }
 
 // recordWall records the wall clock in a peer's message, if it has one.
-func (m *Member) recordWall(p *peer, wall int64) {
+func (m *Member) recordWall(p *membership.Peer, wall int64) {
 	if p != nil && wall != 0 {
-		p.wall = m.time.Reading(time.UnixMicro(wall))
+		m.time.peers[p] = m.time.Reading(time.UnixMicro(wall))
 	}
 }
 
@@ -110,9 +113,11 @@ func (pr *Primary) startTime(ctx context.Context) error {
 
 // walls returns the wall clocks of the peers that have reported theirs and have not failed.
 func (pr *Primary) walls() (walls []clock.Reading) {
-	for _, p := range pr.Tracker.peers {
-		if !p.retained && p.wall != (clock.Reading{}) {
-			walls = append(walls, p.wall)
+	for p, wall := range pr.m.time.peers {
+		if pr.peers()[p.ID] != p {
+			delete(pr.m.time.peers, p)
+		} else if !p.IsRetained() {
+			walls = append(walls, wall)
 		}
 	}
 	return walls

@@ -107,7 +107,7 @@ func (pr *Primary) RecordStart(e *pb.Event, suspected time.Time) {
 	if e.Replica = m.Self.Name; !suspected.IsZero() {
 		e.Duration = durationpb.New(time.Since(suspected))
 	}
-	m.Timeline.setExpected(append(pr.Tracker.availableNames(), m.Timeline.Load().GetExpected()...))
+	m.Timeline.setExpected(append(pr.Backups.availableNames(), m.Timeline.Load().GetExpected()...))
 	m.recordEvent(e)
 }
 
@@ -120,7 +120,7 @@ func (m *Member) Forget(name string) error {
 		return ErrNotPrimary
 	}
 	i := slices.Index(names, name)
-	if i < 0 || slices.Contains(pr.Tracker.availableNames(), name) {
+	if i < 0 || slices.Contains(pr.Backups.availableNames(), name) {
 		return fmt.Errorf("replica: cannot forget %.128q: it is unknown or still in-sync", name)
 	}
 	m.Timeline.setExpected(slices.Concat(names[:i], names[i+1:]))
@@ -128,12 +128,10 @@ func (m *Member) Forget(name string) error {
 }
 
 // availableNames returns the names of the primary and the in-sync backups that are not retained.
-func (tr *Tracker) availableNames() []string {
-	names := []string{tr.m.Self.Name}
-	for _, p := range tr.peers {
-		if p.isAvailable() {
-			names = append(names, p.member.Name)
-		}
+func (b *Backups) availableNames() []string {
+	names := []string{b.m.Self.Name}
+	for _, other := range b.tracker.Peers.Available() {
+		names = append(names, other.Name)
 	}
 	return names
 }

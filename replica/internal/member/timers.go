@@ -32,7 +32,7 @@ func (pr *Primary) NewTimers(spawn func(func())) *Timers {
 func (t *Timers) Fire() {
 	m := t.pr.m
 	m.mu.Lock()
-	now, ready := t.pr.now(), t.pr.serving && !t.pr.Tracker.belowFloor()
+	now, ready := t.pr.now(), t.pr.serving && !t.pr.Backups.belowFloor()
 	m.mu.Unlock()
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -127,5 +127,5 @@ func (t *Timers) mayOrder() bool {
 	m := t.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return t.pr.awaitLogSpace(m.ctx, 0) == nil && !t.pr.Tracker.belowFloor()
+	return t.pr.awaitLogSpace(m.ctx, 0) == nil && !t.pr.Backups.belowFloor()
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // A receipt lets the primary compact its log, but commits nothing and does not admit the joiner.
@@ -25,10 +26,10 @@ func TestReceiptIsNotAnAcknowledgement(t *testing.T) {
 		bs.Next()
 		admit, err := bs.Receive(&pb.ReplicateRequest{Restored: true, CatchingUp: true, Received: 1000,
 			Acknowledgement: &pb.Acknowledgement{Epoch: 1, OrderNum: sent}})
-		if admit || err != nil || uint64(pr.Tracker.keptAbove()) != sent {
-			t.Errorf("Receive = %v, %v, retaining above %d; want false, nil, %d", admit, err, bs.keptAbove, sent)
+		if admit || err != nil || uint64(pr.Backups.tracker.CompactionLimit()) != sent {
+			t.Errorf("Receive = %v, %v, keeping above %d; want false, nil, %d", admit, err, bs.peer.Received(), sent)
 		}
-		if held, _ := pr.state.Acknowledged(bs.peer.id); held != 0 || pr.stable() != 0 {
+		if held, _ := pr.state.Acknowledged(bs.peer.ID); held != 0 || pr.stable() != 0 {
 			t.Errorf("acknowledged %d, stable %d; want 0, 0", held, pr.stable())
 		}
 	}
@@ -44,31 +45,27 @@ func TestUnresponsiveJoinerIsDropped(t *testing.T) {
 			began := time.Now()
 			return func() time.Duration { return time.Since(began) }
 		}()
-		addJoiner := func(name string, s stage) context.Context {
+		addJoiner := func(name string, s membership.Stage) context.Context {
 			ctx, cancelStream := context.WithCancelCause(t.Context())
 			m.mu.Lock()
 			defer m.mu.Unlock()
-			p := m.primary().Tracker.peers.add(memberOf(name), s)
-			addBackupStream(m, p, cancelStream)
-			if s == stageRequired {
-				m.primary().state.Require(p.id)
-			}
+			addBackupStream(m, name, s, cancelStream)
 			return ctx
 		}
-		early, late := addJoiner("early", stageEmpty), addJoiner("late", stageRequired)
+		early, late := addJoiner("early", membership.Empty), addJoiner("late", membership.Required)
 		time.Sleep(defaults.Failure() + time.Millisecond)
-		m.primary().Tracker.DropFailedJoiners()
-		if early.Err() != nil || !errors.Is(context.Cause(late), errHeartbeatTimeout) {
-			t.Errorf("after %v: got %v and %v, want nil and errHeartbeatTimeout",
+		m.primary().Backups.DropFailedJoiners()
+		if early.Err() != nil || !errors.Is(context.Cause(late), membership.ErrHeartbeatTimeout) {
+			t.Errorf("after %v: got %v and %v, want nil and ErrHeartbeatTimeout",
 				defaults.Failure(), context.Cause(early), context.Cause(late))
 		}
 		if _, set := m.primary().state.Required(); len(set) != 1 {
 			t.Errorf("required set = %v, want only the backup", set)
 		}
 		time.Sleep(defaults.Stall())
-		m.primary().Tracker.DropFailedJoiners()
-		if !errors.Is(context.Cause(early), errHeartbeatTimeout) || len(m.primary().Tracker.peers) != 0 {
-			t.Errorf("after %v: got %v, want errHeartbeatTimeout and no peers",
+		m.primary().Backups.DropFailedJoiners()
+		if !errors.Is(context.Cause(early), membership.ErrHeartbeatTimeout) || len(m.primary().peers()) != 0 {
+			t.Errorf("after %v: got %v, want ErrHeartbeatTimeout and no peers",
 				defaults.Stall(), context.Cause(early))
 		}
 	})
@@ -79,7 +76,7 @@ func TestNothingIsQueuedForDisconnectedJoiner(t *testing.T) {
 	t.Parallel()
 	m, _ := newBackloggedPrimary(t, 1000)
 	m.mu.Lock()
-	bs := addBackupStream(m, m.primary().Tracker.peers.add(memberOf("leaves"), stageRequired), func(error) {})
+	bs := addBackupStream(m, "leaves", membership.Required, func(error) {})
 	bs.out.account, bs.maxQueued = &m.Memory.Queues, memory
 	m.mu.Unlock()
 	bs.Close()
@@ -98,20 +95,21 @@ func TestPrimaryIsLastDuringEviction(t *testing.T) {
 	t.Parallel()
 	for _, unknown := range []bool{false, true} {
 		m := newTestPrimary(t)
-		m.Clock = func() time.Duration { return time.Minute }
-		tr := m.primary().Tracker
-		bs := addBackupStream(m, tr.peers.add(memberOf("backup"), stageInSync), func(error) {})
-		if unknown {
+		now := time.Second
+		m.Clock = func() time.Duration { return now }
+		b := m.primary().Backups
+		bs := addBackupStream(m, "backup", membership.InSync, func(error) {})
+		if now = time.Minute; unknown {
 			m.MarkEvictionUnknown(bs.Member)
-		} else if failed := tr.CheckMembers(); len(failed) != 1 {
+		} else if failed := b.CheckMembers(); len(failed) != 1 {
 			t.Fatalf("CheckMembers = %v, want the silent backup", failed)
 		}
-		bs.lastRecv = m.Clock()
+		bs.report(membership.Report{})
 		if !m.AwaitSuccessor(t.Context()) {
 			t.Errorf("unknown outcome %v: AwaitSuccessor = false, want true", unknown)
 		}
-		tr.CancelEviction(bs.Member)
-		if tr.CheckMembers(); m.AwaitSuccessor(t.Context()) {
+		b.CancelEviction(bs.Member)
+		if b.CheckMembers(); m.AwaitSuccessor(t.Context()) {
 			t.Errorf("unknown outcome %v: AwaitSuccessor = true after the eviction was canceled", unknown)
 		}
 	}

@@ -22,7 +22,7 @@ type Upstream struct {
 
 	// The member's mu guards the fields up to detach.
 	cancel     context.CancelCauseFunc
-	lastRecv   time.Duration // initially the time when the stream was opened
+	lastRecv   time.Duration // run time; initially when the stream was opened
 	connected  bool          // a message has arrived on this stream
 	serving    bool          // the primary has sent digests, so it has started serving
 	incoming   messageAssembler
@@ -54,7 +54,7 @@ type Upstream struct {
 
 func newUpstream(m *Member, cancelStream context.CancelCauseFunc) *Upstream {
 	return &Upstream{
-		m: m, backup: m.backup(), replayDue: make(chan struct{}, 1), cancel: cancelStream, lastRecv: m.Clock(),
+		m: m, backup: m.backup(), replayDue: make(chan struct{}, 1), cancel: cancelStream, lastRecv: m.runTime(),
 		spool: checkpoint.NewQueue(m.SpoolDir, min(m.Memory.Limit()/16, 16<<20), &m.Memory.Transfer),
 		due:   make(chan struct{}, 1), attach: map[orderstate.Session]bool{}, detach: map[orderstate.Session]uint64{},
 	}
@@ -121,9 +121,9 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 	if bk := u.m.backup(); (bk == nil || !bk.inSync) && u.m.view.Primary == u.m.knownPrimary {
 		limit = u.m.Timeouts().Stall()
 	}
-	now := u.m.detectorTime()
+	now := u.m.runTime()
 	left := u.lastRecv + limit - now
-	if next = u.m.UntilTick(); limit == u.m.Timeouts().Failure() && !u.m.contact.primaryCutOff && left > next {
+	if next = u.m.UntilTick(); limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff() && left > next {
 		next += (left - next).Truncate(u.m.tickInterval()) // the last tick before the timeout
 	}
 	return left < 0, min(left+timerSlack, next)
@@ -151,7 +151,7 @@ func (u *Upstream) Join(
 	m := u.m
 	u.backup = newBackup(m, b, start)
 	m.mu.Lock()
-	now := m.Clock()
+	now := m.runTime()
 	for s, since := range absent { // no stream is bound before there is a state
 		m.clients.absent[s] = now - min(since, u.m.Timeouts().Session())
 	}
@@ -291,11 +291,11 @@ func (f *Fetch) Receive(messages []*pb.LoggedMessage) (enough bool, err error) {
 	return f.bytes > wire.MaxMessage, err
 }
 
-func (u *Upstream) recordRecv(now time.Duration) { u.lastRecv, u.connected = now, true }
+func (u *Upstream) recordRecv() { u.lastRecv, u.connected = u.m.runTime(), true }
 
 // isConnected reports whether the primary's heartbeats are arriving. u may be nil.
-func (u *Upstream) isConnected(now time.Duration) bool {
-	return u != nil && u.connected && now-u.lastRecv < u.m.Timeouts().Failure()
+func (u *Upstream) isConnected() bool {
+	return u != nil && u.connected && u.m.runTime()-u.lastRecv < u.m.Timeouts().Failure()
 }
 
 // scheduleAck triggers an acknowledgement. u may be nil, because every new stream begins with one.

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // replayRecord is what a replica needs to verify entries that it executes long after a primary
@@ -236,8 +237,8 @@ func (m *Member) awaitSuccessorReplay(ctx context.Context) {
 	m.mu.Lock()
 	pr, passive := m.servingPrimary(), false
 	if pr != nil {
-		bs := pr.Tracker.successor("")
-		passive = bs != nil && pr.Tracker.isPassive(bs)
+		p, _ := pr.Backups.successor("")
+		passive = p != nil && p.Standing().Has(membership.Passive)
 	}
 	m.mu.Unlock()
 	if !passive || ctx.Err() != nil {

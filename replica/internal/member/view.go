@@ -177,7 +177,7 @@ func (m *Member) AwaitPrimary(ctx context.Context, view election.State) {
 	e := orderstate.Epoch(view.Epoch)
 	_ = m.await(ctx, func() bool { return m.role.epoch() >= e })
 	if m.ctx.Err() == nil && m.role.epoch() < e {
-		m.contact.observePrimary(false, false)
+		m.contact.ObservePrimary(false, false)
 		m.knownPrimary, m.fence = view.Primary, view.InSyncRevision
 	}
 }

@@ -132,13 +132,13 @@ func (s *Suspicion) ContinueWait() lifecycle.Clients {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
 	if !s.waiting {
-		s.waiting, s.waitingSince = true, s.m.detectorTime()
+		s.waiting, s.waitingSince = true, s.m.runTime()
 	}
 	return s.evidence()
 }
 
 func (s *Suspicion) evidence() lifecycle.Clients {
-	now := s.m.detectorTime()
+	now := s.m.runTime()
 	c := lifecycle.Clients{Total: s.clients, Witnesses: len(s.witnesses), Waited: now - s.waitingSince}
 	if len(s.m.clients.attached) == len(s.m.clients.bySession) { // every stream has a session
 		return c

@@ -1,4 +1,43 @@
-// Package membership decides which replicas may become primary or donate a checkpoint.
+// Package membership decides which replicas a primary waits for, admits, retains and evicts, and
+// which may become primary or donate a checkpoint.
 //
-// The package is pure: it uses no clock, lock, goroutine or I/O.
+// # Members and joiners
+//
+// A member is a replica that the store may list as in-sync, and that can therefore be elected. The
+// required set is the peers whose acknowledgements make an entry stable. Every member must be in it
+// (the membership order rule). A joiner therefore becomes required before it is added in the store,
+// and a member stops being required only after it was evicted there. See [Stage].
+//
+// # Failure
+//
+// A member has failed if it has deregistered, has sent nothing within the failure timeout, has not
+// reopened a broken stream in time, or sends heartbeats but has stopped executing or acknowledging.
+// [Tracker.CheckMembers] finds failed members, and normally evicts them.
+//
+// # Retention
+//
+// The [Floor] is the minimum number of in-sync replicas. Failed members are evicted only if at
+// least that many responsive replicas remain, counting the primary. A backup is responsive if it is
+// in-sync, has not failed, is not retained, has no eviction with an unknown outcome, and has sent a
+// message within half the failure timeout.
+//
+// Otherwise all failed members are retained: they stay in-sync and required. New calls are then
+// refused, and nothing that a retained member lacks becomes stable. It thus stays fit for election,
+// like an eligible leader replica in Kafka's KIP-966. Evicting it would release replies with too
+// few copies. A takeover retains a peer that does not answer, and an election retains the former
+// primary, by the same calculation: [Floor.MustRetain].
+//
+// Retention ends in one of two ways. The member resumes: it is connected again, and has
+// acknowledged the entries that precede the epoch. Or enough other replicas become responsive,
+// usually because a joiner was admitted, and the member is evicted.
+//
+// Retention can deadlock: a joiner's snapshot waits for a handler, whose side effect waits for a
+// retained member. After two seconds that member is revoked: it is removed from the store's in-sync
+// set, so that the side effect may run, but stays required, so that the reply still waits.
+//
+// # Purity
+//
+// The package uses no clock, lock, goroutine or I/O. Times are readings of a clock that stops while
+// the process is paused, because the messages of a healthy peer may be waiting after a pause.
+// Package lease has the only exception, the stamp in an echo.
 package membership

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"log/slog"
 	"math"
-	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -13,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // probeSample is how many clients a candidate asks to check the primary if one confirmation is
@@ -269,17 +269,9 @@ func (in *incarnation) awaitEpoch(view election.State) error {
 }
 
 // mustRetainPrimary reports whether the primary of view must stay in-sync when it is replaced.
-// That is so if too few replicas remain to acknowledge writes: its journal then stays one of the
-// copies that MinInSync promises. Only the replicas named in responsive count, because a
-// registration outlives its process.
+// Without a journal its copy ends with its process.
 func (in *incarnation) mustRetainPrimary(view election.State, responsive []string) bool {
-	remaining := 0
-	for _, r := range view.Replicas {
-		if r.Name != view.Primary.Name && view.Eligible(r) && slices.Contains(responsive, r.Name) {
-			remaining++
-		}
-	}
-	return in.n.hasJournal() && max(remaining, 1) < in.n.config.MinInSync
+	return in.n.hasJournal() && membership.Floor{MinInSync: in.n.config.MinInSync}.MustRetainPrimary(view, responsive)
 }
 
 // withdraw removes the candidate's registration briefly. A primary whose lease has expired waits

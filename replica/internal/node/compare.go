@@ -14,6 +14,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // Compare implements pb.AdminServer.
@@ -45,7 +46,7 @@ func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareRe
 	case len(calls) == 0 && !n.config.hasSnapshot():
 		return nil, errors.New("the service has no snapshots; name read-only calls to compare")
 	}
-	ctx, cancel := context.WithTimeout(ctx, member.PauseTimeout)
+	ctx, cancel := context.WithTimeout(ctx, membership.PauseTimeout)
 	defer cancel()
 	defer context.AfterFunc(primary.Ctx, cancel)()
 	backups, pausedAt := in.pauseBackups(ctx, primary)
@@ -96,7 +97,7 @@ func (in *incarnation) pauseBackups(
 ) (backups []*comparedBackup, pausedAt orderstate.OrderNum) {
 	view := in.m.View()
 	var pausing sync.WaitGroup
-	for _, m := range primary.Tracker.InSyncBackups() {
+	for _, m := range primary.Backups.InSyncBackups() {
 		b := &comparedBackup{name: m.Name, err: errors.New("the backup is not registered")}
 		backups = append(backups, b)
 		r, ok := view.Locate(m)

@@ -14,12 +14,13 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 var (
-	errRestoreStalled = fmt.Errorf("replica: Restore has neither read nor returned for %v", member.PauseTimeout)
+	errRestoreStalled = fmt.Errorf("replica: Restore has neither read nor returned for %v", membership.PauseTimeout)
 	errRestoreBlocked = errors.New("replica: Restore is blocked by a handler that has not returned")
 )
 
@@ -50,7 +51,7 @@ func (in *incarnation) install(
 		err = how.prepare(past)
 	}
 	restore := func(ctx context.Context) error {
-		how.timer.SetTimeout(member.PauseTimeout, errRestoreStalled)
+		how.timer.SetTimeout(membership.PauseTimeout, errRestoreStalled)
 		return in.machine.Restore(how.secret, past.Executed, saved, how.timer.Reader(ctx, c.State()))
 	}
 	switch {

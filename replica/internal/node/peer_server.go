@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
@@ -119,7 +120,7 @@ func (p *peerServer) FetchCheckpoint(
 	}
 	send := func(ctx context.Context, timer *transfer.StallTimer) error {
 		sender := transfer.NewSender(ctx, stream, timer)
-		defer sender.KeepAlive(member.PauseTimeout, m.Executor.InSnapshotOrRestore)()
+		defer sender.KeepAlive(membership.PauseTimeout, m.Executor.InSnapshotOrRestore)()
 		options := m.DonorOptions(req)
 		options.OnBlocked = sender.ReportBlocked
 		state, err := m.Capture(ctx, options)

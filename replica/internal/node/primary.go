@@ -21,14 +21,14 @@ type primaryLoop struct {
 // run starts serving once the in-sync backups have caught up, and blocks until the epoch ends. It
 // returns member.ErrHandedOver if the incarnation continues as a backup. event is the start of the
 // epoch, for the timeline.
-func (p *primaryLoop) run(began time.Duration, event *pb.Event, report Failover) error {
+func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	readDue, checkDue := make(chan struct{}, 1), make(chan struct{}, 1)
 	p.in.spawn(func() { p.leaseLoop(readDue) })
 	p.in.spawn(func() { p.membershipLoop(checkDue) })
 	p.in.spawn(p.nullMessageLoop)
 	p.in.spawn(p.timerLoop)
 	p.in.spawn(p.timeLoop)
-	p.in.spawn(func() { p.maintenanceLoop(began, readDue, checkDue) })
+	p.in.spawn(func() { p.maintenanceLoop(readDue, checkDue) })
 	first, before, err := p.startServing()
 	if err != nil {
 		return err
@@ -67,7 +67,7 @@ func (p *primaryLoop) nullMessageLoop() {
 			runtime.Gosched() // let runnable calls be ordered first, to batch them
 			linger.Stop()
 			p.primary.SendNull()
-		case <-p.primary.Tracker.RelayDue:
+		case <-p.primary.Backups.RelayDue:
 			linger.Reset(relayDelay)
 		case <-linger.C:
 			p.primary.SendNull()
@@ -125,7 +125,7 @@ func (p *primaryLoop) membershipLoop(due <-chan struct{}) {
 	for {
 		select {
 		case <-due:
-		case <-p.primary.Tracker.Departures:
+		case <-p.primary.Backups.Departures:
 		case <-p.primary.Ctx.Done():
 			return
 		}
@@ -134,14 +134,14 @@ func (p *primaryLoop) membershipLoop(due <-chan struct{}) {
 		case p.primary.ConfirmedFor() > 0:
 			p.evictFailed()
 		case p.primary.HasLease(): // evictions must wait, but a retained member may have resumed
-			p.primary.Tracker.CheckMembers()
+			p.primary.Backups.CheckMembers()
 		}
 	}
 }
 
 // evictFailed evicts the failed backups, and cancels the pending evictions of the others.
 func (p *primaryLoop) evictFailed() {
-	for _, failed := range p.primary.Tracker.CheckMembers() {
+	for _, failed := range p.primary.Backups.CheckMembers() {
 		if p.primary.IsInGap() { // evict only after contact with the store has resumed
 			break
 		}
@@ -149,7 +149,7 @@ func (p *primaryLoop) evictFailed() {
 			p.in.log.Warn("cannot evict backup", "member", failed.Member.String(), "err", err)
 		}
 	}
-	for _, m := range p.primary.Tracker.UnresolvedEvictions() {
+	for _, m := range p.primary.Backups.UnresolvedEvictions() {
 		p.reaffirmInSync(m)
 	}
 }
@@ -180,26 +180,26 @@ func (p *primaryLoop) timeLoop() {
 
 // maintenanceLoop drops failed joiners, aborts abandoned streams and expires sessions, none of
 // which needs the store. While the group is not steady, it runs more often and wakes the loops that
-// do. began is the start time of the epoch.
-func (p *primaryLoop) maintenanceLoop(began time.Duration, readDue, checkDue chan struct{}) {
+// do.
+func (p *primaryLoop) maintenanceLoop(readDue, checkDue chan struct{}) {
 	interval := min(member.RetryInterval, p.in.m.Timeouts().Heartbeat()) / 2
 	for {
 		if !p.primary.SleepIfSteady() {
 			signal(readDue)
 			signal(checkDue)
-			closedWithin(p.primary.Tracker.UntilNextCheck(interval), p.primary.Ctx.Done())
+			closedWithin(p.primary.Backups.UntilNextCheck(interval), p.primary.Ctx.Done())
 		}
 		if p.primary.Ctx.Err() != nil {
 			return
 		}
-		p.primary.Tracker.WarnIfUnprotected(began)
+		p.primary.Backups.WarnIfUnprotected()
 		if p.primary.StepDownIfStalled() {
 			return
 		}
 		if p.mayBeDeposed() {
 			continue
 		}
-		p.primary.Tracker.DropFailedJoiners()
+		p.primary.Backups.DropFailedJoiners()
 		if due := p.primary.Reaper.Due(); !due.IsEmpty() {
 			p.in.spawn(func() { p.primary.Reaper.Abort(due, p.in.spawn) })
 		}
@@ -228,7 +228,7 @@ func (p *primaryLoop) evict(failed member.FailedMember) error {
 	ctx, cancel := p.whileConfirmed(p.primary.Ctx)
 	defer cancel()
 	go func() { // the store may be slow, and a stopping primary must keep its last backup
-		p.primary.Tracker.AwaitHigherFloor(ctx)
+		p.primary.Backups.AwaitHigherFloor(ctx)
 		cancel()
 	}()
 	err = p.in.removeInSync(ctx, p.primary.Epoch, failed.Member)
@@ -237,7 +237,7 @@ func (p *primaryLoop) evict(failed member.FailedMember) error {
 	}
 	switch {
 	case err == nil:
-		p.primary.Tracker.FinishEviction(failed)
+		p.primary.Backups.FinishEviction(failed)
 	case errors.Is(err, election.ErrDeposed):
 		p.primary.Handover.StepDown()
 	}
@@ -265,6 +265,6 @@ func (p *primaryLoop) reaffirmInSync(m election.Member) {
 	case err != nil: // membershipLoop retries
 		p.in.log.Info("cannot cancel pending eviction", "member", m.String(), "err", err)
 	default:
-		p.primary.Tracker.CancelEviction(m)
+		p.primary.Backups.CancelEviction(m)
 	}
 }

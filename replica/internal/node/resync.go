@@ -10,6 +10,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
@@ -73,7 +74,7 @@ func (in *incarnation) resync() (replaced bool, err error) {
 // compareState reports whether the state equals the primary's at the same entry.
 func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	// Both replicas call Snapshot, which may be slow. r.Ctx ends if the primary fails.
-	ctx, timer, stop := transfer.WithStallTimer(r.Ctx, member.PauseTimeout, transfer.ErrStalled)
+	ctx, timer, stop := transfer.WithStallTimer(r.Ctx, membership.PauseTimeout, transfer.ErrStalled)
 	defer stop()
 	peer, err := in.peers.Client(r.Primary.PeerAddr)
 	if err != nil {

@@ -243,7 +243,6 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		return err
 	}
 	in.n.timeline.Reset()
-	began := in.n.clock() // the start of the epoch; the lease starts with the first renewal
 	primary, err := in.m.Bootstrap(group, secret, orderstate.Epoch(epoch))
 	if err != nil {
 		return err
@@ -257,7 +256,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	}
 	in.finishCommand(nil)
 	in.log.Info("bootstrapped the group", "epoch", epoch)
-	err = (&primaryLoop{in, primary}).run(began, creationEvent(group, old), Failover{})
+	err = (&primaryLoop{in, primary}).run(creationEvent(group, old), Failover{})
 	if !errors.Is(err, member.ErrHandedOver) {
 		return err
 	}

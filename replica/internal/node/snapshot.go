@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/archive"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
@@ -34,7 +35,7 @@ func (a *adminServer) SaveSnapshot(
 			return stream.Send(&pb.SaveSnapshotResponse{Chunk: chunk})
 		}))
 	}
-	if err := transfer.Serve(stream.Context(), member.PauseTimeout, send); err != nil {
+	if err := transfer.Serve(stream.Context(), membership.PauseTimeout, send); err != nil {
 		return adminError(stream.Context(), err)
 	}
 	return nil

@@ -37,7 +37,7 @@ func (in *incarnation) takeOver(e electionResult) error {
 	if err != nil {
 		return err
 	}
-	return (&primaryLoop{in, primary}).run(in.n.clock(), e.event(), Failover{
+	return (&primaryLoop{in, primary}).run(e.event(), Failover{
 		Group: in.n.group, From: e.Former.Name, To: in.self.Name, Epoch: uint64(e.Epoch), SuspectedAt: e.suspected,
 		ElectedAt: e.at, PeersAnswered: t.PeersAnswered, SessionsAwaited: t.SessionsAwaited,
 		SessionsTimedOut: t.SessionsTimedOut,

@@ -55,7 +55,6 @@ func main() {
 func failsWithout(rule, test string) bool {
 	c := exec.Command("go", "test", "-tags", "mutants", "-run", "^"+test+"$",
 		"github.com/understudy-rpc/understudy/replica/internal/executor",
-		"github.com/understudy-rpc/understudy/replica/internal/member",
 		"github.com/understudy-rpc/understudy/replica/internal/nested")
 	c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
 	out, _ := c.CombinedOutput()

@@ -3,17 +3,32 @@
 package main
 
 const (
-	executor = "replica/internal/executor"
-	member   = "replica/internal/member"
-	nested   = "replica/internal/nested"
-	scenario = "test/scenario"
+	executor   = "replica/internal/executor"
+	member     = "replica/internal/member"
+	lease      = "replica/internal/lease"
+	membership = "replica/internal/membership"
+	nested     = "replica/internal/nested"
+	scenario   = "test/scenario"
 
 	blocksOnlyItsKeys = "TestKeysWaitingHandlerBlocksOnlyItsKeys/hold"
 )
 
-// patches has the mutants of concurrent turns and of routing. modelcheck.Tested has six more for
-// tickets.
+// patches has the mutants of the primary lease, of concurrent turns and of routing.
+// modelcheck.Tested has six more for tickets.
 var patches = []patch{
+	{"R10 primary lease: every member must echo", member, "TestLeaseNeedsEchoOfEveryMember", []edit{
+		{lease + "/echo.go", "if all.members++;",
+			`if MUTANT { all.members++; all.oldest = max(all.oldest, e.stamp); return }`}}},
+	{"R10 primary lease: an echo counts from its stamp", member, "TestLeaseCountsFromStamp", []edit{
+		{lease + "/echo.go", "e.stamp, e.rtt = ", `if MUTANT { r.Stamp = now }`}}},
+	{"R10 primary lease: a joiner being added must echo", member, "TestLeaseNeedsEchoOfPossibleMembers", []edit{
+		{membership + "/peer.go", "all.Add(p.echo)", `if MUTANT && p.stage == Adding { continue }`}}},
+	{"R10 primary lease: a member being evicted must echo", member, "TestLeaseNeedsEchoOfPossibleMembers", []edit{
+		{membership + "/peer.go", "all.Add(p.echo)", `if MUTANT && p.evictionUnknown { continue }`}}},
+	{"R10 primary lease: echoes do not resume interrupted reads", member, "TestEchoesReplaceOnlyUnbrokenReads", []edit{
+		{lease + "/lease.go", "return e.members > 0 &&", `if MUTANT { return true }`}}},
+	{"R10 primary lease: a successor waits for the group's lease", member, "TestSuccessorUsesGroupTimeout", []edit{
+		{lease + "/lease.go", "t := timeouts.From(", `if MUTANT { g.FailureTimeout = timeouts.Min }`}}},
 	{"keys: writes are buffered", scenario, "TestKeysFailedCallRollsBackAllButSideEffects", []edit{
 		{executor + "/effects.go", "m.steps.park(t, summary)",
 			`if MUTANT && t.env.Tx != nil { _ = m.app.tables.Apply(t.env.Tx.TakeWrites()) }`}}},

@@ -1,4 +1,4 @@
-package member
+package membership
 
 import (
 	"maps"
@@ -6,7 +6,8 @@ import (
 )
 
 // Each failure of an in-sync backup delays calls at Stable until it is evicted. A replica that
-// fails repeatedly must therefore follow the primary for a while before it is required again.
+// fails repeatedly must therefore follow the primary for a while, its probation, before it is
+// required again.
 const (
 	evictionWindow = time.Minute // evictions further apart than this are unrelated
 	maxProbation   = time.Minute
@@ -32,7 +33,8 @@ func (e evictions) record(process uint64, now, minProbation time.Duration) time.
 	return next.probation
 }
 
-// onProbation reports whether a repeatedly evicted joiner must replicate longer before readmission.
-func (tr *Tracker) onProbation(bs *BackupStream) bool {
-	return bs.lastRecv-max(bs.caughtUpAt, bs.lapsed) < tr.evictions[bs.peer.process].probation && !tr.belowFloor()
+// isOnProbation reports whether a joiner must replicate longer before it is required.
+func (tr *Tracker) isOnProbation(p *Peer, f Floor) bool {
+	s := &p.stream
+	return s.lastRecv-max(s.caughtUpAt, s.lapsedAt) < tr.evictions[p.process].probation && !tr.IsBelow(f)
 }

@@ -1,7 +1,0 @@
-//go:build !mutants
-
-package member
-
-// disabled reports whether mutation testing (make mutants) has turned off a rule. In normal builds
-// it is constant, so the compiler removes the checks.
-func disabled(rule) bool { return false }

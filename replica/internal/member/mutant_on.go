@@ -1,7 +1,0 @@
-//go:build mutants
-
-package member
-
-import "github.com/understudy-rpc/understudy/orderstate"
-
-func disabled(r rule) bool { return string(r) == orderstate.Without }

@@ -1,0 +1,228 @@
+package membership
+
+import (
+	"cmp"
+	"errors"
+	"math"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// Limits on the service's Snapshot and Restore, whose duration depends on the size of the state.
+const (
+	// PauseTimeout is how long either may run without observable progress before it counts as hung.
+	PauseTimeout = 5 * time.Minute
+	// BlockingPauseTimeout replaces PauseTimeout while calls wait, and another replica could serve.
+	BlockingPauseTimeout = time.Minute
+)
+
+// The causes of failure.
+var (
+	ErrHeartbeatTimeout = errors.New("replica: heartbeat timeout")
+	ErrDeregistered     = errors.New("replica: member left the group")
+	ErrExecutionStalled = errors.New(
+		"replica: execution stalled while another replica is ahead; a handler may be blocked")
+	ErrBacklogFull    = errors.New("replica: backlog of unexecuted requests exceeds the log limit")
+	ErrCatchUpStalled = errors.New("replica: backup blocks calls: its log has stopped advancing")
+	ErrAckTimeout     = errors.New("replica: backup has stopped acknowledging and the log is nearly full")
+	ErrPinsLog        = errors.New("replica: a joiner stopped receiving, and the log reached half of its limit")
+	ErrBlocksJoiner   = errors.New("replica: a side effect waits for this member and blocks a joiner's snapshot")
+)
+
+// failures holds the failed members, with the causes.
+type failures map[*Peer]error
+
+// CheckMembers finds the failed members, and evicts or retains each. It repeats an Evict action
+// until FinishEviction is called or the member recovers.
+func (tr *Tracker) CheckMembers(view record.State, in Input) (r Result) {
+	failed := failures{}
+	for _, p := range tr.Peers {
+		p.trackRegistration(view, in.Now)
+		if err := tr.checkMember(p, view, in); err != nil {
+			failed[p] = err
+		}
+	}
+	tr.spareLastBackup(failed, in.Now, &r)
+	evict := tr.applyFloor(failed, in, &r)
+	for _, p := range tr.Peers {
+		if p.evicting = evict[p] != nil; !p.evicting {
+			continue
+		}
+		r.add(Evict, p, evict[p])
+		if p.stream.open {
+			tr.rejoinBy = in.Now + tr.timeouts.Reconcile()
+		}
+	}
+	return r
+}
+
+// checkMember returns why an in-sync peer has failed, or nil.
+func (tr *Tracker) checkMember(p *Peer, view record.State, in Input) error {
+	switch {
+	case p.stage != InSync: // an eviction must not overtake the write that adds the member
+		return nil
+	case p.HasLeft(view):
+		return ErrDeregistered
+	case in.Now > tr.deadline(p), !p.stream.open && p.retained:
+		return ErrHeartbeatTimeout
+	}
+	return tr.checkProgress(p, in)
+}
+
+// deadline returns the time after which a member has failed unless it sends a message.
+func (tr *Tracker) deadline(p *Peer) time.Duration {
+	switch {
+	case p.stream.open:
+		return p.stream.lastRecv + tr.timeouts.Failure()
+	case p.lostAt != 0:
+		return p.lostAt + tr.timeouts.Reconnect(p.RTT())
+	default:
+		return tr.began + tr.timeouts.Failure()
+	}
+}
+
+// UntilDeadline returns the time until the next heartbeat timeout of a peer, or a very long time.
+func (tr *Tracker) UntilDeadline(now time.Duration) time.Duration {
+	next := time.Duration(math.MaxInt64 / 2)
+	for _, p := range tr.Peers {
+		if left := tr.deadline(p) - now; left >= 0 {
+			next = min(next, left)
+		}
+	}
+	return next
+}
+
+// checkProgress returns an error if a peer has failed although it sends heartbeats: its execution
+// has stalled, its backlog is too large, or it blocks log compaction. A slow peer that makes
+// progress passes.
+func (tr *Tracker) checkProgress(p *Peer, in Input) error {
+	s := &p.stream
+	if !s.hasState {
+		return nil
+	}
+	limit := tr.timeouts.Stall() + s.turns.longest
+	if s.report.Resyncing {
+		s.resyncedAt = in.Now
+	}
+	if s.report.Paused || s.catchingUp {
+		limit += PauseTimeout
+	} else if s.resyncedAt != 0 && in.Now-s.resyncedAt <= tr.timeouts.Stall() {
+		limit += tr.timeouts.Transfer() // it waited for the primary's snapshot
+	}
+	executes := !p.standing.Has(Passive) || s.catchingUp
+	switch {
+	case executes && s.report.Executed < in.Executed && in.Now-s.progressAt > limit:
+		return ErrExecutionStalled
+	case s.catchingUp: // its backlog is in its spool
+		return nil
+	case s.report.LogFull && s.report.Executed < tr.order.Stable() || tr.hasTooManyEntries(p, in):
+		return ErrBacklogFull
+	}
+	return tr.checkAckLag(p, in)
+}
+
+func (tr *Tracker) hasTooManyEntries(p *Peer, in Input) bool {
+	held, _ := tr.order.Acknowledged(p.ID)
+	return held > p.stream.report.Executed+orderstate.OrderNum(in.MaxLogEntries)
+}
+
+func (tr *Tracker) isLogNearlyFull(in Input) bool {
+	return tr.order.History().Logged() >= in.MaxLogBytes/4*3
+}
+
+// checkAckLag returns an error if a backup's acknowledgements are overdue while the log is three
+// quarters full. It also detects a passive backup that keeps a new primary from serving: its
+// missing entries may be compacted, and it cannot fetch a checkpoint until serving starts.
+func (tr *Tracker) checkAckLag(p *Peer, in Input) error {
+	held, _ := tr.order.Acknowledged(p.ID)
+	target, limit, cause := tr.order.Last(), tr.timeouts.FullLogAck(), ErrAckTimeout
+	blocking := !in.Serving && p.standing.Has(Passive)
+	if blocking {
+		target, limit, cause = min(held+1, target), tr.timeouts.Stall(), ErrCatchUpStalled
+	}
+	switch s := &p.stream; {
+	case p.stage < Required || !blocking && !tr.isLogNearlyFull(in):
+		s.ackTarget = 0
+	case s.ackTarget == 0 || held >= s.ackTarget:
+		s.ackTarget, s.ackTargetAt = target, in.Now
+	case in.Now-s.ackTargetAt > limit:
+		return cause
+	}
+	return nil
+}
+
+// NeedsChecks reports whether the group's record may have to change soon for a reason other than a
+// late heartbeat. If not, the caller need not call CheckMembers while all echoes are on time.
+func (tr *Tracker) NeedsChecks(view record.State, in Input) bool {
+	return tr.draining != nil || tr.isLogNearlyFull(in) || tr.Peers.has(func(p *Peer) bool {
+		s := &p.stream
+		stalled := in.Now-s.progressAt > tr.timeouts.Stall()/2 && !p.standing.Has(Passive)
+		return !p.IsAvailable() || p.mayBeEvicted() || !isRegistered(view, p.Member) || p.unregisteredAt != 0 ||
+			!s.open || stalled || s.report.LogFull || s.report.Resyncing || s.ackTarget != 0 ||
+			tr.hasTooManyEntries(p, in)
+	})
+}
+
+// spareLastBackup removes a backup from failed if none would remain otherwise, and if its log is
+// full only because it is slow or busy with a checkpoint. New calls then wait until it has space.
+func (tr *Tracker) spareLastBackup(failed failures, now time.Duration, r *Result) {
+	var spared *Peer
+	if len(failed) == tr.countInSync() {
+		for p, cause := range failed {
+			if errors.Is(cause, ErrBacklogFull) && tr.isWorking(p, now) &&
+				(spared == nil || tr.compareSuccessors(p, spared, tr.order.History().Sessions()) < 0) {
+				spared = p
+			}
+		}
+	}
+	if spared != tr.draining {
+		tr.draining, r.Progress = spared, true
+	}
+	delete(failed, spared)
+}
+
+// isWorking reports whether a backup with a backlog is expected to reduce it.
+func (tr *Tracker) isWorking(p *Peer, now time.Duration) bool {
+	s := &p.stream
+	if s.report.Paused || p.standing.Has(Passive) {
+		return now-s.progressAt <= BlockingPauseTimeout
+	}
+	return now-s.progressAt <= tr.timeouts.Failure()+s.turns.longest
+}
+
+// CheckJoiners drops the joiners that are silent, stalled or too slow, and throttles calls for one
+// that cannot keep up. A required joiner has a shorter timeout, because it blocks the stable point.
+func (tr *Tracker) CheckJoiners(in Input) (r Result) {
+	for _, p := range tr.Peers {
+		s := &p.stream
+		if !s.open || !p.IsJoining() {
+			continue
+		}
+		limit := tr.timeouts.Stall()
+		if p.stage >= Required {
+			limit = tr.timeouts.Failure()
+		}
+		cause := cmp.Or(tr.checkProgress(p, in), tr.checkPace(p, in, &r))
+		if tr.pinsLog(p, 2, in) && in.Now-s.receivedAt > tr.timeouts.Failure() {
+			cause = ErrPinsLog
+		}
+		if in.Now-s.lastRecv > limit {
+			cause = ErrHeartbeatTimeout
+		}
+		if cause != nil {
+			r.add(Drop, p, cause)
+			tr.disconnect(p, in.Now, &r)
+		}
+	}
+	return r
+}
+
+// pinsLog reports whether the log has reached 1/divisor of its limit while this joiner prevents
+// compaction.
+func (tr *Tracker) pinsLog(p *Peer, divisor int, in Input) bool {
+	h := tr.order.History()
+	return p.stream.received < min(in.Executed, tr.order.Stable()) &&
+		(int(h.Last()-h.CompactedTo()) >= in.MaxLogEntries/divisor || h.Logged() >= in.MaxLogBytes/divisor)
+}

@@ -1,0 +1,168 @@
+package membership
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// blockedSnapshotTimeout is how long a joiner's snapshot waits for a handler whose side effect
+// waits for a retained member. That member is then revoked.
+const blockedSnapshotTimeout = 2 * time.Second
+
+// A Floor is the minimum number of in-sync replicas, including the primary.
+type Floor struct {
+	MinInSync int  // as configured
+	Stopping  bool // this replica has begun a graceful stop
+}
+
+// Size returns the minimum. It is at least two while the primary is stopping, because another
+// replica must keep the state.
+func (f Floor) Size() int {
+	if f.Stopping {
+		return max(f.MinInSync, 2)
+	}
+	return max(f.MinInSync, 1)
+}
+
+// MustRetain reports whether a failed member must stay in-sync, given the number of responsive
+// replicas that would remain, including the deciding one.
+func (f Floor) MustRetain(responsive int) bool { return max(responsive, 1) < f.Size() }
+
+// MustRetainPrimary reports whether the primary of view, which has a journal, must stay in-sync
+// when it is replaced. Its journal then stays one of the copies that the floor promises. Only the
+// replicas named in responsive count, because a registration outlives its process.
+func (f Floor) MustRetainPrimary(view record.State, responsive []string) bool {
+	remaining := 0
+	for _, r := range view.Replicas {
+		if r.Name != view.Primary.Name && view.Eligible(r) && slices.Contains(responsive, r.Name) {
+			remaining++
+		}
+	}
+	return f.MustRetain(remaining)
+}
+
+// RetainUnanswered retains p during a takeover if too few other peers have answered to evict it,
+// and reports whether p is retained. waiting lists the peers that the takeover still waits for.
+func (ps Peers) RetainUnanswered(p *Peer, waiting []orderstate.Replica, f Floor) bool {
+	answered := ps.count(func(q *Peer) bool { return !q.retained && !slices.Contains(waiting, q.ID) })
+	p.retained = p.retained || f.MustRetain(1+answered)
+	return p.retained
+}
+
+// RecordAnswer ends the retention of a peer that has answered the takeover late. p may be nil.
+func (p *Peer) RecordAnswer() {
+	if p != nil {
+		p.retained = false
+	}
+}
+
+// HasAcknowledgedEpoch reports whether the peer has sent an acknowledgement to this primary.
+func (p *Peer) HasAcknowledgedEpoch() bool { return p.inEpoch }
+
+// applyFloor returns the failed members to remove from the store's in-sync set, and retains the
+// others. It also ends the retention of members that have resumed.
+func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failures) {
+	responsive := 1
+	for _, p := range tr.Peers {
+		// Only a backup with a recent message justifies the eviction of another. Backups that stall
+		// together are thus retained together.
+		if p.stage != InSync || !p.stream.open || in.Now-p.stream.lastRecv > tr.timeouts.Failure()/2 ||
+			failed[p] != nil {
+			continue
+		}
+		if p.retained && !p.revoked && p.inEpoch && tr.hasAcknowledged(p, tr.order.First()-1) {
+			p.retained, r.Peers = false, true
+			r.add(Resume, p, nil)
+		}
+		if !p.retained && !p.evictionUnknown {
+			responsive++
+		}
+	}
+	if !in.Floor.MustRetain(responsive) {
+		return failed
+	}
+	evict = failures{}
+	deadlocked := in.EffectWaits && tr.isSnapshotOverdue(in)
+	for p, cause := range failed {
+		if !p.retained {
+			tr.retain(p, cause, r)
+		}
+		if p.stream.open && !errors.Is(cause, ErrHeartbeatTimeout) && !in.Floor.Stopping {
+			r.add(Expel, p, nil) // it is stuck, and recovers only by joining again
+		}
+		if deadlocked && !p.revoked && !tr.hasAcknowledged(p, tr.order.Last()) {
+			evict[p] = ErrBlocksJoiner // FinishEviction revokes it
+		}
+	}
+	r.Progress = r.Progress || deadlocked // nothing else signals that the timeout has expired
+	return evict
+}
+
+// retain keeps a failed member in-sync. A new primary may start serving without it.
+func (tr *Tracker) retain(p *Peer, cause error, r *Result) {
+	p.retained, r.Peers = true, true
+	r.merge(tr.order.Exempt(p.ID))
+	r.add(Retain, p, cause)
+}
+
+// Available returns the number of in-sync replicas that are not retained, including the primary.
+func (tr *Tracker) Available() int { return 1 + tr.Peers.count((*Peer).IsAvailable) }
+
+func (tr *Tracker) countInSync() int {
+	return tr.Peers.count(func(p *Peer) bool { return p.stage == InSync })
+}
+
+// IsBelow reports whether too few replicas are available to order a new request.
+func (tr *Tracker) IsBelow(f Floor) bool { return f.Size() > 1 && tr.Available() < f.Size() }
+
+func (tr *Tracker) hasRetained(f Floor) bool { return f.Size() > 1 && tr.Peers.has((*Peer).IsRetained) }
+
+// MustRefuseCalls reports whether new calls fail. Below a floor that only a stop has raised, they
+// wait for the successor instead.
+func (tr *Tracker) MustRefuseCalls(f Floor) bool { return tr.IsBelow(Floor{MinInSync: f.MinInSync}) }
+
+// MustRefuseSessions reports whether the entry that opens a session could not become stable.
+func (tr *Tracker) MustRefuseSessions(f Floor) bool {
+	return tr.hasRetained(f) && tr.MustRefuseCalls(f)
+}
+
+// HasUnknownLog reports whether a retained member may hold entries that this primary has not seen.
+func (tr *Tracker) HasUnknownLog() bool {
+	return tr.Peers.has(func(p *Peer) bool { return p.retained && !p.inEpoch })
+}
+
+// MayReply reports whether the floor permits a reply that depends on the entries up to k. atStable
+// reports whether the call uses the level Stable.
+func (tr *Tracker) MayReply(k orderstate.OrderNum, atStable bool, f Floor) bool {
+	if f.Size() == 1 {
+		return true
+	}
+	// At Stable the client waits for acknowledgements from all required replicas. That suffices
+	// unless the epoch started with too few members, or the floor has risen.
+	if atStable && 1+tr.countInSync() < f.Size() {
+		return false
+	}
+	return !tr.hasRetained(f) || tr.order.Stable() >= k
+}
+
+// MayRunEffect reports whether the step of entry k may run a side effect. Every replica that can be
+// elected must have the entry, and MinInSync replicas must have it unless that would deadlock.
+// isDurable reports whether the primary's journal has it.
+func (tr *Tracker) MayRunEffect(k orderstate.OrderNum, isDurable bool, in Input) bool {
+	if tr.isSnapshotOverdue(in) {
+		return tr.isStableWithout((*Peer).IsRevoked, k, isDurable)
+	}
+	return tr.order.Stable() >= k && 1+tr.Peers.count((*Peer).IsMember) >= in.Floor.MinInSync
+}
+
+// isSnapshotOverdue reports whether a joiner that the floor needs has waited too long for the
+// primary's handlers to return.
+func (tr *Tracker) isSnapshotOverdue(in Input) bool {
+	return in.SnapshotNeedsHandlers && !in.Floor.Stopping && tr.IsBelow(in.Floor) && tr.Peers.has(func(p *Peer) bool {
+		return p.stage == Empty && p.stream.snapshotAt != 0 && in.Now-p.stream.snapshotAt > blockedSnapshotTimeout
+	})
+}

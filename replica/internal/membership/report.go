@@ -1,0 +1,98 @@
+package membership
+
+import (
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// A Report is what a peer says about itself in each message to the primary.
+type Report struct {
+	Standing     Standing
+	Restored     bool                // it has a state
+	Executed     orderstate.OrderNum // its last executed entry
+	LogFull      bool                // its log is three quarters full
+	Resyncing    bool                // it has yet to compare or replace its state after a mismatch
+	NeedsBarrier bool                // open streaming calls block its snapshot
+
+	Paused     bool // the service's Snapshot or Restore is running, so it executes nothing
+	WantsPause bool // it asks for permission to run a routine one
+
+	// A joiner confirms the receipt of the log, so that the primary can compact it. A receipt is
+	// not an acknowledgement, and never advances the stable point.
+	CatchingUp    bool                // it has yet to replay its spool
+	Received      orderstate.OrderNum // the last entry in its spool, or in its log after catching up
+	ReceivedBytes uint64              // shows progress within a large request
+	Sent          orderstate.OrderNum // set by the primary: the last entry that it has sent
+}
+
+// Report records a message from a connected peer. executed is the primary's last executed entry.
+func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, now time.Duration) (r Result) {
+	s, last := &p.stream, &p.stream.report
+	if now-s.lastRecv > tr.timeouts.Failure() {
+		s.lapsedAt = now
+	}
+	s.lastRecv = now
+	if !s.hasState && next.Restored {
+		s.hasState, s.progressAt, p.stage = true, now, max(p.stage, Restored)
+	}
+	s.turns.observe(now, executed, tr.order.Last())
+	if next.Executed >= tr.order.Last() {
+		s.turns.longest = 0
+	}
+	if next.Executed > last.Executed || next.Executed >= executed || last.Paused && !next.Paused ||
+		next.Standing.Has(Quarantined) && next.Resyncing {
+		s.progressAt = now
+	}
+	if p.IsJoining() {
+		tr.recordReceipt(p, next, &r)
+	}
+	r.Peers = next.LogFull && !last.LogFull || next.Standing != p.standing || next.Resyncing != last.Resyncing
+	next.Executed = max(next.Executed, last.Executed)
+	s.report, p.standing = next, next.Standing
+	tr.permitPause(p, &r)
+	return r
+}
+
+func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
+	s := &p.stream
+	if s.catchingUp && next.Restored && !next.CatchingUp {
+		s.catchingUp, s.caughtUpAt = false, s.lastRecv
+		tr.stopThrottle(p, r)
+		r.add(Stream, p, nil)
+	}
+	received := max(s.received, min(next.Received, next.Sent))
+	if received > s.received || received == next.Sent || next.ReceivedBytes > s.report.ReceivedBytes {
+		s.receivedAt = s.lastRecv
+	}
+	s.received, r.Compactable, r.Progress = received, true, true
+}
+
+// permitPause lets one backup at a time pause. A paused backup cannot take over promptly, and all
+// backups see the same log, so they would start their routine checkpoints together. Safety does not
+// depend on the permission.
+func (tr *Tracker) permitPause(p *Peer, r *Result) {
+	isOther := func(q *Peer) bool {
+		return q != p && q.stage == InSync && (q.stream.mayPause || q.stream.report.Paused)
+	}
+	if s := &p.stream; !s.report.WantsPause {
+		s.mayPause = false
+	} else if !s.mayPause && !tr.Peers.has(isOther) {
+		s.mayPause = true
+		r.add(PermitPause, p, nil)
+	}
+}
+
+// turnTimer measures the primary's slowest entry. A backup may need as long for the same entry.
+type turnTimer struct {
+	executed orderstate.OrderNum
+	since    time.Duration // when executed last advanced, or the primary was idle
+	longest  time.Duration
+}
+
+func (t *turnTimer) observe(now time.Duration, executed, last orderstate.OrderNum) {
+	if executed != t.executed || executed >= last || t.since == 0 {
+		t.executed, t.since = executed, now
+	}
+	t.longest = max(t.longest, now-t.since)
+}

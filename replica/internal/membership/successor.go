@@ -1,0 +1,134 @@
+package membership
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+var errNoSuccessor = errors.New("replica: handover: no reachable in-sync backup")
+
+// A Handover describes the search for a successor.
+type Handover struct {
+	Name    string               // of the requested successor; empty for any
+	Clients []orderstate.Session // those that are connected to the primary
+}
+
+func (h Handover) includes(p *Peer) bool { return h.Name == "" || p.Member.Name == h.Name }
+
+// Successor returns the best backup to hand over to, or why there is none. A successor is in-sync
+// and connected, and its standing lets it lead.
+func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err error) {
+	var standing Standing
+	for _, p := range tr.Peers {
+		if !h.includes(p) {
+			continue
+		}
+		standing |= p.standing
+		if p.stage == InSync && p.standing.MayLead() && tr.isConnected(p, now) &&
+			(best == nil || tr.compareSuccessors(p, best, h.Clients) < 0) {
+			best = p
+		}
+	}
+	switch {
+	case best != nil:
+		return best, nil
+	case !standing.MayLead():
+		return nil, IneligibleError{standing}
+	case h.Name == "":
+		return nil, errNoSuccessor
+	}
+	return nil, fmt.Errorf("replica: handover: %s is not in-sync or is unreachable", h.Name)
+}
+
+// IsAdding reports whether the named peer, or any if name is empty, is at the stage Adding.
+func (tr *Tracker) IsAdding(name string) bool {
+	return tr.Peers.has(func(p *Peer) bool { return p.stage == Adding && Handover{Name: name}.includes(p) })
+}
+
+// compareSuccessors returns a negative number if p is a better successor than q. It prefers, in
+// order: fewer clients that cannot reach the backup, not being passive, more executed entries.
+func (tr *Tracker) compareSuccessors(p, q *Peer, clients []orderstate.Session) int {
+	return cmp.Or(
+		cmp.Compare(tr.countDetached(p, clients), tr.countDetached(q, clients)),
+		cmp.Compare(p.standing&Passive, q.standing&Passive),
+		cmp.Compare(q.stream.report.Executed, p.stream.report.Executed),
+		cmp.Compare(p.ID, q.ID),
+	)
+}
+
+// countDetached returns the number of clients that are not attached to a backup.
+func (tr *Tracker) countDetached(p *Peer, clients []orderstate.Session) (n int) {
+	for _, s := range clients {
+		if !tr.order.AttachedAt(p.ID, s) {
+			n++
+		}
+	}
+	return n
+}
+
+// Donor returns the backup that sends a joiner its checkpoint, or false if the primary must. A
+// backup is preferred, because a snapshot blocks calls at the primary. Below the floor calls are
+// blocked anyway, and a backup may be stuck in a side effect. avoid names a donor that has failed.
+func (tr *Tracker) Donor(view record.State, avoid string, f Floor) (record.Replica, bool) {
+	if tr.IsBelow(f) {
+		return record.Replica{}, false
+	}
+	for _, p := range tr.Peers {
+		if r, ok := view.Locate(p.Member); ok && p.IsMember() && p.stream.open && p.standing.MayDonate() &&
+			r.Name != avoid {
+			return r, true
+		}
+	}
+	return record.Replica{}, false
+}
+
+// HasBackup reports whether a connected backup is certain to be in-sync, and would therefore keep
+// the state if the primary stopped.
+func (tr *Tracker) HasBackup(now time.Duration) bool {
+	return tr.Peers.has(func(p *Peer) bool {
+		return p.stage == InSync && tr.isConnected(p, now) && !p.mayBeEvicted() && !p.revoked
+	})
+}
+
+// ExpectsBackup reports whether HasBackup may soon be true. joins means that a joiner is connected,
+// or a member whose eviction may still be canceled. returns means that a backup was recently
+// evicted while it was connected, and is probably about to join again.
+func (tr *Tracker) ExpectsBackup(now time.Duration) (joins, returns bool) {
+	joins = tr.Peers.has(func(p *Peer) bool { return tr.isConnected(p, now) && (p.IsJoining() || p.mayBeEvicted()) })
+	return joins, now < tr.rejoinBy
+}
+
+// IsRepairing reports whether a quarantined backup is comparing or replacing its state.
+func (tr *Tracker) IsRepairing() bool {
+	return tr.Peers.has(func(p *Peer) bool { return p.standing.Has(Quarantined) && p.stream.report.Resyncing })
+}
+
+// HasBackupAhead reports whether a member has executed more than the primary, and could take over
+// without restoring a checkpoint first.
+func (tr *Tracker) HasBackupAhead(executed orderstate.OrderNum) bool {
+	return tr.Peers.has(func(p *Peer) bool {
+		return p.IsMember() && p.stream.report.Executed > executed && !p.standing.Has(Passive)
+	})
+}
+
+// CanFailOver reports whether an in-sync backup could take over. If not, it gives the reason for
+// each of them.
+func (tr *Tracker) CanFailOver(now time.Duration) (ok bool, reasons []string) {
+	for _, p := range tr.Peers {
+		switch seen := max(tr.began, p.lostAt, p.stream.lastRecv); {
+		case p.stage != InSync:
+		case !p.standing.MayLead():
+			reasons = append(reasons, p.Member.Name+" is "+p.standing.Obstacles().String())
+		case now-seen > tr.timeouts.Step():
+			reasons = append(reasons, p.Member.Name+" is unreachable")
+		default:
+			return true, nil
+		}
+	}
+	return false, reasons
+}

@@ -1,0 +1,126 @@
+package membership
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// bottleneck is the activity that limits a joiner's progress.
+type bottleneck int
+
+const (
+	bottleneckNone    bottleneck = iota // slowing down the primary would not help the joiner
+	bottleneckReceive                   // the log kept for it reached a quarter, and is still above a sixteenth
+	bottleneckReplay
+)
+
+// pace is a sample of a joiner's progress, taken at the start of a measurement window.
+type pace struct {
+	bottleneck bottleneck
+	at         time.Duration
+	done, last orderstate.OrderNum // the positions of the joiner and of the primary
+}
+
+func (p pace) backlog() orderstate.OrderNum { return p.last - min(p.done, p.last) }
+
+// Backlog returns the number of entries by which a joiner was behind at the last sample.
+func (p *Peer) Backlog() uint64 { return uint64(p.stream.pace.backlog()) }
+
+// throttle limits the primary to one entry for every two that a joiner processes, so that a backlog
+// of n entries ends after at most 2n. The zero value does not limit it.
+type throttle struct {
+	joiner     *Peer
+	done       orderstate.OrderNum // the joiner's position when throttling began
+	admitted   orderstate.OrderNum // Tracker.admitted at that time
+	formerRate float64             // entries per second before throttling
+	delayed    bool                // a call had to wait in the current window
+}
+
+// samplePace returns the joiner's current progress.
+func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
+	p, s, timeout := pace{at: in.Now, last: tr.order.Last()}, &joiner.stream, tr.timeouts.Failure()
+	switch {
+	case !s.catchingUp:
+	case in.Now-s.receivedAt <= timeout &&
+		(tr.pinsLog(joiner, 4, in) || s.pace.bottleneck == bottleneckReceive && tr.pinsLog(joiner, 16, in)):
+		p.bottleneck, p.done = bottleneckReceive, s.received
+	case s.report.Executed < s.lastAtConnect:
+		// The speed of old entries does not predict that of new ones, and a disconnected joiner
+		// would replay them again.
+	case joiner.stage == Restored && in.Now-s.progressAt <= timeout+s.turns.longest && !s.report.Paused:
+		p.bottleneck, p.done = bottleneckReplay, s.report.Executed
+	}
+	return p
+}
+
+// checkPace starts and stops throttling for a joiner. It returns an error if the joiner would hold
+// the group below a quarter of its former rate.
+func (tr *Tracker) checkPace(p *Peer, in Input, r *Result) error {
+	t, before, current := &tr.throttle, p.stream.pace, tr.samplePace(p, in)
+	if current.bottleneck != before.bottleneck {
+		p.stream.pace = current
+		if tr.stopThrottle(p, r); current.bottleneck == bottleneckReceive { // the log may fill up within a window
+			tr.startThrottle(p, before, in, r)
+		}
+		return nil
+	}
+	elapsed := in.Now - before.at
+	if current.bottleneck == bottleneckNone || elapsed < 4*(tr.timeouts.Failure()+p.stream.turns.longest) {
+		return nil
+	}
+	p.stream.pace = current
+	switch {
+	case t.joiner == p:
+		if rate := float64(current.done-before.done) / elapsed.Seconds(); t.delayed && rate/2 < t.formerRate/4 {
+			return fmt.Errorf("replica: joiner is too slow: %s processes %.1f entries/s, and the group ordered %.1f",
+				p.Member.Name, rate, t.formerRate)
+		}
+		t.delayed = false
+	case current.last > before.last && 10*current.backlog() > 9*before.backlog():
+		tr.startThrottle(p, before, in, r)
+	}
+	return nil
+}
+
+// startThrottle throttles calls for p, unless they are already throttled for another joiner. The
+// group's former rate is measured from the sample before.
+func (tr *Tracker) startThrottle(p *Peer, before pace, in Input, r *Result) {
+	if tr.throttle.joiner != nil {
+		return
+	}
+	current := p.stream.pace
+	elapsed := max(current.at-before.at, tr.timeouts.Failure())
+	tr.throttle = throttle{joiner: p, done: current.done, admitted: tr.admitted(in),
+		formerRate: float64(current.last-before.last) / elapsed.Seconds()}
+	r.add(Throttle, p, nil)
+}
+
+// stopThrottle ends throttling if p is its cause.
+func (tr *Tracker) stopThrottle(p *Peer, r *Result) {
+	if tr.throttle.joiner == p {
+		tr.throttle, r.Progress = throttle{}, true
+	}
+}
+
+// admitted returns the number of entries plus the number of admitted, unfinished requests.
+func (tr *Tracker) admitted(in Input) orderstate.OrderNum {
+	return tr.order.Last() + orderstate.OrderNum(in.Arriving)
+}
+
+// ThrottledBy returns the peer for which new requests may have to wait, or nil.
+func (tr *Tracker) ThrottledBy() *Peer { return cmp.Or(tr.draining, tr.throttle.joiner) }
+
+// MustDelay reports whether a new request must wait for the peer that ThrottledBy returns.
+func (tr *Tracker) MustDelay(in Input) bool {
+	if t := &tr.throttle; t.joiner != nil {
+		done := max(t.done, tr.samplePace(t.joiner, in).done)
+		if done < in.Executed && tr.admitted(in) >= t.admitted+(done-t.done)/2 {
+			t.delayed = true
+			return true
+		}
+	}
+	return tr.draining != nil
+}
