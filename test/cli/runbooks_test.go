@@ -19,7 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-var runRunbooks = flag.Bool("runbooks", false, "run the commands in the runbooks; needs etcdctl, etcdutl and jq")
+var runRunbooks = flag.Bool("runbooks", false, "run the commands in the runbooks; needs etcdctl, etcdutl, jq and openssl")
 
 // incidents maps a pattern of documented commands to a function that sets up the situation for such
 // a command, runs it, and checks its effect.
@@ -39,6 +39,7 @@ var incidents = map[string]func(*incident){
 	`^etcdctl (endpoint|alarm)`:    func(in *incident) { in.run(``) },
 	`^etcdctl get.*etcdctl put`:    (*incident).editRecord,
 	`^etcdutl snapshot restore`:    (*incident).restoreEtcd,
+	`openssl req`:                  (*incident).issueCertificates,
 }
 
 // runbookCommands returns the lines of all shell blocks, and all inline commands with arguments.
@@ -52,6 +53,10 @@ func runbookCommands(t *testing.T) (commands []string) {
 			t.Fatal(err)
 		}
 		for _, match := range pattern.FindAllStringSubmatch(string(text), -1) {
+			if strings.Contains(match[1], "openssl req") { // its lines depend on each other
+				commands = append(commands, match[1])
+				continue
+			}
 			for line := range strings.Lines(strings.TrimSpace(strings.ReplaceAll(match[1]+match[2], "|\n", "|"))) {
 				commands = append(commands, strings.TrimSpace(line))
 			}
@@ -113,6 +118,13 @@ func (in *incident) shell(line string) ([]byte, error) {
 		"REPLICA", "c", "NAME", "a", "DIR", "old/a", "new-etcd:2379", in.etcd.Addr, "etcd-1:2379", in.etcd.Addr).
 		Replace(line))
 	return cmd.CombinedOutput()
+}
+
+func (in *incident) issueCertificates() {
+	in.must("mkdir certificates && cd certificates && set -e\n"+in.command, ``)
+	in.must(`cd certificates && openssl verify -CAfile ca.crt -purpose sslserver a/tls.crt`, `OK`)
+	in.must(`openssl x509 -in certificates/ada/tls.crt -noout -subject -ext basicConstraints`,
+		`(?s)understudy-operator.*CA:FALSE`)
 }
 
 // must runs a command line once, and checks that it succeeds with output that matches pattern.
