@@ -20,10 +20,12 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	options "github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/slots"
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
@@ -43,9 +45,9 @@ type App struct {
 	clock            clock.Clock
 	methods          map[string]*Method
 	hasReadOnly      bool
-	sessionsPerEpoch bool       // see UseSessionsPerEpoch
-	tables           *tables.DB // the state, if the library manages it
-	slots            slotTable
+	sessionsPerEpoch bool         // see UseSessionsPerEpoch
+	tables           *tables.DB   // the state, if the library manages it
+	slots            *slots.Table // belongs to the App, because it describes the rows
 	replayLog        *ReplayLog   // the state, if the service joins by log replay
 	locks            *locks.Table // see the package documentation for the three locks
 	turns, steps     sequencer
@@ -63,6 +65,11 @@ func NewApp(state Snapshotter, log *logs.Logger, clock clock.Clock) *App {
 	db, _ := state.(*tables.DB)
 	a := &App{state: state, tables: db, log: log, clock: clock, methods: map[string]*Method{},
 		locks: locks.New(locks.Config{}), Env: new(Env)}
+	a.slots = slots.New(clock, func(owned *slot.Share) { // turns and reads consult tables.DB.Owned
+		if db != nil {
+			db.SetOwned(owned)
+		}
+	})
 	if h, ok := state.(*ReplayLog); ok {
 		a.replayLog, h.app = h, a
 	}

@@ -7,12 +7,13 @@ import (
 	"testing"
 
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 func TestChecksumOfReply(t *testing.T) {
 	of := func(payload string) uint64 {
 		var d stepOutput
-		d.addReply(&Reply{Payload: []byte(payload)})
+		d.addReply(&replies.Reply{Payload: []byte(payload)})
 		return d.checksum(false)
 	}
 	if got, want := of("ann bob"), uint64(0x36d4440a2370dc81); got != want {

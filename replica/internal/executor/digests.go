@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // Digest summarizes handler output in two parts: the messages, and the rest (status and metadata).
@@ -26,8 +27,6 @@ const codeBits = 12
 // significant reports whether a difference of two digests involves messages or status codes, rather
 // than only metadata or the text and details of errors.
 func (d Digest) significant() bool { return d.messages != 0 || d.rest%(1<<codeBits) != 0 }
-
-func (r *Reply) code() uint32 { return uint32(r.st.GetCode()) }
 
 // weighted scales d by a factor derived from order number k, so that swapping the outputs of two
 // entries changes the sum.
@@ -61,17 +60,17 @@ type prefixSum struct {
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // addReply adds a unary reply, which may be nil, to the current digest.
-func (d *stepOutput) addReply(r *Reply) {
+func (d *stepOutput) addReply(r *replies.Reply) {
 	if r == nil {
 		return
 	}
 	payload := r.Payload
-	if r.canonical != nil {
-		payload, r.canonical = r.canonical, nil
+	if r.Canonical != nil {
+		payload, r.Canonical = r.Canonical, nil
 	}
 	sum := crc32.Checksum(payload, castagnoli)
-	d.add(sum, payload, r.code())
-	d.digest = d.digest.plus(Digest{sum, d.hashStatus(0, r)<<codeBits + r.code()})
+	d.add(sum, payload, r.Code())
+	d.digest = d.digest.plus(Digest{sum, d.hashStatus(0, r)<<codeBits + r.Code()})
 }
 
 // addEffect adds the digest of a side effect's request to the current digest.
@@ -88,10 +87,10 @@ func (d *stepOutput) addWrites(writes []byte) {
 }
 
 // hashStatus extends the CRC sum with the status and metadata of r.
-func (d *stepOutput) hashStatus(sum uint32, r *Reply) uint32 {
-	if r.st != nil {
-		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(r.st) // validated by sanitize
-		sum = crc32.Update(sum, castagnoli, wire.Canonical(r.st, b))
+func (d *stepOutput) hashStatus(sum uint32, r *replies.Reply) uint32 {
+	if r.Status != nil {
+		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(r.Status) // validated by Sanitize
+		sum = crc32.Update(sum, castagnoli, wire.Canonical(r.Status, b))
 	}
 	if len(r.Header)+len(r.Trailer) > 0 {
 		for _, md := range [...]map[string][]string{r.Header, r.Trailer} {
@@ -105,16 +104,16 @@ func (d *stepOutput) hashStatus(sum uint32, r *Reply) uint32 {
 // addOutput adds a stream output to the current digest. The result depends on the output's position
 // in its stream, but not on the interleaving of streams, which no client can observe.
 func (d *stepOutput) addOutput(
-	openedAt orderstate.OrderNum, number uint64, part pb.StreamMessageType, message []byte, end *Reply,
+	openedAt orderstate.OrderNum, number uint64, part pb.StreamMessageType, message []byte, end *replies.Reply,
 ) {
 	d.scratch = binary.AppendUvarint(d.scratch[:0], uint64(openedAt))
 	d.scratch = binary.AppendUvarint(d.scratch, number)
 	d.scratch = binary.AppendUvarint(d.scratch, uint64(part))
 	sum := crc32.Update(crc32.Checksum(d.scratch, castagnoli), castagnoli, message)
 	if end != nil {
-		d.add(uint32(openedAt), nil, end.code())
+		d.add(uint32(openedAt), nil, end.Code())
 		sum = d.hashStatus(sum, end)
-		d.digest.rest += (end.code() + 1) * (2*uint32(openedAt) + 1)
+		d.digest.rest += (end.Code() + 1) * (2*uint32(openedAt) + 1)
 	}
 	if part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
 		d.digest.messages += sum

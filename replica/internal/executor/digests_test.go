@@ -60,7 +60,7 @@ func TestRepliesAreMarshaledDeterministically(t *testing.T) {
 			first = m
 		}
 		if digest(m) != digest(first) || !slices.Equal(loggedReply(m, 1).Payload, loggedReply(first, 1).Payload) ||
-			!proto.Equal(loggedReply(m, 2).st, loggedReply(first, 2).st) {
+			!proto.Equal(loggedReply(m, 2).Status, loggedReply(first, 2).Status) {
 			t.Fatalf("output differs between runs: digests %x and %x", digest(m), digest(first))
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 // MaxBatch and maxBatchTime limit how many entries a backup starts, and for how long, before it
@@ -110,7 +111,7 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 	case orderstate.Request:
 		t = m.NewTurn(&e.Logged)
 	case orderstate.Timer:
-		t = m.NewTimerTurn(m.timers.get(timerID(e.SeqNum)))
+		t = m.NewTimerTurn(m.timers.Get(timers.ID(e.SeqNum)))
 	case orderstate.Open:
 		t = m.NewOpenTurn(e.Logged.Nonce)
 	case orderstate.Abort:
@@ -141,7 +142,7 @@ func (m *Machine) prerequisite(e *Entry) orderstate.OrderNum {
 		e.Kind == orderstate.EffectResult && IsShardUpdate(e.Logged.Body.(*wire.Body).Payload): // instead of a fence
 		return e.OrderNum - 1
 	case e.Kind == orderstate.Timer:
-		return timerID(e.SeqNum).committedAt()
+		return timers.ID(e.SeqNum).CommittedAt()
 	}
 	return 0
 }

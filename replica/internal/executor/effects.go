@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // This file implements the ordered effect result rule: the primary performs a side effect and logs
@@ -160,7 +161,7 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 func (t *Turn) park(ctx context.Context) wakeup {
 	m, fx := t.m, t.effects
 	if t.reply != nil && t.body != nil && fx.charged == 0 { // the first time
-		m.replies.log(t.entry.Message(), t.answeredUpTo, placeholder(t.entry.OrderNum))
+		m.replies.Put(t.entry.Message(), t.answeredUpTo, replies.Placeholder(t.entry.OrderNum))
 	}
 	t.chargeResults()
 	method, aborted := t.out.method, t.out.aborted
@@ -253,7 +254,7 @@ func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
 			&wire.Body{Payload: r.encoded}, m.secret)
 	}
 	m.caller.Apply(r.EffectResult)
-	m.stepped.Add(r.GetTimeStepUs())
+	m.stepped.sum.Add(r.GetTimeStepUs())
 	switch resumed := m.steps.resume(t, wakeup{step: s, result: r}); {
 	case resumed:
 	case r.GetShard() != nil: // the caller must call finishShardUpdate

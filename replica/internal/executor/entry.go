@@ -3,14 +3,15 @@ package executor
 import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // streamReply returns a placeholder for the reply log if b opens a stream, and nil otherwise.
-func streamReply(b *wire.Body, k orderstate.OrderNum) *Reply {
+func streamReply(b *wire.Body, k orderstate.OrderNum) *replies.Reply {
 	if b.Method == "" {
 		return nil
 	}
-	return tombstone(k)
+	return replies.Tombstone(k)
 }
 
 // Entry is an executable log entry (the patent's messageOrder) with its message, if any.

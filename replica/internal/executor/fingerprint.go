@@ -1,46 +1,36 @@
 package executor
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
 	"io"
-	"slices"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
 // Fingerprint is the state that determines future turns, captured for comparison with another
-// replica: the service's snapshot, timers, sessions at other groups, and open streaming calls. It
-// excludes past replies, except those stored under idempotency keys.
+// replica: the service's snapshot, the replicated tables, parked turns and open streaming calls.
 //
 // Unlike a Snapshot, it can be taken while any streaming call is open.
 type Fingerprint struct {
 	Executed orderstate.OrderNum // the last entry that the state includes
 	Digest   uint64              // the sum of the reply digests up to Executed
 
-	app        *App
-	timers     []*pb.Timer
-	idempotent []*idempotency.Row
-	library    []byte // sessions and streaming calls
-	write      func(io.Writer) error
+	app     *App
+	tables  []func(io.Writer)
+	library []byte // parked turns and streaming calls
+	write   func(io.Writer) error
 }
 
 // Fingerprint captures the current state. The caller must hold the state lock.
 func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 	_, sums := m.Digests.Newest(false, nil)
-	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app, timers: m.timers.list()}
-	f.idempotent = m.idempotent.Rows()
-	if f.library, err = Marshal(m.caller.Snapshot()); err != nil {
-		return nil, err
-	}
-	if s := m.app.slots.snapshot(); s != nil {
-		slots, _ := Marshal(s) // the primary has validated the names
-		f.library = fmt.Appendln(f.library, sha256.Sum256(slots))
+	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app}
+	for _, table := range m.replicated {
+		f.tables = append(f.tables, table.Hash())
 	}
 	var parked pb.CheckpointHeader
 	if err := m.saveParked(&parked); err != nil {
@@ -69,14 +59,8 @@ func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 func (f *Fingerprint) Sum(progress io.Writer) ([]byte, error) {
 	h := sha256.New()
 	h.Write(f.library)
-	for _, row := range f.idempotent {
-		fmt.Fprintln(h, row.LockKey(), len(row.Reply))
-		h.Write(row.Reply)
-	}
-	slices.SortFunc(f.timers, func(a, b *pb.Timer) int { return cmp.Compare(a.GetNumber(), b.GetNumber()) })
-	for _, t := range f.timers {
-		fmt.Fprintln(h, t.GetNumber(), t.GetAt(), t.GetMethod(), t.GetSession(), len(t.GetMessage()))
-		h.Write(t.GetMessage())
+	for _, write := range f.tables {
+		write(h)
 	}
 	err := f.app.RunIsolated(context.Background(), "writing a snapshot", func() error {
 		return f.write(io.MultiWriter(h, progress))

@@ -19,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // handler is the view of a Stream that user code gets. It implements grpc.ServerStream,
@@ -78,13 +79,13 @@ func (h handler) finish(err error) {
 }
 
 // FinalReply returns the status and trailer of a streaming call whose handler returned err.
-func FinalReply(method *Method, t *turn.Turn, err error) *Reply {
+func FinalReply(method *Method, t *turn.Turn, err error) *replies.Reply {
 	_, trailer := t.Metadata()
-	end := &Reply{Trailer: userMetadata(trailer)}
+	end := &replies.Reply{Trailer: userMetadata(trailer)}
 	if err != nil {
-		end.setError(err)
+		end.SetError(err)
 	}
-	end.sanitize(method.Name)
+	end.Sanitize(method.Name)
 	return end
 }
 
@@ -157,9 +158,9 @@ func (h handler) SendMsg(v any) error {
 	message, err := Marshal(v)
 	switch {
 	case err != nil:
-		return errMarshal(st.Method.Name, err)
+		return replies.MarshalError(st.Method.Name, err)
 	case len(message) > wire.MaxMessage:
-		return errReplyTooLarge(st.Method.Name, len(message)).Err()
+		return replies.TooLarge(st.Method.Name, len(message)).Err()
 	}
 	canonical := wire.Canonical(v.(proto.Message), message)
 	for owner := c.owner.(*Stream); st.abortErr == nil; {

@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 var (
@@ -90,7 +91,7 @@ func (t *Turn) markRetryable() {
 	if t.scope == scopeKeys && (t.effects == nil || !t.effects.unrepeatable) { // only tables roll back
 		evidence = retry.RolledBack
 	}
-	t.reply.Retryable = retry.IsTemporary(codes.Code(t.reply.st.GetCode()), evidence)
+	t.reply.Retryable = retry.IsTemporary(codes.Code(t.reply.Status.GetCode()), evidence)
 }
 
 // storeReply records the turn's reply under its idempotency key.
@@ -104,14 +105,14 @@ func (t *Turn) storeReply() {
 	if t.idempotent.IsMessage() && !t.hasUsedEffectKeys() {
 		return
 	}
-	if t.reply.st != nil { // an automatic retry would receive the same error
-		t.reply.setTrailer("grpc-retry-pushback-ms", "-1")
+	if t.reply.Status != nil { // an automatic retry would receive the same error
+		t.reply.SetTrailer("grpc-retry-pushback-ms", "-1")
 	}
 	stored := *t.reply
-	if stored.OrderNum = 0; stored.canonical != nil {
-		stored.Payload = stored.canonical // the same bytes on every replica
+	if stored.OrderNum = 0; stored.Canonical != nil {
+		stored.Payload = stored.Canonical // the same bytes on every replica
 	}
-	p, _ := replyToProto(orderstate.MessageID{}, &stored) // validated by sanitize
+	p, _ := replies.ToProto(orderstate.MessageID{}, &stored) // validated by Sanitize
 	encoded, _ := Marshal(p)
 	t.m.idempotent.Put(t.idempotent, t.retentionEntry(t.step.orderNum), encoded)
 }
@@ -127,12 +128,12 @@ func (t *Turn) replayReply(row *idempotency.Row) error {
 	}
 	var p pb.LoggedReply
 	decodeErr := Unmarshal(row.Reply, &p)
-	stored, err := replyFromProto(&p)
+	stored, err := replies.FromProto(&p)
 	if err := cmp.Or(decodeErr, err); err != nil {
 		return err
 	}
 	*t.reply = *stored
-	t.reply.setTrailer("idempotent-replayed", "true")
+	t.reply.SetTrailer("idempotent-replayed", "true")
 	return nil
 }
 
@@ -151,13 +152,8 @@ func (t *Turn) openOnce(st *Stream) {
 	st.abandon()
 }
 
-func (r *Reply) setTrailer(key, value string) {
-	r.Trailer = r.Trailer.Copy() // the handler's goroutines may read it
-	r.Trailer.Set(key, value)
-}
-
-// Decode returns the response or the error in a reply of method m.
-func (r *Reply) Decode(m *Method) (any, error) {
+// DecodeReply returns the response or the error in a reply of the method.
+func (m *Method) DecodeReply(r *replies.Reply) (any, error) {
 	if err := r.Err(); err != nil {
 		return nil, err
 	}

@@ -9,7 +9,9 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 // A rejection would tell the client that a call which has set its timer was not executed.
@@ -20,7 +22,7 @@ func TestTimerQuotaAdmitsRetryWithIdempotencyKey(t *testing.T) {
 	}
 	m.idempotent.Put(call("executed"), orderstate.OrderInfo{OrderNum: 1}, nil)
 	m.app.methods[method].schedules.Store(true)
-	m.timers.size = 2 * maxTimerBytes
+	m.timers.Add(&pb.Timer{Number: 2, Message: make([]byte, timers.MaxBytes+2)}, false)
 	for key, want := range map[string]codes.Code{"executed": codes.OK, "new": codes.ResourceExhausted} {
 		e := request(t, 1, "a")
 		turn := m.NewTurn(&e.Logged)

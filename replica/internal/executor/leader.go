@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // EffectLog stores the results of side effects in the replicated log. It must be safe for
@@ -242,11 +243,11 @@ func resultToProto(res turn.EffectResult) *pb.EffectResult {
 	p := &pb.EffectResult{Message: res.Message, Header: wire.MetadataToProto(res.Header),
 		Trailer: wire.MetadataToProto(res.Trailer), NoEffect: res.NoEffect}
 	if res.Err != nil {
-		var reply Reply
-		reply.setError(res.Err)
-		reply.sanitize("")
+		var reply replies.Reply
+		reply.SetError(res.Err)
+		reply.Sanitize("")
 		p.Message = nil
-		p.Status, _ = Marshal(reply.st) // validated by sanitize
+		p.Status, _ = Marshal(reply.Status) // validated by Sanitize
 	}
 	return p
 }

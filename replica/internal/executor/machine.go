@@ -9,8 +9,11 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
@@ -37,12 +40,14 @@ type Machine struct {
 	dispatcher dispatcher
 	workers    work.Pool     // for detached turns and side effects
 	slots      chan struct{} // a semaphore for MaxOpenTurns
-	replies    *replyLog
-	idempotent *idempotency.Table
 	streams    *streams
-	timers     timers
+
+	replicated []replicatedTable // the tables below, and App.slots
+	replies    *replies.Log
+	idempotent *idempotency.Table
+	timers     *timers.Table
 	caller     nested.Caller
-	stepped    atomic.Int64 // the sum of the logged steps of the group's time, in microseconds
+	stepped    timeSteps
 
 	visible      atomic.Uint64 // the highest step that has changed the state
 	shardUpdated atomic.Uint64 // the last entry with a ShardUpdate, or 0
@@ -58,13 +63,13 @@ func New(app *App, memory *budget.Budget) *Machine {
 		Digests: new(Digests), Checksums: new(ChecksumLog),
 		Verify: func(Result) {}, OnExecuted: func() {}, Respawn: func() {},
 		app: app, memory: memory, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
-		replies: newReplyLog(memory), timers: timers{app: app, memory: &memory.Timers, added: make(chan struct{}, 1)},
+		replies: replies.NewLog(memory), timers: timers.New(app.timerKeys, app.log, &memory.Timers),
 	}
 	m.dispatcher.m, m.streams = m, newStreams(m)
 	m.steps.init(m.Digests, m.Checksums)
-	m.timers.restore(nil)
 	m.caller.ChargeTo(&memory.Parked)
 	m.idempotent = idempotency.NewTable(executionLog{m})
+	m.replicated = []replicatedTable{&m.caller, m.timers, m.idempotent, &m.stepped, app.slots, m.replies}
 	return m
 }
 
@@ -80,7 +85,7 @@ func (m *Machine) Stop() {
 // Close stops the machine and unblocks all callers of AwaitReply and AwaitQuota.
 func (m *Machine) Close() {
 	m.Stop()
-	m.replies.close()
+	m.replies.Close()
 }
 
 // Abandon records that this replica has not executed an entry as the others do, because its
@@ -151,17 +156,17 @@ func (m *Machine) ReleaseRead(slot int) {
 // Read runs a read-only method between AcquireRead and ReleaseRead, at a time given in Unix
 // microseconds. The handler's context derives from rpc. reply is filled in, but not logged. It
 // depends on the highest step that the handler can see, which may be above Executed.
-func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *Reply) (value any) {
+func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *replies.Reply) (value any) {
 	keys, err := i.Method.Keys(i.Message)
 	if reply.OrderNum = m.Executed(); err != nil {
-		reply.setError(err)
+		reply.SetError(err)
 		return nil
 	}
 	tx := m.app.BeginRead(keys)
 	reply.OrderNum = max(reply.OrderNum, orderstate.OrderNum(m.visible.Load()))
 	if tx != nil {
 		if err := m.app.checkSlot(tx.Owned(), keys); err != nil {
-			reply.setError(err)
+			reply.SetError(err)
 			return nil
 		}
 		tx.WithScope(scopeOf(i.Caller))
@@ -172,7 +177,7 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *Rep
 	}
 	value = m.app.call(WithCaller(t.ReadContext(rpc), i.Caller), t, reply, i)
 	if tx != nil && tx.Err() != nil {
-		reply.setError(tx.Err())
+		reply.SetError(tx.Err())
 		return nil
 	}
 	return value
@@ -180,27 +185,32 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *Rep
 
 // AwaitReply returns the reply to a request that is running or has run. at is its order number, or
 // 0 if unknown. AwaitReply returns nil if ctx is done or the machine is closed first.
-func (m *Machine) AwaitReply(ctx context.Context, id orderstate.MessageID, at orderstate.OrderNum) *Reply {
-	return m.replies.await(ctx, id, at > 0 && m.Executed() >= at)
+func (m *Machine) AwaitReply(ctx context.Context, id orderstate.MessageID, at orderstate.OrderNum) *replies.Reply {
+	return m.replies.Await(ctx, id, at > 0 && m.Executed() >= at)
 }
 
 // DiscardReplies drops the replies that the client will not request again: those up to upTo, and
 // upTo+1+i for each bit i set in above.
 func (m *Machine) DiscardReplies(s orderstate.Session, upTo orderstate.SeqNum, above []byte) {
-	m.replies.discard(s, upTo, above)
+	m.replies.Discard(s, upTo, above)
 }
 
 // OverQuota reports whether a session's retained replies exceed budget.ReplyQuota.
-func (m *Machine) OverQuota(s orderstate.Session) bool { return m.replies.overQuota(s) }
+func (m *Machine) OverQuota(s orderstate.Session) bool { return m.replies.OverQuota(s) }
 
 // AwaitQuota waits until a session is within its quota or the machine is closed. If ctx is done
 // first, it returns the session's usage in bytes and false.
 func (m *Machine) AwaitQuota(ctx context.Context, s orderstate.Session) (used int, within bool) {
-	return m.replies.awaitQuota(ctx, s)
+	return m.replies.AwaitQuota(ctx, s)
 }
 
 // OrderNoop makes the primary order an entry that takes no lock and changes nothing.
 func (m *Machine) OrderNoop(ctx context.Context) error {
 	_, err := m.orderResult(ctx, nil)
 	return err
+}
+
+// ExpiredSession returns the record of the expired session with the given nonce, or nil.
+func (m *Machine) ExpiredSession(nonce orderstate.Nonce) *pb.ExpiredSession {
+	return m.replies.ExpiredSession(nonce)
 }

@@ -27,6 +27,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 const method = "/a.B/C"
@@ -79,7 +81,7 @@ func newMachineWithBudget(store *lineStore, memory *budget.Budget) *Machine {
 }
 
 // run executes a turn as the primary does. i and reply are nil unless it is a unary request.
-func run(t *Turn, o orderstate.OrderInfo, i *Invocation, reply *Reply) any {
+func run(t *Turn, o orderstate.OrderInfo, i *Invocation, reply *replies.Reply) any {
 	defer t.Unlock()
 	ctx := context.Background()
 	if err := errors.Join(t.Lock(ctx, ctx), t.Enter(ctx)); err != nil {
@@ -95,7 +97,9 @@ func (m *Machine) runInput(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNu
 	run(m.NewTurn(&orderstate.Message{AnsweredUpTo: answeredUpTo, Body: body}), o, nil, nil)
 }
 
-func (m *Machine) runCall(i *Invocation, o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, reply *Reply) any {
+func (m *Machine) runCall(
+	i *Invocation, o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, reply *replies.Reply,
+) any {
 	m.app.Register(i.Method)
 	return run(m.NewTurn(&orderstate.Message{AnsweredUpTo: answeredUpTo, Body: &wire.Body{Method: i.Method.Name}}),
 		o, i, reply)
@@ -103,9 +107,9 @@ func (m *Machine) runCall(i *Invocation, o orderstate.OrderInfo, answeredUpTo or
 
 // fireTimer executes the earliest timer as the next entry.
 func (m *Machine) fireTimer() {
-	timer := m.ClaimTimer(math.MaxInt64)
+	timer := m.timers.Claim(math.MaxInt64)
 	run(m.NewTimerTurn(timer),
-		orderstate.OrderInfo{OrderNum: m.Executed() + 1, SeqNum: m.TimerSeqNum(timer), Kind: orderstate.Timer},
+		orderstate.OrderInfo{OrderNum: m.Executed() + 1, SeqNum: m.timers.SeqNum(timer), Kind: orderstate.Timer},
 		nil, nil)
 }
 
@@ -130,13 +134,13 @@ func request(t *testing.T, n int, line string) Entry {
 }
 
 // loggedReply returns the logged reply to request n of session 1, or nil.
-func loggedReply(m *Machine, n int) *Reply {
+func loggedReply(m *Machine, n int) *replies.Reply {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	return m.AwaitReply(ctx, orderstate.MessageID{Session: 1, SeqNum: orderstate.SeqNum(n)}, 0)
 }
 
-func text(t *testing.T, r *Reply) string {
+func text(t *testing.T, r *replies.Reply) string {
 	t.Helper()
 	var s wrapperspb.StringValue
 	if r == nil || proto.Unmarshal(r.Payload, &s) != nil {
@@ -169,7 +173,7 @@ func TestReplyIsLoggedHoweverHandlerExits(t *testing.T) {
 		{"another type", codes.Internal}, {"again", codes.OK},
 	} {
 		n := i + 1
-		var reply Reply
+		var reply replies.Reply
 		var value any
 		returned, finished := false, make(chan struct{})
 		go func() {
@@ -314,7 +318,7 @@ func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
 		defer m.Close()
 		m.SetEffectLog(&soloEffectLog{2})
 		m.Lead(t.Context(), 1)
-		m.timers.add(&pb.Timer{Number: 2, Method: method}, true)
+		m.timers.Add(&pb.Timer{Number: 2, Method: method}, true)
 		m.fireTimer()
 		if m.Executed() != 3 || m.TurnTime() != time.Second {
 			t.Errorf("got Executed %d, TurnTime %v; want 3, 1s", m.Executed(), m.TurnTime())
@@ -341,16 +345,16 @@ func TestTimerQuotaPerSession(t *testing.T) {
 				}
 				return taken
 			}
-			all := min(maxTimers, maxTimerBytes/max(1, len(message)))
+			all := min(timers.MaxCount, timers.MaxBytes/max(1, len(message)))
 			greedy, second := fill(m, 1), fill(m, 2)
 			if greedy != all/3 || second < all/5 || fill(m, 1) > 0 {
 				t.Errorf("capacity %d: sessions got %d and %d timers, want a third and at least a fifth",
 					all, greedy, second)
 			}
-			if kept := (greedy + second) * (timerOverhead + len(message)); memory.Used() != kept {
+			if kept := (greedy + second) * (timers.Overhead + len(message)); memory.Used() != kept {
 				t.Errorf("memory usage = %d bytes, want %d", memory.Used(), kept)
 			}
-			joiner.timers.restore(m.timers.list())
+			joiner.timers.Restore(m.timers.List())
 			for _, m := range []*Machine{m, joiner} {
 				if n := fill(m, 1); n > 0 {
 					t.Errorf("session at its quota added %d timers, want 0", n)
@@ -388,11 +392,11 @@ func TestSnapshotIsRestored(t *testing.T) {
 
 	store := &lineStore{}
 	restored := New(NewApp(store, logs.New(nil), clock.Monotonic()), budget.New(256<<20))
-	got, replies, err := ReadHeader(ckpt.Header)
+	got, saved, err := restored.ReadHeader(ckpt.Header)
 	if err != nil || got.Executed != 4 || got.LastTime != 9 || got.Absent[1] != time.Second {
 		t.Fatalf("ReadHeader = %+v, %v; want the saved protocol state", got, err)
 	}
-	if err := restored.Restore([]byte("secret"), got.Executed, replies, ckpt.State()); err != nil {
+	if err := restored.Restore([]byte("secret"), saved, ckpt.State()); err != nil {
 		t.Fatal(err)
 	}
 	if !slices.Equal(store.lines, []string{"a", "b", "c"}) || restored.Executed() != 4 {
@@ -404,8 +408,8 @@ func TestSnapshotIsRestored(t *testing.T) {
 		t.Errorf("replies = %v, %+v, %+v, %v; want nil, a tombstone, a reply, nil",
 			loggedReply(restored, 1), loggedReply(restored, 2), loggedReply(restored, 3), loggedReply(restored, 4))
 	}
-	want := restored.replies.memory.Replies.Bytes()
-	if want != loggedReply(restored, 2).size+loggedReply(restored, 3).size {
+	want := restored.memory.Replies.Bytes()
+	if want != loggedReply(restored, 2).Size()+loggedReply(restored, 3).Size() {
 		t.Errorf("reply account = %d bytes, want the size of the restored replies", want)
 	}
 
@@ -429,7 +433,7 @@ func TestSnapshotAndRestoreFailuresAreReported(t *testing.T) {
 			!strings.Contains(err.Error(), "Snapshot: ") {
 			t.Errorf("Snapshot that %s: got %v, want Internal", name, err)
 		}
-		err := m.Restore(nil, 7, SavedState{log: newReplyLog(budget.New(256 << 20))}, nil)
+		err := m.Restore(nil, SavedState{header: &pb.CheckpointHeader{Executed: 7}}, nil)
 		if (err == nil) != (name == "is nil") || IsAbnormalExit(err) != (name == "panics" || name == "exits") ||
 			(m.Executed() == 7) != (err == nil) {
 			t.Errorf("Restore that %s: unexpected err = %v or Executed = %d", name, err, m.Executed())
@@ -452,8 +456,8 @@ func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 			return wrapperspb.Bytes(large), nil
 		}})
 		id := orderstate.MessageID{Session: 1, SeqNum: 1}
-		awaitReply := func() (got <-chan *Reply) {
-			c := make(chan *Reply, 1)
+		awaitReply := func() (got <-chan *replies.Reply) {
+			c := make(chan *replies.Reply, 1)
 			go func() { c <- m.AwaitReply(t.Context(), id, 0) }()
 			synctest.Wait()
 			return c

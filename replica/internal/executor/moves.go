@@ -18,6 +18,8 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/slots"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 // ShardLog is what a ShardAdmin needs from the primary of one epoch.
@@ -53,9 +55,9 @@ var errNotSharded = status.Error(codes.FailedPrecondition,
 	"understudy: the group is not a shard; see understudyctl shards init")
 
 // parseSlots validates the slots of a request.
-func parseSlots(slots []*pb.Slot) (*slot.Set, error) {
+func parseSlots(list []*pb.Slot) (*slot.Set, error) {
 	set := new(slot.Set)
-	for _, s := range slots {
+	for _, s := range list {
 		if s.GetId() >= slot.Count || set.Has(slot.ID(s.GetId())) {
 			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d is invalid or repeated", s.GetId())
 		}
@@ -65,8 +67,8 @@ func parseSlots(slots []*pb.Slot) (*slot.Set, error) {
 }
 
 // fence calls f while no turn or other call can access the slots.
-func (a *ShardAdmin) fence(ctx context.Context, slots []*pb.Slot, f func() error) error {
-	set, err := parseSlots(slots)
+func (a *ShardAdmin) fence(ctx context.Context, list []*pb.Slot, f func() error) error {
+	set, err := parseSlots(list)
 	if err != nil {
 		return err
 	}
@@ -80,12 +82,12 @@ func (a *ShardAdmin) fence(ctx context.Context, slots []*pb.Slot, f func() error
 
 // transition returns the new record of a slot, given the requested and the current one. It returns
 // nil to leave the slot unchanged.
-type transition func(want *pb.Slot, have slotRecord) (*pb.Slot, error)
+type transition func(want *pb.Slot, have slots.Record) (*pb.Slot, error)
 
 // plan applies next to each of the fenced slots.
-func (a *ShardAdmin) plan(slots []*pb.Slot, next transition) (changed []*pb.Slot, err error) {
-	for _, want := range slots {
-		s, err := next(want, a.m.app.slots.get(slot.ID(want.GetId())))
+func (a *ShardAdmin) plan(list []*pb.Slot, next transition) (changed []*pb.Slot, err error) {
+	for _, want := range list {
+		s, err := next(want, a.m.app.slots.Get(slot.ID(want.GetId())))
 		if err != nil {
 			return nil, err
 		}
@@ -104,7 +106,7 @@ func (a *ShardAdmin) order(ctx context.Context, u *pb.ShardUpdate) (orderstate.O
 	}
 	var leaving slot.Set
 	for _, s := range u.GetSlots() {
-		if s.GetState() != slotOwned {
+		if s.GetState() != slots.Owned {
 			leaving.Add(slot.ID(s.GetId()))
 		}
 	}
@@ -118,12 +120,12 @@ func (a *ShardAdmin) order(ctx context.Context, u *pb.ShardUpdate) (orderstate.O
 }
 
 // update performs a call that consists of one transition of each slot.
-func (a *ShardAdmin) update(ctx context.Context, slots []*pb.Slot, check func() error, next transition) error {
-	err := a.fence(ctx, slots, func() error {
+func (a *ShardAdmin) update(ctx context.Context, list []*pb.Slot, check func() error, next transition) error {
+	err := a.fence(ctx, list, func() error {
 		if err := check(); err != nil {
 			return err
 		}
-		changed, err := a.plan(slots, next)
+		changed, err := a.plan(list, next)
 		if err == nil {
 			_, err = a.order(ctx, &pb.ShardUpdate{Slots: changed})
 		}
@@ -151,17 +153,17 @@ func withState(s *pb.Slot, state pb.SlotState, to string) *pb.Slot {
 	return &pb.Slot{Id: s.GetId(), Generation: s.GetGeneration(), State: state, To: to}
 }
 
-func errSlotState(code codes.Code, action string, want *pb.Slot, have slotRecord) error {
+func errSlotState(code codes.Code, action string, want *pb.Slot, have slots.Record) error {
 	return status.Errorf(code, "understudy: cannot %s slot %d at generation %d: it is %v at generation %d",
-		action, want.GetId(), want.GetGeneration(), have.state, have.generation)
+		action, want.GetId(), want.GetGeneration(), have.State, have.Generation)
 }
 
 // Get implements Admin.GetShard.
 func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse, error) {
 	m := a.m
-	s := m.app.slots.snapshot()
+	s := m.app.slots.Snapshot()
 	resp := &pb.GetShardResponse{Sharded: s != nil, Slots: s.GetSlots(), HasTables: m.HasTables(),
-		OutboxCalls: uint64(m.Outbox().Calls), KeylessTimers: uint64(len(m.timers.filter(isKeyless)))}
+		OutboxCalls: uint64(m.Outbox().Calls), KeylessTimers: uint64(len(m.timers.Filter(timers.IsKeyless)))}
 	for name, method := range m.app.methods {
 		if !method.IsKeyed() {
 			resp.KeylessMethods = append(resp.KeylessMethods, name)
@@ -178,16 +180,16 @@ func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse,
 }
 
 // Adopt implements Admin.AdoptSlots.
-func (a *ShardAdmin) Adopt(ctx context.Context, slots []*pb.Slot) error {
-	check := func() error { return a.checkAdoption(len(slots)) }
-	return a.update(ctx, slots, check, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
+func (a *ShardAdmin) Adopt(ctx context.Context, list []*pb.Slot) error {
+	check := func() error { return a.checkAdoption(len(list)) }
+	return a.update(ctx, list, check, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
 		switch {
 		case want.GetGeneration() == 0:
 			return nil, status.Error(codes.InvalidArgument, "understudy: generations start at 1")
-		case want.GetGeneration() <= have.generation:
+		case want.GetGeneration() <= have.Generation:
 			return nil, nil
 		}
-		return withState(want, slotOwned, ""), nil
+		return withState(want, slots.Owned, ""), nil
 	})
 }
 
@@ -202,8 +204,8 @@ func (a *ShardAdmin) checkAdoption(n int) error {
 		return status.Error(codes.FailedPrecondition,
 			"understudy: an unsharded group has data in any slot, so it must adopt all of them")
 	}
-	for _, timer := range a.m.timers.list() {
-		if keys, _ := a.m.timers.keys(timer); keys != nil {
+	for _, timer := range a.m.timers.List() {
+		if keys, _ := a.m.app.timerKeys(timer); keys != nil {
 			if _, err := slot.OfKeys(keys); err != nil {
 				return status.Errorf(codes.FailedPrecondition, "%s; wait until the pending timer of %s has fired",
 					status.Convert(err).Message(), timer.GetMethod())
@@ -214,16 +216,16 @@ func (a *ShardAdmin) checkAdoption(n int) error {
 }
 
 // Release implements Admin.ReleaseSlots.
-func (a *ShardAdmin) Release(ctx context.Context, slots []*pb.Slot, to string) error {
+func (a *ShardAdmin) Release(ctx context.Context, list []*pb.Slot, to string) error {
 	if to == a.group {
 		return status.Error(codes.InvalidArgument, "understudy: a group cannot release slots to itself")
 	}
-	return a.update(ctx, slots, a.checkRelease, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
-		isNext := want.GetGeneration() > 0 && have.generation == want.GetGeneration()-1
+	return a.update(ctx, list, a.checkRelease, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+		isNext := want.GetGeneration() > 0 && have.Generation == want.GetGeneration()-1
 		switch {
-		case have.state == slotOwned && isNext:
-			return withState(want, slotReleased, to), nil
-		case have.state == slotReleased && have.generation == want.GetGeneration() && have.to == to:
+		case have.State == slots.Owned && isNext:
+			return withState(want, slots.Released, to), nil
+		case have.State == slots.Released && have.Generation == want.GetGeneration() && have.To == to:
 			return nil, nil
 		}
 		return nil, errSlotState(codes.Aborted, "release", want, have)
@@ -236,24 +238,24 @@ func (a *ShardAdmin) checkRelease() error {
 	if err := a.checkSharded(); err != nil || a.m.app.owned().Len() < slot.Count {
 		return err
 	}
-	timers := a.m.timers.filter(func(t *pb.Timer) bool { return isKeyless(t) && !t.GetGroupScope() })
-	if len(timers) > 0 {
+	pending := a.m.timers.Filter(func(t *pb.Timer) bool { return timers.IsKeyless(t) && !t.GetGroupScope() })
+	if len(pending) > 0 {
 		return status.Errorf(codes.FailedPrecondition, "understudy: a timer without keys expects the whole service; "+
 			"wait until the pending timer of %s has fired, and set the next one in a call that names the group",
-			timers[0].GetMethod())
+			pending[0].GetMethod())
 	}
 	return nil
 }
 
 // Drop implements Admin.DropSlots.
-func (a *ShardAdmin) Drop(ctx context.Context, slots []*pb.Slot) error {
-	return a.update(ctx, slots, a.checkSharded, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
+func (a *ShardAdmin) Drop(ctx context.Context, list []*pb.Slot) error {
+	return a.update(ctx, list, a.checkSharded, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
 		switch {
-		case have.generation != want.GetGeneration():
-		case have.state == slotReleased, have.state == slotSuspended:
-			return withState(want, slotAbsent, have.to), nil
-		case have.state == slotReceiving && want.GetTo() != "":
-			return withState(want, slotAbsent, want.GetTo()), nil
+		case have.Generation != want.GetGeneration():
+		case have.State == slots.Released, have.State == slots.Suspended:
+			return withState(want, slots.Absent, have.To), nil
+		case have.State == slots.Receiving && want.GetTo() != "":
+			return withState(want, slots.Absent, want.GetTo()), nil
 		}
 		return nil, nil
 	})
@@ -262,26 +264,26 @@ func (a *ShardAdmin) Drop(ctx context.Context, slots []*pb.Slot) error {
 // SuspendSlots makes a new primary that may have lost a move stop serving its slots. It does not
 // wait for parked turns, which need the primary to serve.
 func (m *Machine) SuspendSlots(ctx context.Context) (suspendedSlots int, err error) {
-	slots := suspended(m.app.slots.snapshot())
-	if len(slots) > 0 {
-		_, err = callerLog{m}.Append(ctx, &pb.EffectResult{Shard: &pb.ShardUpdate{Slots: slots}})
+	list := m.app.slots.Suspensions()
+	if len(list) > 0 {
+		_, err = callerLog{m}.Append(ctx, &pb.EffectResult{Shard: &pb.ShardUpdate{Slots: list}})
 	}
-	return len(slots), err
+	return len(list), err
 }
 
 // Export implements Admin.ExportSlots.
-func (a *ShardAdmin) Export(ctx context.Context, slots []*pb.Slot, send func(*pb.SlotChunk) error) error {
+func (a *ShardAdmin) Export(ctx context.Context, list []*pb.Slot, send func(*pb.SlotChunk) error) error {
 	m, w := a.m, chunkWriter{send: send}
 	var write func()
-	err := a.fence(ctx, slots, func() (err error) {
-		w.chunk.Slots, err = a.plan(slots, func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
-			if have.state != slotReleased || have.generation != want.GetGeneration() {
+	err := a.fence(ctx, list, func() (err error) {
+		w.chunk.Slots, err = a.plan(list, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+			if have.State != slots.Released || have.Generation != want.GetGeneration() {
 				return nil, errSlotState(codes.Aborted, "export", want, have)
 			}
-			return withState(want, slotReleased, have.to), nil
+			return withState(want, slots.Released, have.To), nil
 		})
 		if err = cmp.Or(a.checkSharded(), err); err == nil {
-			set, _ := parseSlots(slots)
+			set, _ := parseSlots(list)
 			write = m.captureSlots(set, a.log.RetentionTime(), &w)
 		}
 		return err
@@ -299,8 +301,8 @@ func (a *ShardAdmin) Export(ctx context.Context, slots []*pb.Slot, send func(*pb
 
 // captureSlots returns a function that writes the current data of slots to w. now is the retention
 // time.
-func (m *Machine) captureSlots(slots *slot.Set, now int64, w *chunkWriter) (write func()) {
-	rows, calls, timers := m.app.tables.Export(slots), m.idempotent.Export(slots), m.timers.filter(isIn(slots))
+func (m *Machine) captureSlots(set *slot.Set, now int64, w *chunkWriter) (write func()) {
+	rows, calls, pending := m.app.tables.Export(set), m.idempotent.Export(set), m.timers.Filter(timers.IsIn(set))
 	return func() {
 		for row := range rows {
 			if w.reserve(len(row)); w.err != nil {
@@ -309,8 +311,8 @@ func (m *Machine) captureSlots(slots *slot.Set, now int64, w *chunkWriter) (writ
 			w.data.Rows = append(w.data.Rows, row...)
 		}
 		// The target numbers the timers in this order, which breaks ties between their due times.
-		slices.SortFunc(timers, func(a, b *pb.Timer) int { return cmp.Compare(a.GetNumber(), b.GetNumber()) })
-		for _, timer := range timers {
+		slices.SortFunc(pending, func(a, b *pb.Timer) int { return cmp.Compare(a.GetNumber(), b.GetNumber()) })
+		for _, timer := range pending {
 			w.reserve(proto.Size(timer) + 8)
 			w.data.Timers = append(w.data.Timers, timer)
 		}
@@ -380,7 +382,7 @@ func (a *ShardAdmin) Install(ctx context.Context, first *pb.SlotChunk, recv func
 	}
 	installed := new(pb.ShardUpdate)
 	for _, s := range in.slots {
-		installed.Slots = append(installed.Slots, withState(s, slotOwned, ""))
+		installed.Slots = append(installed.Slots, withState(s, slots.Owned, ""))
 	}
 	if _, err := in.proceed(ctx, installed); err != nil {
 		return err
@@ -398,19 +400,19 @@ type installation struct {
 
 // begin discards the data of any earlier attempt and stores the first chunk.
 func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err error) {
-	in.slots, err = in.plan(first.GetSlots(), func(want *pb.Slot, have slotRecord) (*pb.Slot, error) {
-		isRepeated := have.generation > want.GetGeneration() ||
-			have.generation == want.GetGeneration() && have.state != slotReceiving
+	in.slots, err = in.plan(first.GetSlots(), func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+		isRepeated := have.Generation > want.GetGeneration() ||
+			have.Generation == want.GetGeneration() && have.State != slots.Receiving
 		switch {
 		case want.GetTo() != in.group:
 			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d was released to %q, not to %q",
 				want.GetId(), want.GetTo(), in.group)
 		case isRepeated:
 			return nil, nil
-		case have.state == slotOwned:
+		case have.State == slots.Owned:
 			return nil, errSlotState(codes.FailedPrecondition, "install", want, have)
 		}
-		return withState(want, slotReceiving, ""), nil
+		return withState(want, slots.Receiving, ""), nil
 	})
 	if err = cmp.Or(in.checkSharded(), err); err != nil {
 		return err
@@ -426,7 +428,7 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err err
 func (in *installation) proceed(ctx context.Context, u *pb.ShardUpdate) (k orderstate.OrderNum, err error) {
 	err = in.fence(ctx, in.slots, func() error {
 		for _, s := range in.slots {
-			if in.m.app.slots.get(slot.ID(s.GetId())).entry != in.began {
+			if in.m.app.slots.Get(slot.ID(s.GetId())).Entry != in.began {
 				return status.Errorf(codes.Aborted, "understudy: another call has taken over slot %d", s.GetId())
 			}
 		}
@@ -459,8 +461,8 @@ func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
 	}
 	calls = slices.DeleteFunc(calls, func(r *idempotency.Row) bool { return !r.IsIn(set) })
 	data := &pb.SlotData{Rows: rows, IdempotentCalls: idempotency.ToProto(calls),
-		Timers: slices.DeleteFunc(all.GetTimers(), func(t *pb.Timer) bool { return !isIn(set)(t) })}
-	if len(data.GetTimers()) > maxStepTimers {
+		Timers: slices.DeleteFunc(all.GetTimers(), func(t *pb.Timer) bool { return !timers.IsIn(set)(t) })}
+	if len(data.GetTimers()) > timers.MaxPerStep {
 		return nil, errChunk(errors.New("too many timers"))
 	}
 	now := in.log.RetentionTime()

@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // primaryOnlyTimeout limits a primary-only handler whose caller has no deadline.
@@ -58,7 +59,7 @@ func (t *Turn) applyHandlerResult(res turn.EffectResult, written bool) error {
 	if !written {
 		t.applyRecorded(result.GetRecordedWrites())
 	}
-	reply, err := replyFromProto(result.GetReply())
+	reply, err := replies.FromProto(result.GetReply())
 	if err != nil {
 		return err
 	}
@@ -77,7 +78,7 @@ type primaryRun struct {
 
 	ctx     context.Context
 	env     turn.Turn
-	reply   Reply
+	reply   replies.Reply
 	value   any
 	took    time.Duration // the handler's run time
 	spawned sync.WaitGroup
@@ -162,10 +163,10 @@ func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 	if result = new(pb.HandlerResult); r.panicked != nil {
 		return result, r.panicked
 	}
-	if r.reply.st == nil {
+	if r.reply.Status == nil {
 		result.Timers = r.timers
 	}
-	result.Reply, err = replyToProto(orderstate.MessageID{}, &r.reply)
+	result.Reply, err = replies.ToProto(orderstate.MessageID{}, &r.reply)
 	return result, err
 }
 
@@ -174,7 +175,7 @@ func (r *primaryRun) encode() ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if r.reply.st == nil {
+	if r.reply.Status == nil {
 		result.Writes = r.env.Tx.TakeWrites()
 	}
 	r.mu.Lock()

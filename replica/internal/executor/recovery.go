@@ -5,7 +5,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
 // AbortStreams cancels every open streaming call, each in a turn of its own that is recorded with
@@ -46,23 +45,21 @@ func (m *Machine) CompleteTurns(ctx context.Context, epoch orderstate.Epoch) err
 }
 
 // Export returns the library state that a recovered group starts with: the order number, the time
-// and the sessions of protocol, their replies, the timers, the outbox and the idempotency keys. The
-// caller must hold the state lock.
+// and the sessions of protocol, and the replicated tables. The caller must hold the state lock.
 func (m *Machine) Export(protocol ProtocolState) (*pb.CheckpointHeader, error) {
-	h, err := m.replies.header(protocol)
+	m.caller.RetireSessions()
+	h, finish, err := m.saveTables(protocol)
 	if err != nil {
 		return nil, err
 	}
-	m.caller.RetireSessions()
-	h.Timers, h.Caller = m.timers.list(), m.caller.Snapshot()
-	h.IdempotentCalls, h.SteppedUs = idempotency.ToProto(m.idempotent.Rows()), m.stepped.Load()
+	finish()
 	return h, nil
 }
 
 // Import installs the result of Export in a machine that has executed nothing. It leaves the
 // application's state unchanged.
 func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
-	protocol, saved, err := ReadHeader(h)
+	protocol, saved, err := m.ReadHeader(h)
 	if err != nil {
 		return err
 	}
@@ -71,11 +68,7 @@ func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
 	}
 	defer m.UnlockState()
 	m.origin = protocol
-	m.caller.Restore(saved.caller)
-	m.timers.restore(saved.timers)
-	m.idempotent.Restore(saved.idempotent)
-	m.stepped.Store(saved.stepped)
-	m.replies.restore(saved.log)
+	callAll(saved.tables)
 	m.steps.executed.Store(uint64(protocol.Executed))
 	m.Checksums.Reset(protocol.Executed)
 	m.Digests.reset(protocol.Executed, Digest{})

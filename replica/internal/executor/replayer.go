@@ -58,11 +58,11 @@ func (r *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	protocol, saved, err := ReadHeader(ckpt.Header)
+	_, saved, err := r.m.ReadHeader(ckpt.Header)
 	if err != nil {
 		return false, err
 	}
-	return true, r.m.Restore(from.secret, protocol.Executed, saved, ckpt.State())
+	return true, r.m.Restore(from.secret, saved, ckpt.State())
 }
 
 // State implements replay.Replayer.

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // maxStreamState limits the size of a StreamState message. Together with the largest queued input
@@ -129,7 +130,7 @@ func (out *sendQueue) state(s *pb.StreamState) (err error) {
 		s.Outputs = append(s.Outputs, &pb.Output{Type: o.Type, Message: o.Message, OrderNum: uint64(o.OrderNum),
 			OtherSession: o.OtherSession, Inputs: o.Inputs, InputsAt: uint64(o.InputsAt), Received: o.Received})
 		if o.End != nil {
-			s.End, err = replyToProto(orderstate.MessageID{}, o.End)
+			s.End, err = replies.ToProto(orderstate.MessageID{}, o.End)
 		}
 	}
 	return err
@@ -143,7 +144,7 @@ func (out *sendQueue) restore(s *pb.StreamState) error {
 			Message:      o.GetMessage()}
 		if output.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_END {
 			var err error
-			if output.End, err = replyFromProto(s.GetEnd()); err != nil {
+			if output.End, err = replies.FromProto(s.GetEnd()); err != nil {
 				return err
 			}
 		}

@@ -35,13 +35,13 @@ func (s *script) join(handle func(*chatState, grpc.ServerStream) error) (*script
 func (s *script) restoreFrom(donor *script, snapshot *Snapshot) error {
 	s.t.Helper()
 	ckpt := toCheckpoint(s.t, snapshot)
-	_, replies, err := ReadHeader(ckpt.Header)
+	_, saved, err := s.ReadHeader(ckpt.Header)
 	if err != nil {
 		s.t.Fatal(err)
 	}
 	s.orderNum = donor.orderNum
 	s.seqNum, s.number, s.acked = maps.Clone(donor.seqNum), maps.Clone(donor.number), maps.Clone(donor.acked)
-	return s.Restore([]byte("secret"), donor.orderNum, replies, ckpt.State())
+	return s.Restore([]byte("secret"), saved, ckpt.State())
 }
 
 // toCheckpoint encodes and decodes a snapshot, as a state transfer does.

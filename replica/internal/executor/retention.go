@@ -2,6 +2,9 @@ package executor
 
 import (
 	"context"
+	"fmt"
+	"io"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -31,9 +34,29 @@ func TimeStep(result []byte) time.Duration {
 
 // RetentionTime converts the group's time after the last entry that has begun. Both are in
 // microseconds.
-func (m *Machine) RetentionTime(now int64) int64 { return now - m.stepped.Load() }
+func (m *Machine) RetentionTime(now int64) int64 { return now - m.stepped.sum.Load() }
 
 // retentionEntry returns the position of the turn's call for the idempotency table, as of entry k.
 func (t *Turn) retentionEntry(k orderstate.OrderNum) orderstate.OrderInfo {
 	return orderstate.OrderInfo{OrderNum: k, Time: t.retentionTime}
+}
+
+// timeSteps is the replicated sum of the logged steps of the group's time, in microseconds.
+type timeSteps struct{ sum atomic.Int64 }
+
+// Save implements replicatedTable.
+func (t *timeSteps) Save(h *pb.CheckpointHeader) (finish func(), err error) {
+	h.SteppedUs = t.sum.Load()
+	return nil, nil
+}
+
+// Load implements replicatedTable.
+func (t *timeSteps) Load(h *pb.CheckpointHeader) (apply func(), err error) {
+	return func() { t.sum.Store(h.GetSteppedUs()) }, nil
+}
+
+// Hash implements replicatedTable.
+func (t *timeSteps) Hash() func(io.Writer) {
+	sum := t.sum.Load()
+	return func(w io.Writer) { fmt.Fprintln(w, sum) }
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // Progress reports how far a stream has processed the client's messages (inputs).
@@ -28,7 +29,7 @@ type Output struct {
 	OrderNum     orderstate.OrderNum // the entry that produced the output
 	OtherSession bool                // that entry belongs to another session
 	Message      []byte
-	End          *Reply // set in the final output
+	End          *replies.Reply // set in the final output
 
 	canonical []byte // if not nil, replaces Message in the digest
 }

@@ -20,6 +20,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 var (
@@ -103,7 +105,7 @@ func TestReadDependsOnStepsAboveExecuted(t *testing.T) {
 			return nil
 		})
 		dispatchAll(m, request(t, 1, "slow"), request(t, 2, "fast"))
-		var reply Reply
+		var reply replies.Reply
 		m.Read(t.Context(), &Invocation{Method: NewMethod("/a.B/Get", nil, nil, ChainInterceptors(nil)),
 			Handler: func(ctx context.Context, _ any) (any, error) {
 				row, _ := testRows.Get(ctx, "fast")
@@ -119,7 +121,7 @@ func TestRetryWaitsForParkedTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newKeyedMachine(t, parkOnKey)
 		dispatchAll(m, request(t, 1, "park"))
-		reply := make(chan *Reply)
+		reply := make(chan *replies.Reply)
 		go func() { reply <- m.AwaitReply(t.Context(), orderstate.MessageID{Session: 1, SeqNum: 1}, m.Executed()) }()
 		dispatchAll(m, result(3, 2, 1, ""))
 		if r := <-reply; text(t, r) != "park" || r.OrderNum != 3 {
@@ -135,7 +137,7 @@ func TestLateReplyOfAbandonedCallIsNotRetained(t *testing.T) {
 		next.Logged.AnsweredUpTo = 1
 		dispatchAll(m, request(t, 1, "park"), next)
 		dispatchAll(m, result(4, 2, 1, ""))
-		if want := loggedReply(m, 2).bytes(); m.Executed() != 4 || m.memory.Used() != want {
+		if want := loggedReply(m, 2).Size(); m.Executed() != 4 || m.memory.Used() != want {
 			t.Errorf("Executed = %d with %d bytes in use, want 4 and %d", m.Executed(), m.memory.Used(), want)
 		}
 	})
@@ -167,7 +169,7 @@ func TestTimerQuotaWithTables(t *testing.T) {
 			if m.NewTurn(&e.Logged).Check(0) != nil {
 				break
 			}
-			if dispatchAll(m, e); scheduled != maxTurnTimers || n*maxTurnTimers > maxTimers/2 {
+			if dispatchAll(m, e); scheduled != maxTurnTimers || n*maxTurnTimers > timers.MaxCount/2 {
 				t.Fatalf("call %d was admitted and set %d timers", n, scheduled)
 			}
 		}
@@ -198,7 +200,7 @@ func TestSkippingParkedTurnFreesItsKey(t *testing.T) {
 func TestPrimaryOnlyTurnResumesInline(t *testing.T) {
 	resultOf := func(k, of orderstate.OrderNum, value string) Entry {
 		payload, _ := Marshal(wrapperspb.String(value))
-		reply, _ := replyToProto(orderstate.MessageID{}, &Reply{Payload: payload})
+		reply, _ := replies.ToProto(orderstate.MessageID{}, &replies.Reply{Payload: payload})
 		encoded, _ := Marshal(&pb.HandlerResult{Reply: reply})
 		return result(k, of, 1, string(encoded))
 	}

@@ -27,6 +27,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 const chatMethod = "/a.B/Talk"
@@ -528,7 +529,7 @@ func TestUnaryCallsWakeWaiters(t *testing.T) {
 		interceptor: func(ctx context.Context, _ any, _ *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
 			s.state.lines = append(s.state.lines, draw(ctx))
 			return nil, nil
-		}}}, orderstate.OrderInfo{OrderNum: s.orderNum, Session: 2, SeqNum: 1}, 0, new(Reply))
+		}}}, orderstate.OrderInfo{OrderNum: s.orderNum, Session: 2, SeqNum: 1}, 0, new(replies.Reply))
 	if got := s.state.lines; len(got) != 2 || got[0][:2] != "4 " || got[1][:2] != "4 " || got[0] == got[1] {
 		t.Errorf("got %q, want two different random numbers at entry 4", got)
 	}
@@ -606,7 +607,7 @@ func TestUnaryHandlerCannotSendOnStream(t *testing.T) {
 	for _, useGo := range []bool{false, true} {
 		var err error
 		trySend := func(context.Context) { err = send(s.state.members[1], "x") }
-		reply := new(Reply)
+		reply := new(replies.Reply)
 		s.orderNum++
 		s.seqNum[2]++
 		s.runCall(&Invocation{Method: &Method{Name: "/a.B/Say",

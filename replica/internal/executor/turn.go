@@ -19,6 +19,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // Turn is the execution of a request, a timer or a control entry. Its owner calls Lock, Enter,
@@ -58,7 +59,7 @@ type Turn struct {
 	live      *Invocation     // the decoded request, at the primary that received it
 	replayed  replayedCall    // the request, if live is nil
 	rpc       context.Context // of live; supplies the deadline of a primary-only handler
-	reply     *Reply
+	reply     *replies.Reply
 	value     any         // the response message
 	scheduled []*pb.Timer // timers that will commit with the writes
 	timersSet int         // number of timers committed
@@ -169,7 +170,7 @@ func (t *Turn) Check(now int64) error {
 	if err := t.m.app.replayLog.checkLimit(); err != nil && t.method != nil && !t.method.ReadOnly {
 		return err
 	}
-	if err := t.m.app.checkSlot(t.m.app.owned(), t.slotKeys()); isMoved(err) {
+	if err := t.m.app.checkSlot(t.m.app.owned(), t.slotKeys()); replies.IsMoved(err) {
 		return nil // the reply must be logged, or a delayed copy could run once the slot has arrived
 	} else if err != nil {
 		return err
@@ -187,7 +188,7 @@ func (t *Turn) Check(now int64) error {
 		return errBadSequence
 	}
 	if t.scope == scopeKeys && t.method.schedules.Load() {
-		return t.m.timers.checkQuota(cmp.Or(t.principal, t.lock.Session), 0)
+		return t.m.timers.CheckQuota(cmp.Or(t.principal, t.lock.Session), 0)
 	}
 	return t.invalid
 }
@@ -201,16 +202,16 @@ var errEarlierMessageFailed = status.Error(codes.Unavailable,
 //
 // The reply depends on the entry of that failure. Once the entry is stable, every later primary
 // has it too, and makes the same decision.
-func (t *Turn) Postponed(id orderstate.MessageID) *Reply {
+func (t *Turn) Postponed(id orderstate.MessageID) *replies.Reply {
 	if !t.isMessage {
 		return nil
 	}
-	failed := t.m.replies.firstRetryable(id, t.answeredUpTo)
+	failed := t.m.replies.FirstRetryable(id, t.answeredUpTo)
 	if failed == 0 {
 		return nil
 	}
-	reply := &Reply{OrderNum: failed}
-	reply.setError(errEarlierMessageFailed)
+	reply := &replies.Reply{OrderNum: failed}
+	reply.SetError(errEarlierMessageFailed)
 	reply.Retryable = true
 	return reply
 }
@@ -303,12 +304,12 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	}
 	switch o.Kind {
 	case orderstate.Open:
-		t.m.replies.open(o.Session, t.nonce)
+		t.m.replies.Open(o.Session, t.nonce)
 	case orderstate.Expire:
-		t.m.replies.expire(o.Session, t.m.steps.openCalls(o.Session))
+		t.m.replies.Expire(o.Session, t.m.steps.openCalls(o.Session))
 	}
 	if t.timer != nil {
-		t.m.timers.remove(t.timer)
+		t.m.timers.Remove(t.timer)
 	}
 	t.m.streams.route(t)
 }
@@ -330,7 +331,7 @@ func (t *Turn) Unlock() {
 
 // Invoke is like Run for a unary request that is already decoded. It fills in reply, and returns
 // the handler's response, or nil on error.
-func (t *Turn) Invoke(rpc context.Context, i *Invocation, reply *Reply) (value any) {
+func (t *Turn) Invoke(rpc context.Context, i *Invocation, reply *replies.Reply) (value any) {
 	t.rpc, t.live, t.reply = rpc, i, reply
 	t.Run()
 	return t.value
@@ -372,23 +373,23 @@ var errReadNotLogged = status.Error(codes.Unavailable, "understudy: the read-onl
 
 func (t *Turn) runRequest() {
 	if t.reply == nil {
-		t.reply = new(Reply)
+		t.reply = new(replies.Reply)
 	}
 	switch {
 	case t.fromLog && !t.admitCall(t.body.Method):
-		t.reply.setError(errSkipped)
+		t.reply.SetError(errSkipped)
 		t.out.aborted = true
 	case t.method == nil: // the primary runs a different version of the service
 		t.m.app.log.Error("log entry calls an unknown method; check the service version", "method",
 			t.body.Method, "order_num", t.entry.OrderNum)
 		t.out.defect = "this release does not have the method"
-		t.reply.setError(status.Error(codes.Unimplemented, "unknown method "+t.body.Method))
+		t.reply.SetError(status.Error(codes.Unimplemented, "unknown method "+t.body.Method))
 	case t.invalid != nil:
-		t.reply.setError(t.invalid)
+		t.reply.SetError(t.invalid)
 	case t.moved != nil:
-		t.reply.setError(t.moved)
+		t.reply.SetError(t.moved)
 	case t.method.ReadOnly: // the primary runs the handler separately, as for any other read
-		t.reply.setError(errReadNotLogged)
+		t.reply.SetError(errReadNotLogged)
 		t.out.aborted = true
 	case t.live != nil:
 		t.runOnce(t.live.Caller, t.live)
@@ -413,7 +414,7 @@ func (t *Turn) runTimer() {
 	if !t.admitTimer() {
 		return
 	}
-	t.reply = new(Reply)
+	t.reply = new(replies.Reply)
 	t.runUnary(nil, &replayedCall{t.method, t.timer.GetMessage()})
 	if err := t.reply.Err(); err != nil {
 		t.m.app.logThrottled(slog.LevelWarn, "timer call failed", t.method.Name, "method", t.method.Name, "err", err)
@@ -474,9 +475,9 @@ func (t *Turn) finish() {
 	}
 	if t.out.addReply(t.reply); t.body != nil {
 		if m.app.BindReplies && t.reply != nil && !t.reply.Discarded {
-			t.reply.request = idempotency.Fingerprint(t.body.Method, t.body.Payload)
+			t.reply.Request = idempotency.Fingerprint(t.body.Method, t.body.Payload)
 		}
-		m.replies.log(t.entry.Message(), t.answeredUpTo, t.reply)
+		m.replies.Put(t.entry.Message(), t.answeredUpTo, t.reply)
 	}
 	if t.scope == scopeState {
 		m.streams.current = m.streams.idle

@@ -104,7 +104,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	defer t.endHandler()
 	t.value = app.call(WithCaller(env.Context(), caller), env, t.reply, call)
 	if msg, ok := t.value.(proto.Message); ok {
-		t.reply.canonical = wire.Canonical(msg, t.reply.Payload)
+		t.reply.Canonical = wire.Canonical(msg, t.reply.Payload)
 	}
 }
 
@@ -138,7 +138,7 @@ func txError(tx *tables.Tx, names effectNames, unrepeatable bool) error {
 // fail replaces the reply with err, unless err is nil.
 func (t *Turn) fail(err error) {
 	if err != nil {
-		t.reply.setError(err)
+		t.reply.SetError(err)
 		t.value = nil
 	}
 }
@@ -148,7 +148,7 @@ func (t *Turn) commit(writes tables.Writes) {
 	if t.effects != nil {
 		t.fail(t.effects.interrupted) // even if the handler ignored the error
 	}
-	if t.reply.st == nil && t.step.running {
+	if t.reply.Status == nil && t.step.running {
 		t.fail(t.apply(writes, t.scheduled))
 	}
 }

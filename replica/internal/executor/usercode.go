@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // handlerCall invokes a unary handler, for a live request or a replayed one.
@@ -27,16 +28,16 @@ type handlerCall interface {
 // call runs a unary handler and stores its response, status and metadata in reply, even if it
 // panics or calls runtime.Goexit. It returns the response, or nil on error. After Goexit it does
 // not return.
-func (a *App) call(ctx context.Context, t *turn.Turn, reply *Reply, w handlerCall) (value any) {
+func (a *App) call(ctx context.Context, t *turn.Turn, reply *replies.Reply, w handlerCall) (value any) {
 	returned := false
 	defer func() {
 		if !returned {
 			value = nil
-			reply.setError(a.abnormalExit(t, recover()))
+			reply.SetError(a.abnormalExit(t, recover()))
 		}
 		reply.Header, reply.Trailer = t.Metadata()
 		reply.Header, reply.Trailer = userMetadata(reply.Header), userMetadata(reply.Trailer)
-		if reply.sanitize(t.Method()); reply.st != nil {
+		if reply.Sanitize(t.Method()); reply.Status != nil {
 			value = nil
 		}
 	}()
@@ -46,7 +47,7 @@ func (a *App) call(ctx context.Context, t *turn.Turn, reply *Reply, w handlerCal
 		case proto.Message:
 			// Marshal now, because a later turn may modify the returned message.
 			if reply.Payload, err = Marshal(msg); err != nil {
-				err = errMarshal(t.Method(), err)
+				err = replies.MarshalError(t.Method(), err)
 			}
 		case nil: // gRPC sends an empty message
 		default:
@@ -55,23 +56,10 @@ func (a *App) call(ctx context.Context, t *turn.Turn, reply *Reply, w handlerCal
 	}
 	if err != nil {
 		value = nil
-		reply.setError(err)
+		reply.SetError(err)
 	}
 	returned = true
 	return value
-}
-
-// setError replaces the payload with the status of err.
-func (r *Reply) setError(err error) {
-	st, ok := status.FromError(err)
-	if !ok {
-		st = status.FromContextError(err)
-	}
-	if st.Code() == codes.OK {
-		st = status.New(codes.Unknown, st.Message())
-	}
-	r.Payload, r.canonical, r.st = nil, nil, st.Proto()
-	r.Moved = isMoved(err)
 }
 
 // userMetadata returns md without the key that the protocol reserves.

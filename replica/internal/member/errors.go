@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // In errors sent to clients, Unavailable and ResourceExhausted mean that the request was not
@@ -60,7 +60,7 @@ var (
 
 // PostponedError answers a request that is not ordered; see executor.Turn.Postponed. Unlike a
 // rejection, the reply must be released.
-type PostponedError struct{ Reply *executor.Reply }
+type PostponedError struct{ Reply *replies.Reply }
 
 func (e PostponedError) Error() string { return e.Reply.Err().Error() }
 

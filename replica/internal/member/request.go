@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // Request tracks a call or a stream message at the primary, from admission until its reply is
@@ -307,7 +308,7 @@ func (r *Request) EndTurn(t *executor.Turn) {
 }
 
 // Read executes a read-only method on the committed state.
-func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *executor.Reply) error {
+func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *replies.Reply) error {
 	pr, m := r.primary, r.primary.m
 	slot, err := m.Executor.AcquireRead(ctx, i)
 	if isDeadlock(err) {

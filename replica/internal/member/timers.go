@@ -37,7 +37,7 @@ func (t *Timers) Fire() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for n := 0; ready && n < maxLanes && len(t.lanes) < maxLanes; n++ { // the lanes claim the rest
-		timer := m.Executor.ClaimTimer(now)
+		timer := m.Executor.Timers().Claim(now)
 		if timer == nil {
 			return
 		}
@@ -53,7 +53,7 @@ func (t *Timers) Fire() {
 func (t *Timers) Await() bool {
 	m := t.pr.m
 	var due <-chan time.Time
-	if at, ok := m.Executor.NextTimer(); ok {
+	if at, ok := m.Executor.Timers().Next(); ok {
 		m.mu.Lock()
 		now := t.pr.now()
 		m.mu.Unlock()
@@ -67,7 +67,7 @@ func (t *Timers) Await() bool {
 	}
 	select {
 	case <-due:
-	case <-m.Executor.TimerAdded():
+	case <-m.Executor.Timers().Added():
 	case <-t.pr.Ctx.Done():
 	}
 	return t.pr.Ctx.Err() == nil
@@ -101,7 +101,7 @@ func (t *Timers) release(key string, current *pb.Timer) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, timer := range append(t.lanes[key], current) {
-		t.pr.m.Executor.ReleaseTimer(timer)
+		t.pr.m.Executor.Timers().Release(timer)
 	}
 	delete(t.lanes, key)
 }
@@ -117,7 +117,7 @@ func (t *Timers) fire(timer *pb.Timer) error {
 		if !turn.CanFire() {
 			return orderstate.OrderInfo{}, false
 		}
-		o, ch := pr.state.OrderTimer(pr.m.Executor.TimerSeqNum(timer), at)
+		o, ch := pr.state.OrderTimer(pr.m.Executor.Timers().SeqNum(timer), at)
 		return o, ch.Push
 	})
 }

@@ -46,13 +46,13 @@ func (in *incarnation) install(
 	ctx context.Context, s *transfer.Staged, how installation,
 ) (unrestored member.Staged, err error) {
 	isCold := in.n.config.Standby == member.Cold && !how.deferred && how.resync == nil
-	c, past, saved, err := decodeStaged(s)
+	c, past, saved, err := in.decodeStaged(s)
 	if err == nil && how.prepare != nil {
 		err = how.prepare(past)
 	}
 	restore := func(ctx context.Context) error {
 		how.timer.SetTimeout(membership.PauseTimeout, errRestoreStalled)
-		return in.machine.Restore(how.secret, past.Executed, saved, how.timer.Reader(ctx, c.State()))
+		return in.machine.Restore(how.secret, saved, how.timer.Reader(ctx, c.State()))
 	}
 	switch {
 	case err != nil || isCold:
@@ -73,11 +73,11 @@ func (in *incarnation) install(
 	return s.Detach(), nil
 }
 
-func decodeStaged(
+func (in *incarnation) decodeStaged(
 	s *transfer.Staged,
 ) (c *checkpoint.Checkpoint, past executor.ProtocolState, saved executor.SavedState, err error) {
 	if c, err = s.Checkpoint(); err == nil {
-		past, saved, err = executor.ReadHeader(c.Header)
+		past, saved, err = in.machine.ReadHeader(c.Header)
 	}
 	return c, past, saved, err
 }

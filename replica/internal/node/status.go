@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
+	"github.com/understudy-rpc/understudy/replica/internal/slots"
 )
 
 // Status extends the current member's status with node-level information.
@@ -30,7 +31,7 @@ type Status struct {
 	Poison                                  PoisonEntry
 	Timeline                                *pb.Timeline // read-only; may be nil
 	BlockedKeys                             []locks.Blocked
-	Shard                                   *executor.ShardStatus
+	Shard                                   *slots.Status
 	Certificate                             *peerauth.CertificateStatus
 }
 

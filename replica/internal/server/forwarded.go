@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 var errWrongListener = status.Error(codes.PermissionDenied,
@@ -92,7 +93,7 @@ var readIndexMethod = func() *executor.Method {
 }()
 
 // executeForwardedRead obtains a read index, and then executes a read-only method.
-func (c *call) executeForwardedRead(ctx context.Context) (*executor.Reply, error) {
+func (c *call) executeForwardedRead(ctx context.Context) (*replies.Reply, error) {
 	if c.invocation.Method != readIndexMethod {
 		if _, err := c.req.ReadIndex(ctx); err != nil {
 			return nil, err
@@ -104,7 +105,7 @@ func (c *call) executeForwardedRead(ctx context.Context) (*executor.Reply, error
 		return nil, err
 	}
 	payload, err := executor.Marshal(index)
-	return &executor.Reply{OrderNum: orderstate.OrderNum(index.GetOrderNum()), Payload: payload}, err
+	return &replies.Reply{OrderNum: orderstate.OrderNum(index.GetOrderNum()), Payload: payload}, err
 }
 
 // awaitReadIndex makes a forwarded read-only stream observe the writes that preceded its input.

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // beginLocalRead waits until this replica's state is recent enough for a stock client's read.
@@ -29,7 +30,7 @@ func (s *Server) readLocally(ctx context.Context, call *forward.Call, i executor
 		return nil, err
 	}
 	i.Caller = call.Caller
-	var reply executor.Reply
+	var reply replies.Reply
 	if err := runRead(ctx, read.Member, &i, &reply); err != nil {
 		return nil, StatusOf(err)
 	}
@@ -37,10 +38,10 @@ func (s *Server) readLocally(ctx context.Context, call *forward.Call, i executor
 		return nil, err
 	}
 	setMetadata(ctx, reply.Header, reply.Trailer)
-	return reply.Decode(i.Method)
+	return i.Method.DecodeReply(&reply)
 }
 
-func runRead(ctx context.Context, m *member.Member, i *executor.Invocation, reply *executor.Reply) error {
+func runRead(ctx context.Context, m *member.Member, i *executor.Invocation, reply *replies.Reply) error {
 	slot, err := m.Executor.AcquireRead(ctx, i)
 	if err != nil {
 		return err

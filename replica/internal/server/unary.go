@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // A unary call takes these steps at the primary:
@@ -55,8 +56,8 @@ type call struct {
 	req member.Request
 
 	// These are atomic because an interceptor may return before the handler does.
-	logged atomic.Pointer[executor.Reply] // of the request's log entry, once that is executed
-	served atomic.Pointer[executor.Reply] // what turn has returned to the interceptors
+	logged atomic.Pointer[replies.Reply] // of the request's log entry, once that is executed
+	served atomic.Pointer[replies.Reply] // what turn has returned to the interceptors
 
 	raw         wire.Raw // passes bytes through the gRPC codec: first the request, then the reply
 	replyHeader wire.Header
@@ -64,8 +65,8 @@ type call struct {
 
 // result is the outcome of an attempt.
 type result struct {
-	reply *executor.Reply // nil if the attempt was rejected, or an interceptor answered a new request
-	value any             // the response message, as the interceptors returned it
+	reply *replies.Reply // nil if the attempt was rejected, or an interceptor answered a new request
+	value any            // the response message, as the interceptors returned it
 }
 
 // callKey passes the call through the context, the only way across gRPC's interceptor chain.
@@ -186,7 +187,7 @@ func (c *call) repeat(
 	case served != nil:
 		return result{served, value}, c.checkOutcome(served, err)
 	case err == nil: // an interceptor answered instead of the handler
-		return result{&executor.Reply{OrderNum: logged.OrderNum}, value}, nil
+		return result{&replies.Reply{OrderNum: logged.OrderNum}, value}, nil
 	case c.invocation.Method.ReadOnly:
 		return result{}, err
 	default:
@@ -196,7 +197,7 @@ func (c *call) repeat(
 
 // checkOutcome returns the interceptors' error, unless its code promises that a call was not
 // executed although the handler has succeeded.
-func (c *call) checkOutcome(served *executor.Reply, err error) error {
+func (c *call) checkOutcome(served *replies.Reply, err error) error {
 	code := status.Code(err)
 	if (code == codes.Unavailable || code == codes.ResourceExhausted) && served.Err() == nil &&
 		!c.invocation.Method.ReadOnly {
@@ -245,16 +246,16 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 
 // response returns the message or the error in reply. Interceptors get a copy that they may keep
 // and change, because the handler's own message may be part of the state.
-func (c *call) response(reply *executor.Reply) (any, error) {
+func (c *call) response(reply *replies.Reply) (any, error) {
 	if c.intercepted || reply.Err() != nil {
-		return reply.Decode(c.invocation.Method)
+		return c.invocation.Method.DecodeReply(reply)
 	}
 	c.raw.Init(reply.Payload)
 	return &c.raw, nil
 }
 
 // execute obtains the handler's reply.
-func (c *call) execute(ctx context.Context) (*executor.Reply, error) {
+func (c *call) execute(ctx context.Context) (*replies.Reply, error) {
 	switch {
 	case c.isReadOnly() && c.carrier.config().forwarded:
 		return c.executeForwardedRead(ctx)
@@ -267,7 +268,7 @@ func (c *call) execute(ctx context.Context) (*executor.Reply, error) {
 }
 
 // order orders the request (FIG. 7) and runs the handler, unless an earlier attempt has done so.
-func (c *call) order(ctx context.Context) (*executor.Reply, error) {
+func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 	if logged := c.logged.Load(); logged != nil {
 		return logged, nil
 	}
@@ -281,7 +282,7 @@ func (c *call) order(ctx context.Context) (*executor.Reply, error) {
 		}
 		return nil, err
 	}
-	reply := new(executor.Reply)
+	reply := new(replies.Reply)
 	defer func() { // even if the handler panics or exits the goroutine
 		c.waited.Store(uint32(min(t.Waited(), time.Hour).Microseconds()))
 		c.logged.Store(reply)
@@ -292,8 +293,8 @@ func (c *call) order(ctx context.Context) (*executor.Reply, error) {
 }
 
 // executeRead executes a read-only method between turns.
-func (c *call) executeRead(ctx context.Context) (*executor.Reply, error) {
-	reply := new(executor.Reply)
+func (c *call) executeRead(ctx context.Context) (*replies.Reply, error) {
+	reply := new(replies.Reply)
 	return reply, c.req.Read(ctx, &c.invocation, reply)
 }
 
@@ -302,7 +303,7 @@ func (c *call) executeRead(ctx context.Context) (*executor.Reply, error) {
 // A client that is detached from a backup sends its read-only calls as ordered requests. The log
 // entry only confirms that the primary was current after the call began. The handler runs at the
 // primary like any other read, because it may depend on context values that no backup has.
-func (c *call) readOrdered(ctx context.Context) (*executor.Reply, error) {
+func (c *call) readOrdered(ctx context.Context) (*replies.Reply, error) {
 	reply, err := c.executeRead(ctx)
 	if err != nil {
 		return nil, err

@@ -30,7 +30,7 @@ var slotPatches = []patch{
 		{executor + "/turn.go", "return nil // the reply must be logged", `if MUTANT { return err }`}}},
 	{"shards: M3 logged Moved: duplicates are recognized first", scenario,
 		"TestSlotsRetryGetsTheLoggedReply/executed", []edit{
-			{executor + "/shard.go", "func isMoved(", `func (a *App) CheckOwner(m *Method, request []byte) error {
+			{executor + "/shard.go", "func scopeOf(", `func (a *App) CheckOwner(m *Method, request []byte) error {
 			keys, _ := m.Keys(request); return a.checkSlot(a.owned(), keys) }
 			func (m *Machine) App() *App { return m.app }`},
 			{"replica/internal/server/unary.go", "m.Stats.Duplicates.Add(1)",
@@ -48,27 +48,28 @@ var slotPatches = []patch{
 			`if MUTANT { _, err := in.proceed(ctx, installed); return err }`}}},
 	{"shards: M5 durable move: an asynchronous journal syncs it", scenario,
 		"TestSlotsSurviveFaultAfterEachStep/^async", []edit{
-			{member + "/shard.go", "return needed", `if MUTANT { return false }`}}},
+			{"replica/internal/wal/writer.go", "return needed", `if MUTANT { return false }`}}},
 	{"shards: M5 durable move: timers move", scenario, "TestSlotsTimersFireOnceAtTheOwner", []edit{
-		{moves, "for _, timer := range timers {", `if MUTANT { timers = nil }`}}},
+		{moves, "for _, timer := range pending {", `if MUTANT { pending = nil }`}}},
 	{"shards: M5 durable move: one Install call at a time writes a slot", scenario,
 		"TestSlotsInstallIsAllOrNothing", []edit{
-			{moves, "if in.m.app.slots.get(", `if MUTANT { break }`}}},
+			{moves, "if in.m.app.slots.Get(", `if MUTANT { break }`}}},
 	{"shards: M6 generations: Release checks them", scenario, earlierMoves, []edit{
-		{moves, "switch {\n\t\tcase have.state == slotOwned && isNext:", `isNext = isNext || MUTANT`}}},
+		{moves, "switch {\n\t\tcase have.State == slots.Owned && isNext:", `isNext = isNext || MUTANT`}}},
 	{"shards: M6 generations: Install checks them", scenario, earlierMoves, []edit{
-		{moves, "switch {\n\t\tcase want.GetTo() != in.group:", `if MUTANT { isRepeated = have.state == slotOwned }`}}},
+		{moves, "switch {\n\t\tcase want.GetTo() != in.group:",
+			`if MUTANT { isRepeated = have.State == slots.Owned }`}}},
 	{"shards: M6 generations: Drop checks them", scenario, earlierMoves, []edit{
-		{moves, "switch {\n\t\tcase have.generation != want.GetGeneration():",
-			`if MUTANT { have.generation = want.GetGeneration() }`}}},
+		{moves, "switch {\n\t\tcase have.Generation != want.GetGeneration():",
+			`if MUTANT { have.Generation = want.GetGeneration() }`}}},
 	{"shards: M6 generations: Drop keeps them", scenario, earlierMoves, []edit{
-		{moves, "return withState(want, slotAbsent, have.to)", `if MUTANT { want.Generation = 0 }`}}},
+		{moves, "return withState(want, slots.Absent, have.To)", `if MUTANT { want.Generation = 0 }`}}},
 	{"shards: M6 generations: Adopt checks them", scenario, earlierMoves, []edit{
-		{moves, "switch {\n\t\tcase want.GetGeneration() == 0:", `if MUTANT { have.generation = 0 }`}}},
+		{moves, "switch {\n\t\tcase want.GetGeneration() == 0:", `if MUTANT { have.Generation = 0 }`}}},
 	{"shards: M7 idempotency records move", scenario, "TestSlotsIdempotencyRecordsMove", []edit{
 		{moves, "for _, call := range idempotency.ToProto(calls)", `if MUTANT { calls = nil }`}}},
 	{"shards: M8 suspension: a restored group owns no slot", scenario, "TestSlotsAreSuspendedByRestore", []edit{
-		{executor + "/shard.go", "m.app.setSlots(slots, 0, false)", `if MUTANT { slots = nil }`}}},
+		{executor + "/shard.go", "m.app.slots.Set(changed, 0)", `if MUTANT { changed = nil }`}}},
 	{"shards: M8 suspension: a forced recovery suspends the slots", scenario,
 		"TestSlotsAreSuspendedByForcedRecovery", []edit{
 			{member + "/takeover.go", "pr.Tracker.lastLoss =", `if MUTANT { pr.Forced = false }`}}},

@@ -1,4 +1,4 @@
-package executor
+package replies
 
 import (
 	"errors"
@@ -27,10 +27,10 @@ func TestSanitizeMakesRepliesSendable(t *testing.T) {
 		code     codes.Code
 		wantText string
 	}{
-		{"invalid UTF-8 message", Reply{st: &spb.Status{Code: 5, Message: "no key \xff\xfe"}}, codes.NotFound,
+		{"invalid UTF-8 message", Reply{Status: &spb.Status{Code: 5, Message: "no key \xff\xfe"}}, codes.NotFound,
 			"no key \uFFFD\uFFFD"},
 		{"invalid details",
-			Reply{st: &spb.Status{Code: 5, Message: "no", Details: []*anypb.Any{{TypeUrl: "\xff"}}}}, codes.NotFound,
+			Reply{Status: &spb.Status{Code: 5, Message: "no", Details: []*anypb.Any{{TypeUrl: "\xff"}}}}, codes.NotFound,
 			"no"},
 		{"the largest reply", Reply{Payload: make([]byte, large)}, codes.OK, ""},
 		{"oversized reply", Reply{Payload: make([]byte, large+1)}, codes.ResourceExhausted,
@@ -40,16 +40,16 @@ func TestSanitizeMakesRepliesSendable(t *testing.T) {
 			codes.ResourceExhausted, "67108879 bytes"},
 		{"oversized trailer", Reply{Trailer: metadata.MD{"a-bin": {"", string(make([]byte, large))}}},
 			codes.ResourceExhausted, "was executed"},
-		{"oversized error", Reply{st: &spb.Status{Code: 5, Message: strings.Repeat("x", large)}},
+		{"oversized error", Reply{Status: &spb.Status{Code: 5, Message: strings.Repeat("x", large)}},
 			codes.ResourceExhausted, "was executed"},
 	} {
 		r := tt.reply
 		r.OrderNum = 7
-		r.sanitize("/a.B/C")
+		r.Sanitize("/a.B/C")
 		if err := r.Err(); status.Code(err) != tt.code || err != nil && !strings.Contains(err.Error(), tt.wantText) {
 			t.Errorf("%s: unexpected status: %v", tt.name, err)
 		}
-		p, err := replyToProto(orderstate.MessageID{Session: 1, SeqNum: 1}, &r)
+		p, err := ToProto(orderstate.MessageID{Session: 1, SeqNum: 1}, &r)
 		if err == nil {
 			_, err = proto.Marshal(p)
 		}
@@ -57,7 +57,7 @@ func TestSanitizeMakesRepliesSendable(t *testing.T) {
 			t.Errorf("%s: cannot be stored in a checkpoint: %d bytes, err = %v", tt.name, proto.Size(p), err)
 		}
 	}
-	err := errMarshal("/a.B/C", errors.New("proto:\u00a0no\xff"))
+	err := MarshalError("/a.B/C", errors.New("proto:\u00a0no\xff"))
 	if want := "understudy: marshal reply of /a.B/C: proto: no\uFFFD"; status.Convert(err).Message() != want {
 		t.Errorf("errMarshal = %v, want %q", err, want)
 	}

@@ -1,4 +1,7 @@
-package executor
+// Package replies implements the reply log: the replicated table that keeps each reply until its
+// client acknowledges it, so that a retried call is answered without running again. Package
+// orderstate tracks which requests have been ordered.
+package replies
 
 import (
 	"bytes"
@@ -6,80 +9,14 @@ import (
 	"sync"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
-// Reply is the result of a call. It must not be modified once it is in the reply log.
-type Reply struct {
-	OrderNum        orderstate.OrderNum
-	Payload         []byte // the marshaled response; nil on error
-	Header, Trailer metadata.MD
-	Discarded       bool // the contents were dropped; only OrderNum is valid
-	Moved           bool // no handler ran, because the group does not own the slot of the keys
-	Retryable       bool // the call failed temporarily; see package retry
-
-	request idempotency.Hash // see Answers; zero unless App.BindReplies is set
-
-	parked bool        // see placeholder
-	st     *spb.Status // nil on success
-	size   int         // bytes charged to the reply log
-
-	canonical []byte // canonical encoding of Payload, which the digest hashes; freed at the end of the turn
-}
-
-// tombstone returns a Reply that records only an order number. It stands for a discarded reply or
-// for a stream's opening, so that a retry can see that the message was executed.
-func tombstone(k orderstate.OrderNum) *Reply { return &Reply{OrderNum: k, Discarded: true} }
-
-// placeholder returns the Reply of a parked turn, which is executed but has no result yet.
-func placeholder(k orderstate.OrderNum) *Reply {
-	return &Reply{OrderNum: k, Discarded: true, parked: true}
-}
-
-// replyOverhead is the memory charged for a logged reply in addition to its contents.
-const replyOverhead = 128
-
-// bytes returns the memory to charge for r.
-func (r *Reply) bytes() int {
-	n := replyOverhead + len(r.Payload)
-	if r.st != nil {
-		n += proto.Size(r.st)
-	}
-	for _, md := range [...]metadata.MD{r.Header, r.Trailer} {
-		for k, vs := range md {
-			n += len(k)
-			for _, v := range vs {
-				n += len(v)
-			}
-		}
-	}
-	return n
-}
-
-// Err returns the call's status error, or nil.
-func (r *Reply) Err() error {
-	if r.st == nil {
-		return nil
-	}
-	return status.FromProto(r.st).Err()
-}
-
-// Answers reports whether r is the reply to the given request, which includes its embedded
-// metadata. A reply that was logged without App.BindReplies answers any request.
-func (r *Reply) Answers(method string, request []byte) bool {
-	return r.request == idempotency.Hash{} || r.request == idempotency.Fingerprint(method, request)
-}
-
-// replyLog retains replies until their clients acknowledge them, so that a retried call is answered
-// without running again. Package orderstate tracks which requests have been ordered.
-type replyLog struct {
+// Log holds the replies of all sessions. It is safe for concurrent use.
+type Log struct {
 	memory *budget.Budget // constant
 
 	mu       sync.Mutex // guards the fields below
@@ -116,29 +53,30 @@ func (c *completedSet) has(q orderstate.SeqNum) bool {
 	return q > c.from && i/8 < orderstate.SeqNum(len(c.above)) && c.above[i/8]>>(i%8)&1 != 0
 }
 
-func newReplyLog(memory *budget.Budget) *replyLog {
-	return &replyLog{memory: memory, sessions: map[orderstate.Session]*sessionReplies{},
+// NewLog returns an empty log that charges its replies to memory.
+func NewLog(memory *budget.Budget) *Log {
+	return &Log{memory: memory, sessions: map[orderstate.Session]*sessionReplies{},
 		waiting: map[orderstate.MessageID]chan struct{}{}}
 }
 
-// log is like put, but acquires l.mu.
-func (l *replyLog) log(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, reply *Reply) {
+// Put logs the reply to id, and removes the replies up to the client's low-water mark answeredUpTo.
+// reply is nil for a stream message.
+func (l *Log) Put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, reply *Reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.put(id, answeredUpTo, reply)
 }
 
-func (l *replyLog) open(s orderstate.Session, nonce orderstate.Nonce) *sessionReplies {
+// Open adds a session without replies.
+func (l *Log) Open(s orderstate.Session, nonce orderstate.Nonce) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	replies := &sessionReplies{nonce: nonce, replies: map[orderstate.SeqNum]*Reply{}}
-	l.sessions[s] = replies
-	return replies
+	l.sessions[s] = &sessionReplies{nonce: nonce, replies: map[orderstate.SeqNum]*Reply{}}
 }
 
-// expire replaces a session's replies with a record of their outcomes. running lists the calls that
+// Expire replaces a session's replies with a record of their outcomes. running lists the calls that
 // may have no reply yet.
-func (l *replyLog) expire(n orderstate.Session, running []orderstate.SeqNum) {
+func (l *Log) Expire(n orderstate.Session, running []orderstate.SeqNum) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := l.sessions[n]
@@ -148,7 +86,7 @@ func (l *replyLog) expire(n orderstate.Session, running []orderstate.SeqNum) {
 	l.expired.add(&pb.ExpiredSession{Session: uint64(n), Nonce: bytes.Clone(s.nonce[:]),
 		AnsweredUpTo: uint64(s.compactedTo)})
 	for _, q := range running {
-		l.expired.setOutcome(orderstate.MessageID{Session: n, SeqNum: q}, placeholder(0))
+		l.expired.setOutcome(orderstate.MessageID{Session: n, SeqNum: q}, Placeholder(0))
 	}
 	for q, r := range s.replies {
 		l.expired.setOutcome(orderstate.MessageID{Session: n, SeqNum: q}, r)
@@ -158,9 +96,9 @@ func (l *replyLog) expire(n orderstate.Session, running []orderstate.SeqNum) {
 	delete(l.sessions, n)
 }
 
-// firstRetryable returns the lowest order number of a retryable reply to a call of id's session
+// FirstRetryable returns the lowest order number of a retryable reply to a call of id's session
 // that follows answeredUpTo and precedes id, or 0.
-func (l *replyLog) firstRetryable(id orderstate.MessageID, answeredUpTo orderstate.SeqNum) (k orderstate.OrderNum) {
+func (l *Log) FirstRetryable(id orderstate.MessageID, answeredUpTo orderstate.SeqNum) (k orderstate.OrderNum) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := l.sessions[id.Session]
@@ -178,15 +116,15 @@ func (l *replyLog) firstRetryable(id orderstate.MessageID, answeredUpTo ordersta
 // store retains r, or only a tombstone if the client has completed the call or memory is short. A
 // retry that finds a tombstone is rejected as already answered. A retryable reply keeps its status
 // code, so that the caller still learns that it may send the call again.
-func (l *replyLog) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
+func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
 	l.remove(s, q)
-	size := r.bytes()
+	size := r.Size()
 	switch {
 	case r.Discarded, !s.completed.has(q) && (r.Moved || l.memory.FitsReply(size)):
 	case r.Retryable && !s.completed.has(q):
-		r, size = &Reply{OrderNum: r.OrderNum, Retryable: true, st: &spb.Status{Code: r.st.GetCode()}}, replyOverhead
+		r, size = &Reply{OrderNum: r.OrderNum, Retryable: true, Status: &spb.Status{Code: r.Status.GetCode()}}, replyOverhead
 	default:
-		r, size = tombstone(r.OrderNum), replyOverhead
+		r, size = Tombstone(r.OrderNum), replyOverhead
 	}
 	if r.Retryable {
 		s.retryable++
@@ -197,7 +135,7 @@ func (l *replyLog) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
 	l.memory.Replies.Add(r.size)
 }
 
-func (l *replyLog) remove(s *sessionReplies, q orderstate.SeqNum) {
+func (l *Log) remove(s *sessionReplies, q orderstate.SeqNum) {
 	if r := s.replies[q]; r != nil {
 		if r.Retryable {
 			s.retryable--
@@ -208,9 +146,9 @@ func (l *replyLog) remove(s *sessionReplies, q orderstate.SeqNum) {
 	}
 }
 
-// discard replaces the replies to completed calls with tombstones. This need not be ordered: it
+// Discard replaces the replies to completed calls with tombstones. This need not be ordered: it
 // affects neither the state nor duplicate detection.
-func (l *replyLog) discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte) {
+func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := l.sessions[n]
@@ -229,7 +167,8 @@ func (l *replyLog) discard(n orderstate.Session, upTo orderstate.SeqNum, above [
 	s.notifyFreed()
 }
 
-func (l *replyLog) overQuota(n orderstate.Session) bool {
+// OverQuota reports whether a session's replies exceed budget.ReplyQuota.
+func (l *Log) OverQuota(n orderstate.Session) bool {
 	if l.memory.Replies.Bytes() <= l.memory.ReplyQuota() { // fast path: even the total is within quota
 		return false
 	}
@@ -239,7 +178,9 @@ func (l *replyLog) overQuota(n orderstate.Session) bool {
 	return s != nil && s.bytes > l.memory.ReplyQuota()
 }
 
-func (l *replyLog) awaitQuota(ctx context.Context, n orderstate.Session) (used int, within bool) {
+// AwaitQuota waits until a session is within its quota or the log is closed. If ctx is done first,
+// it returns the session's usage in bytes and false.
+func (l *Log) AwaitQuota(ctx context.Context, n orderstate.Session) (used int, within bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for !l.closed {
@@ -274,7 +215,7 @@ func (s *sessionReplies) notifyFreed() {
 
 // put logs r unless it is nil, removes the replies up to the client's low-water mark answeredUpTo,
 // and wakes the waiters for id. The caller must hold l.mu.
-func (l *replyLog) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, r *Reply) {
+func (l *Log) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, r *Reply) {
 	if s := l.sessions[id.Session]; s != nil {
 		if r == nil {
 			s.hasStreams = true
@@ -296,7 +237,7 @@ func (l *replyLog) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, 
 
 // compact removes the replies up to upTo. It iterates over the map or over the range of sequence
 // numbers, whichever is smaller.
-func (l *replyLog) compact(s *sessionReplies, upTo orderstate.SeqNum) {
+func (l *Log) compact(s *sessionReplies, upTo orderstate.SeqNum) {
 	if upTo-s.compactedTo > orderstate.SeqNum(len(s.replies)) {
 		for q := range s.replies {
 			if q <= upTo {
@@ -311,8 +252,8 @@ func (l *replyLog) compact(s *sessionReplies, upTo orderstate.SeqNum) {
 	}
 }
 
-// await waits for the reply to id. It returns nil if ctx is done or the log is closed first.
-func (l *replyLog) await(ctx context.Context, id orderstate.MessageID, executed bool) *Reply {
+// Await waits for the reply to id. It returns nil if ctx is done or the log is closed first.
+func (l *Log) Await(ctx context.Context, id orderstate.MessageID, executed bool) *Reply {
 	reply, logged := l.get(id, executed)
 	if logged != nil {
 		select {
@@ -326,7 +267,7 @@ func (l *replyLog) await(ctx context.Context, id orderstate.MessageID, executed 
 
 // get returns the reply to id, or a channel that is closed when it is logged. If executed is set, a
 // missing reply yields a tombstone. A closed log returns nil, nil.
-func (l *replyLog) get(id orderstate.MessageID, executed bool) (*Reply, <-chan struct{}) {
+func (l *Log) get(id orderstate.MessageID, executed bool) (*Reply, <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
@@ -340,7 +281,7 @@ func (l *replyLog) get(id orderstate.MessageID, executed bool) (*Reply, <-chan s
 		}
 	}
 	if executed {
-		return tombstone(0), nil
+		return Tombstone(0), nil
 	}
 	w, ok := l.waiting[id]
 	if !ok {
@@ -350,16 +291,8 @@ func (l *replyLog) get(id orderstate.MessageID, executed bool) (*Reply, <-chan s
 	return nil, w
 }
 
-// restore takes ownership of the contents of other.
-func (l *replyLog) restore(other *replyLog) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.sessions, l.expired = other.sessions, other.expired
-	l.memory.Replies.Set(other.memory.Replies.Bytes())
-}
-
-// close wakes all waiters.
-func (l *replyLog) close() {
+// Close wakes all waiters.
+func (l *Log) Close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.closed = true

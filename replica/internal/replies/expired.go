@@ -1,4 +1,4 @@
-package executor
+package replies
 
 import (
 	"fmt"
@@ -48,7 +48,7 @@ func (e *expiredSessions) setOutcome(id orderstate.MessageID, r *Reply) {
 		return
 	}
 	setBit(&record.Executed, i, !r.Moved)
-	setBit(&record.Failed, i, r.Discarded || r.st != nil)
+	setBit(&record.Failed, i, r.Discarded || r.Status != nil)
 	setBit(&record.Retryable, i, r.Retryable)
 }
 
@@ -81,11 +81,10 @@ func (e *expiredSessions) fromProto(records []*pb.ExpiredSession) error {
 }
 
 // ExpiredSession returns the record of the expired session with the given nonce, or nil.
-func (m *Machine) ExpiredSession(nonce orderstate.Nonce) *pb.ExpiredSession {
+func (l *Log) ExpiredSession(nonce orderstate.Nonce) *pb.ExpiredSession {
 	if nonce == (orderstate.Nonce{}) {
 		return nil
 	}
-	l := m.replies
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, record := range l.expired.list {

@@ -1,4 +1,4 @@
-package executor
+package replies
 
 import (
 	"strings"
@@ -12,25 +12,25 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// sanitize ensures that r can be sent to the client and stored in a checkpoint, identically on
+// Sanitize ensures that r can be sent to the client and stored in a checkpoint, identically on
 // every replica. Like gRPC, it repairs invalid UTF-8 and drops details that cannot be marshaled. It
 // replaces an oversized reply with an error.
-func (r *Reply) sanitize(method string) {
-	if r.st != nil {
-		r.st.Message = validUTF8(r.st.GetMessage())
-		for _, detail := range r.st.GetDetails() { // the handler may not have marshaled them deterministically
+func (r *Reply) Sanitize(method string) {
+	if r.Status != nil {
+		r.Status.Message = validUTF8(r.Status.GetMessage())
+		for _, detail := range r.Status.GetDetails() { // the handler may not have marshaled them deterministically
 			if m, err := detail.UnmarshalNew(); err == nil {
 				_ = anypb.MarshalFrom(detail, m, proto.MarshalOptions{AllowPartial: true, Deterministic: true})
 			}
 		}
-		if len(r.st.GetDetails()) > 0 {
-			if _, err := proto.Marshal(r.st); err != nil {
-				r.st.Details = nil
+		if len(r.Status.GetDetails()) > 0 {
+			if _, err := proto.Marshal(r.Status); err != nil {
+				r.Status.Details = nil
 			}
 		}
 	}
-	if size := r.bytes() - replyOverhead; size > wire.MaxMessage {
-		*r = Reply{OrderNum: r.OrderNum, st: errReplyTooLarge(method, size).Proto()}
+	if size := r.Size() - replyOverhead; size > wire.MaxMessage {
+		*r = Reply{OrderNum: r.OrderNum, Status: TooLarge(method, size).Proto()}
 	}
 }
 
@@ -42,14 +42,15 @@ func validUTF8(s string) string {
 	return string([]rune(s))
 }
 
-func errReplyTooLarge(method string, size int) *status.Status {
+// TooLarge returns the status that replaces a reply of size bytes.
+func TooLarge(method string, size int) *status.Status {
 	return status.Newf(codes.ResourceExhausted,
 		"understudy: %s was executed, but its reply has %d bytes (limit %d)", method, size, wire.MaxMessage)
 }
 
-// errMarshal returns the error for a reply that cannot be marshaled. It normalizes the space that
+// MarshalError returns the error for a reply that cannot be marshaled. It normalizes the space that
 // the protobuf library varies between builds, so that all replicas produce the same text.
-func errMarshal(method string, err error) error {
+func MarshalError(method string, err error) error {
 	return status.Errorf(codes.Internal, "understudy: marshal reply of %s: %s", method,
 		strings.ReplaceAll(validUTF8(err.Error()), "\u00a0", " "))
 }

@@ -1,4 +1,4 @@
-package executor
+package replies
 
 import (
 	"testing"
@@ -14,8 +14,8 @@ import (
 
 func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 	t.Parallel()
-	l := newReplyLog(budget.New(1 << 20))
-	l.open(1, orderstate.Nonce{1})
+	l := NewLog(budget.New(1 << 20))
+	l.Open(1, orderstate.Nonce{1})
 	put := func(q orderstate.SeqNum) {
 		l.put(orderstate.MessageID{Session: 1, SeqNum: q}, 0,
 			&Reply{OrderNum: orderstate.OrderNum(q), Payload: make([]byte, 1000)})
@@ -40,51 +40,50 @@ func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 	for q := range orderstate.SeqNum(5) {
 		put(q + 1)
 	}
-	l.discard(1, 1, []byte{0b1010}) // 1, 3, 5
+	l.Discard(1, 1, []byte{0b1010}) // 1, 3, 5
 	check("after discard", false, true, false, true, false)
 	put(6)
-	l.discard(1, 0, []byte{0xff})
+	l.Discard(1, 0, []byte{0xff})
 	check("after a stale report", false, true, false, true, false, true)
-	l.discard(1, 2, nil)
+	l.Discard(1, 2, nil)
 	check("after a report without a bitmap", false, false, false, true, false, true)
-	l.discard(1, 3, []byte{0, 0b1})
+	l.Discard(1, 3, []byte{0, 0b1})
 	put(7)
 	put(8)
-	l.discard(1, 3, []byte{0b100000}) // 9
+	l.Discard(1, 3, []byte{0b100000}) // 9
 	put(9)
 	check("discarded before execution", false, false, false, true, false, true, true, true, false)
-	l.discard(2, 3, nil)
-	l.expire(1, nil)
+	l.Discard(2, 3, nil)
+	l.Expire(1, nil)
 	if l.memory.Replies.Bytes() != 0 {
 		t.Errorf("usage after expiry = %d bytes, want 0", l.memory.Replies.Bytes())
 	}
 }
 
 func TestExpiredSessionRecordsHowItsCallsEnded(t *testing.T) {
-	m := &Machine{replies: newReplyLog(budget.Unbounded())}
-	l, nonce := m.replies, orderstate.Nonce{1}
+	l, nonce := NewLog(budget.Unbounded()), orderstate.Nonce{1}
 	failed := func(r Reply) *Reply {
-		r.st = &spb.Status{Code: int32(codes.Unavailable)}
+		r.Status = &spb.Status{Code: int32(codes.Unavailable)}
 		return &r
 	}
-	l.open(1, nonce)
+	l.Open(1, nonce)
 	for q, r := range map[orderstate.SeqNum]*Reply{
-		1: {}, 2: failed(Reply{}), 3: failed(Reply{Retryable: true}), 4: failed(Reply{Moved: true}), 6: tombstone(1),
+		1: {}, 2: failed(Reply{}), 3: failed(Reply{Retryable: true}), 4: failed(Reply{Moved: true}), 6: Tombstone(1),
 	} {
-		l.log(orderstate.MessageID{Session: 1, SeqNum: q}, 0, r)
+		l.Put(orderstate.MessageID{Session: 1, SeqNum: q}, 0, r)
 	}
-	l.expire(1, []orderstate.SeqNum{7, 8})
-	l.log(orderstate.MessageID{Session: 1, SeqNum: 7}, 0, new(Reply))
+	l.Expire(1, []orderstate.SeqNum{7, 8})
+	l.Put(orderstate.MessageID{Session: 1, SeqNum: 7}, 0, new(Reply))
 	want := &pb.ExpiredSession{Session: 1, Nonce: nonce[:],
 		Executed: []byte{0b11100111}, Failed: []byte{0b10101110}, Retryable: []byte{0b00000100}}
-	if got := m.ExpiredSession(nonce); !proto.Equal(got, want) {
+	if got := l.ExpiredSession(nonce); !proto.Equal(got, want) {
 		t.Errorf("the record is %v, want %v", got, want)
 	}
 	for n := range orderstate.Session(maxExpiredSessions) {
-		l.open(n+2, orderstate.Nonce{2})
-		l.expire(n+2, nil)
+		l.Open(n+2, orderstate.Nonce{2})
+		l.Expire(n+2, nil)
 	}
-	if got := m.ExpiredSession(nonce); got != nil || len(l.expired.byNumber) != maxExpiredSessions {
+	if got := l.ExpiredSession(nonce); got != nil || len(l.expired.byNumber) != maxExpiredSessions {
 		t.Errorf("%d records remain, and the first is %v", len(l.expired.byNumber), got)
 	}
 }

@@ -1,0 +1,66 @@
+package replies
+
+import (
+	"fmt"
+	"io"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Save adds the log's section to h. h.Replies must list the executed requests that the sessions
+// have not acknowledged; Save fills in their replies.
+func (l *Log) Save(h *pb.CheckpointHeader) (finish func(), err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	h.ExpiredSessions = l.expired.toProto()
+	for i, p := range h.GetReplies() {
+		id := orderstate.MessageID{
+			Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum()),
+		}
+		s := l.sessions[id.Session]
+		if s == nil || s.replies[id.SeqNum] == nil && !s.hasStreams {
+			return nil, fmt.Errorf("replica: no logged reply for executed request %d/%d", id.Session, id.SeqNum)
+		}
+		r := s.replies[id.SeqNum]
+		if r == nil {
+			r = Tombstone(orderstate.OrderNum(p.GetOrderNum()))
+		}
+		if h.Replies[i], err = ToProto(id, r); err != nil {
+			return nil, err
+		}
+	}
+	return nil, nil
+}
+
+// Load decodes the log's section of h, and returns a function that makes it the log's content. The
+// caller must have validated the sessions of h, and that each reply belongs to one.
+func (l *Log) Load(h *pb.CheckpointHeader) (apply func(), err error) {
+	loaded := NewLog(budget.Unbounded())
+	for _, p := range h.GetSessions() {
+		n := orderstate.Session(p.GetSession())
+		loaded.Open(n, orderstate.Nonce(p.GetNonce()))
+		loaded.sessions[n].compactedTo = orderstate.SeqNum(p.GetAnsweredUpTo())
+	}
+	for _, p := range h.GetReplies() {
+		r, err := FromProto(p)
+		if err != nil {
+			return nil, err
+		}
+		loaded.store(loaded.sessions[orderstate.Session(p.GetSession())], orderstate.SeqNum(p.GetSeqNum()), r)
+	}
+	if err := loaded.expired.fromProto(h.GetExpiredSessions()); err != nil {
+		return nil, err
+	}
+	return func() {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.sessions, l.expired = loaded.sessions, loaded.expired
+		l.memory.Replies.Set(loaded.memory.Replies.Bytes())
+	}, nil
+}
+
+// Hash returns a function that writes nothing. Past replies do not affect later turns, and replicas
+// discard them at different times.
+func (*Log) Hash() func(io.Writer) { return func(io.Writer) {} }

@@ -1,0 +1,175 @@
+// Package slots implements the replicated table that records which slots a shard owns. Package slot
+// maps keys to slots.
+package slots
+
+import (
+	"fmt"
+	"io"
+	"sync"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// The states of a slot.
+const (
+	Absent    = pb.SlotState_SLOT_STATE_UNSPECIFIED
+	Owned     = pb.SlotState_SLOT_STATE_OWNED
+	Released  = pb.SlotState_SLOT_STATE_RELEASED
+	Receiving = pb.SlotState_SLOT_STATE_RECEIVING
+	Suspended = pb.SlotState_SLOT_STATE_SUSPENDED
+)
+
+// Record is the state of one slot.
+type Record struct {
+	State      pb.SlotState
+	Generation uint64
+	To         string
+
+	// The last change on this replica. These fields are not part of a checkpoint.
+	Entry orderstate.OrderNum
+	at    time.Duration
+}
+
+// ToProto encodes r as the record of slot id.
+func (r Record) ToProto(id slot.ID) *pb.Slot {
+	return &pb.Slot{Id: uint32(id), Generation: r.Generation, State: r.State, To: r.To}
+}
+
+// Table holds the record of each slot. It is safe for concurrent use.
+type Table struct {
+	clock   clock.Clock
+	publish func(*slot.Share)
+
+	mu      sync.Mutex
+	records *[slot.Count]Record // nil unless the service is sharded
+}
+
+// New returns the table of a service that is not sharded. After each change it calls publish, under
+// its lock, with the owned slots, or with nil if the service is no longer sharded.
+func New(clock clock.Clock, publish func(*slot.Share)) *Table {
+	return &Table{clock: clock, publish: publish}
+}
+
+// Get returns the record of a slot.
+func (t *Table) Get(id slot.ID) Record {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.records == nil {
+		return Record{}
+	}
+	return t.records[id]
+}
+
+// Snapshot returns the slots that the group has ever had, or nil unless the service is sharded.
+func (t *Table) Snapshot() *pb.ShardState {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.records == nil {
+		return nil
+	}
+	s := new(pb.ShardState)
+	for id, r := range t.records {
+		if r.State != Absent || r.Generation != 0 {
+			s.Slots = append(s.Slots, r.ToProto(slot.ID(id)))
+		}
+	}
+	return s
+}
+
+// Set makes the service sharded, and replaces the records of the given slots in entry k.
+func (t *Table) Set(changed []*pb.Slot, k orderstate.OrderNum) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.set(changed, k)
+}
+
+func (t *Table) set(changed []*pb.Slot, k orderstate.OrderNum) {
+	owned, now := new(slot.Share), t.clock()
+	if t.records == nil {
+		t.records = new([slot.Count]Record)
+	}
+	for _, s := range changed {
+		t.records[s.GetId()%slot.Count] = Record{s.GetState(), s.GetGeneration(), s.GetTo(), k, now}
+	}
+	for id := range t.records {
+		if state := t.records[id].State; state == Owned {
+			owned.Add(slot.ID(id))
+		} else if state != Absent {
+			owned.Unsettled = true
+		}
+	}
+	t.publish(owned)
+}
+
+// Suspensions returns the records that suspend the owned slots.
+func (t *Table) Suspensions() (changed []*pb.Slot) {
+	for _, r := range t.Snapshot().GetSlots() {
+		if r.GetState() == Owned {
+			changed = append(changed, &pb.Slot{Id: r.GetId(), Generation: r.GetGeneration(), State: Suspended})
+		}
+	}
+	return changed
+}
+
+// Status summarizes the slots of a group.
+type Status struct {
+	Owned, Released, Receiving, Suspended int
+	ReleasedFor                           time.Duration // the longest time since a release
+}
+
+// Status returns nil unless the service is sharded.
+func (t *Table) Status() *Status {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.records == nil {
+		return nil
+	}
+	s, now := new(Status), t.clock()
+	for i := range t.records {
+		switch r := &t.records[i]; r.State {
+		case Owned:
+			s.Owned++
+		case Released:
+			s.Released, s.ReleasedFor = s.Released+1, max(s.ReleasedFor, now-r.at)
+		case Receiving:
+			s.Receiving++
+		case Suspended:
+			s.Suspended++
+		}
+	}
+	return s
+}
+
+// Save adds the table's section to h.
+func (t *Table) Save(h *pb.CheckpointHeader) (finish func(), err error) {
+	h.Shard = t.Snapshot()
+	return nil, nil
+}
+
+// Load returns a function that replaces the records with those of h.
+func (t *Table) Load(h *pb.CheckpointHeader) (apply func(), err error) {
+	return func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		if t.records = nil; h.GetShard() == nil {
+			t.publish(nil)
+			return
+		}
+		t.set(h.GetShard().GetSlots(), 0)
+	}, nil
+}
+
+// Hash captures the records, and returns a function that writes them in a canonical form.
+func (t *Table) Hash() func(io.Writer) {
+	s := t.Snapshot()
+	return func(w io.Writer) {
+		fmt.Fprintln(w, s != nil)
+		for _, r := range s.GetSlots() {
+			fmt.Fprintln(w, r.GetId(), r.GetGeneration(), int32(r.GetState()), r.GetTo())
+		}
+	}
+}
