@@ -76,12 +76,13 @@ var layers = []layer{
 	{"replica/internal/executor", []string{"proto", "orderstate", "internal/checkpoint", "internal/wire",
 		"internal/turn", "internal/method", "internal/tables", "replica/internal/locks", "replica/internal/nested",
 		"replica/internal/idempotency", "replica/internal/work", "replica/internal/replies", "replica/internal/timers",
-		"replica/internal/slots"},
+		"replica/internal/slots", "replica/internal/verify"},
 		"execution is independent of roles, elections and peers"},
 	{"replica/internal/replies", []string{"proto", "orderstate", "internal/wire", "replica/internal/idempotency"},
 		"it is a replicated table, and runs no handler"},
 	{"replica/internal/timers", []string{"proto", "orderstate"}, "it is a replicated table, and runs no handler"},
 	{"replica/internal/slots", []string{"proto", "orderstate"}, "it is a replicated table, and runs no handler"},
+	{"replica/internal/verify", []string{"orderstate"}, "its verdicts depend only on their arguments"},
 	{"replica/internal/wal", []string{"proto", "orderstate", "journal", "internal/checkpoint", "internal/wire",
 		"internal/method"},
 		"it receives the content of each record as values, and knows no role"},
@@ -90,7 +91,8 @@ var layers = []layer{
 		"it moves and verifies bytes; only package node installs a state"},
 	{"replica/internal/member", []string{".", "proto", "orderstate", "replica/internal/wal", "internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/method", "election", "replica/internal/executor",
-		"replica/internal/lease", "replica/internal/lifecycle", "replica/internal/membership", "replica/internal/replies"},
+		"replica/internal/lease", "replica/internal/lifecycle", "replica/internal/membership",
+		"replica/internal/replies", "replica/internal/verify"},
 		"it holds protocol state under one lock; packages node and server do the I/O"},
 	{"replica/internal/lease", []string{"election/record"},
 		"its decisions depend only on their arguments, so the model checker can run them"},
@@ -147,6 +149,7 @@ var bans = []ban{
 	pure("replica/internal/lifecycle"),
 	pure("replica/internal/lease"),
 	pure("replica/internal/membership"),
+	pure("replica/internal/verify"),
 	{imports: []string{"google.golang.org/grpc"}, in: "internal/client",
 		reason: "package transport does the I/O, so the client is testable without a connection"},
 	{imports: []string{"google.golang.org/grpc"}, exact: true, in: "replica/internal/member",
@@ -178,7 +181,7 @@ var standardOnly = []string{"orderstate"}
 
 // sequential lists the directories that use no goroutines or channels.
 var sequential = []string{"election/record", "orderstate", "replica/internal/lease", "replica/internal/lifecycle",
-	"replica/internal/membership"}
+	"replica/internal/membership", "replica/internal/verify"}
 
 // noGoroutines lists the directories that may block but may not start goroutines.
 var noGoroutines = []string{"replica/internal/member"}

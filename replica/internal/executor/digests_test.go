@@ -15,6 +15,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // digest returns the running sum of m's digests.
@@ -92,8 +93,23 @@ func mismatchedPair(t *testing.T, n int, when func(turn int) bool) (local, remot
 	return machines[0], machines[1]
 }
 
+// comparison compares the digests of a machine with those that it receives.
+type comparison struct {
+	*verify.Comparison
+	local *Machine
+}
+
+func newComparison(local *Machine, joiner bool) *comparison {
+	return &comparison{verify.NewComparison(joiner), local}
+}
+
+func (c *comparison) FindMismatch() (d *verify.Mismatch) {
+	c.local.Digests.Use(func(s *verify.Sums) { d = c.Comparison.FindMismatch(s) })
+	return d
+}
+
 // compare feeds the digests of remote to c, and returns the mismatch that c finds, or nil.
-func compare(t *testing.T, c *Comparison, remote *Machine) *Mismatch {
+func compare(t *testing.T, c *comparison, remote *Machine) *verify.Mismatch {
 	t.Helper()
 	for range 2 {
 		if err := c.Receive(remote.Digests.Newest(c.Unlocated != nil, nil)); err != nil {
@@ -111,7 +127,7 @@ func TestComparisonLocatesMismatch(t *testing.T) {
 	t.Parallel()
 	for _, n := range []int{20, 5000} {
 		local, remote := mismatchedPair(t, n, func(turn int) bool { return turn == n-10 })
-		c := local.Digests.Compare(false)
+		c := newComparison(local, false)
 		d := compare(t, c, remote)
 		if want := orderstate.OrderNum(n - 10 + 1); d == nil || d.First != want || d.Last != want ||
 			d.Method != method || d.Detail != "status or metadata" {
@@ -122,7 +138,7 @@ func TestComparisonLocatesMismatch(t *testing.T) {
 		}
 	}
 	local, remote := mismatchedPair(t, 20, func(int) bool { return false })
-	if d := compare(t, local.Digests.Compare(false), remote); d != nil {
+	if d := compare(t, newComparison(local, false), remote); d != nil {
 		t.Errorf("comparison of equal replicas = %+v, want nil", d)
 	}
 }
@@ -153,7 +169,7 @@ func TestStreamDigestsMatchOnAllReplicas(t *testing.T) {
 		if digest(tt.m) != digest(s.Machine) || digest(tt.m) == 0 {
 			t.Errorf("%s: digest = %x, want the primary's %x", name, digest(tt.m), digest(s.Machine))
 		}
-		if d := compare(t, tt.m.Digests.Compare(false), s.Machine); d != nil {
+		if d := compare(t, newComparison(tt.m, false), s.Machine); d != nil {
 			t.Errorf("%s: unexpected mismatch: %+v", name, d)
 		}
 	}
@@ -162,17 +178,17 @@ func TestStreamDigestsMatchOnAllReplicas(t *testing.T) {
 func TestComparisonRejectsInvalidAndDefersFutureDigests(t *testing.T) {
 	t.Parallel()
 	local, remote := mismatchedPair(t, 3, func(turn int) bool { return turn == 2 })
-	c := local.Digests.Compare(false)
+	c := newComparison(local, false)
 	for _, tt := range []struct {
 		last orderstate.OrderNum
 		sums int
-	}{{0, 2}, {3, 5}, {1 << 60, MaxDigests + 1}} {
+	}{{0, 2}, {3, 5}, {1 << 60, verify.MaxDigests + 1}} {
 		if err := c.Receive(tt.last, make([]uint64, tt.sums)); err == nil {
 			t.Errorf("Receive accepted %d sums ending at entry %d, want an error", tt.sums, tt.last)
 		}
 	}
 	replayAll(t, remote, request(t, 4, ""), request(t, 5, ""))
-	c.Unlocated = new(Mismatch)
+	c.Unlocated = new(verify.Mismatch)
 	if d := compare(t, c, remote); d != nil {
 		t.Errorf("got %+v before the entries were executed locally, want nil", d)
 	}
@@ -188,17 +204,17 @@ func TestComparisonRejectsInvalidAndDefersFutureDigests(t *testing.T) {
 // A mismatch older than the retained digests cannot be located exactly.
 func TestOldMismatchIsReportedAsRange(t *testing.T) {
 	t.Parallel()
-	local, remote := mismatchedPair(t, 2*MaxDigests, func(turn int) bool { return turn == 100 })
-	c := local.Digests.Compare(false)
-	c.upTo = 50
-	if d := compare(t, c, remote); d == nil || d.First != 51 || d.Last <= 100 || d.Last > MaxDigests+2 ||
+	local, remote := mismatchedPair(t, 2*verify.MaxDigests, func(turn int) bool { return turn == 100 })
+	c := newComparison(local, false)
+	c.Comparison = verify.NewComparisonAfter(50)
+	if d := compare(t, c, remote); d == nil || d.First != 51 || d.Last <= 100 || d.Last > verify.MaxDigests+2 ||
 		d.Method != "" {
 		t.Errorf("got %+v, want a range that starts at 51 and includes 101", d)
 	}
-	if d := compare(t, local.Digests.Compare(false), remote); d != nil {
+	if d := compare(t, newComparison(local, false), remote); d != nil {
 		t.Errorf("new comparison = %+v, want the old mismatch ignored", d)
 	}
-	if d := compare(t, local.Digests.Compare(true), remote); d == nil || d.First != 1 {
+	if d := compare(t, newComparison(local, true), remote); d == nil || d.First != 1 {
 		t.Errorf("joiner's comparison = %+v, want a range that starts at 1", d)
 	}
 }
@@ -214,10 +230,10 @@ func TestComparisonPrefersSignificantMismatch(t *testing.T) {
 		return m
 	}
 	local := failWith("a", codes.Aborted)
-	if d := compare(t, local.Digests.Compare(false), failWith("b", codes.Aborted)); d == nil || d.Significant {
+	if d := compare(t, newComparison(local, false), failWith("b", codes.Aborted)); d == nil || d.Significant {
 		t.Errorf("only error texts differ: got %#v, want an insignificant mismatch", d)
 	}
-	d := compare(t, local.Digests.Compare(false), failWith("b", codes.Internal))
+	d := compare(t, newComparison(local, false), failWith("b", codes.Internal))
 	if d == nil || !d.Significant || d.First != 3 {
 		t.Errorf("error texts and a status code differ: got %#v, want a significant mismatch at entry 3", d)
 	}

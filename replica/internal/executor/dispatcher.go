@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // MaxBatch and maxBatchTime limit how many entries a backup starts, and for how long, before it
@@ -155,8 +156,8 @@ func (m *Machine) dispatchResult(ctx context.Context, e *Entry) error {
 	s.orderNum, s.replayed = e.OrderNum, true
 	r := decodeResult(e.Logged.Body.(*wire.Body).Payload)
 	t := m.steps.claim(r.turn())
-	if t == nil && r.GetCaller() == nil && r.GetShard() == nil && isFinal(m.Checksums.Get(e.OrderNum)) {
-		m.Verify(Result{OrderNum: e.OrderNum, Defect: "a side effect that this replica did not request"})
+	if t == nil && r.GetCaller() == nil && r.GetShard() == nil && verify.IsFinal(m.Checksums.Get(e.OrderNum)) {
+		m.Verify(verify.Result{OrderNum: e.OrderNum, Defect: "a side effect that this replica did not request"})
 	}
 	if m.applyResult(t, s, r); t != nil && t.locksState() { // so that IsStateLocked is current when Replay returns
 		_ = m.steps.awaitSteps(e.OrderNum) // the entry has started even if the incarnation ends

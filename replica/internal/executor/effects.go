@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // This file implements the ordered effect result rule: the primary performs a side effect and logs
@@ -144,7 +145,7 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 	case len(fx.restored) > 0:
 		result, fx.restored = fx.restored[0], fx.restored[1:]
 		return result, nil
-	case t.step.replayed && isFinal(t.m.Checksums.Get(t.step.orderNum)): // the primary's handler returned here
+	case t.step.replayed && verify.IsFinal(t.m.Checksums.Get(t.step.orderNum)): // the primary's handler returned here
 		return result, errUnexpectedEffect
 	}
 	t.leaveEnv() // only the primary runs the function of a side effect

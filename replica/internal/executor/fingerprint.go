@@ -71,7 +71,7 @@ func (f *Fingerprint) Sum(progress io.Writer) ([]byte, error) {
 // AdoptDigest continues the sum of the reply digests from another replica's sum at the last
 // executed entry, so that earlier mismatches are not reported again. The caller must hold the state
 // lock.
-func (m *Machine) AdoptDigest(sum uint64) { m.Digests.reset(m.Executed(), decodeDigest(sum)) }
+func (m *Machine) AdoptDigest(sum uint64) { m.Digests.reset(m.Executed(), sum) }
 
 // count returns the number of outputs that the call has produced.
 func (out *sendQueue) count() uint64 {

@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
@@ -25,9 +26,9 @@ type Machine struct {
 	Deadlocks nested.Detector
 
 	// The callbacks are set before the first turn. They may be called concurrently.
-	Verify     func(Result) // called before a replayed step ends
-	OnExecuted func()       // called after a step whose end the caller of Run or Replay does not observe
-	Respawn    func()       // starts a goroutine that continues to call Replay
+	Verify     func(verify.Result) // called before a replayed step ends
+	OnExecuted func()              // called after a step whose end the caller of Run or Replay does not observe
+	Respawn    func()              // starts a goroutine that continues to call Replay
 
 	app    *App
 	memory *budget.Budget
@@ -61,7 +62,7 @@ type Machine struct {
 func New(app *App, memory *budget.Budget) *Machine {
 	m := &Machine{
 		Digests: new(Digests), Checksums: new(ChecksumLog),
-		Verify: func(Result) {}, OnExecuted: func() {}, Respawn: func() {},
+		Verify: func(verify.Result) {}, OnExecuted: func() {}, Respawn: func() {},
 		app: app, memory: memory, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
 		replies: replies.NewLog(memory), timers: timers.New(app.timerKeys, app.log, &memory.Timers),
 	}

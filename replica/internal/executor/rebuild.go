@@ -19,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // rebuild executes a ReplayLog on a new instance of the service. It uses a machine of its own,
@@ -31,7 +32,7 @@ type rebuild struct {
 	machine  *Machine
 	log      entryLog
 	entry    atomic.Pointer[pb.ReplayEntry] // the one being executed
-	mismatch atomic.Pointer[Result]         // the first
+	mismatch atomic.Pointer[verify.Result]  // the first
 }
 
 // RegisterService implements grpc.ServiceRegistrar. It ignores an unreplicated service, whose value
@@ -133,7 +134,7 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 		r.machine.guard, r.machine.Verify = r, r.verify
 	}
 	m := r.machine
-	if k <= m.Executed() || k-m.Executed() > maxGap {
+	if k <= m.Executed() || k-m.Executed() > verify.MaxGap {
 		return fmt.Errorf("entry %d follows entry %d", k, m.Executed())
 	}
 	if len(e.GetSecret()) > 0 {
@@ -152,9 +153,9 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 
 // verify accepts a reply in another order, as the replay of a journal does: one listing of a map
 // would otherwise prevent all future joins.
-func (r *rebuild) verify(got Result) {
+func (r *rebuild) verify(got verify.Result) {
 	want := r.entry.Load().GetChecksum()
-	if got.Defect != "" || want != NoChecksum && !Reordered(want, got.Checksum) {
+	if got.Defect != "" || want != verify.NoChecksum && !verify.Reordered(want, got.Checksum) {
 		r.mismatch.CompareAndSwap(nil, &got)
 	}
 }

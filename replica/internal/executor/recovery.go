@@ -5,6 +5,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // AbortStreams cancels every open streaming call, each in a turn of its own that is recorded with
@@ -70,8 +71,8 @@ func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
 	m.origin = protocol
 	callAll(saved.tables)
 	m.steps.executed.Store(uint64(protocol.Executed))
-	m.Checksums.Reset(protocol.Executed)
-	m.Digests.reset(protocol.Executed, Digest{})
+	m.Checksums.Use(func(l *verify.ChecksumLog) { l.Reset(protocol.Executed) })
+	m.Digests.reset(protocol.Executed, 0)
 	return nil
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // ReplayLog is the Snapshotter of a service that has no snapshots. It retains every executed entry,
@@ -109,7 +110,7 @@ func (l *ReplayLog) canOmit(k orderstate.OrderNum) bool {
 		return false
 	}
 	last := orderstate.OrderNum(l.log.entries[len(l.log.entries)-1].GetOrderNum())
-	return last < k && k-last < maxGap // a replay needs the first entry of a replaced group, and limits gaps
+	return last < k && k-last < verify.MaxGap // a replay needs the first entry of a replaced group, and limits gaps
 }
 
 // minReserve is the least that a log may grow beyond its limit. It covers the last call that

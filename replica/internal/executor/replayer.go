@@ -8,6 +8,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // SetHooks installs test hooks and sets r.Replayer.
@@ -27,12 +28,15 @@ func (r *replayer) Execute(turn replay.Turn) replay.Output {
 	}
 	first := rec.entry
 	_ = r.m.Step(context.Background(), first) // fails only after Close
-	before, _ := r.m.Digests.sum(first.OrderNum - 1)
-	after, _ := r.m.Digests.sum(first.OrderNum)
-	out := replay.Output{OrderNum: uint64(first.OrderNum), Digest: after.minus(before).encode()}
-	if _, ok := first.Logged.Body.(*wire.Body); ok {
-		out.Method = r.m.Digests.method(first.OrderNum)
-	}
+	out := replay.Output{OrderNum: uint64(first.OrderNum)}
+	r.m.Digests.Use(func(sums *verify.Sums) {
+		before, _ := sums.At(first.OrderNum - 1)
+		after, _ := sums.At(first.OrderNum)
+		out.Digest = after.Minus(before).Encode()
+		if _, ok := first.Logged.Body.(*wire.Body); ok {
+			out.Method = sums.Method(first.OrderNum)
+		}
+	})
 	return out
 }
 

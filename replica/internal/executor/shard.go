@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/slots"
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // This file applies the log entries with a ShardUpdate, which the primary creates in moves.go, and
@@ -74,7 +75,7 @@ func (m *Machine) finishShardUpdate(s step, u *pb.ShardUpdate) {
 		}
 	}
 	if err := m.importData(s.orderNum, u.GetData()); err != nil {
-		m.Verify(Result{OrderNum: s.orderNum, Defect: "this replica cannot store the data of a slot: " + err.Error()})
+		m.Verify(verify.Result{OrderNum: s.orderNum, Defect: "this replica cannot store the data of a slot: " + err.Error()})
 	}
 	if len(u.GetSlots()) > 0 {
 		m.timers.Requeue(&owned)

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // step is the work that one log entry causes: a handler runs from its request, or from the result
@@ -38,8 +39,8 @@ func (m *Machine) leaveStep(s *step) {
 type stepSummary struct {
 	orderNum orderstate.OrderNum
 	ended    bool
-	digest   Digest
-	checksum uint64 // NoChecksum unless this replica ordered the entry
+	digest   verify.Digest
+	checksum uint64 // verify.NoChecksum unless this replica ordered the entry
 	method   *string
 }
 
@@ -51,7 +52,7 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	defer out.reset()
 	s := stepSummary{orderNum: t.step.orderNum, ended: t.step.running, digest: out.digest,
 		method: cmp.Or(out.method, t.name)}
-	r := Result{OrderNum: s.orderNum, Method: *s.method, Checksum: out.checksum(parked),
+	r := verify.Result{OrderNum: s.orderNum, Method: *s.method, Checksum: out.checksum(parked),
 		Failed: out.failed && !out.aborted, Defect: out.defect}
 	switch {
 	case r.Defect != "":
@@ -59,7 +60,7 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	case !s.ended || m.abandoned.Load(): // the output is not that of the entry
 	case !t.step.replayed:
 		s.checksum = r.Checksum
-	case !t.skipped || !isParked(m.Checksums.Get(s.orderNum)): // a poison entry may have crashed in a later step
+	case !t.skipped || !verify.IsParked(m.Checksums.Get(s.orderNum)): // a poison entry may have crashed in a later step
 		m.Verify(r)
 	}
 	if s.ended {
@@ -143,10 +144,10 @@ func (st *stepTable) endStep(s stepSummary) {
 	n := 0
 	for ; n < len(st.begun) && st.begun[n].ended; n++ {
 		s := &st.begun[n]
-		if s.checksum != NoChecksum {
-			st.checksums.Put(s.orderNum, s.checksum)
+		if s.checksum != verify.NoChecksum {
+			st.checksums.Use(func(l *verify.ChecksumLog) { l.Put(s.orderNum, s.checksum) })
 		}
-		st.digests.record(s.orderNum, s.digest, s.method)
+		st.digests.Use(func(sums *verify.Sums) { sums.Record(s.orderNum, s.digest, s.method) })
 		st.executed.Store(uint64(s.orderNum))
 	}
 	st.begun = slices.Delete(st.begun, 0, n)

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // backup is the backup role (FIG. 10). It reports to the primary which sessions are attached, that
@@ -26,7 +27,7 @@ type backup struct {
 	catchingUp bool          // a joiner is replaying its spool; only the receiving goroutine writes this
 	missing    chan struct{} // capacity 1; signalled when ordered requests are missing
 	penalties  map[orderstate.Session]*fetchPenalty
-	compared   comparison
+	live       verify.Live
 	resync     *Resync // the attempt in progress, or nil
 	recovering bool    // restarted from its journal and not caught up yet
 
@@ -48,7 +49,8 @@ func (bk *backup) asBackup() *backup            { return bk }
 func newBackup(m *Member, b *orderstate.Backup, start *pb.EpochStart) *backup {
 	return &backup{
 		m: m, state: b, start: start, missing: make(chan struct{}, 1),
-		penalties: map[orderstate.Session]*fetchPenalty{}, compared: comparison{common: m.common, since: b.Last()},
+		penalties: map[orderstate.Session]*fetchPenalty{},
+		live:      verify.NewLive(m.Build, !m.NoSnapshot && m.standby == nil, b.Last()),
 	}
 }
 
@@ -230,7 +232,7 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	req := &pb.ReplicateRequest{
 		Restored: true, Executed: uint64(bk.m.stateOrderNum(bk.m.standby)),
-		LogFull: bk.isFull(), NeedsBarrier: bk.m.blockedSnapshots > 0, NeedsDigests: bk.compared.needsHistory(),
+		LogFull: bk.isFull(), NeedsBarrier: bk.m.blockedSnapshots > 0, NeedsDigests: bk.live.NeedsHistory(),
 		Standing: uint32(bk.m.standing()), Resyncing: bk.m.Quarantine.Pending() || bk.resync.paused(),
 		Wall:   bk.m.Wall().UnixMicro(),
 		Paused: bk.m.isPaused(), WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.standby.holdsPause(),

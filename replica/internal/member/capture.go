@@ -170,7 +170,7 @@ func (c *Captured) AwaitConfirmed(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch bk := m.backup(); {
-	case c.confirm == ConfirmOtherBuild && (bk == nil || bk.compared.build == m.Build):
+	case c.confirm == ConfirmOtherBuild && (bk == nil || bk.live.SameBuild()):
 		return nil
 	case c.confirm == ConfirmStable:
 		stable = c.Executed()
@@ -182,9 +182,9 @@ func (c *Captured) AwaitConfirmed(ctx context.Context) error {
 		}
 		bk, isBackup := role.(*backup)
 		switch {
-		case m.Quarantine.evidence().state != nil:
+		case m.Quarantine.Evidence().State != nil:
 			return ErrQuarantined
-		case role.stable() >= stable && (!isBackup || bk.compared.covers(c.Executed())):
+		case role.stable() >= stable && (!isBackup || bk.live.Covers(c.Executed())):
 			return nil
 		case ctx.Err() != nil || m.ctx.Err() != nil:
 			return errUnconfirmed
@@ -246,7 +246,7 @@ func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, erro
 	if !inEpoch(m.role, e) {
 		return executor.ProtocolState{}, errEpochChanged
 	}
-	if m.Quarantine.evidence().state != nil {
+	if m.Quarantine.Evidence().State != nil {
 		return executor.ProtocolState{}, ErrQuarantined
 	}
 	return m.executedProtocolState(), nil
@@ -266,9 +266,4 @@ func (m *Member) executedProtocolState() executor.ProtocolState {
 		past.Absent[s] = now - since
 	}
 	return past
-}
-
-// covers reports whether the entries up to k need no further comparison with the primary.
-func (c *comparison) covers(k orderstate.OrderNum) bool {
-	return k <= c.since || c.with != nil && k <= c.with.UpTo()
 }

@@ -22,6 +22,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -81,7 +82,7 @@ type Stats struct {
 	Turns, Reads, Duplicates, Rejected, AuthFailures, Dropped, Relayed, Compared, Mismatches atomic.Uint64
 
 	Evictions     atomic.Uint64
-	FirstMismatch atomic.Pointer[executor.Mismatch] // nil if there was none
+	FirstMismatch atomic.Pointer[verify.Mismatch] // nil if there was none
 }
 
 // common holds the configuration and the group identity that all parts of a Member share.
@@ -96,7 +97,8 @@ type common struct {
 
 	run runClock // guarded by the member's mu
 
-	replay replayRecord
+	replay    verify.Replay // guarded by the member's mu
+	recovered atomic.Uint64 // the last entry that came from a journal
 
 	// The fields below are set when the member obtains a state, and are constant afterwards.
 	group  uint64

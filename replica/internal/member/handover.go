@@ -211,7 +211,7 @@ func (h *Handover) stepDown() {
 	}
 	f := newBackup(m, b, pr.start)
 	f.inSync = true
-	f.compared.reset(pr.Epoch)
+	f.live.Demoted(pr.Epoch)
 	if m.standby.reset(b.Last(), nil); m.standby != nil {
 		m.standby.executing = m.Executor.IsStateLocked()
 	}

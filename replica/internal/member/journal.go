@@ -152,7 +152,7 @@ func (m *Member) CheckpointOptions(at wal.Position) (o CaptureOptions, ok bool) 
 	if m.Journal.IsFull() {
 		o.Streams = AbortStreams
 	}
-	return o, !(m.backup() != nil && m.standby.isIdle()) && m.Quarantine.evidence().state == nil
+	return o, !(m.backup() != nil && m.standby.isIdle()) && m.Quarantine.Evidence().State == nil
 }
 
 // IsStable reports whether entry k is known to be stable (committed). A checkpoint may contain only

@@ -52,6 +52,7 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 	c.Journal = cmp.Or(c.Journal, new(wal.Writer))
 	c.NeverPrimary = cmp.Or(c.NeverPrimary, new(atomic.Bool))
 	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
+	m.replay.Build = c.Build
 	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1),
 		journal: make(chan struct{}, 1)}
 	m.time = groupTime{Group: clock.NewGroup(c.Wall, c.Clock), peers: map[*membership.Peer]clock.Reading{}}

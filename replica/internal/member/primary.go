@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/lease"
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // Primary is the primary role for one epoch (FIG. 7, 8 and 9). Its exported fields, except
@@ -94,7 +95,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers m
 		RelayDue: make(chan struct{}, 1)}
 	m.role, m.knownPrimary = pr, m.Self
 	m.dropSuperseded(p.History())
-	m.replay.addRelease(&pb.Release{First: uint64(p.First()), Build: m.Build, Version: m.version()})
+	m.replay.AddRelease(verify.Release{First: p.First(), Build: m.Build, Version: m.version()})
 	now := m.runTime()
 	for _, s := range p.History().Sessions() {
 		if m.clients.bySession[s] != nil {

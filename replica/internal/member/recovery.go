@@ -95,7 +95,7 @@ func (rec *Recovery) ReplayRecord(record wal.Record) error {
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()
 	rec.m.storeChecksums(record.GetChecksums(), rec.Last())
-	rec.m.replay.recovered.Store(uint64(rec.Last()))
+	rec.m.recovered.Store(uint64(rec.Last()))
 	return nil
 }
 
@@ -133,9 +133,9 @@ func (rec *Recovery) AddPeerRecord(record wal.Record) error {
 // half full. The replica would be evicted while it executes such a backlog, and return with an even
 // larger one.
 func (rec *Recovery) checkJoinable() error {
-	if r := rec.m.otherRelease(rec.past.Executed, rec.Last()); r != nil {
+	if r, ok := rec.m.replay.OtherRelease(rec.past.Executed, rec.Last()); ok {
 		return fmt.Errorf("replica: the log has entries of another release (version %q, build %x)",
-			r.GetVersion(), r.GetBuild())
+			r.Version, r.Build)
 	}
 	if rec.backup.History().Logged() >= rec.m.Memory.LogLimit()/2 {
 		return errors.New("replica: too many journal entries since the last checkpoint")

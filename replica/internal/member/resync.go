@@ -8,6 +8,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -76,10 +77,10 @@ func (m *Member) BeginResync() (*Resync, error) {
 	if !ok || !m.needsResync() {
 		return nil, errResyncInterrupted
 	}
-	bk, e := m.backup(), m.Quarantine.evidence()
+	bk, e := m.backup(), m.Quarantine.Evidence()
 	r := &Resync{
-		Primary: primary, Replace: e.replace ||
-			!bk.canCompareState(), Secret: m.secret, bk: bk, limit: bk.state.Dispatched(),
+		Primary: primary, Replace: e.Replace ||
+			!bk.live.CanCompareState(), Secret: m.secret, bk: bk, limit: bk.state.Dispatched(),
 	}
 	if r.Replace {
 		m.Journal.Invalidate()
@@ -88,17 +89,11 @@ func (m *Member) BeginResync() (*Resync, error) {
 	r.Request = &pb.FetchCheckpointRequest{
 		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(bk.epoch()),
 		ExecutedAtLeast: uint64(bk.state.Last()),
-		WaitForStreams:  e.release != nil, // abort no streams for an incompatible build, which stays quarantined anyway
+		WaitForStreams:  e.Release != nil, // abort no streams for an incompatible build, which stays quarantined anyway
 	}
 	r.Ctx, r.cancel = context.WithCancelCause(m.ctx)
 	bk.resync = r
 	return r, nil
-}
-
-// canCompareState reports whether a snapshot equal to the primary's proves that the states are
-// equal. A passive backup may have replaced its state since the mismatch.
-func (bk *backup) canCompareState() bool {
-	return bk.compared.build == bk.m.Build && !bk.m.NoSnapshot && bk.m.standby == nil
 }
 
 // AtEntry executes the log up to entry k, calls adopt while holding the turn, and resumes
@@ -109,7 +104,7 @@ func (r *Resync) AtEntry(ctx context.Context, k orderstate.OrderNum, adopt func(
 		adopt()
 		r.bk.m.mu.Lock()
 		defer r.bk.m.mu.Unlock()
-		r.bk.compared.with = r.bk.m.Executor.Digests.CompareAfter(k)
+		r.bk.live.RestartAfter(k)
 	})
 }
 
@@ -167,10 +162,14 @@ func (r *Resync) abortIfBacklogged() {
 }
 
 // Compared records whether the state equalled the primary's at entry k.
-func (r *Resync) Compared(k orderstate.OrderNum, equal bool) { r.bk.m.Quarantine.compared(k, equal) }
+func (r *Resync) Compared(k orderstate.OrderNum, equal bool) {
+	r.bk.m.Quarantine.Use(func(q *verify.Quarantine) { q.Compared(k, equal) })
+}
 
 // Replaced records that the service and the journal hold the primary's state as of entry k.
-func (r *Resync) Replaced(k orderstate.OrderNum) { r.bk.m.Quarantine.replaced(k) }
+func (r *Resync) Replaced(k orderstate.OrderNum) {
+	r.bk.m.Quarantine.Use(func(q *verify.Quarantine) { q.Replaced(k) })
+}
 
 // End resumes execution and publishes the result of the attempt.
 func (r *Resync) End() {

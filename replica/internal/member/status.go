@@ -165,7 +165,7 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 			return "it is catching up and is not in-sync yet", false
 		case !m.upstream.isConnected():
 			return "it is not connected to the primary", false
-		case m.standby == nil && uint64(m.Executor.Executed()) < m.replay.recovered.Load():
+		case m.standby == nil && uint64(m.Executor.Executed()) < m.recovered.Load():
 			return "it is replaying its journal", false
 		case m.upstream.isLagging() && m.isPaused():
 			return "a slow Snapshot or Restore would delay a takeover", false

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // Upstream is a backup's end of the replication stream. Three goroutines use it: one receives, one
@@ -102,7 +103,9 @@ func (u *Upstream) Close() {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
 	if bk := u.m.backup(); bk != nil {
-		bk.reportUnlocated()
+		if d := bk.live.Disconnected(u.m.Quarantine.Evidence()); d != nil {
+			bk.reportMismatch(d)
+		}
 		bk.lag = u.lag.lag
 		if bk.resync != nil {
 			bk.resync.cancel(errResyncInterrupted)
@@ -161,9 +164,10 @@ func (u *Upstream) Join(
 	if b.Last() == b.History().CompactedTo() { // the state is a checkpoint, without entries from a journal
 		m.resetChecksums(b.History(), b.Epoch())
 	}
-	m.replay.recovered.Store(uint64(b.Last()))
+	m.recovered.Store(uint64(b.Last()))
 	m.startBackupJournal(b)
-	m.Quarantine.replaced(noLimit) // a replica with a pending mismatch joins from the primary's checkpoint
+	// A replica with a pending mismatch joins from the primary's checkpoint.
+	m.Quarantine.Use(func(q *verify.Quarantine) { q.Replaced(noLimit) })
 	m.saveQuarantine(true)
 	m.standby.reset(b.History().CompactedTo(), state)
 	m.notify(changes{state: true})

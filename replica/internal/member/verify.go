@@ -2,62 +2,19 @@ package member
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"math"
-	"slices"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
-// replayRecord is what a replica needs to verify entries that it executes long after a primary
-// accepted them, possibly with different code: entries from a journal, and all entries of a passive
-// backup. It describes the primaries' execution, never this replica's replay, so a faulty release
-// cannot vouch for itself. The checksums are in Executor.Checksums.
-//
-// The member's mutex guards all fields except recovered.
-type replayRecord struct {
-	releases  []*pb.Release    // ascending by first entry; replaced, never modified in place
-	epoch     orderstate.Epoch // the newest epoch for which checksums of replaced entries have been dropped
-	recovered atomic.Uint64    // the last entry that came from a journal
-}
-
-const (
-	checksumBatch = 1 << 15 // checksums in one message or journal record
-	maxReleases   = 16      // changes of release that a replica remembers
-)
-
-// addRelease records the release that accepted the entries from r.First on.
-func (p *replayRecord) addRelease(r *pb.Release) {
-	all := p.releases
-	for len(all) > 0 && all[len(all)-1].GetFirst() >= r.GetFirst() {
-		all = all[:len(all)-1]
-	}
-	if len(all) == 0 || all[len(all)-1].GetBuild() != r.GetBuild() {
-		all = append(slices.Clip(all), r)
-	}
-	p.releases = all[max(0, len(all)-maxReleases):]
-}
-
-// otherRelease returns a release other than this replica's that accepted an entry in (after, upTo],
-// or nil if none is known.
-func (cm *common) otherRelease(after, upTo orderstate.OrderNum) *pb.Release {
-	for _, r := range slices.Backward(cm.replay.releases) {
-		if first := orderstate.OrderNum(r.GetFirst()); after < upTo && first <= upTo {
-			if r.GetBuild() != cm.Build {
-				return r
-			}
-			upTo = max(first, 1) - 1
-		}
-	}
-	return nil
-}
+// checksumBatch limits the checksums in one message or journal record.
+const checksumBatch = 1 << 15
 
 // version returns the value of this replica's WithVersion option.
 func (cm *common) version() string {
@@ -67,45 +24,48 @@ func (cm *common) version() string {
 
 // resetChecksums discards all checksums and releases, and continues from the checkpoint of h.
 func (cm *common) resetChecksums(h *orderstate.History, epoch orderstate.Epoch) {
-	cm.Executor.Checksums.Reset(h.CompactedTo())
-	cm.replay.releases, cm.replay.epoch = nil, epoch
+	cm.Executor.Checksums.Use(func(l *verify.ChecksumLog) { l.Reset(h.CompactedTo()) })
+	cm.replay.Reset(epoch)
 }
 
-// dropSuperseded removes the checksums of entries that a new epoch has replaced. A backup can
-// receive a checksum and lose the primary before it receives the entry.
+// dropSuperseded removes the checksums of entries that a new epoch has replaced.
 func (cm *common) dropSuperseded(h *orderstate.History) {
-	known := cm.replay.epoch
-	for _, s := range slices.Backward(h.Starts()) {
-		if s.Epoch <= known {
-			return
-		}
-		cm.Executor.Checksums.Truncate(s.First - 1)
-		cm.replay.epoch = max(cm.replay.epoch, s.Epoch)
-	}
+	cm.Executor.Checksums.Use(func(l *verify.ChecksumLog) { cm.replay.Supersede(h.Starts(), l) })
 }
 
-// compactChecksums drops the checksums and release records that concern only entries up to k.
+// compactChecksums drops the checksums and releases that concern only entries up to k.
 func (cm *common) compactChecksums(k orderstate.OrderNum) {
-	cm.Executor.Checksums.Compact(k)
-	for p := &cm.replay; len(p.releases) > 1 && p.releases[1].GetFirst() <= uint64(k); {
-		p.releases = p.releases[1:]
-	}
+	cm.Executor.Checksums.Use(func(l *verify.ChecksumLog) { cm.replay.Compact(k, l) })
 }
 
 // storeChecksums stores checksums from the primary or a journal, and ignores those after limit.
 func (cm *common) storeChecksums(c *pb.Checksums, limit orderstate.OrderNum) {
 	for _, r := range c.GetReleases() {
-		cm.replay.addRelease(r)
+		cm.replay.AddRelease(
+			verify.Release{First: orderstate.OrderNum(r.GetFirst()), Build: r.GetBuild(), Version: r.GetVersion()})
 	}
 	if first, values := orderstate.OrderNum(c.GetFirst()), c.GetValues(); first > 0 && first <= limit {
-		cm.Executor.Checksums.Put(first, values[:min(uint64(len(values)), uint64(limit-first)+1)]...)
+		values = values[:min(uint64(len(values)), uint64(limit-first)+1)]
+		cm.Executor.Checksums.Use(func(l *verify.ChecksumLog) { l.Put(first, values...) })
 	}
 }
 
 // nextChecksums returns the first batch of checksums in (after, upTo].
 func (cm *common) nextChecksums(after, upTo orderstate.OrderNum) *pb.Checksums {
-	first, values := cm.Executor.Checksums.Range(after, upTo, checksumBatch)
-	return &pb.Checksums{First: uint64(first), Values: values, Releases: cm.replay.releases}
+	c := &pb.Checksums{Releases: cm.releases()}
+	cm.Executor.Checksums.Use(func(l *verify.ChecksumLog) {
+		first, values := l.Range(after, upTo, checksumBatch)
+		c.First, c.Values = uint64(first), values
+	})
+	return c
+}
+
+// releases returns the wire form of the known releases.
+func (cm *common) releases() (all []*pb.Release) {
+	for _, r := range cm.replay.Releases() {
+		all = append(all, &pb.Release{First: uint64(r.First), Build: r.Build, Version: r.Version})
+	}
+	return all
 }
 
 // checksumsFrom returns the first entry whose checksum this backup requests from its primary. It
@@ -124,7 +84,7 @@ func (m *Member) checksumsFrom() uint64 {
 func (bs *BackupStream) sendChecksums(resp *pb.ReplicateResponse) {
 	m := bs.Primary.m
 	if resp.GetWelcome() != nil { // every backup may have to forward the releases later
-		resp.Checksums = &pb.Checksums{Releases: m.replay.releases}
+		resp.Checksums = &pb.Checksums{Releases: m.releases()}
 	}
 	if !bs.wantsChecksums || m.Executor.Checksums.Last() <= bs.checksummed {
 		return
@@ -139,12 +99,12 @@ func (bs *BackupStream) sendChecksums(resp *pb.ReplicateResponse) {
 // shouldVerify reports whether entry k must be verified by its checksum. A backup that executes an
 // entry as soon as it arrives compares digests with its primary instead.
 func (cm *common) shouldVerify(k orderstate.OrderNum) bool {
-	return cm.Standby != SemiActive || uint64(k) <= cm.replay.recovered.Load()
+	return cm.Standby != SemiActive || uint64(k) <= cm.recovered.Load()
 }
 
 // Verify compares a replayed entry with the primary's execution, and quarantines the state if they
 // differ. The executor calls it at the end of the entry's step, without the mutex.
-func (m *Member) Verify(r executor.Result) {
+func (m *Member) Verify(r verify.Result) {
 	if !m.shouldVerify(r.OrderNum) && r.Defect == "" {
 		return
 	}
@@ -154,46 +114,25 @@ func (m *Member) Verify(r executor.Result) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	other := m.otherRelease(r.OrderNum-1, r.OrderNum)
-	what := "messages or status code"
-	switch {
-	case m.ctx.Err() != nil:
+	if m.ctx.Err() != nil {
 		return
-	case r.Defect != "":
-		what = r.Defect
-	case want == executor.NoChecksum:
-		// The primary failed before sending the checksum, but may have acknowledged the call.
-		// Report a mismatch only if the call fails here and another release originally ran it.
-		// Reporting every such entry would turn most crashes during an upgrade into an outage.
-		if other == nil || !r.Failed || m.primaryWillCompare(r.OrderNum) {
-			return
-		}
-		what = "this release rejects a request that may have succeeded"
-	case other == nil && executor.Reordered(want, r.Checksum):
+	}
+	v, reordered := m.replay.Judge(verify.Replayed{Result: r, Want: want, Executed: m.Executor.Executed(),
+		FromJournal: uint64(r.OrderNum) <= m.recovered.Load(), LiveFollows: m.primaryWillCompare(r.OrderNum)})
+	if reordered {
 		m.logThrottled(slog.LevelWarn,
 			"replayed reply has the same content in a different order; sort it in the handler",
 			"method", r.Method, "order_num", uint64(r.OrderNum))
+	}
+	if v.Mismatch == nil {
 		return
 	}
-	if other != nil {
-		what += fmt.Sprintf(" (accepted by version %q, build %x)", other.GetVersion(), other.GetBuild())
-	}
-	d := &executor.Mismatch{
-		First: r.OrderNum, Last: r.OrderNum, Method: r.Method, Detail: what, Significant: true, Replayed: true,
-	}
-	if m.Quarantine.evidence().state == nil { // later mismatches may only be consequences
-		m.Stats.Mismatches.Add(1)
-		m.Stats.FirstMismatch.CompareAndSwap(nil, d)
+	first := false
+	if m.Quarantine.Use(func(q *verify.Quarantine) { first = q.Add(v) }); first {
+		m.Stats.countMismatch(v.Mismatch)
 		m.Log.Error("replay does not match the original execution; quarantining this replica",
-			"order_num", uint64(d.First), "method", d.Method, "mismatch", what)
-		// Mark the releases as incompatible only if the request was accepted while this replica was
-		// running. One read from the journal may be of a kind that clients no longer send.
-		proven := want != executor.NoChecksum || r.Defect != ""
-		if other != nil && proven && uint64(r.OrderNum) > m.replay.recovered.Load() {
-			m.Quarantine.setRelease(d)
-		}
+			"order_num", uint64(r.OrderNum), "method", r.Method, "mismatch", v.Mismatch.Detail)
 	}
-	m.Quarantine.add(d, m.Executor.Executed(), true)
 	m.quarantineChanged()
 }
 
@@ -219,7 +158,10 @@ func (m *Member) ReplayBeforeCampaign() (pending bool) {
 	defer m.mu.Unlock()
 	bk := m.backup()
 	at := m.stateOrderNum(m.standby)
-	if bk == nil || !m.shouldVerify(at+1) || m.otherRelease(at, bk.state.Last()) == nil {
+	if bk == nil || !m.shouldVerify(at+1) {
+		return false
+	}
+	if _, ok := m.replay.OtherRelease(at, bk.state.Last()); !ok {
 		return false
 	}
 	bk.replaysEarly = true

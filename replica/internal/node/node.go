@@ -28,6 +28,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // Node runs a replica's incarnations, and holds the state that outlives them. The fields up to
@@ -86,7 +87,7 @@ func New(ctx context.Context, c Config) *Node {
 		commitLock: make(chan struct{}, 1), stopped: make(chan struct{}),
 	}
 	n.peerAuth = peerauth.New(c.PeerAuth, n.log, n.clock)
-	n.quarantine.Stateless = c.Stateless
+	n.quarantine.Use(func(q *verify.Quarantine) { q.Stateless = c.Stateless })
 	n.store = storeguard.New(c.Store)
 	n.directories.own = n.newPacedRecord(n.store)
 	n.neverPrimary.Store(c.NeverPrimary)

@@ -1,4 +1,4 @@
-package executor
+package verify
 
 import (
 	"fmt"
@@ -7,8 +7,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Comparison detects nondeterminism by comparing this replica's output digests with a peer's. It is
-// not safe for concurrent use.
+// Comparison detects nondeterminism by comparing this replica's output digests with a peer's.
 //
 // The peer sends running sums, which may already differ because of an earlier mismatch. Only a
 // change in their difference indicates a new mismatch.
@@ -17,7 +16,6 @@ type Comparison struct {
 	// the other replica's sum at each entry.
 	Unlocated *Mismatch
 
-	own     *Digests
 	joiner  bool                // the state came from a donor, which may already have differed from the peer
 	upTo    orderstate.OrderNum // the last compared entry, or 0
 	offset  Digest              // the peer's sum minus the local sum at upTo
@@ -71,14 +69,12 @@ func (d *Mismatch) merge(later *Mismatch) *Mismatch {
 	return d
 }
 
-// Compare starts comparing d with a peer's digests. A mismatch older than the retained digests is
-// reported only if this replica is joining, because it can then fetch the correct state at once.
-func (d *Digests) Compare(joiner bool) *Comparison { return &Comparison{own: d, joiner: joiner} }
+// NewComparison starts a comparison with a peer. A mismatch older than the kept sums is reported
+// only if this replica is joining, because it can then fetch the correct state at once.
+func NewComparison(joiner bool) *Comparison { return &Comparison{joiner: joiner} }
 
-// CompareAfter starts a comparison with a peer that has the same sum at entry k.
-func (d *Digests) CompareAfter(k orderstate.OrderNum) *Comparison {
-	return &Comparison{own: d, upTo: k}
-}
+// NewComparisonAfter starts a comparison with a peer that has the same sum at entry k.
+func NewComparisonAfter(k orderstate.OrderNum) *Comparison { return &Comparison{upTo: k} }
 
 // Receive stores a peer's running digest sums, which end at entry last, for FindMismatch. Sums that
 // still await comparison are replaced only by a list of several sums, not by a single one.
@@ -98,41 +94,42 @@ func (c *Comparison) Receive(last orderstate.OrderNum, sums []uint64) error {
 // UpTo returns the last compared entry, or 0.
 func (c *Comparison) UpTo() orderstate.OrderNum { return c.upTo }
 
-// FindMismatch compares the pending sums, and returns a mismatch that it can locate, or nil.
-func (c *Comparison) FindMismatch() *Mismatch {
+// FindMismatch compares the pending sums with the local ones, and returns a mismatch that it can
+// locate, or nil.
+func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 	t := c.pending
-	if t == nil || c.own.Last() < t.last {
+	if t == nil || local.Last() < t.last {
 		return nil
 	}
 	c.pending = nil
-	ours, ok := c.own.sum(t.last)
+	ours, ok := local.At(t.last)
 	if !ok || t.last < c.upTo {
-		return nil // the local sum is not retained, or the entry was already compared
+		return nil // the local sum is not kept, or the entry was already compared
 	}
-	offset := decodeDigest(t.sums[len(t.sums)-1]).minus(ours)
+	offset := DecodeDigest(t.sums[len(t.sums)-1]).Minus(ours)
 	if offset == c.offset {
 		c.upTo, c.Unlocated = t.last, nil
 		return nil
 	}
 	if len(t.sums) == 1 {
-		c.Unlocated = newMismatch(c.upTo+1, t.last, offset.minus(c.offset))
+		c.Unlocated = newMismatch(c.upTo+1, t.last, offset.Minus(c.offset))
 		return nil
 	}
-	first, own := c.own.upTo(t.last)
+	first, own := local.upTo(t.last)
 	since := max(c.upTo, first, t.last+1-orderstate.OrderNum(len(t.sums)))
 	other := t.sums[len(t.sums)-1-int(t.last-since):]
 	own = own[since-first:]
 	var found *Mismatch
-	if delta := decodeDigest(other[0]).minus(own[0].sum).minus(c.offset); delta != (Digest{}) &&
+	if delta := DecodeDigest(other[0]).Minus(own[0].sum).Minus(c.offset); delta != (Digest{}) &&
 		(c.upTo > 0 || c.joiner) {
 		found = newMismatch(c.upTo+1, since, delta)
 	}
 	c.upTo, c.offset, c.Unlocated = t.last, offset, nil
 	for i := range own[1:] {
-		theirs := decodeDigest(other[i+1]).minus(decodeDigest(other[i]))
-		if ours := own[i+1].sum.minus(own[i].sum); ours != theirs {
+		theirs := DecodeDigest(other[i+1]).Minus(DecodeDigest(other[i]))
+		if ours := own[i+1].sum.Minus(own[i].sum); ours != theirs {
 			k := since + orderstate.OrderNum(i) + 1
-			d := newMismatch(k, k, ours.minus(theirs))
+			d := newMismatch(k, k, ours.Minus(theirs))
 			if m := own[i+1].method; m != nil {
 				d.Method = *m
 			}
@@ -145,9 +142,9 @@ func (c *Comparison) FindMismatch() *Mismatch {
 // describe names the parts of the output that a difference of two digests involves.
 func (d Digest) describe() string {
 	switch {
-	case d.rest == 0:
+	case d.Rest == 0:
 		return "messages"
-	case d.messages == 0:
+	case d.Messages == 0:
 		return "status or metadata"
 	default:
 		return "messages, and status or metadata"

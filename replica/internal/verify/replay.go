@@ -1,0 +1,121 @@
+package verify
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// Release is the build that accepted the entries from First on.
+type Release struct {
+	First   orderstate.OrderNum
+	Build   uint64
+	Version string
+}
+
+// maxReleases is the number of changes of release that a replica remembers.
+const maxReleases = 16
+
+// Replay judges replayed entries. It and the ChecksumLog describe the primaries' execution, never
+// this replica's replay, so a faulty release cannot vouch for itself.
+type Replay struct {
+	Build uint64 // this replica's
+
+	releases []Release        // ascending by first entry
+	epoch    orderstate.Epoch // the newest epoch whose start Supersede has seen
+}
+
+// Reset discards the releases. The replica continues from a checkpoint in the given epoch.
+func (p *Replay) Reset(epoch orderstate.Epoch) { p.releases, p.epoch = nil, epoch }
+
+// Releases returns the known releases in log order. The result is valid until the next change.
+func (p *Replay) Releases() []Release { return p.releases }
+
+// AddRelease records a release, which replaces those of the same and later entries.
+func (p *Replay) AddRelease(r Release) {
+	all := p.releases
+	for len(all) > 0 && all[len(all)-1].First >= r.First {
+		all = all[:len(all)-1]
+	}
+	if len(all) == 0 || all[len(all)-1].Build != r.Build {
+		all = append(all, r)
+	}
+	p.releases = all[max(0, len(all)-maxReleases):]
+}
+
+// OtherRelease returns a release other than this replica's that accepted an entry in (after, upTo].
+func (p *Replay) OtherRelease(after, upTo orderstate.OrderNum) (Release, bool) {
+	for _, r := range slices.Backward(p.releases) {
+		if after < upTo && r.First <= upTo {
+			if r.Build != p.Build {
+				return r, true
+			}
+			upTo = max(r.First, 1) - 1
+		}
+	}
+	return Release{}, false
+}
+
+// Supersede removes the checksums of entries that the new ones among starts have replaced. A backup
+// can receive a checksum and lose the primary before it receives the entry.
+func (p *Replay) Supersede(starts []orderstate.Start, checksums *ChecksumLog) {
+	known := p.epoch
+	for _, s := range slices.Backward(starts) {
+		if s.Epoch <= known {
+			return
+		}
+		checksums.Truncate(s.First - 1)
+		p.epoch = max(p.epoch, s.Epoch)
+	}
+}
+
+// Compact drops the releases and checksums that concern only entries up to k.
+func (p *Replay) Compact(k orderstate.OrderNum, checksums *ChecksumLog) {
+	checksums.Compact(k)
+	for len(p.releases) > 1 && p.releases[1].First <= k {
+		p.releases = p.releases[1:]
+	}
+}
+
+// Replayed is a replayed entry with the facts that Judge needs.
+type Replayed struct {
+	Result
+	Want        uint64              // the primary's checksum, or NoChecksum
+	Executed    orderstate.OrderNum // the last entry that the replica has executed
+	FromJournal bool                // the entry was ordered before the replica started
+	LiveFollows bool                // the primary that accepted the entry will send its digest
+}
+
+// Judge returns the verdict on a replayed entry. reordered reports a difference that is tolerated:
+// the same release has produced the same bytes in another order.
+func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
+	release, other := p.OtherRelease(r.OrderNum-1, r.OrderNum)
+	what := "messages or status code"
+	switch {
+	case r.Defect != "":
+		what = r.Defect
+	case r.Want == r.Checksum:
+		return Verdict{}, false
+	case r.Want == NoChecksum:
+		// The primary failed before sending the checksum, but may have acknowledged the call.
+		// Report a mismatch only if the call fails here and another release originally ran it.
+		// Reporting every such entry would turn most crashes during an upgrade into an outage.
+		if !other || !r.Failed || r.LiveFollows {
+			return Verdict{}, false
+		}
+		what = "this release rejects a request that may have succeeded"
+	case !other && Reordered(r.Want, r.Checksum):
+		return Verdict{}, true
+	}
+	if other {
+		what += fmt.Sprintf(" (accepted by version %q, build %x)", release.Version, release.Build)
+	}
+	d := &Mismatch{
+		First: r.OrderNum, Last: r.OrderNum, Method: r.Method, Detail: what, Significant: true, Replayed: true,
+	}
+	// Only a request that was accepted while this replica was running shows that the releases are
+	// incompatible. One read from the journal may be of a kind that clients no longer send.
+	proven := r.Want != NoChecksum || r.Defect != ""
+	return Verdict{Mismatch: d, UpTo: r.Executed, Replace: true, Incompatible: other && proven && !r.FromJournal}, false
+}
