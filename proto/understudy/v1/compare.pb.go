@@ -298,7 +298,10 @@ type HashStateRequest struct {
 	OrderNum uint64      `protobuf:"varint,3,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
 	Calls    []*ReadCall `protobuf:"bytes,4,rep,name=calls,proto3" json:"calls,omitempty"`
 	// The time that the handlers see, in Unix microseconds.
-	Time          int64 `protobuf:"varint,5,opt,name=time,proto3" json:"time,omitempty"`
+	Time int64 `protobuf:"varint,5,opt,name=time,proto3" json:"time,omitempty"`
+	// Set if the backup has requested the comparison: the primary's sum of the digests up to order_num. The backup
+	// continues from it, so that it does not report the same mismatch again.
+	Digest        *uint64 `protobuf:"fixed64,6,opt,name=digest,proto3,oneof" json:"digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -368,6 +371,13 @@ func (x *HashStateRequest) GetTime() int64 {
 	return 0
 }
 
+func (x *HashStateRequest) GetDigest() uint64 {
+	if x != nil && x.Digest != nil {
+		return *x.Digest
+	}
+	return 0
+}
+
 type HashStateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message: the backup has executed no entry after this one.
@@ -422,6 +432,129 @@ func (x *HashStateResponse) GetSums() [][]byte {
 	return nil
 }
 
+type RequestComparisonRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
+	Epoch uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// The backup that asks.
+	Replica       string `protobuf:"bytes,3,opt,name=replica,proto3" json:"replica,omitempty"`
+	Incarnation   uint64 `protobuf:"fixed64,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RequestComparisonRequest) Reset() {
+	*x = RequestComparisonRequest{}
+	mi := &file_understudy_v1_compare_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RequestComparisonRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RequestComparisonRequest) ProtoMessage() {}
+
+func (x *RequestComparisonRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_compare_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RequestComparisonRequest.ProtoReflect.Descriptor instead.
+func (*RequestComparisonRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_compare_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *RequestComparisonRequest) GetGroup() uint64 {
+	if x != nil {
+		return x.Group
+	}
+	return 0
+}
+
+func (x *RequestComparisonRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *RequestComparisonRequest) GetReplica() string {
+	if x != nil {
+		return x.Replica
+	}
+	return ""
+}
+
+func (x *RequestComparisonRequest) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
+type RequestComparisonResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The entry at which the snapshots were compared.
+	OrderNum uint64 `protobuf:"varint,1,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
+	// False if they differ, or if the backup could not take one.
+	Equal         bool `protobuf:"varint,2,opt,name=equal,proto3" json:"equal,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RequestComparisonResponse) Reset() {
+	*x = RequestComparisonResponse{}
+	mi := &file_understudy_v1_compare_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RequestComparisonResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RequestComparisonResponse) ProtoMessage() {}
+
+func (x *RequestComparisonResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_compare_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RequestComparisonResponse.ProtoReflect.Descriptor instead.
+func (*RequestComparisonResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_compare_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *RequestComparisonResponse) GetOrderNum() uint64 {
+	if x != nil {
+		return x.OrderNum
+	}
+	return 0
+}
+
+func (x *RequestComparisonResponse) GetEqual() bool {
+	if x != nil {
+		return x.Equal
+	}
+	return false
+}
+
 var File_understudy_v1_compare_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_compare_proto_rawDesc = "" +
@@ -442,16 +575,26 @@ const file_understudy_v1_compare_proto_rawDesc = "" +
 	"\x0eComparedBackup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vdifferences\x18\x02 \x03(\tR\vdifferences\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\"\x9e\x01\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\"\xc6\x01\n" +
 	"\x10HashStateRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x1b\n" +
 	"\torder_num\x18\x03 \x01(\x04R\borderNum\x12-\n" +
 	"\x05calls\x18\x04 \x03(\v2\x17.understudy.v1.ReadCallR\x05calls\x12\x12\n" +
-	"\x04time\x18\x05 \x01(\x03R\x04time\"D\n" +
+	"\x04time\x18\x05 \x01(\x03R\x04time\x12\x1b\n" +
+	"\x06digest\x18\x06 \x01(\x06H\x00R\x06digest\x88\x01\x01B\t\n" +
+	"\a_digest\"D\n" +
 	"\x11HashStateResponse\x12\x1b\n" +
 	"\tpaused_at\x18\x01 \x01(\x04R\bpausedAt\x12\x12\n" +
-	"\x04sums\x18\x02 \x03(\fR\x04sumsBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x04sums\x18\x02 \x03(\fR\x04sums\"\x82\x01\n" +
+	"\x18RequestComparisonRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x18\n" +
+	"\areplica\x18\x03 \x01(\tR\areplica\x12 \n" +
+	"\vincarnation\x18\x04 \x01(\x06R\vincarnation\"N\n" +
+	"\x19RequestComparisonResponse\x12\x1b\n" +
+	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x14\n" +
+	"\x05equal\x18\x02 \x01(\bR\x05equalBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_compare_proto_rawDescOnce sync.Once
@@ -465,18 +608,20 @@ func file_understudy_v1_compare_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_compare_proto_rawDescData
 }
 
-var file_understudy_v1_compare_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_understudy_v1_compare_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_understudy_v1_compare_proto_goTypes = []any{
-	(*ReadCall)(nil),          // 0: understudy.v1.ReadCall
-	(*CompareRequest)(nil),    // 1: understudy.v1.CompareRequest
-	(*CompareResponse)(nil),   // 2: understudy.v1.CompareResponse
-	(*ComparedBackup)(nil),    // 3: understudy.v1.ComparedBackup
-	(*HashStateRequest)(nil),  // 4: understudy.v1.HashStateRequest
-	(*HashStateResponse)(nil), // 5: understudy.v1.HashStateResponse
-	(*MetadataEntry)(nil),     // 6: understudy.v1.MetadataEntry
+	(*ReadCall)(nil),                  // 0: understudy.v1.ReadCall
+	(*CompareRequest)(nil),            // 1: understudy.v1.CompareRequest
+	(*CompareResponse)(nil),           // 2: understudy.v1.CompareResponse
+	(*ComparedBackup)(nil),            // 3: understudy.v1.ComparedBackup
+	(*HashStateRequest)(nil),          // 4: understudy.v1.HashStateRequest
+	(*HashStateResponse)(nil),         // 5: understudy.v1.HashStateResponse
+	(*RequestComparisonRequest)(nil),  // 6: understudy.v1.RequestComparisonRequest
+	(*RequestComparisonResponse)(nil), // 7: understudy.v1.RequestComparisonResponse
+	(*MetadataEntry)(nil),             // 8: understudy.v1.MetadataEntry
 }
 var file_understudy_v1_compare_proto_depIdxs = []int32{
-	6, // 0: understudy.v1.ReadCall.metadata:type_name -> understudy.v1.MetadataEntry
+	8, // 0: understudy.v1.ReadCall.metadata:type_name -> understudy.v1.MetadataEntry
 	0, // 1: understudy.v1.CompareRequest.calls:type_name -> understudy.v1.ReadCall
 	3, // 2: understudy.v1.CompareResponse.backups:type_name -> understudy.v1.ComparedBackup
 	0, // 3: understudy.v1.HashStateRequest.calls:type_name -> understudy.v1.ReadCall
@@ -497,13 +642,14 @@ func file_understudy_v1_compare_proto_init() {
 		(*ReadCall_Binary)(nil),
 		(*ReadCall_Json)(nil),
 	}
+	file_understudy_v1_compare_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_compare_proto_rawDesc), len(file_understudy_v1_compare_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

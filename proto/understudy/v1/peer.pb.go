@@ -2211,114 +2211,6 @@ func (x *FetchCheckpointRequest) GetWaitForStreams() bool {
 	return false
 }
 
-type FingerprintRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Selects the state to hash.
-	Checkpoint    *FetchCheckpointRequest `protobuf:"bytes,1,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FingerprintRequest) Reset() {
-	*x = FingerprintRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FingerprintRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FingerprintRequest) ProtoMessage() {}
-
-func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FingerprintRequest.ProtoReflect.Descriptor instead.
-func (*FingerprintRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
-}
-
-func (x *FingerprintRequest) GetCheckpoint() *FetchCheckpointRequest {
-	if x != nil {
-		return x.Checkpoint
-	}
-	return nil
-}
-
-// FingerprintResponse is empty between the first and the last message, to report progress.
-type FingerprintResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// First message: the last entry that the state includes, and the sum of the reply digests up to it.
-	Executed uint64 `protobuf:"varint,1,opt,name=executed,proto3" json:"executed,omitempty"`
-	Digest   uint64 `protobuf:"fixed64,2,opt,name=digest,proto3" json:"digest,omitempty"`
-	// Last message: the SHA-256 hash of the state. It is comparable only within one build.
-	Sum           []byte `protobuf:"bytes,3,opt,name=sum,proto3" json:"sum,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FingerprintResponse) Reset() {
-	*x = FingerprintResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FingerprintResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FingerprintResponse) ProtoMessage() {}
-
-func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FingerprintResponse.ProtoReflect.Descriptor instead.
-func (*FingerprintResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
-}
-
-func (x *FingerprintResponse) GetExecuted() uint64 {
-	if x != nil {
-		return x.Executed
-	}
-	return 0
-}
-
-func (x *FingerprintResponse) GetDigest() uint64 {
-	if x != nil {
-		return x.Digest
-	}
-	return 0
-}
-
-func (x *FingerprintResponse) GetSum() []byte {
-	if x != nil {
-		return x.Sum
-	}
-	return nil
-}
-
 // FetchLogRequest asks for journal records, starting with the one that contains entry `from`.
 type FetchLogRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2331,7 +2223,7 @@ type FetchLogRequest struct {
 
 func (x *FetchLogRequest) Reset() {
 	*x = FetchLogRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2343,7 +2235,7 @@ func (x *FetchLogRequest) String() string {
 func (*FetchLogRequest) ProtoMessage() {}
 
 func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2356,7 +2248,7 @@ func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogRequest.ProtoReflect.Descriptor instead.
 func (*FetchLogRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FetchLogRequest) GetGroup() uint64 {
@@ -2383,7 +2275,7 @@ type FetchLogResponse struct {
 
 func (x *FetchLogResponse) Reset() {
 	*x = FetchLogResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2395,7 +2287,7 @@ func (x *FetchLogResponse) String() string {
 func (*FetchLogResponse) ProtoMessage() {}
 
 func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2408,7 +2300,7 @@ func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogResponse.ProtoReflect.Descriptor instead.
 func (*FetchLogResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FetchLogResponse) GetRecord() []byte {
@@ -2432,7 +2324,7 @@ type FetchCheckpointResponse struct {
 
 func (x *FetchCheckpointResponse) Reset() {
 	*x = FetchCheckpointResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2444,7 +2336,7 @@ func (x *FetchCheckpointResponse) String() string {
 func (*FetchCheckpointResponse) ProtoMessage() {}
 
 func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2457,7 +2349,7 @@ func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointResponse.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FetchCheckpointResponse) GetChunk() []byte {
@@ -2511,7 +2403,7 @@ type CheckpointHeader struct {
 
 func (x *CheckpointHeader) Reset() {
 	*x = CheckpointHeader{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2523,7 +2415,7 @@ func (x *CheckpointHeader) String() string {
 func (*CheckpointHeader) ProtoMessage() {}
 
 func (x *CheckpointHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2536,7 +2428,7 @@ func (x *CheckpointHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckpointHeader.ProtoReflect.Descriptor instead.
 func (*CheckpointHeader) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CheckpointHeader) GetExecuted() uint64 {
@@ -2686,7 +2578,7 @@ type IdempotentCall struct {
 
 func (x *IdempotentCall) Reset() {
 	*x = IdempotentCall{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2698,7 +2590,7 @@ func (x *IdempotentCall) String() string {
 func (*IdempotentCall) ProtoMessage() {}
 
 func (x *IdempotentCall) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2711,7 +2603,7 @@ func (x *IdempotentCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IdempotentCall.ProtoReflect.Descriptor instead.
 func (*IdempotentCall) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *IdempotentCall) GetId() []byte {
@@ -2806,7 +2698,7 @@ type Timer struct {
 
 func (x *Timer) Reset() {
 	*x = Timer{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2818,7 +2710,7 @@ func (x *Timer) String() string {
 func (*Timer) ProtoMessage() {}
 
 func (x *Timer) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2831,7 +2723,7 @@ func (x *Timer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timer.ProtoReflect.Descriptor instead.
 func (*Timer) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Timer) GetNumber() uint64 {
@@ -2934,7 +2826,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2946,7 +2838,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2959,7 +2851,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -3135,7 +3027,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3147,7 +3039,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3160,7 +3052,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Output) GetType() StreamMessageType {
@@ -3222,7 +3114,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[33]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3234,7 +3126,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[33]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3247,7 +3139,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{33}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -3271,7 +3163,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[34]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3283,7 +3175,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[34]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3296,7 +3188,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{34}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -3353,7 +3245,7 @@ type LoggedReply struct {
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[35]
+	mi := &file_understudy_v1_peer_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3365,7 +3257,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[35]
+	mi := &file_understudy_v1_peer_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3378,7 +3270,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{35}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -3662,15 +3554,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12*\n" +
 	"\x11executed_at_least\x18\x05 \x01(\x04R\x0fexecutedAtLeast\x12(\n" +
-	"\x10wait_for_streams\x18\x06 \x01(\bR\x0ewaitForStreams\"[\n" +
-	"\x12FingerprintRequest\x12E\n" +
-	"\n" +
-	"checkpoint\x18\x01 \x01(\v2%.understudy.v1.FetchCheckpointRequestR\n" +
-	"checkpoint\"[\n" +
-	"\x13FingerprintResponse\x12\x1a\n" +
-	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12\x16\n" +
-	"\x06digest\x18\x02 \x01(\x06R\x06digest\x12\x10\n" +
-	"\x03sum\x18\x03 \x01(\fR\x03sum\";\n" +
+	"\x10wait_for_streams\x18\x06 \x01(\bR\x0ewaitForStreams\";\n" +
 	"\x0fFetchLogRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\"*\n" +
@@ -3777,15 +3661,15 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05moved\x18\t \x01(\bR\x05moved\x12\x1c\n" +
 	"\tretryable\x18\n" +
 	" \x01(\bR\tretryable\x12\x18\n" +
-	"\arequest\x18\v \x01(\fR\arequest2\x95\x05\n" +
+	"\arequest\x18\v \x01(\fR\arequest2\xa5\x05\n" +
 	"\x04Peer\x12R\n" +
 	"\tReplicate\x12\x1f.understudy.v1.ReplicateRequest\x1a .understudy.v1.ReplicateResponse(\x010\x01\x12J\n" +
 	"\aPrepare\x12\x1d.understudy.v1.PrepareRequest\x1a\x1e.understudy.v1.PrepareResponse0\x01\x12D\n" +
 	"\x05Fetch\x12\x1b.understudy.v1.FetchRequest\x1a\x1c.understudy.v1.FetchResponse0\x01\x12H\n" +
 	"\aPreVote\x12\x1d.understudy.v1.PreVoteRequest\x1a\x1e.understudy.v1.PreVoteResponse\x12b\n" +
 	"\x0fFetchCheckpoint\x12%.understudy.v1.FetchCheckpointRequest\x1a&.understudy.v1.FetchCheckpointResponse0\x01\x12M\n" +
-	"\bFetchLog\x12\x1e.understudy.v1.FetchLogRequest\x1a\x1f.understudy.v1.FetchLogResponse0\x01\x12V\n" +
-	"\vFingerprint\x12!.understudy.v1.FingerprintRequest\x1a\".understudy.v1.FingerprintResponse0\x01\x12R\n" +
+	"\bFetchLog\x12\x1e.understudy.v1.FetchLogRequest\x1a\x1f.understudy.v1.FetchLogResponse0\x01\x12f\n" +
+	"\x11RequestComparison\x12'.understudy.v1.RequestComparisonRequest\x1a(.understudy.v1.RequestComparisonResponse\x12R\n" +
 	"\tHashState\x12\x1f.understudy.v1.HashStateRequest\x1a .understudy.v1.HashStateResponse(\x010\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
@@ -3800,144 +3684,143 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_understudy_v1_peer_proto_goTypes = []any{
-	(*ReplicateRequest)(nil),        // 0: understudy.v1.ReplicateRequest
-	(*DetachRequest)(nil),           // 1: understudy.v1.DetachRequest
-	(*ReplicateHello)(nil),          // 2: understudy.v1.ReplicateHello
-	(*ReplicateResponse)(nil),       // 3: understudy.v1.ReplicateResponse
-	(*Checksums)(nil),               // 4: understudy.v1.Checksums
-	(*Release)(nil),                 // 5: understudy.v1.Release
-	(*DetachConfirmation)(nil),      // 6: understudy.v1.DetachConfirmation
-	(*ReplicateWelcome)(nil),        // 7: understudy.v1.ReplicateWelcome
-	(*LoggedMessage)(nil),           // 8: understudy.v1.LoggedMessage
-	(*EffectResult)(nil),            // 9: understudy.v1.EffectResult
-	(*ShardUpdate)(nil),             // 10: understudy.v1.ShardUpdate
-	(*SlotData)(nil),                // 11: understudy.v1.SlotData
-	(*ShardState)(nil),              // 12: understudy.v1.ShardState
-	(*HandlerResult)(nil),           // 13: understudy.v1.HandlerResult
-	(*ParkedTurn)(nil),              // 14: understudy.v1.ParkedTurn
-	(*PrepareRequest)(nil),          // 15: understudy.v1.PrepareRequest
-	(*PrepareResponse)(nil),         // 16: understudy.v1.PrepareResponse
-	(*FetchRequest)(nil),            // 17: understudy.v1.FetchRequest
-	(*MessageID)(nil),               // 18: understudy.v1.MessageID
-	(*FetchResponse)(nil),           // 19: understudy.v1.FetchResponse
-	(*PreVoteRequest)(nil),          // 20: understudy.v1.PreVoteRequest
-	(*PreVoteResponse)(nil),         // 21: understudy.v1.PreVoteResponse
-	(*FetchCheckpointRequest)(nil),  // 22: understudy.v1.FetchCheckpointRequest
-	(*FingerprintRequest)(nil),      // 23: understudy.v1.FingerprintRequest
-	(*FingerprintResponse)(nil),     // 24: understudy.v1.FingerprintResponse
-	(*FetchLogRequest)(nil),         // 25: understudy.v1.FetchLogRequest
-	(*FetchLogResponse)(nil),        // 26: understudy.v1.FetchLogResponse
-	(*FetchCheckpointResponse)(nil), // 27: understudy.v1.FetchCheckpointResponse
-	(*CheckpointHeader)(nil),        // 28: understudy.v1.CheckpointHeader
-	(*IdempotentCall)(nil),          // 29: understudy.v1.IdempotentCall
-	(*Timer)(nil),                   // 30: understudy.v1.Timer
-	(*StreamState)(nil),             // 31: understudy.v1.StreamState
-	(*Output)(nil),                  // 32: understudy.v1.Output
-	(*Metadata)(nil),                // 33: understudy.v1.Metadata
-	(*SessionState)(nil),            // 34: understudy.v1.SessionState
-	(*LoggedReply)(nil),             // 35: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),         // 36: understudy.v1.Acknowledgement
-	(Level)(0),                      // 37: understudy.v1.Level
-	(*StoreVersion)(nil),            // 38: understudy.v1.StoreVersion
-	(*MethodOptions)(nil),           // 39: understudy.v1.MethodOptions
-	(*EpochStart)(nil),              // 40: understudy.v1.EpochStart
-	(*Run)(nil),                     // 41: understudy.v1.Run
-	(*OpenStreams)(nil),             // 42: understudy.v1.OpenStreams
-	(*Timeline)(nil),                // 43: understudy.v1.Timeline
-	(*MetadataEntry)(nil),           // 44: understudy.v1.MetadataEntry
-	(*CallerUpdate)(nil),            // 45: understudy.v1.CallerUpdate
-	(*Slot)(nil),                    // 46: understudy.v1.Slot
-	(*NewEpoch)(nil),                // 47: understudy.v1.NewEpoch
-	(*Start)(nil),                   // 48: understudy.v1.Start
-	(*ExpiredSession)(nil),          // 49: understudy.v1.ExpiredSession
-	(StreamMessageType)(0),          // 50: understudy.v1.StreamMessageType
-	(*HashStateRequest)(nil),        // 51: understudy.v1.HashStateRequest
-	(*HashStateResponse)(nil),       // 52: understudy.v1.HashStateResponse
+	(*ReplicateRequest)(nil),          // 0: understudy.v1.ReplicateRequest
+	(*DetachRequest)(nil),             // 1: understudy.v1.DetachRequest
+	(*ReplicateHello)(nil),            // 2: understudy.v1.ReplicateHello
+	(*ReplicateResponse)(nil),         // 3: understudy.v1.ReplicateResponse
+	(*Checksums)(nil),                 // 4: understudy.v1.Checksums
+	(*Release)(nil),                   // 5: understudy.v1.Release
+	(*DetachConfirmation)(nil),        // 6: understudy.v1.DetachConfirmation
+	(*ReplicateWelcome)(nil),          // 7: understudy.v1.ReplicateWelcome
+	(*LoggedMessage)(nil),             // 8: understudy.v1.LoggedMessage
+	(*EffectResult)(nil),              // 9: understudy.v1.EffectResult
+	(*ShardUpdate)(nil),               // 10: understudy.v1.ShardUpdate
+	(*SlotData)(nil),                  // 11: understudy.v1.SlotData
+	(*ShardState)(nil),                // 12: understudy.v1.ShardState
+	(*HandlerResult)(nil),             // 13: understudy.v1.HandlerResult
+	(*ParkedTurn)(nil),                // 14: understudy.v1.ParkedTurn
+	(*PrepareRequest)(nil),            // 15: understudy.v1.PrepareRequest
+	(*PrepareResponse)(nil),           // 16: understudy.v1.PrepareResponse
+	(*FetchRequest)(nil),              // 17: understudy.v1.FetchRequest
+	(*MessageID)(nil),                 // 18: understudy.v1.MessageID
+	(*FetchResponse)(nil),             // 19: understudy.v1.FetchResponse
+	(*PreVoteRequest)(nil),            // 20: understudy.v1.PreVoteRequest
+	(*PreVoteResponse)(nil),           // 21: understudy.v1.PreVoteResponse
+	(*FetchCheckpointRequest)(nil),    // 22: understudy.v1.FetchCheckpointRequest
+	(*FetchLogRequest)(nil),           // 23: understudy.v1.FetchLogRequest
+	(*FetchLogResponse)(nil),          // 24: understudy.v1.FetchLogResponse
+	(*FetchCheckpointResponse)(nil),   // 25: understudy.v1.FetchCheckpointResponse
+	(*CheckpointHeader)(nil),          // 26: understudy.v1.CheckpointHeader
+	(*IdempotentCall)(nil),            // 27: understudy.v1.IdempotentCall
+	(*Timer)(nil),                     // 28: understudy.v1.Timer
+	(*StreamState)(nil),               // 29: understudy.v1.StreamState
+	(*Output)(nil),                    // 30: understudy.v1.Output
+	(*Metadata)(nil),                  // 31: understudy.v1.Metadata
+	(*SessionState)(nil),              // 32: understudy.v1.SessionState
+	(*LoggedReply)(nil),               // 33: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),           // 34: understudy.v1.Acknowledgement
+	(Level)(0),                        // 35: understudy.v1.Level
+	(*StoreVersion)(nil),              // 36: understudy.v1.StoreVersion
+	(*MethodOptions)(nil),             // 37: understudy.v1.MethodOptions
+	(*EpochStart)(nil),                // 38: understudy.v1.EpochStart
+	(*Run)(nil),                       // 39: understudy.v1.Run
+	(*OpenStreams)(nil),               // 40: understudy.v1.OpenStreams
+	(*Timeline)(nil),                  // 41: understudy.v1.Timeline
+	(*MetadataEntry)(nil),             // 42: understudy.v1.MetadataEntry
+	(*CallerUpdate)(nil),              // 43: understudy.v1.CallerUpdate
+	(*Slot)(nil),                      // 44: understudy.v1.Slot
+	(*NewEpoch)(nil),                  // 45: understudy.v1.NewEpoch
+	(*Start)(nil),                     // 46: understudy.v1.Start
+	(*ExpiredSession)(nil),            // 47: understudy.v1.ExpiredSession
+	(StreamMessageType)(0),            // 48: understudy.v1.StreamMessageType
+	(*RequestComparisonRequest)(nil),  // 49: understudy.v1.RequestComparisonRequest
+	(*HashStateRequest)(nil),          // 50: understudy.v1.HashStateRequest
+	(*RequestComparisonResponse)(nil), // 51: understudy.v1.RequestComparisonResponse
+	(*HashStateResponse)(nil),         // 52: understudy.v1.HashStateResponse
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
-	36, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	34, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
-	37, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
-	38, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	39, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
+	35, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
+	36, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	37, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
 	7,  // 6: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	40, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	41, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	38, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	39, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
 	8,  // 9: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
 	6,  // 10: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	42, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	40, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
 	4,  // 12: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
-	43, // 13: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
+	41, // 13: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
 	5,  // 14: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	38, // 15: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	39, // 16: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
-	44, // 17: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	44, // 18: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	45, // 19: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
+	36, // 15: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	37, // 16: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	42, // 17: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	42, // 18: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	43, // 19: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
 	10, // 20: understudy.v1.EffectResult.shard:type_name -> understudy.v1.ShardUpdate
-	46, // 21: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
+	44, // 21: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
 	11, // 22: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
-	30, // 23: understudy.v1.SlotData.timers:type_name -> understudy.v1.Timer
-	29, // 24: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	46, // 25: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
-	35, // 26: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	30, // 27: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
-	30, // 28: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
-	47, // 29: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	38, // 30: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	48, // 31: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	41, // 32: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	38, // 33: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	28, // 23: understudy.v1.SlotData.timers:type_name -> understudy.v1.Timer
+	27, // 24: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	44, // 25: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
+	33, // 26: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	28, // 27: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
+	28, // 28: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
+	45, // 29: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	36, // 30: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	46, // 31: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	39, // 32: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	36, // 33: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
 	18, // 34: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
 	8,  // 35: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	38, // 36: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	38, // 37: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	22, // 38: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
-	48, // 39: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
-	34, // 40: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
-	35, // 41: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
-	31, // 42: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
-	45, // 43: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
-	30, // 44: understudy.v1.CheckpointHeader.timers:type_name -> understudy.v1.Timer
-	38, // 45: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
-	14, // 46: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
-	39, // 47: understudy.v1.CheckpointHeader.methods:type_name -> understudy.v1.MethodOptions
-	29, // 48: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	12, // 49: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
-	49, // 50: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
-	32, // 51: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	44, // 52: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	44, // 53: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	44, // 54: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	35, // 55: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	50, // 56: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	44, // 57: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	44, // 58: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	44, // 59: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 60: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	15, // 61: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	17, // 62: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	20, // 63: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	22, // 64: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	25, // 65: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	23, // 66: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	51, // 67: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
-	3,  // 68: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	16, // 69: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	19, // 70: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	21, // 71: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	27, // 72: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	26, // 73: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	24, // 74: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	52, // 75: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
-	68, // [68:76] is the sub-list for method output_type
-	60, // [60:68] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	36, // 36: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 37: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	46, // 38: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
+	32, // 39: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
+	33, // 40: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
+	29, // 41: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
+	43, // 42: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
+	28, // 43: understudy.v1.CheckpointHeader.timers:type_name -> understudy.v1.Timer
+	36, // 44: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
+	14, // 45: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
+	37, // 46: understudy.v1.CheckpointHeader.methods:type_name -> understudy.v1.MethodOptions
+	27, // 47: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	12, // 48: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
+	47, // 49: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
+	30, // 50: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	42, // 51: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	42, // 52: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	42, // 53: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	33, // 54: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	48, // 55: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	42, // 56: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	42, // 57: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	42, // 58: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 59: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	15, // 60: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	17, // 61: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	20, // 62: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	22, // 63: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	23, // 64: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	49, // 65: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
+	50, // 66: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
+	3,  // 67: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	16, // 68: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	19, // 69: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	21, // 70: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	25, // 71: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	24, // 72: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	51, // 73: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
+	52, // 74: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
+	67, // [67:75] is the sub-list for method output_type
+	59, // [59:67] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -3952,15 +3835,15 @@ func file_understudy_v1_peer_proto_init() {
 	file_understudy_v1_shard_proto_init()
 	file_understudy_v1_status_proto_init()
 	file_understudy_v1_peer_proto_msgTypes[3].OneofWrappers = []any{}
-	file_understudy_v1_peer_proto_msgTypes[29].OneofWrappers = []any{}
-	file_understudy_v1_peer_proto_msgTypes[30].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[27].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   36,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

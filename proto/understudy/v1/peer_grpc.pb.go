@@ -19,14 +19,14 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Peer_Replicate_FullMethodName       = "/understudy.v1.Peer/Replicate"
-	Peer_Prepare_FullMethodName         = "/understudy.v1.Peer/Prepare"
-	Peer_Fetch_FullMethodName           = "/understudy.v1.Peer/Fetch"
-	Peer_PreVote_FullMethodName         = "/understudy.v1.Peer/PreVote"
-	Peer_FetchCheckpoint_FullMethodName = "/understudy.v1.Peer/FetchCheckpoint"
-	Peer_FetchLog_FullMethodName        = "/understudy.v1.Peer/FetchLog"
-	Peer_Fingerprint_FullMethodName     = "/understudy.v1.Peer/Fingerprint"
-	Peer_HashState_FullMethodName       = "/understudy.v1.Peer/HashState"
+	Peer_Replicate_FullMethodName         = "/understudy.v1.Peer/Replicate"
+	Peer_Prepare_FullMethodName           = "/understudy.v1.Peer/Prepare"
+	Peer_Fetch_FullMethodName             = "/understudy.v1.Peer/Fetch"
+	Peer_PreVote_FullMethodName           = "/understudy.v1.Peer/PreVote"
+	Peer_FetchCheckpoint_FullMethodName   = "/understudy.v1.Peer/FetchCheckpoint"
+	Peer_FetchLog_FullMethodName          = "/understudy.v1.Peer/FetchLog"
+	Peer_RequestComparison_FullMethodName = "/understudy.v1.Peer/RequestComparison"
+	Peer_HashState_FullMethodName         = "/understudy.v1.Peer/HashState"
 )
 
 // PeerClient is the client API for Peer service.
@@ -49,9 +49,9 @@ type PeerClient interface {
 	FetchCheckpoint(ctx context.Context, in *FetchCheckpointRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchCheckpointResponse], error)
 	// Returns the journal records that a joiner missed, or FAILED_PRECONDITION if they are gone.
 	FetchLog(ctx context.Context, in *FetchLogRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchLogResponse], error)
-	// Returns a hash of this replica's state, for a backup with a digest mismatch.
-	Fingerprint(ctx context.Context, in *FingerprintRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FingerprintResponse], error)
-	// Hashes this backup's state at an entry that the primary chooses, for Admin.Compare.
+	// Asks the primary to compare the caller's state with its own through HashState, after a mismatch.
+	RequestComparison(ctx context.Context, in *RequestComparisonRequest, opts ...grpc.CallOption) (*RequestComparisonResponse, error)
+	// Hashes this backup's state at an entry that the primary chooses, for Admin.Compare and RequestComparison.
 	HashState(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[HashStateRequest, HashStateResponse], error)
 }
 
@@ -162,28 +162,19 @@ func (c *peerClient) FetchLog(ctx context.Context, in *FetchLogRequest, opts ...
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_FetchLogClient = grpc.ServerStreamingClient[FetchLogResponse]
 
-func (c *peerClient) Fingerprint(ctx context.Context, in *FingerprintRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FingerprintResponse], error) {
+func (c *peerClient) RequestComparison(ctx context.Context, in *RequestComparisonRequest, opts ...grpc.CallOption) (*RequestComparisonResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[5], Peer_Fingerprint_FullMethodName, cOpts...)
+	out := new(RequestComparisonResponse)
+	err := c.cc.Invoke(ctx, Peer_RequestComparison_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[FingerprintRequest, FingerprintResponse]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
-	return x, nil
+	return out, nil
 }
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_FingerprintClient = grpc.ServerStreamingClient[FingerprintResponse]
 
 func (c *peerClient) HashState(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[HashStateRequest, HashStateResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[6], Peer_HashState_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[5], Peer_HashState_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -214,9 +205,9 @@ type PeerServer interface {
 	FetchCheckpoint(*FetchCheckpointRequest, grpc.ServerStreamingServer[FetchCheckpointResponse]) error
 	// Returns the journal records that a joiner missed, or FAILED_PRECONDITION if they are gone.
 	FetchLog(*FetchLogRequest, grpc.ServerStreamingServer[FetchLogResponse]) error
-	// Returns a hash of this replica's state, for a backup with a digest mismatch.
-	Fingerprint(*FingerprintRequest, grpc.ServerStreamingServer[FingerprintResponse]) error
-	// Hashes this backup's state at an entry that the primary chooses, for Admin.Compare.
+	// Asks the primary to compare the caller's state with its own through HashState, after a mismatch.
+	RequestComparison(context.Context, *RequestComparisonRequest) (*RequestComparisonResponse, error)
+	// Hashes this backup's state at an entry that the primary chooses, for Admin.Compare and RequestComparison.
 	HashState(grpc.BidiStreamingServer[HashStateRequest, HashStateResponse]) error
 	mustEmbedUnimplementedPeerServer()
 }
@@ -246,8 +237,8 @@ func (UnimplementedPeerServer) FetchCheckpoint(*FetchCheckpointRequest, grpc.Ser
 func (UnimplementedPeerServer) FetchLog(*FetchLogRequest, grpc.ServerStreamingServer[FetchLogResponse]) error {
 	return status.Error(codes.Unimplemented, "method FetchLog not implemented")
 }
-func (UnimplementedPeerServer) Fingerprint(*FingerprintRequest, grpc.ServerStreamingServer[FingerprintResponse]) error {
-	return status.Error(codes.Unimplemented, "method Fingerprint not implemented")
+func (UnimplementedPeerServer) RequestComparison(context.Context, *RequestComparisonRequest) (*RequestComparisonResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RequestComparison not implemented")
 }
 func (UnimplementedPeerServer) HashState(grpc.BidiStreamingServer[HashStateRequest, HashStateResponse]) error {
 	return status.Error(codes.Unimplemented, "method HashState not implemented")
@@ -342,16 +333,23 @@ func _Peer_FetchLog_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_FetchLogServer = grpc.ServerStreamingServer[FetchLogResponse]
 
-func _Peer_Fingerprint_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(FingerprintRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
+func _Peer_RequestComparison_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RequestComparisonRequest)
+	if err := dec(in); err != nil {
+		return nil, err
 	}
-	return srv.(PeerServer).Fingerprint(m, &grpc.GenericServerStream[FingerprintRequest, FingerprintResponse]{ServerStream: stream})
+	if interceptor == nil {
+		return srv.(PeerServer).RequestComparison(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_RequestComparison_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).RequestComparison(ctx, req.(*RequestComparisonRequest))
+	}
+	return interceptor(ctx, in, info, handler)
 }
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_FingerprintServer = grpc.ServerStreamingServer[FingerprintResponse]
 
 func _Peer_HashState_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(PeerServer).HashState(&grpc.GenericServerStream[HashStateRequest, HashStateResponse]{ServerStream: stream})
@@ -370,6 +368,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PreVote",
 			Handler:    _Peer_PreVote_Handler,
+		},
+		{
+			MethodName: "RequestComparison",
+			Handler:    _Peer_RequestComparison_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{
@@ -397,11 +399,6 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "FetchLog",
 			Handler:       _Peer_FetchLog_Handler,
-			ServerStreams: true,
-		},
-		{
-			StreamName:    "Fingerprint",
-			Handler:       _Peer_Fingerprint_Handler,
 			ServerStreams: true,
 		},
 		{

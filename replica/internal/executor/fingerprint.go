@@ -7,28 +7,23 @@ import (
 	"io"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Fingerprint is the state that determines future turns, captured for comparison with another
+// fingerprint is the state that determines future turns, captured for comparison with another
 // replica: the service's snapshot, the replicated tables, parked turns and open streaming calls.
 //
 // Unlike a Snapshot, it can be taken while any streaming call is open.
-type Fingerprint struct {
-	Executed orderstate.OrderNum // the last entry that the state includes
-	Digest   uint64              // the sum of the reply digests up to Executed
-
+type fingerprint struct {
 	app     *App
 	tables  []func(io.Writer)
 	library []byte // parked turns and streaming calls
 	write   func(io.Writer) error
 }
 
-// Fingerprint captures the current state. The caller must hold the state lock.
-func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
-	_, sums := m.Digests.Newest(false, nil)
-	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app}
+// fingerprint captures the current state. The caller must hold the state lock.
+func (m *Machine) fingerprint() (f *fingerprint, err error) {
+	f = &fingerprint{app: m.app}
 	for _, table := range m.replicated {
 		f.tables = append(f.tables, table.Hash())
 	}
@@ -54,9 +49,9 @@ func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 	return f, err
 }
 
-// Sum returns the SHA-256 hash of the state, and copies the hashed bytes to progress, whose error
+// sum returns the SHA-256 hash of the state, and copies the hashed bytes to progress, whose error
 // aborts it. It must be called at most once, and may run concurrently with later turns.
-func (f *Fingerprint) Sum(progress io.Writer) ([]byte, error) {
+func (f *fingerprint) sum(progress io.Writer) ([]byte, error) {
 	h := sha256.New()
 	h.Write(f.library)
 	for _, write := range f.tables {

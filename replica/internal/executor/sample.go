@@ -64,17 +64,19 @@ func (p ReadCalls) Describe(i int) string {
 // Sample is a state that was captured for a comparison.
 type Sample struct {
 	Executed orderstate.OrderNum
-	CallErr  error // of the first call that failed; the hashes include the status codes
+	Digest   uint64 // the sum of the digests up to Executed
+	CallErr  error  // of the first call that failed; the hashes include the status codes
 
 	sums        [][]byte
-	fingerprint *Fingerprint
+	fingerprint *fingerprint
 }
 
 // Sample runs the calls of p at a time given in Unix microseconds, or takes a snapshot. The caller
 // must hold the state lock.
 func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample, err error) {
-	if s.Executed = m.Executed(); len(p) == 0 {
-		s.fingerprint, err = m.Fingerprint()
+	_, sums := m.Digests.Newest(false, nil)
+	if s.Executed, s.Digest = m.Executed(), sums[0]; len(p) == 0 {
+		s.fingerprint, err = m.fingerprint()
 		return s, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
@@ -98,12 +100,13 @@ func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample,
 	return s, nil
 }
 
-// Sums returns one hash per call, or that of the snapshot. It is otherwise like Fingerprint.Sum.
+// Sums returns one hash per call, or that of the snapshot. It copies the snapshot to progress, whose
+// error aborts it. It must be called at most once, and may run concurrently with later turns.
 func (s Sample) Sums(progress io.Writer) ([][]byte, error) {
 	if s.fingerprint == nil {
 		return s.sums, nil
 	}
-	sum, err := s.fingerprint.Sum(progress)
+	sum, err := s.fingerprint.sum(progress)
 	return [][]byte{sum}, err
 }
 

@@ -7,15 +7,14 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-// Resync is one attempt to resolve a mismatch, by comparing a backup's state with the primary's or
-// by replacing it. Both need the two states at the same entry. So the backup pauses execution, the
-// primary captures its state, and the backup executes up to that entry. The backup logs and
-// acknowledges throughout, and an attempt that fails before AtEntry leaves its state intact.
+// Resync is one attempt to compare a backup's state with the primary's, or to replace it. Both need
+// the two states at the same entry. So the backup pauses execution, the primary captures its state,
+// and the backup executes up to that entry. The backup logs and acknowledges throughout, and an
+// attempt that fails before AtEntry leaves its state intact.
 type Resync struct {
 	Ctx      context.Context // ends when the stream to the primary does, or the log is half full
 	Primary  election.Replica
@@ -64,12 +63,14 @@ func (m *Member) Pause(ctx context.Context, e orderstate.Epoch) (*Resync, orders
 	}
 	bk := m.backup()
 	r := &Resync{Request: &pb.FetchCheckpointRequest{Epoch: uint64(e)}, bk: bk, limit: bk.state.Dispatched()}
-	r.Ctx, r.cancel = context.WithCancelCause(m.ctx)
+	r.Ctx, r.cancel = context.WithCancelCause(m.upstream.ctx)
 	bk.resync = r
 	return r, r.limit, nil
 }
 
-// BeginResync pauses execution. The caller must call End on the result.
+// BeginResync begins to resolve a mismatch. It pauses execution only if the state must be replaced.
+// Otherwise the caller requests a comparison, for which the primary calls Pause. The caller must
+// call End on the result.
 func (m *Member) BeginResync() (*Resync, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -83,6 +84,7 @@ func (m *Member) BeginResync() (*Resync, error) {
 			!bk.live.CanCompareState(), Secret: m.secret, bk: bk, limit: bk.state.Dispatched(),
 	}
 	if r.Replace {
+		bk.resync = r
 		m.Journal.Invalidate()
 	}
 	r.Position = m.Journal.End()
@@ -91,8 +93,7 @@ func (m *Member) BeginResync() (*Resync, error) {
 		ExecutedAtLeast: uint64(bk.state.Last()),
 		WaitForStreams:  e.Release != nil, // abort no streams for an incompatible build, which stays quarantined anyway
 	}
-	r.Ctx, r.cancel = context.WithCancelCause(m.ctx)
-	bk.resync = r
+	r.Ctx, r.cancel = context.WithCancelCause(m.upstream.ctx)
 	return r, nil
 }
 
@@ -171,24 +172,17 @@ func (r *Resync) Replaced(k orderstate.OrderNum) {
 	r.bk.m.Quarantine.Use(func(q *verify.Quarantine) { q.Replaced(k) })
 }
 
-// End resumes execution and publishes the result of the attempt.
+// End resumes execution and publishes the result of the attempt. It may be called repeatedly.
 func (r *Resync) End() {
 	r.cancel(nil)
 	m := r.bk.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r.bk.resync = nil
+	if r.bk.resync == r {
+		r.bk.resync = nil
+	}
 	r.resume()
 	m.quarantineChanged()
-}
-
-// Fingerprint captures this replica's state for a backup that compares its own with it.
-func (m *Member) Fingerprint(ctx context.Context, req *pb.FetchCheckpointRequest) (f *executor.Fingerprint, err error) {
-	err = m.Inspect(ctx, orderstate.Epoch(req.GetEpoch()), orderstate.OrderNum(req.GetExecutedAtLeast()), func() error {
-		f, err = m.Executor.Fingerprint()
-		return err
-	})
-	return f, err
 }
 
 // Inspect calls f while holding the turn, in epoch e and with at least entry k executed.

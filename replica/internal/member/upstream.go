@@ -20,6 +20,8 @@ type Upstream struct {
 	Primary election.Replica
 	Hello   *pb.ReplicateHello
 	m       *Member
+	ctx     context.Context // ends with Close
+	end     context.CancelCauseFunc
 
 	// The member's mu guards the fields up to detach.
 	cancel     context.CancelCauseFunc
@@ -54,8 +56,10 @@ type Upstream struct {
 }
 
 func newUpstream(m *Member, cancelStream context.CancelCauseFunc) *Upstream {
+	ctx, end := context.WithCancelCause(m.ctx)
 	return &Upstream{
 		m: m, backup: m.backup(), replayDue: make(chan struct{}, 1), cancel: cancelStream, lastRecv: m.runTime(),
+		ctx: ctx, end: end,
 		spool: checkpoint.NewQueue(m.SpoolDir, min(m.Memory.Limit()/16, 16<<20), &m.Memory.Transfer),
 		due:   make(chan struct{}, 1), attach: map[orderstate.Session]bool{}, detach: map[orderstate.Session]uint64{},
 	}
@@ -107,10 +111,8 @@ func (u *Upstream) Close() {
 			bk.reportMismatch(d)
 		}
 		bk.lag = u.lag.lag
-		if bk.resync != nil {
-			bk.resync.cancel(errResyncInterrupted)
-		}
 	}
+	u.end(errResyncInterrupted)
 	u.m.upstream = nil
 }
 

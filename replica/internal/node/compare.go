@@ -8,13 +8,16 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
 
 // Compare implements pb.AdminServer.
@@ -29,8 +32,7 @@ func (a *adminServer) Compare(ctx context.Context, req *pb.CompareRequest) (*pb.
 	return resp, nil
 }
 
-// Compare compares the primary's state with that of each in-sync backup. The backups pause, the
-// primary samples its state, and the backups execute up to the same entry and sample theirs.
+// Compare compares the primary's state with that of each in-sync backup.
 func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareResponse, error) {
 	in := n.current()
 	if in == nil {
@@ -48,21 +50,76 @@ func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareRe
 	}
 	ctx, cancel := context.WithTimeout(ctx, membership.PauseTimeout)
 	defer cancel()
-	defer context.AfterFunc(primary.Ctx, cancel)()
-	backups, pausedAt := in.pauseBackups(ctx, primary)
-	if len(backups) == 0 {
+	c := comparison{backups: primary.Backups.InSyncBackups(), calls: calls, reads: reads}
+	if len(c.backups) == 0 {
 		return nil, errors.New("the group has no in-sync backup")
 	}
-	req := &pb.HashStateRequest{Calls: calls, Time: n.wall().UnixMicro()}
+	resp, err := in.compare(ctx, primary, c)
+	for _, b := range resp.GetBackups() {
+		if len(b.GetDifferences()) > 0 {
+			in.log.Error("comparison found a backup whose state differs", "peer", b.GetName(),
+				"order_num", resp.GetOrderNum(), "mismatch", b.GetDifferences())
+		}
+	}
+	return resp, err
+}
+
+// RequestComparison implements pb.PeerServer.
+func (p *peerServer) RequestComparison(
+	ctx context.Context, req *pb.RequestComparisonRequest,
+) (*pb.RequestComparisonResponse, error) {
+	m, err := p.memberOf(req.GetGroup())
+	if err != nil {
+		return nil, err
+	}
+	in, primary := p.n.current(), m.ServingPrimary()
+	if in.m != m || primary == nil || uint64(primary.Epoch) != req.GetEpoch() {
+		return nil, server.StatusOf(member.ErrNotPrimary)
+	}
+	backup := election.Member{Name: req.GetReplica(), Incarnation: req.GetIncarnation()}
+	resp, err := in.compare(ctx, primary, comparison{backups: []election.Member{backup}, requested: true})
+	if err != nil {
+		return nil, server.StatusOf(err)
+	}
+	result := resp.GetBackups()[0]
+	if result.GetError() != "" {
+		return nil, status.Error(codes.Unavailable, result.GetError())
+	}
+	return &pb.RequestComparisonResponse{OrderNum: resp.GetOrderNum(), Equal: len(result.GetDifferences()) == 0}, nil
+}
+
+// comparison specifies which states the primary compares with its own.
+type comparison struct {
+	backups   []election.Member
+	calls     []*pb.ReadCall     // none to compare snapshots
+	reads     executor.ReadCalls // the validated calls
+	requested bool               // by the backup, after a mismatch
+}
+
+// compare runs a comparison. The backups pause, the primary samples its state, and the backups
+// execute up to the same entry and sample theirs.
+func (in *incarnation) compare(
+	ctx context.Context, primary *member.Primary, c comparison,
+) (*pb.CompareResponse, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(primary.Ctx, cancel)()
+	backups, pausedAt := in.pauseBackups(ctx, primary.Epoch, c.backups)
+	if c.requested && backups[0].err != nil { // a snapshot would block calls for nothing
+		return nil, backups[0].err
+	}
+	req := &pb.HashStateRequest{Calls: c.calls, Time: in.n.wall().UnixMicro()}
 	var sample executor.Sample
-	err = in.m.Inspect(ctx, primary.Epoch, pausedAt, func() (err error) {
-		sample, err = in.machine.Sample(ctx, reads, req.Time)
+	err := in.m.Inspect(ctx, primary.Epoch, pausedAt, func() (err error) {
+		sample, err = in.machine.Sample(ctx, c.reads, req.Time)
 		return cmp.Or(err, sample.CallErr) // equal errors would prove nothing
 	})
 	if err != nil {
 		return nil, err
 	}
-	req.OrderNum = uint64(sample.Executed)
+	if req.OrderNum = uint64(sample.Executed); c.requested {
+		req.Digest = new(sample.Digest)
+	}
 	var hashing sync.WaitGroup
 	for _, b := range backups {
 		hashing.Go(func() { b.exchange(req) })
@@ -73,11 +130,7 @@ func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareRe
 	}
 	resp := &pb.CompareResponse{OrderNum: req.OrderNum}
 	for _, b := range backups {
-		result := b.result(reads, sums)
-		if resp.Backups = append(resp.Backups, result); len(result.Differences) > 0 {
-			in.log.Error("comparison found a backup whose state differs", "peer", b.name, "order_num", req.OrderNum,
-				"mismatch", result.Differences)
-		}
+		resp.Backups = append(resp.Backups, b.result(c.reads, sums))
 	}
 	return resp, nil
 }
@@ -90,14 +143,14 @@ type comparedBackup struct {
 	err    error // once set, the stream is not used
 }
 
-// pauseBackups pauses the in-sync backups until ctx ends at the latest, and returns the highest
-// entry that any of them has started.
+// pauseBackups pauses the given backups until ctx ends at the latest, and returns the highest entry
+// that any of them has started.
 func (in *incarnation) pauseBackups(
-	ctx context.Context, primary *member.Primary,
+	ctx context.Context, e orderstate.Epoch, members []election.Member,
 ) (backups []*comparedBackup, pausedAt orderstate.OrderNum) {
 	view := in.m.View()
 	var pausing sync.WaitGroup
-	for _, m := range primary.Backups.InSyncBackups() {
+	for _, m := range members {
 		b := &comparedBackup{name: m.Name, err: errors.New("the backup is not registered")}
 		backups = append(backups, b)
 		r, ok := view.Locate(m)
@@ -111,7 +164,7 @@ func (in *incarnation) pauseBackups(
 			if b.err = err; err == nil {
 				b.stream, b.err = peer.HashState(ctx)
 			}
-			b.exchange(&pb.HashStateRequest{Group: in.m.Group(), Epoch: uint64(primary.Epoch)})
+			b.exchange(&pb.HashStateRequest{Group: in.m.Group(), Epoch: uint64(e)})
 		})
 	}
 	pausing.Wait()
@@ -177,7 +230,7 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 		return err
 	}
 	sums, err := p.hashAt(ctx, m, pause, req)
-	if err != nil {
+	if pause.End(); err != nil { // before the response, which may make this backup replace its state
 		return err
 	}
 	return stream.Send(&pb.HashStateResponse{Sums: sums})
@@ -193,11 +246,31 @@ func (p *peerServer) hashAt(
 	}
 	var sample executor.Sample
 	var sampleErr error
-	err = pause.Inspect(ctx, orderstate.OrderNum(req.GetOrderNum()), func() {
-		sample, sampleErr = m.Executor.Sample(ctx, reads, req.GetTime())
+	atEntry, requested := pause.Inspect, req.Digest != nil
+	if requested {
+		atEntry = pause.AtEntry
+	}
+	err = atEntry(ctx, orderstate.OrderNum(req.GetOrderNum()), func() {
+		if sample, sampleErr = m.Executor.Sample(ctx, reads, req.GetTime()); requested {
+			m.Executor.AdoptDigest(req.GetDigest())
+		}
 	})
-	if err = cmp.Or(err, sampleErr); err != nil {
+	if err != nil {
 		return nil, err
 	}
-	return sample.Sums(progressWriter(ctx.Err))
+	var sums [][]byte
+	if sampleErr == nil {
+		sums, sampleErr = sample.Sums(progressWriter(ctx.Err))
+	}
+	if sampleErr != nil && requested && ctx.Err() == nil { // without a hash it differs, and is replaced
+		m.Log.Info("cannot hash the state for a comparison", "err", sampleErr)
+		return nil, nil
+	}
+	return sums, sampleErr
 }
+
+// progressWriter discards its input and calls the function for each write.
+type progressWriter func() error
+
+// Write implements io.Writer.
+func (f progressWriter) Write(b []byte) (int, error) { return len(b), f() }

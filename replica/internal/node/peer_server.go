@@ -257,34 +257,3 @@ func (in *incarnation) sendToBackup(
 		}
 	}
 }
-
-// Fingerprint implements pb.PeerServer.
-func (p *peerServer) Fingerprint(
-	req *pb.FingerprintRequest, stream grpc.ServerStreamingServer[pb.FingerprintResponse],
-) error {
-	m, err := p.memberOf(req.GetCheckpoint().GetGroup())
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithTimeoutCause(stream.Context(), p.n.Timeouts().Transfer(), transfer.ErrStalled)
-	defer cancel()
-	f, err := m.Fingerprint(ctx, req.GetCheckpoint())
-	if err != nil {
-		return server.StatusOf(err)
-	}
-	// A failed send ends the stream's context. Sum runs regardless, so that the service can release
-	// its snapshot.
-	_ = stream.Send(&pb.FingerprintResponse{Executed: uint64(f.Executed), Digest: f.Digest})
-	sent := p.n.clock()
-	sum, err := f.Sum(progressWriter(func() error {
-		if now := p.n.clock(); now-sent >= p.n.Timeouts().Step() {
-			sent = now
-			return stream.Send(&pb.FingerprintResponse{})
-		}
-		return stream.Context().Err()
-	}))
-	if err != nil {
-		return server.StatusOf(err)
-	}
-	return stream.Send(&pb.FingerprintResponse{Sum: sum})
-}

@@ -1,7 +1,7 @@
 package node
 
 import (
-	"bytes"
+	"context"
 	"fmt"
 	"log/slog"
 	"time"
@@ -73,50 +73,26 @@ func (in *incarnation) resync() (replaced bool, err error) {
 
 // compareState reports whether the state equals the primary's at the same entry.
 func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
-	// Both replicas call Snapshot, which may be slow. r.Ctx ends if the primary fails.
-	ctx, timer, stop := transfer.WithStallTimer(r.Ctx, membership.PauseTimeout, transfer.ErrStalled)
-	defer stop()
-	peer, err := in.peers.Client(r.Primary.PeerAddr)
+	// Each replica takes a snapshot and then hashes it. r.Ctx ends if the primary fails.
+	ctx, cancel := context.WithTimeout(r.Ctx, 3*membership.PauseTimeout)
+	defer cancel()
+	primary, err := in.peers.Client(r.Primary.PeerAddr)
 	if err != nil {
 		return false, err
 	}
-	stream, err := peer.Fingerprint(ctx, &pb.FingerprintRequest{Checkpoint: r.Request})
+	resp, err := primary.RequestComparison(ctx, &pb.RequestComparisonRequest{Group: r.Request.GetGroup(),
+		Epoch: r.Request.GetEpoch(), Replica: in.self.Name, Incarnation: in.self.Incarnation})
 	if err != nil {
 		return false, err
 	}
-	resp, err := stream.Recv()
-	if err != nil {
-		return false, err
-	}
-	timer.Reset()
-	k := orderstate.OrderNum(resp.GetExecuted())
-	var own *executor.Fingerprint
-	var snapshotErr error
-	err = r.AtEntry(ctx, k, func() {
-		own, snapshotErr = in.machine.Fingerprint()
-		in.machine.AdoptDigest(resp.GetDigest())
-	})
-	if err != nil {
-		return false, err
-	}
-	var sum []byte
-	if snapshotErr == nil {
-		sum, snapshotErr = own.Sum(progressWriter(func() error { timer.Reset(); return in.ctx.Err() }))
-	}
-	for len(resp.GetSum()) == 0 {
-		timer.Reset()
-		if resp, err = stream.Recv(); err != nil {
-			return false, err
-		}
-	}
-	equal = snapshotErr == nil && bytes.Equal(sum, resp.GetSum())
+	k, equal := orderstate.OrderNum(resp.GetOrderNum()), resp.GetEqual()
 	r.Compared(k, equal)
 	if equal {
 		in.log.RateLimited(in.n.clock(), slog.LevelWarn,
 			"replies differ from the primary's, but the state is equal; staying in sync", "order_num", uint64(k))
 	} else {
 		in.log.Error("local snapshot differs from the primary's or could not be taken; resynchronising",
-			"order_num", uint64(k), "err", snapshotErr)
+			"order_num", uint64(k))
 	}
 	return equal, nil
 }
@@ -150,9 +126,3 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	in.log.Info("replaced the state with the primary's", "order_num", uint64(k))
 	return nil
 }
-
-// progressWriter discards its input and calls the function for each write.
-type progressWriter func() error
-
-// Write implements io.Writer.
-func (f progressWriter) Write(b []byte) (int, error) { return len(b), f() }
