@@ -100,3 +100,13 @@ func TestBackupResyncsFromPrimaryAfterDigestMismatch(t *testing.T) {
 		}
 	})
 }
+
+// A backup compares its state only once the primary has sent a digest.
+func TestCompareWorksBeforeTheFirstCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 2, registerHooked(func(*hooked) {}))
+		if err := c.Compare(); err != nil {
+			t.Error(err)
+		}
+	})
+}

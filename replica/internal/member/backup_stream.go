@@ -34,7 +34,7 @@ type BackupStream struct {
 	stamp         time.Duration                   // the newest stamp sent
 	removed       bool                            // the stream is no longer in Backups.streams
 
-	digested     orderstate.OrderNum // last entry whose digest was sent
+	nextDigest   orderstate.OrderNum // the first entry whose digest was not sent
 	wantsDigests bool                // the peer needs earlier digests to locate a mismatch
 	askedDigests bool                // its last message asked for them
 	sums         []uint64            // reusable buffer for digests
@@ -309,12 +309,13 @@ func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
 // and sends it all requests along with their order.
 func (bs *BackupStream) isJoining() bool { return bs.peer.IsJoining() }
 
-// sendDigests adds the digests of newly executed entries to resp.
+// sendDigests adds the digests of newly executed entries to resp. The first call always adds one,
+// from which the backup learns that the primary serves.
 func (bs *BackupStream) sendDigests(d *executor.Digests, resp *pb.ReplicateResponse) {
-	if d.Last() > bs.digested || bs.wantsDigests {
+	if d.Last() >= bs.nextDigest || bs.wantsDigests {
 		last, sums := d.Newest(bs.wantsDigests, bs.sums) // the previous message was sent, so reuse its buffer
 		resp.Executed, resp.Digests, bs.sums = uint64(last), sums, sums
-		bs.digested, bs.wantsDigests = last, false
+		bs.nextDigest, bs.wantsDigests = last+1, false
 	}
 }
 
