@@ -100,8 +100,8 @@ func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample,
 	return s, nil
 }
 
-// Sums returns one hash per call, or that of the snapshot. It copies the snapshot to progress, whose
-// error aborts it. It must be called at most once, and may run concurrently with later turns.
+// Sums returns one hash per call, or that of the snapshot. It copies the snapshot to progress,
+// whose error aborts it. It must be called at most once, and may run concurrently with later turns.
 func (s Sample) Sums(progress io.Writer) ([][]byte, error) {
 	if s.fingerprint == nil {
 		return s.sums, nil

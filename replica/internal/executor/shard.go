@@ -75,7 +75,8 @@ func (m *Machine) finishShardUpdate(s step, u *pb.ShardUpdate) {
 		}
 	}
 	if err := m.importData(s.orderNum, u.GetData()); err != nil {
-		m.Verify(verify.Result{OrderNum: s.orderNum, Defect: "this replica cannot store the data of a slot: " + err.Error()})
+		m.Verify(verify.Result{OrderNum: s.orderNum,
+			Defect: "this replica cannot store the data of a slot: " + err.Error()})
 	}
 	if len(u.GetSlots()) > 0 {
 		m.timers.Requeue(&owned)
@@ -118,8 +119,8 @@ func (ss *streams) runningIn(slots *slot.Set) (ids []orderstate.MessageID) {
 var errSlotMoved = status.Error(codes.Aborted,
 	"understudy: stream aborted because its key is moving to another shard; retry the call")
 
-// checkSlot returns InvalidArgument if keys belong to several slots, and a replies.MovedError if theirs is
-// not in owned. owned is nil unless the service is sharded.
+// checkSlot returns InvalidArgument if keys belong to several slots, and a replies.MovedError if
+// theirs is not in owned. owned is nil unless the service is sharded.
 func (a *App) checkSlot(owned *slot.Share, keys []string) error {
 	if owned == nil || keys == nil {
 		return nil

@@ -122,7 +122,8 @@ func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
 	switch {
 	case r.Discarded, !s.completed.has(q) && (r.Moved || l.memory.FitsReply(size)):
 	case r.Retryable && !s.completed.has(q):
-		r, size = &Reply{OrderNum: r.OrderNum, Retryable: true, Status: &spb.Status{Code: r.Status.GetCode()}}, replyOverhead
+		r = &Reply{OrderNum: r.OrderNum, Retryable: true, Status: &spb.Status{Code: r.Status.GetCode()}}
+		size = replyOverhead
 	default:
 		r, size = Tombstone(r.OrderNum), replyOverhead
 	}
