@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/replica"
@@ -294,4 +296,22 @@ func TestNewClientReplacesIsolatedPrimary(t *testing.T) {
 			t.Errorf("read returned %d, %v, want 1", n, err)
 		}
 	})
+}
+
+// The primary reaches etcd and the client, so no client confirms a failure. But MinInSync forbids
+// it to serve without its backups, and they can serve without it.
+func TestBackupsReplacePrimaryThatIsBelowMinInSync(t *testing.T) {
+	for _, fault := range linkFaults {
+		runFloor(t, fault.name, 3, registerLedger, func(t *testing.T, g floorGroup) {
+			backups, primary := []string{"replica1", "replica2"}, []string{"replica0"}
+			fault.apply.between(g.Cluster, backups, primary)
+			if took := timeToElection(g.Cluster); took > 3*time.Second {
+				t.Fatalf("the election took %v, want at most 3s", took)
+			}
+			time.Sleep(100 * time.Millisecond)
+			g.wantCode(g.write(), codes.OK)
+			linkFault(healLink).between(g.Cluster, backups, primary)
+			g.wantWrites(3, 2)
+		})
+	}
 }

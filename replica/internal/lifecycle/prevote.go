@@ -60,6 +60,9 @@ func (v PreVote) Verdict() Verdict {
 	// At Stable, a takeover cannot lose the acknowledged writes of the other clients.
 	case c.Newcomer && (c.Total == 0 || v.TimedOut() && v.Stable):
 		return Witnessed
+	// The primary may be running and reach its clients, but MinInSync forbids it to serve them.
+	case v.TimedOut() && v.Stable && v.outnumbersPrimary():
+		return Witnessed
 	// A live primary normally evicts the candidate during the wait, but not if its writes to the
 	// store are slow or MinInSync forbids it. Its registration shows that it is still running.
 	case v.TimedOut() && (!registered || c.Total == 0 && v.MinInSync <= 1):
@@ -83,6 +86,13 @@ func (v PreVote) Witnesses() (names []string) {
 
 // HasMajority reports whether the candidate and its peers are a majority of the in-sync set.
 func (v PreVote) HasMajority() bool { return 2*(1+len(v.Witnesses())) > len(v.View.InSync) }
+
+// outnumbersPrimary reports whether the candidate and its peers reach MinInSync, while the rest of
+// the in-sync set does not.
+func (v PreVote) outnumbersPrimary() bool {
+	side := 1 + len(v.Witnesses())
+	return side >= v.MinInSync && len(v.View.InSync)-side < v.MinInSync
+}
 
 // isVetoed reports whether an in-sync peer is connected to the primary. A process that has
 // recovered a member's journal, or has taken the primary's name, has no veto.

@@ -34,6 +34,8 @@ func (b *Backups) apply(r membership.Result) {
 		case membership.Admit, membership.Evict:
 		case membership.Expel:
 			b.closeStream(p, errEvicted)
+		case membership.Reset:
+			b.closeStream(p, a.Cause)
 		case membership.Drop:
 			m.Log.Warn("disconnected joiner", "joiner", name, "err", a.Cause)
 			b.closeStream(p, a.Cause)

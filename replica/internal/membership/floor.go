@@ -91,7 +91,11 @@ func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failu
 		if !p.retained {
 			tr.retain(p, cause, r)
 		}
-		if p.stream.open && !errors.Is(cause, ErrHeartbeatTimeout) && !in.Floor.Stopping {
+		switch {
+		case !p.stream.open || in.Floor.Stopping:
+		case errors.Is(cause, ErrHeartbeatTimeout): // it may still receive heartbeats, and suspect nothing
+			r.add(Reset, p, cause)
+		default:
 			r.add(Expel, p, nil) // it is stuck, and recovers only by joining again
 		}
 		if deadlocked && !p.revoked && !tr.hasAcknowledged(p, tr.order.Last()) {

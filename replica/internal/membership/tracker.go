@@ -53,7 +53,7 @@ type Result struct {
 type Action struct {
 	Kind  Kind
 	Peer  *Peer
-	Cause error // set for Evict, Drop and Retain
+	Cause error // set for Evict, Reset, Drop and Retain
 }
 
 // A Kind is the type of an Action.
@@ -64,6 +64,7 @@ const (
 	Admit       Kind = iota // once MayAdmit is true: call BeginAdd, and add the peer in the store
 	Evict                   // remove the peer from the store's in-sync set, and call FinishEviction
 	Expel                   // close the peer's stream, and tell it to join again
+	Reset                   // close a retained member's stream, so that it reconnects or campaigns
 	Drop                    // close a joiner's stream
 	Stream                  // a joiner has caught up: send it each new entry from now on
 	PermitPause             // tell the peer that MayPause is true

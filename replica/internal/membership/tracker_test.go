@@ -62,7 +62,8 @@ func (g *group) heartbeat(name string, r Report) Result {
 func (g *group) check() string {
 	var all []string
 	for _, a := range g.CheckMembers(g.view, g.in).Actions {
-		verb := map[Kind]string{Evict: "evict", Retain: "retain", Resume: "resume", Expel: "expel"}[a.Kind]
+		verb := map[Kind]string{Evict: "evict", Retain: "retain", Resume: "resume", Expel: "expel",
+			Reset: "reset"}[a.Kind]
 		all = append(all, fmt.Sprint(verb, " ", a.Peer.Member.Name))
 	}
 	slices.Sort(all)
@@ -79,12 +80,14 @@ func TestFailedBackupIsRetainedIfTooFewAreResponsive(t *testing.T) {
 	}{
 		"no floor":                    {floor: Floor{}, silence: 600 * ms, want: "evict b, evict c"},
 		"another is responsive":       {floor: Floor{MinInSync: 2}, silence: 250 * ms, want: "evict b"},
-		"another is late":             {floor: Floor{MinInSync: 2}, silence: 251 * ms, want: "retain b"},
-		"another may be evicted":      {floor: Floor{MinInSync: 2}, unknown: true, want: "retain b"},
-		"both have failed":            {floor: Floor{MinInSync: 2}, silence: 600 * ms, want: "retain b, retain c"},
-		"floor of three":              {floor: Floor{MinInSync: 3}, want: "retain b"},
+		"another is late":             {floor: Floor{MinInSync: 2}, silence: 251 * ms, want: "reset b, retain b"},
+		"another may be evicted":      {floor: Floor{MinInSync: 2}, unknown: true, want: "reset b, retain b"},
+		"floor of three":              {floor: Floor{MinInSync: 3}, want: "reset b, retain b"},
 		"stopping":                    {floor: Floor{Stopping: true}, silence: 600 * ms, want: "retain b, retain c"},
 		"stopping with a good backup": {floor: Floor{Stopping: true}, want: "evict b"},
+
+		"both have failed": {floor: Floor{MinInSync: 2}, silence: 600 * ms,
+			want: "reset b, reset c, retain b, retain c"},
 	} {
 		g := newGroup(t, tc.floor, "b", "c")
 		g.in.Now += 600*ms - tc.silence
@@ -100,7 +103,7 @@ func TestFailedBackupIsRetainedIfTooFewAreResponsive(t *testing.T) {
 func TestRetentionEndsWhenTheMemberResumesOrIsReplaced(t *testing.T) {
 	t.Parallel()
 	for want, event := range map[string]func(*group){
-		"":         func(*group) {},
+		"reset b":  func(*group) {},
 		"resume b": func(g *group) { g.heartbeat("b", Report{}) },
 		"evict b": func(g *group) {
 			joiner := g.Connect(Hello{Member: member("c")}, g.in)
@@ -113,11 +116,11 @@ func TestRetentionEndsWhenTheMemberResumesOrIsReplaced(t *testing.T) {
 	} {
 		g := newGroup(t, Floor{MinInSync: 2}, "b")
 		g.in.Now += time.Second
-		if got := g.check(); got != "retain b" || !g.MustRefuseCalls(g.in.Floor) {
+		if got := g.check(); got != "reset b, retain b" || !g.MustRefuseCalls(g.in.Floor) {
 			t.Fatalf("got %q, want b retained and calls refused", got)
 		}
 		event(g)
-		if got := g.check(); got != want || g.MustRefuseCalls(g.in.Floor) != (want == "") {
+		if got := g.check(); got != want || g.MustRefuseCalls(g.in.Floor) != (want == "reset b") {
 			t.Errorf("got %q, refusing calls %v; want %q", got, g.MustRefuseCalls(g.in.Floor), want)
 		}
 	}
