@@ -146,6 +146,7 @@ func send(ctx context.Context, l *client.Link, stream pb.Connection_AttachClient
 			runtime.Gosched() // let runnable callers add their frames to this batch
 		}
 		for msgs := l.Take(); len(msgs) > 0; msgs = l.Take() {
+			l.MarkSent()
 			for i, msg := range msgs {
 				if err := stream.Send(msg); err != nil {
 					return
@@ -154,7 +155,6 @@ func send(ctx context.Context, l *client.Link, stream pb.Connection_AttachClient
 					l.ExtendAckTimeout()
 				}
 			}
-			l.MarkSent()
 		}
 		if l.IsClosing() {
 			_ = stream.CloseSend() // documented never to fail

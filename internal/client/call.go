@@ -434,6 +434,7 @@ func (c *call) apply(v verdict) verdict {
 
 // accept delivers the pending reply, or the pending output of a streaming call.
 func (c *call) accept() {
+	c.session.client.keepalive.recordAnswer()
 	if c.stream == nil || !c.stream.acceptOutput(c.reply.header) {
 		c.endLocked(endAccepted)
 	}

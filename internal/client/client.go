@@ -86,14 +86,6 @@ type group struct {
 	leaseExpiredAt time.Time // when a primary last answered a ping without a lease
 }
 
-// keepalive is the state of the periodic check for half-open connections.
-type keepalive struct {
-	checks  uint64
-	running bool   // the timer is armed
-	next    uint64 // the session's next seqNum at the last check
-	timer   *time.Timer
-}
-
 // session is the scope within which the group deduplicates calls by seqNum.
 type session struct {
 	client *Client

@@ -2,24 +2,44 @@ package client
 
 import "time"
 
-// keepaliveInterval is the period of the check for half-open connections, which silently drop every
+// keepalive is the state of the periodic check for half-open connections, which silently drop every
 // stream and RPC after a NAT timeout or a host failure. If a call stays in flight for two checks,
-// the client pings the primary. After two more without a message, it reconnects and retries.
+// the client pings the primary. If the primary has answered nothing for that long, the client pings
+// the backups too, because one of them may have to announce a new epoch. After two more checks
+// without a message on a pinged stream, the client reconnects and retries.
+type keepalive struct {
+	checks  uint64
+	running bool   // the timer is armed
+	next    uint64 // the session's next seqNum at the last check
+	timer   *time.Timer
+
+	// These fields span attempts, which a refused connection or a short deadline ends early.
+	attempted  bool // an attempt has started since the last check
+	awaiting   bool // the primary has yet to answer with an acceptable reply or a pong
+	unanswered int  // checks during which calls were in flight and awaiting was set
+}
+
+// lateChecks is the number of checks after which a call or a ping is overdue.
+const lateChecks = 2
+
 func (cl *Client) keepaliveInterval() time.Duration { return cl.group.timeouts.Keepalive() }
+
+// recordAnswer records that the primary has answered, or that it was replaced.
+func (ka *keepalive) recordAnswer() { ka.awaiting, ka.unanswered = false, 0 }
 
 // startKeepalive records the start of an attempt and makes sure that the timer is running.
 func (c *call) startKeepalive() {
 	cl := c.session.client
-	keepalive := &cl.keepalive
-	c.attempt.startCheck = keepalive.checks
-	if keepalive.running {
+	ka := &cl.keepalive
+	c.attempt.startCheck, ka.attempted, ka.awaiting = ka.checks, true, true
+	if ka.running {
 		return
 	}
-	keepalive.running = true
-	if keepalive.timer == nil {
-		keepalive.timer = time.AfterFunc(cl.keepaliveInterval(), cl.checkKeepalive)
+	ka.running = true
+	if ka.timer == nil {
+		ka.timer = time.AfterFunc(cl.keepaliveInterval(), cl.checkKeepalive)
 	} else {
-		keepalive.timer.Reset(cl.keepaliveInterval())
+		ka.timer.Reset(cl.keepaliveInterval())
 	}
 }
 
@@ -27,35 +47,49 @@ func (c *call) startKeepalive() {
 func (cl *Client) checkKeepalive() {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
-	cl.keepalive.checks++
-	checks := cl.keepalive.checks
-	active, late := cl.scanAttempts()
-	if cl.session.calls.ended > 0 {
-		cl.session.reportStreams()
-	}
-	all := cl.keepalive.checkPingAll(cl.session, active, late)
-	cl.keepalive.running = (active || all || cl.session.frames.needsPing) && cl.ctx.Err() == nil
-	if !cl.keepalive.running {
+	ka, s := &cl.keepalive, cl.session
+	if ka.running = false; cl.ctx.Err() != nil {
 		return
 	}
-	cl.keepalive.timer.Reset(cl.keepaliveInterval())
+	ka.checks++
+	active, late := cl.scanAttempts()
+	if s.calls.ended > 0 {
+		s.reportStreams()
+	}
+	all := ka.checkPingAll(s, active, late)
 	if active {
-		cl.session.refreshTick()
+		s.refreshTick()
 	}
-	if l := cl.primaryLink(); l != nil && len(cl.session.calls.open)+len(cl.session.calls.reads) > 0 {
-		late = late || l.sender.tick || l.pingedAt != 0 // idle streaming calls need a liveness check too
+	if l := cl.primaryLink(); l != nil && len(s.calls.open)+len(s.calls.reads) > 0 {
+		late = late || l.sender.tick // idle streaming calls need a liveness check too
 	}
+	active, ka.attempted = active || ka.attempted, false
+	if ka.awaiting = ka.awaiting || late; ka.awaiting && active {
+		ka.unanswered++
+	}
+	silent := active && ka.unanswered >= lateChecks
+	ka.running = active || s.frames.needsPing
 	for _, l := range cl.links {
-		switch {
-		case !l.up || !all && (!late || !l.isPrimary()):
-			l.pingedAt = 0
-		case l.pingedAt == 0:
-			l.pingedAt, l.sender.ping = checks, true
-			l.sender.flush()
-		case checks-l.pingedAt >= 2:
-			l.pingedAt = 0
-			l.reconnectLocked()
-		}
+		// A ping would wait behind a backup's unacknowledged frames, which have their own timeout.
+		l.checkPing(all || l.isPrimary() && (late || silent) || silent && l.cursor.sent <= l.cursor.acked)
+		ka.running = ka.running || l.pingedAt != 0
+	}
+	if ka.running {
+		ka.timer.Reset(cl.keepaliveInterval())
+	}
+}
+
+// checkPing reconnects if a ping is overdue. If none is pending and due is set, it sends one.
+func (l *Link) checkPing(due bool) {
+	switch checks := l.client.keepalive.checks; {
+	case !l.up:
+		l.pingedAt = 0
+	case l.pingedAt == 0 && due:
+		l.pingedAt, l.sender.ping = checks, true
+		l.sender.flush()
+	case l.pingedAt != 0 && checks-l.pingedAt >= lateChecks:
+		l.pingedAt = 0
+		l.reconnectLocked()
 	}
 }
 
@@ -66,7 +100,8 @@ func (cl *Client) scanAttempts() (active, late bool) {
 			if c.attempt.cancel == nil && c.attempt.link == nil {
 				continue
 			}
-			if active = true; cl.keepalive.checks-c.attempt.startCheck >= 2 && (c.stream == nil || !c.stream.isIdle()) {
+			active = true
+			if cl.keepalive.checks-c.attempt.startCheck >= lateChecks && (c.stream == nil || !c.stream.isIdle()) {
 				return true, true
 			}
 		}

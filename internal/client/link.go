@@ -42,7 +42,7 @@ func (l *Link) MayLinger() bool {
 }
 
 // Take returns the next messages to send (FIG. 8, second loop). Call it until it returns none, and
-// call MarkSent after sending each result.
+// call MarkSent before sending each result.
 func (l *Link) Take() []*pb.AttachRequest {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
@@ -101,8 +101,8 @@ func (l *Link) Take() []*pb.AttachRequest {
 	return msgs
 }
 
-// MarkSent records that the result of Take was sent. It starts the acknowledgement timeout, because
-// a network that drops packets produces no error.
+// MarkSent records that the result of Take is being sent. It starts the acknowledgement timeout,
+// because a network that drops packets produces no error, and can block the send of a large frame.
 func (l *Link) MarkSent() {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -60,7 +59,7 @@ func (s *session) fanOut(upTo uint64, urgent bool) {
 
 // checkPingAll decides whether to ping the backups too. At Stable a dead connection to a backup
 // blocks calls, and relayed calls send no frames that would reveal it. So backups are pinged when a
-// call is overdue or the session goes idle, and are monitored until all have responded.
+// call is overdue or the session goes idle.
 func (ka *keepalive) checkPingAll(s *session, active, late bool) bool {
 	f := &s.frames
 	quiet := !active && f.next() == ka.next
@@ -69,7 +68,7 @@ func (ka *keepalive) checkPingAll(s *session, active, late bool) bool {
 		f.needsPing = false
 		return true
 	}
-	return slices.ContainsFunc(s.client.links, func(l *Link) bool { return l.pingedAt != 0 && !l.isPrimary() })
+	return false
 }
 
 const (

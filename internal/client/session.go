@@ -27,6 +27,7 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 		return
 	}
 	cl.primary = p
+	cl.keepalive.recordAnswer()
 	s.announced = 0
 	if !before.IsZero() && before != p {
 		cl.Counts.Failovers.Add(1)

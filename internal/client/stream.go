@@ -150,6 +150,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		return err
 	}
 	s.client.group.observeVersion(msg.StoreVersion)
+	if msg.Pong && l.isPrimary() {
+		l.client.keepalive.recordAnswer()
+	}
 	if msg.Probe != nil {
 		l.startProbe(msg.Probe)
 	}

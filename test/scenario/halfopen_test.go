@@ -3,6 +3,7 @@ package scenario
 import (
 	"context"
 	"fmt"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -206,4 +207,54 @@ func registerSlowestLedger(s grpc.ServiceRegistrar) replica.Snapshotter {
 	l := &slowestLedger{}
 	s.RegisterService(&counterDesc, l)
 	return l
+}
+
+// The client's connection to the only possible successor is half-open, as after a reboot of that
+// host. Nothing reveals that before the failover: the primary relays the client's writes, and reads
+// never go to backups. The client repeats a call that reaches its deadline.
+func TestHalfOpenConnectionToTheSuccessor(t *testing.T) {
+	for _, tc := range []struct {
+		name, method string
+		size         int
+		timeout      time.Duration
+	}{
+		{"write", "Add", 1, 5 * time.Second},
+		{"read", "Get", 0, 5 * time.Second},
+		{"large write", "Add", 3 << 20, 5 * time.Second},
+		{"short deadline", "Get", 0, 100 * time.Millisecond},
+	} {
+		for _, level := range []understudy.Level{understudy.Reflected, understudy.Stable} {
+			for _, fault := range []string{"crash", "isolation"} {
+				name := fmt.Sprint(tc.name, "/", level, "/", fault)
+				runFloor(t, name, 3, registerLedger, func(t *testing.T, g floorGroup) {
+					time.Sleep(2 * time.Second)
+					g.Network().HalfOpen("client", "replica1")
+					if fault == "crash" {
+						g.Kill(0)
+					} else {
+						defer g.stall(0)()
+					}
+					for began := time.Now(); ; {
+						ctx, cancel := context.WithTimeout(t.Context(), tc.timeout)
+						_, err := invoke(ctx, g.conn, tc.method, strings.Repeat("x", tc.size))
+						cancel()
+						if took := time.Since(began); took > 3*time.Second {
+							t.Fatalf("call returned %v after %v, want success within 3s", err, took)
+						} else if err == nil {
+							return
+						}
+					}
+				}, understudytest.Level(level), minInSync(1), neverPrimary("replica2"))
+			}
+		}
+	}
+}
+
+func neverPrimary(host string) understudytest.Option {
+	return understudytest.EachReplica(func(h string) []replica.Option {
+		if h == host {
+			return []replica.Option{replica.WithNeverPrimary()}
+		}
+		return nil
+	})
 }
