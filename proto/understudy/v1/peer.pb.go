@@ -1941,8 +1941,13 @@ type PreVoteRequest struct {
 	// If set, the replica rejects store records of earlier generations from now on. Each
 	// re-attachment of the group starts a generation.
 	FenceGeneration int64 `protobuf:"varint,5,opt,name=fence_generation,json=fenceGeneration,proto3" json:"fence_generation,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The incarnation of a candidate for a handover. Any other replica pings it before it responds.
+	Successor uint64 `protobuf:"varint,6,opt,name=successor,proto3" json:"successor,omitempty"`
+	// Other incarnations than this one ignore successor. If two replicas advertise the same address,
+	// one of them would otherwise ping itself without end.
+	Recipient     uint64 `protobuf:"varint,7,opt,name=recipient,proto3" json:"recipient,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PreVoteRequest) Reset() {
@@ -2010,6 +2015,20 @@ func (x *PreVoteRequest) GetFenceGeneration() int64 {
 	return 0
 }
 
+func (x *PreVoteRequest) GetSuccessor() uint64 {
+	if x != nil {
+		return x.Successor
+	}
+	return 0
+}
+
+func (x *PreVoteRequest) GetRecipient() uint64 {
+	if x != nil {
+		return x.Recipient
+	}
+	return 0
+}
+
 type PreVoteResponse struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	PrimaryConnected bool                   `protobuf:"varint,1,opt,name=primary_connected,json=primaryConnected,proto3" json:"primary_connected,omitempty"`
@@ -2027,8 +2046,10 @@ type PreVoteResponse struct {
 	StoreVersion *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// The earliest store generation that the replica accepted before this request.
 	PreviousGeneration int64 `protobuf:"varint,10,opt,name=previous_generation,json=previousGeneration,proto3" json:"previous_generation,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The replica has pinged the requested successor, and has received no answer.
+	SuccessorUnreachable bool `protobuf:"varint,11,opt,name=successor_unreachable,json=successorUnreachable,proto3" json:"successor_unreachable,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *PreVoteResponse) Reset() {
@@ -2122,6 +2143,13 @@ func (x *PreVoteResponse) GetPreviousGeneration() int64 {
 		return x.PreviousGeneration
 	}
 	return 0
+}
+
+func (x *PreVoteResponse) GetSuccessorUnreachable() bool {
+	if x != nil {
+		return x.SuccessorUnreachable
+	}
+	return false
 }
 
 type FetchCheckpointRequest struct {
@@ -3528,13 +3556,15 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\"I\n" +
 	"\rFetchResponse\x128\n" +
-	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"\xcb\x01\n" +
+	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"\x87\x02\n" +
 	"\x0ePreVoteRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12@\n" +
 	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12 \n" +
 	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12)\n" +
-	"\x10fence_generation\x18\x05 \x01(\x03R\x0ffenceGeneration\"\xf8\x02\n" +
+	"\x10fence_generation\x18\x05 \x01(\x03R\x0ffenceGeneration\x12\x1c\n" +
+	"\tsuccessor\x18\x06 \x01(\x04R\tsuccessor\x12\x1c\n" +
+	"\trecipient\x18\a \x01(\x04R\trecipient\"\xad\x03\n" +
 	"\x0fPreVoteResponse\x12+\n" +
 	"\x11primary_connected\x18\x01 \x01(\bR\x10primaryConnected\x12-\n" +
 	"\x12acknowledged_epoch\x18\x02 \x01(\x04R\x11acknowledgedEpoch\x12 \n" +
@@ -3547,7 +3577,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\bstanding\x18\a \x01(\rR\bstanding\x12@\n" +
 	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12/\n" +
 	"\x13previous_generation\x18\n" +
-	" \x01(\x03R\x12previousGeneration\"\xd6\x01\n" +
+	" \x01(\x03R\x12previousGeneration\x123\n" +
+	"\x15successor_unreachable\x18\v \x01(\bR\x14successorUnreachable\"\xd6\x01\n" +
 	"\x16FetchCheckpointRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +

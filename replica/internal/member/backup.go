@@ -155,11 +155,11 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 }
 
 // expirePenalties reattaches the sessions that were temporarily detached because this backup had to
-// fetch their requests from the primary too often, once that period has ended.
-func (bk *backup) expirePenalties() {
+// fetch their requests from the primary too often, once that period has ended or if all is set.
+func (bk *backup) expirePenalties(all bool) {
 	now := bk.m.Clock()
 	for n, s := range bk.penalties {
-		if s.until != 0 && now >= s.until {
+		if s.until != 0 && (all || now >= s.until) {
 			s.until = 0
 			bk.maybeAttach(bk.m.clients.bySession[n])
 		}

@@ -57,6 +57,7 @@ type ClientStream struct {
 
 	frames        orderstate.SeqNum // highest request seqNum that this replica may acknowledge to the client
 	newest        orderstate.SeqNum // highest complete frame received
+	activeAt      time.Duration     // when the stream was bound, or the primary last received a unary RPC
 	lastFrameAt   time.Duration     // when new request data last arrived
 	fetchingSince time.Duration     // run time when this backup began to fetch the session's requests, or 0
 	lastRelayAt   time.Duration     // when the primary last relayed a request of the session, or 0

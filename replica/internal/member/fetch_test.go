@@ -135,7 +135,7 @@ func TestSessionsThatAreAlwaysLateAreDetached(t *testing.T) {
 	}
 	wantReport := func(when string, attached, detached int) {
 		t.Helper()
-		m.backup().expirePenalties()
+		m.backup().expirePenalties(false)
 		req := new(pb.ReplicateRequest)
 		m.upstream.drainSessionChanges(req)
 		if len(req.Attach) != attached || len(req.Detach) != detached {

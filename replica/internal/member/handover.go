@@ -2,8 +2,8 @@ package member
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -23,8 +23,10 @@ type Handover struct {
 
 // AwaitSuccessor returns the named in-sync backup, or the best candidate if name is empty. It waits
 // until that backup has executed as far as the primary had on entry, so that calls are not blocked
-// while it catches up.
-func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election.Member, err error) {
+// while it catches up. It also gives clients a short time to connect to that backup.
+func (h *Handover) AwaitSuccessor(
+	ctx context.Context, name string, pings membership.Pings,
+) (to election.Member, err error) {
 	pr, m := h.pr, h.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -33,18 +35,30 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 			h.to = nil
 		}
 	}()
+	wanted := membership.Handover{
+		Name: name, Clients: m.activeClients(), Pings: pings, MustLeave: m.stopping || pr.withheld,
+	}
 	// Wait for a joiner that is being added: the caller may already see it as in-sync in etcd.
 	for ctx.Err() == nil && m.ctx.Err() == nil && pr.isConfirmed() {
-		if p, _ := pr.Backups.successor(name); p != nil || !pr.Backups.tracker.IsAdding(name) {
+		if p, _ := pr.Backups.successor(wanted); p != nil || !pr.Backups.tracker.IsAdding(name) {
 			break
 		}
 		_ = m.awaitChange(ctx, PollInterval/4)
 	}
-	for target := m.Executor.Executed(); ; {
-		p, err := pr.Backups.successor(name)
+	for target, began := m.Executor.Executed(), m.runTime(); ; {
+		wanted.Clients = slices.DeleteFunc(wanted.Clients, func(s orderstate.Session) bool {
+			return m.clients.bySession[s] == nil
+		})
+		p, err := pr.Backups.successor(wanted)
+		unreachable, isUnreachable := errors.AsType[membership.UnreachableError](err)
 		switch {
 		case pr.isOver() || !pr.serving && !pr.withheld:
 			return election.Member{}, ErrNotPrimary
+		case isUnreachable && len(unreachable.Members) == 0 && m.runTime()-began < m.Timeouts().Reconcile():
+			if _ = m.awaitChange(ctx, PollInterval/20); ctx.Err() != nil || m.ctx.Err() != nil {
+				return election.Member{}, errors.Join(err, context.Cause(ctx))
+			}
+			continue
 		case err != nil:
 			return election.Member{}, err
 		case p.Report().Executed >= target:
@@ -65,11 +79,11 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 	}
 }
 
-// Successor returns the best candidate for a handover, without waiting for it to catch up.
-func (h *Handover) Successor() (election.Member, error) {
+// Successor returns the best candidate for a stopping primary, without waiting for it to catch up.
+func (h *Handover) Successor(pings membership.Pings) (election.Member, error) {
 	h.pr.m.mu.Lock()
 	defer h.pr.m.mu.Unlock()
-	p, err := h.pr.Backups.successor("")
+	p, err := h.pr.Backups.successor(h.pr.m.lastResort(pings))
 	if err != nil {
 		return election.Member{}, err
 	}
@@ -109,9 +123,26 @@ func (m *Member) ServingPrimary() *Primary {
 }
 
 // successor returns the backup that should become primary in a handover, or why there is none.
-func (b *Backups) successor(name string) (*membership.Peer, error) {
-	h := membership.Handover{Name: name, Clients: slices.Collect(maps.Keys(b.m.clients.bySession))}
+func (b *Backups) successor(h membership.Handover) (*membership.Peer, error) {
 	return b.tracker.Successor(h, b.m.runTime())
+}
+
+// activeClients returns the connected clients that have recently shown that they are running. The
+// stream of a client whose host has failed can stay open indefinitely. A forwarding session belongs
+// to a replica, which pings the successor instead.
+func (m *Member) activeClients() (active []orderstate.Session) {
+	now := m.Clock()
+	for s, cs := range m.clients.bySession {
+		if !cs.nonce.IsForwarding() && now-max(cs.activeAt, cs.lastFrameAt, cs.ticks.at) <= m.Timeouts().Session() {
+			active = append(active, s)
+		}
+	}
+	return active
+}
+
+// lastResort describes the handover of a primary that is about to stop.
+func (m *Member) lastResort(pings membership.Pings) membership.Handover {
+	return membership.Handover{Clients: m.activeClients(), Pings: pings, MustLeave: true}
 }
 
 // Offer stops serving, waits until every in-sync replica has the whole log, and returns the first
@@ -227,4 +258,14 @@ func (h *Handover) stepDown() {
 	}
 	h.end(ErrHandedOver)
 	m.notify(changes{state: true, runnable: true})
+}
+
+// PrepareToSucceed makes a backup that a member has pinged for a handover report all connected
+// clients as attached. The primary would otherwise take a fetchPenalty for a network fault.
+func (m *Member) PrepareToSucceed() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if bk := m.backup(); bk != nil {
+		bk.expirePenalties(true)
+	}
 }

@@ -135,7 +135,7 @@ func (b *Backups) awaitResynced(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	_ = b.m.await(ctx, func() bool {
-		next, _ := b.successor("")
+		next, _ := b.successor(b.m.lastResort(nil))
 		return !b.tracker.IsRepairing() || !b.pr.serving || next != nil
 	})
 }

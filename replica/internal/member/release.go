@@ -129,6 +129,9 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 	}
 	h.SetLeaseRemaining(pr.lease.Expiry() - r.received)
 	client := m.clients.bySession[r.Session]
+	if client != nil {
+		client.activeAt = max(client.activeAt, r.received)
+	}
 	if client != nil && h.OrderNum > client.announced && (client.orderDue || r.SeqNum-r.AnsweredUpTo > maxHeaderCalls) {
 		client.scheduleOrder()
 		heldUpTo = h.OrderNum

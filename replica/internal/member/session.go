@@ -173,7 +173,7 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 		cl.forwarding[cs.session] = struct{}{}
 	}
 	delete(cl.absent, cs.session)
-	cs.bound = true
+	cs.bound, cs.activeAt = true, cl.m.Clock()
 	welcome := cl.newWelcome(cs, token)
 	if bk := cl.m.backup(); bk != nil {
 		cs.acknowledge(bk.state)

@@ -203,7 +203,7 @@ func (u *Upstream) Tick() (heartbeatDue bool) {
 	defer u.m.mu.Unlock()
 	if bk := u.m.backup(); bk != nil {
 		bk.closeStalledStreams()
-		bk.expirePenalties()
+		bk.expirePenalties(false)
 		u.measureLag(bk)
 		bk.resync.abortIfBacklogged()
 	}

@@ -179,7 +179,7 @@ func (m *Member) awaitSuccessorReplay(ctx context.Context) {
 	m.mu.Lock()
 	pr, passive := m.servingPrimary(), false
 	if pr != nil {
-		p, _ := pr.Backups.successor("")
+		p, _ := pr.Backups.successor(m.lastResort(nil))
 		passive = p != nil && p.Standing().Has(membership.Passive)
 	}
 	m.mu.Unlock()
@@ -193,5 +193,5 @@ func (m *Member) awaitSuccessorReplay(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	_, _ = pr.Handover.AwaitSuccessor(ctx, "") // a successor verifies the rest when it takes over
+	_, _ = pr.Handover.AwaitSuccessor(ctx, "", nil) // a successor verifies the rest when it takes over
 }

@@ -171,8 +171,10 @@ func (tr *Tracker) spareLastBackup(failed failures, now time.Duration, r *Result
 	var spared *Peer
 	if len(failed) == tr.countInSync() {
 		for p, cause := range failed {
-			if errors.Is(cause, ErrBacklogFull) && tr.isWorking(p, now) &&
-				(spared == nil || tr.compareSuccessors(p, spared, tr.order.History().Sessions()) < 0) {
+			if !errors.Is(cause, ErrBacklogFull) || !tr.isWorking(p, now) {
+				continue
+			}
+			if spared == nil || tr.compareSuccessors(p, spared, Handover{Clients: tr.order.History().Sessions()}) < 0 {
 				spared = p
 			}
 		}

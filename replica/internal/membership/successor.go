@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election/record"
@@ -13,15 +15,43 @@ import (
 var errNoSuccessor = errors.New("replica: handover: no reachable in-sync backup")
 
 // A Handover describes the search for a successor.
+//
+// A backup opens its own replication stream, so being connected does not show that anyone can
+// connect to it. A successor that cannot be reached would evict the other members and serve no
+// client. The primary therefore collects evidence first.
 type Handover struct {
 	Name    string               // of the requested successor; empty for any
-	Clients []orderstate.Session // those that are connected to the primary
+	Clients []orderstate.Session // the active clients of the primary, which must be attached to it
+	Pings   Pings
+	// MustLeave is set if the primary is stopping or cannot serve. An unreachable successor is then
+	// better than none, because it keeps the state.
+	MustLeave bool
+}
+
+// Pings lists, for each candidate that the members have pinged, the names of those that got no
+// answer. A member whose result is unknown is not listed: it may be the unreachable one itself.
+type Pings map[record.Member][]string
+
+// An UnreachableError refuses a successor that members or clients cannot connect to.
+type UnreachableError struct {
+	Name              string
+	Members           []string
+	Detached, Clients int // how many clients cannot reach it, out of how many
+}
+
+func (e UnreachableError) Error() string {
+	by := slices.Sorted(slices.Values(e.Members))
+	if e.Detached > 0 {
+		by = append(by, fmt.Sprintf("%d of %d active clients", e.Detached, e.Clients))
+	}
+	return fmt.Sprintf("replica: handover: %s cannot be reached by %s; check its advertised addresses and the network",
+		e.Name, strings.Join(by, ", "))
 }
 
 func (h Handover) includes(p *Peer) bool { return h.Name == "" || p.Member.Name == h.Name }
 
 // Successor returns the best backup to hand over to, or why there is none. A successor is in-sync
-// and connected, and its standing lets it lead.
+// and connected, its standing lets it lead, and the members and clients can reach it.
 func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err error) {
 	var standing Standing
 	for _, p := range tr.Peers {
@@ -29,13 +59,18 @@ func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err err
 			continue
 		}
 		standing |= p.standing
-		if p.stage == InSync && p.standing.MayLead() && tr.isConnected(p, now) &&
-			(best == nil || tr.compareSuccessors(p, best, h.Clients) < 0) {
+		_, pinged := h.Pings[p.Member]
+		if p.stage == InSync && p.standing.MayLead() && tr.isConnected(p, now) && (pinged || h.MustLeave) &&
+			(best == nil || tr.compareSuccessors(p, best, h) < 0) {
 			best = p
 		}
 	}
 	switch {
 	case best != nil:
+		failed, detached := h.Pings[best.Member], tr.countDetached(best, h.Clients)
+		if len(failed)+detached > tr.countExempt(h.Clients) && !h.MustLeave {
+			return nil, UnreachableError{best.Member.Name, failed, detached, len(h.Clients)}
+		}
 		return best, nil
 	case !standing.MayLead():
 		return nil, IneligibleError{standing}
@@ -51,10 +86,12 @@ func (tr *Tracker) IsAdding(name string) bool {
 }
 
 // compareSuccessors returns a negative number if p is a better successor than q. It prefers, in
-// order: fewer clients that cannot reach the backup, not being passive, more executed entries.
-func (tr *Tracker) compareSuccessors(p, q *Peer, clients []orderstate.Session) int {
+// order: fewer members and fewer clients that cannot reach the backup, not being passive, and more
+// executed entries.
+func (tr *Tracker) compareSuccessors(p, q *Peer, h Handover) int {
 	return cmp.Or(
-		cmp.Compare(tr.countDetached(p, clients), tr.countDetached(q, clients)),
+		cmp.Compare(len(h.Pings[p.Member]), len(h.Pings[q.Member])),
+		cmp.Compare(tr.countDetached(p, h.Clients), tr.countDetached(q, h.Clients)),
 		cmp.Compare(p.standing&Passive, q.standing&Passive),
 		cmp.Compare(q.stream.report.Executed, p.stream.report.Executed),
 		cmp.Compare(p.ID, q.ID),
@@ -67,6 +104,20 @@ func (tr *Tracker) countDetached(p *Peer, clients []orderstate.Session) (n int) 
 		if !tr.order.AttachedAt(p.ID, s) {
 			n++
 		}
+	}
+	return n
+}
+
+// countExempt returns the number of clients that cannot prevent a handover. A client that is
+// attached to no backup is probably at fault itself, unless that is true of most clients.
+func (tr *Tracker) countExempt(clients []orderstate.Session) (n int) {
+	for _, s := range clients {
+		if !tr.Peers.has(func(p *Peer) bool { return tr.order.AttachedAt(p.ID, s) }) {
+			n++
+		}
+	}
+	if 2*n > len(clients) {
+		return 0
 	}
 	return n
 }

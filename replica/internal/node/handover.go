@@ -4,11 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/peer"
 )
 
 // Handover makes another replica the primary. If raise specifies settings, the group switches to
@@ -48,7 +53,7 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 		return err
 	}
 	defer p.primary.KeepConfirmed()()
-	to, err := p.primary.Handover.AwaitSuccessor(ctx, name)
+	to, err := p.primary.Handover.AwaitSuccessor(ctx, name, p.pingSuccessors(ctx, name))
 	if err != nil {
 		return err
 	}
@@ -73,6 +78,65 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 	p.in.log.Info("handing over", "to", to.String(), "epoch", uint64(p.primary.Epoch), "first_order_num", uint64(first),
 		"drain_duration", p.in.n.clock()-began)
 	return p.resolveHandover(p.commitHandover(p.primary.Ctx, seen, to, first, false, raise))
+}
+
+// pingSuccessors makes every member ping the named backup, or all backups if name is empty.
+func (p *primaryLoop) pingSuccessors(ctx context.Context, name string) membership.Pings {
+	backups, pings := p.primary.Backups.InSyncBackups(), membership.Pings{}
+	var all sync.WaitGroup
+	var mu sync.Mutex
+	for _, to := range backups {
+		for _, from := range append(slices.Clip(backups), p.in.self) {
+			if from == to || name != "" && to.Name != name {
+				continue
+			}
+			all.Go(func() {
+				var failed []string
+				if from == p.in.self && !p.in.reaches(ctx, to.Incarnation) ||
+					from != p.in.self && p.in.askAboutSuccessor(ctx, from, to.Incarnation).GetSuccessorUnreachable() {
+					failed = []string{from.Name}
+				}
+				mu.Lock()
+				defer mu.Unlock()
+				pings[to] = append(pings[to], failed...)
+			})
+		}
+	}
+	all.Wait()
+	return pings
+}
+
+// reaches reports whether this replica can connect to the peer port of a candidate for a handover.
+// It takes the address from the store, so that a peer cannot make it dial an arbitrary one.
+func (in *incarnation) reaches(ctx context.Context, successor uint64) bool {
+	if successor == in.self.Incarnation {
+		in.m.PrepareToSucceed()
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, in.m.Timeouts().Step())
+	defer cancel()
+	for { // the watch may not have delivered the registration yet, or the connection may be broken
+		for _, r := range in.m.View().Addressable() {
+			if r.Incarnation == successor &&
+				in.askAboutSuccessor(ctx, r.Member, successor).GetIncarnation() == successor {
+				return true
+			}
+		}
+		if closedWithin(member.RetryInterval, ctx.Done()) {
+			return false
+		}
+	}
+}
+
+// askAboutSuccessor asks m whether it reaches a successor, and returns nil if there is no answer.
+func (in *incarnation) askAboutSuccessor(ctx context.Context, m election.Member, successor uint64) *pb.PreVoteResponse {
+	r, ok := in.m.View().Locate(m)
+	if !ok {
+		return nil
+	}
+	q := peer.Query{Request: in.m.PreVoteRequest(0), Timeout: 2 * in.m.Timeouts().Step()} // m may wait one step
+	q.Request.Successor, q.Request.Recipient = successor, m.Incarnation
+	return in.peers.Poll(ctx, q, r.PeerAddr)[r.PeerAddr].Response
 }
 
 var errHandoverTimeout = errors.New("replica: timed out waiting for a running handler or for backups to catch up")
@@ -133,6 +197,10 @@ func (in *incarnation) resign(mayWait func() bool) {
 		return
 	}
 	primary.Handover.MarkStopping()
+	var pings membership.Pings
+	if len(primary.Backups.InSyncBackups()) > 1 { // otherwise there is no choice
+		pings = (&primaryLoop{in, primary}).pingSuccessors(in.ctx, "")
+	}
 	ctx, cancel := withIdleTimeout(in.ctx, in.m.Timeouts().Step(), func() bool {
 		return mayWait() && in.machine.InSideEffect()
 	})
@@ -141,7 +209,7 @@ func (in *incarnation) resign(mayWait func() bool) {
 	defer stop()
 	seen, err := in.n.store.Read(readCtx)
 	first, offerErr := primary.Handover.Offer(ctx, true)
-	to, successorErr := primary.Handover.Successor()
+	to, successorErr := primary.Handover.Successor(pings)
 	if err = errors.Join(err, offerErr, successorErr); err == nil {
 		leaveInSync := !in.mustRetainPrimary(seen, in.m.Status().InSync)
 		err = (&primaryLoop{in, primary}).commitHandover(ctx, seen, to, first, leaveInSync, election.Group{})

@@ -65,6 +65,10 @@ func (p *peerServer) PreVote(ctx context.Context, req *pb.PreVoteRequest) (*pb.P
 		}
 	}
 	resp := in.m.PreVote(req)
+	if successor := req.GetSuccessor(); successor != 0 && in.m.CheckGroup(req.GetGroup()) == nil &&
+		req.GetRecipient() == in.self.Incarnation {
+		resp.SuccessorUnreachable = !in.reaches(ctx, successor)
+	}
 	resp.GroupName, resp.PreviousGeneration = in.n.group, generation
 	return resp, nil
 }
