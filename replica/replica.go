@@ -183,6 +183,7 @@ func (r *Replica) Reattach(ctx context.Context, without ...string) error {
 
 // Stop deregisters the replica, closes its streams, flushes pending replies, and waits until Serve
 // returns or ctx is done. A primary first spends up to 500 ms on a handover, so that no call fails.
+// If a backup is unreachable, choosing the successor takes up to one second more.
 // If ctx is already done, the replica stops immediately and the group fails over as after a crash.
 // Stop is idempotent. Before Serve, it releases the replica's resources and makes Serve return nil.
 //

@@ -234,6 +234,9 @@ type Status struct {
 	Transfer *TransferStatus `json:",omitempty"`
 	// ThrottledBy names the replica for which the primary delays new calls so that it can catch up.
 	ThrottledBy string `json:",omitempty"`
+	// Slow lists the in-sync replicas that delay the group although they have not failed, sorted by
+	// name. Only the primary reports them, and it does not evict them.
+	Slow []SlowMember `json:",omitempty"`
 	// Detached counts the missing connections between client sessions and backups. Replies to such
 	// a session wait for that backup's acknowledgement. Only the primary reports it.
 	Detached     int
@@ -255,6 +258,17 @@ type Status struct {
 	// [WithNeverPrimary]), or empty if it may.
 	Ineligible string `json:",omitempty"`
 	Counters
+}
+
+// SlowMember describes a replica that has been slow for about two seconds or longer.
+type SlowMember struct {
+	Name string
+	// Cause is "disk" or "network". A disk is slow if journal writes take a fifth of the failure
+	// timeout, or take at least 20 ms and five times as long as at another in-sync replica. The
+	// network is slow if round trips between the primary and the replica take a fifth of the
+	// failure timeout; a process that lacks CPU time has the same effect.
+	Cause   string
+	Latency time.Duration // the mean duration of a write or a round trip
 }
 
 // PoisonEntry describes an entry during which this replica's process has repeatedly died.
@@ -295,6 +309,9 @@ func (r *Replica) Status() Status {
 	}
 	for _, k := range st.BlockedKeys[:min(len(st.BlockedKeys), maxBlockedKeys)] {
 		s.BlockedKeys = append(s.BlockedKeys, BlockedKey(k))
+	}
+	for _, slow := range st.Slow {
+		s.Slow = append(s.Slow, SlowMember(slow))
 	}
 	s.Shard = (*ShardStatus)(st.Shard)
 	s.Certificate = (*CertificateStatus)(st.Certificate)

@@ -39,6 +39,9 @@ func (s *groupStatus) assess() {
 		s.Events, s.Expected = newest.Events, len(newest.Expected)
 		s.addMissing(newest.Expected)
 		s.assessSlots(newest.Shard)
+		for _, slow := range newest.Slow {
+			s.addProblem(describeSlow(slow))
+		}
 	}
 	if !s.HasPrimary {
 		s.Health = unavailable
@@ -61,6 +64,14 @@ func (s *groupStatus) assess() {
 	if s.Health != unknown && !s.Development && !slices.ContainsFunc(s.Replicas, canTakeOver) {
 		s.addProblem("no backup is ready to take over")
 	}
+}
+
+func describeSlow(m replica.SlowMember) string {
+	took := m.Latency.Round(time.Millisecond)
+	if m.Cause == "disk" {
+		return fmt.Sprintf("%s is slow: a write to its disk takes %v", m.Name, took)
+	}
+	return fmt.Sprintf("%s is slow: a round trip from the primary takes %v; check its network and CPU", m.Name, took)
 }
 
 // stuckMoveTimeout is how long a slot may be released before its group counts as degraded. The

@@ -157,13 +157,14 @@ func (j *Journal) flushLoop() {
 			j.signalProgress()
 		}
 		needsSync := shouldSync && now.last > j.disk.durable.last && !j.disk.hung
+		latency := j.disk.latency
 		j.disk.mu.Unlock()
 		if !needsSync {
 			continue
 		}
-		if j.disk.latency > 0 {
+		if latency > 0 {
 			select {
-			case <-time.After(j.disk.latency):
+			case <-time.After(latency):
 			case <-j.ctx.Done(): // a synctest bubble cannot end until this goroutine exits
 				return
 			}
@@ -381,3 +382,10 @@ func (*checkpointWriter) Close() error { return nil }
 type file struct{ *bytes.Reader }
 
 func (file) Close() error { return nil }
+
+// SetLatency sets the duration of later syncs.
+func (d *Disk) SetLatency(latency time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.latency = latency
+}

@@ -62,7 +62,9 @@ type ReplicateRequest struct {
 	// The backup requests permission for a routine Snapshot or Restore.
 	WantsPause bool `protobuf:"varint,24,opt,name=wants_pause,json=wantsPause,proto3" json:"wants_pause,omitempty"`
 	// The backup's wall clock, in Unix microseconds.
-	Wall          int64 `protobuf:"varint,31,opt,name=wall,proto3" json:"wall,omitempty"`
+	Wall int64 `protobuf:"varint,31,opt,name=wall,proto3" json:"wall,omitempty"`
+	// How long the backup's journal writes have recently taken; 0 if unknown.
+	DiskLatencyNs int64 `protobuf:"varint,32,opt,name=disk_latency_ns,json=diskLatencyNs,proto3" json:"disk_latency_ns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -226,6 +228,13 @@ func (x *ReplicateRequest) GetWantsPause() bool {
 func (x *ReplicateRequest) GetWall() int64 {
 	if x != nil {
 		return x.Wall
+	}
+	return 0
+}
+
+func (x *ReplicateRequest) GetDiskLatencyNs() int64 {
+	if x != nil {
+		return x.DiskLatencyNs
 	}
 	return 0
 }
@@ -3382,7 +3391,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\x9f\x05\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\xc7\x05\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3405,7 +3414,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06paused\x18\x17 \x01(\bR\x06paused\x12\x1f\n" +
 	"\vwants_pause\x18\x18 \x01(\bR\n" +
 	"wantsPause\x12\x12\n" +
-	"\x04wall\x18\x1f \x01(\x03R\x04wall\"A\n" +
+	"\x04wall\x18\x1f \x01(\x03R\x04wall\x12&\n" +
+	"\x0fdisk_latency_ns\x18  \x01(\x03R\rdiskLatencyNs\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\"\xb0\x04\n" +

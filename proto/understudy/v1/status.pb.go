@@ -64,6 +64,7 @@ type ReplicaStatus struct {
 	ReplayLogBytes  int64                  `protobuf:"varint,36,opt,name=replay_log_bytes,json=replayLogBytes,proto3" json:"replay_log_bytes,omitempty"`
 	Shard           *ShardStatus           `protobuf:"bytes,40,opt,name=shard,proto3" json:"shard,omitempty"`
 	Certificate     *CertificateStatus     `protobuf:"bytes,50,opt,name=certificate,proto3" json:"certificate,omitempty"`
+	Slow            []*SlowMember          `protobuf:"bytes,51,rep,name=slow,proto3" json:"slow,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -364,6 +365,13 @@ func (x *ReplicaStatus) GetCertificate() *CertificateStatus {
 	return nil
 }
 
+func (x *ReplicaStatus) GetSlow() []*SlowMember {
+	if x != nil {
+		return x.Slow
+	}
+	return nil
+}
+
 type CertificateStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NotAfter      *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=not_after,json=notAfter,proto3" json:"not_after,omitempty"`
@@ -416,6 +424,67 @@ func (x *CertificateStatus) GetExpiring() bool {
 	return false
 }
 
+// See replica.SlowMember.
+type SlowMember struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Cause         string                 `protobuf:"bytes,2,opt,name=cause,proto3" json:"cause,omitempty"`
+	Latency       *durationpb.Duration   `protobuf:"bytes,3,opt,name=latency,proto3" json:"latency,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SlowMember) Reset() {
+	*x = SlowMember{}
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SlowMember) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SlowMember) ProtoMessage() {}
+
+func (x *SlowMember) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SlowMember.ProtoReflect.Descriptor instead.
+func (*SlowMember) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *SlowMember) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SlowMember) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *SlowMember) GetLatency() *durationpb.Duration {
+	if x != nil {
+		return x.Latency
+	}
+	return nil
+}
+
 // See replica.PassiveStatus.
 type PassiveStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -427,7 +496,7 @@ type PassiveStatus struct {
 
 func (x *PassiveStatus) Reset() {
 	*x = PassiveStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -439,7 +508,7 @@ func (x *PassiveStatus) String() string {
 func (*PassiveStatus) ProtoMessage() {}
 
 func (x *PassiveStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -452,7 +521,7 @@ func (x *PassiveStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PassiveStatus.ProtoReflect.Descriptor instead.
 func (*PassiveStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *PassiveStatus) GetBehind() *durationpb.Duration {
@@ -483,7 +552,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -495,7 +564,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -508,7 +577,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ShardStatus) GetOwned() int64 {
@@ -559,7 +628,7 @@ type TransferStatus struct {
 
 func (x *TransferStatus) Reset() {
 	*x = TransferStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -571,7 +640,7 @@ func (x *TransferStatus) String() string {
 func (*TransferStatus) ProtoMessage() {}
 
 func (x *TransferStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -584,7 +653,7 @@ func (x *TransferStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferStatus.ProtoReflect.Descriptor instead.
 func (*TransferStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *TransferStatus) GetPhase() string {
@@ -633,7 +702,7 @@ type MemoryStatus struct {
 
 func (x *MemoryStatus) Reset() {
 	*x = MemoryStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -645,7 +714,7 @@ func (x *MemoryStatus) String() string {
 func (*MemoryStatus) ProtoMessage() {}
 
 func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -658,7 +727,7 @@ func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemoryStatus.ProtoReflect.Descriptor instead.
 func (*MemoryStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *MemoryStatus) GetLimit() int64 {
@@ -747,7 +816,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -759,7 +828,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -772,7 +841,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Failover) GetGroup() string {
@@ -884,7 +953,7 @@ type Warning struct {
 
 func (x *Warning) Reset() {
 	*x = Warning{}
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -896,7 +965,7 @@ func (x *Warning) String() string {
 func (*Warning) ProtoMessage() {}
 
 func (x *Warning) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -909,7 +978,7 @@ func (x *Warning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Warning.ProtoReflect.Descriptor instead.
 func (*Warning) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Warning) GetAt() *timestamppb.Timestamp {
@@ -938,7 +1007,7 @@ type PoisonEntry struct {
 
 func (x *PoisonEntry) Reset() {
 	*x = PoisonEntry{}
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -950,7 +1019,7 @@ func (x *PoisonEntry) String() string {
 func (*PoisonEntry) ProtoMessage() {}
 
 func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -963,7 +1032,7 @@ func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoisonEntry.ProtoReflect.Descriptor instead.
 func (*PoisonEntry) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PoisonEntry) GetId() string {
@@ -1006,7 +1075,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1018,7 +1087,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1031,7 +1100,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Counters) GetTurns() uint64 {
@@ -1116,7 +1185,7 @@ type DigestMismatch struct {
 
 func (x *DigestMismatch) Reset() {
 	*x = DigestMismatch{}
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1128,7 +1197,7 @@ func (x *DigestMismatch) String() string {
 func (*DigestMismatch) ProtoMessage() {}
 
 func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1141,7 +1210,7 @@ func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestMismatch.ProtoReflect.Descriptor instead.
 func (*DigestMismatch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DigestMismatch) GetOrderNum() uint64 {
@@ -1178,7 +1247,7 @@ type BlockedKey struct {
 
 func (x *BlockedKey) Reset() {
 	*x = BlockedKey{}
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1190,7 +1259,7 @@ func (x *BlockedKey) String() string {
 func (*BlockedKey) ProtoMessage() {}
 
 func (x *BlockedKey) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1203,7 +1272,7 @@ func (x *BlockedKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedKey.ProtoReflect.Descriptor instead.
 func (*BlockedKey) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *BlockedKey) GetKey() string {
@@ -1250,7 +1319,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1262,7 +1331,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1275,7 +1344,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Event) GetAt() *timestamppb.Timestamp {
@@ -1338,7 +1407,7 @@ type Timeline struct {
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1350,7 +1419,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1363,7 +1432,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Timeline) GetEvents() []*Event {
@@ -1391,7 +1460,7 @@ type OutboxStatus struct {
 
 func (x *OutboxStatus) Reset() {
 	*x = OutboxStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1403,7 +1472,7 @@ func (x *OutboxStatus) String() string {
 func (*OutboxStatus) ProtoMessage() {}
 
 func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1416,7 +1485,7 @@ func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutboxStatus.ProtoReflect.Descriptor instead.
 func (*OutboxStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *OutboxStatus) GetCalls() int64 {
@@ -1444,7 +1513,7 @@ var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8a\f\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb9\f\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1489,10 +1558,16 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\x06outbox\x18- \x01(\v2\x1b.understudy.v1.OutboxStatusR\x06outbox\x12(\n" +
 	"\x10replay_log_bytes\x18$ \x01(\x03R\x0ereplayLogBytes\x120\n" +
 	"\x05shard\x18( \x01(\v2\x1a.understudy.v1.ShardStatusR\x05shard\x12B\n" +
-	"\vcertificate\x182 \x01(\v2 .understudy.v1.CertificateStatusR\vcertificate\"h\n" +
+	"\vcertificate\x182 \x01(\v2 .understudy.v1.CertificateStatusR\vcertificate\x12-\n" +
+	"\x04slow\x183 \x03(\v2\x19.understudy.v1.SlowMemberR\x04slow\"h\n" +
 	"\x11CertificateStatus\x127\n" +
 	"\tnot_after\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\bnotAfter\x12\x1a\n" +
-	"\bexpiring\x18\x02 \x01(\bR\bexpiring\"a\n" +
+	"\bexpiring\x18\x02 \x01(\bR\bexpiring\"k\n" +
+	"\n" +
+	"SlowMember\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05cause\x18\x02 \x01(\tR\x05cause\x123\n" +
+	"\alatency\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\alatency\"a\n" +
 	"\rPassiveStatus\x121\n" +
 	"\x06behind\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06behind\x12\x1d\n" +
 	"\n" +
@@ -1599,62 +1674,65 @@ func file_understudy_v1_status_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_status_proto_rawDescData
 }
 
-var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_understudy_v1_status_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),         // 0: understudy.v1.ReplicaStatus
 	(*CertificateStatus)(nil),     // 1: understudy.v1.CertificateStatus
-	(*PassiveStatus)(nil),         // 2: understudy.v1.PassiveStatus
-	(*ShardStatus)(nil),           // 3: understudy.v1.ShardStatus
-	(*TransferStatus)(nil),        // 4: understudy.v1.TransferStatus
-	(*MemoryStatus)(nil),          // 5: understudy.v1.MemoryStatus
-	(*Failover)(nil),              // 6: understudy.v1.Failover
-	(*Warning)(nil),               // 7: understudy.v1.Warning
-	(*PoisonEntry)(nil),           // 8: understudy.v1.PoisonEntry
-	(*Counters)(nil),              // 9: understudy.v1.Counters
-	(*DigestMismatch)(nil),        // 10: understudy.v1.DigestMismatch
-	(*BlockedKey)(nil),            // 11: understudy.v1.BlockedKey
-	(*Event)(nil),                 // 12: understudy.v1.Event
-	(*Timeline)(nil),              // 13: understudy.v1.Timeline
-	(*OutboxStatus)(nil),          // 14: understudy.v1.OutboxStatus
-	(*durationpb.Duration)(nil),   // 15: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
+	(*SlowMember)(nil),            // 2: understudy.v1.SlowMember
+	(*PassiveStatus)(nil),         // 3: understudy.v1.PassiveStatus
+	(*ShardStatus)(nil),           // 4: understudy.v1.ShardStatus
+	(*TransferStatus)(nil),        // 5: understudy.v1.TransferStatus
+	(*MemoryStatus)(nil),          // 6: understudy.v1.MemoryStatus
+	(*Failover)(nil),              // 7: understudy.v1.Failover
+	(*Warning)(nil),               // 8: understudy.v1.Warning
+	(*PoisonEntry)(nil),           // 9: understudy.v1.PoisonEntry
+	(*Counters)(nil),              // 10: understudy.v1.Counters
+	(*DigestMismatch)(nil),        // 11: understudy.v1.DigestMismatch
+	(*BlockedKey)(nil),            // 12: understudy.v1.BlockedKey
+	(*Event)(nil),                 // 13: understudy.v1.Event
+	(*Timeline)(nil),              // 14: understudy.v1.Timeline
+	(*OutboxStatus)(nil),          // 15: understudy.v1.OutboxStatus
+	(*durationpb.Duration)(nil),   // 16: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 17: google.protobuf.Timestamp
 }
 var file_understudy_v1_status_proto_depIdxs = []int32{
-	15, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
-	15, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
-	15, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
-	2,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
-	4,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
-	5,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
-	6,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
-	7,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
-	8,  // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
-	9,  // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
-	12, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
-	11, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
-	14, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
-	3,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
+	16, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
+	16, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
+	16, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
+	3,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
+	5,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
+	6,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
+	7,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
+	8,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
+	9,  // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
+	10, // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
+	13, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
+	12, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
+	15, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
+	4,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
 	1,  // 14: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
-	16, // 15: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
-	15, // 16: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	15, // 17: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
-	16, // 18: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
-	16, // 19: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
-	16, // 20: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
-	15, // 21: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
-	15, // 22: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
-	16, // 23: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
-	10, // 24: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
-	15, // 25: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
-	16, // 26: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
-	15, // 27: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
-	12, // 28: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
-	15, // 29: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
-	30, // [30:30] is the sub-list for method output_type
-	30, // [30:30] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	2,  // 15: understudy.v1.ReplicaStatus.slow:type_name -> understudy.v1.SlowMember
+	17, // 16: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
+	16, // 17: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
+	16, // 18: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
+	16, // 19: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	17, // 20: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
+	17, // 21: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
+	17, // 22: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
+	16, // 23: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
+	16, // 24: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
+	17, // 25: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
+	11, // 26: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
+	16, // 27: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
+	17, // 28: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
+	16, // 29: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
+	13, // 30: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
+	16, // 31: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
+	32, // [32:32] is the sub-list for method output_type
+	32, // [32:32] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_status_proto_init() }
@@ -1668,7 +1746,7 @@ func file_understudy_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_status_proto_rawDesc), len(file_understudy_v1_status_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -240,7 +240,9 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	if bk.catchingUp {
 		req.CatchingUp, req.Received, req.ReceivedBytes = true, uint64(u.spooled.received), u.spooled.receivedBytes
 	}
-	req.Echo, req.EchoDelayNs = int64(u.stamp), int64(bk.m.Clock()-u.stampedAt)
+	now := bk.m.Clock()
+	req.Echo, req.EchoDelayNs = int64(u.stamp), int64(now-u.stampedAt)
+	req.DiskLatencyNs = int64(bk.m.diskLatency(bk.m.runTimeAt(now)))
 	u.drainSessionChanges(req)
 	if e, k, ok := bk.state.Acknowledgement(); ok {
 		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}

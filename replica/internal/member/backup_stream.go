@@ -184,7 +184,7 @@ func (bs *BackupStream) decodeReport(req *pb.ReplicateRequest) membership.Report
 		Executed: orderstate.OrderNum(req.GetExecuted()), LogFull: req.GetLogFull(), Resyncing: req.GetResyncing(),
 		NeedsBarrier: req.GetNeedsBarrier(), Paused: req.GetPaused(), WantsPause: req.GetWantsPause(),
 		CatchingUp: req.GetCatchingUp(), Received: orderstate.OrderNum(req.GetReceived()),
-		ReceivedBytes: req.GetReceivedBytes(), Sent: bs.sent,
+		ReceivedBytes: req.GetReceivedBytes(), Sent: bs.sent, DiskLatency: time.Duration(req.GetDiskLatencyNs()),
 	}
 	if r.Restored && !r.CatchingUp {
 		r.Received = orderstate.OrderNum(req.GetAcknowledgement().GetOrderNum())

@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -76,6 +77,11 @@ func (m *Member) writeExceeds(now, limit time.Duration) bool {
 	return m.writeBegan != 0 && now-m.writeBegan > limit
 }
 
+// diskLatency returns how long journal writes have recently taken, or 0 if that is unknown.
+func (m *Member) diskLatency(now time.Duration) time.Duration {
+	return m.writes.Value(now-cmp.Or(m.writeBegan, now), now)
+}
+
 // SetDurable records that the journal is durable up to record upTo, and acknowledges its entries.
 func (m *Member) SetDurable(upTo uint64) {
 	m.mu.Lock()
@@ -83,6 +89,10 @@ func (m *Member) SetDurable(upTo uint64) {
 	before := m.Journal.Durable()
 	if !m.Journal.SetDurable(upTo) {
 		return
+	}
+	if m.writeBegan != 0 {
+		now := m.runTime()
+		m.writes.Observe(now-m.writeBegan, now)
 	}
 	if m.writeBegan = 0; m.ctx.Err() != nil {
 		return

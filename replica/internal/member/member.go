@@ -40,7 +40,8 @@ type Member struct {
 	suspicion *Suspicion // evidence that the primary has failed; nil while its messages arrive
 	stopping  bool       // a graceful stop has begun
 
-	writeBegan       time.Duration // when the journal record in flight was written; 0 if there is none
+	writes           membership.Latency // of the journal's records
+	writeBegan       time.Duration      // when the journal record in flight was written; 0 if there is none
 	clients          clients
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
 	taken            []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine

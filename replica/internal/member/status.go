@@ -38,8 +38,9 @@ type Status struct {
 	Degraded     string        // why the store cannot be used, or ""
 	StoreReadAge time.Duration // since the start of the last successful read
 
-	Transfer    *Transfer // nil unless the member is a joiner that is connected to the primary
-	ThrottledBy string    // at the primary: the replica for which new calls are delayed
+	Transfer    *Transfer             // nil unless the member is a joiner that is connected to the primary
+	ThrottledBy string                // at the primary: the replica for which new calls are delayed
+	Slow        []membership.Slowness // at the primary
 }
 
 // Transfer is the progress of a joiner. See replica.TransferStatus.
@@ -102,6 +103,8 @@ func (m *Member) Status() Status {
 		s.Lag = b.behind // it executes nothing until it takes over
 	}
 	if pr := m.primary(); pr != nil {
+		now := m.runTime()
+		s.Slow = pr.Backups.tracker.Slow(m.Self.Name, m.diskLatency(now), now)
 		if p := pr.Backups.tracker.ThrottledBy(); p != nil {
 			s.ThrottledBy = p.Member.Name
 		}

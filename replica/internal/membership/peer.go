@@ -59,6 +59,7 @@ type stream struct {
 	turns       turnTimer           // since it was last up to date
 	ackTarget   orderstate.OrderNum // the entry whose acknowledgement is being timed, or 0
 	ackTargetAt time.Duration
+	roundTrips  Latency
 
 	// The remaining fields apply to a joiner.
 	catchingUp    bool // it spools the stream, and replays the spool

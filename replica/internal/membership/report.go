@@ -14,6 +14,7 @@ type Report struct {
 	LogFull      bool                // its log is three quarters full
 	Resyncing    bool                // it has yet to compare or replace its state after a mismatch
 	NeedsBarrier bool                // open streaming calls block its snapshot
+	DiskLatency  time.Duration       // of its journal writes; 0 if unknown
 
 	Paused     bool // the service's Snapshot or Restore is running, so it executes nothing
 	WantsPause bool // it asks for permission to run a routine one

@@ -204,7 +204,11 @@ func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 // Echo records a returned stamp, and reports whether Peers.Echoes has changed. elapsed is the time
 // on the clock of the stamps.
 func (tr *Tracker) Echo(p *Peer, ret lease.Return, elapsed time.Duration) bool {
-	return p.echo.Receive(ret, elapsed, tr.timeouts)
+	if !p.echo.Receive(ret, elapsed, tr.timeouts) {
+		return false
+	}
+	p.stream.roundTrips.Observe(ret.RoundTrip(elapsed, tr.timeouts), p.stream.lastRecv)
+	return true
 }
 
 // MayAdmit reports whether a required joiner may be added to the in-sync set. k is the end of the
