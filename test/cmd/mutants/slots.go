@@ -21,7 +21,7 @@ var slotPatches = []patch{
 		{executor + "/turn.go", "t.owned = t.m.app.owned()", `if !MUTANT {`},
 		{executor + "/turn.go", "t.moved = t.m.app.checkSlot(", `}`}}},
 	{"shards: M2 ownership: reads check it", scenario, ownerServes, []edit{
-		{"internal/tables/tx.go", "tx.owned.Store(tx.store.Owned())", `if MUTANT { return tx }`}}},
+		{"internal/tables/tx.go", "tx.owned.Store(tx.db.Owned())", `if MUTANT { return tx }`}}},
 	{"shards: M2 ownership: timers check it", scenario, "TestSlotsReleasedDataIsFrozen", []edit{
 		{executor + "/shard.go", "return isPending &&", `if MUTANT { return isPending }`}}},
 	{"shards: M2 ownership: keyless calls see only owned slots", scenario, "TestSlotsLimitKeylessCalls", []edit{
@@ -72,8 +72,8 @@ var slotPatches = []patch{
 		{executor + "/shard.go", "m.app.slots.Set(changed, 0)", `if MUTANT { changed = nil }`}}},
 	{"shards: M8 suspension: a forced recovery suspends the slots", scenario,
 		"TestSlotsAreSuspendedByForcedRecovery", []edit{
-			{member + "/takeover.go", "pr.Tracker.lastLoss =", `if MUTANT { pr.Forced = false }`}}},
+			{member + "/takeover.go", "pr.Backups.lastLoss =", `if MUTANT { pr.Forced = false }`}}},
 	{"shards: M8 suspension: the store marks a forced recovery", scenario,
 		"TestSlotsAreSuspendedByInterruptedForcedRecovery", []edit{
-			{member + "/takeover.go", "pr.Tracker.lastLoss =", `if MUTANT { pr.Forced = t.forced }`}}},
+			{member + "/takeover.go", "pr.Backups.lastLoss =", `if MUTANT { pr.Forced = t.forced }`}}},
 }
