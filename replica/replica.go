@@ -160,6 +160,10 @@ func (r *Replica) Handover(ctx context.Context, to string) error {
 // as the group's, and makes the replica the primary. The replica holds every acknowledged request,
 // but executing them may have produced another state than the one that clients have observed.
 //
+// A replica that has recovered the log of another [WithVersion] is quarantined before it replays
+// that log. Promote then accepts only the replay, and fails if that finds a mismatch; a second call
+// accepts the mismatch too.
+//
 // Promote fails if the replica is not quarantined or not in-sync. Unless force is set, it also
 // fails if an in-sync replica that is not quarantined responds. With force, a running primary
 // hands over to this replica, which is how to roll out a release that changes replies on purpose.

@@ -20,6 +20,9 @@ from the primary's; status names the entry. It holds every acknowledged request,
 differ from the one that clients have observed. First try to start a replica that has the correct
 state and release.
 
+A replica is also quarantined before it replays a log that another version wrote. promote then
+accepts only the replay, and fails if that finds a mismatch. Run it again to accept the mismatch.
+
 The command fails while an in-sync replica that is not quarantined responds. With --force the
 primary hands over to REPLICA regardless: use that to roll out a release that changes replies on
 purpose.

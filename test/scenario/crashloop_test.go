@@ -17,6 +17,7 @@ func (g *scriptGroup) supervise(what string, done func() bool) {
 		if time.Now().After(deadline) {
 			g.t.Fatalf("timed out waiting for %s", what)
 		}
+		acceptReplays(g.Cluster, 0, 1)
 		for i := range g.crashed {
 			if g.crashed[i].Load() {
 				g.kill(i)

@@ -368,6 +368,8 @@ func TestIncompatibleVersionCannotRecoverJournal(t *testing.T) {
 		options = append(options, replica.WithCompatibleVersions("1"))
 		c.Start(0)
 		c.Start(1)
+		time.Sleep(time.Second)
+		acceptReplays(c, 0)
 		c.AwaitInSync(2)
 		if n, err := add(t.Context(), conn, "x"); n != 2 || err != nil {
 			t.Errorf("add() = %d, %v; want 2", n, err)

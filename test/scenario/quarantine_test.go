@@ -200,6 +200,7 @@ func TestStaleDirectoryDefersToQuarantinedPeer(t *testing.T) {
 					d.start(release1, 1)
 					d.options = []replica.Option{floor}
 					d.start(r, 0)
+					_ = d.acceptReplay(0) // the replay finds a mismatch
 					time.Sleep(15 * time.Second)
 					if got, err := d.call("List", ""); err == nil {
 						t.Fatalf("List returned %q, want the group to refuse calls", got)

@@ -48,7 +48,11 @@ func (g *scriptGroup) checkDurable(items string) {
 	g.t.Helper()
 	g.supervise("both replicas", g.isReady)
 	g.run("add:z")
-	g.restart()
+	g.kill(0, 1)
+	time.Sleep(3 * time.Second) // the registrations expire
+	g.Start(0)
+	g.Start(1)
+	g.supervise("both replicas", g.isReady) // they may have been upgraded
 	g.wantItems(items + " z")
 }
 
@@ -66,6 +70,7 @@ func TestRecoveryRunsSideEffectOfOverdueTimer(t *testing.T) {
 		upgrade()
 		g.startRecovery()
 		time.Sleep(5 * time.Second)
+		acceptReplays(g.Cluster, 0)
 		g.finishRecovery()
 		time.Sleep(2 * time.Second)
 		g.checkDurable("a b c")
@@ -162,11 +167,17 @@ func TestCopiedDirectoryWaitsForPeersAcrossStopAndUpgrade(t *testing.T) {
 			time.Sleep(age)
 			c.outage()
 			c.disks[2], c.options = old, []replica.Option{replica.WithVersion("2"), replica.WithCompatibleVersions("1")}
-			c.boot(35*time.Second, 2)
+			c.boot(time.Second, 2)
+			acceptReplays(c.Cluster, 2)
+			time.Sleep(35 * time.Second)
 			_ = c.Replica(2).Stop(c.t.Context())
 			c.Kill(2)
 			old.Crash()
-			c.boot(15*time.Second, 2, 0, 1)
+			for _, i := range []int{2, 0, 1} {
+				c.boot(time.Second, i)
+				acceptReplays(c.Cluster, i)
+				time.Sleep(15 * time.Second)
+			}
 			c.checkIntact()
 		})
 	}

@@ -28,7 +28,7 @@ import (
 // release describes one version of the guestList service.
 type release struct {
 	version string
-	defect  string // how it handles Add: "rejects", "lowers", "drops" (the method), "effect" or ""
+	defect  string // how it handles Add: "rejects", "lowers", "stores", "drops" (the method), "effect" or ""
 }
 
 var (
@@ -69,6 +69,9 @@ func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapp
 		})
 	case g.defect == "lowers":
 		name = strings.ToLower(name)
+	case g.defect == "stores": // the reply does not show the difference
+		g.guests = append(g.guests, strings.ToLower(name))
+		return in, nil
 	case name == "Tardy":
 		time.Sleep(3 * time.Second)
 	case g.defect == "effect" || name == "Vip":
@@ -187,6 +190,9 @@ func (d *deployment) wantGuests(want string) {
 // the first Add call.
 func (d *deployment) wantRefusal(i int) {
 	d.t.Helper()
+	if err := d.acceptReplay(i); err != nil && !strings.Contains(err.Error(), "/guests.Add/Do") {
+		d.t.Fatal(err)
+	}
 	time.Sleep(3 * time.Second)
 	if got, err := d.call("List", ""); err == nil {
 		d.t.Fatalf("List returned %q, want the group to refuse calls", got)
@@ -198,6 +204,16 @@ func (d *deployment) wantRefusal(i int) {
 	if n := d.effects.Load(); n != 0 {
 		d.t.Errorf("the replay performed %d side effects, want 0", n)
 	}
+}
+
+// acceptReplay lets replica i replay the log of another version, if it is waiting for that.
+func (d *deployment) acceptReplay(i int) error {
+	if time.Sleep(time.Second); !awaitsConsent(d.Replica(i)) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(d.t.Context(), time.Minute)
+	defer cancel()
+	return d.Replica(i).Promote(ctx, false)
 }
 
 func (d *deployment) promote(i int) {
@@ -336,6 +352,9 @@ func TestReleaseCompatibleReplayServes(t *testing.T) {
 		d.add(0, "Vip", "Ann")
 		d.PowerCut(0, 1, 2)
 		d.start(release{version: "2"}, 0, 1, 2)
+		if err := d.acceptReplay(0); err != nil {
+			t.Fatal(err)
+		}
 		d.awaitReady(0, 1, 2)
 		d.wantGuests("Vip Ann")
 		if n := d.effects.Load(); n != 1 {
@@ -425,5 +444,67 @@ func TestReleaseRecoverFromVerifiesReplay(t *testing.T) {
 			d.conn = d.Dial("another")
 			d.wantGuests(want)
 		})
+	}
+}
+
+// A release may store other data and still return the same replies, which no verification detects.
+func TestReleaseReplaysAnotherVersionsLogOnlyWithConsent(t *testing.T) {
+	silent := release{"2", "stores"}
+	for name, opts := range map[string][]replica.Option{
+		"active": nil, "floor": {replica.WithMinInSync(2)}, "cold": {replica.WithPassive(replica.Cold)},
+	} {
+		run := func(outcome string, f func(*deployment)) {
+			t.Run(name+"/"+outcome, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					d := newDeployment(t, 3, disks.Sync, opts...)
+					d.add(time.Second, "Ann")
+					d.PowerCut(0, 1, 2)
+					d.start(silent, 0, 1, 2)
+					time.Sleep(40 * time.Second) // longer than the interval between checkpoints
+					if got, err := d.call("List", ""); err == nil {
+						t.Fatalf("List returned %q, want the group to refuse calls", got)
+					}
+					for i := range 3 {
+						if s := d.Replica(i).Status(); !awaitsConsent(d.Replica(i)) || s.Executed != 0 {
+							t.Fatalf("replica %d executed %d entries, and reports %q", i, s.Executed, s.NotReadyReason)
+						}
+					}
+					f(d)
+				})
+			})
+		}
+		run("roll back", func(d *deployment) {
+			d.stop(0)
+			d.start(release1, 0)
+			d.awaitReady(0, 1, 2)
+			d.PowerCut(0)
+			d.wantGuests("Ann")
+		})
+		run("accept", func(d *deployment) {
+			d.promote(1)
+			d.awaitReady(0, 1, 2)
+			d.wantGuests("ann")
+			d.PowerCut(0, 1, 2)
+			d.start(silent, 0, 1, 2)
+			d.awaitReady(0, 1, 2)
+			d.wantGuests("ann")
+		})
+	}
+}
+
+// awaitsConsent reports whether r refuses to replay the log of another version.
+func awaitsConsent(r *replica.Replica) bool {
+	return strings.Contains(r.Status().Quarantine, "its journal has the log of version")
+}
+
+// acceptReplays consents to the replay on those of the replicas that are waiting for that. It does
+// not wait for them to serve.
+func acceptReplays(c *understudytest.Cluster, replicas ...int) {
+	for _, i := range replicas {
+		if awaitsConsent(c.Replica(i)) {
+			ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
+			_ = c.Replica(i).Promote(ctx, false)
+			cancel()
+		}
 	}
 }

@@ -225,6 +225,7 @@ func (r *run) awaitReady(timeout time.Duration, replicas ...int) bool {
 	for end := r.elapsed() + timeout; r.elapsed() < end; time.Sleep(50 * time.Millisecond) {
 		ready := true
 		for _, i := range replicas {
+			r.acceptReplay(i)
 			ready = ready && r.cluster.Replica(i).Status().NotReadyReason == ""
 		}
 		if ready {
@@ -232,6 +233,16 @@ func (r *run) awaitReady(timeout time.Duration, replicas ...int) bool {
 		}
 	}
 	return false
+}
+
+// acceptReplay lets replica i replay the log of another version, if it is waiting for that. The
+// promotion fails if a peer can serve or the replay finds a mismatch.
+func (r *run) acceptReplay(i int) {
+	if p := r.cluster.Replica(i); strings.Contains(p.Status().Quarantine, "its journal has the log of version") {
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		defer cancel()
+		r.trace("accept the replay on %d: %v", i, p.Promote(ctx, false))
+	}
 }
 
 // requireReady ends the run unless the replicas become ready.

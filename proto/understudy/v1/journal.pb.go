@@ -39,7 +39,9 @@ type JournalRecord struct {
 	// Set in a record of its own, after the end of the log.
 	RecoveryResult *RecoveryResult `protobuf:"bytes,7,opt,name=recovery_result,json=recoveryResult,proto3" json:"recovery_result,omitempty"`
 	// The options under which this record's entries and later ones were logged. Set in a writer's first record.
-	Methods       []*MethodOptions `protobuf:"bytes,8,rep,name=methods,proto3" json:"methods,omitempty"`
+	Methods []*MethodOptions `protobuf:"bytes,8,rep,name=methods,proto3" json:"methods,omitempty"`
+	// The declared version of the replica that logged this record's entries.
+	Version       string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -128,6 +130,13 @@ func (x *JournalRecord) GetMethods() []*MethodOptions {
 		return x.Methods
 	}
 	return nil
+}
+
+func (x *JournalRecord) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
 }
 
 // RecoveryResult is the result of a side effect that RecoverFrom performed. A repeated recovery reuses it.
@@ -324,7 +333,7 @@ var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xd6\x03\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xf0\x03\n" +
 	"\rJournalRecord\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12@\n" +
@@ -335,7 +344,8 @@ const file_understudy_v1_journal_proto_rawDesc = "" +
 	"quarantine\x18\x06 \x01(\v2\x19.understudy.v1.QuarantineR\n" +
 	"quarantine\x12F\n" +
 	"\x0frecovery_result\x18\a \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\x126\n" +
-	"\amethods\x18\b \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"I\n" +
+	"\amethods\x18\b \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12\x18\n" +
+	"\aversion\x18\t \x01(\tR\aversion\"I\n" +
 	"\x0eRecoveryResult\x12\x12\n" +
 	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12#\n" +
 	"\reffect_result\x18\x02 \x01(\fR\feffectResult\"\x84\x01\n" +

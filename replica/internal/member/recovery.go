@@ -35,6 +35,8 @@ type Recovery struct {
 
 	changed *method.Conflict // between the options of the latest record and of this replica
 
+	otherVersion *string // a declared version, not this replica's, that logged entries after the checkpoint
+
 	localLast orderstate.OrderNum // last entry from this replica's own journal
 	overlaps  bool                // the peer's records include localLast
 
@@ -92,6 +94,7 @@ func (rec *Recovery) ReplayRecord(record wal.Record) error {
 		return err
 	}
 	rec.checkMethods(record.GetMethods(), order)
+	rec.checkVersion(record.GetVersion(), order)
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()
 	rec.m.storeChecksums(record.GetChecksums(), rec.Last())
@@ -171,6 +174,7 @@ func (rec *Recovery) Start(later Staged) {
 	m.applyGroupRecord(rec.view.Group) // clients can attach now, and need the protocol version
 	m.startBackupJournal(rec.backup)
 	m.standby.reset(rec.backup.History().CompactedTo(), later)
+	rec.requireConsent()
 	m.notify(changes{state: true})
 }
 
@@ -184,6 +188,10 @@ func (rec *Recovery) ExecuteAll(ctx context.Context, later Staged) error {
 	bk.inSync = true
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	rec.requireConsent()
+	if err := m.await(ctx, func() bool { return !m.Quarantine.Evidence().AwaitsConsent }); err != nil {
+		return err
+	}
 	m.role, m.group = bk, rec.group
 	if m.standby.reset(rec.backup.History().CompactedTo(), later); m.standby != nil {
 		m.standby.awake = true

@@ -158,7 +158,7 @@ func (m *Member) ReplayBeforeCampaign() (pending bool) {
 	defer m.mu.Unlock()
 	bk := m.backup()
 	at := m.stateOrderNum(m.standby)
-	if bk == nil || !m.shouldVerify(at+1) {
+	if bk == nil || !m.shouldVerify(at+1) || m.Quarantine.Evidence().AwaitsConsent {
 		return false
 	}
 	if _, ok := m.replay.OtherRelease(at, bk.state.Last()); !ok {

@@ -24,8 +24,13 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", n.config.Name)
 	}
 	if in.recovering.Load() { // during WithRecoverFrom, just let the replay finish; the group is created afterwards
-		defer in.m.SuspendQuarantine()()
+		defer in.liftQuarantine()()
 		in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
+		for n.current() == in && ctx.Err() == nil && in.pause(member.RetryInterval) == nil {
+			if err := in.checkReplay(); err != nil {
+				return fmt.Errorf("replica: Promote: %w", err)
+			}
+		}
 		return n.Ready(ctx)
 	}
 	if err := in.promote(ctx, force); err != nil {
@@ -64,8 +69,11 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 			return fmt.Errorf("%s is in-sync and not quarantined; let it serve, or force the promotion", name)
 		}
 	}
-	defer in.m.SuspendQuarantine()()
+	defer in.liftQuarantine()()
 	for in.m.ServingPrimary() == nil {
+		if err := in.checkReplay(); err != nil {
+			return err
+		}
 		if ctx.Err() != nil {
 			return errors.Join(context.Cause(ctx), err)
 		}
@@ -77,6 +85,23 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 		if err := in.pause(member.RetryInterval); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// liftQuarantine accepts what the operator has seen in the replica's status: either the replay of
+// another version's log, or else the mismatches until resume is called.
+func (in *incarnation) liftQuarantine() (resume func()) {
+	if in.m.AcceptReplay() {
+		return func() {}
+	}
+	return in.m.SuspendQuarantine()
+}
+
+// checkReplay returns an error if a replay that an operator has accepted has found a mismatch.
+func (in *incarnation) checkReplay() error {
+	if in.m.Quarantined() {
+		return fmt.Errorf("%w: %s", member.ErrQuarantined, in.n.quarantine.Reason())
 	}
 	return nil
 }

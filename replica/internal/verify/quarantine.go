@@ -110,6 +110,8 @@ type Evidence struct {
 	Release *Mismatch // the mismatch that makes this build incompatible, or nil
 	Pending bool      // the state must be compared with the primary's, or replaced
 	Replace bool      // comparing the state is not enough
+	// AwaitsConsent means that the log must not be replayed; see Quarantine.RequireConsent.
+	AwaitsConsent bool
 
 	stateless, promoted bool
 	anyHarmless         bool // a method is known to mismatch without affecting the state
@@ -120,7 +122,7 @@ func (q *Quarantine) Evidence() Evidence {
 	e := Evidence{Release: q.release, Pending: len(q.pending) > 0 && !q.Stateless, stateless: q.Stateless,
 		promoted: q.Promotions > 0}
 	for method, p := range q.pending {
-		e.Replace = e.Replace || p.Replace
+		e.Replace, e.AwaitsConsent = e.Replace || p.Replace, e.AwaitsConsent || method == consentKey
 		if (p.Replace || !q.harmless[method]) && (e.State == nil || p.Mismatch.First < e.State.First) {
 			e.State = p.Mismatch
 		}
@@ -152,6 +154,9 @@ func (e Evidence) Reason() string {
 	case e.Release != nil:
 		return fmt.Sprintf("this release behaves differently from the primary's (%v); restart the replica with the "+
 			"primary's release, or accept the difference with understudyctl promote", e.Release)
+	case e.State != nil && e.State.Method == consentKey:
+		return e.State.Detail + "; start a replica with the former version, or accept the replay with " +
+			"understudyctl promote"
 	case e.State != nil && e.stateless:
 		return fmt.Sprintf("the service is declared Stateless, but seems to have state (%v); do not stop the primary, "+
 			"which may have the only copy; use replica.LogReplay, State or Tables", e.State)
