@@ -19,7 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-var runRunbooks = flag.Bool("runbooks", false, "run the commands in the runbooks; needs etcdctl, etcdutl, jq and openssl")
+var runRunbooks = flag.Bool("runbooks", false, "run the runbooks; needs etcdctl, etcdutl, jq and openssl")
 
 // incidents maps a pattern of documented commands to a function that sets up the situation for such
 // a command, runs it, and checks its effect.
