@@ -226,6 +226,10 @@ func TestPeerWait(t *testing.T) {
 		{"after it", func(*PeerWait) {}, GiveUpPeer},
 		{"the peer is behind", func(w *PeerWait) { w.Waited, w.Behind = 0, true }, EvictPeer},
 		{"the peer has recovered", func(w *PeerWait) { w.View = view(b, recovered(c)) }, AdoptPeer},
+		{"the response to an adoption was lost, and the peer has recovered again", func(w *PeerWait) {
+			w.View = view(b, recovered(recovered(c)))
+			w.View.InSync[2], w.Epoch = recovered(c).Member, w.View.Epoch
+		}, AdoptPeer},
 		{"it recovered too late", func(w *PeerWait) { w.View, w.Awaited = view(b, recovered(c)), false }, GiveUpPeer},
 		{"this replica has handed over", func(w *PeerWait) { w.Complete, w.Acknowledged = true, epoch+1 }, ForgetPeer},
 
@@ -249,6 +253,28 @@ func TestPeerWait(t *testing.T) {
 		tc.change(&w)
 		if got := w.Next(); got != tc.want {
 			t.Errorf("%s: got %d, want %d", tc.name, got, tc.want)
+		}
+	}
+}
+
+func TestRecoveryIsSuperseded(t *testing.T) {
+	first := recovered(c)
+	second := restarted(first) // it has also recovered on behalf of c
+	for _, tc := range []struct {
+		name   string
+		self   record.Replica
+		inSync record.Member
+		want   bool
+	}{
+		{"the recovered incarnation is in sync", second, c.Member, false},
+		{"this incarnation was adopted", second, second.Member, false},
+		{"an incarnation in between was adopted", second, first.Member, true},
+		{"the name was evicted", second, record.Member{Name: "d", Incarnation: 4}, false},
+		{"the replica is joining", restarted(c), c.Member, false},
+	} {
+		v := view(tc.self)
+		if v.InSync[2] = tc.inSync; RecoveryIsSuperseded(v, tc.self) != tc.want {
+			t.Errorf("%s: want %t", tc.name, tc.want)
 		}
 	}
 }

@@ -102,6 +102,15 @@ func (s Start) inSync() (_ record.Member, recoverable bool) {
 	return m, !s.Journal.Unusable && slices.Contains(s.Journal.Incarnations, m.Incarnation)
 }
 
+// RecoveryIsSuperseded reports whether self has recovered on behalf of an incarnation that another
+// one has since replaced in the in-sync set. That happens when a takeover adopts the predecessor of
+// self after self has read the record. Self must then start again, or the takeover waits for it.
+func RecoveryIsSuperseded(view record.State, self record.Replica) bool {
+	return self.RecoveredFrom != 0 && slices.ContainsFunc(view.InSync, func(m record.Member) bool {
+		return m.Name == self.Name && !self.Is(m)
+	})
+}
+
 // ToPoll returns the registrations whose responses Next needs.
 func (s Start) ToPoll() []record.Replica {
 	if s.mayReplace() {

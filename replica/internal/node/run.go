@@ -77,11 +77,16 @@ func (in *incarnation) run() error {
 	return in.runBackup()
 }
 
+var errRecoverySuperseded = errors.New("replica: the in-sync set lists a later incarnation than the recovered one")
+
 // watchStore passes changes in the store to the member.
 func (in *incarnation) watchStore() {
+	self := election.Replica{Member: in.self, RecoveredFrom: in.recoveredFrom}
 	for view := range in.n.store.Watch(in.ctx) {
 		in.guard.update(view)
-		in.m.ObserveView(view)
+		if in.m.ObserveView(view); lifecycle.RecoveryIsSuperseded(in.m.View(), self) {
+			in.end(errRecoverySuperseded)
+		}
 	}
 }
 
