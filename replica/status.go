@@ -237,6 +237,10 @@ type Status struct {
 	// Slow lists the in-sync replicas that delay the group although they have not failed, sorted by
 	// name. Only the primary reports them, and it does not evict them.
 	Slow []SlowMember `json:",omitempty"`
+	// Unreachable is empty unless clients that reach a backup report that the primary does not
+	// answer them. It then gives their number, and why the primary has not handed over. Only the
+	// primary reports it.
+	Unreachable string `json:",omitempty"`
 	// Detached counts the missing connections between client sessions and backups. Replies to such
 	// a session wait for that backup's acknowledgement. Only the primary reports it.
 	Detached     int
@@ -292,7 +296,7 @@ func (r *Replica) Status() Status {
 		Sessions: st.Sessions, Detached: st.Detached, Lag: st.Lag, Memory: memoryStatus(st.Memory),
 		Ordered: uint64(st.Ordered), Executed: uint64(st.Executed), Stable: uint64(st.Stable),
 		Quarantine: st.Quarantine, JoinFailure: st.JoinFailure, ThrottledBy: st.ThrottledBy,
-		LastFailover: Failover(st.LastFailover), Poison: PoisonEntry(st.Poison),
+		Unreachable: st.Unreachable, LastFailover: Failover(st.LastFailover), Poison: PoisonEntry(st.Poison),
 		Degraded: st.Degraded, UnsafeToRestart: st.Degraded != "", StoreReadAge: st.StoreReadAge,
 		FailureTimeout: r.node.Timeouts().Failure(),
 		Expected:       slices.Clone(st.Timeline.GetExpected()),

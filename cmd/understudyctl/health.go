@@ -42,6 +42,9 @@ func (s *groupStatus) assess() {
 		for _, slow := range newest.Slow {
 			s.addProblem(describeSlow(slow))
 		}
+		if newest.Unreachable != "" {
+			s.addProblem(newest.Unreachable)
+		}
 	}
 	if !s.HasPrimary {
 		s.Health = unavailable

@@ -21,6 +21,7 @@ func TestHealth(t *testing.T) {
 		{[]st{{Expected: []string{"a", "b", "c"}}}, `degraded: 1 of 3.*b is missing.*c is missing`},
 		{[]st{{Slow: []replica.SlowMember{{Name: "b", Cause: "disk", Latency: 250e6}}}, {}},
 			`degraded: 2 of 2.*b is slow: a write to its disk takes 250ms`},
+		{[]st{{Unreachable: "1 of the clients cannot reach"}, {}}, `degraded: 2 of 2.*1 of the clients cannot reach`},
 		{[]st{{MinInSync: 2}}, `degraded.*a +primary +yes +no .*refuses writes until 2`},
 		{[]st{{}, {Ineligible: "marked never-primary"}}, `degraded.*no backup is ready.*b is marked never-primary`},
 		{[]st{{Degraded: "no etcd"}, {}}, `degraded.*a +primary +yes +yes.*unsafe to restart: no etcd`},

@@ -318,6 +318,7 @@ type Link struct {
 	generation     int    // incremented to request a new connection
 	pingedAt       uint64 // value of keepalive.checks when the pending ping was sent; 0 if none
 	received       uint64 // messages received on all streams
+	checked        uint64 // value of received at the last keepalive check
 
 	slowHandler string // the method that is blocking calls at the replica, or ""
 }

@@ -22,6 +22,10 @@ type keepalive struct {
 // lateChecks is the number of checks after which a call or a ping is overdue.
 const lateChecks = 2
 
+// unreachableChecks is the number of unanswered checks after which the client reports the primary
+// as unreachable. By then it has also tried a new connection, and a ping on that.
+const unreachableChecks = 3 * lateChecks
+
 func (cl *Client) keepaliveInterval() time.Duration { return cl.group.timeouts.Keepalive() }
 
 // recordAnswer records that the primary has answered, or that it was replaced.
@@ -68,6 +72,9 @@ func (cl *Client) checkKeepalive() {
 		ka.unanswered++
 	}
 	silent := active && ka.unanswered >= lateChecks
+	if active && ka.unanswered >= unreachableChecks {
+		s.reportUnreachable()
+	}
 	ka.running = active || s.frames.needsPing
 	for _, l := range cl.links {
 		// A ping would wait behind a backup's unacknowledged frames, which have their own timeout.
@@ -79,8 +86,22 @@ func (cl *Client) checkKeepalive() {
 	}
 }
 
+// reportUnreachable tells the replicas that the primary does not answer, so that it can hand over.
+// The report goes only to backups that answer. It follows the requests, and thus arrives only at
+// backups that those can reach.
+func (s *session) reportUnreachable() {
+	s.fanOut(s.frames.next()-1, true)
+	for _, l := range s.client.links {
+		if l.up && (l.isPrimary() || l.received != l.checked) {
+			l.sender.unreachable = s.client.primary.Incarnation
+			l.sender.flush()
+		}
+	}
+}
+
 // checkPing reconnects if a ping is overdue. If none is pending and due is set, it sends one.
 func (l *Link) checkPing(due bool) {
+	l.checked = l.received
 	switch checks := l.client.keepalive.checks; {
 	case !l.up:
 		l.pingedAt = 0

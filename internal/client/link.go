@@ -58,8 +58,10 @@ func (l *Link) Take() []*pb.AttachRequest {
 	if all && len(out.reads) > 0 {
 		msgs, all = l.takeReads(msgs)
 	}
+	unreachable := uint64(0)
 	if all {
 		out.queued, out.urgent = 0, false
+		unreachable, out.unreachable = out.unreachable, 0
 	}
 	ackEpoch := orderstate.Epoch(0)
 	if l.cursor.isFlushed() {
@@ -70,7 +72,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 	out.witness = 0
 	out.orderRequest, out.completed, out.ping, out.tick, out.streams, out.cancelled = nil, nil, false, false, false, nil
 	if len(msgs) == 0 && ackEpoch == 0 && orderReq == nil && completed == nil && !ping && !tick && !streams &&
-		len(cancelled) == 0 && witness == 0 && len(out.probes) == 0 {
+		len(cancelled) == 0 && witness == 0 && unreachable == 0 && len(out.probes) == 0 {
 		return nil
 	}
 	if len(msgs) == 0 {
@@ -87,7 +89,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 		last.KnownEpoch = uint64(s.knownEpoch)
 	}
 	last.AcknowledgedEpoch, last.OrderRequest, last.Completed, last.Ping = uint64(ackEpoch), orderReq, completed, ping
-	last.Cancelled, last.Witness = cancelled, witness
+	last.Cancelled, last.Witness, last.UnreachablePrimary = cancelled, witness, unreachable
 	last.DeadlockProbes, out.probes = out.probes, nil
 	// A tick is a numbered message from whose arrival the primary counts the lease that it reports.
 	// A new primary has none yet, so one accompanies each epoch acknowledgement.

@@ -20,6 +20,7 @@ type sender struct {
 	completed    *pb.CompletedCalls // nil if there is nothing to report
 	ping         bool               // send a ping
 	witness      uint64             // probe.stamp to echo, confirming the primary is down; 0 if none
+	unreachable  uint64             // incarnation of a primary to report as unreachable; 0 if none
 	tick         bool               // send a tick, from which the primary measures its lease
 	lastTick     time.Duration      // when the last tick was sent
 	streams      bool               // send the list of open streaming calls

@@ -70,7 +70,7 @@ func (l *Link) End(e StreamEnd) {
 		notify(s.closing)
 	}
 	l.restart, l.session, l.up, l.streamErr, l.rejected = nil, nil, false, e.Err, e.Rejected
-	l.probe.stamp, l.sender.witness = 0, 0
+	l.probe.stamp, l.sender.witness, l.sender.unreachable = 0, 0, 0
 	cl.confirmProbes(l)
 	if e.UnderReplicated && s != nil {
 		close(s.openRejected)

@@ -185,8 +185,11 @@ type AttachRequest struct {
 	Witness uint64 `protobuf:"varint,15,opt,name=witness,proto3" json:"witness,omitempty"`
 	// From a calling group to the primary; at most 128.
 	DeadlockProbes []*DeadlockProbe `protobuf:"bytes,16,rep,name=deadlock_probes,json=deadlockProbes,proto3" json:"deadlock_probes,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The incarnation of a primary that has answered neither calls nor pings for some time. The client repeats this
+	// while it has calls in flight, after the frames of those calls.
+	UnreachablePrimary uint64 `protobuf:"fixed64,17,opt,name=unreachable_primary,json=unreachablePrimary,proto3" json:"unreachable_primary,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *AttachRequest) Reset() {
@@ -329,6 +332,13 @@ func (x *AttachRequest) GetDeadlockProbes() []*DeadlockProbe {
 		return x.DeadlockProbes
 	}
 	return nil
+}
+
+func (x *AttachRequest) GetUnreachablePrimary() uint64 {
+	if x != nil {
+		return x.UnreachablePrimary
+	}
+	return 0
 }
 
 // CallMetadata is the gRPC metadata of a multiplexed call, for the server's interceptors.
@@ -2031,7 +2041,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06cached\x18\x03 \x01(\bR\x06cached\x12\x14\n" +
-	"\x05slots\x18\x04 \x01(\tR\x05slots\"\xd0\x05\n" +
+	"\x05slots\x18\x04 \x01(\tR\x05slots\"\x81\x06\n" +
 	"\rAttachRequest\x12*\n" +
 	"\x05hello\x18\x01 \x01(\v2\x14.understudy.v1.HelloR\x05hello\x12,\n" +
 	"\x06frames\x18\x02 \x03(\v2\x14.understudy.v1.FrameR\x06frames\x12:\n" +
@@ -2052,7 +2062,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\tcancelled\x18\r \x03(\x04R\tcancelled\x127\n" +
 	"\bmetadata\x18\x0e \x03(\v2\x1b.understudy.v1.CallMetadataR\bmetadata\x12\x18\n" +
 	"\awitness\x18\x0f \x01(\x04R\awitness\x12E\n" +
-	"\x0fdeadlock_probes\x18\x10 \x03(\v2\x1c.understudy.v1.DeadlockProbeR\x0edeadlockProbes\"_\n" +
+	"\x0fdeadlock_probes\x18\x10 \x03(\v2\x1c.understudy.v1.DeadlockProbeR\x0edeadlockProbes\x12/\n" +
+	"\x13unreachable_primary\x18\x11 \x01(\x06R\x12unreachablePrimary\"_\n" +
 	"\fCallMetadata\x12\x17\n" +
 	"\acall_id\x18\x01 \x01(\x04R\x06callId\x126\n" +
 	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"P\n" +

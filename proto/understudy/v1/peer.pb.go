@@ -65,8 +65,10 @@ type ReplicateRequest struct {
 	Wall int64 `protobuf:"varint,31,opt,name=wall,proto3" json:"wall,omitempty"`
 	// How long the backup's journal writes have recently taken; 0 if unknown.
 	DiskLatencyNs int64 `protobuf:"varint,32,opt,name=disk_latency_ns,json=diskLatencyNs,proto3" json:"disk_latency_ns,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The number of the backup's clients that report the primary as unreachable.
+	BlockedClients uint32 `protobuf:"varint,33,opt,name=blocked_clients,json=blockedClients,proto3" json:"blocked_clients,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ReplicateRequest) Reset() {
@@ -235,6 +237,13 @@ func (x *ReplicateRequest) GetWall() int64 {
 func (x *ReplicateRequest) GetDiskLatencyNs() int64 {
 	if x != nil {
 		return x.DiskLatencyNs
+	}
+	return 0
+}
+
+func (x *ReplicateRequest) GetBlockedClients() uint32 {
+	if x != nil {
+		return x.BlockedClients
 	}
 	return 0
 }
@@ -504,7 +513,8 @@ type ReplicateResponse struct {
 	RttNs int64 `protobuf:"varint,17,opt,name=rtt_ns,json=rttNs,proto3" json:"rtt_ns,omitempty"`
 	// The primary's reads of the store are failing.
 	StoreUnavailable bool `protobuf:"varint,18,opt,name=store_unavailable,json=storeUnavailable,proto3" json:"store_unavailable,omitempty"`
-	// The primary lease has expired, so replies are blocked.
+	// The primary lease has expired, so replies are blocked. At Stable, also set if most clients cannot reach the
+	// primary. With store_unavailable, it asks the backups to elect another primary.
 	LeaseExpired bool `protobuf:"varint,19,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
 	// The backup may run a routine Snapshot or Restore. One backup at a time has this permission.
 	MayPause bool `protobuf:"varint,20,opt,name=may_pause,json=mayPause,proto3" json:"may_pause,omitempty"`
@@ -3391,7 +3401,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\xc7\x05\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\xf0\x05\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3415,7 +3425,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\vwants_pause\x18\x18 \x01(\bR\n" +
 	"wantsPause\x12\x12\n" +
 	"\x04wall\x18\x1f \x01(\x03R\x04wall\x12&\n" +
-	"\x0fdisk_latency_ns\x18  \x01(\x03R\rdiskLatencyNs\"A\n" +
+	"\x0fdisk_latency_ns\x18  \x01(\x03R\rdiskLatencyNs\x12'\n" +
+	"\x0fblocked_clients\x18! \x01(\rR\x0eblockedClients\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\"\xb0\x04\n" +

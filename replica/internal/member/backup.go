@@ -243,6 +243,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	now := bk.m.Clock()
 	req.Echo, req.EchoDelayNs = int64(u.stamp), int64(now-u.stampedAt)
 	req.DiskLatencyNs = int64(bk.m.diskLatency(bk.m.runTimeAt(now)))
+	req.BlockedClients = uint32(bk.m.clients.countBlocked(u.Primary.Incarnation))
 	u.drainSessionChanges(req)
 	if e, k, ok := bk.state.Acknowledgement(); ok {
 		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}

@@ -161,6 +161,9 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 		signal(bs.out.wake)
 	}
 	bs.wantsDigests, bs.askedDigests = req.GetNeedsDigests(), req.GetNeedsDigests()
+	if req.GetBlockedClients() > 0 {
+		signal(pr.blocked.reported)
+	}
 	m.recordWall(p, req.GetWall())
 	b.updateAttached(bs, req)
 	a := req.GetAcknowledgement()
@@ -186,6 +189,7 @@ func (bs *BackupStream) decodeReport(req *pb.ReplicateRequest) membership.Report
 		CatchingUp: req.GetCatchingUp(), Received: orderstate.OrderNum(req.GetReceived()),
 		ReceivedBytes: req.GetReceivedBytes(), Sent: bs.sent, DiskLatency: time.Duration(req.GetDiskLatencyNs()),
 	}
+	r.BlockedClients = int(min(req.GetBlockedClients(), maxSessions))
 	if r.Restored && !r.CatchingUp {
 		r.Received = orderstate.OrderNum(req.GetAcknowledgement().GetOrderNum())
 	}

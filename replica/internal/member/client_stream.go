@@ -129,7 +129,9 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 		}
 	}
 	cs.knownEpoch = max(cs.knownEpoch, orderstate.Epoch(req.GetKnownEpoch()))
+	cs.recordUnreachable(req.GetUnreachablePrimary())
 	if req.GetPing() {
+		cs.pingedAt = cs.m.Clock()
 		cs.out.enqueue().Pong = true
 		pr := cs.m.primary()
 		cs.out.enqueue().LeaseExpired = pr != nil && pr.lease.Expiry() <= cs.m.Clock()

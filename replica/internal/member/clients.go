@@ -24,6 +24,7 @@ type clients struct {
 	forwarding map[orderstate.Session]struct{}      // the forwarding sessions in bySession
 	partial    int                                  // bytes buffered for incomplete frames
 	absent     map[orderstate.Session]time.Duration // run time when each session lost its stream
+	blocked    map[*ClientStream]time.Duration      // when each last reported the primary as unreachable
 
 	openStreams    map[orderstate.Session]*pb.OpenStreams // as each client last reported
 	streamRPCCount uint64                                 // total number of admitted streaming RPCs
@@ -37,7 +38,7 @@ func newClients(m *Member) clients {
 	return clients{
 		m: m, attached: map[*ClientStream]struct{}{}, bySession: map[orderstate.Session]*ClientStream{},
 		absent: map[orderstate.Session]time.Duration{}, known: map[orderstate.Session]*sessionInfo{},
-		forwarding:  map[orderstate.Session]struct{}{},
+		forwarding: map[orderstate.Session]struct{}{}, blocked: map[*ClientStream]time.Duration{},
 		openStreams: map[orderstate.Session]*pb.OpenStreams{},
 		waiters:     map[orderstate.Nonce]*sessionWaiters{}, openings: make(chan struct{}, maxOpenings),
 	}
@@ -68,7 +69,8 @@ type ClientStream struct {
 	cork      cork
 	assembler wire.Assembler // owned by the receiving goroutine; not guarded by mu
 
-	unreachablePrimary uint64 // incarnation of a primary that the client cannot reach, or 0
+	unreachablePrimary uint64        // incarnation of a primary that the client cannot reach, or 0
+	pingedAt           time.Duration // when its last ping arrived
 
 	closed       bool
 	bound        bool             // the session is open here and the Welcome is queued

@@ -203,6 +203,14 @@ func (h *Handover) mayLeaveTurns(stopping bool) bool {
 	return h.pr.withheld || ex.Executed() == h.pr.state.Last() && !ex.IsStateLocked()
 }
 
+// Cancel ends a handover before its Offer. Unlike Abort, it leaves a concurrent handover's offer
+// in place.
+func (h *Handover) Cancel() {
+	h.pr.m.mu.Lock()
+	defer h.pr.m.mu.Unlock()
+	h.to = nil
+}
+
 // Abort resumes serving. The caller must ensure that the handover transaction can no longer commit.
 func (h *Handover) Abort() {
 	h.pr.m.mu.Lock()

@@ -72,7 +72,8 @@ func (bs *BackupStream) sendStamp(resp *pb.ReplicateResponse) {
 	pr := bs.Primary
 	bs.stamp = pr.m.Clock()
 	resp.Stamp, resp.RttNs = int64(bs.stamp), int64(bs.peer.RTT())
-	resp.StoreUnavailable, resp.LeaseExpired = pr.m.contact.Err() != nil, !pr.lease.IsValid(bs.stamp)
+	resp.StoreUnavailable = pr.m.contact.Err() != nil
+	resp.LeaseExpired = !pr.lease.IsValid(bs.stamp) || pr.shouldYield()
 }
 
 // receiveEcho processes the echo in a message that acknowledges the primary's epoch.

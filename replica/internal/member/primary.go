@@ -35,6 +35,7 @@ type Primary struct {
 	tail  *orderstate.Tail // unexecuted entries inherited from the takeover; may be nil
 	start *pb.EpochStart   // of its epoch
 
+	blocked           blockedClients
 	lease             lease.Lease
 	confirmationUsers int // unreleased calls of KeepConfirmed
 
@@ -84,6 +85,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers m
 		successors: map[orderstate.MessageID]chan struct{}{},
 		caughtUp:   CatchUp{Turns: tail.Len(), Replay: -m.Executor.TurnTime()},
 	}
+	pr.blocked.reported = make(chan struct{}, 1)
 	if last := p.History().LastTime(); !m.time.isKnown && last != 0 {
 		m.time.Set(time.UnixMicro(last)) // until StartServing polls the wall clocks
 	}

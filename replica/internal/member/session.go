@@ -39,6 +39,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	cl.attached[cs] = struct{}{}
+	cs.recordUnreachable(cs.unreachablePrimary)
 	if m.suspicion != nil && cs.unreachablePrimary != 0 {
 		signal(m.suspicion.confirmed)
 	}
@@ -250,6 +251,7 @@ func (cs *ClientStream) Detach() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	delete(cl.attached, cs)
+	delete(cl.blocked, cs)
 	cs.closed = true
 	cl.partial -= cs.partial
 	cs.partial = 0

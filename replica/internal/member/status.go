@@ -41,6 +41,7 @@ type Status struct {
 	Transfer    *Transfer             // nil unless the member is a joiner that is connected to the primary
 	ThrottledBy string                // at the primary: the replica for which new calls are delayed
 	Slow        []membership.Slowness // at the primary
+	Unreachable string                // at the primary: see replica.Status
 }
 
 // Transfer is the progress of a joiner. See replica.TransferStatus.
@@ -104,6 +105,7 @@ func (m *Member) Status() Status {
 	}
 	if pr := m.primary(); pr != nil {
 		now := m.runTime()
+		s.Unreachable = pr.describeBlocked()
 		s.Slow = pr.Backups.tracker.Slow(m.Self.Name, m.diskLatency(now), now)
 		if p := pr.Backups.tracker.ThrottledBy(); p != nil {
 			s.ThrottledBy = p.Member.Name

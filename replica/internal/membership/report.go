@@ -16,6 +16,8 @@ type Report struct {
 	NeedsBarrier bool                // open streaming calls block its snapshot
 	DiskLatency  time.Duration       // of its journal writes; 0 if unknown
 
+	BlockedClients int // see Tracker.BlockedClients
+
 	Paused     bool // the service's Snapshot or Restore is running, so it executes nothing
 	WantsPause bool // it asks for permission to run a routine one
 

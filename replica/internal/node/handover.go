@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"sync"
 	"time"
@@ -62,7 +63,7 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 		err = seen.CheckHandover(to, 1, raise)
 	}
 	if err != nil {
-		p.primary.Handover.Abort()
+		p.primary.Handover.Cancel()
 		return err
 	}
 	if _, ok := ctx.Deadline(); !ok {
@@ -137,6 +138,35 @@ func (in *incarnation) askAboutSuccessor(ctx context.Context, m election.Member,
 	q := peer.Query{Request: in.m.PreVoteRequest(0), Timeout: 2 * in.m.Timeouts().Step()} // m may wait one step
 	q.Request.Successor, q.Request.Recipient = successor, m.Incarnation
 	return in.peers.Poll(ctx, q, r.PeerAddr)[r.PeerAddr].Response
+}
+
+// blockedClientsLoop hands over to a backup that more clients reach than reach this primary.
+func (p *primaryLoop) blockedClientsLoop() {
+	for {
+		select {
+		case <-p.primary.ClientsBlocked():
+		case <-p.primary.Ctx.Done():
+			return
+		}
+		probed := p.primary.ProbeClients()
+		closedWithin(p.in.m.Timeouts().Failure(), p.primary.Ctx.Done())
+		names, err := p.primary.BetterReached(probed)
+		for _, name := range names {
+			p.in.log.RateLimited(p.in.n.clock(), slog.LevelWarn, "most clients cannot reach the primary; handing over",
+				"to", name)
+			// A deadline would also extend the time for which the handover blocks calls.
+			ctx, cancel := context.WithCancelCause(p.primary.Ctx)
+			timer := time.AfterFunc(p.in.m.Timeouts().Stall(), func() { cancel(context.DeadlineExceeded) })
+			err = p.handOver(ctx, name, election.Group{})
+			timer.Stop()
+			if cancel(nil); err == nil {
+				return
+			}
+		}
+		if p.primary.RecordRefusal(err); err != nil {
+			closedWithin(p.in.m.Timeouts().Lease(), p.primary.Ctx.Done())
+		}
+	}
 }
 
 var errHandoverTimeout = errors.New("replica: timed out waiting for a running handler or for backups to catch up")

@@ -33,6 +33,7 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	if err != nil {
 		return err
 	}
+	p.in.spawn(p.blockedClientsLoop)
 	if p.primary.Forced {
 		p.in.spawn(p.finishForcedRecovery)
 	}

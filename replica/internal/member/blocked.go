@@ -1,0 +1,126 @@
+package member
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/understudy-rpc/understudy"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// blockedClients is a primary's state for the clients that cannot reach it; see
+// membership.Tracker.BlockedClients.
+type blockedClients struct {
+	reported    chan struct{} // capacity 1; signalled when a backup reports any
+	holdUntil   time.Duration // run time before which they cause no handover
+	outnumbered bool          // at the last poll they were more than the clients that reach the primary
+	refusal     error         // why they have not caused a handover, or nil
+}
+
+var errRecentHandover = errors.New("replica: handover: the previous one, for the same reason, was too recent")
+
+// recordUnreachable records a client's report that the primary with the given incarnation does not
+// answer it. 0 is no report.
+func (cs *ClientStream) recordUnreachable(primary uint64) {
+	if primary != 0 && cs.mayWitness() {
+		cs.unreachablePrimary = primary
+		cs.m.clients.blocked[cs] = cs.m.Clock()
+	}
+}
+
+// isBlocked reports whether the client's report about a primary is current. A client with a session
+// repeats it. One without a session reports it once, and opens a new stream to withdraw it.
+func (cs *ClientStream) isBlocked(primary uint64) bool {
+	at, ok := cs.m.clients.blocked[cs]
+	return ok && cs.unreachablePrimary == primary && (!cs.bound || cs.m.Clock()-at <= cs.m.Timeouts().ClientAck())
+}
+
+// countBlocked returns the number of this replica's clients that cannot reach a primary.
+func (cl *clients) countBlocked(primary uint64) (n int) {
+	for cs := range cl.blocked {
+		if cs.isBlocked(primary) {
+			n++
+		} else if cs.bound {
+			delete(cl.blocked, cs)
+		}
+	}
+	return n
+}
+
+// holdIfHandedOver delays the next handover for blocked clients if they have caused the one that
+// began this epoch. Clients that no primary can serve would otherwise keep the role moving.
+func (pr *Primary) holdIfHandedOver(e Election) {
+	if m := pr.m; e.View.FirstOrderNum != 0 && m.clients.countBlocked(e.Former.Incarnation) > 0 {
+		pr.blocked.holdUntil = m.runTime() + m.Timeouts().Session()
+	}
+}
+
+// ClientsBlocked returns a channel that is signalled while backups report blocked clients.
+func (pr *Primary) ClientsBlocked() <-chan struct{} { return pr.blocked.reported }
+
+// ProbeClients asks every client to ping this primary, because an idle one sends nothing that shows
+// whether it can. It returns the argument for BetterReached.
+func (pr *Primary) ProbeClients() (began time.Duration) {
+	m := pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, cs := range m.clients.bySession {
+		if cs.mayWitness() {
+			cs.out.enqueue().Probe = &pb.Probe{Primary: m.Self.Name, Incarnation: m.Self.Incarnation}
+		}
+	}
+	return m.Clock()
+}
+
+// BetterReached compares the blocked clients with those that have answered ProbeClients. It returns
+// the backups to hand over to, best first, or the reason not to. Both are nil if no client is
+// blocked any more.
+func (pr *Primary) BetterReached(probed time.Duration) (names []string, err error) {
+	m, tracker := pr.m, pr.Backups.tracker
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	now, reaching := m.runTime(), 0
+	for _, cs := range m.clients.bySession {
+		if cs.mayWitness() && cs.pingedAt >= probed && !cs.isBlocked(m.Self.Incarnation) {
+			reaching++
+		}
+	}
+	switch names = tracker.BetterReached(reaching, now); {
+	case pr.isOver() || tracker.BlockedClients(now) == 0:
+		names = nil
+	case len(names) == 0:
+		err = fmt.Errorf("replica: handover: at least as many clients reach the primary (%d)", reaching)
+	case now < pr.blocked.holdUntil:
+		names, err = nil, errRecentHandover
+	}
+	pr.blocked.outnumbered = len(names) > 0
+	return names, err
+}
+
+// RecordRefusal records, for the status, why blocked clients have caused no handover.
+func (pr *Primary) RecordRefusal(err error) {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	pr.blocked.refusal = err
+}
+
+// shouldYield reports whether the backups should elect another primary if this one cannot hand over
+// for lack of the store. Below Stable, that could lose the writes of clients that do reach it.
+func (pr *Primary) shouldYield() bool {
+	return pr.blocked.outnumbered && pr.m.level() == understudy.Stable &&
+		pr.Backups.tracker.BlockedClients(pr.m.runTime()) > 0
+}
+
+// describeBlocked returns Status.Unreachable.
+func (pr *Primary) describeBlocked() string {
+	n := pr.Backups.tracker.BlockedClients(pr.m.runTime())
+	if n == 0 {
+		return ""
+	}
+	text := fmt.Sprintf("%d of the clients cannot reach the primary", n)
+	if err := pr.blocked.refusal; err != nil {
+		text += "; " + err.Error()
+	}
+	return text
+}

@@ -1,0 +1,141 @@
+package scenario
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// wantCall fails the test unless a call succeeds within 5 s.
+func (g floorGroup) wantCall(conn *grpc.ClientConn, method, request string) {
+	g.t.Helper()
+	ctx, cancel := context.WithTimeout(g.t.Context(), 5*time.Second)
+	defer cancel()
+	if _, err := invoke(ctx, conn, method, request); err != nil {
+		g.t.Fatal(err)
+	}
+}
+
+func (g floorGroup) countHandovers() (n int) {
+	for _, e := range g.Replica(g.Primary()).Status().Events {
+		if e.Kind == replica.EventHandover {
+			n++
+		}
+	}
+	return n
+}
+
+// The primary reaches etcd and its backups, so nothing but its clients can show that it is useless.
+// The idle clients must not count as reaching it.
+func TestPrimaryThatNoClientReachesHandsOver(t *testing.T) {
+	for i, fault := range linkFaults {
+		for k, caller := range []string{"writer", "reader", "new"} {
+			level := levels[(i+k)%len(levels)]
+			name := fmt.Sprint(fault.name, "/", caller, "/", level)
+			runFloor(t, name, 3, registerLedger, func(t *testing.T, g floorGroup) {
+				clients := append(dialWitnesses(t, g.Cluster, 2), "client", "new")
+				fault.apply.between(g.Cluster, clients, []string{"replica0"})
+				switch caller {
+				case "writer":
+					g.wantCall(g.conn, "Add", "write")
+				case "reader":
+					g.wantCall(g.conn, "Get", "")
+				case "new":
+					g.wantCall(g.Dial("new"), "Add", "write")
+				}
+				time.Sleep(5 * time.Second)
+				if s := g.Replica(g.Primary()).Status(); g.countHandovers() != 1 || s.Unreachable != "" {
+					t.Errorf("status has events %v and Unreachable %q, want one handover", s.Events, s.Unreachable)
+				}
+			}, understudytest.Level(level), minInSync(1))
+		}
+	}
+}
+
+// mtuConn delivers nothing from the first write that exceeds the path's MTU, as TCP does when large
+// packets are dropped.
+type mtuConn struct {
+	net.Conn
+	stalled atomic.Bool
+}
+
+func (c *mtuConn) Write(p []byte) (int, error) {
+	if len(p) > 1400 || c.stalled.Load() {
+		c.stalled.Store(true)
+		return len(p), nil
+	}
+	return c.Conn.Write(p)
+}
+
+// dialWithMTU connects a client whose large packets are dropped on the way to the hosts with a
+// prefix.
+func (g floorGroup) dialWithMTU(prefix string) *grpc.ClientConn {
+	conn := g.Dial("mtu", grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+		c, err := g.Network().Dialer("mtu")(ctx, addr)
+		if err == nil && strings.HasPrefix(addr, prefix) {
+			c = &mtuConn{Conn: c}
+		}
+		return c, err
+	}))
+	g.wantCall(conn, "Add", "small")
+	return conn
+}
+
+var largeRequest = strings.Repeat("x", 2000)
+
+func TestPrimaryWhoseLargePacketsAreDroppedHandsOver(t *testing.T) {
+	for _, method := range []string{"Add", "Get"} {
+		runFloor(t, method, 3, registerLedger, func(t *testing.T, g floorGroup) {
+			_ = g.conn.Close()
+			g.wantCall(g.dialWithMTU("replica0"), method, largeRequest)
+		})
+	}
+}
+
+// The client's large requests reach no replica. The backups receive its writes before its reports,
+// so those are never delivered. Its reads go to the primary only.
+func TestClientThatNoPrimaryCanServeCausesNoFlapping(t *testing.T) {
+	for method, want := range map[string]int{"Add": 0, "Get": 1} {
+		runFloor(t, method, 3, registerLedger, func(t *testing.T, g floorGroup) {
+			_ = g.conn.Close()
+			_, err := invoke(t.Context(), g.dialWithMTU("replica"), method, largeRequest)
+			if n := g.countHandovers(); err == nil || n != want {
+				t.Errorf("call returned %v after %d handovers, want an error and %d", err, n, want)
+			}
+		})
+	}
+}
+
+func TestStatusExplainsWhyAnUnreachablePrimaryStays(t *testing.T) {
+	for want, prepare := range map[string]func(floorGroup){
+		"at least as many clients reach the primary (1)": func(g floorGroup) { dialWitnesses(g.t, g.Cluster, 1) },
+		"never-primary": func(g floorGroup) {
+			g.Kill(1)
+			g.AwaitInSync(2)
+		},
+	} {
+		runFloor(t, want, 3, registerLedger, func(t *testing.T, g floorGroup) {
+			prepare(g)
+			epoch := g.View().Epoch
+			partition(g.Cluster, "client", "replica0")
+			write := g.write()
+			time.Sleep(10 * time.Second)
+			if s := g.Replica(0).Status(); g.View().Epoch != epoch || !strings.Contains(s.Unreachable, want) {
+				t.Errorf("epoch %d, Unreachable %q; want epoch %d and %q", g.View().Epoch, s.Unreachable, epoch, want)
+			}
+			healLink(g.Cluster, "client", "replica0")
+			g.wantCode(write, codes.OK)
+			awaitStatus(t, g.Cluster, 0, 2*time.Second, func(s replica.Status) bool { return s.Unreachable == "" })
+		}, neverPrimary("replica2"))
+	}
+}
