@@ -90,6 +90,10 @@ race: ## run the tests that check omits: bench, and the slow suites with -race (
 faults: ## inject a crash or partition at every message of each scenario, in fake time
 	go -C test test -timeout 60m -v ./scenario
 
+.PHONY: partitions
+partitions: ## run all 1,024 two-way and 500 one-way partitions of three replicas, the store and a client (1 minute)
+	UNDERSTUDY_EVERY=1 go -C test test -count=1 -run '^TestPartitions' ./scenario
+
 simulate: SEEDS = 200
 simulate: export GOGC ?= 400
 simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k replays one with a trace
