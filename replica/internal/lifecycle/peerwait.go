@@ -78,8 +78,8 @@ func (w PeerWait) Next() PeerAction {
 }
 
 // Recovered returns the registered incarnation that has recovered the peer's journal, if any. An
-// adoption can commit although it returned an error, so the record may list a later incarnation than
-// Peer. Only this replica can have added it in this epoch.
+// adoption can commit although it returned an error, so the record may list a later incarnation
+// than Peer. Only this replica can have added it in this epoch.
 func (w PeerWait) Recovered() (record.Member, bool) {
 	r, ok := w.View.Replica(w.Peer.Name)
 	return r.Member, ok && r.Member != w.Peer && (r.Is(w.Peer) || w.View.Epoch == w.Epoch && w.View.Eligible(r))
