@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/locator"
@@ -85,9 +86,19 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 	} else if c.cfg.timeout > 0 {
 		delay = min(delay, c.cfg.timeout/2)
 	}
-	diagnosis := time.AfterFunc(delay, func() { problem <- c.diagnoseStore(ctx) })
+	denied := make(chan error, 1)
+	probeCtx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	diagnosis := time.AfterFunc(delay, func() {
+		problem <- c.diagnoseStore(probeCtx)
+		if err := c.checkAccess(probeCtx); err != nil {
+			denied <- err
+		}
+	})
 	defer diagnosis.Stop()
 	select {
+	case err := <-denied:
+		return statusDenied(err)
 	case <-c.lifecycle.ready:
 	case <-c.lifecycle.ctx.Done():
 	case <-ctx.Done():
@@ -118,6 +129,21 @@ func (c *serviceConn) diagnoseStore(ctx context.Context) string {
 		return ": " + err.Error()
 	}
 	return ""
+}
+
+// checkAccess returns an error if the store rejects the client's credentials. A login can take
+// longer than diagnoseStore waits.
+func (c *serviceConn) checkAccess(ctx context.Context) error {
+	c.mu.Lock()
+	guard := c.home.guard
+	c.mu.Unlock()
+	if guard == nil || c.cfg.seeds != nil {
+		return nil
+	}
+	if _, err := guard.Election.Read(ctx); errors.Is(err, election.ErrAccessDenied) {
+		return err
+	}
+	return nil
 }
 
 // withDefaultTimeout applies the default timeout to a call without a deadline. It uses

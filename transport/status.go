@@ -43,6 +43,11 @@ func statusRejected(reason error) error {
 		status.Convert(reason).Message())
 }
 
+func statusDenied(err error) error {
+	return status.Errorf(codes.FailedPrecondition, "understudy: the store rejects this client's credentials; nothing "+
+		"was sent; check the user, password and role (transport.WithEtcd), or RBAC (%v)", err)
+}
+
 func statusNoTurn(method string) error {
 	return status.Errorf(codes.FailedPrecondition,
 		"understudy: call %s: every replica would make this call; pass the handler's context, as required by "+

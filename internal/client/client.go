@@ -321,6 +321,7 @@ type Link struct {
 	checked        uint64 // value of received at the last keepalive check
 
 	slowHandler string // the method that is blocking calls at the replica, or ""
+	fault       string // why the replica cannot serve as primary, or ""
 }
 
 // peer describes a link's replica, as of its last Welcome.

@@ -30,7 +30,7 @@ const (
 	ProtocolMismatch
 	// DataLoss means that the group lost the effect of a reply that this client had accepted.
 	DataLoss
-	// Replaced means that an operator replaced the group. The call was not executed.
+	// Replaced means that the group was replaced or re-created. The call was not executed.
 	Replaced
 	// Unknown means that the call may or may not have been executed.
 	Unknown
@@ -111,7 +111,7 @@ func errRedial(cause *replacedError) error {
 }
 
 func errRecreated(old, found uint64) error {
-	return errorf(Down,
+	return errorf(Replaced,
 		"understudy: the group was re-created: etcd has group %x, and no replica of group %x responds; "+
 			"dial again to call the new one", found, old)
 }

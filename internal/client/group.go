@@ -145,7 +145,8 @@ func (cl *Client) checkAvailable() error {
 }
 
 // checkRecreated returns an error if the store holds an unrelated group and no replica of the
-// client's group is reachable. The error is not permanent, because those replicas may return.
+// client's group is reachable. Only an operator can change that, so the error asks for no retry.
+// The client still resumes if those replicas return.
 func (cl *Client) checkRecreated() error {
 	stale, ok := errors.AsType[*storeguard.StaleError](cl.group.storeErr)
 	mayServe := func(l *Link) bool { return l.up || l.dialErr == nil && l.streamErr == nil }
@@ -204,6 +205,9 @@ func (cl *Client) diagnoseLocked() string {
 	for _, l := range cl.links {
 		if l.up && l.slowHandler != "" {
 			fmt.Fprintf(&b, "; %s is blocked by a slow handler: %.300s", l.Name, l.slowHandler)
+		}
+		if l.up && l.fault != "" {
+			fmt.Fprintf(&b, "; %s is %.300s (see understudyctl status)", l.Name, l.fault)
 		}
 		if !l.up {
 			fmt.Fprintf(&b, "; no stream to %s at %s", l.Name, l.Addr)

@@ -162,6 +162,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	if msg.SlowHandler != nil || msg.Welcome != nil {
 		l.slowHandler = msg.GetSlowHandler()
 	}
+	if msg.Fault != nil || msg.Welcome != nil {
+		l.fault = msg.GetFault()
+	}
 	if msg.LeaseExpired {
 		l.client.group.leaseExpiredAt = time.Now()
 		l.client.confirmProbes(l)

@@ -236,8 +236,14 @@ func (g *Store) RemoveInSync(ctx context.Context, epoch uint64, m election.Membe
 func (g *Store) Handover(
 	ctx context.Context, seen election.State, to election.Member, first uint64, removeFormer bool, raise election.Group,
 ) (epoch uint64, err error) {
-	if err := g.Check(seen); err != nil {
-		return 0, err // nothing was sent
+	if g.Check(seen) != nil { // only a new read shows whether the store is stale, or just seen
+		switch now, err := g.ReadOnce(ctx); {
+		case err != nil:
+			return 0, err // nothing was sent
+		case now.Epoch != seen.Epoch:
+			return 0, election.ErrDeposed
+		}
+		return 0, election.ErrStaleView
 	}
 	request, cancel := context.WithTimeout(ctx, timeouts.StoreRequest)
 	defer cancel()

@@ -2,6 +2,7 @@ package storeguard_test
 
 import (
 	"context"
+	"errors"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -122,6 +123,25 @@ func TestWatchReportsStaleStoreAndRecovery(t *testing.T) {
 		}
 		cancel()
 		for range views {
+		}
+	})
+}
+
+func TestHandoverFromAnOutdatedViewDoesNotBlameTheStore(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		client, epoch := group(t, memory.NewStore())
+		guard := storeguard.New(client)
+		seen, err := guard.Read(t.Context())
+		if err == nil {
+			err = guard.AddInSync(t.Context(), epoch, member("b"))
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, err = guard.Handover(t.Context(), seen, member("b"), 1, false, election.Group{})
+		if !errors.Is(err, election.ErrStaleView) {
+			t.Errorf("Handover = %v, want ErrStaleView, after which the primary tries again", err)
 		}
 	})
 }

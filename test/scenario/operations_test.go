@@ -82,12 +82,15 @@ func TestRestartOfWholeGroup(t *testing.T) {
 		name                          string
 		devBefore, devAfter, newStore bool
 		wantErr                       string
+		wantCode                      codes.Code
 	}{
-		{"development", true, true, false, ""},
-		{"development with a new etcd", true, true, true, ""},
-		{"production with a new etcd", false, false, true, "the group was re-created"},
-		{"development does not discard production", false, true, false, "the group is down"},
-		{"production client does not follow development", false, true, true, "the group was re-created"},
+		{"development", true, true, false, "", codes.OK},
+		{"development with a new etcd", true, true, true, "", codes.OK},
+		{"production with a new etcd", false, false, true, "the group was re-created",
+			codes.FailedPrecondition},
+		{"development does not discard production", false, true, false, "the group is down", codes.Unavailable},
+		{"production client does not follow development", false, true, true, "the group was re-created",
+			codes.FailedPrecondition},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -120,7 +123,7 @@ func TestRestartOfWholeGroup(t *testing.T) {
 						t.Errorf("got %v and state %v, want success on a new state", err, entries)
 					}
 					c.AwaitInSync(2)
-				} else if took := time.Since(began); status.Code(err) != codes.Unavailable ||
+				} else if took := time.Since(began); status.Code(err) != tt.wantCode ||
 					!strings.Contains(err.Error(), tt.wantErr) || took > time.Second {
 					t.Errorf("got %v after %v, want %q at once", err, took, tt.wantErr)
 				}

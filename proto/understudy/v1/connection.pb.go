@@ -953,7 +953,10 @@ type AttachResponse struct {
 	// With the answer to a ping: this replica is the primary, but cannot serve because its lease has expired.
 	LeaseExpired bool `protobuf:"varint,15,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
 	// The method whose handler is blocking other calls, for error messages. Empty once none is.
-	SlowHandler   *string `protobuf:"bytes,16,opt,name=slow_handler,json=slowHandler,proto3,oneof" json:"slow_handler,omitempty"`
+	SlowHandler *string `protobuf:"bytes,16,opt,name=slow_handler,json=slowHandler,proto3,oneof" json:"slow_handler,omitempty"`
+	// A fault that keeps this replica from serving as primary, for error messages. It completes the sentence "The replica
+	// is ...". Empty once there is none.
+	Fault         *string `protobuf:"bytes,17,opt,name=fault,proto3,oneof" json:"fault,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1096,6 +1099,13 @@ func (x *AttachResponse) GetLeaseExpired() bool {
 func (x *AttachResponse) GetSlowHandler() string {
 	if x != nil && x.SlowHandler != nil {
 		return *x.SlowHandler
+	}
+	return ""
+}
+
+func (x *AttachResponse) GetFault() string {
+	if x != nil && x.Fault != nil {
+		return *x.Fault
 	}
 	return ""
 }
@@ -2112,7 +2122,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
-	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xa1\x06\n" +
+	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xc6\x06\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -2132,8 +2142,10 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x15supports_multiplexing\x18\r \x01(\bR\x14supportsMultiplexing\x12*\n" +
 	"\x05probe\x18\x0e \x01(\v2\x14.understudy.v1.ProbeR\x05probe\x12#\n" +
 	"\rlease_expired\x18\x0f \x01(\bR\fleaseExpired\x12&\n" +
-	"\fslow_handler\x18\x10 \x01(\tH\x00R\vslowHandler\x88\x01\x01B\x0f\n" +
-	"\r_slow_handler\"Y\n" +
+	"\fslow_handler\x18\x10 \x01(\tH\x00R\vslowHandler\x88\x01\x01\x12\x19\n" +
+	"\x05fault\x18\x11 \x01(\tH\x01R\x05fault\x88\x01\x01B\x0f\n" +
+	"\r_slow_handlerB\b\n" +
+	"\x06_fault\"Y\n" +
 	"\x05Probe\x12\x14\n" +
 	"\x05stamp\x18\x01 \x01(\x04R\x05stamp\x12\x18\n" +
 	"\aprimary\x18\x02 \x01(\tR\aprimary\x12 \n" +

@@ -41,7 +41,9 @@ type JournalRecord struct {
 	// The options under which this record's entries and later ones were logged. Set in a writer's first record.
 	Methods []*MethodOptions `protobuf:"bytes,8,rep,name=methods,proto3" json:"methods,omitempty"`
 	// The declared version of the replica that logged this record's entries.
-	Version       string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
+	Version string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
+	// The replica's stable point when it wrote this record's entries.
+	Stable        uint64 `protobuf:"varint,10,opt,name=stable,proto3" json:"stable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -137,6 +139,13 @@ func (x *JournalRecord) GetVersion() string {
 		return x.Version
 	}
 	return ""
+}
+
+func (x *JournalRecord) GetStable() uint64 {
+	if x != nil {
+		return x.Stable
+	}
+	return 0
 }
 
 // RecoveryResult is the result of a side effect that RecoverFrom performed. A repeated recovery reuses it.
@@ -333,7 +342,7 @@ var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xf0\x03\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\x88\x04\n" +
 	"\rJournalRecord\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12@\n" +
@@ -345,7 +354,9 @@ const file_understudy_v1_journal_proto_rawDesc = "" +
 	"quarantine\x12F\n" +
 	"\x0frecovery_result\x18\a \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\x126\n" +
 	"\amethods\x18\b \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12\x18\n" +
-	"\aversion\x18\t \x01(\tR\aversion\"I\n" +
+	"\aversion\x18\t \x01(\tR\aversion\x12\x16\n" +
+	"\x06stable\x18\n" +
+	" \x01(\x04R\x06stable\"I\n" +
 	"\x0eRecoveryResult\x12\x12\n" +
 	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12#\n" +
 	"\reffect_result\x18\x02 \x01(\fR\feffectResult\"\x84\x01\n" +

@@ -110,6 +110,9 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			}
 			continue
 		}
+		if err := m.faultError(); err != nil && cs.session == 0 {
+			return err
+		}
 		if m.Clock()-began > cs.m.Timeouts().Reconcile() { // free the slot; the session may never be opened
 			return status.Error(codes.Unavailable, "understudy: this replica does not know the session yet; reconnect")
 		}
@@ -142,16 +145,21 @@ func (cl *clients) awaitSessionSlot(ctx context.Context, pr *Primary) error {
 // welcome confirms the session to the client. The primary first waits until every in-sync backup
 // knows the session, so that no takeover can overlook it (the session tracking rule).
 func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) error {
+	var fault error
 	err := cl.m.awaitProgress(ctx, func() bool {
 		switch role := cl.m.role.(type) {
 		case *backup, *Takeover:
 			return true
 		case *Primary:
+			if fault = cl.m.faultError(); fault != nil {
+				return true
+			}
 			return role.serving &&
 				(role.state.Stable() >= orderstate.OrderNum(cs.session) || resumed && role.isEstablished(cs.session))
 		}
 		return false
 	})
+	err = cmp.Or(err, fault)
 	if err != nil {
 		return err
 	}

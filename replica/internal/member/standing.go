@@ -1,6 +1,11 @@
 package member
 
-import "github.com/understudy-rpc/understudy/replica/internal/membership"
+import (
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
+)
 
 // Standing returns the conditions that currently limit this replica's roles.
 func (m *Member) Standing() membership.Standing {
@@ -30,4 +35,27 @@ func (m *Member) SetNeverPrimary(never bool) {
 	defer m.mu.Unlock()
 	m.NeverPrimary.Store(never)
 	m.upstream.scheduleAck()
+}
+
+// AnnounceFault sends clients the replica's faults if it has any, or if it had some at the previous
+// call. It returns them for the next call.
+func (m *Member) AnnounceFault(previous membership.Standing) membership.Standing {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	faults := m.standing().Faults()
+	if faults|previous != 0 {
+		for _, cs := range m.clients.bySession {
+			cs.out.enqueue().Fault = new(faults.String())
+		}
+	}
+	return faults
+}
+
+// faultError tells a client that has no stream why it gets none: this replica has a fault, and
+// neither is nor follows a serving primary. Otherwise it returns nil.
+func (m *Member) faultError() error {
+	if faults := m.standing().Faults(); faults != 0 && m.servingPrimary() == nil && !m.upstream.isConnected() {
+		return status.Errorf(codes.Unavailable, "understudy: this replica is %v (see understudyctl status)", faults)
+	}
+	return nil
 }

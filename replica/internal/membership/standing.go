@@ -49,6 +49,9 @@ func (s Standing) Has(c Standing) bool { return s&c != 0 }
 // only delay its takeover. A condition that only a newer release knows is an obstacle.
 func (s Standing) Obstacles() Standing { return s &^ (LogIncomplete | Passive | Lagging) }
 
+// Faults returns the obstacles in s that no operator has chosen.
+func (s Standing) Faults() Standing { return s.Obstacles() &^ NeverPrimary }
+
 // MayLead reports whether the replica may become primary, by a campaign or by a handover.
 func (s Standing) MayLead() bool { return s.Obstacles() == 0 }
 

@@ -149,6 +149,7 @@ var errJournalAhead = errors.New("replica: the journal has entries that the grou
 type divergence struct {
 	last    orderstate.OrderNum // the journal's last entry
 	entries uint64              // how many entries the group is known not to have
+	stable  bool                // some of those were stable, so that an ordinary failover cannot have dropped them
 	unknown error               // why the comparison was inconclusive, or nil
 }
 
@@ -157,6 +158,7 @@ func compareJournal(log *wal.Log, start *pb.EpochStart) (d divergence) {
 	if d.unknown = log.Err; d.unknown == nil && !log.IsEmpty() {
 		d.last = log.Last
 		d.entries, d.unknown = orderstate.CountDiverged(log.Starts, log.Last, wire.StartsFromProto(start.GetEarlier()))
+		d.stable = log.Stable > log.Last-orderstate.OrderNum(d.entries)
 	}
 	return d
 }
@@ -182,10 +184,13 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	case d.unknown != nil:
 		in.log.Warn("journal cannot be compared with the group and was set aside",
 			"location", location, "last", d.last, "err", d.unknown)
+	case !d.stable:
+		in.log.Warn("journal ends with entries that were in flight at a failover, and was set aside",
+			"location", location, "entries", d.entries, "last", d.last)
 	default:
 		in.log.Error("journal is ahead of the group and was set aside",
 			"location", location, "entries", d.entries, "last", d.last,
-			"remedy", "if writes are missing, use understudyctl snapshot restore; otherwise delete the copy")
+			"remedy", "acknowledged writes are missing; to recover them, pass the copy to understudyctl snapshot restore")
 	}
 	return nil
 }

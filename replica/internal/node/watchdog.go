@@ -6,6 +6,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // stuckTurnThreshold is how long a handler may block the replica before readiness fails.
@@ -19,6 +20,7 @@ type slowHandler struct {
 }
 
 // watchdog reports slow handlers in the log and to clients, and fails readiness while one is stuck.
+// It also reports the replica's faults to clients.
 func (in *incarnation) watchdog() {
 	if methods := in.n.app.KeylessWrites(); len(methods) > 0 {
 		in.log.Info("methods without a key wait for all other calls and block them", "methods", methods)
@@ -26,7 +28,9 @@ func (in *incarnation) watchdog() {
 	pollTurn := in.n.app.WatchTurns()
 	var previous slowHandler
 	var blocked time.Duration // counted in ticks, so that a pause of the process does not add to it
+	var faults membership.Standing
 	for in.awaitTick(slowTurnThreshold) == nil {
+		faults = in.m.AnnounceFault(faults)
 		slow := in.logSlowHandlers(pollTurn)
 		if slow.method != "" || previous.method != "" {
 			in.m.AnnounceSlowHandler(slow.method)

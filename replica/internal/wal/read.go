@@ -27,6 +27,7 @@ type Log struct {
 
 	Starts     []orderstate.Start  // of the epochs that ordered the entries
 	Last       orderstate.OrderNum // the last entry
+	Stable     orderstate.OrderNum // the entries up to this one are known to have been stable
 	Quarantine *pb.Quarantine      // the newest one, or nil
 }
 
@@ -46,6 +47,7 @@ func Read(c journal.Contents, progress func()) *Log {
 			continue
 		}
 		l.Quarantine = cmp.Or(r.GetQuarantine(), l.Quarantine)
+		l.Stable = max(l.Stable, orderstate.OrderNum(r.GetStable()))
 		for _, run := range r.GetOrder() {
 			s := orderstate.Start{
 				Epoch: orderstate.Epoch(run.GetEpoch()), First: orderstate.OrderNum(run.GetEpochFirst()),
@@ -72,6 +74,7 @@ func (l *Log) openCheckpoint(progress func()) error {
 	watched.progress = func() {} // Base may outlive the caller's timer
 	h := l.Base.Header
 	l.File, l.Starts, l.Last = file, wire.StartsFromProto(h.GetStarts()), orderstate.OrderNum(h.GetExecuted())
+	l.Stable = l.Last
 	return nil
 }
 

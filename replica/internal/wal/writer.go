@@ -119,10 +119,11 @@ type Batch struct {
 	Entries []orderstate.Ordered
 	Last    orderstate.OrderNum // the journal's last entry after the write
 
-	Version   string           // the replica's declared version
-	Store     *pb.StoreVersion // needed if the log has a new epoch
-	Checksums *pb.Checksums    // of entries after Checksummed, up to Last
-	Sync      bool             // the record must survive a power failure even at journal.Async
+	Version   string              // the replica's declared version
+	Stable    orderstate.OrderNum // the replica's stable point
+	Store     *pb.StoreVersion    // needed if the log has a new epoch
+	Checksums *pb.Checksums       // of entries after Checksummed, up to Last
+	Sync      bool                // the record must survive a power failure even at journal.Async
 }
 
 // Next returns as many unwritten entries of h as fit in one record.
@@ -141,7 +142,8 @@ func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal, methods 
 	if err != nil {
 		return err
 	}
-	record := &pb.JournalRecord{Order: order, StoreVersion: b.Store, Checksums: b.Checksums, Version: b.Version}
+	record := &pb.JournalRecord{Order: order, StoreVersion: b.Store, Checksums: b.Checksums, Version: b.Version,
+		Stable: uint64(b.Stable)}
 	if w.HasNewEpoch(h) {
 		starts := slices.DeleteFunc(slices.Clone(h.Starts()), w.hasStart)
 		record.Starts = wire.StartsToProto(starts)
