@@ -150,8 +150,9 @@ func WithShard(name string) Option {
 // all replicas. The default, journal.Memory, persists nothing; package journal/disk uses a
 // directory. All replicas of a group must use the same durability.
 //
-// Serve returns an error if the journal fails or belongs to another replica. The caller closes j
-// after Serve has returned.
+// Serve returns an error if the journal belongs to another replica. If the journal fails, Serve
+// returns its error once another replica can serve; until then the replica keeps its state in
+// memory and refuses writes. The caller closes j after Serve has returned.
 func WithJournal(j journal.Journal) Option {
 	return func(c *config) {
 		c.check("WithJournal", j != nil, msgNil)

@@ -288,7 +288,7 @@ func (n *nemesis) crash(i int, kind string) func() {
 		n.r.trace("      skipped: the replica is already down, or the group needs its state")
 		return nil
 	}
-	if kind == "disk fails" { // Serve returns on its own
+	if kind == "disk fails" { // Serve returns once another replica can serve
 		n.r.disks[i].Break()
 		return func() { n.restart(i) }
 	}

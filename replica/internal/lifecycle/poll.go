@@ -82,9 +82,17 @@ func (p Poll) CheckNoSurvivor() error {
 // Replacement returns the name of a polled replica that responds and could serve, or "".
 func (p Poll) Replacement() string {
 	for _, r := range p {
-		if r.IsAlive() && r.Standing.HasGoodCopy() {
+		if r.IsAlive() && r.Standing.HasGoodCopy() && !r.Standing.Has(membership.JournalFailed) {
 			return r.Asked.Name
 		}
 	}
 	return ""
+}
+
+// CanServe reports whether one of the polled replicas, which must be eligible for election, can
+// serve the group without an operator. Only then may a replica with a failed journal exit.
+func (p Poll) CanServe() bool {
+	return slices.ContainsFunc(p, func(r Response) bool {
+		return r.IsAlive() && r.Standing.HasGoodCopy() && r.Standing.MayLead()
+	})
 }

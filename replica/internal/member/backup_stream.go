@@ -240,7 +240,7 @@ func (bs *BackupStream) AwaitCaughtUp(ctx context.Context) bool {
 	pr.Backups.catchUp(bs)
 	target := pr.state.Last()
 	err := pr.m.awaitProgress(ctx, func() bool {
-		isDurable := pr.m.Journal.IsDurable(target)
+		isDurable := pr.m.Journal.IsDurable(target) || pr.m.journalFailed // the joiner is to replace this primary
 		return bs.removed || pr.Backups.tracker.MayAdmit(p, target, isDurable, pr.Backups.input()) && pr.isConfirmed()
 	})
 	if err != nil || bs.removed {

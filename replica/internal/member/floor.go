@@ -70,8 +70,11 @@ func (r *Request) checkRead(pr *Primary) error {
 	return err
 }
 
-// checkOpen rejects a new session while too few replicas are available to commit its first entry.
+// checkOpen rejects a new session while its first entry cannot be committed.
 func (b *Backups) checkOpen() error {
+	if b.m.refusesWrites {
+		return errJournalFailed
+	}
 	if b.tracker.MustRefuseSessions(b.m.floor()) {
 		return errMinInSync(b.tracker.Available(), b.m.MinInSync)
 	}

@@ -132,7 +132,7 @@ func (m *Member) CheckDiskStall() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
-	if m.writeExceeds(m.runTime(), m.Timeouts().Stall()) && (pr == nil || !pr.Backups.isLast()) {
+	if !m.journalFailed && m.writeExceeds(m.runTime(), m.Timeouts().Stall()) && (pr == nil || !pr.Backups.isLast()) {
 		m.end(errDiskStalled)
 	}
 }

@@ -42,6 +42,8 @@ type Member struct {
 
 	writes           membership.Latency // of the journal's records
 	writeBegan       time.Duration      // when the journal record in flight was written; 0 if there is none
+	journalFailed    bool               // see SetJournalFailed
+	refusesWrites    bool               // see SetJournalFailed
 	clients          clients
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
 	taken            []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine

@@ -154,6 +154,9 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 	if !pr.isEstablished(id.Session) {
 		return orderstate.Unknown, nil // no client can have received this session number yet
 	}
+	if err := r.checkJournal(pr); err != nil {
+		return 0, err
+	}
 	if err := r.awaitFloor(ctx, pr); err != nil {
 		return 0, err
 	}

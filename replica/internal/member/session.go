@@ -110,11 +110,12 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			}
 			continue
 		}
-		if err := m.faultError(); err != nil && cs.session == 0 {
+		if err := m.faultError(); err != nil && cs.session == 0 && !m.upstream.isConnected() {
 			return err
 		}
 		if m.Clock()-began > cs.m.Timeouts().Reconcile() { // free the slot; the session may never be opened
-			return status.Error(codes.Unavailable, "understudy: this replica does not know the session yet; reconnect")
+			return cmp.Or(m.faultError(),
+				status.Error(codes.Unavailable, "understudy: this replica does not know the session yet; reconnect"))
 		}
 		if err := cl.awaitSession(ctx, cs.nonce); err != nil {
 			return err

@@ -17,6 +17,7 @@ func (m *Member) Standing() membership.Standing {
 func (m *Member) standing() membership.Standing {
 	s := membership.Quarantined.If(m.Quarantined()) |
 		membership.NeverPrimary.If(m.NeverPrimary.Load()) |
+		membership.JournalFailed.If(m.journalFailed) |
 		membership.Passive.If(m.Standby != SemiActive)
 	if bk := m.backup(); bk != nil {
 		lag := bk.lag
@@ -51,10 +52,10 @@ func (m *Member) AnnounceFault(previous membership.Standing) membership.Standing
 	return faults
 }
 
-// faultError tells a client that has no stream why it gets none: this replica has a fault, and
-// neither is nor follows a serving primary. Otherwise it returns nil.
+// faultError returns the error for a client that gets no stream from a replica with a fault. It
+// returns nil if the replica has none, or is a serving primary.
 func (m *Member) faultError() error {
-	if faults := m.standing().Faults(); faults != 0 && m.servingPrimary() == nil && !m.upstream.isConnected() {
+	if faults := m.standing().Faults(); faults != 0 && m.servingPrimary() == nil {
 		return status.Errorf(codes.Unavailable, "understudy: this replica is %v (see understudyctl status)", faults)
 	}
 	return nil

@@ -149,6 +149,8 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
+	case m.journalFailed && m.ctx.Err() == nil:
+		return "its journal has failed; it keeps its state in memory until another replica can serve", false
 	case m.storeErr != nil && !m.isServing():
 		return m.storeErr.Error(), false
 	case m.ctx.Err() != nil:

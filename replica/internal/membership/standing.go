@@ -23,6 +23,8 @@ const (
 	Passive
 	// Lagging means that the replica needs more than the failure timeout to execute its backlog.
 	Lagging
+	// JournalFailed means that the replica can store nothing more, and has its state only in memory.
+	JournalFailed
 )
 
 // descriptions completes the sentence "The replica is ..." for each condition, in their order.
@@ -32,6 +34,7 @@ var descriptions = []string{
 	"recovering with an incomplete log",
 	"passive",
 	"lagging",
+	"running with a failed journal",
 }
 
 // If returns s if applies is true, and otherwise the zero Standing.

@@ -109,7 +109,7 @@ func (in *incarnation) saveCheckpoint(state *member.Captured, commit func(journa
 func (in *incarnation) checkpointLoop() {
 	age := checkpointTimer{since: in.n.clock()}
 	yielded := false // hand over only once, because the peers' disks may be full too
-	for nextFullCheck := time.Duration(0); in.awaitTick(member.PollInterval) == nil; {
+	for nextFullCheck := time.Duration(0); in.awaitTick(member.PollInterval) == nil && !in.hasJournalFailed(); {
 		at, due := in.m.CheckpointDue()
 		full := false
 		if now := in.n.clock(); now >= nextFullCheck && in.isDiskFull() {

@@ -29,6 +29,8 @@ type incarnation struct {
 	guard   *poisonGuard
 	stuck   atomic.Pointer[string] // why the watchdog fails readiness, or nil
 
+	journalErr atomic.Pointer[error] // why the journal has failed, or nil
+
 	ctx      context.Context // canceled when the incarnation ends
 	end      context.CancelCauseFunc
 	serveCtx context.Context // canceled when Serve ends

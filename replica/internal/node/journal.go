@@ -4,13 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"slices"
 	"time"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -127,12 +131,51 @@ func (in *incarnation) durabilityLoop() {
 		}
 		if err != nil {
 			if in.ctx.Err() == nil {
-				in.end(journalError{fmt.Errorf("replica: journal: %w", err)})
+				in.outliveJournal(journalError{fmt.Errorf("replica: journal: %w", err)})
 			}
 			return
 		}
 		in.m.SetDurable(upTo)
 	}
+}
+
+// journalFailureDelay is how long a replica with a failed journal waits before it asks its peers.
+// The cause may affect them too, and a disk journal needs up to 250 ms to notice a deleted file.
+const journalFailureDelay = 500 * time.Millisecond
+
+// outliveJournal ends the incarnation with the journal's error once another replica can serve.
+// Until then this replica's memory may hold the last copy of the state.
+func (in *incarnation) outliveJournal(cause error) {
+	in.journalErr.Store(&cause)
+	defer in.end(cause)
+	if !in.m.Status().Joined {
+		return
+	}
+	in.m.SetJournalFailed(false)
+	for in.pause(journalFailureDelay) == nil {
+		view, err := in.n.store.ReadOnce(in.ctx)
+		peers := slices.DeleteFunc(in.others(view.Replicas), func(r election.Replica) bool { return !view.Eligible(r) })
+		if err == nil && in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), peers...).CanServe() {
+			return
+		}
+		in.m.SetJournalFailed(true)
+		in.log.RateLimited(in.n.clock(), slog.LevelError,
+			"journal has failed and no other replica can serve; keeping the state in memory and refusing writes",
+			"err", cause, "remedy", "before you stop this replica, run understudyctl snapshot save --from "+in.n.peerAddr)
+	}
+}
+
+// hasJournalFailed reports whether outliveJournal has been called.
+func (in *incarnation) hasJournalFailed() bool { return in.journalErr.Load() != nil }
+
+// sharesJournalFailure reports whether the journals of this replica and of m have both failed. An
+// eviction would then only make m discard a copy of the state.
+func (in *incarnation) sharesJournalFailure(m election.Member) bool {
+	if !in.hasJournalFailed() {
+		return false
+	}
+	r, ok := in.m.View().Locate(m)
+	return ok && in.identify(r).Standing.Has(membership.JournalFailed)
 }
 
 // diskWatchdog detects a stalled disk. checkpointLoop cannot do so, because it blocks on the disk.

@@ -146,6 +146,9 @@ func (p *primaryLoop) evictFailed() {
 		if p.primary.IsInGap() { // evict only after contact with the store has resumed
 			break
 		}
+		if p.in.sharesJournalFailure(failed.Member) {
+			continue
+		}
 		if err := p.evict(failed); err != nil {
 			p.in.log.Warn("cannot evict backup", "member", failed.Member.String(), "err", err)
 		}
@@ -163,6 +166,9 @@ func (p *primaryLoop) mayBeDeposed() bool {
 // timerLoop fires the group's replicated timers when they are due.
 func (p *primaryLoop) timerLoop() {
 	for timers := p.primary.NewTimers(p.in.spawn); timers.Await(); {
+		if p.in.hasJournalFailed() {
+			return
+		}
 		if !p.mayBeDeposed() {
 			timers.Fire()
 		}

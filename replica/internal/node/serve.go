@@ -126,6 +126,9 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		n.Server.SetMember(in.m)
 		n.forwarded.SetMember(in.m)
 		err := in.run()
+		if failure := in.journalErr.Load(); failure != nil {
+			err = *failure
+		}
 		pause := member.RetryInterval
 		var mismatch *MismatchError
 		var taken *election.NameTakenError
@@ -140,13 +143,13 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		}
 		in.close()
 		switch {
-		case ctx.Err() != nil:
+		case ctx.Err() != nil && !in.hasJournalFailed():
 			if cause := context.Cause(ctx); cause != nil && !errors.Is(cause, errStopped) &&
 				!errors.Is(cause, context.Canceled) && !errors.Is(cause, context.DeadlineExceeded) {
 				return cause
 			}
 			return nil
-		case final:
+		case final || in.hasJournalFailed():
 			return err
 		}
 		select {

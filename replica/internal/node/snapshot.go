@@ -42,13 +42,17 @@ func (a *adminServer) SaveSnapshot(
 }
 
 // writeArchive writes a snapshot file. It requires the primary, because only the primary has
-// executed every acknowledged call.
+// executed every acknowledged call. A backup with a failed journal is an exception: it cannot
+// become primary, and may hold the last copy of the state.
 func (in *incarnation) writeArchive(ctx context.Context, abortStreams bool, w io.Writer) error {
-	primary := in.m.ServingPrimary()
-	if primary == nil {
+	options := member.CaptureOptions{Streams: member.AbortStreams}
+	if primary := in.m.ServingPrimary(); primary != nil {
+		options.Epoch = primary.Epoch
+	} else if s := in.m.Status(); in.hasJournalFailed() && s.Role == member.RoleBackup && s.Standing.MayDonate() {
+		options.AnyEpoch, options.AtLeast = true, s.Ordered // it cannot make the start of an epoch durable
+	} else {
 		return errors.New("replica: save snapshot: this replica is not a serving primary")
 	}
-	options := member.CaptureOptions{Epoch: primary.Epoch, Streams: member.AbortStreams}
 	if blocked := 0; !abortStreams {
 		options.Streams = member.AwaitStreams
 		options.OnBlocked = func(method string) error {

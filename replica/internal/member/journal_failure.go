@@ -1,0 +1,33 @@
+package member
+
+import (
+	"google.golang.org/grpc/codes"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// errJournalFailed refuses a write or a new session at a primary that can store neither.
+var errJournalFailed = &RejectedError{pb.RejectReason_REJECT_REASON_UNDER_REPLICATED, codes.Unavailable,
+	"understudy: the primary's journal has failed, and no other replica can serve"}
+
+// SetJournalFailed records that the journal has failed. The replica keeps its state, but orders no
+// more requests and does not campaign. Clients retry their writes, because they expect a failover,
+// unless refuse is set.
+func (m *Member) SetJournalFailed(refuse bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.journalFailed, m.refusesWrites = true, refuse
+	m.upstream.scheduleAck()
+	m.notify(changes{state: true})
+}
+
+// checkJournal returns the error for a new request if the journal has failed.
+func (r *Request) checkJournal(pr *Primary) error {
+	switch {
+	case !pr.m.journalFailed:
+		return nil
+	case !pr.m.refusesWrites || r.MidStream || pr.Backups.tracker.HasUnknownLog(): // as in floorError
+		return ErrNotPrimary
+	}
+	return errJournalFailed.GRPCStatus().Err()
+}
