@@ -15,8 +15,8 @@ import (
 	"iter"
 )
 
-// Durability specifies which failures acknowledged data survives. All replicas of a group must use
-// the same value, because the group's guarantee is that of its weakest replica.
+// Durability specifies which failures acknowledged data survives. A group's guarantee is that of
+// its weakest replica, so it rejects one with a lower value than its own.
 type Durability int
 
 const (

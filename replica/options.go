@@ -148,7 +148,8 @@ func WithShard(name string) Option {
 
 // WithJournal persists the replica's state and log in j, so that the group survives a restart of
 // all replicas. The default, journal.Memory, persists nothing; package journal/disk uses a
-// directory. All replicas of a group must use the same durability.
+// directory. A group rejects a replica with a weaker durability than its own, which rises once all
+// its replicas have a stronger one.
 //
 // Serve returns an error if the journal belongs to another replica. If the journal fails, Serve
 // returns its error once another replica can serve; until then the replica keeps its state in

@@ -36,7 +36,8 @@ func TestStoredFormat(t *testing.T) {
 func TestEveryFieldIsStored(t *testing.T) {
 	t.Parallel()
 	full := record.Replica{Member: record.Member{Name: "c", Incarnation: math.MaxUint64}, Addr: "c:1", PeerAddr: "c:2",
-		Host: "h", RecoveredFrom: 3, Passive: true, Versions: `2 "quoted",1`, Protocol: 4}
+		Host: "h", RecoveredFrom: 3, Durability: "sync",
+		Passive: true, Versions: `2 "quoted",1`, Protocol: 4}
 	want := running()
 	want.Group = record.Group{ID: math.MaxUint64, Protocol: 1, Level: "stable", FailureTimeout: time.Second,
 		Durability: "sync", Replaces: "a,b", Recovered: true, Reserved: true, Development: true, Forced: true}

@@ -22,7 +22,8 @@ type Group struct {
 	// FailureTimeout is how long a replica may be silent before it counts as failed: 100 ms to
 	// 30 s, or 0 for the default. Handover can change it.
 	FailureTimeout time.Duration `json:"failureTimeoutNs,omitempty"`
-	// Durability is the journal durability required of each replica, if any. At most 128 bytes.
+	// Durability is the journal durability that each in-sync replica has at least: "async", "sync",
+	// or empty for none. Configure can raise it. At most 128 bytes.
 	Durability string `json:"durability,omitempty"`
 	// Replaces lists up to 16 earlier groups of this name that an operator replaced, discarding
 	// their state. It holds comma-separated hexadecimal IDs, newest first.

@@ -54,6 +54,8 @@ type Replica struct {
 	// Versions is a comma-separated list of the replica's service version and the versions that
 	// behave identically. At most 1024 bytes.
 	Versions string `json:"versions,omitempty"`
+	// Durability is that of the replica's journal, in the form of Group.Durability.
+	Durability string `json:"durability,omitempty"`
 	// Protocol is the newest protocol version that the replica supports, or 0 if unknown. The
 	// replica also supports the preceding version.
 	Protocol uint32 `json:"protocol,omitempty"`
@@ -81,6 +83,9 @@ func (r Replica) Validate() error {
 		return err
 	}
 	if err := ValidText("host", r.Host, maxName); err != nil {
+		return err
+	}
+	if err := ValidText("durability", r.Durability, maxName); err != nil {
 		return err
 	}
 	if err := ValidText("versions", r.Versions, maxVersions); err != nil {

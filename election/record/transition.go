@@ -160,7 +160,8 @@ func (s State) checkInSyncChange(epoch uint64, m Member) error {
 }
 
 // AddInSync adds m to the in-sync set, replacing any other incarnation of its name. It returns
-// ErrDeposed if epoch is not current and ErrNotRegistered if m is not registered.
+// ErrDeposed if epoch is not current, ErrNotRegistered if m is not registered, and an *InvalidError
+// if m is less durable than the group.
 func AddInSync(s State, epoch uint64, m Member) (Change, error) {
 	if err := s.checkInSyncChange(epoch, m); err != nil {
 		return Change{}, err
@@ -168,6 +169,9 @@ func AddInSync(s State, epoch uint64, m Member) (Change, error) {
 	r, ok := s.registered(m)
 	if !ok {
 		return Change{}, ErrNotRegistered
+	}
+	if err := s.checkDurability(r); err != nil { // it may have been raised while m was joining
+		return Change{}, err
 	}
 	c := s.nextInSync(m.Name)
 	c.add(r)

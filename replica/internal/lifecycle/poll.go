@@ -57,9 +57,9 @@ func (p Poll) Of(m record.Member) (Response, bool) {
 // Confirms reports whether the poll proves that m holds no unknown later epoch. Either m itself has
 // responded, or a new process has its address and there is no journal in which such an epoch could
 // have survived.
-func (p Poll) Confirms(m record.Member, hasJournal bool) bool {
+func (p Poll) Confirms(m record.Member) bool {
 	return slices.ContainsFunc(p, func(r Response) bool {
-		return r.KnowsGroup && (r.From == m || r.Asked.Member == m && r.HasStopped() && !hasJournal)
+		return r.KnowsGroup && (r.From == m || r.Asked.Member == m && r.HasStopped() && r.Asked.Durability == "")
 	})
 }
 

@@ -217,12 +217,12 @@ func (rec *Recovery) AwaitPeers(ctx context.Context) {
 
 // mayBeIncomplete reports whether this recovering replica may be missing acknowledged writes. If
 // so, its takeover must wait for all in-sync replicas, unless an operator accepts data loss. A
-// journal is known to have every acknowledged write only at level Stable, and only if it is synced
-// and not stale.
+// journal is known to have every acknowledged write only at level Stable, and only if the group's
+// record promises synced journals and this one is not stale.
 func (bk *backup) mayBeIncomplete() bool {
 	stale := bk.staleness.Copied || bk.isBehind()
-	return bk.recovering && (bk.m.level() != understudy.Stable || !bk.m.Journal.SurvivesPowerLoss() || stale) &&
-		!bk.m.Plan.WithoutAny
+	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.Durability == "sync"
+	return bk.recovering && (bk.m.level() != understudy.Stable || !synced || stale) && !bk.m.Plan.WithoutAny
 }
 
 // ForceRecover lets a recovery continue without the named replica, at the risk of losing writes.

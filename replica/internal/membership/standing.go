@@ -23,7 +23,7 @@ const (
 	Passive
 	// Lagging means that the replica needs more than the failure timeout to execute its backlog.
 	Lagging
-	// JournalFailed means that the replica can store nothing more, and has its state only in memory.
+	// JournalFailed means that the replica can store nothing more, and keeps its state in memory.
 	JournalFailed
 )
 

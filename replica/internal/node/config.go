@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
@@ -79,7 +80,7 @@ func (c *Config) checkCompatible(view election.State) error {
 	case !member.VersionsCompatible(c.Versions.String(), view.Versions):
 		group, _, _ := strings.Cut(view.Versions, ",")
 		return &MismatchError{Field: "version", Local: c.Versions.Own, Group: group}
-	case g.Durability != durabilityOf(c.Journal):
+	case !record.Durability(durabilityOf(c.Journal)).Satisfies(g.Durability):
 		return &MismatchError{Field: "durability", Local: durabilityOf(c.Journal), Group: g.Durability}
 	case g.Development && !c.Development && !view.IsDown(): // an operator may replace a group that is down
 		return &MismatchError{Field: "mode", Local: "production", Group: "development",

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -102,6 +103,23 @@ func (in *incarnation) startJournal() {
 		in.spawn(in.checkpointLoop)
 		in.spawn(in.diskWatchdog)
 		in.spawn(in.maintainWatermark)
+		in.spawn(in.raiseDurability)
+	}
+}
+
+// raiseDurability records a stronger durability once all replicas have it. Only a serving primary
+// without retained members knows that their journals also hold every acknowledged entry.
+func (in *incarnation) raiseDurability() {
+	for in.awaitTick(time.Second) == nil {
+		view, primary := in.m.View(), in.m.ServingPrimary()
+		d := view.CommonDurability()
+		if d == view.Group.Durability || primary == nil || view.Epoch != uint64(primary.Epoch) ||
+			in.hasJournalFailed() || len(in.m.Status().Retained) > 0 {
+			continue
+		}
+		if in.n.store.Configure(primary.Ctx, view, record.Durability(d)) == nil {
+			in.log.Info("raised the group's durability", "durability", d)
+		}
 	}
 }
 
@@ -151,6 +169,13 @@ func (in *incarnation) outliveJournal(cause error) {
 	if !in.m.Status().Joined {
 		return
 	}
+	in.spawn(func() { // a graceful stop can write nothing more
+		select {
+		case <-in.n.stopping:
+			in.end(cause)
+		case <-in.ctx.Done():
+		}
+	})
 	in.m.SetJournalFailed(false)
 	for in.pause(journalFailureDelay) == nil {
 		view, err := in.n.store.ReadOnce(in.ctx)
@@ -161,7 +186,8 @@ func (in *incarnation) outliveJournal(cause error) {
 		in.m.SetJournalFailed(true)
 		in.log.RateLimited(in.n.clock(), slog.LevelError,
 			"journal has failed and no other replica can serve; keeping the state in memory and refusing writes",
-			"err", cause, "remedy", "before you stop this replica, run understudyctl snapshot save --from "+in.n.peerAddr)
+			"err", cause,
+			"remedy", "before you stop this replica, run understudyctl snapshot save --from "+in.n.peerAddr)
 	}
 }
 
@@ -233,7 +259,7 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	default:
 		in.log.Error("journal is ahead of the group and was set aside",
 			"location", location, "entries", d.entries, "last", d.last,
-			"remedy", "acknowledged writes are missing; to recover them, pass the copy to understudyctl snapshot restore")
+			"remedy", "acknowledged writes are missing; pass the copy to understudyctl snapshot restore")
 	}
 	return nil
 }

@@ -72,6 +72,7 @@ type Node struct {
 
 	incarnation atomic.Pointer[incarnation] // the current incarnation; nil before Serve
 	stopped     chan struct{}               // closed when Serve returns, or by a Stop before Serve
+	stopping    chan struct{}               // closed when Serve begins to stop
 
 	mu           sync.Mutex // guards the fields below
 	serving      bool
@@ -84,7 +85,7 @@ type Node struct {
 func New(ctx context.Context, c Config) *Node {
 	n := &Node{
 		config: c, group: c.Group, log: c.Log, clock: c.Clock, wall: clock.Wall(ctx), processID: randomID(),
-		commitLock: make(chan struct{}, 1), stopped: make(chan struct{}),
+		commitLock: make(chan struct{}, 1), stopped: make(chan struct{}), stopping: make(chan struct{}),
 	}
 	n.peerAuth = peerauth.New(c.PeerAuth, n.log, n.clock)
 	n.quarantine.Use(func(q *verify.Quarantine) { q.Stateless = c.Stateless })

@@ -117,7 +117,7 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 		}
 	}
 	for _, m := range members {
-		if m != in.self && !slices.Contains(r.without, m.Name) && !responses.Confirms(m, in.n.hasJournal()) {
+		if m != in.self && !slices.Contains(r.without, m.Name) && !responses.Confirms(m) {
 			return 0, fmt.Errorf("no confirmation of the epoch from %v; reconnect it, or stop it and pass --without", m)
 		}
 	}

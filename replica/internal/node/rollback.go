@@ -65,7 +65,7 @@ func (s *storeRepairer) repair() error {
 		claim.Revision = max(claim.Revision, r.StoreRevision)
 	}
 	for _, m := range members {
-		if !poll.Confirms(m, s.in.n.hasJournal()) {
+		if !poll.Confirms(m) {
 			return fmt.Errorf("replica: no confirmation of the epoch from %v; reconnect that replica, restore "+
 				"the store's latest data, or use understudyctl reattach", m)
 		}

@@ -86,6 +86,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 			}
 		case <-runCtx.Done():
 		}
+		close(n.stopping)
 		health.end()
 		if n.current() != nil && runCtx.Err() == nil && !errors.Is(reason, errStoppedImmediately) {
 			n.drainStockClients(s)
