@@ -135,9 +135,9 @@ func TestBackupWithFailedJournalSavesSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newDiskGroup(t, disks.Sync)
 		g.wantAdd(g.Dial("client"), 1)
-		g.disk(1).Break()
-		g.Kill(0)
 		g.Kill(2)
+		g.disk(1).Break()
+		g.Crash(0)
 		time.Sleep(time.Minute)
 		g.rescue(1)
 		g.wantAdd(g.Dial("another"), 2)
