@@ -25,11 +25,11 @@ func (g *diskGroup) restartWith(i int, d disks.Durability) {
 func (g *diskGroup) cutPower(restarted ...int) {
 	for i := range 3 {
 		g.Network().Kill(fmt.Sprint("replica", i))
-	}
-	for i := range 3 {
 		if d := g.disk(i); d != nil {
 			d.CutPower()
 		}
+	}
+	for i := range 3 {
 		g.Kill(i)
 	}
 	time.Sleep(3 * time.Second)

@@ -32,6 +32,14 @@ type diskGroup struct {
 }
 
 func newDiskGroup(t *testing.T, d disks.Durability, opts ...replica.Option) *diskGroup {
+	g, journals := newDisks(t, d)
+	g.Cluster = understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable), g.log.option(),
+		understudytest.ReplicaOptions(opts...), journals)
+	return g
+}
+
+// newDisks returns a diskGroup without a cluster, and the option that gives a cluster its disks.
+func newDisks(t *testing.T, d disks.Durability) (*diskGroup, understudytest.Option) {
 	g := &diskGroup{t: t, disks: map[string]*fakedisk.Disk{}}
 	for i := range 3 {
 		g.replaceDisk(i, d)
@@ -41,14 +49,12 @@ func newDiskGroup(t *testing.T, d disks.Durability, opts ...replica.Option) *dis
 			g.replaceDisk(i, disks.InMemory)
 		}
 	})
-	g.Cluster = understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable), g.log.option(),
-		understudytest.ReplicaOptions(opts...), understudytest.EachReplica(func(host string) []replica.Option {
-			if g.disks[host] == nil {
-				return nil
-			}
-			return []replica.Option{replica.WithJournal(g.disks[host].Open())}
-		}))
-	return g
+	return g, understudytest.EachReplica(func(host string) []replica.Option {
+		if g.disks[host] == nil {
+			return nil
+		}
+		return []replica.Option{replica.WithJournal(g.disks[host].Open())}
+	})
 }
 
 func (g *diskGroup) disk(i int) *fakedisk.Disk { return g.disks[fmt.Sprint("replica", i)] }

@@ -506,8 +506,24 @@ func TestNestedCallsSurvivePowerCut(t *testing.T) {
 // With Async journals, a power cut loses entries whose nested calls the called group has already
 // executed. Later nested calls must not be mistaken for retries of those and receive their replies.
 func TestNewNestedCallsAreNotDeduplicatedAgainstLostOnes(t *testing.T) {
+	testNestedCallsAfterLoss(t, func(*diskGroup) {})
+}
+
+// That also holds for a primary whose own journal is synced, because it inherits the sessions.
+func TestNewNestedCallsAreNotDeduplicatedAfterARaiseOfDurability(t *testing.T) {
+	testNestedCallsAfterLoss(t, func(g *diskGroup) {
+		for i := range 3 {
+			g.restartWith(i, disks.Sync)
+			g.AwaitInSync(3)
+		}
+	})
+}
+
+func testNestedCallsAfterLoss(t *testing.T, afterRecovery func(*diskGroup)) {
 	synctest.Test(t, func(t *testing.T) {
-		front, back := newTiers(t, understudy.Stable, understudytest.Journals(disks.Async))
+		g, journals := newDisks(t, disks.Async)
+		front, back := newTiers(t, understudy.Stable, journals)
+		g.Cluster = front
 		conn, called := front.Dial("client"), 0
 		calls := func(n int) {
 			for range n {
@@ -517,16 +533,16 @@ func TestNewNestedCallsAreNotDeduplicatedAgainstLostOnes(t *testing.T) {
 		}
 		calls(100)
 		lost := len(front.State(0).(*forwarder).all())
-		front.PowerCut(0, 1, 2)
 		for i := range 3 {
 			back.Network().Kill(fmt.Sprintf("front%d", i))
-			front.Start(i)
 		}
+		g.cutPower(0, 1, 2)
 		front.AwaitInSync(3)
 		front.AwaitExecuted()
 		if lost -= len(front.State(0).(*forwarder).all()); lost == 0 {
 			t.Fatal("the power cut lost no entries, so the test checks nothing")
 		}
+		afterRecovery(g)
 		calls(2 * lost)
 		front.AwaitExecuted()
 		back.AwaitExecuted()

@@ -103,7 +103,7 @@ func New(ctx context.Context, c Config) *Node {
 	for _, callee := range c.Callees {
 		n.app.Callees.Add(callee)
 	}
-	if n.config.Journal.Durability() == journal.Async {
+	if n.hasJournal() { // even a synced one may inherit sessions from before the group's durability rose
 		n.app.UseSessionsPerEpoch()
 	}
 	if test := replay.FromContext(ctx); test != nil {
