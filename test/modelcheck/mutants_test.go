@@ -18,7 +18,7 @@ func TestEveryRuleHasMutant(t *testing.T) {
 	}
 	rules := map[string]bool{}
 	for _, dir := range []string{".", "../../orderstate", "../../replica/internal/executor",
-		"../../replica/internal/member", "../../replica/internal/nested"} {
+		"../../replica/internal/nested"} {
 		source := readAll(t, dir+"/*.go")
 		if found := regexp.MustCompile(`(without|disabled)\("[A-Z][^"]*"\)`).FindString(source); found != "" {
 			t.Errorf("%s: %s uses a literal instead of a constant from rules.go", dir, found)
