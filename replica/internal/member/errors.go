@@ -39,6 +39,10 @@ var (
 	// ErrReplyDiscarded rejects the retry of an executed call whose reply is no longer logged.
 	ErrReplyDiscarded = &RejectedError{pb.RejectReason_REJECT_REASON_ANSWERED, codes.FailedPrecondition,
 		"understudy: reply was discarded: the client acknowledged it, or the reply log was full"}
+	// ErrStreamNotOpen rejects a message of a streaming call that does not exist. A failover may
+	// have lost the call, so the client retries until its session learns that and reports DataLoss.
+	ErrStreamNotOpen = &RejectedError{pb.RejectReason_REJECT_REASON_NOT_PRIMARY, codes.Unavailable,
+		"understudy: the streaming call is not open"}
 	// errTooManyStreamRPCs occurs when a client reopens its streams before the server notices that
 	// the old connection is dead. The server cancels the oldest RPCs, and the client retries.
 	errTooManyStreamRPCs = &RejectedError{pb.RejectReason_REJECT_REASON_NOT_PRIMARY, codes.ResourceExhausted,

@@ -496,7 +496,7 @@ func (c *serverStream) authorize(in *wire.Input) error {
 	if st := c.m.Executor.Stream(c.member.Call); st != nil {
 		return c.checkCall(st)
 	}
-	return errHeader(errUnexpectedMessage(c.member.Call.SeqNum, in.Type))
+	return member.ErrStreamNotOpen
 }
 
 func errOtherMethod(st *executor.Stream, m *executor.Method) error {
