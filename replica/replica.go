@@ -188,7 +188,9 @@ func (r *Replica) Reattach(ctx context.Context, without ...string) error {
 // Stop deregisters the replica, closes its streams, flushes pending replies, and waits until Serve
 // returns or ctx is done. A primary first spends up to 500 ms on a handover, so that no call fails.
 // If a backup is unreachable, choosing the successor takes up to one second more.
-// If ctx is already done, the replica stops immediately and the group fails over as after a crash.
+// If ctx is already done, the replica stops immediately, even if a graceful stop has begun, and the
+// group fails over as after a crash.
+//
 // Stop is idempotent. Before Serve, it releases the replica's resources and makes Serve return nil.
 //
 // If ctx has a deadline, a running turn, its side effects and unary calls of unreplicated services

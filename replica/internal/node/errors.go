@@ -11,9 +11,8 @@ import (
 
 // The reasons for which an incarnation ends.
 var (
-	errStopped            = errors.New("replica: stopped")
-	errStoppedImmediately = fmt.Errorf("%w immediately", errStopped)
-	errEvicted            = errors.New("replica: evicted: no longer in-sync")
+	errStopped = errors.New("replica: stopped")
+	errEvicted = errors.New("replica: evicted: no longer in-sync")
 )
 
 // ErrLastInSync reports that the only copy of the state was lost by stopping.

@@ -73,6 +73,8 @@ type Node struct {
 	incarnation atomic.Pointer[incarnation] // the current incarnation; nil before Serve
 	stopped     chan struct{}               // closed when Serve returns, or by a Stop before Serve
 	stopping    chan struct{}               // closed when Serve begins to stop
+	aborted     context.Context             // ends when Stop is called with a context that has ended
+	abort       context.CancelFunc
 
 	mu           sync.Mutex // guards the fields below
 	serving      bool
@@ -87,6 +89,7 @@ func New(ctx context.Context, c Config) *Node {
 		config: c, group: c.Group, log: c.Log, clock: c.Clock, wall: clock.Wall(ctx), processID: randomID(),
 		commitLock: make(chan struct{}, 1), stopped: make(chan struct{}), stopping: make(chan struct{}),
 	}
+	n.aborted, n.abort = context.WithCancel(context.Background())
 	n.peerAuth = peerauth.New(c.PeerAuth, n.log, n.clock)
 	n.quarantine.Use(func(q *verify.Quarantine) { q.Stateless = c.Stateless })
 	n.store = storeguard.New(c.Store)

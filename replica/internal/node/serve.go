@@ -88,10 +88,11 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		}
 		close(n.stopping)
 		health.end()
-		if n.current() != nil && runCtx.Err() == nil && !errors.Is(reason, errStoppedImmediately) {
+		defer context.AfterFunc(n.aborted, func() { end(reason) })()
+		if n.current() != nil && runCtx.Err() == nil && n.aborted.Err() == nil {
 			n.drainStockClients(s)
 		}
-		if in := n.current(); in != nil && !errors.Is(reason, errStoppedImmediately) {
+		if in := n.current(); in != nil && n.aborted.Err() == nil {
 			if !errors.Is(context.Cause(ctx), errStopped) { // skip this after Stop, which has waited for a successor
 				n.awaitSuccessor(in)
 			}

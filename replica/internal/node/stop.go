@@ -12,7 +12,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// Stop ends Serve gracefully, or immediately if ctx has ended.
+// Stop ends Serve gracefully, or immediately if ctx has ended. The latter also cuts short a
+// graceful stop that has already begun.
 func (n *Node) Stop(ctx context.Context) error {
 	n.mu.Lock()
 	stop, serving, stoppedEarly := n.stop, n.serving, n.stoppedEarly
@@ -29,11 +30,10 @@ func (n *Node) Stop(ctx context.Context) error {
 	if in := n.current(); in != nil && in.m.AwaitSuccessor(ctx) && !n.hasJournal() {
 		last = ErrLastInSync
 	}
-	reason := errStopped
 	if ctx.Err() != nil {
-		reason = errStoppedImmediately
+		n.abort()
 	}
-	stop(reason)
+	stop(errStopped)
 	select {
 	case <-n.stopped:
 		return last
