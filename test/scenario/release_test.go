@@ -23,6 +23,7 @@ import (
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 // release describes one version of the guestList service.
@@ -506,5 +507,41 @@ func acceptReplays(c *understudytest.Cluster, replicas ...int) {
 			_ = c.Replica(i).Promote(ctx, false)
 			cancel()
 		}
+	}
+}
+
+// The replica whose journal ends at its checkpoint needs no consent, and so wins the election.
+func TestReleaseReplaysPeersLogOnlyWithConsent(t *testing.T) {
+	for _, outcome := range []string{"accept", "roll back"} {
+		t.Run(outcome, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				d := newDeployment(t, 2, disks.Async)
+				d.add(31*time.Second, "Ann") // both replicas write a checkpoint
+				link := simnet.Link{From: "replica0", To: "replica1"}
+				d.Network().Partition(link)
+				d.Network().Partition(simnet.Link{From: "client", To: "replica1"})
+				go func() { _, _ = d.call("Add", "Bob") }()
+				time.Sleep(200 * time.Millisecond)
+				d.PowerCut(0, 1)
+				d.Network().Kill("client")
+				d.Network().Heal(link)
+				d.start(release{"2", "stores"}, 0, 1)
+				time.Sleep(40 * time.Second)
+				d.conn = d.Dial("another")
+				if got, err := d.call("List", ""); err == nil {
+					t.Fatalf("List returned %q, want the group to refuse calls", got)
+				}
+				want := "Ann bob"
+				if outcome == "accept" {
+					d.promote(0)
+				} else {
+					d.stop(0)
+					d.start(release1, 0)
+					want = "Ann Bob"
+				}
+				d.awaitReady(0, 1)
+				d.wantGuests(want)
+			})
+		})
 	}
 }

@@ -1718,7 +1718,10 @@ type PrepareResponse struct {
 	// Set alone, in the first message, if the caller's store version is stale.
 	StoreVersion *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// First message: the replica's wall clock, in Unix microseconds.
-	Wall          int64 `protobuf:"varint,7,opt,name=wall,proto3" json:"wall,omitempty"`
+	Wall int64 `protobuf:"varint,7,opt,name=wall,proto3" json:"wall,omitempty"`
+	// First message: the declared version that wrote the replica's log, if the replica runs another
+	// one and awaits an operator's consent to the replay.
+	LogVersion    *string `protobuf:"bytes,8,opt,name=log_version,json=logVersion,proto3,oneof" json:"log_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1800,6 +1803,13 @@ func (x *PrepareResponse) GetWall() int64 {
 		return x.Wall
 	}
 	return 0
+}
+
+func (x *PrepareResponse) GetLogVersion() string {
+	if x != nil && x.LogVersion != nil {
+		return *x.LogVersion
+	}
+	return ""
 }
 
 type FetchRequest struct {
@@ -3561,7 +3571,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +
-	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\x9c\x02\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xd2\x02\n" +
 	"\x0fPrepareResponse\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x04 \x03(\v2\x12.understudy.v1.RunR\x05order\x12\x12\n" +
@@ -3569,7 +3579,10 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\fcompacted_to\x18\x06 \x01(\x04R\vcompactedTo\x12$\n" +
 	"\x0enext_order_num\x18\x02 \x01(\x04R\fnextOrderNum\x12@\n" +
 	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12\x12\n" +
-	"\x04wall\x18\a \x01(\x03R\x04wall\"Z\n" +
+	"\x04wall\x18\a \x01(\x03R\x04wall\x12$\n" +
+	"\vlog_version\x18\b \x01(\tH\x00R\n" +
+	"logVersion\x88\x01\x01B\x0e\n" +
+	"\f_log_version\"Z\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\bmessages\x18\x02 \x03(\v2\x18.understudy.v1.MessageIDR\bmessages\">\n" +
@@ -3887,6 +3900,7 @@ func file_understudy_v1_peer_proto_init() {
 	file_understudy_v1_shard_proto_init()
 	file_understudy_v1_status_proto_init()
 	file_understudy_v1_peer_proto_msgTypes[3].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[16].OneofWrappers = []any{}
 	file_understudy_v1_peer_proto_msgTypes[27].OneofWrappers = []any{}
 	file_understudy_v1_peer_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}

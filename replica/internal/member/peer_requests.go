@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // CheckGroup returns an error unless this replica has the state of the given group. It must succeed
@@ -104,6 +105,7 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 	}
 	part, size := &pb.PrepareResponse{Starts: starts, Wall: m.Wall().UnixMicro()}, 0
 	part.CompactedTo, part.NextOrderNum = uint64(bk.logBase()), uint64(bk.state.Last())+1
+	m.Quarantine.Use(func(q *verify.Quarantine) { part.LogVersion = q.LogVersion() })
 	parts := []*pb.PrepareResponse{part}
 	for _, r := range runs {
 		if size += len(r.GetSealed()); size > wire.ChunkSize && len(part.Order) > 0 {

@@ -15,8 +15,8 @@ import (
 // prefix of the entries that it acknowledged. A takeover therefore compares logs at every level of
 // durability. A gap can be filled from a peer's log, but not from its checkpoint.
 
-// BehindError ends the takeover of a replica that is missing stable entries which a peer can no
-// longer send. The zero value means that no such peer is known.
+// BehindError ends the takeover of a replica that is missing entries which it cannot take from a
+// peer's log. The zero value means that no such peer is known.
 type BehindError struct {
 	Peer   string
 	Epoch  orderstate.Epoch    // of the takeover
@@ -25,7 +25,7 @@ type BehindError struct {
 }
 
 func (e BehindError) Error() string {
-	return fmt.Sprintf("replica: the log ends at entry %d, but %s has stable entries up to %d",
+	return fmt.Sprintf("replica: the log ends at entry %d, but %s has entries up to %d",
 		e.Last, e.Peer, e.Stable)
 }
 
@@ -74,7 +74,7 @@ type peerLog struct {
 func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) error {
 	// A member that never restarted has every acknowledged write, even if it was unreachable and a
 	// joiner's checkpoint is ahead. Abandoning the takeover would discard its state.
-	if base := orderstate.OrderNum(resp.GetCompactedTo()); t.former.recovering && base > t.state.Last() {
+	if base := t.unobtainable(resp); t.former.recovering && base > t.state.Last() {
 		err := BehindError{Peer: peer.Name, Epoch: t.election.Epoch, Stable: base, Last: t.state.Last()}
 		t.m.end(err)
 		return err
@@ -91,6 +91,15 @@ func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) e
 		t.peerLogs = append(t.peerLogs, log)
 	}
 	return nil
+}
+
+// unobtainable returns the last entry that the takeover cannot take from a peer's log. Either the
+// peer has compacted it, or another version logged it and only an operator may allow its replay.
+func (t *Takeover) unobtainable(resp *pb.PrepareResponse) orderstate.OrderNum {
+	if resp.LogVersion != nil && resp.GetLogVersion() != t.m.version() && resp.GetNextOrderNum() > 0 {
+		return orderstate.OrderNum(resp.GetNextOrderNum() - 1)
+	}
+	return orderstate.OrderNum(resp.GetCompactedTo())
 }
 
 // checkFetched returns an error if a recovering replica would start its epoch without entries that

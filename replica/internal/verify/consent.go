@@ -20,9 +20,18 @@ func (q *Quarantine) RequireConsent(first orderstate.OrderNum, logged, own strin
 	if q.Stateless {
 		return
 	}
+	q.logVersion = logged
 	detail := fmt.Sprintf("its journal has the log of version %q, which version %q may replay differently", logged, own)
 	q.Add(Verdict{Replace: true,
 		Mismatch: &Mismatch{First: first, Last: first, Method: consentKey, Detail: detail, Replayed: true}})
+}
+
+// LogVersion returns the version whose log awaits consent, or nil if none does.
+func (q *Quarantine) LogVersion() *string {
+	if _, required := q.pending[consentKey]; !required {
+		return nil
+	}
+	return new(q.logVersion)
 }
 
 // Consent undoes RequireConsent, and reports whether consent was required. The replay is still

@@ -41,6 +41,8 @@ type Quarantine struct {
 	harmless map[string]bool
 	// release shows that this build is incompatible with the primary's. A resync does not clear it.
 	release *Mismatch
+	// logVersion is the version that RequireConsent last received.
+	logVersion string
 }
 
 // Add records a verdict with a mismatch. It reports whether the state was not suspect before; later
