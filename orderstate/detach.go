@@ -3,8 +3,8 @@ package orderstate
 import "maps"
 
 // The session tracking rule lets a backup take over without waiting for clients that it cannot
-// reach, and without losing their replies. A session is detached at a backup when it opens, when an
-// epoch starts, and when the backup reconnects to the primary.
+// reach, and without losing their replies. A session is detached at a backup when it opens and when
+// an epoch starts. Both ends keep their attachments when the backup reconnects to the primary.
 //
 //	backup                 primary                               backup
 //	Attach ──────────────► Attach
@@ -148,12 +148,8 @@ func (p *Primary) Detach(r Replica, n Session) (upTo OrderNum, ok bool) {
 	return p.Last(), true
 }
 
-// DetachAll detaches all sessions from backup r. Call it when r opens a new stream.
-func (p *Primary) DetachAll(r Replica) {
-	if !without(r11Stream) {
-		delete(p.attached, r)
-	}
-}
+// DetachAll detaches all sessions from joiner r. Call it if r leaves before it is required.
+func (p *Primary) DetachAll(r Replica) { delete(p.attached, r) }
 
 // AttachedAt reports whether backup r has reported that the client of session n is connected to it.
 func (p *Primary) AttachedAt(r Replica, n Session) bool { return p.attached[r][n] }

@@ -172,12 +172,16 @@ func TestStaleDetachConfirmationIsIgnored(t *testing.T) {
 	}
 }
 
-func TestNewStreamDetachesAllSessions(t *testing.T) {
-	p, b, number := detached(t)
+func TestDetachAll(t *testing.T) {
+	p, _, _ := detached(t)
 	p.DetachAll("S2")
 	if p.Attached(2) || len(p.DetachedAt(2)) != 1 {
 		t.Error("session is still attached after DetachAll")
 	}
+}
+
+func TestNewStreamRepeatsDetachRequest(t *testing.T) {
+	p, b, number := detached(t)
 	if again := b.Attached(); !slices.Equal(again, []Session{1, 2}) || b.Detached(1) || b.Detached(2) {
 		t.Errorf("Attached = %v, want sessions 1 and 2 still attached at the backup", again)
 	}

@@ -21,7 +21,6 @@ const (
 	i5AnyEpoch       rule = "I5 no silent loss: clients check every later epoch"
 	i5Stable         rule = "I5 no silent loss: clients detect lost stable entries"
 	i5BackupRefuses  rule = "I5 no silent loss: backups refuse to drop stable entries"
-	r11Stream        rule = "R11 session tracking: a new stream detaches all sessions"
 	r11Epoch         rule = "R11 session tracking: a new epoch detaches all sessions"
 	r11Session       rule = "R11 session tracking: a new session is detached"
 	r11Attached      rule = "R11 session tracking: a takeover waits for attached sessions"

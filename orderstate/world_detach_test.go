@@ -57,7 +57,6 @@ func (w *world) stream(name, _, _ string) error {
 	if r == nil || r.dead || r.backup == nil || r.takeover != nil {
 		return fmt.Errorf("%w: stream: %s is not a live backup", errWorld, name)
 	}
-	w.sendToPrimary(r, "hello", func(p *replica) { p.primary.DetachAll(r.name) })
 	for _, n := range r.backup.Attached() {
 		again := w.attach
 		if r.backup.attached[n].number != 0 {

@@ -95,13 +95,12 @@ func (w *world) connect(a, b int8) {
 	}
 }
 
-// resendAttachments models a new replication stream: the primary forgets which clients are
-// connected to backup i, and the backup reports each of them again as connected or disconnected.
+// resendAttachments models a new replication stream: backup i reports each of its clients again as
+// connected or disconnected.
 func (w *world) resendAttachments(i, to int8) {
 	if !w.scope.Attaching || w.replicas[to].primary == nil {
 		return
 	}
-	w.r(to).primary.DetachAll(replicaName(i))
 	r := w.r(i)
 	for _, n := range r.backup.Attached() {
 		if r.answered[sourceOf(n)] != 0 {

@@ -35,10 +35,6 @@ var redundant = []Mutant{
 		"a backup sends acknowledgements only to the primary of their epoch",
 	},
 	{
-		"R11 session tracking: a new stream detaches all sessions", "detached3",
-		"the backup keeps its attachments, and the model never reorders messages across streams",
-	},
-	{
 		"R12.4 sync-before-serve", "detached5",
 		"replies wait for detached backups, and a backup that is behind the epoch's start waits for all sessions",
 	},

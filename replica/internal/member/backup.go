@@ -64,8 +64,8 @@ func (bk *backup) isAttachable(cs *ClientStream) bool {
 	return s == nil || s.until == 0
 }
 
-// reportSessions reports every session on a new replication stream, where the primary initially
-// treats all sessions as detached.
+// reportSessions reports every session on a new replication stream, because the previous stream may
+// have lost some reports.
 func (bk *backup) reportSessions() {
 	bk.attachAll()
 	for _, s := range bk.state.Attached() {

@@ -111,7 +111,6 @@ func (tr *Tracker) Connect(h Hello, in Input) *Peer {
 	}
 	p.process, p.standing, p.lostAt = h.Process, h.Standing, 0
 	p.stream = stream{open: true, lastRecv: in.Now}
-	tr.order.DetachAll(p.ID)
 	if s := &p.stream; p.IsJoining() {
 		s.received = tr.order.History().CompactedTo()
 		if tr.hasRetained(in.Floor) {
