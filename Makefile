@@ -219,6 +219,13 @@ bench: ## run the Go benchmarks, then compare calls with plain gRPC; BENCHFLAGS=
 bench-compare: ## compare the Go benchmarks with BASE=<commit> (HEAD) using benchstat; accepts COUNT, BENCH
 	@BENCHTIME=$(BENCHTIME) tools/bench-compare.sh $(BENCHSTAT)
 
+.PHONY: bench-defaults bench-readme
+bench-defaults: ## print the default configuration's ratios to hashicorp/raft as name=value lines (5 minutes)
+	@go -C bench run . defaults $(BENCHFLAGS)
+
+bench-readme: ## write the README's table and plot from FIGURES, a file with the output of bench-defaults, or a new run
+	@$(if $(FIGURES),cat $(FIGURES),$(MAKE) bench-defaults) | go -C bench run . readme
+
 bench-quick: ## print ratios to plain gRPC and hashicorp/raft as name=value lines (2 minutes)
 	@go -C bench run . quick $(BENCHFLAGS)
 

@@ -74,13 +74,13 @@ var categories = []category{
 		[]string{nodePackage + "sendToBackup", nodePackage + "(*primaryLoop).nullMessageLoop",
 			nodePackage + "(*incarnation).replicate", nodePackage + "(*incarnation).receiveFromBackup",
 			nodePackage + "(*incarnation).startAcks", nodePackage + "(*peerServer)"}},
-	{"handler execution",
-		[]string{nodePackage + "(*incarnation).executeLoop", library + "replica/internal/executor.",
-			library + "bench.(*adder)", "main.(*adder)"}},
+	// Only the handlers themselves: on the primary, an executor frame encloses the whole call.
+	{"handler execution", []string{"main.(*adder).Add", "main.(*adder).add", "main.(*adder).Repeat", "main.tableKV."}},
 }
 
 // fallbackCategories classify the remaining stacks by their innermost matching frame.
 var fallbackCategories = []category{
+	{"turns: executor", []string{library + "replica/internal/executor."}},
 	{"the rest of the library",
 		[]string{library + "replica", library + "transport.", library + "interceptor.", library + "internal/",
 			library + "election."}},

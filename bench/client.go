@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/signal"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -26,6 +27,7 @@ const (
 // clientMain runs the client subcommand, which generates load on request until stdin is closed.
 func clientMain(cfg clientConfig, in io.Reader, out io.Writer) error {
 	signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
+	defer runtime.KeepAlive(newBallast(cfg.ballast))
 	s, _ := findSystem(cfg.system)
 	if s.workload.kv {
 		return ycsbClientMain(s, cfg, in, out)

@@ -35,6 +35,7 @@ type (
 		// only the first server.
 		Attempt    time.Duration `json:"attempt"`
 		Program    string        `json:"-"` // executable of the child processes; empty for this one
+		NoBallast  bool          `json:"-"` // set where memory is measured; see ballastSize
 		JSON       bool          `json:"-"`
 		Profile    string        `json:"-"` // output directory; empty disables profiling
 		ProfileFor time.Duration `json:"-"`
@@ -51,6 +52,8 @@ type (
 		filled      int
 		bulk        int
 		turn        time.Duration
+		ballast     bool
+		tls         bool // set by withTLS
 	}
 	clientConfig struct {
 		system      string
@@ -64,6 +67,8 @@ type (
 		think       time.Duration
 		streams     bool
 		attempt     time.Duration
+		ballast     bool
+		tls         bool // set by withTLS
 	}
 	breakdownConfig struct {
 		dir      string
@@ -76,6 +81,7 @@ const (
 	callersUsage = "comma-separated `numbers` of concurrent callers to measure"
 	tightUsage   = "use election and failure timeouts of about 100 ms"
 
+	ballastUsage  = "collect garbage only after at least 64 MiB of allocations"
 	streamsUsage  = "exchange messages on one stream per caller instead of making unary calls"
 	sessionsUsage = "number of client connections, each with its own session"
 	turnUsage     = "extra CPU time that the handler spends on each call"
@@ -194,6 +200,7 @@ func parseServer(args []string, errOut io.Writer) (cfg serverConfig, err error) 
 		f.IntVar(&cfg.filled, "filled", 0, "number of `keys` to prefill")
 		f.IntVar(&cfg.bulk, "bulk", 0, "`MiB` of filler in each snapshot")
 		f.DurationVar(&cfg.turn, "turn", 0, turnUsage)
+		f.BoolVar(&cfg.ballast, "ballast", false, ballastUsage)
 		etcdVars(f, &cfg.etcd, &cfg.group)
 	}, func() error {
 		return errors.Join(checkSystem(cfg.system),
@@ -221,6 +228,7 @@ func parseClient(args []string, errOut io.Writer) (cfg clientConfig, err error) 
 		f.BoolVar(&cfg.streams, "streams", false, streamsUsage)
 		f.DurationVar(&cfg.attempt, "attempt", 0,
 			"Raft systems: timeout before trying the next server; 0 uses only the first server")
+		f.BoolVar(&cfg.ballast, "ballast", false, ballastUsage)
 		etcdVars(f, &cfg.etcd, &cfg.group)
 	}, func() error {
 		return errors.Join(checkSystem(cfg.system), errorIf(len(cfg.servers) == 0, "-servers is required"),

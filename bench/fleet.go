@@ -42,6 +42,9 @@ func startFleet(ctx context.Context, s system, cfg config, etcd string) (f *flee
 		"-etcd", etcd, "-group", fmt.Sprintf("bench-%s-%x", s.name, time.Now().UnixNano()),
 	}}
 	f.common = appendFlag(f.common, "-delay", cfg.Delay)
+	if cfg.Program == "" && !cfg.NoBallast { // older revisions lack the flag
+		f.common = append(f.common, "-ballast")
+	}
 	if !s.raft && cfg.Groups > 1 {
 		f.common = appendFlag(f.common, "-groups", cfg.Groups)
 	}

@@ -145,7 +145,7 @@ func writeJoins(dir string, cond *conditions, found []resultRow) error {
 }
 
 func (c joinCase) config() config {
-	return config{Replicas: 3, Request: 100, Deadline: gapBound, Think: gapThink, Bulk: c.bulk}
+	return config{Replicas: 3, Request: 100, Deadline: gapBound, Think: gapThink, Bulk: c.bulk, NoBallast: true}
 }
 
 // run repeats the scenario on one fleet.

@@ -6,9 +6,9 @@
 // closed loop. Short measurement windows alternate between plain gRPC and the other systems, so
 // that changes in machine speed cancel out of the ratios.
 //
-// README.md describes the method and the subcommands: quick, streams, revisions, peers, passive,
-// keys, stock, nested, disks, scale, idle, ycsb, failover, hung, joins, soak and breakdown. To add
-// a system, extend the systems table in system.go.
+// README.md describes the method and the subcommands: defaults, readme, quick, streams, revisions,
+// peers, passive, keys, stock, nested, disks, scale, idle, ycsb, failover, hung, joins, soak and
+// breakdown. To add a system, extend the systems table in system.go.
 package main
 
 import (
@@ -49,6 +49,10 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		if cfg, err = parseBreakdown(args[1:], errOut); err == nil {
 			err = breakdownMain(cfg, out)
 		}
+	case "defaults":
+		err = defaultsMain(args[1:], out, errOut)
+	case "readme":
+		err = readmeMain(args[1:], in, errOut)
 	case "quick":
 		err = quickMain(args[1:], out, errOut)
 	case "keys":

@@ -124,6 +124,12 @@ func TestCategorize(t *testing.T) {
 		{"handler execution",
 			[]string{"main.(*adder).Add", nodePackage + "(*incarnation).executeLoop", grpc + ".(*Server).processRPC"}},
 		{"the rest of the library",
+			[]string{library + "replica/internal/server.(*call).turn",
+				library + "replica/internal/executor.(*Method).Invoke"}},
+		{"turns: executor",
+			[]string{library + "replica/internal/executor.(*Turn).Run",
+				library + "replica/internal/server.(*call).turn"}},
+		{"the rest of the library",
 			[]string{"context.WithCancel", library + "transport.(*call).next", grpc + ".(*ClientConn).Invoke"}},
 		{"the rest of gRPC",
 			[]string{"runtime.memmove", grpc + ".(*clientStream).SendMsg", library + "transport.(*call).run", grpc +

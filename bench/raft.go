@@ -60,7 +60,8 @@ func raftSystem(name string, starter nodeStarter) system {
 			if err != nil {
 				return nil, err
 			}
-			s := &consensusServer{adder: app, server: grpc.NewServer(), name: cfg.name, addr: addr, start: start}
+			s := &consensusServer{adder: app, server: grpc.NewServer(serverCredentials(cfg.tls)...), name: cfg.name,
+				addr: addr, start: start}
 			counter.RegisterCounterServer(s.server, s)
 			if app.kv {
 				kv.RegisterKVServer(s.server, raftKV{server: s})

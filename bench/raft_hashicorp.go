@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"io"
 	"net"
@@ -17,8 +18,8 @@ import (
 	"github.com/understudy-rpc/understudy/bench/counter"
 )
 
-// hashicorp is a hashicorp/raft node with default settings and its own TCP transport. It stores
-// everything in memory, or uses raft-wal and snapshot files.
+// hashicorp is a hashicorp/raft node with its own TCP transport, and default settings except for
+// snapshots. It stores everything in memory, or uses raft-wal and snapshot files.
 type hashicorp struct {
 	*adder
 	raft      *raft.Raft
@@ -31,6 +32,9 @@ type hashicorp struct {
 const (
 	hashicorpPool    = 3 // connections per peer, as in the library's examples
 	hashicorpTimeout = 10 * time.Second
+	// snapshotEntries is how often an Understudy replica checkpoints a small state. By default
+	// hashicorp/raft takes no snapshot in its first two minutes, and its log only grows.
+	snapshotEntries = 1 << 16
 )
 
 func startHashicorp(cfg serverConfig, app *adder, m *meter) (string, startNode, error) {
@@ -54,8 +58,11 @@ func newHashicorp(cfg serverConfig, app *adder, m *meter, onDisk bool) (string, 
 	}
 	n := &hashicorp{adder: app, logged: &eventLog{}}
 	log := hclog.New(&hclog.LoggerOptions{Level: hclog.Error, Output: n.logged})
-	n.transport = raft.NewNetworkTransportWithLogger(hashicorpStream{m.listenPeers(lis), m}, hashicorpPool,
-		hashicorpTimeout, log)
+	stream := hashicorpStream{m.listenPeers(lis), m, cfg.tls}
+	if cfg.tls {
+		stream.Listener = tls.NewListener(stream.Listener, tlsConfig())
+	}
+	n.transport = raft.NewNetworkTransportWithLogger(stream, hashicorpPool, hashicorpTimeout, log)
 	return lis.Addr().String(), func(_ context.Context, self peer, all []peer) (consensusNode, error) {
 		c := raft.DefaultConfig()
 		c.LocalID, c.Logger = raft.ServerID(self.Name), log
@@ -82,8 +89,9 @@ func newHashicorp(cfg serverConfig, app *adder, m *meter, onDisk bool) (string, 
 		}
 		n.nodes = len(all)
 		if app.kv {
-			return n.startKV(c, store, snapshots)
+			return n.startKV(c, self, store, snapshots)
 		}
+		c.SnapshotThreshold, c.SnapshotInterval = snapshotEntries, time.Second
 		n.raft, err = raft.NewRaft(c, hashicorpFSM{app}, store, store, snapshots, n.transport)
 		return n, err
 	}, nil
@@ -181,11 +189,16 @@ func (hashicorpSnapshot) Release() {}
 type hashicorpStream struct {
 	net.Listener
 	meter *meter
+	tls   bool
 }
 
 // Dial implements raft.StreamLayer.
 func (s hashicorpStream) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	return s.meter.dialPeer(ctx, string(addr))
+	conn, err := s.meter.dialPeer(ctx, string(addr))
+	if err == nil && s.tls {
+		conn = tls.Client(conn, tlsConfig())
+	}
+	return conn, err
 }

@@ -6,6 +6,7 @@ import (
 	"net"
 	"os"
 	"os/signal"
+	"runtime"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
@@ -13,6 +14,7 @@ import (
 // serverMain runs the server subcommand: one server of a system, until stdin is closed.
 func serverMain(cfg serverConfig, in io.Reader, out, _ io.Writer) error {
 	signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
+	defer runtime.KeepAlive(newBallast(cfg.ballast))
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	s, _ := findSystem(cfg.system)

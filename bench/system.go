@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy"
@@ -109,7 +110,7 @@ func onDisk(s system) system {
 }
 
 func findSystem(name string) (system, bool) {
-	for _, s := range slices.Concat(systems, ycsbSystems) {
+	for _, s := range slices.Concat(systems, ycsbSystems, defaultsSystems) {
 		if s.name == name {
 			return s, true
 		}
@@ -163,13 +164,14 @@ func dialWindows(cfg clientConfig, m *meter) (*grpc.ClientConn, error) {
 
 func dialServer(cfg clientConfig, m *meter, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+cfg.servers[0],
-		append(opts, grpc.WithContextDialer(m.dial), insecureCredentials)...)
+		append(opts, grpc.WithContextDialer(m.dial), clientCredentials(cfg.tls))...)
 }
 
 var insecureCredentials = grpc.WithTransportCredentials(insecure.NewCredentials())
 
 // mode is the configuration shared by all replicas of a group.
 type mode struct {
+	unset   bool // the replicas keep the default level
 	level   understudy.Level
 	passive bool
 	stock   bool
@@ -189,7 +191,8 @@ func understudyIn(replicaMode mode, name string, opts ...transport.Option) syste
 			return newReplicas(cfg, replicaMode, app, m)
 		},
 		dial: func(cfg clientConfig, m *meter) (*grpc.ClientConn, error) {
-			options := append(interceptor.DialOptions(opts...), grpc.WithContextDialer(m.dial), insecureCredentials)
+			options := append(interceptor.DialOptions(opts...), grpc.WithContextDialer(m.dial),
+				clientCredentials(cfg.tls))
 			return grpc.NewClient("replicated://"+cfg.etcd+"/"+cfg.group, options...)
 		},
 	}
@@ -219,11 +222,19 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 			return nil, err
 		}
 	}
+	var peerTLS credentials.TransportCredentials
+	if cfg.tls {
+		peerTLS = credentials.NewTLS(tlsConfig())
+	}
 	options := []replica.Option{replica.WithJournal(j), replica.WithName(cfg.name),
-		replica.WithLevel(replicaMode.level),
-		replica.WithPeerListener(m.listenPeers(peers), nil, nil), replica.WithPeerDialer(m.dialPeer),
+		replica.WithPeerListener(m.listenPeers(peers), peerTLS, peerTLS), replica.WithPeerDialer(m.dialPeer),
 		replica.WithMultiplexing(),
 		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(onFailover)}
+	if replicaMode.unset { // these are about to become the defaults
+		options = append(options, replica.WithLevel(understudy.Stable), replica.WithMinInSync(2))
+	} else {
+		options = append(options, replica.WithLevel(replicaMode.level))
+	}
 	if cfg.tight {
 		options = append(options, replica.WithFailureTimeout(tightElection))
 	}
@@ -238,7 +249,7 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 	if err != nil {
 		return nil, errors.Join(err, j.Close())
 	}
-	s := grpc.NewServer(interceptor.ServerOptions(r)...)
+	s := grpc.NewServer(append(interceptor.ServerOptions(r), serverCredentials(cfg.tls)...)...)
 	app.register(r.Registrar(s))
 	return &replicaServer{app, r, s, logged, takeover, j}, nil
 }

@@ -15,6 +15,7 @@ type usage struct {
 	Allocs     uint64        `json:"allocs"`
 	AllocBytes uint64        `json:"alloc_bytes"`
 	GCs        uint64        `json:"gcs"`
+	DiskBytes  uint64        `json:"disk_bytes"` // written to storage; 0 without /proc
 	Flows      flows         `json:"flows"`
 }
 
@@ -31,6 +32,7 @@ func readUsage(m *meter) (usage, error) {
 		Switches: uint64(ru.Nvcsw) + uint64(ru.Nivcsw),
 		Allocs:   mem.Mallocs, AllocBytes: mem.TotalAlloc, GCs: uint64(mem.NumGC),
 	}
+	_, _ = fmt.Sscan(firstLine("/proc/self/io", "write_bytes"), &u.DiskBytes)
 	if m != nil {
 		u.Flows = m.flows()
 	}
@@ -41,7 +43,7 @@ func (u usage) since(before usage) usage {
 	return usage{
 		User: u.User - before.User, System: u.System - before.System, Switches: u.Switches - before.Switches,
 		Allocs: u.Allocs - before.Allocs, AllocBytes: u.AllocBytes - before.AllocBytes, GCs: u.GCs - before.GCs,
-		Flows: u.Flows.since(before.Flows),
+		DiskBytes: u.DiskBytes - before.DiskBytes, Flows: u.Flows.since(before.Flows),
 	}
 }
 
@@ -50,8 +52,22 @@ func (u usage) plus(v usage) usage {
 	return usage{
 		User: u.User + v.User, System: u.System + v.System, Switches: u.Switches + v.Switches,
 		Allocs: u.Allocs + v.Allocs, AllocBytes: u.AllocBytes + v.AllocBytes, GCs: u.GCs + v.GCs,
-		Flows: flows{Accepted: u.Flows.Accepted.plus(v.Flows.Accepted), Peers: u.Flows.Peers.plus(v.Flows.Peers)},
+		DiskBytes: u.DiskBytes + v.DiskBytes,
+		Flows:     flows{Accepted: u.Flows.Accepted.plus(v.Flows.Accepted), Peers: u.Flows.Peers.plus(v.Flows.Peers)},
 	}
+}
+
+// ballastSize is the minimum heap of every server and client. With Go's minimum of 4 MiB, garbage
+// collection would dominate the CPU time of a process that has almost no state.
+const ballastSize = 64 << 20
+
+// newBallast returns memory that only delays garbage collection, or nil if it is not wanted. It is
+// never touched or scanned.
+func newBallast(wanted bool) []byte {
+	if !wanted {
+		return nil
+	}
+	return make([]byte, ballastSize)
 }
 
 // liveMemory returns the size of the heap and stacks after garbage collection, in bytes.

@@ -30,6 +30,7 @@ type ycsbLoad struct {
 	Records int     `json:"records"`
 	Reads   float64 `json:"reads"` // the fraction of operations that are reads
 	Rate    float64 `json:"rate"`  // offered operations per second; 0 keeps all workers busy
+	Limit   int     `json:"limit"` // if set, the window ends early after this many operations
 }
 
 // ycsbReport holds the client's measurements for one window.
@@ -138,7 +139,7 @@ func (c *ycsbClient) offer(
 	ctx context.Context, queue chan<- operation, l ycsbLoad, at time.Time, d time.Duration,
 ) (writes int) {
 	keys := generator.NewScrambledZipfian(0, int64(l.Records-1), generator.ZipfianConstant)
-	for end := at.Add(d); at.Before(end) && ctx.Err() == nil; {
+	for n, end := 0, at.Add(d); at.Before(end) && ctx.Err() == nil && (l.Limit == 0 || n < l.Limit); n++ {
 		op := operation{key: recordKey(keys.Next(c.random)), read: c.random.Float64() < l.Reads, intended: at}
 		if !op.read {
 			writes++

@@ -3,9 +3,11 @@ package main
 import (
 	"bufio"
 	"context"
+	"encoding/binary"
 	"errors"
 	"io"
 	"maps"
+	"math"
 	"sync"
 	"sync/atomic"
 
@@ -115,19 +117,27 @@ type hashicorpKV struct {
 	*hashicorp
 	caughtUp atomic.Uint64 // the last term in which this node has completed a barrier
 
+	// Only Apply uses these fields.
+	logged        int     // bytes since the last snapshot
+	snapshotRatio float64 // of logged to the state's size, at which the next one is due
+
 	recordsMu sync.RWMutex
 	records   map[string]*kv.Record
 }
 
 // startKV starts the node with the library's options for throughput: batched writes, and a cache of
 // recent entries in front of the log.
-func (n *hashicorp) startKV(c *raft.Config, store hashicorpStore, snapshots raft.SnapshotStore) (consensusNode, error) {
+func (n *hashicorp) startKV(
+	c *raft.Config, self peer, store hashicorpStore, snapshots raft.SnapshotStore,
+) (consensusNode, error) {
+	c.SnapshotThreshold = math.MaxUint64 // see snapshotIfDue
 	c.BatchApplyCh, c.MaxAppendEntries = true, ycsbWorkers
 	log, err := raft.NewLogCache(2*ycsbWorkers, store)
 	if err != nil {
 		return nil, err
 	}
-	node := &hashicorpKV{hashicorp: n, records: map[string]*kv.Record{}}
+	node := &hashicorpKV{hashicorp: n, records: map[string]*kv.Record{},
+		snapshotRatio: 1 + float64(self.ID)/float64(n.nodes)} // so that the nodes take turns
 	n.raft, err = raft.NewRaft(c, node, log, store, snapshots, n.transport)
 	return node, err
 }
@@ -179,15 +189,28 @@ func (n *hashicorpKV) Apply(l *raft.Log) any {
 		n.records[r.GetKey()] = r
 	}
 	n.countWrite()
+	n.snapshotIfDue(len(l.Data))
 	return nil
+}
+
+// snapshotIfDue gives Raft the checkpoint policy of Understudy: a snapshot is due when the log has
+// twice the size of the state, and at least 32 MiB.
+func (n *hashicorpKV) snapshotIfDue(entrySize int) {
+	if n.logged += entrySize; n.logged >= max(32<<20, int(n.snapshotRatio*float64(len(n.records)*recordSize))) {
+		n.logged, n.snapshotRatio = 0, 2
+		go n.raft.Snapshot() // waits for this goroutine, and logs a failure
+	}
 }
 
 // Snapshot implements raft.FSM.
 func (n *hashicorpKV) Snapshot() (raft.FSMSnapshot, error) {
 	n.recordsMu.RLock()
 	defer n.recordsMu.RUnlock()
-	records := maps.Clone(n.records)
+	records, writes := maps.Clone(n.records), n.adder.state().Adds
 	return hashicorpSnapshot(func(w io.Writer) error {
+		if err := binary.Write(w, binary.BigEndian, writes); err != nil {
+			return err
+		}
 		for _, r := range records {
 			if _, err := protodelim.MarshalTo(w, r); err != nil {
 				return err
@@ -197,10 +220,13 @@ func (n *hashicorpKV) Snapshot() (raft.FSMSnapshot, error) {
 	}), nil
 }
 
-// Restore implements raft.FSM. It does not restore the count of writes, so a node that needs a
-// snapshot fails the benchmark.
+// Restore implements raft.FSM.
 func (n *hashicorpKV) Restore(snapshot io.ReadCloser) error {
 	defer snapshot.Close()
+	var writes uint64
+	if err := binary.Read(snapshot, binary.BigEndian, &writes); err != nil {
+		return err
+	}
 	records := map[string]*kv.Record{}
 	for in := bufio.NewReader(snapshot); ; {
 		r := new(kv.Record)
@@ -213,7 +239,9 @@ func (n *hashicorpKV) Restore(snapshot io.ReadCloser) error {
 	}
 	n.recordsMu.Lock()
 	defer n.recordsMu.Unlock()
-	n.records = records
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.records, n.summary.Adds = records, writes
 	return nil
 }
 

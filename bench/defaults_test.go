@@ -1,0 +1,39 @@
+package main
+
+import (
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts processes")
+	}
+	var output strings.Builder
+	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200"}
+	if err := defaultsMain(short, &output, io.Discard); err != nil {
+		t.Fatal(err)
+	}
+	root := t.TempDir()
+	readme, dir := filepath.Join(root, "README.md"), filepath.Join(root, "bench")
+	begin, end := sectionMarkers("defaults")
+	if err := os.WriteFile(readme, []byte("before\n"+begin+"old"+end+"\nafter"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	args := []string{"-folder", dir}
+	if err := readmeMain(args, strings.NewReader("cpu_x_raft_64=1\n"), io.Discard); err == nil {
+		t.Error("the output of an incomplete run was accepted")
+	}
+	if err := readmeMain(args, strings.NewReader(output.String()), io.Discard); err != nil {
+		t.Fatal(err)
+	}
+	b, err := os.ReadFile(readme)
+	for _, want := range []string{"before\n", "\nafter", parseFigures(output.String()).cell("tls_cpu_x_raft_64")} {
+		if !strings.Contains(string(b), want) || want == "" {
+			t.Errorf("README lacks %q; error: %v\n%s", want, err, b)
+		}
+	}
+}
