@@ -131,6 +131,10 @@ test-shards bench-shards:
 drills: ## run the availability drills with real processes; DRILLS="freeze reset" selects drills
 	@cd test/drills && go test -count=1 -timeout 30m -parallel 4 -drills "$(or $(DRILLS),all)"
 
+.PHONY: test-network
+test-network: ## run the network trials in namespaces (4 minutes); needs iproute2 and nftables; TRIALS="loss-5 …" selects trials
+	@go -C test run ./cmd/network $(NETWORKFLAGS) $(TRIALS)
+
 .PHONY: test-ui
 test-ui: ## kill a primary under the status page; needs Node.js and CHROMIUM (/usr/bin/chromium); accepts SCREENSHOT
 	cd test/ui && npm install --no-package-lock --silent && SCREENSHOT=$(abspath $(SCREENSHOT)) node --test ui.test.mjs

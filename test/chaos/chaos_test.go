@@ -29,7 +29,7 @@ func inside(t *testing.T, args ...string) bool {
 	if err := CheckNamespaces(); err != nil {
 		t.Skip(err)
 	}
-	if err := Enter(append([]string{"-test.run=^" + t.Name() + "$", "-test.v"}, args...)); err != nil {
+	if err := Enter(append([]string{"-test.run=^" + t.Name() + "$", "-test.v"}, args...), os.Stdout); err != nil {
 		t.Error(err)
 	}
 	return false

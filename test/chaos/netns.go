@@ -7,11 +7,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"os/signal"
 	"runtime"
-	"slices"
 	"strings"
 	"syscall"
 
@@ -29,14 +29,14 @@ func Inside() bool { return os.Getenv(insideVariable) != "" }
 // Enter re-executes this program with args in new network and mount namespaces (and a user
 // namespace, unless it is root), and waits for it. The kernel removes everything created there when
 // the last process exits, so nothing leaks even if this program is killed.
-func Enter(args []string) error {
+func Enter(args []string, stdout io.Writer) error {
 	self, err := os.Executable()
 	if err != nil {
 		return err
 	}
 	cmd := exec.Command(self, args...)
 	cmd.Env = append(os.Environ(), insideVariable+"=1")
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, stdout, os.Stderr
 	cmd.SysProcAttr = namespaces()
 	cmd.SysProcAttr.Pdeathsig = syscall.SIGTERM
 	runtime.LockOSThread() // Pdeathsig fires when this thread exits
@@ -76,6 +76,7 @@ func namespaces() *syscall.SysProcAttr {
 // rule, but needs no packet filter.
 type namespaceNet struct {
 	hosts   []string
+	numbers map[string]int // the last byte of each host's addresses
 	dropped map[pair]bool
 }
 
@@ -91,34 +92,62 @@ func newNamespaceNet(hosts ...string) (*namespaceNet, error) {
 	if err := unix.Mount("tmpfs", "/run", "tmpfs", 0, ""); err != nil {
 		return nil, fmt.Errorf("chaos: mount /run: %w", err)
 	}
-	l := &namespaceNet{hosts: hosts, dropped: map[pair]bool{}}
-	outside := []string{
+	n := &namespaceNet{hosts: hosts, numbers: map[string]int{}, dropped: map[pair]bool{}}
+	for i, h := range hosts {
+		n.numbers[h] = 10 + i
+	}
+	if err := ip("", []string{
 		"link set lo up",
 		"link add bridge type bridge",
 		"addr add 10.0.0.1/24 dev bridge",
 		"link set bridge up",
-	}
-	for _, h := range hosts {
-		outside = append(outside,
-			"netns add "+h,
-			fmt.Sprintf("link add to-%s type veth peer name eth0 address %s netns %s", h, l.mac(h), h),
-			fmt.Sprintf("link set to-%s master bridge up", h))
-	}
-	if err := ip("", outside); err != nil {
+	}); err != nil {
 		return nil, err
 	}
+	return n, n.attach(hosts...)
+}
+
+// port returns the name of the bridge's interface that leads to a host.
+func port(host string) string { return "to-" + host }
+
+// attach creates the namespaces of the hosts, and waits until their links are up.
+func (n *namespaceNet) attach(hosts ...string) error {
 	for _, h := range hosts {
-		inside := []string{"link set lo up", "addr add " + l.addr(h) + "/24 dev eth0", "link set eth0 up"}
-		for _, other := range hosts {
+		outside := []string{
+			"netns add " + h,
+			fmt.Sprintf("link add %s type veth peer name eth0 address %s netns %s", port(h), n.mac(h), h),
+			fmt.Sprintf("link set %s master bridge up", port(h)),
+		}
+		// Without segmentation offload, a packet filter sees packets of their real size.
+		inside := []string{"link set lo up", "addr add " + n.addr(h) + "/24 dev eth0",
+			"link set eth0 gso_max_segs 1 up"}
+		for _, other := range n.hosts {
 			if other != h {
-				inside = append(inside, l.neighbour(h, other))
+				inside = append(inside, n.neighbour(h, other))
 			}
 		}
-		if err := ip(h, inside); err != nil {
-			return nil, err
+		if err := errors.Join(ip("", outside), ip(h, inside)); err != nil {
+			return err
 		}
 	}
-	return l, process.Poll(context.Background(), recoveryTimeout, l.checkLinksUp)
+	return process.Poll(context.Background(), recoveryTimeout, n.checkLinksUp)
+}
+
+// replace gives a host a new namespace, which knows none of its connections, as after a reboot.
+func (n *namespaceNet) replace(host string, newAddress bool) error {
+	if err := ip("", []string{"link del " + port(host), "netns del " + host}); err != nil {
+		return err
+	}
+	if newAddress {
+		n.numbers[host] += len(n.hosts)
+	}
+	var inbound []pair
+	for _, other := range n.hosts {
+		if other != host {
+			inbound = append(inbound, pair{other, host})
+		}
+	}
+	return errors.Join(n.apply(inbound), n.attach(host))
 }
 
 // checkLinksUp returns an error until all bridge ports are up. The kernel detects the carrier
@@ -144,10 +173,9 @@ func (n *namespaceNet) String() string {
 	return fmt.Sprintf("%d network namespaces on a bridge", len(n.hosts))
 }
 
-func (n *namespaceNet) number(host string) int  { return slices.Index(n.hosts, host) + 10 }
-func (n *namespaceNet) addr(host string) string { return fmt.Sprintf("10.0.0.%d", n.number(host)) }
+func (n *namespaceNet) addr(host string) string { return fmt.Sprintf("10.0.0.%d", n.numbers[host]) }
 func (n *namespaceNet) mac(host string) string {
-	return fmt.Sprintf("02:00:00:00:00:%02x", n.number(host))
+	return fmt.Sprintf("02:00:00:00:00:%02x", n.numbers[host])
 }
 func (n *namespaceNet) on(host string) []string { return []string{"ip", "netns", "exec", host} }
 

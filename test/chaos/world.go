@@ -63,6 +63,7 @@ type node struct {
 	w           *world
 	group       *group // nil for etcd
 	host        string
+	args        []string         // further flags of a ledger process
 	process     *process.Process // nil while killed
 	child       *ledger.Process  // control interface of process; nil for etcd
 	stopped     bool
@@ -75,6 +76,7 @@ type node struct {
 	// Guarded by world.mu:
 	status replica.Status  // replicas only
 	ledger *cluster.Ledger // clients only: the current process's history
+	reads  []ledger.Call   // clients only
 }
 
 // A world is the cluster for one scenario: etcd and one or two groups with their clients.
@@ -108,53 +110,58 @@ func newWorld(
 	ctx context.Context, net network, rng *rand.Rand, s scenario, bin, dir string,
 ) (*world, error) {
 	w := &world{net: net, rng: rng, scenario: s, bin: bin, dir: dir}
-	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return w, err
-	}
 	w.etcds = w.nodes(nil, etcdHosts)
 	w.assignGroups()
+	return w, w.start(ctx)
+}
+
+// start starts the processes of all nodes and waits until the replicas are in sync.
+func (w *world) start(ctx context.Context) error {
+	if err := os.MkdirAll(w.dir, 0o755); err != nil {
+		return err
+	}
 	if w.disks != "" {
 		if err := w.mountDisks(); err != nil {
-			return w, err
+			return err
 		}
 	}
 	for _, n := range w.etcds { // a node is not ready until there is a quorum
 		if err := n.launch(); err != nil {
-			return w, err
+			return err
 		}
 	}
 	for _, n := range w.etcds {
 		if err := n.process.AwaitStart(ctx, recoveryTimeout); err != nil {
-			return w, err
+			return err
 		}
 	}
 	var err error
 	if w.etcd, err = election.Dial(strings.Split(w.endpoints(), ",")); err != nil {
-		return w, err
+		return err
 	}
 	for _, g := range w.groups {
 		g.store = election.NewEtcd(w.etcd, g.name)
 		for i, n := range g.replicas {
 			if err := n.start(ctx); err != nil {
-				return w, err
+				return err
 			}
 			if i == 0 { // the first replica creates the group
 				checkPrimary := func() error { _, err := g.primary(); return err }
 				if err := process.Poll(ctx, recoveryTimeout, checkPrimary); err != nil {
-					return w, err
+					return err
 				}
 			}
 		}
 	}
 	if err := process.Poll(ctx, recoveryTimeout, func() error { return w.checkHealthy(ctx) }); err != nil {
-		return w, err
+		return err
 	}
 	for _, n := range w.clients {
 		if err := n.start(ctx); err != nil {
-			return w, err
+			return err
 		}
 	}
-	return w, nil
+	return nil
 }
 
 // assignGroups divides the replica and client hosts among the groups.
@@ -240,10 +247,10 @@ func (w *world) close() error {
 }
 
 func (w *world) searchLogs() (found error) {
-	for _, h := range slices.Concat(replicaHosts, clientHosts) {
+	for _, h := range hosts(slices.Concat(w.replicas, w.clients)) {
 		path := filepath.Join(w.dir, h+".log")
 		log, err := os.Open(path)
-		if errors.Is(err, os.ErrNotExist) { // the host is unused
+		if errors.Is(err, os.ErrNotExist) { // the process never started
 			continue
 		}
 		if err != nil {
@@ -271,7 +278,7 @@ func (w *world) searchLogs() (found error) {
 
 func (w *world) endpoints() string {
 	var e []string
-	for _, h := range etcdHosts {
+	for _, h := range hosts(w.etcds) {
 		e = append(e, w.net.addr(h)+":2379")
 	}
 	return strings.Join(e, ",")
@@ -293,7 +300,7 @@ func (n *node) launch() error {
 	switch addr := n.w.net.addr(n.host); {
 	case n.isEtcd():
 		var nodes []string
-		for _, h := range etcdHosts {
+		for _, h := range hosts(n.w.etcds) {
 			nodes = append(nodes, fmt.Sprintf("%s=http://%s:2380", h, n.w.net.addr(h)))
 		}
 		argv = append(argv, binary("etcd"), "-dir", filepath.Join(n.w.dir, n.host+".data"), "-name", n.host,
@@ -305,7 +312,7 @@ func (n *node) launch() error {
 		argv = append(argv, binary("ledger"), "replica", "-etcd", n.w.endpoints(), "-via", n.w.net.via(n.host),
 			"-group", n.group.name, "-name", n.host, "-host", addr, "-port", replicaPort, "-peer-port", peerPort,
 			"-level", n.w.level.String())
-		argv = append(argv, n.diskArguments("journal")...)
+		argv = append(argv, slices.Concat(n.diskArguments("journal"), n.args)...)
 		if n.w.tables {
 			argv = append(argv, "-tables")
 		}
@@ -321,11 +328,14 @@ func (n *node) launch() error {
 		n.w.mu.Unlock()
 		argv = append(argv, binary("ledger"), "client", "-etcd", n.w.endpoints(), "-via", n.w.net.via(n.host),
 			"-group", n.group.name, "-name", history.Client)
-		return n.startChild(spec(history.Client, argv, log), func(e ledger.Event) {
+		return n.startChild(spec(history.Client, append(argv, n.args...), log), func(e ledger.Event) {
 			n.w.mu.Lock()
 			defer n.w.mu.Unlock()
 			if e.Call != nil {
 				history.Calls = append(history.Calls, *e.Call)
+			}
+			if e.Read != nil {
+				n.reads = append(n.reads, *e.Read)
 			}
 			if e.Received != nil {
 				history.Received = append(history.Received, *e.Received)

@@ -105,7 +105,7 @@ func buildAndRun(c chaos.Config, without string) error {
 			"-clocks=" + fmt.Sprint(c.Clocks), "-levels", levelNames(c.Levels), "-groups", fmt.Sprint(c.Groups),
 			"-disks", c.Disks, "-tables=" + fmt.Sprint(c.Tables),
 			"-faults", strings.Join(c.Faults, ";"),
-		})
+		}, os.Stdout)
 	}
 	if err != nil {
 		fmt.Fprintf(os.Stderr, "chaos: %v; logs are in %s\n", err, logs)

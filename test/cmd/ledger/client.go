@@ -36,12 +36,9 @@ type client struct {
 	progress chan struct{} // closed and replaced when a call succeeds
 }
 
-func newClient(etcd, group, name, relay string, link *ledger.Link, opts ...transport.Option) (*client, error) {
-	c := &client{name: name, link: link, direct: netfault.Via(relay),
+func newClient(name, relay string, link *ledger.Link) *client {
+	return &client{name: name, link: link, direct: netfault.Via(relay),
 		draining: make(chan struct{}), progress: make(chan struct{})}
-	var err error
-	c.conn, err = connect(etcd, group, relay, c.dial, append(opts, transport.WithMonitor(&c.monitor))...)
-	return c, err
 }
 
 // dial connects to addr, applying the routes set by DoRoute.
@@ -133,15 +130,21 @@ func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
 			return
 		case <-time.After(load.Pause):
 		}
-		c.mu.Lock()
-		c.started++
-		call := ledger.Call{Call: c.started}
-		c.mu.Unlock()
-
-		ctx, cancel := context.WithTimeout(context.Background(), load.Deadline)
+		var call ledger.Call
+		var event ledger.Event
 		var err error
-		call.Start = process.Now()
-		call.Position, err = calls.Append(ctx, ledger.Entry{Client: c.name, Call: call.Call}, padding)
+		ctx, cancel := context.WithTimeout(context.Background(), load.Deadline)
+		if call.Start = process.Now(); load.Reads {
+			event.Read = &call
+			call.Position, err = calls.Length(ctx)
+		} else {
+			event.Call, call.Call = &call, c.countStarted()
+			payload := ""
+			if made%max(load.PadEvery, 1) == 0 {
+				payload = padding
+			}
+			call.Position, err = calls.Append(ctx, ledger.Entry{Client: c.name, Call: call.Call}, payload)
+		}
 		call.End = process.Now()
 		cancel()
 		if err != nil {
@@ -149,11 +152,19 @@ func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
 		}
 		// Report before the next call, so that the result is checked even if this process is
 		// killed.
-		c.link.Notify(ledger.Event{Call: &call})
+		c.link.Notify(event)
 		if call.Code == codes.OK {
 			c.countAccepted()
 		}
 	}
+}
+
+// countStarted returns the number of a new call.
+func (c *client) countStarted() uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.started++
+	return c.started
 }
 
 // countAccepted counts a successful call and wakes awaitAccepted.

@@ -74,6 +74,14 @@ func run() error {
 		appendDelay := flags.Duration("append-delay", 0, "duration of each unary call of -slow-client")
 		slowClient := flags.String("slow-client", "", "name of the client that -append-delay applies to")
 		restoreDelay := flags.Duration("restore-delay", 0, "duration of each Restore")
+		flags.BoolFunc("never-primary", "mark the replica never-primary", func(string) error {
+			replicaOptions = append(replicaOptions, replica.WithNeverPrimary())
+			return nil
+		})
+		flags.BoolFunc("stock-clients", "accept anonymous stock clients", func(string) error {
+			replicaOptions = append(replicaOptions, replica.WithStockClients(replica.Anonymous))
+			return nil
+		})
 		flags.Func("memory", "memory limit in bytes", func(s string) error {
 			limit, err := strconv.Atoi(s)
 			replicaOptions = append(replicaOptions, replica.WithMemoryLimit(limit))
@@ -98,8 +106,20 @@ func run() error {
 		}()
 		return r.serve(ctx, *etcd, *name, level, *minInSync, log)
 	case "client":
+		stock := flags.String("stock", "", "comma-separated addresses of replicas to call without the library")
+		flags.BoolFunc("fan-out", "send every request to all replicas", func(string) error {
+			clientOptions = append(clientOptions, transport.WithFanOut())
+			return nil
+		})
 		_ = flags.Parse(os.Args[2:])
-		c, err := newClient(*etcd, *group, *name, *relay, link, append(clientOptions, transport.WithLogger(log))...)
+		c := newClient(*name, *relay, link)
+		var err error
+		if *stock != "" {
+			c.conn, err = connectStock(*stock)
+		} else {
+			c.conn, err = connect(*etcd, *group, *relay, c.dial,
+				append(clientOptions, transport.WithLogger(log), transport.WithMonitor(&c.monitor))...)
+		}
 		if err != nil {
 			return err
 		}

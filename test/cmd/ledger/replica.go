@@ -112,7 +112,7 @@ func (m *member) serve(
 	if err != nil {
 		return err
 	}
-	s := grpc.NewServer(interceptor.ServerOptions(m.replica)...)
+	s := grpc.NewServer(append(interceptor.ServerOptions(m.replica), permitStockPings)...)
 	m.service.Register(m.replica.Registrar(s))
 	m.link.Notify(ledger.Event{Addr: lis.Addr().String()})
 	go m.watch(ctx)

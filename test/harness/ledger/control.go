@@ -61,6 +61,8 @@ type Load struct {
 	Pause    time.Duration `json:"pause"`    // between the calls of one caller
 	Deadline time.Duration `json:"deadline"` // per call
 	Padding  int           `json:"padding"`  // extra bytes per request
+	PadEvery int           `json:"every"`    // if set, only one call in this many has the padding
+	Reads    bool          `json:"reads"`    // the callers call Length instead of Append
 	Calls    int           `json:"calls"`    // per caller; 0 means until DoDrain
 	Chats    int           `json:"chats"`    // number of chat streams, which run until DoDrain
 	Timer    time.Duration `json:"timer"`    // if set, each call schedules an entry of TimerClient after this delay
@@ -82,6 +84,7 @@ type Event struct {
 	Heap     uint64            `json:"heap,omitempty"`     // live heap bytes, in the reply to DoExecuted
 	Dump     *Dump             `json:"dump,omitempty"`
 	Call     *Call             `json:"call,omitempty"` // a call completed, or a sent chat line was echoed
+	Read     *Call             `json:"read,omitempty"` // a call of Length completed; Position is its result
 	Received *Received         `json:"received,omitempty"`
 	Calls    uint64            `json:"calls,omitempty"` // number of calls that a client has started
 	Stats    *transport.Stats  `json:"stats,omitempty"`

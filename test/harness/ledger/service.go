@@ -204,9 +204,13 @@ func (svc *Service) Restore(r io.Reader) error {
 	return nil
 }
 
-const method = "/understudy.e2e.Journal/Append"
+const (
+	method       = "/understudy.e2e.Journal/Append"
+	lengthMethod = "/understudy.e2e.Journal/Length"
+)
 
 var desc = testservice.Describe("understudy.e2e.Journal", testservice.Unary("Append", (*Service).serveAppend),
+	testservice.Unary("Length", (*Service).length).ReadOnly(),
 	testservice.Unary("Transfer", (*Service).transfer), testservice.Unary("TransferOnPrimary", (*Service).transfer),
 	testservice.Streaming[*Service, *wrapperspb.StringValue, *wrapperspb.StringValue]("Chat", true, true,
 		(*Service).chat))
@@ -227,6 +231,15 @@ func (svc *Service) serveAppend(ctx context.Context, in *request) (*wrapperspb.U
 		return nil, err
 	}
 	return wrapperspb.UInt64(svc.append(ctx, e, padding)), nil
+}
+
+func (svc *Service) length(ctx context.Context, _ *request) (*wrapperspb.UInt64Value, error) {
+	if svc.tables {
+		return wrapperspb.UInt64(load[state](ctx, heads, ledgerKey).Length), nil
+	}
+	svc.mu.Lock()
+	defer svc.mu.Unlock()
+	return wrapperspb.UInt64(svc.state.Length), nil
 }
 
 // TimerClient is the client name in the entries that timers append.
@@ -262,4 +275,11 @@ func (c Client) Append(ctx context.Context, e Entry, padding string) (position u
 		return 0, err
 	}
 	return out.GetValue(), nil
+}
+
+// Length returns the number of entries. It is a read-only call.
+func (c Client) Length(ctx context.Context) (uint64, error) {
+	out := new(wrapperspb.UInt64Value)
+	err := c.conn.Invoke(ctx, lengthMethod, &request{Oneofs: []string{ledgerKey}}, out)
+	return out.GetValue(), err
 }

@@ -75,7 +75,8 @@ func (svc *Service) UseTables() (replica.Kind, []replica.Option) {
 		all = append(all, p)
 	}
 	return replica.Tables(all...), []replica.Option{
-		replica.WithKey(method, "oneofs"), replica.WithKey(chatMethod, keyHeader),
+		replica.WithKey(method, "oneofs"), replica.WithKey(lengthMethod, "oneofs"),
+		replica.WithKey(chatMethod, keyHeader),
 		replica.WithKey(transferMethod, "oneofs"), replica.WithKey(primaryMethod, "oneofs"),
 		replica.WithPrimaryOnly(primaryMethod),
 	}
