@@ -42,7 +42,7 @@ func openIn(fs vfs.FS, d journal.Durability) (*Journal, error) {
 
 // checkRecovery checks a crashed journal against h. It then appends a record and checks that the
 // record survives a second crash.
-func checkRecovery(fs *vfs.MemFS, d journal.Durability, h *journaltest.History, guaranteed int) error {
+func checkRecovery(fs *vfs.MemFS, d journal.Durability, h *journaltest.Workload, guaranteed int) error {
 	j, err := openIn(fs, d)
 	if err != nil {
 		return err
@@ -107,7 +107,7 @@ func TestPowerLossAtAnyOperationKeepsDurableData(t *testing.T) {
 			var mu sync.Mutex
 			crashes, ops, stride := 0, 0, testStride(t)
 			rng := rand.New(rand.NewPCG(1, 2))
-			h := journaltest.NewHistory(testOwner, 2)
+			h := journaltest.NewWorkload(testOwner, 2)
 			mem := vfs.NewCrashableMem()
 			fs := errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
 				if op.Kind.ReadOrWrite() != errorfs.OpIsWrite {
@@ -174,7 +174,7 @@ var allocatingOps = []errorfs.OpKind{errorfs.OpCreate, errorfs.OpMkdirAll, error
 func failNthOp(t *testing.T, errno syscall.Errno, i int) (failedOp string, passed bool) {
 	var mu sync.Mutex
 	ops := 0
-	h := journaltest.NewHistory(testOwner, 3)
+	h := journaltest.NewWorkload(testOwner, 3)
 	mem := vfs.NewCrashableMem()
 	fs := errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if errno == syscall.ENOSPC && !slices.Contains(allocatingOps, op.Kind) {

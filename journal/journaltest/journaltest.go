@@ -1,5 +1,5 @@
 // Package journaltest is a conformance suite for implementations of journal.Journal. Use [Run] for
-// the contract and [History] for crash tests. No test sleeps.
+// the contract and [Workload] for crash tests. No test sleeps.
 //
 //	func TestConformance(t *testing.T) {
 //		journaltest.Run(t, func(t *testing.T) journaltest.Storage { … })
@@ -48,7 +48,7 @@ func Run(t *testing.T, newStorage func(t *testing.T) Storage) {
 		{"SetAside leaves the journal unchanged", testSetAside},
 		{"different owner is rejected", testOtherOwner},
 		{"closed journal returns errors", testClosed},
-		{"random history survives reopening", testLongHistory},
+		{"random workload survives reopening", testLongWorkload},
 	} {
 		t.Run(c.claim, func(t *testing.T) {
 			h := &harness{T: t, Storage: newStorage(t)}
@@ -357,19 +357,19 @@ func testClosed(t *testing.T, h *harness) {
 	h.expect(h.load(), []uint64{1}, "")
 }
 
-func testLongHistory(_ *testing.T, h *harness) {
-	history := NewHistory(owner, 1)
+func testLongWorkload(_ *testing.T, h *harness) {
+	workload := NewWorkload(owner, 1)
 	for range 5 {
-		h.ok(history.Play(h.j, 40))
+		h.ok(workload.Play(h.j, 40))
 		h.ok(h.j.Close())
 		h.open()
 		if h.Volatile {
-			history = NewHistory(owner, 1)
+			workload = NewWorkload(owner, 1)
 			continue
 		}
 		p, err := h.j.Load()
 		h.ok(err)
-		h.ok(history.Check(p, len(history.states)-1))
+		h.ok(workload.Check(p, len(workload.states)-1))
 	}
 }
 

@@ -13,10 +13,10 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// History runs random operations on a journal and records the expected state after each step. After
-// a crash, the journal must hold one of those states, no older than the last durable one.
+// Workload runs random operations on a journal and records the expected state after each step.
+// After a crash, the journal must hold one of those states, no older than the last durable one.
 // Guaranteed and Check may be called concurrently with Play.
-type History struct {
+type Workload struct {
 	owner journal.Owner
 	rng   *rand.Rand
 
@@ -35,105 +35,105 @@ type content struct {
 	numbers      []uint64 // of the records
 }
 
-// NewHistory returns the history of an empty journal. seed determines the operations.
-func NewHistory(owner journal.Owner, seed uint64) *History {
-	return &History{owner: owner, rng: rand.New(rand.NewPCG(seed, 0)), states: []content{{}}}
+// NewWorkload returns a workload for an empty journal. seed determines the operations.
+func NewWorkload(owner journal.Owner, seed uint64) *Workload {
+	return &Workload{owner: owner, rng: rand.New(rand.NewPCG(seed, 0)), states: []content{{}}}
 }
 
 // Guaranteed returns the number of steps that must survive a process crash or, if powerLoss is set,
 // a power loss.
-func (h *History) Guaranteed(powerLoss bool) int {
-	h.mu.Lock()
-	defer h.mu.Unlock()
+func (w *Workload) Guaranteed(powerLoss bool) int {
+	w.mu.Lock()
+	defer w.mu.Unlock()
 	if powerLoss {
-		return h.durable
+		return w.durable
 	}
-	return h.written
+	return w.written
 }
 
 // addState records a state that is not yet durable and returns its index.
-func (h *History) addState(next content) int {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.states = append(h.states, next)
-	return len(h.states) - 1
+func (w *Workload) addState(next content) int {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.states = append(w.states, next)
+	return len(w.states) - 1
 }
 
-func (h *History) guarantee(step int, powerLoss bool) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.written = max(h.written, step); powerLoss {
-		h.durable = max(h.durable, step)
+func (w *Workload) guarantee(step int, powerLoss bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.written = max(w.written, step); powerLoss {
+		w.durable = max(w.durable, step)
 	}
 }
 
-func (h *History) current() content {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.states[len(h.states)-1]
+func (w *Workload) current() content {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.states[len(w.states)-1]
 }
 
 // Play runs the given number of random steps: resets, new incarnations, appends, syncs and
 // checkpoints. After an error the journal is unusable.
-func (h *History) Play(j journal.Journal, steps int) error {
+func (w *Workload) Play(j journal.Journal, steps int) error {
 	for range steps {
-		if err := h.step(j); err != nil {
+		if err := w.step(j); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (h *History) step(j journal.Journal) error {
-	now, incarnation := h.current(), h.rng.Uint64()
-	switch k := h.rng.IntN(20); {
+func (w *Workload) step(j journal.Journal) error {
+	now, incarnation := w.current(), w.rng.Uint64()
+	switch k := w.rng.IntN(20); {
 	case len(now.incarnations) == 0:
-		return h.reset(j, incarnation, nil)
+		return w.reset(j, incarnation, nil)
 	case k == 0:
-		return h.reset(j, incarnation, h.randomBytes())
+		return w.reset(j, incarnation, w.randomBytes())
 	case k == 1:
 		next := now
 		next.incarnations = append(slices.Clone(now.incarnations), incarnation)
-		step := h.addState(next)
-		return h.recordCommit(step, j.AddIncarnation(incarnation))
+		step := w.addState(next)
+		return w.recordCommit(step, j.AddIncarnation(incarnation))
 	case k < 5:
-		return h.checkpoint(j, now)
+		return w.checkpoint(j, now)
 	case k < 10:
-		return h.WaitDurable(j)
+		return w.WaitDurable(j)
 	default:
-		h.appendRecord(j, now)
+		w.appendRecord(j, now)
 		return nil
 	}
 }
 
 // randomBytes returns data that is usually small and sometimes spans several log blocks.
-func (h *History) randomBytes() []byte {
-	b := make([]byte, 1+h.rng.IntN(200))
-	if h.rng.IntN(8) == 0 {
-		b = make([]byte, 1+h.rng.IntN(100_000))
+func (w *Workload) randomBytes() []byte {
+	b := make([]byte, 1+w.rng.IntN(200))
+	if w.rng.IntN(8) == 0 {
+		b = make([]byte, 1+w.rng.IntN(100_000))
 	}
 	for i := range b {
-		b[i] = byte(h.rng.Uint32())
+		b[i] = byte(w.rng.Uint32())
 	}
 	return b
 }
 
-func (h *History) appendRecord(j journal.Journal, now content) {
-	b, next := h.randomBytes(), now
+func (w *Workload) appendRecord(j journal.Journal, now content) {
+	b, next := w.randomBytes(), now
 	next.records = append(slices.Clone(now.records), string(b))
 	next.numbers = append(slices.Clone(now.numbers), 0)
-	h.mu.Lock() // Check must not see the record before its state is recorded
-	defer h.mu.Unlock()
+	w.mu.Lock() // Check must not see the record before its state is recorded
+	defer w.mu.Unlock()
 	next.last = j.Append(b)
 	next.numbers[len(next.numbers)-1] = next.last
-	h.states = append(h.states, next)
+	w.states = append(w.states, next)
 }
 
 // WaitDurable blocks until all appended records are durable, and updates Guaranteed.
-func (h *History) WaitDurable(j journal.Journal) error {
-	h.mu.Lock()
-	step, last := len(h.states)-1, h.states[len(h.states)-1].last
-	h.mu.Unlock()
+func (w *Workload) WaitDurable(j journal.Journal) error {
+	w.mu.Lock()
+	step, last := len(w.states)-1, w.states[len(w.states)-1].last
+	w.mu.Unlock()
 	if last == 0 {
 		return nil
 	}
@@ -143,20 +143,20 @@ func (h *History) WaitDurable(j journal.Journal) error {
 		return fmt.Errorf("WaitDurable(%d) = %d, want a higher number", last-1, upTo)
 	}
 	if err == nil {
-		h.guarantee(step, j.Durability() == journal.Sync)
+		w.guarantee(step, j.Durability() == journal.Sync)
 	}
 	return err
 }
 
 // recordCommit marks step as safe from power loss if err is nil, and returns err.
-func (h *History) recordCommit(step int, err error) error {
+func (w *Workload) recordCommit(step int, err error) error {
 	if err == nil {
-		h.guarantee(step, true)
+		w.guarantee(step, true)
 	}
 	return err
 }
 
-func (h *History) reset(j journal.Journal, incarnation uint64, state []byte) (err error) {
+func (w *Workload) reset(j journal.Journal, incarnation uint64, state []byte) (err error) {
 	var checkpoint journal.CheckpointWriter
 	if state != nil {
 		if checkpoint, err = writeCheckpoint(j, state); err != nil {
@@ -164,31 +164,31 @@ func (h *History) reset(j journal.Journal, incarnation uint64, state []byte) (er
 		}
 		defer func() { err = errors.Join(err, checkpoint.Close()) }()
 	}
-	step := h.addState(content{last: h.current().last, incarnations: []uint64{incarnation}, checkpoint: state})
-	return h.recordCommit(step, j.Reset(h.owner, incarnation, checkpoint))
+	step := w.addState(content{last: w.current().last, incarnations: []uint64{incarnation}, checkpoint: state})
+	return w.recordCommit(step, j.Reset(w.owner, incarnation, checkpoint))
 }
 
 // checkpoint writes a checkpoint that covers a random prefix of the records.
-func (h *History) checkpoint(j journal.Journal, now content) error {
-	state := h.randomBytes()
+func (w *Workload) checkpoint(j journal.Journal, now content) error {
+	state := w.randomBytes()
 	checkpoint, err := writeCheckpoint(j, state)
 	if err != nil {
 		return err
 	}
 	discarded := 0
 	if n := len(now.records); n > 0 {
-		discarded = h.rng.IntN(n + 1)
+		discarded = w.rng.IntN(n + 1)
 	}
 	next, upTo := now, uint64(0)
 	next.checkpoint, next.records, next.numbers = state, now.records[discarded:], now.numbers[discarded:]
 	if discarded > 0 {
 		upTo = now.numbers[discarded-1]
 	}
-	if h.rng.IntN(4) == 0 {
+	if w.rng.IntN(4) == 0 {
 		return checkpoint.Close() // discard it without committing
 	}
-	step := h.addState(next)
-	return h.recordCommit(step, errors.Join(checkpoint.Commit(upTo), checkpoint.Close()))
+	step := w.addState(next)
+	return w.recordCommit(step, errors.Join(checkpoint.Commit(upTo), checkpoint.Close()))
 }
 
 func writeCheckpoint(j journal.Journal, state []byte) (journal.CheckpointWriter, error) {
@@ -208,7 +208,7 @@ func writeCheckpoint(j journal.Journal, state []byte) (journal.CheckpointWriter,
 
 // Check returns an error unless p, loaded after a crash, matches the state after some step at or
 // beyond guaranteed.
-func (h *History) Check(p journal.Contents, guaranteed int) error {
+func (w *Workload) Check(p journal.Contents, guaranteed int) error {
 	found, err := read(p)
 	if err != nil {
 		return err
@@ -216,17 +216,17 @@ func (h *History) Check(p journal.Contents, guaranteed int) error {
 	if p.Corrupt != nil {
 		return fmt.Errorf("crash was reported as corruption: %w", p.Corrupt)
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for step := guaranteed; step < len(h.states); step++ {
-		s := h.states[step]
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for step := guaranteed; step < len(w.states); step++ {
+		s := w.states[step]
 		if slices.Equal(s.incarnations, found.incarnations) && slices.Equal(s.records, found.records) &&
 			(s.checkpoint == nil) == (found.checkpoint == nil) && bytes.Equal(s.checkpoint, found.checkpoint) {
 			return nil
 		}
 	}
 	return fmt.Errorf("journal has %v, which matches none of steps %d to %d; the last step had %v", found, guaranteed,
-		len(h.states)-1, h.states[len(h.states)-1])
+		len(w.states)-1, w.states[len(w.states)-1])
 }
 
 func (c content) String() string {
