@@ -545,3 +545,43 @@ func TestReleaseReplaysPeersLogOnlyWithConsent(t *testing.T) {
 		})
 	}
 }
+
+// countingJournal counts the records that are appended to a journal.
+type countingJournal struct {
+	disks.Journal
+	appended atomic.Int32
+}
+
+func (j *countingJournal) Append(parts ...[]byte) uint64 {
+	j.appended.Add(1)
+	return j.Journal.Append(parts...)
+}
+
+// Until the group is replaced, the replica's own journal may be another copy of the old group.
+func TestFailedRecoverFromLeavesOwnJournalUnchanged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old, own := fakedisk.New(disks.Sync, time.Millisecond), fakedisk.New(disks.Sync, time.Millisecond)
+		defer old.Crash()
+		defer own.Crash()
+		d := newDeployment(t, 1, disks.InMemory, replica.WithJournal(old.Open()))
+		d.add(0, "Ann")
+		d.startSlowEffect()
+		old.Crash()
+		d.Kill(0)
+		time.Sleep(5 * time.Second) // the registration expires
+
+		journal := &countingJournal{Journal: own.Open()}
+		d.options = []replica.Option{replica.WithJournal(journal), replica.WithRecoverFrom(old.Open())}
+		d.start(release1, 0)
+		time.Sleep(500 * time.Millisecond) // the recovery repeats the side effect
+		old.Break()
+		time.Sleep(5 * time.Second)
+		if n := journal.appended.Load(); n != 0 {
+			t.Errorf("the recovery appended %d records to the replica's own journal", n)
+		}
+		wantOutcome(t, d.AwaitExit(0), "WithRecoverFrom: ")
+		if n := d.effects.Load(); n != 1 {
+			t.Errorf("%d side effects, want 1", n)
+		}
+	})
+}

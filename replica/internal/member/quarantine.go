@@ -72,8 +72,7 @@ func (m *Member) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
 // are any and repeat is set. It returns the number of the record, or 0 if it appended none.
 func (m *Member) saveQuarantine(repeat bool) uint64 {
 	e := m.Quarantine.Evidence()
-	// During WithRecoverFrom the journal is the new group's, and must stay empty.
-	if m.role.history() == nil || m.role.epoch() == recoveryEpoch {
+	if m.role.history() == nil {
 		return 0
 	}
 	state, release := e.Persistent()

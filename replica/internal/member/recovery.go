@@ -188,6 +188,7 @@ func (rec *Recovery) ExecuteAll(ctx context.Context, later Staged) error {
 	bk.inSync = true
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.Journal.Close() // the log is another journal's, and this one may hold a copy of the old group
 	rec.requireConsent()
 	if err := m.await(ctx, func() bool { return !m.Quarantine.Evidence().AwaitsConsent }); err != nil {
 		return err
