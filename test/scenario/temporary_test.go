@@ -31,7 +31,7 @@ import (
 
 // The tests in this file check that a temporary failure does not become final.
 
-// appender is a service that appends each word of a request to the row of its key, and then passes
+// The appender service appends each word of a request to the row of its key, and then passes
 // the word to the function. An error rolls the call back.
 type appender func(ctx context.Context, key, word string) error
 

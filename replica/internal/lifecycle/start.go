@@ -16,8 +16,8 @@ import (
 // A restarted replica recovers instead of joining if its journal was written by an incarnation that
 // is still in sync, and no primary is serving. The journal may then hold the only copy of
 // acknowledged writes, and a takeover may be waiting for it. With a serving primary the replica
-// joins, but the caller must keep asking until that primary has accepted it: if the primary fails
-// first, the answer changes.
+// joins, but the caller must keep asking until that primary has answered its request to join: if
+// the primary fails first, the answer changes.
 type Start struct {
 	Name        string // of this replica
 	Plan        Plan

@@ -28,9 +28,13 @@
 // few copies. A takeover retains a peer that does not answer, and an election retains the former
 // primary, by the same calculation: [Floor.MustRetain].
 //
-// Retention ends in one of two ways. The member resumes: it is connected again, and has
-// acknowledged the entries that precede the epoch. Or enough other replicas become responsive,
-// usually because a joiner was admitted, and the member is evicted.
+// Retention ends when:
+//
+//   - The member resumes: it answers the takeover late, or is connected again and has acknowledged
+//     the entries that precede the epoch.
+//   - Enough other replicas become responsive, usually because a joiner was admitted, and the
+//     member is evicted.
+//   - A joiner with the member's name is admitted, and takes its place in the in-sync set.
 //
 // Retention can deadlock: a joiner's snapshot waits for a handler, whose side effect waits for a
 // retained member. After two seconds that member is revoked: it is removed from the store's in-sync
