@@ -141,7 +141,7 @@ test-ui: ## kill a primary under the status page; needs Node.js and CHROMIUM (/u
 
 explore: ## model-check small groups within MEM (4096) MiB; SCOPES="detached …" selects scopes
 	go -C test run ./cmd/modelcheck -mem $(MEM) $(SCOPES)
-	go -C test test -count=1 -v ./modelcheck/reattach -full
+	go test -count=1 -timeout 0 -v ./replica/internal/model -full
 	go -C test test -count=1 -v ./modelcheck/moves -full
 
 mutants: ## disable each protocol rule and check that a test detects it; RULE="R12.3" selects rules

@@ -16,8 +16,8 @@ import (
 // A restarted replica recovers instead of joining if its journal was written by an incarnation that
 // is still in sync, and no primary is serving. The journal may then hold the only copy of
 // acknowledged writes, and a takeover may be waiting for it. With a serving primary the replica
-// joins, but the caller must keep asking until that primary has answered its request to join: if
-// the primary fails first, the answer changes.
+// joins, but the caller must call Reconsider until that primary has answered its request to join:
+// if the primary fails first, the answer changes.
 type Start struct {
 	Name        string // of this replica
 	Plan        Plan
@@ -143,6 +143,18 @@ func (s Start) Next() StartStep {
 			old, g.ID))
 	}
 	return s.enter()
+}
+
+// Reconsider is like Next for a replica that is joining, but that no primary has answered yet. It
+// returns why the incarnation must end so that the next one can act differently, or nil.
+func (s Start) Reconsider() error {
+	switch step := s.Next(); {
+	case step.Action == StartRecover:
+		return errors.New("replica: the primary stopped serving, and a takeover may need this journal")
+	case step.Action == StartCreate && step.Replaces != s.Plan.Replaces:
+		return errors.New("replica: the development group has stopped")
+	}
+	return nil
 }
 
 func waitToStart(reason string) StartStep { return StartStep{Action: StartWait, Reason: reason} }

@@ -14,7 +14,7 @@ import (
 
 // Reattach writes the group's record to an empty or stale store, after fencing the members against
 // every other store. without names the members that the operator has stopped. The protocol is
-// checked in test/modelcheck/reattach.
+// checked in package replica/internal/model.
 func (n *Node) Reattach(ctx context.Context, without []string) error {
 	in := n.current()
 	if in == nil {

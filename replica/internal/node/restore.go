@@ -99,7 +99,7 @@ func (in *incarnation) checkPlan(group uint64, plan lifecycle.Plan, view electio
 	if err != nil {
 		return err
 	}
-	return start.next(view).Err
+	return start.observe(view).Next().Err
 }
 
 // finishCommand sends the result of the incarnation's plan to the operator. It returns false if

@@ -39,11 +39,11 @@ func (in *incarnation) newStarter(plan lifecycle.Plan) (s *starter, err error) {
 	return s, nil
 }
 
-// next polls the replicas that matter in view, and returns the decision.
-func (s *starter) next(view election.State) lifecycle.StartStep {
+// observe polls the replicas that matter in view, and returns the updated inputs.
+func (s *starter) observe(view election.State) lifecycle.Start {
 	s.View, s.Standing, s.Timeouts = view, s.in.m.Standing(), s.in.m.Timeouts()
 	s.Poll = s.in.poll(s.in.ctx, identityQuery(s.Timeouts.Step()), s.ToPoll()...)
-	return s.Next()
+	return s.Start
 }
 
 // decide reads the store until the decision is not to wait.
@@ -59,7 +59,7 @@ func (s *starter) decide() (step lifecycle.StartStep, err error) {
 		case err != nil:
 			return step, err
 		default:
-			if step = s.next(view); step.Action != lifecycle.StartWait {
+			if step = s.observe(view).Next(); step.Action != lifecycle.StartWait {
 				return step, s.report(step)
 			}
 			in.startReason.Store(new(step.Reason))
@@ -98,22 +98,13 @@ func (s *starter) report(step lifecycle.StartStep) error {
 	return nil
 }
 
-var (
-	errRecoveryNeeded = errors.New("replica: the primary stopped serving, and a takeover may need this journal")
-	errGroupStopped   = errors.New("replica: the development group has stopped")
-)
-
 // reconsider repeats the decision of a joiner until a primary has accepted it, and ends the
 // incarnation if the decision changes. From then on, a failure of the replication stream does that.
 func (s *starter) reconsider() {
 	in := s.in
 	for in.pause(in.m.Timeouts().Failure()) == nil && !in.joinAccepted.Load() {
-		switch step := s.next(in.m.View()); {
-		case in.joinAccepted.Load():
-		case step.Action == lifecycle.StartRecover:
-			in.end(errRecoveryNeeded)
-		case step.Action == lifecycle.StartCreate && step.Replaces != s.Plan.Replaces:
-			in.end(errGroupStopped)
+		if err := s.observe(in.m.View()).Reconsider(); err != nil && !in.joinAccepted.Load() {
+			in.end(err)
 		}
 	}
 }

@@ -1,0 +1,39 @@
+// Package model is an explicit-state model checker for the replica's lifecycle. It has only tests,
+// and is here because it imports internal packages.
+//
+// # What runs
+//
+// Every decision is made by the library: package record changes the store, lifecycle decides
+// starts, campaigns and takeovers, membership decides what a primary waits for, and lease whether
+// it may reply. The model replaces packages node and member, which carry out those decisions, and
+// reduces a log to the set of writes in it. Package test/modelcheck checks the logs.
+//
+// A [scope] bounds the replicas, the writes and the faults. The group runs at Stable with synced
+// journals. A fault is a crash, a power failure of all replicas, a partition of the replicas and
+// the client, or the loss of one disk or one machine. Replicas restart from their journals.
+//
+// In every reachable state the tests check that
+//
+//   - a write is on MinInSync disks when it is acknowledged;
+//   - every replica that can be elected has every acknowledged write, and every write whose side
+//     effect has run, and so does every new primary;
+//   - the in-sync set has MinInSync members, and one of them can be elected, apart from the
+//     exceptions of the in-sync floor;
+//   - a former primary has no lease while its successor serves;
+//   - a primary that the client reaches is deposed only if it is below the floor;
+//   - without further faults, the group can acknowledge all writes.
+//
+// TestReattach explores a second state space, in which the store is lost instead; see
+// [reattachState].
+//
+// # Simplifications
+//
+//   - Every replica reaches the store, and reads its current record.
+//   - A timeout can expire whenever the awaited process is unreachable, and only then.
+//   - A backup receives the primary's whole log in one step, and the primary sees a stream end at
+//     once. An election and an eviction are decided in one step, and commit in a later one.
+//   - A primary renews its lease, runs side effects and replies as early as it may.
+//
+// The flag -full selects the larger scopes, as make explore does. The mutants are in
+// test/cmd/mutants.
+package model

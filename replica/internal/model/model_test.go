@@ -1,0 +1,76 @@
+package model
+
+import (
+	"slices"
+	"testing"
+)
+
+// A fault is a set of kinds of faults.
+type fault uint8
+
+const (
+	crash fault = 1 << iota
+	power
+	partition
+	diskLoss // of a replica that is down, with or without its machine; at most once
+
+	anyFault = crash | power | partition | diskLoss
+)
+
+// A scope bounds a search.
+type scope struct {
+	name      string
+	size      uint8 // of the group
+	minInSync int
+	faults    []fault // the kinds that the first fault may have, the second, and so on
+	writes    uint8
+
+	sideEffect        bool // the first write has one
+	expiry            bool // the registration of a stopped replica can expire
+	slowDisks         bool // a sync is a step of its own
+	distrustsJournals bool // a recovered log counts as incomplete, as it does below Stable
+}
+
+func (sc scope) hasPartitions() bool {
+	return slices.ContainsFunc(sc.faults, func(f fault) bool { return f&partition != 0 })
+}
+
+var scopes = []scope{
+	{name: "restart", size: 2, minInSync: 1, faults: []fault{crash | power, crash | power}, writes: 1, expiry: true,
+		distrustsJournals: true},
+	{name: "pair", size: 2, minInSync: 1, faults: []fault{crash | partition, crash | partition}, writes: 2},
+	{name: "partition", size: 3, minInSync: 1, faults: []fault{partition, partition}, writes: 1},
+	{name: "floor", size: 3, minInSync: 2, faults: []fault{crash, crash, diskLoss}, writes: 1},
+	{name: "isolation", size: 3, minInSync: 2, faults: []fault{partition}, writes: 2},
+	{name: "effect", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 1, sideEffect: true},
+	{name: "power", size: 3, minInSync: 2, faults: []fault{power, diskLoss}, writes: 1, slowDisks: true},
+}
+
+var largeScopes = []scope{
+	{name: "any", size: 3, minInSync: 2, faults: []fault{anyFault, anyFault &^ partition}, writes: 1, expiry: true},
+	{name: "anypair", size: 2, minInSync: 1, faults: slices.Repeat([]fault{anyFault &^ diskLoss}, 4), writes: 2,
+		expiry: true},
+	{name: "crashes", size: 3, minInSync: 2, faults: []fault{crash, crash, crash, diskLoss}, writes: 2,
+		sideEffect: true},
+	{name: "three", size: 3, minInSync: 3, faults: []fault{crash | power, crash, diskLoss}, writes: 1,
+		sideEffect: true},
+	{name: "incomplete", size: 3, minInSync: 1, faults: []fault{crash, crash | power, crash}, writes: 1,
+		distrustsJournals: true},
+}
+
+func TestLifecycle(t *testing.T) {
+	all := scopes
+	if *full {
+		all = slices.Concat(scopes, largeScopes)
+	}
+	for _, sc := range all {
+		t.Run(sc.name, func(t *testing.T) {
+			m := newModel(sc)
+			sp := space[state]{initial: m.initial(), steps: m.steps, key: m.key, isFinal: m.isFinal}
+			if err := sp.search(); err != nil {
+				t.Error(err)
+			}
+			t.Logf("%d states, %d of a primary", len(sp.states), len(m.trackers))
+		})
+	}
+}

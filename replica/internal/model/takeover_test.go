@@ -1,0 +1,109 @@
+package model
+
+import (
+	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+)
+
+// elect runs the transaction of a campaign, and begins the takeover.
+func (w *world) elect(i uint8) {
+	r := &w.replicas[i]
+	c, err := record.Elect(w.view(w.store), w.member(i).expand(), uint64(r.campaign), r.keepFormer)
+	if err == nil && r.campaign != w.store.epoch { // no pre-vote has judged this primary
+		w.checkCampaign(0)
+	}
+	if r.campaign, r.keepFormer = 0, false; w.store.commit(c, err) != nil {
+		return
+	}
+	r.role, r.acknowledged, r.follows, r.electedAt = takingOver, w.store.epoch, member{}, w.now
+	for j, n := range w.store.inSync {
+		if j != int(i) {
+			r.peers[j].incarnation = n
+		}
+	}
+}
+
+func (w *world) takeoverSteps(i uint8) {
+	for j := range w.size {
+		if p := w.replicas[i].peers[j]; p.incarnation != 0 && p.state != answered {
+			w.try(step{actor: i, name: "prepare", other: names[j]}, func() { w.prepareOrEvict(i, j) })
+		}
+	}
+}
+
+// prepare delivers the Prepare of replica i, and reports whether j responds. See Member.Prepare.
+func (w *world) prepare(i, j uint8) bool {
+	r, to := &w.replicas[i], &w.replicas[j]
+	switch {
+	case !w.reaches(i, j) || to.incarnation != r.peers[j].incarnation || to.acknowledged > r.acknowledged:
+		return false
+	case to.role != backup:
+		w.stop(j)
+		return false
+	}
+	w.disconnect(j)
+	to.acknowledged, to.follows = r.acknowledged, w.member(i)
+	return true
+}
+
+// prepareOrEvict makes one attempt, as the function of that name in package node does.
+func (w *world) prepareOrEvict(i, j uint8) {
+	r, p := &w.replicas[i], &w.replicas[i].peers[j]
+	responded := w.prepare(i, j)
+	if responded && w.replicas[j].log.has(r.disk.checkpoint) {
+		w.merge(i, j)
+		return
+	}
+	m, view := member{j, p.incarnation}.expand(), w.view(w.store)
+	wait := lifecycle.PeerWait{Peer: m, Behind: responded, Waited: lifecycle.Forever, Epoch: uint64(r.acknowledged),
+		Acknowledged: uint64(r.acknowledged), Awaited: p.state == awaited, Recovering: r.recovering,
+		LogIncomplete: w.isIncomplete(i), View: view, MinInSync: w.minInSync}
+	var err error
+	switch action := wait.Next(); action {
+	case lifecycle.AdoptPeer:
+		recovered, _ := wait.Recovered()
+		if err = w.store.commit(record.AddInSync(view, wait.Epoch, recovered)); err == nil {
+			p.incarnation = uint8(recovered.Incarnation)
+		}
+	case lifecycle.GiveUpPeer, lifecycle.EvictPeer:
+		peers, waiting := takeoverPeers(r.peers)
+		if action == lifecycle.GiveUpPeer && peers.RetainUnanswered(peers.Get(m), waiting, w.floor()) {
+			p.state = retained
+		} else if err = w.store.commit(record.RemoveInSync(view, wait.Epoch, m)); err == nil {
+			*p, w.revoked = peer{}, w.revoked || responded
+		}
+	case lifecycle.StepDown:
+		err = record.ErrDeposed
+	}
+	if err != nil {
+		w.stop(i)
+	}
+}
+
+// merge adds the log of peer j to that of the takeover, or ends the takeover if it cannot.
+func (w *world) merge(i, j uint8) {
+	r, from := &w.replicas[i], &w.replicas[j]
+	switch {
+	case r.recovering && !r.log.has(from.disk.checkpoint), // see Takeover.compareLogs
+		from.log.epoch > r.log.epoch && !from.log.has(r.log.writes):
+		w.stop(i)
+		return
+	case from.log.epoch >= r.log.epoch && from.log.has(r.log.writes) && r.log.has(from.disk.checkpoint):
+		r.log = from.log
+	}
+	r.peers[j].state = answered
+}
+
+func (w *world) completeTakeover(i uint8) {
+	r := &w.replicas[i]
+	if r.acknowledged == w.store.epoch && !r.log.has(w.acknowledged|w.effect) {
+		w.violation = "a new primary lacks a write"
+	}
+	r.role, r.follows, r.recovering, r.log.epoch = primary, member{}, false, r.acknowledged
+	w.apply(i, begin{r.peers, r.disk.checkpoint.last(), r.log.last(), r.electedAt})
+	for j, p := range r.peers {
+		if p.state == answered {
+			r.peers[j] = peer{}
+		}
+	}
+}
