@@ -63,9 +63,9 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 # e2e and chaos have real-time deadlines, so they do not run alongside the CPU-bound suites.
 test-slow: ## run the examples and a sample of each suite in test/, some with the race detector
 	@cd test && $(GOTEST) -count=1 $(NO_RACE:%=./%/...)
-	@echo "test-slow: replica with multiplexing"
-	@UNDERSTUDY_SHARED=1 $(GOTEST) ./replica
-	@cd test && UNDERSTUDY_SHARED=1 $(GOTEST) -run 'Reads' ./scenario
+	@echo "test-slow: replica while the mode flaps"
+	@UNDERSTUDY_LOAD=flapping $(GOTEST) ./replica
+	@cd test && UNDERSTUDY_LOAD=flapping $(GOTEST) -run 'Reads' ./scenario
 	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)$(if $(QUICK),|$(SLOW_E2E))' ./e2e/... ./chaos/...
 	@cd test && $(GOTEST) -race -count=1 $$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
 	@cd examples && $(GOTEST) ./...
@@ -85,7 +85,7 @@ race: ## run the tests that check omits: bench, and the slow suites with -race (
 	cd examples && $(GOTEST) -race ./...
 	cd election/kubernetes && $(GOTEST) -race ./...
 	cd test && $(GOTEST) -race -timeout 60m $(NO_RACE:%=./%/...)
-	UNDERSTUDY_SHARED=1 $(GOTEST) -race -timeout 60m ./replica
+	UNDERSTUDY_LOAD=flapping $(GOTEST) -race -timeout 60m ./replica
 
 faults: ## inject a crash or partition at every message of each scenario, in fake time
 	go -C test test -timeout 60m -v ./scenario

@@ -109,7 +109,7 @@ func TestQuickOutput(t *testing.T) {
 	var b strings.Builder
 	r.writeLines(&b)
 	for _, line := range []string{"reflected_cpu_x_plain_64=2.00", "reflected_cpu_x_hashicorp_64=0.40",
-		"mux_reflected_cpu_x_plain_64=6.00", "mux_stable_cpu_x_plain_64=7.00", "mux_allocs_per_call_64=60",
+		"stable_rpc_cpu_x_plain_64=6.00", "read_cpu_x_plain_64=7.00", "allocs_per_call_64=20",
 		"direct_allocs_client_over_plain_64=20", "hashicorp_calls_x_plain_64=1.00", "plain_p50_1=0.00"} {
 		if !strings.Contains("\n"+b.String(), "\n"+line+"\n") {
 			t.Errorf("output lacks the line %q", line)

@@ -9,7 +9,6 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/bench/counter"
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/transport"
 )
 
 // workload varies the handler of Add for the keys subcommand.
@@ -30,7 +29,7 @@ var valueTable = understudy.NewTable[*wrapperspb.Int64Value]("values")
 func keyedSystem(name string, w workload) system {
 	s := system{name: name, server: newPlain, dial: dialPlain}
 	if w.tables {
-		s = understudyAt(understudy.Reflected, name, transport.WithMultiplexing())
+		s = understudyAt(understudy.Reflected, name)
 	}
 	return withWorkload(s, w)
 }

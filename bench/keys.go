@@ -20,7 +20,7 @@ var keysFigures = []keysFigure{
 	{"mixed_calls_x_plain", callRate.name, "mixed", "mixed-plain", 32},
 	{"nested_calls_x_plain", callRate.name, "nested-keyed", "nested-plain", 16},
 	{"primary_only_calls_x_plain", callRate.name, "primary-only", "unary", 64},
-	{"tables_cpu_x_no_tables", "cpu", "tables", "shared", 64},
+	{"tables_cpu_x_no_tables", "cpu", "tables", "reflected", 64},
 }
 
 // keysMain runs the keys subcommand, which prints the cost of tables and keys as name=value lines.

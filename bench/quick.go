@@ -14,7 +14,7 @@ import (
 //	<system>_<metric>_x_plain_<callers>      ratio to plain gRPC
 //	<system>_<metric>_x_hashicorp_<callers>  ratio to hashicorp/raft
 //	<system>_allocs_<process>_over_plain_64  extra allocations per call
-//	mux_allocs_per_call_64                   allocations in all processes, multiplexed at Reflected
+//	allocs_per_call_64                       allocations in all processes, at Reflected
 func quickMain(args []string, out, errOut io.Writer) error {
 	cfg := quickConfig()
 	err := parse("quick", args, errOut, func(f *flag.FlagSet) {
@@ -40,7 +40,7 @@ func quickMain(args []string, out, errOut io.Writer) error {
 
 func quickConfig() config {
 	return config{
-		Systems: append(levelNames(), "hashicorp", "shared", "shared-stable", "shared-read"),
+		Systems: append(levelNames(), "hashicorp", "stable-rpc", "read"),
 		Callers: []int{1, 16, 64}, Rounds: 7, Bound: 90 * time.Second, Window: 250 * time.Millisecond,
 		WarmUp: 50 * time.Millisecond, Replicas: 3, Request: 100, Deadline: 10 * time.Second,
 	}
@@ -58,10 +58,7 @@ var quickMetrics = []struct {
 
 // quickName returns the name of a system in the output.
 func quickName(system string) string {
-	if system == "shared" {
-		return "mux_reflected"
-	}
-	return strings.Replace(system, "shared-", "mux_", 1)
+	return strings.ReplaceAll(system, "-", "_")
 }
 
 func (r *report) writeLines(out io.Writer) {
@@ -88,5 +85,5 @@ func (r *report) writeLines(out io.Writer) {
 		}
 	}
 	allocs := metric{value: func(w window) float64 { return perCall(w.all().Allocs, w) }}
-	fmt.Fprintf(out, "mux_allocs_per_call_%d=%.0f\n", callers, figureOf(allocs, r.roundsFor("shared", callers)).Value)
+	fmt.Fprintf(out, "allocs_per_call_%d=%.0f\n", callers, figureOf(allocs, r.roundsFor("reflected", callers)).Value)
 }

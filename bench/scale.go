@@ -64,7 +64,7 @@ var scales = []series{
 // scaleMain runs the scale subcommand and writes its section of RESULTS.md.
 func scaleMain(args []string, errOut io.Writer) error {
 	cfg := scaleConfig{}
-	systems := "reflected,shared,stable,hashicorp"
+	systems := "reflected,stable,hashicorp"
 	err := parse("scale", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&cfg.dir, "folder", ".", "output `directory` for "+resultsFile)
 		f.DurationVar(&cfg.bound, "bound", 15*time.Second, "time budget per table row")

@@ -82,9 +82,8 @@ var suites = []suite{
 	{
 		name: "disks", title: "On disk", disks: true,
 		text: "All servers use the same file system. `reflected` and `stable` run in memory. `async` is " +
-			"`reflected` with `disk.Async` journals, `sync` is `stable` with `disk.Sync` journals, and " +
-			"`shared-sync` is `sync` with multiplexing.",
-		systems:   []string{"reflected", "async", "stable", "sync", "shared-sync", "hashicorp-disk", "etcd-disk"},
+			"`reflected` with `disk.Async` journals, and `sync` is `stable` with `disk.Sync` journals.",
+		systems:   []string{"reflected", "async", "stable", "sync", "hashicorp-disk", "etcd-disk"},
 		baselines: []baseline{{"hashicorp-disk", "hashicorp/raft"}, {"etcd-disk", "etcd"}},
 		phases: []phase{
 			{title: "Three replicas", callers: []int{1, 64}, replicas: 3, fraction: 0.7},

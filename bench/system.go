@@ -74,10 +74,9 @@ var systems = []system{
 	understudyAt(understudy.Reflected, "reflected"),
 	understudyAt(understudy.Direct, "direct"),
 	understudyAt(understudy.Stable, "stable"),
-	understudyAt(understudy.Reflected, "shared", transport.WithMultiplexing()),
-	understudyAt(understudy.Direct, "shared-direct", transport.WithMultiplexing()),
-	understudyAt(understudy.Stable, "shared-stable", transport.WithMultiplexing()),
-	readSystem(understudyAt(understudy.Stable, "shared-read", transport.WithMultiplexing())),
+	understudyIn(mode{level: understudy.Stable, rpcs: true}, "stable-rpc"),
+	understudyAt(understudy.Stable, "stable-fan-out", transport.WithFanOut()),
+	readSystem(understudyAt(understudy.Stable, "read")),
 	raftSystem("hashicorp", startHashicorp),
 	raftSystem("etcdraft", startEtcdraft),
 	raftSystem("dragonboat", startDragonboat),
@@ -85,8 +84,6 @@ var systems = []system{
 	understudyIn(mode{passive: true}, "passive"),
 	understudyIn(mode{disk: journal.Async}, "async"),
 	understudyIn(mode{level: understudy.Stable, disk: journal.Sync}, "sync"),
-	understudyIn(mode{disk: journal.Async}, "shared-async", transport.WithMultiplexing()),
-	understudyIn(mode{level: understudy.Stable, disk: journal.Sync}, "shared-sync", transport.WithMultiplexing()),
 	nestedIn(system{server: newPlain, dial: dialPlain}, "nested-plain"),
 	nestedIn(understudyAt(understudy.Reflected, ""), "nested"),
 	nestedIn(understudyAt(understudy.Stable, ""), "nested-stable"),
@@ -175,6 +172,7 @@ type mode struct {
 	level   understudy.Level
 	passive bool
 	stock   bool
+	rpcs    bool // never multiplex
 	disk    journal.Durability
 }
 
@@ -228,7 +226,6 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 	}
 	options := []replica.Option{replica.WithJournal(j), replica.WithName(cfg.name),
 		replica.WithPeerListener(m.listenPeers(peers), peerTLS, peerTLS), replica.WithPeerDialer(m.dialPeer),
-		replica.WithMultiplexing(),
 		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(onFailover)}
 	if replicaMode.unset { // these are about to become the defaults
 		options = append(options, replica.WithLevel(understudy.Stable), replica.WithMinInSync(2))
@@ -240,6 +237,9 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 	}
 	if replicaMode.passive {
 		options = append(options, replica.WithPassive(replica.Warm))
+	}
+	if replicaMode.rpcs {
+		options = append(options, replica.WithoutMultiplexing())
 	}
 	if replicaMode.stock {
 		options = append(options, replica.WithStockClients(replica.Anonymous))

@@ -17,7 +17,7 @@ import (
 var (
 	ycsbWorkloads = []ycsbWorkload{{"a", 0.5}, {"b", 0.95}}
 	ycsbStorages  = []string{"memory", "fsync"}
-	ycsbCurves    = []ycsbCurve{{"mux", "Understudy, multiplexed"}, {"default", "Understudy, default"},
+	ycsbCurves    = []ycsbCurve{{"default", "Understudy, default"}, {"rpc", "Understudy, one RPC per call"},
 		{"hashicorp", "hashicorp/raft"}, {"etcd", "etcd"}}
 	// ycsbSteps are the offered loads, as fractions of each system's throughput in a closed loop.
 	ycsbSteps = []float64{0.1, 0.25, 0.4, 0.55, 0.7, 0.85, 1}

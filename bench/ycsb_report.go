@@ -80,7 +80,7 @@ func (r ycsbResults) each(f func(name, title string, p ycsbPanel)) {
 func (r ycsbResults) writeRatios(out io.Writer) {
 	r.each(func(name, _ string, p ycsbPanel) {
 		for _, limit := range ycsbLimits {
-			for _, pair := range [][2]string{{"mux", "hashicorp"}, {"default", "hashicorp"}, {"mux", "default"}} {
+			for _, pair := range [][2]string{{"default", "hashicorp"}, {"rpc", "hashicorp"}, {"default", "rpc"}} {
 				a, b := throughputAt(p.Curves[pair[0]], limit), throughputAt(p.Curves[pair[1]], limit)
 				if a > 0 && b > 0 {
 					fmt.Fprintf(out, "ycsb_%s_%s_x_%s_%v=%.2f\n", name, pair[0], pair[1], limit, a/b)

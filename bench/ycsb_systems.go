@@ -20,17 +20,16 @@ import (
 	"github.com/understudy-rpc/understudy/bench/kv"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/transport"
 )
 
 // ycsbSystems serve the KV service instead of the Counter service. Their states count the writing
 // calls in Adds.
 var ycsbSystems = []system{
-	kvSystem(understudyAt(understudy.Stable, "kv-mux-memory", transport.WithMultiplexing())),
+	kvSystem(understudyIn(mode{level: understudy.Stable, rpcs: true}, "kv-rpc-memory")),
 	kvSystem(understudyAt(understudy.Stable, "kv-default-memory")),
 	kvSystem(raftSystem("kv-hashicorp-memory", startHashicorp)),
 	kvSystem(raftSystem("kv-etcd-memory", startEtcdMember)),
-	kvSystem(understudyIn(stableWithFsync, "kv-mux-fsync", transport.WithMultiplexing())),
+	kvSystem(understudyIn(mode{level: understudy.Stable, disk: journal.Sync, rpcs: true}, "kv-rpc-fsync")),
 	kvSystem(understudyIn(stableWithFsync, "kv-default-fsync")),
 	kvSystem(raftSystem("kv-hashicorp-fsync", startHashicorpOnDisk)),
 	kvSystem(raftSystem("kv-etcd-fsync", startEtcdMemberOnDisk)),

@@ -8,6 +8,7 @@ import (
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -22,7 +23,7 @@ func TestFanOutDisablesRelay(t *testing.T) {
 				v := new(visits)
 				testpb.RegisterTestServiceServer(testservice.UnaryOnly(s), v)
 				return v
-			}, understudytest.ClientOptions(opts...))
+			}, understudytest.ClientOptions(opts...), understudytest.Load(fakeload.Busy))
 			client := testpb.NewTestServiceClient(c.Dial("client"))
 			for range 4 {
 				if _, err := client.Ping(t.Context(), &testpb.PingRequest{}); err != nil {

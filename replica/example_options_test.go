@@ -66,7 +66,7 @@ func ExampleNew() {
 
 		replica.WithMemoryLimit(64<<20),
 		replica.WithSpoolDir(os.TempDir()),
-		replica.WithMultiplexing(),
+		replica.WithoutMultiplexing(), // a proxy enforces a quota on calls
 		replica.WithUnreplicated("example.Debug"),
 		replica.WithClock(func() time.Duration { return time.Since(start) }), // for tests only
 	)

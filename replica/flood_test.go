@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -103,8 +104,8 @@ func TestClientsCannotFloodTheLog(t *testing.T) {
 				c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 					s.RegisterService(&faultyDesc, struct{}{})
 					return nil
-				}, understudytest.Stateless(), understudytest.ReplicaOptions(replica.WithMultiplexing(),
-					replica.WithLogger(slog.New(recordCounter{&records}))))
+				}, understudytest.Stateless(), understudytest.Load(fakeload.Busy),
+					understudytest.ReplicaOptions(replica.WithLogger(slog.New(recordCounter{&records}))))
 				conn, raw := c.Dial("stranger"), c.DialStock("stranger", []int{0})
 				synctest.Wait()
 				records.Store(0)

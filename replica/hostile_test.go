@@ -198,6 +198,7 @@ func (env *hostileEnv) open(i int) stream {
 func (env *hostileEnv) attach(i int, hello *pb.Hello) (stream, *pb.Welcome) {
 	env.t.Helper()
 	st := env.open(i)
+	hello.LocalAddr = "hostile:0"
 	sendAttach(env.t, st, &pb.AttachRequest{Hello: hello})
 	resp, err := st.Recv()
 	if err != nil || resp.GetWelcome() == nil {

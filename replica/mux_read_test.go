@@ -3,6 +3,7 @@ package replica_test
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -17,7 +18,6 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -47,11 +47,11 @@ func startReader(t *testing.T, r reader, opts ...understudytest.Option) (*muxEnv
 	s.c = understudytest.New(t, 3, func(to grpc.ServiceRegistrar) replica.Snapshotter {
 		testpb.RegisterTestServiceServer(to, r)
 		return r
-	}, append(opts, foreignOptions(replica.WithReadOnly(foreignPing), replica.WithMultiplexing(&s.served)),
-		understudytest.ClientOptions(transport.WithMultiplexing(&s.calls)))...)
+	}, slices.Concat(s.options(), opts, []understudytest.Option{foreignOptions(replica.WithReadOnly(foreignPing))})...)
 	conn := s.dial(t)
 	time.Sleep(time.Second) // reads are ordered until the client has connected to the backups
-	for range 100 {         // the primary batches calls once it has seen that they are fast
+	s.obtainGrant(t, conn)
+	for range 100 { // the primary batches calls once it has seen that they are fast
 		mustSend(t, conn, "warm")
 	}
 	s.wantAttempts(t, 100, 0)

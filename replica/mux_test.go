@@ -3,6 +3,7 @@ package replica_test
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -17,7 +18,9 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -27,23 +30,32 @@ import (
 )
 
 // These tests cover behaviour specific to multiplexing. The Makefile also runs the rest of the
-// suite with multiplexing enabled.
+// suite with UNDERSTUDY_LOAD=flapping.
 
 // statsRecorder is a stats.Handler that counts events and records each call's status code.
 type statsRecorder struct {
 	mu    sync.Mutex // guards the fields below
 	ended map[string][]codes.Code
 	saw   map[string]int // event counts by type
+	rpcs  bool           // records only RPCs; otherwise only multiplexed calls
 }
 
 type methodKey struct{}
 
 func (r *statsRecorder) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
-	return context.WithValue(ctx, methodKey{}, info.FullMethodName)
+	callers := make([]uintptr, 1)
+	runtime.Callers(2, callers)
+	if caller, _ := runtime.CallersFrames(callers).Next(); strings.HasPrefix(caller.Function, "google.") != r.rpcs {
+		return ctx
+	}
+	return context.WithValue(ctx, r, info.FullMethodName)
 }
 
 func (r *statsRecorder) HandleRPC(ctx context.Context, s stats.RPCStats) {
-	method, _ := ctx.Value(methodKey{}).(string)
+	method, ok := ctx.Value(r).(string)
+	if !ok {
+		return
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.ended == nil {
@@ -71,8 +83,8 @@ func (r *statsRecorder) pings() []codes.Code {
 	return ended
 }
 
-// muxEnv is a group with multiplexing enabled and four stats handlers. The fields rpcs (server) and
-// own (client) are installed in gRPC; served (server) and calls (client) go to WithMultiplexing.
+// muxEnv is a group with a busy primary and four stats handlers. The fields rpcs (server) and own
+// (client) record RPCs; served (server) and calls (client) record multiplexed calls.
 type muxEnv struct {
 	c                        *understudytest.Cluster
 	rpcs, served, calls, own statsRecorder
@@ -81,22 +93,32 @@ type muxEnv struct {
 func newMuxEnv(t *testing.T, w turnHook, opts ...understudytest.Option) *muxEnv {
 	t.Helper()
 	s := new(muxEnv)
-	s.c = startPings(t, w, append([]understudytest.Option{understudytest.ServerOptions(grpc.StatsHandler(&s.rpcs)),
-		understudytest.ReplicaOptions(replica.WithMultiplexing(&s.served)),
-		understudytest.ClientOptions(transport.WithMultiplexing(&s.calls))}, opts...)...)
+	s.c = startPings(t, w, append(s.options(), opts...)...)
 	return s
+}
+
+func (s *muxEnv) options() []understudytest.Option {
+	s.rpcs.rpcs, s.own.rpcs = true, true
+	return []understudytest.Option{understudytest.Load(fakeload.Busy),
+		understudytest.ServerOptions(grpc.StatsHandler(&s.rpcs), grpc.StatsHandler(&s.served))}
 }
 
 // dial connects a client and warms it up, so that its next calls are multiplexed.
 func (s *muxEnv) dial(t *testing.T, opts ...grpc.DialOption) *grpc.ClientConn {
 	t.Helper()
-	conn := s.c.Dial("client", append(opts, grpc.WithStatsHandler(&s.own))...)
+	conn := s.c.Dial("client", append(opts, grpc.WithStatsHandler(&s.own), grpc.WithStatsHandler(&s.calls))...)
+	s.obtainGrant(t, conn)
+	return conn
+}
+
+// obtainGrant makes a call, which must be an RPC, and resets the stats handlers.
+func (s *muxEnv) obtainGrant(t *testing.T, conn *grpc.ClientConn) {
+	t.Helper()
 	mustSend(t, conn, "first")
-	time.Sleep(10 * time.Millisecond) // let the client learn that multiplexing is available
+	time.Sleep(10 * time.Millisecond)
 	for _, w := range []*statsRecorder{&s.rpcs, &s.served, &s.calls, &s.own} {
 		w.pings()
 	}
-	return conn
 }
 
 // Some call options and large requests need their own RPC. Either way, exactly one stats handler on
@@ -180,6 +202,7 @@ func TestMultiplexedCallPropagatesCancellation(t *testing.T) {
 				return context.WithTimeout(ctx, time.Second)
 			}, context.DeadlineExceeded, codes.DeadlineExceeded},
 		} {
+			mustSend(t, conn, "grant for "+tt.name)
 			ctx, cancel := tt.within(t.Context())
 			start := time.Now()
 			var others sync.WaitGroup
@@ -196,7 +219,11 @@ func TestMultiplexedCallPropagatesCancellation(t *testing.T) {
 			others.Wait()
 		}
 		mustSend(t, conn, "last")
-		wantExecutedOnce(t, agreedTurns(t, s.c, 0, 1, 2), "first", "cancelled", "late", "last")
+		wantExecutedOnce(t, agreedTurns(t, s.c, 0, 1, 2), "first", "grant for cancelled", "cancelled",
+			"grant for late", "late", "last")
+		if n := s.c.Replica(0).Status().Multiplexed; n != 5 {
+			t.Errorf("%d calls were multiplexed, want 5", n)
+		}
 	})
 }
 
@@ -297,7 +324,7 @@ func TestMultiplexedCallsSurviveFailover(t *testing.T) {
 func TestInvalidMultiplexedCallClosesStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := newHostileEnv(t, understudytest.ReplicaOptions(replica.WithMultiplexing()))
+		s := newHostileEnv(t, understudytest.Load(fakeload.Busy))
 		calls := func(change func(*pb.AttachRequest)) *pb.AttachRequest {
 			req := frames(s.frame(1, "x"))
 			req.CallEpoch = s.epoch
@@ -335,15 +362,17 @@ func TestInvalidMultiplexedCallClosesStream(t *testing.T) {
 		}
 		// A duplicate call closes the stream unless the original has finished. It is executed at
 		// most once.
-		sendAttach(t, s.attachOwn(0), calls(func(r *pb.AttachRequest) { r.Frames = append(r.Frames, r.Frames[0]) }))
+		st := s.attachOwn(0)
+		s.obtainGrant()
+		sendAttach(t, st, calls(func(r *pb.AttachRequest) { r.Frames = []*pb.Frame{s.frame(2, "x"), s.frame(2, "x")} }))
 		time.Sleep(time.Second)
 		if s.c.AwaitExecuted(); len(s.c.State(0).(*recorder).read()) > len(s.wrote) {
 			s.wrote = append(s.wrote, "x")
 		}
 		s.checkServing()
-		st := s.attachOwn(1) // a backup
-		sendAttach(t, st, calls(func(*pb.AttachRequest) {}))
-		wantStreamError(t, "call sent to a backup", st, codes.InvalidArgument, "multiplexing is not enabled")
+		if reply := s.multiplex(s.attachOwn(1), s.frame(3, "y"), nil); reply.GetOrderNum() != 0 {
+			t.Errorf("a backup replied %v, want a rejection", reply)
+		}
 		s.checkServing()
 	})
 }
@@ -358,14 +387,21 @@ func TestUnreadSessionStreamReleasesMemory(t *testing.T) {
 
 func testUnreadSessionStream(t *testing.T, closes bool) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newHostileEnv(t,
-			understudytest.ReplicaOptions(replica.WithMultiplexing(), replica.WithMemoryLimit(16<<20)))
+		s := newHostileEnv(t, understudytest.Load(fakeload.Busy),
+			understudytest.ReplicaOptions(replica.WithMemoryLimit(16<<20)),
+			understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
+				func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+					if req.(*wrapperspb.StringValue).GetValue() == "" {
+						return nil, status.Error(codes.Aborted, strings.Repeat("x", 1000))
+					}
+					return next(ctx, req)
+				})))
 		st := s.attachOwn(0)
+		s.obtainGrant()
 		for q := range uint64(1500) {
-			f := s.frame(1+q, "")
-			f.Method = "/" + strings.Repeat("x", 1000) // echoed in the error, which makes the reply large
+			f := s.frame(2+q, "")
 			sendAttach(t, st, &pb.AttachRequest{CallEpoch: s.epoch, Frames: []*pb.Frame{f}})
-			time.Sleep(time.Millisecond)
+			time.Sleep(500 * time.Microsecond)
 			if closes && q == 300 {
 				if err := st.CloseSend(); err != nil {
 					t.Error(err)
@@ -385,7 +421,7 @@ func testUnreadSessionStream(t *testing.T, closes bool) {
 func TestCanceledStreamsDoNotLeak(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := newHostileChatEnv(t, understudytest.ReplicaOptions(replica.WithMultiplexing()))
+		s := newHostileChatEnv(t, understudytest.Load(fakeload.Busy))
 		for i := range uint64(10) {
 			sendAttach(t, s.attached, &pb.AttachRequest{Tick: 2 + i})
 			s.seqNum++

@@ -10,14 +10,12 @@ import (
 	"log/slog"
 	"net"
 	"os"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/health"
-	"google.golang.org/grpc/stats"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/understudy-rpc/understudy"
@@ -530,15 +528,11 @@ func WithReplicatedStreamInterceptor(interceptors ...grpc.StreamServerIntercepto
 	return func(c *config) { c.Server.ReplicatedStream = append(c.Server.ReplicatedStream, interceptors...) }
 }
 
-// WithMultiplexing lets clients that use transport.WithMultiplexing batch unary calls and replies
-// on one stream, which saves CPU. By default each call is its own RPC.
+// WithoutMultiplexing keeps every call an RPC of its own at any load. Give it to all replicas.
 //
-// Server interceptors still see every call with its deadline and metadata. Tap handlers, channelz,
-// MaxConcurrentStreams and grpc.StatsHandler see only the stream. Stats handlers that are also
-// passed here receive the usual events for each multiplexed call.
-func WithMultiplexing(handlers ...stats.Handler) Option {
-	return func(c *config) {
-		c.check("WithMultiplexing", !slices.Contains(handlers, nil), "a stats handler is nil")
-		c.Server.Multiplexing, c.Server.StatsHandlers = true, handlers
-	}
-}
+// By default a busy primary, from 1,000 calls per second, lets a client batch unary calls on one
+// stream for a second after each successful RPC of their method, which halves the CPU per call.
+// Interceptors and stats handlers still see every call. Use this option if a proxy enforces quotas
+// or a policy on headers, or if channelz, binary logs or grpc.MaxConcurrentStreams must count every
+// call. See SECURITY.md.
+func WithoutMultiplexing() Option { return func(c *config) { c.Server.NoMultiplexing = true } }

@@ -25,6 +25,7 @@ import (
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -240,10 +241,8 @@ func (env *serverEnv) newReplica(
 	if err != nil {
 		env.t.Fatal(err)
 	}
-	if replay.Multiplexed {
-		opts = append(opts, replica.WithMultiplexing())
-	}
-	r, err := replica.New(env.t.Context(), "etcd:///lab", replica.State(s), append([]replica.Option{
+	ctx := replay.WithLoad(env.t.Context(), fakeload.Default)
+	r, err := replica.New(ctx, "etcd:///lab", replica.State(s), append([]replica.Option{
 		replica.WithName(host), replica.WithStore(env.store.Client("lab")), replica.WithClock(env.clock),
 		replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
 		replica.WithPeerDialer(env.net.Dialer(host)), replica.WithLogger(verbose),
@@ -282,9 +281,6 @@ func (env *serverEnv) dial(host string, opts ...grpc.DialOption) *grpc.ClientCon
 	env.t.Helper()
 	with := []transport.Option{
 		transport.WithStore(env.store.Client("lab")), transport.WithClock(env.clock), transport.WithLogger(verbose)}
-	if replay.Multiplexed {
-		with = append(with, transport.WithMultiplexing())
-	}
 	base := interceptor.DialOptions(with...)
 	conn, err := grpc.NewClient("replicated://store:1/lab", append(append(base,
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(env.net.Dialer(host))),

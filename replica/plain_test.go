@@ -21,6 +21,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica"
@@ -154,8 +155,7 @@ func TestClientStreamsMatchPlainGRPC(t *testing.T) {
 	t.Parallel()
 	for name, opts := range map[string][]understudytest.Option{
 		"one RPC per call": nil,
-		"multiplexed": {understudytest.ClientOptions(transport.WithMultiplexing()),
-			understudytest.ReplicaOptions(replica.WithMultiplexing())},
+		"multiplexed":      {understudytest.Load(fakeload.Busy)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -255,8 +255,7 @@ func TestStreamTerminationMatchesPlainGRPC(t *testing.T) {
 			return status.Error(codes.ResourceExhausted, "quota")
 		})
 		c, plain := newClusterAndPlainServer(t, registerScript, []grpc.ServerOption{failing},
-			understudytest.ClientOptions(transport.WithMultiplexing()),
-			understudytest.ReplicaOptions(replica.WithMultiplexing()))
+			understudytest.Load(fakeload.Busy))
 		replicated := c.Dial("client")
 		mustWrite(t, replicated, "x")
 		for name, conn := range map[string]*grpc.ClientConn{"plain gRPC": plain, "a group": replicated} {

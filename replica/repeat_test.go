@@ -14,9 +14,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/wire"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -198,8 +198,8 @@ func (s *peekedStream) RecvMsg(v any) error {
 func TestMultiplexedCallWithIrregularMetadataNeedsRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		env := newHostileEnv(t, understudytest.ReplicaOptions(replica.WithMultiplexing()))
-		message, _ := wire.Codec{}.Marshal(wrapperspb.String("x"))
+		env := newHostileEnv(t, understudytest.Load(fakeload.Busy))
+		env.obtainGrant()
 		for i, md := range []metadata.MD{
 			{"X-User": {"eve"}}, {"": {"x"}}, {"x user": {"x"}}, {"é": {"x"}}, {"x-user": {"a\r\nb"}},
 			{"x-user": {"\x00"}}, {"x-user": {" ada"}}, {":authority": {"admin"}}, {":path": {"/a.B/C"}},
@@ -207,23 +207,14 @@ func TestMultiplexedCallWithIrregularMetadataNeedsRPC(t *testing.T) {
 			{"grpc-encoding": {"gzip"}}, {"grpc-accept-encoding": {"gzip"}}, {wire.HeaderKey: {"x"}},
 			{"many": make([]string, 1000)}, {"large-bin": {strings.Repeat("x", 7<<10)}},
 		} {
-			seqNum := uint64(i + 1)
-			sendAttach(t, env.attached, &pb.AttachRequest{CallEpoch: env.epoch, Tick: seqNum,
-				Metadata: []*pb.CallMetadata{{CallId: seqNum, Entries: wire.MetadataToProto(md)}},
-				Frames: []*pb.Frame{{Group: env.group, Session: env.session, SeqNum: seqNum, Outstanding: 1,
-					Relay: true, Method: write, Message: message.Materialize()}}})
-			var replies []*pb.Reply
-			for len(replies) == 0 {
-				resp, err := env.attached.Recv()
-				if err != nil {
-					t.Fatal(err)
-				}
-				replies = resp.GetReplies().GetReplies()
-			}
-			if !replies[0].GetFetchByRpc() {
-				t.Errorf("metadata %d: got %.60v, want a request for an RPC", i, replies[0])
+			if reply := env.multiplex(env.attached, env.frame(uint64(i+2), "x"), md); !reply.GetFetchByRpc() {
+				t.Errorf("metadata %d: got %.60v, want a request for an RPC", i, reply)
 			}
 		}
+		if reply := env.multiplex(env.attached, env.frame(100, "x"), nil); reply.GetFetchByRpc() {
+			t.Error("a call without metadata needs an RPC too")
+		}
+		env.wrote = append(env.wrote, "x")
 		env.checkServing()
 	})
 }

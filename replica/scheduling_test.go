@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -82,7 +83,7 @@ func TestSchedulingPolicies(t *testing.T) {
 		{"d", foreignPing, 1, time.Second},
 	}
 	modes := map[string][]understudytest.Option{"snapshots": nil, "tables": {foreignTables},
-		"multiplexed": {foreignTables, understudytest.ClientOptions(transport.WithMultiplexing())}}
+		"multiplexed": {foreignTables, understudytest.Load(fakeload.Busy)}}
 	for _, c := range []struct {
 		name, want string
 		policy     replica.Policy
@@ -96,7 +97,7 @@ func TestSchedulingPolicies(t *testing.T) {
 	} {
 		for mode, opts := range modes {
 			t.Run(fmt.Sprint(c.name, "/", mode), func(t *testing.T) {
-				policy := foreignOptions(replica.WithScheduling(c.policy), replica.WithMultiplexing())
+				policy := foreignOptions(replica.WithScheduling(c.policy))
 				if got := startOrder(t, calls, append(opts, policy)...); got != c.want {
 					t.Errorf("order = %s, want %s", got, c.want)
 				}

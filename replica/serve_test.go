@@ -27,6 +27,7 @@ import (
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -120,11 +121,9 @@ func (env *testEnv) startWithLink(
 	if err != nil {
 		env.t.Fatal(err)
 	}
-	if replay.Multiplexed {
-		opts = append(opts, replica.WithMultiplexing())
-	}
 	link := env.store.Client("test")
-	r, err := replica.New(env.t.Context(), "etcd:///test", replica.State(s), append([]replica.Option{
+	ctx := replay.WithLoad(env.t.Context(), fakeload.Default)
+	r, err := replica.New(ctx, "etcd:///test", replica.State(s), append([]replica.Option{
 		replica.WithName(host), replica.WithStore(link), replica.WithClock(env.clock),
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(),
@@ -483,9 +482,6 @@ func (env *testEnv) dialTCP() *grpc.ClientConn {
 
 func (env *testEnv) dialWith(opts []transport.Option, more ...grpc.DialOption) *grpc.ClientConn {
 	env.t.Helper()
-	if replay.Multiplexed {
-		opts = append(opts, transport.WithMultiplexing())
-	}
 	conn, err := grpc.NewClient("replicated://store:1/test",
 		append(append(interceptor.DialOptions(append([]transport.Option{
 			transport.WithStore(env.store.Client("test")), transport.WithLogger(verbose),

@@ -88,6 +88,7 @@ type Counters struct {
 	Rejected     uint64 // rejected calls and session messages
 	AuthFailures uint64 // ordering information received with an invalid MAC
 	Dropped      uint64 // session messages dropped for lack of memory
+	Multiplexed  uint64 // calls that arrived on a session stream instead of as RPCs
 	Relayed      uint64 // client requests that the primary forwarded to the backups
 	Compared     uint64 // turns whose output this backup compared with the primary's
 	Mismatches   uint64 // failed comparisons, which indicate a nondeterministic handler
@@ -304,7 +305,8 @@ func (r *Replica) Status() Status {
 		Counters: Counters{
 			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Rejected: counts.Rejected.Load(),
 			AuthFailures: counts.AuthFailures.Load(), Dropped: counts.Dropped.Load(), Relayed: counts.Relayed.Load(),
-			Compared: counts.Compared.Load(), Mismatches: counts.Mismatches.Load(), Reads: counts.Reads.Load(),
+			Multiplexed: counts.Multiplexed.Load(),
+			Compared:    counts.Compared.Load(), Mismatches: counts.Mismatches.Load(), Reads: counts.Reads.Load(),
 		},
 	}
 	for _, e := range st.Timeline.GetEvents() {

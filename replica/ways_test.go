@@ -20,11 +20,14 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -41,11 +44,12 @@ type way struct {
 	via    string // the function of package server that reaches the handler or its logged reply
 	method string
 
-	multiplexed bool
-	stock       []int // the replica that a stock client calls; nil for a library client
-	detached    bool  // the client cannot reach a backup, so its reads are ordered
-	passive     bool  // replica 2 is passive
-	values      bool  // an interceptor sets a context value
+	load        fakeload.Func // nil for a quiet primary
+	multiplexed bool          // the first attempt
+	stock       []int         // the replica that a stock client calls; nil for a library client
+	detached    bool          // the client cannot reach a backup, so its reads are ordered
+	passive     bool          // replica 2 is passive
+	values      bool          // an interceptor sets a context value
 
 	// The call has an earlier attempt if one of these is set.
 	fault func(*understudytest.Cluster) // strikes while the handler runs
@@ -65,14 +69,21 @@ var ways = []way{
 	{name: "stream", via: "deliver", method: vaultFollow},
 	{name: "read stream", via: "serveReadOnly", method: vaultWatch},
 
-	{name: "multiplexed", via: "order", method: vaultWrite, multiplexed: true},
-	{name: "multiplexed read", via: "executeRead", method: vaultRead, multiplexed: true},
-	{name: "multiplexed one-way", via: "order", method: vaultPost, multiplexed: true},
+	{name: "multiplexed", via: "order", method: vaultWrite, multiplexed: true, load: fakeload.Busy},
+	{name: "multiplexed read", via: "executeRead", method: vaultRead, multiplexed: true, load: fakeload.Busy},
+	{name: "multiplexed one-way", via: "order", method: vaultPost, multiplexed: true, load: fakeload.Busy},
+	{name: "multiplexed at a crowded primary", via: "order", method: vaultWrite, multiplexed: true,
+		load: fakeload.Crowded},
+	{name: "multiplexed repeat by key", via: "order", method: vaultWrite, multiplexed: true, load: fakeload.Busy,
+		keyed: true},
 
 	{name: "repeated attempt", via: "repeat", method: vaultWrite, fault: breakConnection},
-	{name: "repeated multiplexed", via: "repeat", method: vaultWrite, multiplexed: true, fault: breakConnection},
+	{name: "repeated multiplexed", via: "repeat", method: vaultWrite, multiplexed: true, load: fakeload.Busy,
+		fault: breakConnection},
 	{name: "repeated one-way", via: "repeat", method: vaultPost, fault: breakConnection},
 	{name: "retry after failover", via: "repeat", method: vaultWrite, fault: killPrimary},
+	{name: "multiplexed, then a failover", via: "repeat", method: vaultWrite, multiplexed: true, load: fakeload.Busy,
+		fault: killPrimary},
 	{name: "repeat by key", via: "order", method: vaultWrite, keyed: true},
 	{name: "resumed stream", via: "attach", method: vaultFollow, fault: breakConnection},
 	{name: "stream after failover", via: "attach", method: vaultFollow, fault: killPrimary},
@@ -217,6 +228,62 @@ var checks = map[string]func(*testing.T, way){
 		e.request = strings.Repeat("x", 1<<20)
 		e.wantNotExecuted(e.call(asUser(t, "ada")))
 	},
+	"interceptors see only the call's own context": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{server: grpc.StatsHandler(new(tagger)),
+			admit: func(ctx context.Context) (context.Context, error) {
+				if tags, _ := ctx.Value(tagsKey{}).([]string); !slices.Equal(tags, []string{"client", w.method}) &&
+					!w.passive { // the primary derives the values again for a passive replica
+					t.Errorf("the context has the tags %q, want those of the connection and the call", tags)
+				}
+				return ctx, nil
+			}})
+		e.wantReply(e.call(asUser(t, "ada")), "secret")
+	},
+	"stats handlers see every call": func(t *testing.T, w way) {
+		var server, client tagger
+		e := newWayEnv(t, w, policy{server: grpc.StatsHandler(&server),
+			client: []grpc.DialOption{grpc.WithStatsHandler(&client)}})
+		e.beforeLastAttempt = func() { server.succeeded.Clear(); client.succeeded.Clear() }
+		e.wantReply(e.call(asUser(t, "ada")), "secret")
+		synctest.Wait()
+		for side, h := range map[string]*tagger{"server": &server, "client": &client} {
+			if _, ok := h.succeeded.Load(w.method); !ok && w.method != vaultFollow && w.method != vaultWatch {
+				t.Errorf("the %s's stats handler has not seen the call succeed", side)
+			}
+		}
+		if w.multiplexed && !e.multiplexed.Load() {
+			t.Error("the call was not multiplexed")
+		}
+	},
+	"per-RPC credentials are sent with every attempt": func(t *testing.T, w way) {
+		var creds rotatingToken
+		e := newWayEnv(t, w, policy{client: []grpc.DialOption{grpc.WithPerRPCCredentials(&creds)},
+			admit: func(ctx context.Context) (context.Context, error) {
+				got := metadata.ValueFromIncomingContext(ctx, "token")
+				if want := fmt.Sprint(creds.version.Load()); !slices.Equal(got, []string{want}) {
+					t.Errorf("the interceptor saw the token %q, want %s", got, want)
+				}
+				return ctx, nil
+			}})
+		e.beforeLastAttempt = func() { creds.version.Add(1) }
+		e.wantReply(e.call(asUser(t, "ada")), "secret")
+	},
+	"tap handle rejects the last attempt": func(t *testing.T, w way) {
+		var revoked atomic.Bool
+		e := newWayEnv(t, w, policy{server: grpc.InTapHandle(
+			func(ctx context.Context, info *tap.Info) (context.Context, error) {
+				if revoked.Load() && info.FullMethodName == w.method {
+					return nil, status.Error(codes.PermissionDenied, "revoked")
+				}
+				return ctx, nil
+			})})
+		e.beforeLastAttempt = func() { revoked.Store(true) }
+		if r := e.call(asUser(t, "ada")); !w.repeats() {
+			e.wantNotExecuted(r)
+		} else if r.err == nil {
+			t.Errorf("got %q, want an error", r.reply)
+		}
+	},
 	"session authentication expires": func(t *testing.T, w way) {
 		var expired atomic.Bool
 		e := newWayEnv(t, w, policy{session: func(context.Context) error {
@@ -237,6 +304,9 @@ func TestEveryWayAppliesEveryCheck(t *testing.T) {
 		for _, w := range ways {
 			t.Run(name+"/"+w.name, func(t *testing.T) {
 				t.Parallel()
+				if fakeload.Default != nil { // the carrier then varies
+					w.load, w.multiplexed = fakeload.Default, false
+				}
 				synctest.Test(t, func(t *testing.T) { check(t, w) })
 			})
 		}
@@ -361,9 +431,50 @@ func asUser(t *testing.T, user string) context.Context {
 	return metadata.AppendToOutgoingContext(t.Context(), "authorization", user, "x-user", user)
 }
 
+// tagger is a stats.Handler that tags each context, and records the methods that have succeeded.
+type tagger struct{ succeeded sync.Map }
+
+type tagsKey struct{}
+
+func withTag(ctx context.Context, tag string) context.Context {
+	tags, _ := ctx.Value(tagsKey{}).([]string)
+	return context.WithValue(ctx, tagsKey{}, append(slices.Clip(tags), tag))
+}
+
+func (*tagger) TagConn(ctx context.Context, info *stats.ConnTagInfo) context.Context {
+	host, _, _ := strings.Cut(info.RemoteAddr.String(), ":")
+	return withTag(ctx, host)
+}
+
+func (*tagger) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
+	return withTag(ctx, info.FullMethodName)
+}
+
+func (*tagger) HandleConn(context.Context, stats.ConnStats) {}
+
+func (h *tagger) HandleRPC(ctx context.Context, s stats.RPCStats) {
+	if end, ok := s.(*stats.End); ok && end.Error == nil {
+		tags := ctx.Value(tagsKey{}).([]string)
+		h.succeeded.Store(tags[len(tags)-1], true)
+	}
+}
+
+// rotatingToken is a credential for the vault only, so the session stream does not reveal it.
+type rotatingToken struct{ version atomic.Int64 }
+
+func (c *rotatingToken) GetRequestMetadata(_ context.Context, uri ...string) (map[string]string, error) {
+	if !strings.HasSuffix(uri[0], "/test.Vault") {
+		return nil, nil
+	}
+	return map[string]string{"token": fmt.Sprint(c.version.Load())}, nil
+}
+
+func (*rotatingToken) RequireTransportSecurity() bool { return false }
+
 // policy is what the server enforces, for unary and streaming calls alike. All fields are optional.
 type policy struct {
 	server  grpc.ServerOption
+	client  []grpc.DialOption
 	session func(context.Context) error // for replica.WithSessionAuth
 	admit   func(context.Context) (context.Context, error)
 	filter  func(request string, reply *wrapperspb.StringValue) *wrapperspb.StringValue
@@ -401,34 +512,40 @@ func newWayEnv(t *testing.T, w way, p policy) *wayEnv {
 		md, _ := metadata.FromOutgoingContext(ctx)
 		return userOf(md)
 	})}
-	if w.multiplexed {
-		client = append(client, transport.WithMultiplexing())
-	}
 	e.c = understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		v := &vault{env: e, secret: wrapperspb.String("secret")}
 		s.RegisterService(&vaultDesc, v)
 		return v
 	}, understudytest.Level(understudy.Stable), understudytest.Logger(verbose), understudytest.ServerOptions(server...),
-		understudytest.ClientOptions(client...), understudytest.EachReplica(e.replicaOptions))
+		understudytest.ClientOptions(client...), understudytest.EachReplica(e.replicaOptions),
+		understudytest.Load(w.load))
 	if w.detached {
 		e.c.Network().Refuse(simnet.Link{From: "client", To: "replica2"})
 	}
 	if w.stock != nil {
-		e.conn = e.c.DialStock("client", w.stock)
+		e.conn = e.c.DialStock("client", w.stock, p.client...)
 	} else {
-		e.conn = e.c.Dial("client")
+		e.conn = e.c.Dial("client", p.client...)
 	}
-	// The client learns the methods' options, and that it may multiplex.
+	// The client learns the methods' options.
 	err := e.conn.Invoke(t.Context(), vaultWrite, wrapperspb.String(warmUp), new(wrapperspb.StringValue))
 	if err != nil {
 		t.Fatal(err)
 	}
 	time.Sleep(10 * time.Millisecond)
+	if w.load != nil && (w.method == vaultRead || w.method == vaultPost) { // obtain a grant for the method
+		request := e.request
+		e.request = warmUp
+		if r := e.send(t.Context()); r.err != nil {
+			t.Fatal(r.err)
+		}
+		e.request = request
+	}
 	return e
 }
 
 func (e *wayEnv) replicaOptions(host string) []replica.Option {
-	opts := []replica.Option{replica.WithStockClients(e.principal), replica.WithMultiplexing(),
+	opts := []replica.Option{replica.WithStockClients(e.principal),
 		replica.WithIncomingMetadata("x-user"), replica.WithOneWay(vaultPost)}
 	if e.passive && host == "replica2" {
 		opts = append(opts, replica.WithPassive(replica.Warm))

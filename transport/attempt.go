@@ -36,20 +36,6 @@ type request struct {
 	canonical         bool      // a retry by another process must have the same bytes
 	muxReply          *pb.Reply // reply to a multiplexed attempt, or nil
 	stats             muxStats  // active during a multiplexed attempt
-	first             *attempt  // preallocated for the first RPC; nil if absent or used
-}
-
-// newRequest allocates a request, together with its first attempt unless it will be multiplexed.
-func newRequest(multiplex bool) *request {
-	if multiplex {
-		return new(request)
-	}
-	r := new(struct {
-		request
-		first attempt
-	})
-	r.request.first = &r.first
-	return &r.request
 }
 
 // marshal encodes the message. As in gRPC, nil is an empty message.
@@ -87,10 +73,7 @@ type attempt struct {
 func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
 	r.stats.end(nil, nil, errRetriedAsRPC)
 	r.muxReply = nil
-	a := r.first
-	if r.first = nil; a == nil {
-		a = new(attempt)
-	}
+	a := new(attempt)
 	a.request, a.Group, a.Replica = r, r.group, replica
 	if a.OnPick = r.Queued; a.OnPick != nil { // run Queued as soon as gRPC has picked a connection
 		defer a.OnPick()

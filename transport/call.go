@@ -80,8 +80,8 @@ func (c *serviceConn) invoke(
 	}
 	// Another connection's stream has other credentials.
 	ownStream := from.ticket == nil || from.ticket.Channel.(*channel).to.c.serviceConn == c
-	multiplex := c.cfg.multiplex && ownStream && c.prober.IsFinalInvoker(invoker)
-	r := newRequest(multiplex)
+	multiplex := ownStream && config.RetryPolicy == nil // gRPC retries only RPCs
+	r := new(request)
 	r.message, r.response, r.conn, r.invoker, r.opts = req, resp, conn, invoker, opts
 	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), from.readOnly || wire.ReadOnly(method)
 	if t := from.ticket; t != nil {

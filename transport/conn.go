@@ -31,6 +31,8 @@ type serviceConn struct {
 	calls     atomic.Uint64 // calls started
 	lifecycle *lifecycle
 	prober    grpcprobe.Prober
+	probeOnce sync.Once
+	probed    grpcprobe.Transport // of the ClientConn; set by probeOnce
 	addresses addressPublisher
 	work      sync.WaitGroup
 

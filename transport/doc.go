@@ -7,8 +7,9 @@
 //	conn, err := grpc.NewClient("replicated://127.0.0.1:2379/greeter", options...)
 //	reply, err := greeterpb.NewGreeterClient(conn).SayHello(ctx, req)
 //
-// Each call is an ordinary RPC to the primary. The backups receive a copy of the request: directly
-// from a high-rate client, and through the primary from a low-rate client (see [WithFanOut]).
+// Each call is an ordinary RPC to the primary, and the client sends the backups a copy of the
+// request. While the primary is busy, calls are multiplexed on one stream instead (see
+// replica.WithoutMultiplexing), and the primary relays the requests (see [WithFanOut]).
 //
 // # Errors and retries
 //
@@ -19,10 +20,8 @@
 //	Unknown                         possibly executed; see WithDefaultTimeout
 //	DataLoss                        possibly executed, and an earlier result has been lost
 //
-// The exception is a reply that exceeds a size limit. Above 64 MiB, or above the receive limit of a
-// multiplexed call, it is ResourceExhausted, with a message that the call was executed. If gRPC
-// itself rejects the reply (see grpc.MaxCallRecvMsgSize), it is Internal, with a message that the
-// outcome is unknown.
+// The exception is a reply above 64 MiB. It is ResourceExhausted, with a message that the call was
+// executed. A reply above the client's own limit (see grpc.MaxCallRecvMsgSize) is Internal.
 //
 // DataLoss follows crashes or partitions that the group's level does not tolerate, or a recovery or
 // replacement of the group. Calls in flight and the next call get it.

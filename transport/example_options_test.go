@@ -40,7 +40,6 @@ func ExampleDialOptions() {
 	conn := dialPlaintext("replicated:///audit", transport.DialOptions(
 		transport.WithStore(store.Client("audit")), // instead of etcd
 		transport.WithLevel(understudy.Direct),
-		transport.WithMultiplexing(), // takes effect if the replicas enable it too
 		transport.WithServiceConfig(`{"methodConfig": [{"name": [{}], "timeout": "20s"}]}`),
 		transport.WithUnreplicated("example.Debug"),
 		transport.WithLogger(slog.Default()),

@@ -3,11 +3,11 @@ package transport
 import (
 	"context"
 	"errors"
-	"slices"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -18,41 +18,22 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// WithMultiplexing sends unary calls in batches on one stream to the primary, which uses much less
-// CPU than the default of one RPC per call. The replicas need replica.WithMultiplexing.
-//
-// A call still uses its own RPC if:
-//   - it is streaming or a retry;
-//   - its request or reply exceeds 64 KiB (a read-only call with such a reply runs again, and its
-//     method uses RPCs until a reply is smaller);
-//   - its metadata has a key that gRPC or HTTP/2 reserves, or exceeds the server's
-//     grpc.MaxHeaderListSize (8 KiB if that is not set);
-//   - an interceptor is installed after Understudy's; or
-//   - it has a gRPC call option, such as credentials or a compressor, other than Header, Trailer,
-//     WaitForReady, OnFinish and the size limits.
-//
-// Proxies and handlers installed with grpc.WithStatsHandler see only the stream. Pass stats
-// handlers here too, to receive the usual events for each multiplexed call. If such a call falls
-// back to an RPC, its multiplexed attempt is reported as Unavailable.
-func WithMultiplexing(handlers ...stats.Handler) Option {
-	return func(c *config) {
-		c.check("WithMultiplexing", !slices.Contains(handlers, nil), "a stats handler is nil")
-		c.multiplex, c.statsHandlers = true, handlers
-	}
-}
-
-// enableMux marks the call as eligible for multiplexing, unless it needs an RPC.
+// enableMux marks the call for multiplexing, if the primary has granted that for its method and
+// the call uses no feature of gRPC that needs an RPC.
 func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Client) {
-	if len(r.Message) > wire.MaxInMessage {
+	r.Mux, r.Metadata = nil, nil
+	on, granted := cl.UseGrant(&r.Request)
+	if !granted || len(r.Message) > wire.MaxInMessage {
 		return
 	}
+	c.probeOnce.Do(func() { c.probed = c.prober.ClientTransport(r.conn) })
 	failFast, multiplex := canMultiplex(r.opts)
-	if !multiplex {
+	if !multiplex || c.probed.Obstacle != "" || !c.prober.IsFinalInvoker(r.invoker) {
 		return
 	}
-	if len(c.cfg.statsHandlers) > 0 && cl.CanMultiplex(r.Method) {
-		ctx = r.stats.begin(ctx, c.cfg.statsHandlers, &stats.RPCTagInfo{FullMethodName: r.Method, FailFast: failFast},
-			r.message, len(r.Message))
+	if handlers := c.probed.Stats; len(handlers) > 0 {
+		ctx = r.stats.begin(ctx, handlers, &stats.RPCTagInfo{FullMethodName: r.Method, FailFast: failFast},
+			on.(*peer.Peer), r.message, len(r.Message))
 	}
 	md, _ := metadata.FromOutgoingContext(ctx)
 	if delete(md, wire.ChainKey); len(md) > 0 { // handlers receive the chain in the request itself

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -22,7 +23,7 @@ type muxStats struct {
 
 // begin reports the start of the attempt and returns the context to use for it.
 func (m *muxStats) begin(
-	ctx context.Context, handlers []stats.Handler, info *stats.RPCTagInfo, message any, size int,
+	ctx context.Context, handlers []stats.Handler, info *stats.RPCTagInfo, on *peer.Peer, message any, size int,
 ) context.Context {
 	for _, h := range handlers {
 		ctx = h.TagRPC(ctx, info)
@@ -30,7 +31,12 @@ func (m *muxStats) begin(
 	*m = muxStats{handlers, ctx, info.FullMethodName, time.Now()}
 	m.emit(&stats.Begin{Client: true, BeginTime: m.start, FailFast: info.FailFast})
 	md, _ := metadata.FromOutgoingContext(ctx)
-	m.emit(&stats.OutHeader{Client: true, FullMethod: m.method, Header: md})
+	if md == nil {
+		md = metadata.MD{}
+	}
+	m.ctx = peer.NewContext(ctx, on)
+	m.emit(&stats.OutHeader{Client: true, FullMethod: m.method, Header: md, LocalAddr: on.LocalAddr,
+		RemoteAddr: on.Addr})
 	m.emit(&stats.OutPayload{Client: true, Payload: message, Length: size, CompressedLength: size, WireLength: size,
 		SentTime: m.start})
 	return ctx

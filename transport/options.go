@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/stats"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/understudy-rpc/understudy"
@@ -44,8 +43,6 @@ type config struct {
 	forwarding       bool // the connection forwards stock clients' calls for a replica
 	fanOut           bool
 	handlerCallsOnly bool
-	multiplex        bool
-	statsHandlers    []stats.Handler // for multiplexed calls
 }
 
 // defaultCallTimeout limits a call without a deadline.
@@ -156,10 +153,10 @@ func WithUnreplicated(services ...string) Option {
 
 // WithFanOut makes the client send every ordered request to every replica itself.
 //
-// By default, a client that makes fewer than 1,000 calls per second (10,000 at Stable) soon sends
-// its requests to the primary only, which relays them to the backups in batches. The guarantees are
-// the same either way. Fanning out saves the primary's outgoing bandwidth, but costs the group more
-// CPU when there are many low-rate clients.
+// By default it does so until the primary is busy, from 1,000 calls per second over all clients.
+// It then sends its requests to the primary only, which relays them to the backups in batches. The
+// guarantees are the same either way. Fanning out saves the primary's outgoing bandwidth, but costs
+// the group more CPU when there are many clients.
 func WithFanOut() Option { return func(c *config) { c.fanOut = true } }
 
 // WithHandlerCallsOnly fails calls with FailedPrecondition unless their context derives from a

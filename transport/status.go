@@ -91,8 +91,10 @@ func statusTooLarge(size, limit int) error {
 		limit)
 }
 
+// statusReplyTooLarge has the code of an RPC whose reply gRPC has rejected, because the caller does
+// not choose whether a call is multiplexed.
 func statusReplyTooLarge(size, limit int) error {
-	return status.Errorf(codes.ResourceExhausted,
+	return status.Errorf(codes.Internal,
 		"understudy: the call was executed, but its reply has %d bytes; the receive limit is %d", size, limit)
 }
 

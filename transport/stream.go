@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"runtime"
+	"strings"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/client"
@@ -84,6 +86,10 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 		grpc.ForceCodecV2(wire.Codec{}))
 	if err != nil {
 		return false, err
+	}
+	conn, _ := peer.FromContext(stream.Context())
+	if l.SetConn(conn); conn != nil && conn.LocalAddr != nil {
+		hello.LocalAddr = strings.ToValidUTF8(conn.LocalAddr.String(), "?")
 	}
 	receive := func() (*pb.AttachResponse, error) {
 		msg, err := stream.Recv()

@@ -41,6 +41,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -76,6 +77,7 @@ type Cluster struct {
 	addrs          sync.Map // each replica's latest client address, by host
 	clock          func(host string) func() time.Duration
 	wall           func(host string) func() time.Time
+	load           fakeload.Func
 	monitors       map[string]*transport.Monitor
 	hooks          map[string]*replay.Hooks // by host; set only by Replay
 	durability     journal.Durability
@@ -138,6 +140,14 @@ func WallClocks(of func(host string) func() time.Time) Option {
 	return func(c *Cluster) { c.wall = of }
 }
 
+// Load makes each primary assume the result of load in place of the load that it measures. From
+// 1,000 calls per second it multiplexes calls and relays requests. At Stable, from 4 sessions per
+// batch, it also collects the backups' acknowledgements. The first call of a method is still an
+// RPC, as is one call every 500 ms. load is called concurrently and must not block.
+func Load(load func() (callsPerSecond, sessionsPerBatch int)) Option {
+	return func(c *Cluster) { c.load = load }
+}
+
 // WrapElection wraps each replica's election client, for example to delay or fail requests.
 func WrapElection(wrap func(host string, e election.Election) election.Election) Option {
 	return func(c *Cluster) { c.wrapElection = wrap }
@@ -148,8 +158,8 @@ func New(t testing.TB, n int, register Register, opts ...Option) *Cluster {
 	t.Helper()
 	elapsed := clock.Monotonic()
 	c := &Cluster{
-		group: group,
-		t:     t, net: simnet.New(), store: memory.NewStore(memory.Latency(100 * time.Microsecond)), register: register,
+		group: group, load: fakeload.Default,
+		t: t, net: simnet.New(), store: memory.NewStore(memory.Latency(100 * time.Microsecond)), register: register,
 		each: func(string) []replica.Option {
 			return nil
 		}, log: slog.New(slog.DiscardHandler), clock: func(string) func() time.Duration {
@@ -174,7 +184,8 @@ func (c *Cluster) AddShard(name string, n int) *Cluster {
 	s := &Cluster{t: c.t, service: c.service, shard: name, group: c.service + "." + name, net: c.net, store: c.store,
 		register: c.register, stateKind: c.stateKind, level: c.level, server: c.server, each: c.each,
 		replica: append(slices.Clip(c.replica), replica.WithShard(name)), client: c.client, log: c.log,
-		wrapElection: c.wrapElection, clock: c.clock, wall: c.wall, monitors: c.monitors, durability: c.durability}
+		wrapElection: c.wrapElection, clock: c.clock, wall: c.wall, monitors: c.monitors, durability: c.durability,
+		load: c.load}
 	s.startReplicas(n)
 	return s
 }
@@ -213,15 +224,11 @@ func (c *Cluster) Start(i int) {
 		c.t.Fatal(err)
 	}
 	late := &lateState{}
-	var muxOpts []replica.Option
-	if replay.Multiplexed {
-		muxOpts = append(muxOpts, replica.WithMultiplexing())
-	}
 	store := election.Store(n.link)
 	if c.wrapElection != nil {
 		store = wrappedStore{store, c.group, c.wrapElection(n.host, n.link)}
 	}
-	ctx := context.Background()
+	ctx := replay.WithLoad(context.Background(), c.load)
 	if c.wall != nil {
 		ctx = clock.WithWall(ctx, c.wall(n.host))
 	}
@@ -237,7 +244,7 @@ func (c *Cluster) Start(i int) {
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // independent of the test machine
 		replica.WithPeerDialer(c.net.Dialer(n.host)), replica.WithClock(c.clock(n.host)), replica.WithLogger(c.log),
-	}, slices.Concat(muxOpts, journalOpts, c.replica, c.each(n.host))...)...)
+	}, slices.Concat(journalOpts, c.replica, c.each(n.host))...)...)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -414,14 +421,10 @@ func (c *Cluster) State(i int) replica.Snapshotter { return c.started(i).state }
 func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 	c.t.Helper()
 	c.monitors[host] = new(transport.Monitor)
-	var muxOpts []transport.Option
-	if replay.Multiplexed {
-		muxOpts = append(muxOpts, transport.WithMultiplexing())
-	}
 	base := interceptor.DialOptions(append([]transport.Option{
 		transport.WithStore(c.store.Client(c.group)), transport.WithClock(c.clock(host)),
 		transport.WithLogger(c.log.With("client", host)), transport.WithMonitor(c.monitors[host]),
-	}, append(muxOpts, c.client...)...)...)
+	}, c.client...)...)
 	base = append(base,
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {

@@ -188,7 +188,8 @@ func (c *call) canMultiplex(l *Link) bool {
 		return false
 	}
 	return c.Mux != nil && len(c.Message) <= wire.MaxInMessage && len(c.session.poison) == 0 &&
-		l != nil && l.session == c.session && l.supportsMux && l.sender.ackEpoch == 0 && l.cursor.isFlushed()
+		l != nil && l.session == c.session && l.grants[c.Method] != grant{} &&
+		l.sender.ackEpoch == 0 && l.cursor.isFlushed()
 }
 
 // prepareMux queues the call's frame on l.
@@ -377,6 +378,9 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 	if h := result.Header; h != nil {
 		s.order.LearnStable(h.SourceEpoch, h.Stable)
 		s.advance()
+		if h.Granted && h.SourceEpoch == s.order.Epoch() {
+			cl.primaryLink().recordGrant(c.Method, sent)
+		}
 	}
 	c.reply = reply{header: result.Header, err: result.Err, sent: sent, size: result.Size}
 	if c.stream != nil {

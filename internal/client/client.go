@@ -155,7 +155,7 @@ type Request struct {
 	MayMove  bool // fail with ErrPinned instead of waiting for a slow call
 	Nested   bool // a replicated handler's call that uses this process's session, not its group's
 
-	Mux      MuxReceiver         // nil if the call needs its own RPC
+	Mux      MuxReceiver         // nil unless UseGrant has allowed multiplexing
 	Metadata []*pb.MetadataEntry // gRPC metadata of a multiplexed call
 
 	// OneWay is the queue entry of a one-way call, and nil for other calls.
@@ -300,15 +300,18 @@ type Link struct {
 	stop       context.CancelFunc
 
 	// State of the current stream.
-	session     *session
-	restart     context.CancelFunc // cancels the stream; nil if there is none
-	up          bool               // the Welcome has arrived
-	number      uint64             // session number in the Welcome
-	supportsMux bool               // the replica accepts multiplexed calls
-	closed      chan struct{}      // set to request a graceful close; closed when the stream ends
-	cursor      cursor
-	sender      sender
-	probe       probe
+	session *session
+	restart context.CancelFunc // cancels the stream; nil if there is none
+	up      bool               // the Welcome has arrived
+	number  uint64             // session number in the Welcome
+	began   time.Duration      // when the Welcome arrived
+	conn    any                // see SetConn
+	relays  bool               // the replica is a busy primary, which relays requests to the backups
+	grants  map[string]grant   // by method
+	closed  chan struct{}      // set to request a graceful close; closed when the stream ends
+	cursor  cursor
+	sender  sender
+	probe   probe
 
 	peer           peer
 	streamErr      error  // why the last stream ended
@@ -330,7 +333,6 @@ type peer struct {
 	id         orderstate.Replica // member as a string, the form used to track acknowledgements
 	maxRequest uint64             // request size limit in bytes; 0 if unknown
 	maxWaiting uint64             // bytes of requests that it buffers per session; 0 if unknown
-	relays     bool               // it supports relaying requests to the backups
 }
 
 // Counters count events without a lock. transport.Stats documents them.
@@ -364,14 +366,6 @@ func (cl *Client) Backlog() (retained, queued int, failed uint64) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	return cl.session.frames.bytes, len(cl.oneWay.calls), cl.oneWay.failed
-}
-
-// CanMultiplex reports whether the primary accepts calls of a method on the session's stream.
-func (cl *Client) CanMultiplex(method string) bool {
-	cl.mu.Lock()
-	defer cl.mu.Unlock()
-	l := cl.primaryLink()
-	return l != nil && l.supportsMux && !cl.session.reads.large[method]
 }
 
 // Primary returns the primary's name, or "" if it is unknown.

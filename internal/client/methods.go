@@ -18,8 +18,8 @@ const maxMethods = 1 << 14
 
 // MethodOptions are the options of a method that affect its callers.
 type MethodOptions struct {
-	ReadOnly, OneWay, PrimaryOnly bool
-	Key                           []string // must not be modified
+	ReadOnly, OneWay bool
+	Key              []string // must not be modified
 }
 
 // methodTable holds the options that replicas have sent. Readers need no lock.
@@ -36,7 +36,7 @@ func (t *methodTable) merge(methods []*pb.MethodOptions) {
 	}
 	for _, m := range methods[:min(len(methods), maxMethods)] {
 		if wire.ValidMethod(m.GetMethod()) {
-			merged[m.GetMethod()] = MethodOptions{m.GetReadOnly(), m.GetOneWay(), m.GetPrimaryOnly(), m.GetKey()}
+			merged[m.GetMethod()] = MethodOptions{m.GetReadOnly(), m.GetOneWay(), m.GetKey()}
 		}
 	}
 	t.byName.Store(&merged)

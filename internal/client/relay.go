@@ -6,38 +6,40 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// A request reaches the backups in one of two ways (the relay rule). A high-rate client fans out:
-// it sends its frames to every replica, in batches. A low-rate client has nothing to batch, so it
-// sends to the primary only, which relays the requests of all such clients in one batch.
+// A request reaches the backups in one of two ways (the relay rule). Normally the client fans out:
+// it sends its frames to every replica. A busy primary asks its clients to send to it only, and
+// relays the requests of all of them in batches.
+
+// probeInterval is how often a client whose requests are relayed sends one to the backups itself,
+// to detect dead connections.
+const probeInterval = 10 * time.Second
 
 // relay tracks which of a session's requests the primary, not the client, sends to the backups.
 type relay struct {
-	fanOutUpTo uint64 // frames up to this seqNum go to every replica; the primary relays the rest
-	rate       rateEstimator
-	needsPing  bool // a call was relayed at Stable since the backups were last pinged
+	fanOutUpTo uint64        // frames up to this seqNum go to every replica; the primary relays the rest
+	probedAt   time.Duration // see probeInterval
+	needsPing  bool          // a call was relayed at Stable since the backups were last pinged
 }
 
 func (r *relay) isRelayed(seqNum uint64) bool { return seqNum > r.fanOutUpTo }
 
-// chooseRelay updates the call rate and reports whether the primary, not the client, should send
-// this request to the backups. Nested calls are never relayed, because a crash could lose both the
-// request and its sender. Nor are calls with a higher level than the group's default, because the
-// backups would not learn that they must acknowledge them at once.
+// chooseRelay reports whether the primary, not the client, should send this request to the backups.
+// Nested calls are never relayed, because a crash could lose both the request and its sender. Nor
+// are calls with a higher level than the group's default, because the backups would not learn that
+// they must acknowledge them at once.
 func (c *call) chooseRelay(size int) bool {
 	s, cl := c.session, c.session.client
 	if cl.forwarding { // the primary sends the backups every request of a session that is not attached
 		return true
 	}
-	now := cl.elapsed()
-	probes := s.frames.rate.isFanOutDue(now)
-	lowRate := s.frames.rate.record(now, c.isStable())
-	if o, _ := cl.MethodOptions(c.Method); o.PrimaryOnly && !probes {
-		lowRate = true // the primary sends the backups such a request together with its result
-	}
-	if !lowRate || c.FanOut || cl.callerEpoch != 0 || c.level != 0 || size > wire.MaxInMessage {
+	if c.FanOut || cl.callerEpoch != 0 || c.level != 0 || size > wire.MaxInMessage {
 		return false
 	}
-	if l := cl.primaryLink(); l == nil || l.session != s || !l.peer.relays {
+	if l := cl.primaryLink(); l == nil || l.session != s || !l.relays {
+		return false
+	}
+	if now := cl.elapsed(); now-s.frames.probedAt >= probeInterval {
+		s.frames.probedAt = now
 		return false
 	}
 	s.frames.needsPing = s.frames.needsPing || c.isStable()
@@ -68,53 +70,5 @@ func (ka *keepalive) checkPingAll(s *session, active, late bool) bool {
 		f.needsPing = false
 		return true
 	}
-	return false
-}
-
-const (
-	// highRate is the rate, in calls per second, from which a client sends requests to the backups
-	// itself, about three per batch. Level Stable never waits to fill a batch, so it needs more.
-	highRate, highRateAtStable = 1000, 10_000
-	// bucketSize is the capacity of the leaky bucket, as the time that it takes to drain.
-	bucketSize = time.Second
-	// fanOutInterval is how often a low-rate client sends a request directly to the backups instead
-	// of through the primary, to detect dead connections.
-	fanOutInterval = 10 * time.Second
-)
-
-// rateEstimator is a leaky bucket with hysteresis: a session becomes high-rate when the bucket
-// fills and low-rate when it empties.
-type rateEstimator struct {
-	emptyAt    time.Duration // when the bucket will be empty, on the elapsed clock
-	lowRate    bool
-	lastFanOut time.Duration // time of the last periodic fan-out
-}
-
-// reset fills the bucket, so that a new session starts as high-rate.
-func (e *rateEstimator) reset(now time.Duration) {
-	*e = rateEstimator{emptyAt: now + bucketSize, lastFanOut: now}
-}
-
-// isFanOutDue reports whether the next request must fan out to detect dead connections.
-func (e *rateEstimator) isFanOutDue(now time.Duration) bool {
-	return now-e.lastFanOut >= fanOutInterval
-}
-
-// record counts a call and reports whether the primary should relay it.
-func (e *rateEstimator) record(now time.Duration, stable bool) (relayed bool) {
-	cost := time.Second / highRate
-	if stable {
-		cost = time.Second / highRateAtStable
-	}
-	if e.emptyAt <= now {
-		e.emptyAt, e.lowRate = now, true
-	}
-	if e.emptyAt += cost; e.emptyAt >= now+bucketSize {
-		e.emptyAt, e.lowRate = now+bucketSize, false
-	}
-	if !e.isFanOutDue(now) {
-		return e.lowRate
-	}
-	e.lastFanOut = now
 	return false
 }

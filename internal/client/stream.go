@@ -187,7 +187,11 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		return malformed("acknowledgement of unsent seqNum %d", msg.FramesUpTo)
 	}
 	l.handleAck(msg.FramesUpTo)
-	l.supportsMux = l.supportsMux || msg.SupportsMultiplexing
+	if msg.Relay != nil {
+		if l.relays = *msg.Relay; !l.relays {
+			clear(l.grants) // the primary is no longer busy
+		}
+	}
 	s.advance()
 	l.handleReplies(s, msg.Replies)
 	return nil
@@ -212,8 +216,7 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 		return errWrongSession
 	}
 	cl.level, cl.keys = max(cl.level, w.Level), w.Metadata // never lower the level: a backup's may be outdated
-	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting,
-		w.SupportsRelay}
+	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting}
 	l.number = w.Session
 	cl.methods.merge(w.Methods)
 	if s.number != 0 && s.token == 0 { // a group recovered from a journal issues a new token for the session
@@ -236,7 +239,8 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 		}
 		cl.oneWay.expired = nil
 	}
-	l.up, l.streamErr, l.rejected, l.sessionUnknown, l.supportsMux = true, nil, false, false, false
+	l.up, l.streamErr, l.rejected, l.sessionUnknown = true, nil, false, false
+	l.began, l.relays, l.grants = cl.elapsed(), false, map[string]grant{}
 	l.cursor.acked, l.cursor.sent = 0, 0
 	out := &l.sender
 	out.orderRequest, out.queued, out.ping, out.completed = nil, 0, false, s.report.last
@@ -261,7 +265,7 @@ func (s *session) updateBufferLimit() {
 func (s *session) adopt(number, token uint64) {
 	cl := s.client
 	s.number, s.token, cl.group.hadSession = number, token, true
-	s.frames.rate.reset(cl.elapsed())
+	s.frames.probedAt = cl.elapsed()
 	close(s.begun)
 	for _, l := range cl.links {
 		if l.up && l.session == s && l.number != number {

@@ -266,7 +266,7 @@ func TestAbandonedStreamFansOutRelayedInputs(t *testing.T) {
 		cl, a := newOpenClient(t)
 		b := addBackup(t, cl, a)
 		cl.mu.Lock()
-		a.peer.relays, cl.session.frames.rate = true, rateEstimator{lastFanOut: cl.elapsed()}
+		a.relays, cl.session.frames.probedAt = true, cl.elapsed()
 		cl.mu.Unlock()
 		p := &fakePrimary{failAfter: 10}
 		abandon := startStream(t, cl, p)

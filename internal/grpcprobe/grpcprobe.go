@@ -3,6 +3,7 @@
 package grpcprobe
 
 import (
+	"context"
 	"math"
 	"reflect"
 	"runtime"
@@ -10,7 +11,9 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/stats"
 )
 
 // A Prober runs probes and warns of the first one that fails. It is safe for concurrent use.
@@ -68,11 +71,9 @@ type Codec interface {
 
 // ForcedCodec returns the codec that s was created with, or nil if it uses the registry.
 func (p *Prober) ForcedCodec(s *grpc.Server) Codec {
-	if opts := reflect.ValueOf(s).Elem().FieldByName("opts"); opts.Kind() == reflect.Struct {
-		if v := opts.FieldByName("codec"); v.IsValid() && v.Type().Implements(reflect.TypeFor[Codec]()) {
-			c, _ := reflect.NewAt(v.Type(), v.Addr().UnsafePointer()).Elem().Interface().(Codec)
-			return c
-		}
+	if v := field(s, "opts.codec"); v.IsValid() && v.Type().Implements(reflect.TypeFor[Codec]()) {
+		c, _ := v.Interface().(Codec)
+		return c
 	}
 	p.warn("Server.opts.codec", "grpc.ForceServerCodec is not detected")
 	return nil
@@ -85,26 +86,106 @@ func (p *Prober) Interceptors(s *grpc.Server) (grpc.UnaryServerInterceptor, grpc
 }
 
 func interceptor[T any](p *Prober, s *grpc.Server, name string) (none T) {
-	if opts := reflect.ValueOf(s).Elem().FieldByName("opts"); opts.Kind() == reflect.Struct {
-		if v := opts.FieldByName(name); v.IsValid() && v.Type() == reflect.TypeFor[T]() {
-			return *(*T)(v.Addr().UnsafePointer())
-		}
+	if v := field(s, "opts."+name); v.IsValid() && v.Type() == reflect.TypeFor[T]() {
+		return v.Interface().(T)
 	}
 	p.warn("Server.opts."+name, "passive replicas reject reads that need context values")
 	return none
 }
 
-func (p *Prober) option(s *grpc.Server, name string) int64 {
-	if opts := reflect.ValueOf(s).Elem().FieldByName("opts"); opts.Kind() == reflect.Struct {
-		field := opts.FieldByName(name)
-		switch v := reflect.Indirect(field); {
-		case field.IsValid() && !v.IsValid(): // a nil pointer
-			return Unknown
-		case v.CanInt():
-			return v.Int()
-		case v.CanUint():
-			return int64(v.Uint())
+// Transport describes what gRPC does for each RPC outside the interceptors, and would therefore
+// omit for a multiplexed call.
+type Transport struct {
+	Stats []stats.Handler
+	// Obstacle names a feature that only works with RPCs, or is empty if there is none.
+	Obstacle string
+}
+
+// ServerTransport returns the options of s that concern its transport.
+func (p *Prober) ServerTransport(s *grpc.Server) Transport {
+	return p.transport(s, "opts.statsHandlers", "opts.inTapHandle")
+}
+
+// ClientTransport returns the options of conn that concern its transport.
+func (p *Prober) ClientTransport(conn *grpc.ClientConn) Transport {
+	t := p.transport(conn, "dopts.copts.StatsHandlers", "dopts.copts.PerRPCCredentials", "dopts.compressorV0")
+	const path = "dopts.copts.CredsBundle"
+	if v := field(conn, path); !v.IsValid() {
+		return p.unknownTransport(path)
+	} else if b, ok := v.Interface().(credentials.Bundle); ok && b.PerRPCCredentials() != nil {
+		t.Obstacle = "CredsBundle"
+	}
+	return t
+}
+
+// transport reads the stats handlers of owner, and the fields that are obstacles if they are set.
+func (p *Prober) transport(owner any, handlers string, obstacles ...string) (t Transport) {
+	v := field(owner, handlers)
+	if !v.IsValid() || v.Type() != reflect.TypeOf(t.Stats) {
+		return p.unknownTransport(handlers)
+	}
+	t.Stats = v.Interface().([]stats.Handler)
+	for _, path := range obstacles {
+		if v := field(owner, path); !v.IsValid() {
+			return p.unknownTransport(path)
+		} else if !v.IsZero() {
+			t.Obstacle = path[strings.LastIndex(path, ".")+1:]
 		}
+	}
+	return t
+}
+
+func (p *Prober) unknownTransport(path string) Transport {
+	p.warn(path, "multiplexing is disabled")
+	return Transport{Obstacle: "an unknown version"}
+}
+
+// field returns the field at a dotted path in the struct that owner points to, or the zero Value.
+func field(owner any, path string) reflect.Value {
+	v := reflect.ValueOf(owner).Elem()
+	for name := range strings.SplitSeq(path, ".") {
+		if v.Kind() != reflect.Struct {
+			return reflect.Value{}
+		}
+		v = v.FieldByName(name)
+	}
+	if !v.IsValid() {
+		return v
+	}
+	return reflect.NewAt(v.Type(), v.Addr().UnsafePointer()).Elem()
+}
+
+// UntaggedContext returns the ancestor of a server RPC's context that has the values of the
+// connection and the RPC's metadata, but nothing from stats handlers' TagRPC or from interceptors.
+// That is the one to which gRPC has just added the server. It returns nil if it cannot be found.
+func UntaggedContext(ctx context.Context) context.Context {
+	for ctx != nil {
+		v := reflect.Indirect(reflect.ValueOf(ctx))
+		if v.Kind() != reflect.Struct {
+			return nil
+		}
+		if val := v.FieldByName("val"); v.Type().PkgPath() == "context" && val.Kind() == reflect.Interface &&
+			!val.IsNil() && val.Elem().Type() == reflect.TypeFor[*grpc.Server]() {
+			return ctx
+		}
+		parent := v.FieldByName("Context")
+		if !parent.IsValid() || !parent.CanInterface() {
+			return nil
+		}
+		ctx, _ = parent.Interface().(context.Context)
+	}
+	return nil
+}
+
+func (p *Prober) option(s *grpc.Server, name string) int64 {
+	option := field(s, "opts."+name)
+	switch v := reflect.Indirect(option); {
+	case option.IsValid() && !v.IsValid(): // a nil pointer
+		return Unknown
+	case v.CanInt():
+		return v.Int()
+	case v.CanUint():
+		return int64(v.Uint())
 	}
 	p.warn("Server.opts."+name, "server limits are not checked")
 	return Unknown

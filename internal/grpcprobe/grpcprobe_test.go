@@ -19,6 +19,10 @@ func TestProbesMatchLinkedGRPC(t *testing.T) {
 		t.Errorf("ServerLimits = %v, want %v", got, want)
 	}
 
+	if got := p.ServerTransport(s); got.Obstacle != "" {
+		t.Errorf("ServerTransport = %v, want no obstacle", got)
+	}
+
 	var got []bool
 	probe := func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
 		next grpc.UnaryInvoker, _ ...grpc.CallOption,
@@ -34,6 +38,9 @@ func TestProbesMatchLinkedGRPC(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = conn.Close() }()
+	if got := p.ClientTransport(conn); got.Obstacle != "" {
+		t.Errorf("ClientTransport = %v, want no obstacle", got)
+	}
 	if err := conn.Invoke(t.Context(), "/a/b", nil, nil); err != nil || !slices.Equal(got, []bool{false, false, true}) {
 		t.Errorf("IsFinalInvoker along the chain = %v, %v; want true for the last only", got, err)
 	}
@@ -42,8 +49,9 @@ func TestProbesMatchLinkedGRPC(t *testing.T) {
 func TestFailedProbeWarnsOnce(t *testing.T) {
 	t.Parallel()
 	for name, fails := range map[string]func(*Prober) bool{
-		"invoker": func(p *Prober) bool { return !p.isFinal("google.golang.org/grpc.renamed") },
-		"option":  func(p *Prober) bool { return p.option(new(grpc.Server), "renamed") == Unknown },
+		"invoker":   func(p *Prober) bool { return !p.isFinal("google.golang.org/grpc.renamed") },
+		"transport": func(p *Prober) bool { return p.transport(new(grpc.Server), "opts.renamed").Obstacle != "" },
+		"option":    func(p *Prober) bool { return p.option(new(grpc.Server), "renamed") == Unknown },
 	} {
 		warnings := 0
 		p := &Prober{Warn: func(string, ...any) { warnings++ }}

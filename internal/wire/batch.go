@@ -52,7 +52,7 @@ func cutFrame(b []byte) (frame, rest []byte, ok bool) {
 func decodeFrame(f *pb.Frame, b []byte, method string) bool {
 	const varint, fixed, delimited = byte(protowire.VarintType), byte(protowire.Fixed64Type), byte(protowire.BytesType)
 	var name, message []byte
-	var level uint64
+	var level, relay uint64
 	for len(b) > 0 {
 		tag, value, n := b[0], b[1:], -1
 		switch tag {
@@ -77,6 +77,8 @@ func decodeFrame(f *pb.Frame, b []byte, method string) bool {
 			level, n = protowire.ConsumeVarint(value)
 		case 9<<3 | varint:
 			f.TimeoutUs, n = protowire.ConsumeVarint(value)
+		case 10<<3 | varint:
+			relay, n = protowire.ConsumeVarint(value)
 		case 12<<3 | varint:
 			f.ReadId, n = protowire.ConsumeVarint(value)
 		}
@@ -85,6 +87,6 @@ func decodeFrame(f *pb.Frame, b []byte, method string) bool {
 		}
 		b = value[n:]
 	}
-	f.Message, f.Level = bytes.Clone(message), pb.Level(level)
+	f.Message, f.Level, f.Relay = bytes.Clone(message), pb.Level(level), protowire.DecodeBool(relay)
 	return true
 }

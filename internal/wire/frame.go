@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -181,6 +182,10 @@ func CheckFrame(f *pb.Frame) error {
 
 // MinReadID is the lowest Frame.read_id. No session reaches it with its seqNums.
 const MinReadID = 1 << 62
+
+// GrantDuration is how long after the arrival of a granting RPC the primary accepts multiplexed
+// calls of its method. See Header.granted.
+const GrantDuration = time.Second
 
 // CallID returns the number that identifies a multiplexed call in its session.
 func CallID(f *pb.Frame) uint64 { return cmp.Or(f.GetReadId(), f.GetSeqNum()) }

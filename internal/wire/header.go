@@ -62,7 +62,7 @@ type Header struct {
 	After                 uint16 // SeqNum minus that of the call that must precede this one; 0 if none
 	Code                  uint8  // a codes.Code
 	Relay, Moved          bool
-	Retryable             bool
+	Retryable, Granted    bool
 	Token                 uint64
 	*StreamFields         // nil for a unary call
 
@@ -113,6 +113,7 @@ const (
 	fieldAfter
 	fieldMoved
 	fieldRetryable
+	fieldGranted
 )
 
 const (
@@ -164,6 +165,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 	b = appendNumber(b, fieldAfter, uint64(h.After))
 	b = appendNumber(b, fieldMoved, protowire.EncodeBool(h.Moved))
 	b = appendNumber(b, fieldRetryable, protowire.EncodeBool(h.Retryable))
+	b = appendNumber(b, fieldGranted, protowire.EncodeBool(h.Granted))
 	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
 }
 
@@ -181,7 +183,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldRetryable * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldGranted * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -301,6 +303,8 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.Moved = protowire.DecodeBool(v)
 	case fieldRetryable:
 		h.Retryable = protowire.DecodeBool(v)
+	case fieldGranted:
+		h.Granted = protowire.DecodeBool(v)
 	case fieldRelay:
 		h.Relay = protowire.DecodeBool(v)
 	}

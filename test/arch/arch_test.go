@@ -91,11 +91,12 @@ var layers = []layer{
 		"it moves and verifies bytes; only package node installs a state"},
 	{"replica/internal/member", []string{".", "proto", "orderstate", "replica/internal/wal", "internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/method", "election", "replica/internal/executor",
-		"replica/internal/lease", "replica/internal/lifecycle", "replica/internal/membership",
+		"replica/internal/lease", "replica/internal/lifecycle", "replica/internal/load", "replica/internal/membership",
 		"replica/internal/replies", "replica/internal/verify"},
 		"it holds protocol state under one lock; packages node and server do the I/O"},
 	{"replica/internal/lease", []string{"election/record"},
 		"its decisions depend only on their arguments, so the model checker can run them"},
+	{"replica/internal/load", nil, "its decisions depend only on their arguments"},
 	{"replica/internal/membership", []string{"election/record", "orderstate", "replica/internal/lease"},
 		"its decisions depend only on their arguments, so the model checker can run them"},
 	{"replica/internal/forward", []string{".", "proto", "internal/wire", "internal/client", "election", "transport"},
@@ -148,6 +149,7 @@ var bans = []ban{
 	pure("election/record"),
 	pure("replica/internal/lifecycle"),
 	pure("replica/internal/lease"),
+	pure("replica/internal/load"),
 	pure("replica/internal/membership"),
 	pure("replica/internal/verify"),
 	{imports: []string{"google.golang.org/grpc"}, in: "internal/client",
@@ -181,7 +183,7 @@ var standardOnly = []string{"orderstate"}
 
 // sequential lists the directories that use no goroutines or channels.
 var sequential = []string{"election/record", "orderstate", "replica/internal/lease", "replica/internal/lifecycle",
-	"replica/internal/membership", "replica/internal/verify"}
+	"replica/internal/load", "replica/internal/membership", "replica/internal/verify"}
 
 // noGoroutines lists the directories that may block but may not start goroutines.
 var noGoroutines = []string{"replica/internal/member"}

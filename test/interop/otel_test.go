@@ -1,6 +1,7 @@
 package interop
 
 import (
+	"slices"
 	"testing"
 	"testing/synctest"
 
@@ -12,8 +13,7 @@ import (
 	"google.golang.org/grpc/interop"
 	testgrpc "google.golang.org/grpc/interop/grpc_testing"
 
-	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -69,14 +69,14 @@ func TestSpansOfMultiplexedCalls(t *testing.T) {
 		opts := []otelgrpc.Option{otelgrpc.WithTracerProvider(provider),
 			otelgrpc.WithPropagators(propagation.TraceContext{})}
 		c := understudytest.New(t, 3, register,
-			understudytest.ReplicaOptions(orderedStreams, replica.WithMultiplexing(otelgrpc.NewServerHandler(opts...))),
-			understudytest.ClientOptions(transport.WithMultiplexing(otelgrpc.NewClientHandler(opts...))))
-		client := testgrpc.NewTestServiceClient(c.Dial("client"))
-		interop.DoEmptyUnaryCall(t.Context(), client) // the first call is not multiplexed
+			understudytest.ReplicaOptions(orderedStreams), understudytest.Load(fakeload.Busy),
+			understudytest.ServerOptions(grpc.StatsHandler(otelgrpc.NewServerHandler(opts...))))
+		client := testgrpc.NewTestServiceClient(
+			c.Dial("client", grpc.WithStatsHandler(otelgrpc.NewClientHandler(opts...))))
+		interop.DoEmptyUnaryCall(t.Context(), client) // the first call is an RPC
 		synctest.Wait()
-		if n := len(spans.Ended()); n != 0 {
-			t.Fatalf("got %d spans for a call that was not multiplexed, want 0", n)
-		}
+		rpc := spans.Ended()
+		spans.Reset()
 		ctx, caller := provider.Tracer("").Start(t.Context(), "caller")
 		interop.DoEmptyUnaryCall(ctx, client)
 		synctest.Wait()
@@ -91,6 +91,22 @@ func TestSpansOfMultiplexedCalls(t *testing.T) {
 				t.Errorf("span %d is %s with parent %v, want parent %v",
 					i, s.Name(), s.Parent().SpanID(), parent.SpanID())
 			}
+			if !slices.Equal(s.Attributes(), rpc[i].Attributes()) {
+				t.Errorf("span %d has the attributes %v, but that of an RPC has %v", i, s.Attributes(),
+					rpc[i].Attributes())
+			}
+		}
+
+		// The call of a client without tracing starts a trace, and is not part of its session's.
+		untraced := testgrpc.NewTestServiceClient(c.Dial("untraced"))
+		interop.DoEmptyUnaryCall(t.Context(), untraced)
+		interop.DoEmptyUnaryCall(t.Context(), untraced)
+		synctest.Wait()
+		if ended := spans.Ended(); len(ended) != 5 || ended[4].Parent().IsValid() {
+			t.Errorf("got %d spans, the last with parent %v; want 5 and none", len(ended), ended[len(ended)-1].Parent())
+		}
+		if n := c.Replica(0).Status().Multiplexed; n != 2 {
+			t.Errorf("%d calls were multiplexed, want 2", n)
 		}
 	})
 }

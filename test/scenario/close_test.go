@@ -6,8 +6,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
-	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -25,15 +25,22 @@ func TestCloseReplicatesAcknowledgedCalls(t *testing.T) {
 }
 
 func testCloseThenCrash(t *testing.T, replicas int, kind string) {
-	var opts []transport.Option
-	if kind == "multiplexed" {
-		opts = append(opts, transport.WithMultiplexing())
+	load := fakeload.Quiet
+	if kind == "relayed" || kind == "multiplexed" || kind == "crash first" {
+		load = fakeload.Busy
 	}
 	c := understudytest.New(t, replicas, registerLedger, understudytest.Logger(verbose),
-		understudytest.ClientOptions(opts...))
+		understudytest.Load(load))
 	conn := c.Dial("client0")
 	if kind == "relayed" || kind == "multiplexed" || kind == "crash first" {
-		makeLowRate(t, conn)
+		openSessions(t, conn)
+	}
+	want := 2
+	if kind == "multiplexed" { // obtain a grant
+		if _, err := add(t.Context(), conn, "grant"); err != nil {
+			t.Fatal(err)
+		}
+		want++
 	}
 	slowReplication(c, replicas)
 	var err error
@@ -59,8 +66,8 @@ func testCloseThenCrash(t *testing.T, replicas int, kind string) {
 	}
 	c.Reap(0)
 	c.AwaitExecuted()
-	if got := c.State(1).(*ledger).all(); len(got) != 2 {
-		t.Errorf("ledger = %v, want both writes", got)
+	if got := c.State(1).(*ledger).all(); len(got) != want {
+		t.Errorf("ledger = %v, want all writes", got)
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -158,20 +159,20 @@ func primaryLinks() []simnet.Link {
 }
 
 // runHistory runs makeCalls on a new cluster and checks the result. mix is the bit mask of passive
-// replicas, lowRate makes the primary relay the calls, and arm, if not nil, schedules the primary's
+// replicas, load selects the mode, unless it is nil, and arm, if not nil, schedules the primary's
 // crash. It returns each link's write count before and after the calls.
 func runHistory(
-	t *testing.T, level understudy.Level, lowRate bool, mix int,
+	t *testing.T, level understudy.Level, load fakeload.Func, mix int,
 	arm func(*understudytest.Cluster, map[simnet.Link]int),
 ) (before, after map[simnet.Link]int) {
 	c := understudytest.New(t, 3, registerRecorder, understudytest.Level(level), understudytest.Logger(verbose),
-		passive(mix))
+		passive(mix), understudytest.Load(load))
 	var conns []*grpc.ClientConn
 	for i := range clients {
 		conns = append(conns, c.Dial(fmt.Sprintf("client%d", i)))
 	}
-	if lowRate {
-		makeLowRate(t, conns...)
+	if load != nil {
+		openSessions(t, conns...)
 	}
 	before = c.Network().Writes()
 	if arm != nil {
@@ -207,19 +208,17 @@ func faultStride() int {
 // that open sessions.
 func TestPrimaryDiesAtEveryMessage(t *testing.T) {
 	for _, level := range []understudy.Level{understudy.Reflected, understudy.Direct, understudy.Stable} {
-		t.Run(level.String(), func(t *testing.T) { primaryDiesAtEveryMessage(t, level, false) })
-		if level != understudy.Stable {
-			t.Run(level.String()+", relayed", func(t *testing.T) {
-				primaryDiesAtEveryMessage(t, level, true)
-			})
-		}
+		t.Run(level.String(), func(t *testing.T) { primaryDiesAtEveryMessage(t, level, nil) })
+		t.Run(level.String()+", crowded", func(t *testing.T) { // the same as busy below Stable
+			primaryDiesAtEveryMessage(t, level, fakeload.Crowded)
+		})
 	}
 }
 
-func primaryDiesAtEveryMessage(t *testing.T, level understudy.Level, lowRate bool) {
+func primaryDiesAtEveryMessage(t *testing.T, level understudy.Level, load fakeload.Func) {
 	var before, after map[simnet.Link]int
 	t.Run("no crash", func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) { before, after = runHistory(t, level, lowRate, 0, nil) })
+		synctest.Test(t, func(t *testing.T) { before, after = runHistory(t, level, load, 0, nil) })
 	})
 	for _, link := range primaryLinks() {
 		for k := 1; k <= after[link]-before[link]+1; k += faultStride() {
@@ -227,7 +226,7 @@ func primaryDiesAtEveryMessage(t *testing.T, level understudy.Level, lowRate boo
 				t.Run(fmt.Sprintf("%s>%s/%s %d", link.From, link.To, when, k), func(t *testing.T) {
 					t.Parallel()
 					synctest.Test(t, func(t *testing.T) {
-						runHistory(t, level, lowRate, k, func(c *understudytest.Cluster, base map[simnet.Link]int) {
+						runHistory(t, level, load, k, func(c *understudytest.Cluster, base map[simnet.Link]int) {
 							c.KillWhen(0, link, base[link]+k, when == "before")
 						})
 					})

@@ -16,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
@@ -104,10 +105,10 @@ func (g floorGroup) stall(replicas ...int) (resume func()) {
 
 func TestRepliesWaitBelowMinInSync(t *testing.T) {
 	for name, opts := range map[string][]understudytest.Option{
-		"stable": nil,
-		"raised": {understudytest.Level(understudy.Reflected)},
-		"multiplexed": {minInSync(2, replica.WithMultiplexing()),
-			understudytest.ClientOptions(transport.WithMultiplexing())},
+		"stable":  nil,
+		"raised":  {understudytest.Level(understudy.Reflected)},
+		"busy":    {understudytest.Load(fakeload.Busy)},
+		"crowded": {understudytest.Load(fakeload.Crowded)},
 	} {
 		for _, failover := range []bool{false, true} {
 			runFloor(t, fmt.Sprint(name, "/failover=", failover), 3, registerLedger, func(t *testing.T, g floorGroup) {

@@ -21,10 +21,10 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -480,10 +480,7 @@ func TestKeysPrimaryOnlyBatchIsPushedAtOnce(t *testing.T) {
 		for key := range callers {
 			g.want(rowsGet, strconv.Itoa(key), "", strings.Repeat("x", rounds))
 		}
-	}, understudytest.ClientOptions(transport.WithMultiplexing()),
-		understudytest.EachReplica(func(string) []replica.Option {
-			return []replica.Option{replica.WithMultiplexing()}
-		}))
+	}, understudytest.Load(fakeload.Busy))
 }
 
 // A backup cannot start an abort while the cleanup after the previous one waits for its result.

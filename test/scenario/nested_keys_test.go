@@ -18,9 +18,9 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -107,19 +107,18 @@ func newInterpreters(t *testing.T, multiplex bool, calleeOpts ...replica.Option)
 	start := func(
 		name string, register func() *interpreter, each func(string) []replica.Option,
 	) *understudytest.Cluster {
-		var client []transport.Option
+		load := fakeload.Default
 		if multiplex {
-			client = append(client, transport.WithMultiplexing())
+			load = fakeload.Busy
 		}
 		return understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&interpreterDesc, register())
 			return nil
 		}, understudytest.Name(name), understudytest.Logger(verbose.With("group", name)),
-			understudytest.ClientOptions(client...), understudytest.EachReplica(each),
+			understudytest.Load(load), understudytest.EachReplica(each),
 			understudytest.Tables(words),
 			understudytest.ReplicaOptions(replica.WithKey(methodRun, "name"), replica.WithKey(methodPost, "name"),
-				replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary),
-				replica.WithMultiplexing()))
+				replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary)))
 	}
 	var toX [2]*grpc.ClientConn
 	y = start("y", func() *interpreter { return &interpreter{func() [2]*grpc.ClientConn { return toX }} },

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	journals "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -140,8 +141,7 @@ func TestOneWayCallsExecuteOnceInOrder(t *testing.T) {
 			func(r *oneWayRig) { r.send(30) },
 		},
 		"multiplexed": {
-			options{understudytest.ReplicaOptions(replica.WithMultiplexing()),
-				understudytest.ClientOptions(transport.WithMultiplexing())},
+			options{understudytest.Load(fakeload.Busy)},
 			func(r *oneWayRig) { r.send(100); r.check(); r.send(50); r.Kill(0) },
 		},
 		"two failovers": {

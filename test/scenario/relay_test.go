@@ -10,13 +10,13 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// makeLowRate opens sessions and leaves them idle until they count as low-rate, so that the primary
-// relays their requests to the backups.
-func makeLowRate(t *testing.T, conns ...*grpc.ClientConn) {
+// openSessions opens sessions, and waits until they are attached to every replica.
+func openSessions(t *testing.T, conns ...*grpc.ClientConn) {
 	for _, conn := range conns {
 		if _, err := get(t.Context(), conn); err != nil {
 			t.Fatal(err)
@@ -33,9 +33,9 @@ func TestPrimaryCrashAfterRelayedCall(t *testing.T) {
 		t.Run(fmt.Sprintf("caller crashes=%v", dies), func(t *testing.T) {
 			forEachLevel(t, 10, func(t *testing.T, level understudy.Level, k int) {
 				c := understudytest.New(t, 3, registerLedger, understudytest.Level(level),
-					understudytest.Logger(verbose))
+					understudytest.Logger(verbose), understudytest.Load(fakeload.Busy))
 				l := &load{t: t, c: c, conns: []*grpc.ClientConn{c.Dial("client0"), c.Dial("client1")}}
-				makeLowRate(t, l.conns...)
+				openSessions(t, l.conns...)
 				before := c.Network().Writes()
 				l.call(l.conns[1], "client1 before")
 				last := l.call(l.conns[0], "client0 last")
@@ -74,15 +74,16 @@ func TestPrimaryCrashAfterRelayedCall(t *testing.T) {
 }
 
 // The primary relays nearly simultaneous calls from 100 clients to each backup in a few messages.
-func TestRelayBatchesCallsOfLowRateClients(t *testing.T) {
+func TestRelayBatchesCallsOfManyClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const many = 100
-		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose),
+			understudytest.Load(fakeload.Busy))
 		l := &load{t: t, c: c}
 		for i := range many {
 			l.conns = append(l.conns, c.Dial(fmt.Sprintf("client%d", i)))
 		}
-		makeLowRate(t, l.conns...)
+		openSessions(t, l.conns...)
 		before := c.Network().Writes()
 		for i, conn := range l.conns {
 			l.wg.Go(func() {

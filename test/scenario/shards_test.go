@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -73,9 +74,9 @@ func (g *rowGroup) keepAdding(keys ...string) (stop func()) {
 
 func TestShardsServeARunningClientThroughGrowthAndDrain(t *testing.T) {
 	for name, opts := range map[string][]understudytest.Option{
-		"rpc": nil,
-		"multiplexed": {eachReplica(replica.WithMultiplexing()),
-			understudytest.ClientOptions(transport.WithMultiplexing())},
+		"rpc":         nil,
+		"multiplexed": {understudytest.Load(fakeload.Busy)},
+		"flapping":    {understudytest.Load(fakeload.Flapping(10 * time.Millisecond))},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withRows(t, func(t *testing.T, g *rowGroup) {

@@ -17,9 +17,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -290,8 +290,7 @@ func TestFullBackupsLoseNothing(t *testing.T) {
 func TestBusyStreamsDoNotFailMultiplexedCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose),
-			understudytest.ClientOptions(transport.WithMultiplexing()),
-			understudytest.ReplicaOptions(replica.WithMultiplexing()))
+			understudytest.Load(fakeload.Busy))
 		conn := c.Dial("client")
 		if err := do(t.Context(), conn, 0, 0); err != nil {
 			t.Fatal(err)

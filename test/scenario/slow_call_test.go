@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
-	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -33,8 +33,7 @@ func TestSlowCallDoesNotStopConnection(t *testing.T) {
 		}
 		c := understudytest.New(t, 1, registerLedger, understudytest.Logger(verbose),
 			understudytest.ServerOptions(grpc.ChainUnaryInterceptor(delay)),
-			understudytest.ReplicaOptions(replica.WithMultiplexing()),
-			understudytest.ClientOptions(transport.WithMultiplexing()))
+			understudytest.Load(fakeload.Busy))
 		conn, slow := c.Dial("client"), make(chan error)
 		go func() {
 			_, err := add(t.Context(), conn, "slow")

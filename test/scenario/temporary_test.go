@@ -22,6 +22,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -54,7 +55,7 @@ func succeed(context.Context, string, string) error { return nil }
 func appenderOptions(more ...replica.Option) understudytest.Option {
 	return understudytest.ReplicaOptions(append(more, replica.WithKey(methodRun, "name"),
 		replica.WithKey(methodPost, "name"), replica.WithKey(methodRunOnPrimary, "name"),
-		replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary), replica.WithMultiplexing(),
+		replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary),
 		replica.WithStockClients(replica.Anonymous))...)
 }
 
@@ -129,11 +130,11 @@ func TestOutboxResendsInOrderAfterTemporaryFailure(t *testing.T) {
 			t.Run(fmt.Sprint(place, "/", code), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					var o outage
-					client := understudytest.ClientOptions()
+					load := understudytest.Load(fakeload.Default)
 					if i%2 == 0 {
-						client = understudytest.ClientOptions(transport.WithMultiplexing())
+						load = understudytest.Load(fakeload.Busy)
 					}
-					y := newReceiver(t, &o, client)
+					y := newReceiver(t, &o, load)
 					x := newPoster(t, y)
 					toX := x.Dial("client")
 					o.start(code)

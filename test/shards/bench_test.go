@@ -15,8 +15,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-
-	"github.com/understudy-rpc/understudy/transport"
 )
 
 // These measurements only print their results, because they depend on the machine.
@@ -119,7 +117,7 @@ func TestMeasureRouting(t *testing.T) {
 	var measure []func() float64
 	for _, groups := range services {
 		service, _, _ := strings.Cut(groups[0], ".")
-		conn := c.dial(service, transport.WithMultiplexing())
+		conn := c.dial(service)
 		totalCPU := func() (sum time.Duration) {
 			for _, u := range c.usageOf(command{}, groups...) {
 				sum += u.CPU

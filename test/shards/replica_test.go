@@ -82,7 +82,7 @@ func cpuTime() time.Duration {
 // runReplica is the main function of a replica's process. It returns when stdin is closed.
 func runReplica(target, shard, name string) {
 	ctx := context.Background()
-	opts := []replica.Option{replica.WithName(name), replica.WithMultiplexing(),
+	opts := []replica.Option{replica.WithName(name),
 		replica.WithPeerListener(listen(), nil, nil), replica.WithKey(methodFill, "oneofs")}
 	for _, method := range []string{methodAppend, methodPut, methodGet} {
 		opts = append(opts, replica.WithKey(method, "name"))

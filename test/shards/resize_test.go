@@ -35,7 +35,7 @@ func TestResize(t *testing.T) {
 	for _, r := range c.read("bank").Replicas {
 		seeds = append(seeds, r.Addr)
 	}
-	l := startLoad(t, c.dial("bank"), c.dial("bank", transport.WithMultiplexing()),
+	l := startLoad(t, c.dial("bank"), c.dial("bank", transport.WithFanOut()),
 		c.dial("bank", transport.WithSeeds(seeds...)))
 	defer l.stop()
 	var k kills

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/transport"
 )
@@ -534,10 +535,20 @@ func (p Plan) backupFault(d rng, f *Fault) {
 	}
 }
 
-// clientOptions enables multiplexing for half of the seeds.
+// load returns the load that the primaries assume. It keeps some seeds in one mode, and makes the
+// others switch in the middle of sessions, calls and failovers.
+func (p Plan) load() fakeload.Func {
+	d := newRNG(p.Seed, 3800)
+	return oneOf(d, fakeload.Quiet, fakeload.Quiet, fakeload.Busy, fakeload.Crowded,
+		fakeload.Flapping(d.between(200*time.Microsecond, 3*time.Millisecond)),
+		fakeload.Flapping(d.between(3*time.Millisecond, 30*time.Millisecond)),
+		fakeload.Flapping(d.between(30*time.Millisecond, time.Second)))
+}
+
+// clientOptions makes the clients of some seeds fan out at any load.
 func (p Plan) clientOptions() []transport.Option {
-	if p.Seed%4 < 2 {
-		return nil
+	if newRNG(p.Seed, 3801).percent(20) {
+		return []transport.Option{transport.WithFanOut()}
 	}
-	return []transport.Option{transport.WithMultiplexing()}
+	return nil
 }

@@ -100,6 +100,7 @@ var Rare = []string{
 	"a takeover skipped a detached session",
 	retriedOrdered,
 	relayed,
+	multiplexed,
 	"a read was accepted",
 	storeStale,
 	"etcd data is no longer stale",
@@ -163,6 +164,7 @@ func (c Coverage) replica(s replica.Status) {
 	c.add("a duplicate was answered from the log", int(s.Duplicates))
 	c.add("turns", int(s.Turns))
 	c.add(relayed, int(s.Relayed))
+	c.add(multiplexed, int(s.Multiplexed))
 }
 
 func (c Coverage) client(s transport.Stats) {
@@ -285,7 +287,10 @@ func (h *headers) measure(n int) {
 
 const retriedOrdered = "a detached session's read was retried as an ordered call"
 
-const relayed = "a primary relayed a request"
+const (
+	relayed     = "a primary relayed a request"
+	multiplexed = "a call was multiplexed"
+)
 
 const storeStale = "etcd data is stale; keeping state and log, and suspending failover"
 

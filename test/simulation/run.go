@@ -307,7 +307,8 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		understudytest.WallClocks(r.wall), understudytest.WrapElection(r.wrapElection),
 		understudytest.EachReplica(r.replicaOptions),
 		understudytest.ReplicaOptions(replica.WithFailoverHook(r.failover),
-			replica.WithMinInSync(p.MinInSync), replica.WithMultiplexing()),
+			replica.WithMinInSync(p.MinInSync)),
+		understudytest.Load(p.load()),
 		understudytest.ClientOptions(p.clientOptions()...),
 	}
 	if p.Keys != nil {

@@ -536,8 +536,11 @@ type Hello struct {
 	// The incarnation of the primary, if the client has no session yet and has failed to connect to it; otherwise 0.
 	// It replaces the reply to a Probe, which a replica cannot send before its Welcome.
 	UnreachablePrimary uint64 `protobuf:"fixed64,9,opt,name=unreachable_primary,json=unreachablePrimary,proto3" json:"unreachable_primary,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The client's end of the connection, as host:port. If the replica sees another address, there may be a proxy
+	// between them, and it grants no multiplexing.
+	LocalAddr     string `protobuf:"bytes,10,opt,name=local_addr,json=localAddr,proto3" json:"local_addr,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Hello) Reset() {
@@ -631,6 +634,13 @@ func (x *Hello) GetUnreachablePrimary() uint64 {
 		return x.UnreachablePrimary
 	}
 	return 0
+}
+
+func (x *Hello) GetLocalAddr() string {
+	if x != nil {
+		return x.LocalAddr
+	}
+	return ""
 }
 
 // StoreVersion identifies a state of the group's record in etcd. Replicas sign the versions that
@@ -946,8 +956,9 @@ type AttachResponse struct {
 	Pong bool `protobuf:"varint,11,opt,name=pong,proto3" json:"pong,omitempty"`
 	// The entries that these replies depend on are in this or an earlier source_order_info.
 	Replies *Replies `protobuf:"bytes,12,opt,name=replies,proto3" json:"replies,omitempty"`
-	// The replica accepts multiplexed calls on this stream.
-	SupportsMultiplexing bool `protobuf:"varint,13,opt,name=supports_multiplexing,json=supportsMultiplexing,proto3" json:"supports_multiplexing,omitempty"`
+	// Whether the client should leave it to this primary to send its requests to the backups. Set when
+	// that changes; a stream begins with false.
+	Relay *bool `protobuf:"varint,13,opt,name=relay,proto3,oneof" json:"relay,omitempty"`
 	// From a backup that has lost the primary.
 	Probe *Probe `protobuf:"bytes,14,opt,name=probe,proto3" json:"probe,omitempty"`
 	// With the answer to a ping: this replica is the primary, but cannot serve because its lease has expired.
@@ -1075,9 +1086,9 @@ func (x *AttachResponse) GetReplies() *Replies {
 	return nil
 }
 
-func (x *AttachResponse) GetSupportsMultiplexing() bool {
-	if x != nil {
-		return x.SupportsMultiplexing
+func (x *AttachResponse) GetRelay() bool {
+	if x != nil && x.Relay != nil {
+		return *x.Relay
 	}
 	return false
 }
@@ -1386,8 +1397,6 @@ type Welcome struct {
 	// The session's quota for queued request bytes when memory is plentiful; 0 if unknown. The
 	// replica rejects requests beyond it, except that a single request may be larger.
 	MaxWaiting uint64 `protobuf:"varint,13,opt,name=max_waiting,json=maxWaiting,proto3" json:"max_waiting,omitempty"`
-	// The replica honors Header.relay when it is the primary.
-	SupportsRelay bool `protobuf:"varint,14,opt,name=supports_relay,json=supportsRelay,proto3" json:"supports_relay,omitempty"`
 	// The session named by Hello.expired_nonce; absent if the replica has no record of it.
 	Expired *ExpiredSession `protobuf:"bytes,15,opt,name=expired,proto3" json:"expired,omitempty"`
 	// The replica's methods. Their options override those in the client's descriptors.
@@ -1515,13 +1524,6 @@ func (x *Welcome) GetMaxWaiting() uint64 {
 		return x.MaxWaiting
 	}
 	return 0
-}
-
-func (x *Welcome) GetSupportsRelay() bool {
-	if x != nil {
-		return x.SupportsRelay
-	}
-	return false
 }
 
 func (x *Welcome) GetExpired() *ExpiredSession {
@@ -2083,7 +2085,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\asession\x18\x03 \x01(\x04R\asession\";\n" +
 	"\x0eCompletedCalls\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x14\n" +
-	"\x05above\x18\x02 \x01(\fR\x05above\"\xc5\x02\n" +
+	"\x05above\x18\x02 \x01(\fR\x05above\"\xe4\x02\n" +
 	"\x05Hello\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
@@ -2094,7 +2096,10 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\fsource_epoch\x18\x06 \x01(\x04R\vsourceEpoch\x12@\n" +
 	"\rstore_version\x18\a \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12#\n" +
 	"\rexpired_nonce\x18\b \x01(\fR\fexpiredNonce\x12/\n" +
-	"\x13unreachable_primary\x18\t \x01(\x06R\x12unreachablePrimary\"\x9c\x01\n" +
+	"\x13unreachable_primary\x18\t \x01(\x06R\x12unreachablePrimary\x12\x1d\n" +
+	"\n" +
+	"local_addr\x18\n" +
+	" \x01(\tR\tlocalAddr\"\x9c\x01\n" +
 	"\fStoreVersion\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12(\n" +
@@ -2122,7 +2127,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
-	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xc6\x06\n" +
+	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xb6\x06\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -2138,12 +2143,13 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\rstore_version\x18\n" +
 	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12\x12\n" +
 	"\x04pong\x18\v \x01(\bR\x04pong\x120\n" +
-	"\areplies\x18\f \x01(\v2\x16.understudy.v1.RepliesR\areplies\x123\n" +
-	"\x15supports_multiplexing\x18\r \x01(\bR\x14supportsMultiplexing\x12*\n" +
+	"\areplies\x18\f \x01(\v2\x16.understudy.v1.RepliesR\areplies\x12\x19\n" +
+	"\x05relay\x18\r \x01(\bH\x00R\x05relay\x88\x01\x01\x12*\n" +
 	"\x05probe\x18\x0e \x01(\v2\x14.understudy.v1.ProbeR\x05probe\x12#\n" +
 	"\rlease_expired\x18\x0f \x01(\bR\fleaseExpired\x12&\n" +
-	"\fslow_handler\x18\x10 \x01(\tH\x00R\vslowHandler\x88\x01\x01\x12\x19\n" +
-	"\x05fault\x18\x11 \x01(\tH\x01R\x05fault\x88\x01\x01B\x0f\n" +
+	"\fslow_handler\x18\x10 \x01(\tH\x01R\vslowHandler\x88\x01\x01\x12\x19\n" +
+	"\x05fault\x18\x11 \x01(\tH\x02R\x05fault\x88\x01\x01B\b\n" +
+	"\x06_relayB\x0f\n" +
 	"\r_slow_handlerB\b\n" +
 	"\x06_fault\"Y\n" +
 	"\x05Probe\x12\x14\n" +
@@ -2166,7 +2172,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x10from_interceptor\x18\t \x01(\bR\x0ffromInterceptor\x12\x14\n" +
 	"\x05moved\x18\n" +
 	" \x01(\bR\x05moved\x12\x1c\n" +
-	"\tretryable\x18\v \x01(\bR\tretryable\"\xf7\x04\n" +
+	"\tretryable\x18\v \x01(\bR\tretryable\"\xd0\x04\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -2184,8 +2190,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vmax_request\x18\f \x01(\x04R\n" +
 	"maxRequest\x12\x1f\n" +
 	"\vmax_waiting\x18\r \x01(\x04R\n" +
-	"maxWaiting\x12%\n" +
-	"\x0esupports_relay\x18\x0e \x01(\bR\rsupportsRelay\x127\n" +
+	"maxWaiting\x127\n" +
 	"\aexpired\x18\x0f \x01(\v2\x1d.understudy.v1.ExpiredSessionR\aexpired\x126\n" +
 	"\amethods\x18\x10 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\x92\x01\n" +
 	"\rMethodOptions\x12\x16\n" +

@@ -302,7 +302,9 @@ type Header struct {
 	Moved bool `protobuf:"varint,28,opt,name=moved,proto3" json:"moved,omitempty"`
 	// Reply: the call failed temporarily and had no effect, and this seq_num will have none. The
 	// client accepts it like any other reply, and may then send the request again as a new call.
-	Retryable     bool `protobuf:"varint,29,opt,name=retryable,proto3" json:"retryable,omitempty"`
+	Retryable bool `protobuf:"varint,29,opt,name=retryable,proto3" json:"retryable,omitempty"`
+	// In the reply to an RPC: the client may multiplex calls of this method for one second from the request's arrival.
+	Granted       bool `protobuf:"varint,30,opt,name=granted,proto3" json:"granted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -540,6 +542,13 @@ func (x *Header) GetRetryable() bool {
 	return false
 }
 
+func (x *Header) GetGranted() bool {
+	if x != nil {
+		return x.Granted
+	}
+	return false
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -679,7 +688,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xd2\a\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xec\a\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -712,7 +721,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x05relay\x18\x1a \x01(\bR\x05relay\x12\x14\n" +
 	"\x05after\x18\x1b \x01(\x04R\x05after\x12\x14\n" +
 	"\x05moved\x18\x1c \x01(\bR\x05moved\x12\x1c\n" +
-	"\tretryable\x18\x1d \x01(\bR\tretryable\"\x80\x01\n" +
+	"\tretryable\x18\x1d \x01(\bR\tretryable\x12\x18\n" +
+	"\agranted\x18\x1e \x01(\bR\agranted\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +

@@ -491,6 +491,9 @@ type ReplicateResponse struct {
 	Detached []*DetachConfirmation `protobuf:"bytes,8,rep,name=detached,proto3" json:"detached,omitempty"`
 	// The backup must acknowledge progress immediately up to this order number; 0 allows delay.
 	Acknowledge uint64 `protobuf:"varint,9,opt,name=acknowledge,proto3" json:"acknowledge,omitempty"`
+	// If set, the primary holds the replies that depend on the entries after this one, up to
+	// `acknowledge`. The backup need not acknowledge those entries to clients.
+	CollectAfter *uint64 `protobuf:"varint,40,opt,name=collect_after,json=collectAfter,proto3,oneof" json:"collect_after,omitempty"`
 	// The primary's last completed turn, and the cumulative output digest up to it. After
 	// needs_digests, the cumulative digests of up to 4,096 recent turns come first.
 	Executed uint64   `protobuf:"varint,10,opt,name=executed,proto3" json:"executed,omitempty"`
@@ -608,6 +611,13 @@ func (x *ReplicateResponse) GetDetached() []*DetachConfirmation {
 func (x *ReplicateResponse) GetAcknowledge() uint64 {
 	if x != nil {
 		return x.Acknowledge
+	}
+	return 0
+}
+
+func (x *ReplicateResponse) GetCollectAfter() uint64 {
+	if x != nil && x.CollectAfter != nil {
+		return *x.CollectAfter
 	}
 	return 0
 }
@@ -3459,7 +3469,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"process_id\x18\t \x01(\x06R\tprocessId\x126\n" +
 	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12\x12\n" +
 	"\x04wall\x18\x0f \x01(\x03R\x04wall\x12\x1a\n" +
-	"\bstanding\x18\x10 \x01(\rR\bstanding\"\x9d\a\n" +
+	"\bstanding\x18\x10 \x01(\rR\bstanding\"\xd9\a\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -3469,11 +3479,12 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\bmessages\x18\x05 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\x12\x17\n" +
 	"\ain_sync\x18\a \x01(\bR\x06inSync\x12=\n" +
 	"\bdetached\x18\b \x03(\v2!.understudy.v1.DetachConfirmationR\bdetached\x12 \n" +
-	"\vacknowledge\x18\t \x01(\x04R\vacknowledge\x12\x1a\n" +
+	"\vacknowledge\x18\t \x01(\x04R\vacknowledge\x12(\n" +
+	"\rcollect_after\x18( \x01(\x04H\x00R\fcollectAfter\x88\x01\x01\x12\x1a\n" +
 	"\bexecuted\x18\n" +
 	" \x01(\x04R\bexecuted\x12\x18\n" +
 	"\adigests\x18\v \x03(\x06R\adigests\x12%\n" +
-	"\fturn_time_us\x18\f \x01(\x04H\x00R\n" +
+	"\fturn_time_us\x18\f \x01(\x04H\x01R\n" +
 	"turnTimeUs\x88\x01\x01\x12!\n" +
 	"\fis_successor\x18\r \x01(\bR\visSuccessor\x12=\n" +
 	"\fopen_streams\x18\x0e \x03(\v2\x1a.understudy.v1.OpenStreamsR\vopenStreams\x12\x18\n" +
@@ -3485,7 +3496,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\rlease_expired\x18\x13 \x01(\bR\fleaseExpired\x12\x1b\n" +
 	"\tmay_pause\x18\x14 \x01(\bR\bmayPause\x123\n" +
 	"\btimeline\x18\x1e \x01(\v2\x17.understudy.v1.TimelineR\btimeline\x12\x12\n" +
-	"\x04time\x18\x1f \x01(\x03R\x04timeB\x0f\n" +
+	"\x04time\x18\x1f \x01(\x03R\x04timeB\x10\n" +
+	"\x0e_collect_afterB\x0f\n" +
 	"\r_turn_time_us\"m\n" +
 	"\tChecksums\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x16\n" +

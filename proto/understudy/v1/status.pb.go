@@ -1077,6 +1077,7 @@ type Counters struct {
 	Compared      uint64                 `protobuf:"varint,8,opt,name=compared,proto3" json:"compared,omitempty"`
 	Mismatches    uint64                 `protobuf:"varint,9,opt,name=mismatches,proto3" json:"mismatches,omitempty"`
 	FirstMismatch *DigestMismatch        `protobuf:"bytes,10,opt,name=first_mismatch,json=firstMismatch,proto3" json:"first_mismatch,omitempty"`
+	Multiplexed   uint64                 `protobuf:"varint,20,opt,name=multiplexed,proto3" json:"multiplexed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1179,6 +1180,13 @@ func (x *Counters) GetFirstMismatch() *DigestMismatch {
 		return x.FirstMismatch
 	}
 	return nil
+}
+
+func (x *Counters) GetMultiplexed() uint64 {
+	if x != nil {
+		return x.Multiplexed
+	}
+	return 0
 }
 
 // See replica.DigestMismatch.
@@ -1627,7 +1635,7 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\vPoisonEntry\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06method\x18\x02 \x01(\tR\x06method\x12\x18\n" +
-	"\acrashes\x18\x03 \x01(\x03R\acrashes\"\xcd\x02\n" +
+	"\acrashes\x18\x03 \x01(\x03R\acrashes\"\xef\x02\n" +
 	"\bCounters\x12\x14\n" +
 	"\x05turns\x18\x01 \x01(\x04R\x05turns\x12\x14\n" +
 	"\x05reads\x18\x02 \x01(\x04R\x05reads\x12\x1e\n" +
@@ -1643,7 +1651,8 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"mismatches\x18\t \x01(\x04R\n" +
 	"mismatches\x12D\n" +
 	"\x0efirst_mismatch\x18\n" +
-	" \x01(\v2\x1d.understudy.v1.DigestMismatchR\rfirstMismatch\"]\n" +
+	" \x01(\v2\x1d.understudy.v1.DigestMismatchR\rfirstMismatch\x12 \n" +
+	"\vmultiplexed\x18\x14 \x01(\x04R\vmultiplexed\"]\n" +
 	"\x0eDigestMismatch\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x16\n" +
 	"\x06method\x18\x02 \x01(\tR\x06method\x12\x16\n" +

@@ -28,7 +28,7 @@ type Config struct {
 
 func (c Config) dial() (*grpc.ClientConn, error) {
 	opts := transport.DialOptions(transport.WithStore(client.ForwardingStore{Store: peerStores{c.Store, c}}),
-		transport.WithLevel(understudy.Stable), transport.WithMultiplexing(), transport.WithClock(c.Clock))
+		transport.WithLevel(understudy.Stable), transport.WithClock(c.Clock))
 	return grpc.NewClient("replicated:///"+c.Service, append(opts,
 		grpc.WithTransportCredentials(peerCreds{c.Creds}), grpc.WithContextDialer(c.dialPeer),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))...)

@@ -221,7 +221,7 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 		case o.Session == acknowledged || !bk.isAwaited(o):
 		case o.Kind == orderstate.Open:
 			bk.m.upstream.scheduleAck()
-		default:
+		case !bk.m.upstream.isCollected(o.OrderNum):
 			bk.m.clients.bySession[o.Session].acknowledge(bk.state)
 			acknowledged = o.Session
 		}
@@ -319,6 +319,9 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		if err := bk.m.clients.setOpenStreams(orderstate.Session(t.GetSession()), t); err != nil {
 			return err
 		}
+	}
+	if after := resp.CollectAfter; after != nil {
+		u.collectAfter, u.collectUpTo = orderstate.OrderNum(*after), orderstate.OrderNum(resp.GetAcknowledge())
 	}
 	if u.handleAckRequest(orderstate.OrderNum(resp.GetAcknowledge())) {
 		bk.m.flushJournal()

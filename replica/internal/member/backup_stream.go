@@ -23,13 +23,12 @@ type BackupStream struct {
 	Primary *Primary
 
 	// The member's mu guards the remaining fields.
-	peer      *membership.Peer
-	out       sendQueue[pb.ReplicateResponse]
-	maxQueued int                 // limit of out in bytes; constant
-	sent      orderstate.OrderNum // last order entry queued on this stream
-	// relayed lists the requests of low-rate clients to send with the next order entries.
-	expedited     orderstate.OrderNum // the last entry that sendExpedited has covered
-	relayed       []orderstate.MessageID
+	peer          *membership.Peer
+	out           sendQueue[pb.ReplicateResponse]
+	maxQueued     int                             // limit of out in bytes; constant
+	sent          orderstate.OrderNum             // last order entry queued on this stream
+	expedited     orderstate.OrderNum             // the last entry that sendExpedited has covered
+	relayed       []orderstate.MessageID          // requests to send with the next order entries
 	streamReports map[orderstate.Session]struct{} // sessions whose open streams must be forwarded
 	stamp         time.Duration                   // the newest stamp sent
 	removed       bool                            // the stream is no longer in Backups.streams
@@ -221,8 +220,11 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 	bs.sendChecksums(last)
 	bs.sendOpenStreams(bs.Primary.m.clients.openStreams, last)
 	if bs.Primary.m.signals.ackWaiters > 0 || len(bs.Primary.stableWaiters) > 0 || !bs.Primary.serving ||
-		bs.expedited > bs.Primary.state.Stable() {
+		bs.expedited > bs.Primary.state.Stable() || bs.Primary.collectsAcks() {
 		last.Acknowledge = uint64(bs.Primary.state.Last())
+	}
+	if bs.Primary.collectsAcks() {
+		last.CollectAfter = new(uint64(bs.Primary.load.collectAfter))
 	}
 	bs.Primary.m.mu.Unlock()
 	return splitResponse(last), last

@@ -322,6 +322,9 @@ func (m *Member) AttachedSessions() int {
 func (m *Member) SendPeriodicUpdates(part, parts orderstate.Session) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if pr := m.primary(); pr != nil {
+		pr.updateMode()
+	}
 	for s, cs := range m.clients.bySession {
 		if s%parts == part {
 			cs.sendPeriodicUpdate()
@@ -341,15 +344,15 @@ func (cs *ClientStream) sendPeriodicUpdate() {
 	if cs.frames > cs.framesAcked {
 		signal(cs.out.wake)
 	}
-	if cs.bound && cs.advertise() {
-		cs.out.enqueue().SupportsMultiplexing = true
-	}
 	pr := cs.m.primary()
-	if pr == nil || cs.stableSent >= cs.lastOrder || pr.state.Stable() < cs.lastOrder {
+	if pr == nil {
+		return
+	}
+	if cs.announceRelay(pr); cs.stableSent >= cs.lastOrder || pr.state.Stable() < cs.lastOrder {
 		return
 	}
 	info := cs.m.clients.known[cs.session]
-	// A low-rate client that is still active gets the stable point with its next reply instead.
+	// A relayed client that is still active gets the stable point with its next reply instead.
 	if info == nil || info.relayFrom == 0 || cs.checkIdle(cs.m.Clock()) {
 		cs.sendStable(pr.state)
 	}

@@ -65,7 +65,9 @@ type ClientStream struct {
 	dropped       bool              // a frame was dropped, so later ones must not be acknowledged
 	partial       int               // bytes buffered for an incomplete frame
 
-	MuxOffer
+	Grants    Grants
+	relays    bool   // the client was asked to let the primary relay its requests
+	token     uint64 // constant once the stream is bound
 	cork      cork
 	assembler wire.Assembler // owned by the receiving goroutine; not guarded by mu
 
@@ -99,22 +101,8 @@ func (cs *ClientStream) checkIdle(now time.Duration) bool {
 	return now-cs.seenAt >= idleStableDelay
 }
 
-// MuxOffer holds the state that a session stream needs for multiplexed calls.
-type MuxOffer struct {
-	CanMultiplex func() bool // nil if multiplexing is disabled; set it before Attach
-	advertised   bool        // the client was notified that it can multiplex
-	token        uint64      // constant once the stream is bound
-}
-
 // Token returns the token that authenticates the session's requests. It is valid after Attach.
-func (o *MuxOffer) Token() uint64 { return o.token }
-
-// advertise returns true once, when multiplexing first becomes available.
-func (o *MuxOffer) advertise() bool {
-	first := !o.advertised && o.CanMultiplex != nil && o.CanMultiplex()
-	o.advertised = o.advertised || first
-	return first
-}
+func (cs *ClientStream) Token() uint64 { return cs.token }
 
 // reserve accounts for size more bytes in the send queue. If the queue would exceed the session's
 // quota by more than extra, it closes the stream and returns false.

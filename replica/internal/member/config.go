@@ -39,6 +39,8 @@ type Config struct {
 	Metadata        []string                   // keys that handlers may read
 	CheckCompatible func(election.State) error // returns an error if this replica cannot join the group
 
+	AssumedLoad func() (callsPerSecond, sessionsPerBatch int) // replaces the measured load in tests; may be nil
+
 	Clock        clock.Clock
 	Wall         func() time.Time
 	Log          *logs.Logger
@@ -81,6 +83,7 @@ type StoreGuard interface {
 type Stats struct {
 	Turns, Reads, Duplicates, Rejected, AuthFailures, Dropped, Relayed, Compared, Mismatches atomic.Uint64
 
+	Multiplexed   atomic.Uint64
 	Evictions     atomic.Uint64
 	FirstMismatch atomic.Pointer[verify.Mismatch] // nil if there was none
 }

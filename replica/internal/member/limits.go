@@ -9,8 +9,8 @@ const (
 	timerSlack      = time.Millisecond       // makes a timer for a deadline fire after it
 	FetchDelay      = 20 * time.Millisecond  // wait for a missing request before fetching it
 	maxFetchDelay   = 10 * FetchDelay        // the same wait if the request is in transit
-	relayTimeout    = 15 * time.Second       // exceeds the 10 s between a low-rate client's direct sends
-	idleStableDelay = 5 * time.Second        // an idle low-rate client then receives the stable point
+	relayTimeout    = 15 * time.Second       // exceeds the 10 s between a relayed client's direct sends
+	idleStableDelay = 5 * time.Second        // an idle relayed client then receives the stable point
 	// completedInterval limits how often a client's reports of finished calls free logged replies.
 	completedInterval   = 20 * time.Millisecond
 	streamDrainTimeout  = 10 * time.Second // non-resumable streams that block a join this long are aborted

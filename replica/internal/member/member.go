@@ -205,7 +205,8 @@ func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
 	m.signals.ackWaiters++
 	defer func() { m.signals.ackWaiters-- }()
 	pr := m.primary()
-	if pr == nil || pr.Backups.expedited < pr.state.Last() { // otherwise SendNull requests the acknowledgements
+	// Otherwise SendNull requests the acknowledgements.
+	if pr == nil || pr.Backups.expedited < pr.state.Last() && !pr.collectsAcks() {
 		m.wakeBackups()
 	}
 	if pr == nil || !pr.Backups.flushPending {

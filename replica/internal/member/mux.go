@@ -186,6 +186,7 @@ func (cs *ClientStream) releaseBatch(out *pb.AttachResponse) (r orderstate.Run) 
 		out.Replies.Common = &pb.Header{SourceEpoch: uint64(cs.m.role.epoch())}
 		return r
 	}
+	cs.announceRelay(pr)
 	last := orderstate.OrderNum(0)
 	for _, r := range out.Replies.Replies {
 		last = max(last, orderstate.OrderNum(r.OrderNum))

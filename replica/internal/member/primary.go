@@ -16,6 +16,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/lease"
+	"github.com/understudy-rpc/understudy/replica/internal/load"
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
@@ -35,6 +36,7 @@ type Primary struct {
 	tail  *orderstate.Tail // unexecuted entries inherited from the takeover; may be nil
 	start *pb.EpochStart   // of its epoch
 
+	load              loadState
 	blocked           blockedClients
 	lease             lease.Lease
 	confirmationUsers int // unreleased calls of KeepConfirmed
@@ -85,6 +87,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers m
 		successors: map[orderstate.MessageID]chan struct{}{},
 		caughtUp:   CatchUp{Turns: tail.Len(), Replay: -m.Executor.TurnTime()},
 	}
+	pr.load = loadState{meter: load.NewMeter(m.Clock()), batch: map[orderstate.Session]struct{}{}}
 	pr.blocked.reported = make(chan struct{}, 1)
 	if last := p.History().LastTime(); !m.time.isKnown && last != 0 {
 		m.time.Set(time.UnixMicro(last)) // until StartServing polls the wall clocks
@@ -362,6 +365,7 @@ func (pr *Primary) SendNull() {
 	pr.m.mu.Lock()
 	pr.Backups.relayPending = false
 	r := pr.state.Null()
+	pr.countBatch(r)
 	pr.m.mu.Unlock()
 	var sealed *pb.Run
 	if r.Count > 0 {

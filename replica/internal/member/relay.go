@@ -6,8 +6,8 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// A low-rate client sends its requests only to the primary, which relays them to the backups
-// together with their order. This saves the client one write for each backup.
+// The clients of a busy primary send their requests only to it, and it relays them to the backups
+// together with their order. This saves each client one write for each backup.
 
 // setRelay records whether the primary must forward request q to the backups. If the client sent q
 // to them itself, it also sent all earlier requests, so those need no forwarding either.

@@ -79,12 +79,13 @@ func (o pendingOutput) isSafe() bool {
 }
 
 // isReplicated reports whether the backups have acknowledged enough for the output to be sent. At
-// Stable the client normally collects the acknowledgements itself. It receives none for a read, or
-// from a backup where it is detached, so those outputs wait here until entry k is stable.
+// Stable the client normally collects the acknowledgements itself. It receives none for a read,
+// from a backup where it is detached, or while the primary collects them, so those outputs wait
+// here until entry k is stable.
 func (o pendingOutput) isReplicated() bool {
 	p := o.state
 	return !o.m.Executor.Abandoned() && p.CanReply(o.session, o.k) && o.Backups.floorAllows(o.k, o.stable) &&
-		(!o.stable || p.Stable() >= o.k || !o.needsStable && p.Attached(o.session))
+		(!o.stable || p.Stable() >= o.k || !o.needsStable && !o.mayLackAcks(o.k) && p.Attached(o.session))
 }
 
 // awaitRelease blocks until the output may be sent to the client (nil) or must be rejected (an
@@ -118,7 +119,7 @@ func (m *Member) awaitCopies(ctx context.Context, done, needsBackups func() bool
 // Reply waits until the reply may be released, and adds to h the lease and the order entries after
 // heldUpTo (first loop of FIG. 8). The order number and status code must already be set. Reply
 // waits while the lease is expired, and fails if the primary is deposed.
-func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wire.Header) error {
+func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wire.Header, rpc RPC) error {
 	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
 	err := r.output(h.OrderNum).awaitRelease(ctx, rpcReply, r)
@@ -131,8 +132,11 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 	client := m.clients.bySession[r.Session]
 	if client != nil {
 		client.activeAt = max(client.activeAt, r.received)
+		client.announceRelay(pr)
+		h.Granted = h.Code == 0 && client.grant(r, rpc)
 	}
-	if client != nil && h.OrderNum > client.announced && (client.orderDue || r.SeqNum-r.AnsweredUpTo > maxHeaderCalls) {
+	if client != nil && h.OrderNum > max(client.announced, pr.state.Stable()) &&
+		(client.orderDue || r.SeqNum-r.AnsweredUpTo > maxHeaderCalls) {
 		client.scheduleOrder()
 		heldUpTo = h.OrderNum
 	}

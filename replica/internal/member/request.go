@@ -111,6 +111,7 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Primar
 			return nil, WaitError(ctx)
 		}
 	}
+	pr.countCall()
 	pr.state.Receive(h.Session, h.HeldUpTo, wire.Envelopes(h.DestOrderInfo)) // FIG. 9
 	return pr, nil
 }

@@ -190,7 +190,11 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 	}
 	out := cs.out.enqueue()
 	out.Welcome, out.StoreVersion = welcome, cl.m.sealedStoreVersion()
-	cs.token, out.SupportsMultiplexing = welcome.Token, cs.advertise()
+	cs.token = welcome.Token
+	if pr := cl.m.primary(); pr != nil {
+		pr.updateMode()
+		cs.announceRelay(pr)
+	}
 	return nil
 }
 
@@ -211,7 +215,7 @@ func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
 		Incarnation: cl.m.Self.Incarnation,
 		Level:       pb.Level(cl.m.level() + 1),
 		Token:       token, Metadata: cl.m.Metadata, MaxRequest: uint64(cl.m.MaxRequest),
-		MaxWaiting: uint64(cl.m.Memory.RequestQuota()), SupportsRelay: true, Methods: cl.m.Methods.List(),
+		MaxWaiting: uint64(cl.m.Memory.RequestQuota()), Methods: cl.m.Methods.List(),
 		Primary: newEpochToProto(cl.m.role.epoch(), cl.m.knownPrimary, cl.m.fence),
 	}
 	switch role := cl.m.role.(type) {

@@ -23,7 +23,7 @@ type Upstream struct {
 	ctx     context.Context // ends with Close
 	end     context.CancelCauseFunc
 
-	// The member's mu guards the fields up to detach.
+	// The member's mu guards the fields up to collectUpTo.
 	cancel     context.CancelCauseFunc
 	lastRecv   time.Duration // run time; initially when the stream was opened
 	connected  bool          // a message has arrived on this stream
@@ -45,6 +45,9 @@ type Upstream struct {
 	asked  orderstate.OrderNum // the primary wants immediate acknowledgements up to this entry
 	attach map[orderstate.Session]bool
 	detach map[orderstate.Session]uint64 // unsent detach requests: the request number for each session
+
+	// The entries in (collectAfter, collectUpTo] need no acknowledgement to their clients.
+	collectAfter, collectUpTo orderstate.OrderNum
 
 	// Owned by the receiving goroutine.
 	backup *backup           // nil while a joiner has no state
@@ -327,6 +330,11 @@ func (u *Upstream) handleAckRequest(k orderstate.OrderNum) bool {
 		signal(u.due)
 	}
 	return k > u.acked
+}
+
+// isCollected reports whether the primary acknowledges entry k to its client. u may be nil.
+func (u *Upstream) isCollected(k orderstate.OrderNum) bool {
+	return u != nil && u.collectAfter < k && k <= u.collectUpTo
 }
 
 // ackPending reports whether the primary is waiting for an acknowledgement.

@@ -76,7 +76,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: wal.NewWriter(n.config.Journal, memory.Limit()),
 		Plan: in.plan.Plan, SpoolDir: n.config.SpoolDir,
 		Standby: n.config.Standby, Quarantine: &n.quarantine, NoSnapshot: !n.config.hasSnapshot(),
-		Timeline: &n.timeline, NeverPrimary: &n.neverPrimary,
+		Timeline: &n.timeline, NeverPrimary: &n.neverPrimary, AssumedLoad: n.assumedLoad,
 	})
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)

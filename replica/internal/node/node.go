@@ -46,6 +46,7 @@ type Node struct {
 	log            *logs.Logger
 	clock          clock.Clock
 	wall           func() time.Time
+	assumedLoad    func() (callsPerSecond, sessionsPerBatch int) // nil outside tests
 	app            *executor.App
 	addr, peerAddr string // advertised in the store
 	maxRequest     int    // the gRPC server's receive limit in bytes, or 0 if unknown
@@ -87,7 +88,8 @@ type Node struct {
 func New(ctx context.Context, c Config) *Node {
 	n := &Node{
 		config: c, group: c.Group, log: c.Log, clock: c.Clock, wall: clock.Wall(ctx), processID: randomID(),
-		commitLock: make(chan struct{}, 1), stopped: make(chan struct{}), stopping: make(chan struct{}),
+		assumedLoad: replay.Load(ctx),
+		commitLock:  make(chan struct{}, 1), stopped: make(chan struct{}), stopping: make(chan struct{}),
 	}
 	n.aborted, n.abort = context.WithCancel(context.Background())
 	n.peerAuth = peerauth.New(c.PeerAuth, n.log, n.clock)

@@ -23,11 +23,10 @@ var errWrongListener = status.Error(codes.PermissionDenied,
 // Those have passed the user's interceptors already, so it trusts the metadata in them. It needs
 // its own calls of SetMember.
 func (s *Server) NewForwarded() *Server {
-	config := Config{forwarded: true, Multiplexing: true, Metadata: []string{wire.PrincipalKey}}
+	config := Config{forwarded: true, Metadata: []string{wire.PrincipalKey}}
 	f := New(config, s.app, s.log, s.stopped)
 	f.public = s
 	f.onlyInterceptor.Store(true)
-	f.captureChain(f.interceptForwarded)
 	return f
 }
 

@@ -2,9 +2,8 @@ package server
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"log/slog"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -18,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -39,38 +39,49 @@ func (muxCarrier) release(context.Context, *call) error { return nil }
 func (muxCarrier) encode(*call) metadata.MD             { return nil }
 
 // captureChain saves the server's interceptor chain for multiplexed calls. gRPC exposes the chain
-// only to a method handler, so the first call must be an ordinary RPC.
+// only to a method handler, and a grant implies that one has run.
 func (s *Server) captureChain(chain grpc.UnaryServerInterceptor) {
-	if s.config.Multiplexing && s.chain.Load() == nil && s.chain.CompareAndSwap(nil, &chain) {
-		if m := s.member.Load(); m != nil {
-			m.SendPeriodicUpdates(0, 1) // advertise multiplexing to all clients now
-		}
+	if s.chain.Load() == nil {
+		s.chain.Store(new(chain))
 	}
 }
 
-// canMultiplex reports whether a session stream may carry calls. Custom metadata on the stream
-// rules that out, because it may contain per-RPC credentials that expire.
-func (s *Server) canMultiplex(ctx context.Context) bool {
-	if !s.config.Multiplexing {
-		return false
+// muxObstacle returns why the calls of a session stream must be RPCs, or "". ctx is the stream's
+// untagged context.
+func (s *Server) muxObstacle(ctx context.Context, hello *pb.Hello) string {
+	switch {
+	case ctx == nil:
+		return "a stats handler or an interceptor hides the parent of the stream's context"
+	case s.config.forwarded: // the entry replica has applied the policies
+		return ""
+	case s.transport.Obstacle != "":
+		return "the gRPC server has " + s.transport.Obstacle
+	}
+	if p, ok := peer.FromContext(ctx); !ok || p.Addr == nil || p.Addr.String() != hello.GetLocalAddr() {
+		return "the client connects through a proxy or a NAT"
 	}
 	md, _ := metadata.FromIncomingContext(ctx)
-	for k := range md {
-		if !strings.HasPrefix(k, ":") && !slices.Contains(standardMetadataKeys, k) {
-			s.log.RateLimited(s.member.Load().Clock(), slog.LevelInfo,
-				"multiplexing disabled for client: its session stream has custom metadata", "key", logs.Truncate(k))
-			return false
+	for k := range md { // the calls might need such metadata too
+		if !isTransportKey(k) && !slices.Contains(tracingKeys, k) {
+			return "the session stream has the metadata key " + logs.Truncate(k)
 		}
 	}
-	return true
+	return ""
 }
 
-var standardMetadataKeys = []string{"content-type", "user-agent", "te", "grpc-accept-encoding", wire.HeaderKey}
+// isTransportKey reports whether gRPC sends a metadata key with every RPC of a connection.
+func isTransportKey(k string) bool {
+	return strings.HasPrefix(k, ":") || k == "content-type" || k == "user-agent" || k == "grpc-accept-encoding"
+}
+
+// tracingKeys are set by stats handlers, which do the same for each multiplexed call.
+var tracingKeys = []string{"traceparent", "tracestate", "baggage", "grpc-trace-bin", "grpc-tags-bin"}
 
 // muxServer serves the multiplexed calls of one session stream.
 type muxServer struct {
 	server *Server
-	ctx    context.Context // the stream's context, whose metadata every call inherits
+	ctx    context.Context // the stream's
+	parent context.Context // of every call; nil if the stream gets no grants
 	stream *member.ClientStream
 	runner *batchRunner
 
@@ -82,11 +93,26 @@ type muxServer struct {
 	held   []member.MuxReply   // of that batch
 }
 
-func newMuxServer(ctx context.Context, s *Server, a *member.ClientStream) *muxServer {
-	mux := &muxServer{server: s, ctx: ctx, stream: a, open: map[uint64]*muxCall{}}
+// newMuxServer decides whether the stream may get grants. It must be called before cs.Attach.
+func newMuxServer(ctx context.Context, s *Server, cs *member.ClientStream, hello *pb.Hello) *muxServer {
+	mux := &muxServer{server: s, ctx: ctx, stream: cs, open: map[uint64]*muxCall{}}
 	mux.runner = newBatchRunner(mux)
-	inherited, _ := metadata.FromIncomingContext(ctx)
+	if s.config.NoMultiplexing {
+		return mux
+	}
+	// A call must not inherit the stream's span, or what a stream interceptor has derived for it.
+	untagged := grpcprobe.UntaggedContext(ctx)
+	if cs.Grants.Obstacle = s.muxObstacle(untagged, hello); cs.Grants.Obstacle != "" {
+		return mux
+	}
+	cs.Grants.Conn, _ = peer.FromContext(untagged)
+	inherited, _ := metadata.FromIncomingContext(untagged)
+	maps.DeleteFunc(inherited, func(k string, _ []string) bool { return !isTransportKey(k) })
+	inherited.Set("content-type", "application/grpc") // the stream has its own codec
 	mux.maxHeaderSize = s.maxHeaderSize - headerSize(inherited)
+	parent, cancel := context.WithCancel(context.WithoutCancel(metadata.NewIncomingContext(untagged, inherited)))
+	context.AfterFunc(ctx, cancel)
+	mux.parent = parent
 	return mux
 }
 
@@ -103,24 +129,27 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 	if req.GetCallEpoch() == 0 {
 		return nil
 	}
-	if s.stream.CanMultiplex == nil || !s.stream.CanMultiplex() {
-		return errMuxDisabled
-	}
 	perCall := req.GetMetadata() // in frame order; omits calls without metadata
 	now, calls := time.Now(), make([]task, 0, len(req.GetFrames()))
+	granted := "" // the method of the previous call, if it had a grant
 	for _, f := range req.GetFrames() {
 		var md metadata.MD
 		if len(perCall) > 0 && perCall[0].GetCallId() == wire.CallID(f) {
 			md, perCall = wire.MetadataFromProto(perCall[0].GetEntries()), perCall[1:]
 		}
-		c := &muxCall{mux: s, id: wire.CallID(f), method: f.GetMethod(), parent: s.ctx}
+		c := &muxCall{mux: s, id: wire.CallID(f), method: f.GetMethod(), parent: s.parent}
+		if (granted == "" || c.method != granted) && !s.stream.IsGranted(c.method) {
+			s.requireRPC(c)
+			continue
+		}
+		granted = c.method
 		if !isPlainMetadata(md) || transportHeaderSize+len(c.method)+headerSize(md) > s.maxHeaderSize {
 			s.requireRPC(c)
 			continue
 		}
 		if len(md) > 0 {
-			inherited, _ := metadata.FromIncomingContext(s.ctx)
-			c.parent = metadata.NewIncomingContext(s.ctx, metadata.Join(inherited, md))
+			inherited, _ := metadata.FromIncomingContext(s.parent)
+			c.parent = metadata.NewIncomingContext(s.parent, metadata.Join(inherited, md))
 		}
 		c.request = f.GetMessage()
 		c.header = wire.Header{
@@ -138,13 +167,12 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 			calls = append(calls, c)
 		}
 	}
+	s.stream.CountMultiplexed(len(calls))
 	s.runner.add(calls)
 	return nil
 }
 
 const maxTimeoutUs = uint64(time.Hour * 24 * 365 / time.Microsecond)
-
-var errMuxDisabled = errors.New("multiplexing is not enabled on this stream")
 
 // register adds c to the open calls, and reports whether it must be served.
 func (s *muxServer) register(c *muxCall) (bool, error) {
@@ -174,7 +202,7 @@ type muxCall struct {
 	mux      *muxServer
 	id       uint64 // see wire.CallID
 	method   string
-	parent   context.Context // the stream's, with the call's metadata
+	parent   context.Context // muxServer.parent, with the call's metadata
 	deadline time.Time       // zero if there is none
 	began    time.Time       // for stats handlers
 
@@ -272,7 +300,7 @@ func (c *muxCall) finish() {
 }
 
 func (c *muxCall) emitStats(s stats.RPCStats) {
-	for _, h := range c.mux.server.config.StatsHandlers {
+	for _, h := range c.mux.server.transport.Stats {
 		h.HandleRPC(c.parent, s)
 	}
 }
@@ -280,7 +308,7 @@ func (c *muxCall) emitStats(s stats.RPCStats) {
 // emitBegin reports the start of the call to the stats handlers.
 func (c *muxCall) emitBegin() {
 	c.began = time.Now()
-	for _, h := range c.mux.server.config.StatsHandlers {
+	for _, h := range c.mux.server.transport.Stats {
 		c.parent = h.TagRPC(c.parent, &stats.RPCTagInfo{FullMethodName: c.method})
 	}
 	md, _ := metadata.FromIncomingContext(c.parent)
@@ -291,16 +319,17 @@ func (c *muxCall) emitBegin() {
 	c.emitStats(header)
 	c.emitStats(&stats.Begin{BeginTime: c.began})
 	n := len(c.request)
-	c.emitStats(&stats.InPayload{Payload: c.request, Length: n, CompressedLength: n, WireLength: n,
+	c.raw.Init(c.request)
+	c.emitStats(&stats.InPayload{Payload: &c.raw, Length: n, CompressedLength: n, WireLength: n,
 		RecvTime: c.began})
 }
 
 // emitEnd reports the result of the call to the stats handlers.
-func (c *muxCall) emitEnd(r *pb.Reply, err error) {
+func (c *muxCall) emitEnd(r *pb.Reply, value any, err error) {
 	c.emitStats(&stats.OutHeader{FullMethod: c.method, Header: wire.MetadataFromProto(r.Header)})
 	now := time.Now()
 	if n := len(r.Message); err == nil {
-		c.emitStats(&stats.OutPayload{Payload: r.Message, Length: n, CompressedLength: n, WireLength: n, SentTime: now})
+		c.emitStats(&stats.OutPayload{Payload: value, Length: n, CompressedLength: n, WireLength: n, SentTime: now})
 	}
 	c.emitStats(&stats.OutTrailer{Trailer: wire.MetadataFromProto(r.Trailer)})
 	c.emitStats(&stats.End{BeginTime: c.began, EndTime: now, Error: err})
@@ -308,7 +337,7 @@ func (c *muxCall) emitEnd(r *pb.Reply, err error) {
 
 // serve runs the method's handler inside the server's interceptor chain, as gRPC would.
 func (c *muxCall) serve() (waited time.Duration) {
-	if len(c.mux.server.config.StatsHandlers) > 0 {
+	if len(c.mux.server.transport.Stats) > 0 {
 		c.emitBegin()
 	}
 	var value any
@@ -327,7 +356,7 @@ func (c *muxCall) serve() (waited time.Duration) {
 
 func (c *muxCall) handle() (any, error) {
 	m := c.mux.server.app.Method(c.method)
-	if m == nil || m.IsStreaming() {
+	if m == nil { // a read index, which entry replicas never multiplex
 		return nil, status.Errorf(codes.Unimplemented, "unknown method %s", c.method)
 	}
 	c.carrier, c.invocation.Method, c.chain = muxCarrier{c.mux.server}, m, *c.mux.server.chain.Load()
@@ -359,8 +388,8 @@ func (c *muxCall) reply(value any, err error, inLog bool) {
 	delete(c.trailer, wire.HeaderKey)
 	reply.Header, reply.Trailer = wire.MetadataToProto(c.head), wire.MetadataToProto(c.trailer)
 	c.mu.Unlock()
-	if len(c.mux.server.config.StatsHandlers) > 0 {
-		c.emitEnd(reply, err)
+	if len(c.mux.server.transport.Stats) > 0 {
+		c.emitEnd(reply, value, err)
 	}
 	if inLog || proto.Size(reply) > wire.MaxInMessage {
 		reply = &pb.Reply{CallId: c.id, FetchByRpc: true}

@@ -6,10 +6,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
 // rpcCarrier carries a unary call as its own RPC, with the protocol header in gRPC metadata.
@@ -37,7 +39,8 @@ func readHeader(ctx context.Context, method string, h *wire.Header) error {
 }
 
 func (rpcCarrier) release(ctx context.Context, c *call) error {
-	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader)
+	conn, _ := peer.FromContext(ctx)
+	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader, member.RPC{Method: c.invocation.Method.Name, Conn: conn})
 }
 
 // encode puts the protocol header in the trailer; a response header would disable gRPC's retries.

@@ -17,7 +17,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
@@ -38,8 +37,7 @@ type Config struct {
 	ReplicatedStream []grpc.StreamServerInterceptor
 	Unreplicated     map[string]bool // by service name
 	Authenticate     func(context.Context) error
-	Multiplexing     bool
-	StatsHandlers    []stats.Handler // for multiplexed calls
+	NoMultiplexing   bool
 
 	Principal  func(context.Context) string // may be nil
 	Forwarder  *forward.Forwarder           // nil unless stock clients are accepted
@@ -65,7 +63,9 @@ type Server struct {
 	unaryChain  grpc.UnaryServerInterceptor
 	streamChain grpc.StreamServerInterceptor
 
-	maxHeaderSize int // of a multiplexed call, in bytes; constant after Check
+	// For multiplexed calls. Constant after Check.
+	maxHeaderSize int // bytes
+	transport     grpcprobe.Transport
 
 	// Constant after CloseRegistration.
 	services    map[string]bool // the replicated ones
@@ -157,6 +157,7 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	if limits.MaxHeaderListSize != grpcprobe.Unknown {
 		s.maxHeaderSize = int(min(limits.MaxHeaderListSize, math.MaxInt32))
 	}
+	s.transport = prober.ServerTransport(gs)
 	forced := prober.ForcedCodec(gs)
 	if err := checkCodec(forced); err != nil {
 		return 0, err

@@ -47,9 +47,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err != nil {
 		return err
 	}
-	if s.canMultiplex(ctx) {
-		cs.CanMultiplex = func() bool { return s.chain.Load() != nil }
-	}
+	calls := newMuxServer(ctx, s, cs, hello)
 	stop := context.AfterFunc(m.Context(), func() { cancel(context.Cause(m.Context())) })
 	defer stop()
 
@@ -57,7 +55,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	go func() { sent <- sendLoop(ctx, cs, stream) }()
 	received := make(chan error, 1)
 	go func() { // exits when gRPC cancels the stream after Attach returns
-		err := s.receive(ctx, m, cs, stream)
+		err := receive(m, cs, calls, stream)
 		if !errors.Is(err, io.EOF) {
 			cancel(err) // also interrupts the wait for the session
 		}
@@ -126,11 +124,10 @@ func checkFirst(m *member.Member, first *pb.AttachRequest) error {
 }
 
 // receive processes the client's messages until the stream ends.
-func (s *Server) receive(
-	ctx context.Context, m *member.Member, cs *member.ClientStream,
+func receive(
+	m *member.Member, cs *member.ClientStream, calls *muxServer,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
-	calls := newMuxServer(ctx, s, cs)
 	defer calls.runner.close()
 	for {
 		req, err := stream.Recv()
