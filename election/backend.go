@@ -33,7 +33,7 @@ type Backend interface {
 
 	// Watch returns at once. It then calls send with the current contents and after each change,
 	// with the guarantees of Election.Watch, and calls done after ctx is done. The calls do not
-	// block and must not overlap.
+	// block and must not overlap. It may report each failed attempt with only Contents.Err set.
 	Watch(ctx context.Context, send func(Contents), done func())
 }
 
@@ -47,6 +47,8 @@ type Contents struct {
 	Replicas []Replica
 	// Version holds whatever the Backend needs to implement Commit and IsRegistered.
 	Version any
+	// Err is why Watch cannot follow the store. It is nil in the result of Load.
+	Err error
 }
 
 // State returns the group's State. The caller owns it.
@@ -74,6 +76,8 @@ func New(b Backend) Election { return &election{backend: b} }
 type election struct {
 	backend Backend
 	read    atomic.Pointer[Contents] // the result of the last Read, with which Handover saves a request
+
+	watchErr atomic.Pointer[error] // Contents.Err, as a Watch last reported it
 }
 
 func (e *election) load(ctx context.Context, op string, recordOnly bool) (Contents, error) {
@@ -166,6 +170,9 @@ func (e *election) Problem(ctx context.Context) error {
 	return nil
 }
 
+// WatchError returns why Watch is currently failing, or nil. It does not block.
+func (e *election) WatchError() error { return *cmp.Or(e.watchErr.Load(), new(error)) }
+
 func (e *election) Register(ctx context.Context, r Replica, displaces Member) (Registration, error) {
 	if err := r.Validate(); err != nil {
 		return nil, err
@@ -242,6 +249,9 @@ func (e *election) Watch(ctx context.Context) <-chan State {
 	out := make(chan State, 1) // buffers the latest State
 	var last *Contents
 	e.backend.Watch(ctx, func(c Contents) {
+		if e.watchErr.Store(&c.Err); c.Err != nil {
+			return
+		}
 		if last != nil && last.Record.Encoded() == c.Record.Encoded() && slices.Equal(last.Replicas, c.Replicas) {
 			return // only the revision has changed
 		}

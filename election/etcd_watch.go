@@ -50,6 +50,7 @@ func (w *watcher) run(ctx context.Context) {
 		}
 		if err != nil && ctx.Err() == nil {
 			w.e.log.Warn("etcd watch failed; retrying", "err", err)
+			w.deliver(Contents{Err: err})
 			delay.wait(ctx)
 		}
 	}

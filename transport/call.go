@@ -220,9 +220,11 @@ func (c *serviceConn) statusOf(ctx context.Context, err error) error {
 		return cmp.Or(c.lifecycle.err(), statusClosing()) // a channel can close before its connection
 	}
 	if e, ok := err.(*client.Error); ok {
-		return statusOf(ctx, e)
+		if err = statusOf(ctx, e); e.Kind == client.Canceled || e.Kind == client.Down {
+			return withWatchError(err, c.watchError())
+		}
 	}
-	return err // from a handler or an interceptor
+	return err // converted, or from a handler or an interceptor
 }
 
 // metadataPrefix implements client.Prefix.

@@ -133,6 +133,22 @@ func (c *serviceConn) diagnoseStore(ctx context.Context) string {
 	return ""
 }
 
+// watchError returns why the record of a group no longer reaches this connection, or nil.
+func (c *serviceConn) watchError() (err error) {
+	for _, g := range c.openGroups() {
+		c.mu.Lock()
+		guard := g.guard
+		c.mu.Unlock()
+		if guard == nil {
+			continue
+		}
+		if r, ok := guard.Election.(watchReporter); ok && err == nil {
+			err = r.WatchError()
+		}
+	}
+	return err
+}
+
 // checkAccess returns an error if the store rejects the client's credentials. A login can take
 // longer than diagnoseStore waits.
 func (c *serviceConn) checkAccess(ctx context.Context) error {

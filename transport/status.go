@@ -48,6 +48,16 @@ func statusDenied(err error) error {
 		"was sent; check the user, password and role (transport.WithEtcd), or RBAC (%v)", err)
 }
 
+// withWatchError adds cause, unless it is nil, to the status of a call that found no primary.
+func withWatchError(err, cause error) error {
+	if cause == nil {
+		return err
+	}
+	s := status.Convert(err)
+	return status.Errorf(s.Code(), "%s; the list of replicas may be outdated, because the store cannot be watched: %v",
+		s.Message(), cause)
+}
+
 func statusNoTurn(method string) error {
 	return status.Errorf(codes.FailedPrecondition,
 		"understudy: call %s: every replica would make this call; pass the handler's context, as required by "+

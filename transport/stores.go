@@ -102,6 +102,17 @@ func (s *store) Problem(ctx context.Context) error {
 	return nil
 }
 
+// watchReporter is an Election that can report at once why its Watch is failing.
+type watchReporter interface{ WatchError() error }
+
+// WatchError implements watchReporter by forwarding to the underlying Election.
+func (s *store) WatchError() error {
+	if r, ok := s.Election.(watchReporter); ok {
+		return r.WatchError()
+	}
+	return nil
+}
+
 // release drops one reference, and closes the client with the last one.
 func (s *store) release() error {
 	s.pool.mu.Lock()

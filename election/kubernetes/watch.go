@@ -36,6 +36,7 @@ func (g *group) Watch(ctx context.Context, send func(election.Contents), done fu
 			if err := w.watch(ctx); err != nil && ctx.Err() == nil && !w.failing {
 				w.failing = true
 				g.log.Warn("Kubernetes watch failed; restarting", "err", err)
+				send(election.Contents{Err: err})
 			}
 			if time.Since(start) > time.Second {
 				delay = newBackoff()

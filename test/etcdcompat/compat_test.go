@@ -3,6 +3,7 @@
 package etcdcompat
 
 import (
+	"context"
 	"errors"
 	"regexp"
 	"strings"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/test/harness/ledger"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -59,8 +61,9 @@ func TestChangedPasswordIsReportedAndRetriedWithBackoff(t *testing.T) {
 	e := newEnv(t)
 	etcd := e.startCluster(1)[0]
 	e.enableAuth(etcd)
-	e.serve(etcd.addr+"/g", "a", replica.WithEtcd(nil, "root", "secret"))
-	e.connect(etcd.addr+"/g", transport.WithEtcd(nil, "root", "secret"))()
+	a, _ := e.serve(etcd.addr+"/g", "a", replica.WithEtcd(nil, "root", "secret"))
+	client := ledger.NewClient(e.dialGroup(etcd.addr+"/g", transport.WithEtcd(nil, "root", "secret")))
+	e.must(client.Append(e.ctx, ledger.Entry{Client: "x", Call: 1}, ""))
 	e.must(e.dialAs("root", "secret", etcd.addr).UserChangePassword(e.ctx, "root", "other"))
 	start, before := time.Now(), etcd.logins()
 	for _, pattern := range []string{
@@ -75,6 +78,13 @@ func TestChangedPasswordIsReportedAndRetriedWithBackoff(t *testing.T) {
 	_, ended := e.serve(etcd.addr+"/g", "b", replica.WithEtcd(nil, "root", "secret"))
 	if err := <-ended; !errors.Is(err, election.ErrAccessDenied) || strings.Contains(err.Error(), "unreachable") {
 		t.Errorf("Serve with a wrong password = %v, want ErrAccessDenied", err)
+	}
+	_ = a.Stop(e.ctx) // the client cannot learn of a successor
+	ctx, cancel := context.WithTimeout(e.ctx, 200*time.Millisecond)
+	defer cancel()
+	if _, err := client.Append(ctx, ledger.Entry{Client: "x", Call: 2}, ""); err == nil ||
+		!strings.Contains(err.Error(), "authentication failed") {
+		t.Errorf("a call without a primary returned %v, want the store's rejection", err)
 	}
 }
 

@@ -204,14 +204,18 @@ func (e *env) serve(target, name string, opts ...replica.Option) (*replica.Repli
 	return r, ended
 }
 
-// connect returns a function that makes one call to the group, which must succeed.
-func (e *env) connect(target string, opts ...transport.Option) (call func()) {
+func (e *env) dialGroup(target string, opts ...transport.Option) *grpc.ClientConn {
 	conn, err := grpc.NewClient("replicated://"+target,
 		append(interceptor.DialOptions(append(opts, transport.WithLogger(e.logger("client")))...),
 			grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	e.check(err)
 	e.Cleanup(func() { _ = conn.Close() })
-	entry := ledger.Entry{Client: "x"}
+	return conn
+}
+
+// connect returns a function that makes one call to the group, which must succeed.
+func (e *env) connect(target string, opts ...transport.Option) (call func()) {
+	conn, entry := e.dialGroup(target, opts...), ledger.Entry{Client: "x"}
 	return func() {
 		e.Helper()
 		entry.Call++

@@ -107,3 +107,27 @@ func TestCallersLearnThatTheStoreRejectsTheirCredentials(t *testing.T) {
 		}
 	})
 }
+
+// revokedBackend sends the record of a group without replicas, and then loses its access.
+type revokedBackend struct{ election.Backend }
+
+func (revokedBackend) Watch(ctx context.Context, send func(election.Contents), done func()) {
+	send(election.Contents{Revision: 1})
+	send(election.Contents{Err: election.ErrAccessDenied})
+	context.AfterFunc(ctx, done)
+}
+
+type revokedStore struct{ deniedStore }
+
+func (revokedStore) Open(string, election.Config) election.Election {
+	return election.New(revokedBackend{})
+}
+
+func TestCallersLearnThatTheStoreHasRevokedTheirCredentials(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 1, registerCounter, understudytest.Logger(verbose),
+			understudytest.ClientOptions(transport.WithStore(revokedStore{})))
+		_, err := add(t.Context(), c.Dial("client"), "x")
+		wantOutcome(t, err, "denied access")
+	})
+}
