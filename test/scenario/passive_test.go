@@ -241,6 +241,35 @@ func TestPassiveBackupsWithOpenStreams(t *testing.T) {
 	})
 }
 
+// A cold backup calls Restore, which would end the handlers, only if it takes over again.
+func TestColdFormerPrimaryEndsItsStreamHandlers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 2, registerRoom, understudytest.Logger(verbose),
+			understudytest.ReplicaOptions(replica.WithPassive(replica.Cold)))
+		stream, err := openStream(t.Context(), c.Dial("client"), "Talk")
+		wantOutcome(t, err, "")
+		talk := func(line, want string) {
+			t.Helper()
+			wantOutcome(t, testservice.Send(stream, line), "")
+			if got, err := testservice.Receive(stream); err != nil || got != want {
+				t.Fatalf("after sending %q: Receive() = %q, %v", line, got, err)
+			}
+		}
+		talk("ann", "ann comes")
+		wantOutcome(t, c.Replica(0).Handover(t.Context(), ""), "")
+		talk("1", "ann: 1")
+		time.Sleep(15 * time.Second) // the former primary fetches a checkpoint
+		if got := c.State(0).(*testservice.Room).Lines(); !slices.Contains(got, "ann is gone") {
+			t.Errorf("the former primary has the lines %q, want its handler to have returned", got)
+		}
+		c.Kill(1)
+		talk("2", "ann: 2")
+		if got := c.State(0).(*testservice.Room).Lines(); slices.Contains(got, "ann is gone") {
+			t.Errorf("the group has the lines %q, want no trace of the former handler", got)
+		}
+	})
+}
+
 // echoService echoes stream messages and runs a side effect when the stream ends.
 type echoService struct{ replica.Snapshotter }
 

@@ -115,6 +115,15 @@ func (m *Machine) Restore(secret []byte, saved SavedState, state io.Reader) erro
 	return m.streams.restore(h.GetStreams())
 }
 
+// EndHandlers ends the parked turns and the streams ahead of a Restore. Nothing may be executed
+// until that has succeeded. It acquires the state lock.
+func (m *Machine) EndHandlers(ctx context.Context) {
+	if m.LockState(ctx) == nil {
+		defer m.UnlockState()
+		_ = m.endHandlers() // Restore repeats it
+	}
+}
+
 // endHandlers ends the parked turns and the streams.
 func (m *Machine) endHandlers() error {
 	if err := m.discardParked(); err != nil {

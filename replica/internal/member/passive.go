@@ -29,6 +29,7 @@ type standby struct {
 	before      time.Duration       // the part of behind that the next checkpoint covers
 	blockedBy   string              // method whose streaming calls delay the next checkpoint
 	restoreTime time.Duration       // duration of the restore during a takeover
+	obsolete    bool                // the checkpoint replaces a state that may have blocked handlers
 
 	superseded Staged        // an older checkpoint that Restore may still be reading
 	refreshing bool          // a warm backup is fetching a checkpoint with permission to pause
@@ -64,6 +65,14 @@ func (s *standby) isIdle() bool { return s != nil && !s.awake }
 func (s *standby) holdsPause() bool { return s != nil && s.refreshing }
 
 func (s *standby) needsRestore() bool { return s != nil && s.state != nil }
+
+// takeObsolete reports, once, that an unrestored checkpoint has replaced the service's state.
+func (s *standby) takeObsolete() (obsolete bool) {
+	if s.needsRestore() {
+		obsolete, s.obsolete = s.obsolete, false
+	}
+	return obsolete
+}
 
 // stateOrderNum returns the last entry that this replica has executed or has in a checkpoint.
 func (cm *common) stateOrderNum(s *standby) orderstate.OrderNum {
@@ -184,6 +193,7 @@ func (m *Member) AdoptCheckpoint(ctx context.Context, state Staged, at orderstat
 	} else if s.state != nil {
 		_ = s.state.Close()
 	}
+	s.obsolete = s.obsolete || s.state == nil
 	s.at, s.state, s.since, s.blockedBy = at, state, m.Clock(), ""
 	s.behind -= s.before
 	m.notify(changes{runnable: true})

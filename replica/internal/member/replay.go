@@ -15,7 +15,11 @@ func (m *Member) Replay() bool {
 	if m.standby != nil {
 		m.standby.executing = len(m.taken) > 0 || begun
 	}
+	obsolete := m.standby.takeObsolete()
 	m.mu.Unlock()
+	if obsolete { // a cold backup may never call Restore, which would end them
+		m.Executor.EndHandlers(m.ctx)
+	}
 	if len(m.taken) > 0 {
 		return m.Executor.Replay(m.ctx, &m.taken, m.finishReplay)
 	}
