@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
@@ -26,13 +27,14 @@ import (
 // faults, so it meets the state that they left behind, and the clients keep calling during it.
 type Disaster struct {
 	// Remedy is "reattach" (the store loses its data), "snapshot" (all replicas lose their state,
-	// and a snapshot file is restored) or "journal" (the same, but one journal is left).
+	// and a snapshot file is restored) or "journal" (the same, but one journal is left). With
+	// "raise" the operator acts in time: a rolling restart adds synced disks before a power cut.
 	Remedy string
 	Wait   time.Duration // between the steps
 	// Crash is a role. With "reattach" it crashes while the store is empty. Otherwise it crashes
-	// once the group is running again. It may be empty.
+	// once the group is running again, and with "raise" also after each restart. It may be empty.
 	Crash   string
-	Replica int // the one that restores the state
+	Replica int // the one that restores the state, or restarts first
 }
 
 // The values of Plan.Replace.
@@ -46,6 +48,7 @@ const (
 	restoredFile    = "a group was restored from a snapshot file"
 	restoredJournal = "a group was restored from a journal"
 	replaced        = "a group was replaced"
+	raised          = "a group survived a power cut after its durability was raised"
 )
 
 // maxDisasterLoad limits the workload of a Disaster, so that a stuck command fails quickly.
@@ -78,6 +81,9 @@ func (p *Plan) drawOperations() {
 		Remedy: oneOf(d, remedies...), Crash: oneOf(d, "", "primary", "primary", "backup0"),
 		Wait:    d.between(time.Millisecond, oneOf(d, 20*time.Millisecond, 1500*time.Millisecond)),
 		Replica: d.IntN(p.Replicas),
+	}
+	if p.Disks != journal.Sync && newRNG(p.Seed, 3714).percent(35) {
+		p.Disaster.Remedy = "raise"
 	}
 }
 
@@ -187,9 +193,18 @@ func (r *run) surviveDisaster() {
 	}
 	d := r.plan.Disaster
 	time.Sleep(firstWorker*1237*time.Microsecond + d.Wait) // the workers start staggered
-	if d.Remedy == "reattach" {
+	switch d.Remedy {
+	case "reattach":
 		r.reattach()
-	} else {
+	case "raise":
+		r.raiseDurability()
+		if r.plan.Level != understudy.Stable { // a power cut could lose the latest writes
+			stopWorkers()
+			workers.Wait()
+			time.Sleep(time.Second)
+		}
+		r.cutAllPower()
+	default:
 		r.restore()
 	}
 	time.Sleep(d.Wait)
@@ -247,6 +262,52 @@ func (r *run) reattach() {
 	n.mu.Unlock()
 	restart()
 	r.coverage.add(reattached, 1)
+}
+
+// raiseDurability restarts one replica after the other with an empty, synced disk. In between the
+// group has mixed durabilities, and fails over.
+func (r *run) raiseDurability() {
+	n, d := r.nemesis, r.plan.Disaster
+	for k := range r.plan.Replicas {
+		i, end := (d.Replica+k)%r.plan.Replicas, oneOf(newRNG(r.plan.Seed, uint64(3720+k)), "stop", "crash")
+		r.retry("end "+r.replicaHost(i), func(context.Context) error {
+			if r.requireReady(r.allReplicas()...); n.crash(i, end) == nil {
+				return errors.New("the group needs its state")
+			}
+			return nil
+		})
+		time.Sleep(d.Wait)
+		n.reap(i)
+		r.disks[i].Crash()
+		r.disks[i] = fakedisk.New(journal.Sync, syncLatency)
+		r.hasDisk |= 1 << i
+		n.restart(i)
+		r.requireReady(r.allReplicas()...)
+		r.crashRole(d.Crash)()
+	}
+	r.requireReady(r.allReplicas()...)
+	r.retry("await the new durability", func(context.Context) error {
+		if got := r.cluster.View().Group.Durability; got != journal.Sync.String() {
+			return fmt.Errorf("the record has %q", got)
+		}
+		return nil
+	})
+}
+
+// cutAllPower cuts the power of all replicas and restarts them. It bypasses the nemesis's records,
+// so that the checks allow no loss.
+func (r *run) cutAllPower() {
+	r.trace("all replicas lose power")
+	for i := range r.plan.Replicas {
+		r.recordDisconnect(r.replicaHost(i), "")
+		r.nemesis.kill(i)
+		r.disks[i].CutPower()
+	}
+	for i := range r.plan.Replicas {
+		r.nemesis.restart(i)
+	}
+	r.requireReady(r.allReplicas()...)
+	r.coverage.add(raised, 1)
 }
 
 // restore destroys the group, and re-creates it from a snapshot file or from the primary's journal.

@@ -149,6 +149,7 @@ var Rare = []string{
 	restoredFile,
 	restoredJournal,
 	replaced,
+	raised,
 	promoted,
 	promotedReplay,
 }

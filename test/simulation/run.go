@@ -73,6 +73,7 @@ type run struct {
 	copies   copyCounter
 	env      map[string]*hostEnv
 	disks    []*fakedisk.Disk
+	hasDisk  int           // a bit for each replica that raiseDurability has given one
 	alive    time.Duration // when the group was up again after the last fault
 	leaked   int           // stream handlers still running at the end
 	defect   string        // Upgrade.Defect for replicas that start from now on
@@ -259,17 +260,14 @@ func (r *run) heal() {
 	}
 }
 
-// awaitHandlers waits for all stream handlers to return, and counts those that do not. It skips
-// cold backups, whose service stays as it was when they last were the primary.
+// awaitHandlers waits for all stream handlers to return, and counts those that do not.
 func (r *run) awaitHandlers() {
 	until := r.elapsed() + recoveryTimeout
 	for {
 		running := 0
 		for _, g := range r.groups {
 			for i := range r.plan.Replicas {
-				if !r.plan.isCold(i) || g.cluster.View().Primary.Name == g.replicaHost(i) {
-					running += r.service(g, i).handlers()
-				}
+				running += r.service(g, i).handlers()
 			}
 		}
 		if running == 0 || r.elapsed() > until {
@@ -403,7 +401,7 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	} else if r.isPassive(host) {
 		opts = append(opts, replica.WithPassive(replica.Warm))
 	}
-	if r.plan.Disks != journal.InMemory {
+	if r.plan.Disks != journal.InMemory || r.hasDisk>>hostIndex(host)&1 == 1 {
 		opts = append(opts, replica.WithJournal(r.groupOf(host).disks[hostIndex(host)].Open()))
 	}
 	if r.groupOf(host).nemesis.needsForceRecovery() {
