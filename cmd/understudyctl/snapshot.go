@@ -62,7 +62,7 @@ It contains the service's data and the group's secret, unencrypted.
 		},
 	}
 	cmd.Flags().StringVar(&from, "from", "",
-		"peer `address` of the primary while etcd is down, or of a backup whose journal has failed")
+		"peer `address` of the primary while etcd is down, or of a replica whose journal has failed")
 	cmd.Flags().BoolVar(&req.AbortStreams, "abort-streams", false,
 		"abort streams that block the snapshot for 10 s, instead of failing")
 	return cmd

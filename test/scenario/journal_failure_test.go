@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -16,10 +18,12 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	disks "github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 // diskGroup is a group of three counters at Stable. A replica that starts opens its entry in disks,
@@ -32,8 +36,15 @@ type diskGroup struct {
 }
 
 func newDiskGroup(t *testing.T, d disks.Durability, opts ...replica.Option) *diskGroup {
+	return newDiskGroupOf(t, registerCounter, d, opts...)
+}
+
+// newDiskGroupOf is like newDiskGroup for another service.
+func newDiskGroupOf(
+	t *testing.T, register understudytest.Register, d disks.Durability, opts ...replica.Option,
+) *diskGroup {
 	g, journals := newDisks(t, d)
-	g.Cluster = understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable), g.log.option(),
+	g.Cluster = understudytest.New(t, 3, register, understudytest.Level(understudy.Stable), g.log.option(),
 		understudytest.ReplicaOptions(opts...), journals)
 	return g
 }
@@ -79,11 +90,26 @@ func (g *diskGroup) wantAdd(conn *grpc.ClientConn, want int) {
 	}
 }
 
+// failAllDuringCall makes all journals fail at the write of a call.
+func (g *diskGroup) failAllDuringCall(conn *grpc.ClientConn) {
+	for i := range 3 {
+		g.disk(i).Hang(true)
+	}
+	ctx, cancel := context.WithTimeout(g.t.Context(), 100*time.Millisecond)
+	defer cancel()
+	_, _ = add(ctx, conn, "y")
+	for i := range 3 {
+		g.disk(i).Break()
+	}
+	time.Sleep(10 * time.Second)
+}
+
 // rescue saves a snapshot from replica i, and restores the group from it on new disks.
 func (g *diskGroup) rescue(i int) {
 	g.t.Helper()
 	var file bytes.Buffer
-	stream, err := adminOf(g.t, g.Cluster, i).SaveSnapshot(g.t.Context(), &pb.SaveSnapshotRequest{Group: "test"})
+	stream, err := adminOf(g.t, g.Cluster, i).SaveSnapshot(g.t.Context(),
+		&pb.SaveSnapshotRequest{Group: "test", AbortStreams: true})
 	if err == nil {
 		err = archive.ReceiveChunks(&file, stream.Recv)
 	}
@@ -137,16 +163,162 @@ func TestReplicasKeepTheirStateIfAllJournalsFail(t *testing.T) {
 	}
 }
 
-func TestBackupWithFailedJournalSavesSnapshot(t *testing.T) {
+func TestLastReplicaWithFailedJournalSavesSnapshot(t *testing.T) {
+	for mode, opts := range map[string][]replica.Option{
+		"active": nil, "warm": {replica.WithPassive(replica.Warm)}, "cold": {replica.WithPassive(replica.Cold)},
+	} {
+		for _, elected := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%s/elected=%v", mode, elected), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					g := newDiskGroup(t, disks.Sync, opts...)
+					g.wantAdd(g.Dial("client"), 1)
+					g.Kill(2)
+					g.disk(1).Hang(true)
+					if g.Crash(0); elected { // the write of the epoch's start is the one that fails
+						g.Kill(0)
+						g.Primary()
+					}
+					g.disk(1).Break()
+					time.Sleep(10 * time.Second)
+					g.rescue(1)
+					g.wantAdd(g.Dial("another"), 2)
+				})
+			})
+		}
+	}
+}
+
+// No primary is left that could order the end of a stream that cannot be saved.
+func TestBackupWithFailedJournalAbortsStreamsForSnapshot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newDiskGroupOf(t, registerRoom, disks.Sync)
+		conn := g.Dial("client")
+		for _, method := range []string{"Talk", "Upload"} {
+			stream, err := openStream(t.Context(), conn, method)
+			wantOutcome(t, err, "")
+			wantOutcome(t, testservice.Send(stream, "ann"), "")
+		}
+		time.Sleep(time.Second)
+		g.Kill(2)
+		g.disk(1).Break()
+		g.Crash(0)
+		time.Sleep(10 * time.Second)
+		g.rescue(1)
+		if got := g.State(0).(*testservice.Room).Lines(); !slices.Equal(got, []string{"ann comes", "ann is gone"}) {
+			t.Errorf("the restored chat has the lines %q, want ann to have come and gone", got)
+		}
+	})
+}
+
+// The backups cannot acknowledge the write that was in flight, for which the joiner must not wait.
+func TestWorkingDisksRescueAGroupWhoseJournalsHaveAllFailed(t *testing.T) {
+	for _, floor := range []int{1, 2} {
+		t.Run(fmt.Sprint(floor), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				g := newDiskGroup(t, disks.Sync, replica.WithMinInSync(floor))
+				conn := g.Dial("client")
+				g.wantAdd(conn, 1)
+				g.failAllDuringCall(conn)
+				g.restartWith(2, disks.Sync)
+				for i := range 2 {
+					if reason := g.Replica(i).Status().NotReadyReason; strings.Contains(reason, "journal has failed") {
+						t.Fatalf("replica %d still waits for a replacement: %s", i, reason)
+					}
+				}
+				wantOutcome(t, g.AwaitExit(0), "the disk is broken")
+				g.restartWith(1, disks.Sync)
+				g.wantAdd(conn, 2)
+			})
+		})
+	}
+}
+
+func TestEvictedReplicaWithFailedJournalKeepsTheLastCopy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newDiskGroup(t, disks.Sync)
 		g.wantAdd(g.Dial("client"), 1)
 		g.Kill(2)
+		g.Network().Partition(simnet.Link{From: "replica1", To: "replica0"})
 		g.disk(1).Break()
-		g.Crash(0)
-		time.Sleep(time.Minute)
+		g.AwaitInSync(1)
+		g.Kill(0)
+		time.Sleep(10 * time.Second)
 		g.rescue(1)
 		g.wantAdd(g.Dial("another"), 2)
+	})
+}
+
+// The recovered replica cannot serve. Its takeover waits for a journal that may be newer, or it
+// lacks a write that is only in its peer's memory.
+func TestReplicaWithFailedJournalOutlivesARecoveryThatCannotServe(t *testing.T) {
+	for reason, idle := range map[string]time.Duration{
+		"journals may be newer": time.Second, "lacks entries that replica2 has": 0,
+	} {
+		t.Run(reason, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				g := newDiskGroup(t, disks.Async)
+				g.wantAdd(g.Dial("client"), 1)
+				time.Sleep(idle)
+				g.disk(2).Break()
+				for i := range 2 {
+					g.Crash(i)
+					g.disk(i).CutPower()
+				}
+				g.Kill(0)
+				g.Kill(1)
+				time.Sleep(3 * time.Second)
+				g.Start(1)
+				time.Sleep(20 * time.Second)
+				if got := g.Replica(1).Status().NotReadyReason; !strings.Contains(got, reason) {
+					t.Errorf("the recovered replica reports %q, want %q", got, reason)
+				}
+				g.rescue(2)
+				g.wantAdd(g.Dial("another"), 2)
+			})
+		})
+	}
+}
+
+// The side effect must not run, because no journal has its request. Its handler locks the state.
+func TestPrimaryWithFailedJournalSavesSnapshotDespiteWaitingSideEffect(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var effects atomic.Int32
+		g := newDiskGroupOf(t, registerHooked(func(h *hooked) {
+			h.handle = func(ctx context.Context, name string) (int64, error) {
+				_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
+					effects.Add(1)
+					return nil, nil
+				})
+				if err != nil {
+					return 0, err
+				}
+				return h.ledger.add(ctx, name)
+			}
+		}), disks.Sync)
+		conn := g.Dial("client")
+		g.wantAdd(conn, 1)
+		g.failAllDuringCall(conn)
+		g.rescue(0)
+		if n := effects.Load(); n != 1 {
+			t.Errorf("%d side effects ran, want only that of the first call", n)
+		}
+		g.wantAdd(g.Dial("another"), 2)
+	})
+}
+
+func TestBackupWithFailedJournalAndNoStoreDoesNotBlockCalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newDiskGroup(t, disks.Sync, replica.WithMinInSync(2))
+		conn := g.Dial("client")
+		g.wantAdd(conn, 1)
+		g.Link(2).Partition()
+		g.disk(2).Break()
+		began := time.Now()
+		if g.wantAdd(conn, 2); time.Since(began) > 5*time.Second {
+			t.Errorf("the call took %v, want at most 5s", time.Since(began))
+		}
+		g.Link(2).Heal()
+		wantOutcome(t, g.AwaitExit(2), "the disk is broken")
 	})
 }
 

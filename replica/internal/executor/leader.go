@@ -18,7 +18,8 @@ import (
 )
 
 // EffectLog stores the results of side effects in the replicated log. It must be safe for
-// concurrent use. Its errors, except ErrPaused, mean that ctx or the primary's epoch has ended.
+// concurrent use. Its errors, except ErrPaused and ErrNotDurable, mean that ctx or the primary's
+// epoch has ended.
 type EffectLog interface {
 	// AwaitEffect waits until no failover can lose entry k and results can be ordered.
 	AwaitEffect(ctx context.Context, k orderstate.OrderNum) error
@@ -38,6 +39,11 @@ type EffectLog interface {
 
 // ErrPaused is returned by EffectLog.OrderEffect during a handover, which may still be aborted.
 var ErrPaused = errors.New("replica: ordering is paused for a handover")
+
+// ErrNotDurable is returned by EffectLog.AwaitEffect if the entry will never be durable. The
+// handler receives it, because a waiting one could block the snapshot that rescues the state.
+var ErrNotDurable = status.Error(codes.Unavailable,
+	"understudy: side effect not performed: the primary's journal has failed")
 
 // SetEffectLog sets the log for side effect results. It must be called before the first turn.
 func (m *Machine) SetEffectLog(log EffectLog) { m.log = log }
@@ -111,8 +117,13 @@ type attempt struct {
 func (a attempt) run(ctx context.Context) {
 	m, p := a.t.m, a.p
 	waitsItself := p.Speculative || p.Call != nil && !a.leader.recovering
-	if !waitsItself && m.log.AwaitEffect(ctx, p.step) != nil {
-		return
+	if !waitsItself {
+		if err := m.log.AwaitEffect(ctx, p.step); err != nil {
+			if errors.Is(err, ErrNotDurable) {
+				a.order(ctx, resultToProto(turn.EffectResult{NoEffect: true, Err: err}))
+			}
+			return
+		}
 	}
 	m.steps.mu.Lock()
 	a.t.parking.performed = true

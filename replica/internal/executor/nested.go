@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -53,7 +54,11 @@ func (l callerLog) Append(ctx context.Context, r *pb.EffectResult) (orderstate.O
 
 // AwaitStable implements nested.Log.
 func (l callerLog) AwaitStable(ctx context.Context, k orderstate.OrderNum) error {
-	return l.m.log.AwaitEffect(ctx, k)
+	if err := l.m.log.AwaitEffect(ctx, k); !errors.Is(err, ErrNotDurable) {
+		return err
+	}
+	<-ctx.Done() // the call may have a ticket, which is for the next primary to send
+	return ctx.Err()
 }
 
 // IsOpen implements nested.Log. A turn that this replica has abandoned is open on the others.

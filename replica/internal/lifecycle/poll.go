@@ -90,9 +90,10 @@ func (p Poll) Replacement() string {
 }
 
 // CanServe reports whether one of the polled replicas, which must be eligible for election, can
-// serve the group without an operator. Only then may a replica with a failed journal exit.
+// serve the group without an operator. Only then may a replica with a failed journal exit. A
+// takeover may still need that replica's log, or wait for a lost journal.
 func (p Poll) CanServe() bool {
 	return slices.ContainsFunc(p, func(r Response) bool {
-		return r.IsAlive() && r.Standing.HasGoodCopy() && r.Standing.MayLead()
+		return r.IsAlive() && r.Standing.HasGoodCopy() && r.Standing.MayLead() && !r.TakingOver
 	})
 }

@@ -243,7 +243,7 @@ func (m *Member) addBlockedSnapshots(n int) {
 func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if !inEpoch(m.role, e) {
+	if !inEpoch(m.role, e) || m.refusesWrites && m.servingPrimary() == nil { // it may have drained its streams
 		return executor.ProtocolState{}, errEpochChanged
 	}
 	if m.Quarantine.Evidence().State != nil {

@@ -22,12 +22,16 @@ func (m *Member) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 	b.expedite(k)
 	b.waitingEffects++
 	defer func() { b.waitingEffects-- }()
+	isLost := func() bool { return m.refusesWrites && !m.Journal.IsDurable(k) }
 	err := m.awaitReplication(ctx, func() bool {
-		return pr.isOver() ||
+		return pr.isOver() || isLost() ||
 			b.tracker.MayRunEffect(k, m.Journal.IsDurable(k), b.input()) && !pr.Handover.paused && !m.Quarantined()
 	})
 	if err != nil || ctx.Err() != nil || pr.Ctx.Err() != nil {
 		return m.effectWaitError(ctx)
+	}
+	if isLost() {
+		return executor.ErrNotDurable
 	}
 	return nil
 }

@@ -1,6 +1,10 @@
 package member
 
 import (
+	"context"
+	"errors"
+	"fmt"
+
 	"google.golang.org/grpc/codes"
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -19,6 +23,36 @@ func (m *Member) SetJournalFailed(refuse bool) {
 	m.journalFailed, m.refusesWrites = true, refuse
 	m.upstream.scheduleAck()
 	m.notify(changes{state: true})
+}
+
+// LeavePrimary closes the replication stream, if there is one.
+func (m *Member) LeavePrimary(cause error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.upstream != nil {
+		m.upstream.cancel(cause)
+	}
+}
+
+// ExecuteLastCopy executes the whole log of a replica that refuses writes because of its journal,
+// even if it is passive. It fails for any other replica, and if the state is quarantined.
+func (m *Member) ExecuteLastCopy(ctx context.Context) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	h := m.role.history()
+	if !m.refusesWrites || h == nil || m.takeover() != nil {
+		return errors.New("this replica is not a serving primary")
+	}
+	if bk := m.backup(); bk != nil && !m.Quarantined() {
+		bk.replayEarly()
+	}
+	err := m.awaitProgress(ctx, func() bool {
+		return m.Quarantined() || !m.standby.needsRestore() && m.Executor.Executed() >= h.Last()
+	})
+	if m.Quarantined() {
+		return fmt.Errorf("%w: %s", ErrQuarantined, m.Quarantine.Reason())
+	}
+	return err
 }
 
 // checkJournal returns the error for a new request if the journal has failed.

@@ -170,6 +170,8 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 			return "it is replaying a snapshot, or the journal given to WithRecoverFrom", false
 		case !role.inSync:
 			return "it is catching up and is not in-sync yet", false
+		case !m.upstream.isConnected() && role.isBehind():
+			return "its journal lacks entries that " + role.staleness.Behind.Peer + " has; see that replica", false
 		case !m.upstream.isConnected():
 			return "it is not connected to the primary", false
 		case m.standby == nil && uint64(m.Executor.Executed()) < m.recovered.Load():

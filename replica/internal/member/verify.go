@@ -164,12 +164,17 @@ func (m *Member) ReplayBeforeCampaign() (pending bool) {
 	if _, ok := m.replay.OtherRelease(at, bk.state.Last()); !ok {
 		return false
 	}
-	bk.replaysEarly = true
-	if m.standby != nil {
-		m.standby.awake = true
-	}
-	m.notify(changes{runnable: true})
+	bk.replayEarly()
 	return true
+}
+
+// replayEarly makes a backup without a primary execute its log, even if it is passive.
+func (bk *backup) replayEarly() {
+	bk.replaysEarly = true
+	if s := bk.m.standby; s != nil {
+		s.awake = true
+	}
+	bk.m.notify(changes{runnable: true})
 }
 
 // awaitSuccessorReplay lets a passive successor replay its log before this primary stops. After a

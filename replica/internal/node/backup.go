@@ -36,7 +36,7 @@ func (in *incarnation) runBackup() error {
 		switch {
 		case in.ctx.Err() != nil:
 			return context.Cause(in.ctx)
-		case errors.As(err, new(*MismatchError)):
+		case errors.As(err, new(*MismatchError)), in.hasJournalFailed():
 			return err
 		case !now.Joined && !in.wasAdmitted(now):
 			return fmt.Errorf("replica: state transfer failed: %w", err)

@@ -15,7 +15,6 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -178,6 +177,7 @@ func (in *incarnation) outliveJournal(cause error) {
 	})
 	in.m.SetJournalFailed(false)
 	for in.pause(journalFailureDelay) == nil {
+		in.m.LeavePrimary(cause) // it can acknowledge nothing, so calls and joiners must not wait for it
 		view, err := in.n.store.ReadOnce(in.ctx)
 		peers := slices.DeleteFunc(in.others(view.Replicas), func(r election.Replica) bool { return !view.Eligible(r) })
 		if err == nil && in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), peers...).CanServe() {
@@ -194,14 +194,13 @@ func (in *incarnation) outliveJournal(cause error) {
 // hasJournalFailed reports whether outliveJournal has been called.
 func (in *incarnation) hasJournalFailed() bool { return in.journalErr.Load() != nil }
 
-// sharesJournalFailure reports whether the journals of this replica and of m have both failed. An
-// eviction would then only make m discard a copy of the state.
-func (in *incarnation) sharesJournalFailure(m election.Member) bool {
-	if !in.hasJournalFailed() {
-		return false
-	}
-	r, ok := in.m.View().Locate(m)
-	return ok && in.identify(r).Standing.Has(membership.JournalFailed)
+// mustKeepMembers reports whether a primary must not evict, because its own journal has failed. It
+// orders no writes, and a recovery may need the members' journals. Only a joiner justifies an
+// eviction, because it is admitted only once all members have acknowledged the log.
+func (in *incarnation) mustKeepMembers() bool {
+	view := in.m.View()
+	return in.hasJournalFailed() &&
+		!slices.ContainsFunc(view.Replicas, func(r election.Replica) bool { return !view.IsInSync(r.Member) })
 }
 
 // diskWatchdog detects a stalled disk. checkpointLoop cannot do so, because it blocks on the disk.
@@ -254,7 +253,7 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 		in.log.Warn("journal cannot be compared with the group and was set aside",
 			"location", location, "last", d.last, "err", d.unknown)
 	case !d.stable:
-		in.log.Warn("journal ends with entries that were in flight at a failover, and was set aside",
+		in.log.Warn("journal ends with entries that may have been in flight at a failover, and was set aside",
 			"location", location, "entries", d.entries, "last", d.last)
 	default:
 		in.log.Error("journal is ahead of the group and was set aside",

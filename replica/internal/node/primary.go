@@ -143,11 +143,8 @@ func (p *primaryLoop) membershipLoop(due <-chan struct{}) {
 // evictFailed evicts the failed backups, and cancels the pending evictions of the others.
 func (p *primaryLoop) evictFailed() {
 	for _, failed := range p.primary.Backups.CheckMembers() {
-		if p.primary.IsInGap() { // evict only after contact with the store has resumed
+		if p.primary.IsInGap() || p.in.mustKeepMembers() { // in a gap, wait for contact with the store to resume
 			break
-		}
-		if p.in.sharesJournalFailure(failed.Member) {
-			continue
 		}
 		if err := p.evict(failed); err != nil {
 			p.in.log.Warn("cannot evict backup", "member", failed.Member.String(), "err", err)

@@ -130,6 +130,7 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		err := in.run()
 		if failure := in.journalErr.Load(); failure != nil {
 			err = *failure
+			<-in.ctx.Done() // even an evicted replica may hold the last copy; see outliveJournal
 		}
 		pause := member.RetryInterval
 		var mismatch *MismatchError

@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 
@@ -41,20 +40,19 @@ func (a *adminServer) SaveSnapshot(
 	return nil
 }
 
-// writeArchive writes a snapshot file. It requires the primary, because only the primary has
-// executed every acknowledged call. A backup with a failed journal is an exception: it cannot
-// become primary, and may hold the last copy of the state.
+// writeArchive writes a snapshot file. It requires the serving primary, because only that has
+// executed every acknowledged call. A replica with a failed journal is an exception: it cannot
+// start to serve, and may hold the last copy of the state.
 func (in *incarnation) writeArchive(ctx context.Context, abortStreams bool, w io.Writer) error {
-	options := member.CaptureOptions{Streams: member.AbortStreams}
-	if primary := in.m.ServingPrimary(); primary != nil {
+	options, primary := member.CaptureOptions{Streams: member.AwaitStreams}, in.m.ServingPrimary()
+	if primary != nil {
 		options.Epoch = primary.Epoch
-	} else if s := in.m.Status(); in.hasJournalFailed() && s.Role == member.RoleBackup && s.Standing.MayDonate() {
-		options.AnyEpoch, options.AtLeast = true, s.Ordered // it cannot make the start of an epoch durable
-	} else {
-		return errors.New("replica: save snapshot: this replica is not a serving primary")
+	} else if err := in.m.ExecuteLastCopy(ctx); err != nil {
+		return fmt.Errorf("replica: save snapshot: %w", err)
 	}
-	if blocked := 0; !abortStreams {
-		options.Streams = member.AwaitStreams
+	options.AnyEpoch = primary == nil // it cannot make the start of an epoch durable
+	switch blocked := 0; {
+	case !abortStreams:
 		options.OnBlocked = func(method string) error {
 			if blocked++; blocked < maxBlockedSeconds {
 				return nil
@@ -62,6 +60,10 @@ func (in *incarnation) writeArchive(ctx context.Context, abortStreams bool, w io
 			return fmt.Errorf("replica: save snapshot: an open stream of %s cannot be saved; "+
 				"use understudy.StreamState in its handler, or pass --abort-streams", method)
 		}
+	case primary != nil:
+		options.Streams = member.AbortStreams
+	default: // no primary orders the aborts, and this replica will execute no further entry
+		options.OnBlocked = func(string) error { in.machine.DrainStreams(); return nil }
 	}
 	state, err := in.m.Capture(ctx, options)
 	if err != nil {
