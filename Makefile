@@ -223,12 +223,15 @@ bench: ## run the Go benchmarks, then compare calls with plain gRPC; BENCHFLAGS=
 bench-compare: ## compare the Go benchmarks with BASE=<commit> (HEAD) using benchstat; accepts COUNT, BENCH
 	@BENCHTIME=$(BENCHTIME) tools/bench-compare.sh $(BENCHSTAT)
 
-.PHONY: bench-defaults bench-readme
+.PHONY: bench-defaults bench-readme bench-restart
 bench-defaults: ## print the default configuration's ratios to hashicorp/raft as name=value lines (5 minutes)
 	@go -C bench run . defaults $(BENCHFLAGS)
 
 bench-readme: ## write the README's table and plot from FIGURES, a file with the output of bench-defaults, or a new run
 	@$(if $(FIGURES),cat $(FIGURES),$(MAKE) bench-defaults) | go -C bench run . readme
+
+bench-restart: ## print the time and memory of a restart with the longest log as name=value lines (1 minute)
+	@go -C bench run . restart $(BENCHFLAGS)
 
 bench-quick: ## print ratios to plain gRPC and hashicorp/raft as name=value lines (2 minutes)
 	@go -C bench run . quick $(BENCHFLAGS)

@@ -82,12 +82,13 @@ type defaultsRun struct {
 func defaultsMain(args []string, out, errOut io.Writer) error {
 	d := &defaultsRun{out: out, progress: errOut}
 	err := parse("defaults", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&d.only, "only", "", "measure only this `part`: cpu, latency or ycsb")
+		f.StringVar(&d.only, "only", "", "measure only this `part`: cpu, latency, ycsb or disk")
 		f.IntVar(&d.rounds, "rounds", 8, "number of measurement windows per system and load")
 		f.DurationVar(&d.window, "window", 500*time.Millisecond, "duration of one window, except in YCSB")
 		f.IntVar(&d.records, "records", 100_000, "number of YCSB records; each workload has 4 operations per record")
 	}, func() error {
-		return errors.Join(errorIf(!slices.Contains([]string{"", "cpu", "latency", "ycsb"}, d.only), "unknown -only"),
+		parts := []string{"", "cpu", "latency", "ycsb", "disk"}
+		return errors.Join(errorIf(!slices.Contains(parts, d.only), "unknown part %q", d.only),
 			errorIf(d.rounds < 1 || d.window <= 0 || d.records < d.rounds,
 				"-rounds and -window must be positive, and -records at least -rounds"))
 	})
@@ -119,8 +120,11 @@ func (d *defaultsRun) run(ctx context.Context) (err error) {
 			}
 		}
 	}
-	if d.only == "" || d.only == "ycsb" {
-		return d.measureYCSB(ctx)
+	switch d.only {
+	case "", "ycsb":
+		return d.measureYCSB(ctx, ycsbRatios, ycsbWorkloads)
+	case "disk":
+		return d.measureYCSB(ctx, ycsbRatios[:1], nil)
 	}
 	return nil
 }
@@ -193,8 +197,8 @@ func (d *defaultsRun) measureCounter(ctx context.Context, l counterLoad) error {
 
 // measureYCSB gives every system the same operations, and compares their total times. A median of
 // the windows would hide the checkpoints.
-func (d *defaultsRun) measureYCSB(ctx context.Context) error {
-	fleets, err := d.start(ctx, ycsbRatios, config{})
+func (d *defaultsRun) measureYCSB(ctx context.Context, ratios []ratio, workloads []ycsbWorkload) error {
+	fleets, err := d.start(ctx, ratios, config{})
 	defer stopFleets(fleets)
 	if err != nil {
 		return err
@@ -212,7 +216,7 @@ func (d *defaultsRun) measureYCSB(ctx context.Context) error {
 			disks = append(disks, diskMeter{f, u.DiskBytes, f.expect.Adds})
 		}
 	}
-	for _, w := range ycsbWorkloads {
+	for _, w := range workloads {
 		load := ycsbLoad{Records: d.records, Reads: w.reads, Limit: 4 * d.records / d.rounds}
 		results, err := d.interleave(fleets, "µs per operation of workload "+w.name, func(f *fleet) (float64, error) {
 			return d.ycsbWindow(ctx, f, load)
@@ -220,7 +224,7 @@ func (d *defaultsRun) measureYCSB(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		for _, r := range ycsbRatios {
+		for _, r := range ratios {
 			fmt.Fprintf(d.out, r.name+"=%.2f\n", w.name, sum(results[r.baseline])/sum(results[r.system]))
 		}
 	}

@@ -7,8 +7,8 @@
 // that changes in machine speed cancel out of the ratios.
 //
 // README.md describes the method and the subcommands: defaults, readme, quick, streams, revisions,
-// peers, passive, keys, stock, nested, disks, scale, idle, ycsb, failover, hung, joins, soak and
-// breakdown. To add a system, extend the systems table in system.go.
+// peers, passive, keys, stock, nested, disks, scale, idle, ycsb, failover, hung, joins, restart,
+// soak and breakdown. To add a system, extend the systems table in system.go.
 package main
 
 import (
@@ -51,6 +51,8 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		}
 	case "defaults":
 		err = defaultsMain(args[1:], out, errOut)
+	case "restart":
+		err = restartMain(args[1:], out, errOut)
 	case "readme":
 		err = readmeMain(args[1:], in, errOut)
 	case "quick":

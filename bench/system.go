@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"net"
 	"os"
-	"path/filepath"
 	"slices"
 	"sync/atomic"
 
@@ -18,7 +17,6 @@ import (
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 )
@@ -64,6 +62,8 @@ type groupStatus struct {
 	Ready bool `json:"ready"`
 	// Ordered is the order number up to which an Understudy replica has all entries and requests.
 	Ordered uint64 `json:"holds"`
+	// MemoryUsed is the fraction of its memory limit that an Understudy replica uses.
+	MemoryUsed float64 `json:"memory_used"`
 }
 
 // systems lists all systems. The first, plain gRPC, is the baseline.
@@ -216,7 +216,7 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 	}
 	j := journal.Journal(new(journal.Memory))
 	if replicaMode.disk != journal.InMemory {
-		if j, err = disk.Open(filepath.Join(cfg.dir, cfg.group, cfg.name), replicaMode.disk); err != nil {
+		if j, err = openJournal(cfg, replicaMode.disk); err != nil {
 			return nil, err
 		}
 	}
@@ -264,7 +264,7 @@ func (s *replicaServer) status() groupStatus {
 	now := s.replica.Status()
 	st := groupStatus{IsLeader: now.Role == replica.RolePrimary, Epoch: now.Epoch,
 		Events: s.logged.events.Load() + now.Dropped + now.AuthFailures + now.Rejected, Ordered: now.Ordered,
-		Ready: now.NotReadyReason == ""}
+		Ready: now.NotReadyReason == "", MemoryUsed: float64(now.Memory.Used()) / float64(max(1, now.Memory.Limit))}
 	if st.IsLeader {
 		st.Members = len(now.InSync)
 	}

@@ -48,6 +48,13 @@ func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) err
 	return nil
 }
 
+// SkipStable discards the replayed entries up to k, as if the checkpoint included them. They must
+// have been stable, and the caller must execute them before any entry that Next returns.
+func (b *Backup) SkipStable(k OrderNum) {
+	b.h.compact(k)
+	b.executed, b.validIn = b.h.compacted, b.h.epochs.newest()
+}
+
 // restoreEntry validates a previously ordered entry and appends it.
 func (h *History) restoreEntry(o Ordered, m Message) error {
 	switch {

@@ -117,6 +117,9 @@ type Checkpoint struct {
 // State returns a new reader of the service's snapshot.
 func (c *Checkpoint) State() io.Reader { return io.NewSectionReader(c.r, c.offset, c.size) }
 
+// Size returns the size of the header and the service's snapshot in bytes.
+func (c *Checkpoint) Size() int64 { return c.offset + c.size }
+
 // ErrCorrupt is wrapped by Open's error if a checkpoint was truncated or modified.
 var ErrCorrupt = errors.New("checkpoint: corrupt or truncated")
 

@@ -494,9 +494,9 @@ func TestRestartedReplicaCatchesUpFromLog(t *testing.T) {
 	}
 }
 
-// A journal can have more entries after its checkpoint than a joiner may buffer. The replica must
-// then fetch a snapshot, or the primary would drop it on every attempt.
-func TestReplicaWithLongJournalRejoinsFromSnapshot(t *testing.T) {
+// A journal can have more entries after its checkpoint than a joiner may buffer. The primary must
+// not drop the replica while it executes them, or it would do so on every attempt.
+func TestReplicaWithLongJournalRejoins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
 		c := understudytest.New(t, 3, registerHooked(func(h *hooked) {
@@ -520,7 +520,7 @@ func TestReplicaWithLongJournalRejoinsFromSnapshot(t *testing.T) {
 		if dropped := log.lines("disconnected joiner"); len(dropped) > 0 {
 			t.Errorf("the primary dropped the joiner: %s", dropped)
 		}
-		log.want(t, "fetching a checkpoint", "since the last checkpoint")
+		log.want(t, "catching up from journal")
 	})
 }
 

@@ -100,7 +100,7 @@ func TestImmediateStopEndsGracefulStop(t *testing.T) {
 		d := newDeployment(t, 1, journals.Sync)
 		d.startSlowEffect()
 		time.Sleep(400 * time.Millisecond) // the effect would end before the handover times out
-		d.Crash(0) // closes the listener, which begins a graceful stop
+		d.Crash(0)                         // closes the listener, which begins a graceful stop
 		synctest.Wait()
 		d.Reap(0)
 		if d.effects.Load() != 0 {

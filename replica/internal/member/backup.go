@@ -230,12 +230,15 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 
 // nextRequest builds the next message to the primary.
 func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
+	// To the primary, the replay of a prefix looks like a part of Restore.
+	executed, prefixEnd := bk.m.stateOrderNum(bk.m.standby), bk.m.prefix.end()
 	req := &pb.ReplicateRequest{
-		Restored: true, Executed: uint64(bk.m.stateOrderNum(bk.m.standby)),
+		Restored: true, Executed: uint64(max(executed, prefixEnd)),
 		LogFull: bk.isFull(), NeedsBarrier: bk.m.blockedSnapshots > 0, NeedsDigests: bk.live.NeedsHistory(),
 		Standing: uint32(bk.m.standing()), Resyncing: bk.m.Quarantine.Pending() || bk.resync.paused(),
-		Wall:   bk.m.Wall().UnixMicro(),
-		Paused: bk.m.isPaused(), WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.standby.holdsPause(),
+		Wall:       bk.m.Wall().UnixMicro(),
+		Paused:     bk.m.isPaused() || executed < prefixEnd,
+		WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.checkpointing || bk.m.standby.holdsPause(),
 	}
 	if bk.catchingUp {
 		req.CatchingUp, req.Received, req.ReceivedBytes = true, uint64(u.spooled.received), u.spooled.receivedBytes

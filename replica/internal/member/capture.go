@@ -70,6 +70,9 @@ type Captured struct {
 
 // Capture takes a snapshot between two turns.
 func (m *Member) Capture(ctx context.Context, o CaptureOptions) (*Captured, error) {
+	m.mu.Lock()
+	o.AtLeast = max(o.AtLeast, m.prefix.end()) // the log cannot describe the sessions before that
+	m.mu.Unlock()
 	if err := m.awaitCapturable(ctx, o); err != nil {
 		return nil, err
 	}

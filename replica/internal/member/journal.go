@@ -13,6 +13,9 @@ import (
 // startBackupJournal records that the journal already holds the backup's initial state.
 func (m *Member) startBackupJournal(b *orderstate.Backup) {
 	m.Journal.StartAt(b.History(), m.Executor.Checksums.Last())
+	if p := m.prefix; p != nil {
+		m.Journal.AddPrefix(p.after, p.size)
+	}
 	if m.Journal.Enabled() {
 		b.SetDurable(0, b.Last())
 	}
@@ -185,6 +188,20 @@ func (m *Member) RecordCheckpoint(at wal.Position) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.Journal.SetCheckpoint(at)
+}
+
+// SetCheckpointSize records the size in bytes of the latest checkpoint that was saved or installed.
+func (m *Member) SetCheckpointSize(size int64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.Journal.SetCheckpointSize(size)
+}
+
+// MaxLogAge returns the age of the log at which a checkpoint is due. See wal.Writer.MaxAge.
+func (m *Member) MaxLogAge(cost time.Duration) time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.Journal.MaxAge(cost)
 }
 
 // HasLog reports whether there are entries after the journal's checkpoint.

@@ -46,6 +46,8 @@ type Member struct {
 	refusesWrites    bool               // see SetJournalFailed
 	clients          clients
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
+	checkpointing    bool             // between RequestCheckpoint and EndCheckpoint
+	prefix           *Prefix          // nil unless a long log was recovered
 	taken            []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine
 }
 
@@ -169,7 +171,7 @@ func (m *Member) compactLog() {
 		pr.state.Compact(min(executed, pr.Backups.tracker.CompactionLimit()))
 	}
 	if h := m.role.history(); h != nil {
-		m.compactChecksums(h.CompactedTo())
+		m.compactChecksums(min(h.CompactedTo(), m.stateOrderNum(m.standby))) // a prefix may be unexecuted
 	}
 }
 

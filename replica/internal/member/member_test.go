@@ -250,7 +250,7 @@ func (g *scriptedGroup) restore(b *scriptedReplica) error {
 		return err
 	}
 	b.m.skip(orderstate.OrderInfo{OrderNum: past.Executed})
-	if err := b.up.Join(backup, nil, past.Absent, first.GetWelcome(), first.GetEpochStart()); err != nil {
+	if err := b.up.Join(backup, nil, nil, past.Absent, first.GetWelcome(), first.GetEpochStart()); err != nil {
 		return err
 	}
 	for _, resp := range b.buffered {

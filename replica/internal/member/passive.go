@@ -196,6 +196,7 @@ func (m *Member) AdoptCheckpoint(ctx context.Context, state Staged, at orderstat
 	s.obsolete = s.obsolete || s.state == nil
 	s.at, s.state, s.since, s.blockedBy = at, state, m.Clock(), ""
 	s.behind -= s.before
+	m.dropPrefix()
 	m.notify(changes{runnable: true})
 	return nil
 }

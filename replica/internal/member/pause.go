@@ -1,18 +1,34 @@
 package member
 
 // A backup executes nothing while the service's Snapshot or Restore runs, and cannot take over
-// promptly. All backups see the same log and would start routine checkpoints together, so the
-// primary permits one such pause at a time. Safety does not depend on the permission.
+// promptly. Writing a checkpoint also slows down a replica's disk. All replicas see the same log
+// and would start routine checkpoints together, so the primary permits one such pause at a time,
+// including its own. Safety does not depend on the permission.
 
 // isPaused reports whether the service's Snapshot or Restore is running.
 func (cm *common) isPaused() bool { return cm.Executor.InSnapshotOrRestore() }
 
-// RequestCheckpoint reports whether this replica may call Snapshot for a routine journal checkpoint
-// now. If not, the caller must try again after PollInterval.
+// RequestCheckpoint reports whether this replica may write a routine journal checkpoint now. If so,
+// the caller must call EndCheckpoint afterwards. If not, it must try again after PollInterval.
 func (m *Member) RequestCheckpoint() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.Journal.CheckpointOverdue() || m.standby != nil || m.requestPause()
+	if pr := m.primary(); pr != nil {
+		m.checkpointing = pr.Backups.tracker.BeginOwnPause(m.Journal.CheckpointOverdue(true))
+	} else {
+		m.checkpointing = m.Journal.CheckpointOverdue(false) || m.standby != nil || m.requestPause()
+	}
+	return m.checkpointing
+}
+
+// EndCheckpoint lets another replica write its checkpoint.
+func (m *Member) EndCheckpoint() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.checkpointing = false
+	if pr := m.primary(); pr != nil {
+		pr.Backups.tracker.EndOwnPause()
+	}
 }
 
 // requestPause requests the primary's permission to pause, and reports whether it has been granted.

@@ -85,7 +85,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers m
 		},
 		arriving: map[orderstate.MessageID]chan struct{}{}, stableWaiters: map[*ClientStream]struct{}{},
 		successors: map[orderstate.MessageID]chan struct{}{},
-		caughtUp:   CatchUp{Turns: tail.Len(), Replay: -m.Executor.TurnTime()},
+		caughtUp:   CatchUp{Turns: m.prefix.remaining() + tail.Len(), Replay: -m.Executor.TurnTime()},
 	}
 	pr.load = loadState{meter: load.NewMeter(m.Clock()), batch: map[orderstate.Session]struct{}{}}
 	pr.blocked.reported = make(chan struct{}, 1)

@@ -26,6 +26,8 @@ type Recovery struct {
 	// Conflict is set if entries after the checkpoint were logged under other method options. They
 	// must not be executed: with other keys, the logged order of results could deadlock.
 	Conflict *method.Conflict
+	// Prefix is nil if the whole log is in memory. Otherwise the caller must run its Feed method.
+	Prefix *Prefix
 
 	m      *Member
 	group  uint64
@@ -38,6 +40,7 @@ type Recovery struct {
 	otherVersion *string // a declared version, not this replica's, that logged entries after the checkpoint
 
 	localLast orderstate.OrderNum // last entry from this replica's own journal
+	fromPeer  bool                // BeginPeerRecords has been called
 	overlaps  bool                // the peer's records include localLast
 
 	results []*pb.RecoveryResult // appended after the last entry by an interrupted GroupRecovery
@@ -99,6 +102,9 @@ func (rec *Recovery) ReplayRecord(record wal.Record) error {
 	defer rec.m.mu.Unlock()
 	rec.m.storeChecksums(record.GetChecksums(), rec.Last())
 	rec.m.recovered.Store(uint64(rec.Last()))
+	if !rec.fromPeer {
+		rec.trimLog(orderstate.OrderNum(record.GetStable()))
+	}
 	return nil
 }
 
@@ -113,7 +119,7 @@ func (rec *Recovery) LastTime() int64 { return rec.backup.History().LastTime() }
 func (rec *Recovery) BeginPeerRecords() error {
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()
-	rec.localLast = rec.Last()
+	rec.localLast, rec.fromPeer = rec.Last(), true
 	return rec.checkJoinable()
 }
 
@@ -132,9 +138,8 @@ func (rec *Recovery) AddPeerRecord(record wal.Record) error {
 	return nil
 }
 
-// checkJoinable returns an error if another release accepted a recovered entry, or if the log is
-// half full. The replica would be evicted while it executes such a backlog, and return with an even
-// larger one.
+// checkJoinable returns an error if another release accepted a recovered entry, or if the peer's
+// records have filled half of the log's memory.
 func (rec *Recovery) checkJoinable() error {
 	if r, ok := rec.m.replay.OtherRelease(rec.past.Executed, rec.Last()); ok {
 		return fmt.Errorf("replica: the log has entries of another release (version %q, build %x)",
@@ -172,8 +177,9 @@ func (rec *Recovery) Start(later Staged) {
 	}
 	m.role, m.group, m.knownPrimary, m.fence = bk, rec.group, rec.view.Primary, rec.view.InSyncRevision
 	m.applyGroupRecord(rec.view.Group) // clients can attach now, and need the protocol version
+	m.prefix = rec.Prefix
 	m.startBackupJournal(rec.backup)
-	m.standby.reset(rec.backup.History().CompactedTo(), later)
+	m.standby.reset(rec.past.Executed, later)
 	rec.requireConsent()
 	m.notify(changes{state: true})
 }
@@ -193,8 +199,8 @@ func (rec *Recovery) ExecuteAll(ctx context.Context, later Staged) error {
 	if err := m.await(ctx, func() bool { return !m.Quarantine.Evidence().AwaitsConsent }); err != nil {
 		return err
 	}
-	m.role, m.group = bk, rec.group
-	if m.standby.reset(rec.backup.History().CompactedTo(), later); m.standby != nil {
+	m.role, m.group, m.prefix = bk, rec.group, rec.Prefix
+	if m.standby.reset(rec.past.Executed, later); m.standby != nil {
 		m.standby.awake = true
 	}
 	m.notify(changes{state: true, runnable: true})

@@ -40,7 +40,7 @@ func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) [
 		if m.standby.isIdle() && !begun && !role.resync.paused() || m.standby.needsRestore() {
 			return turns
 		}
-		if role.resync.paused() {
+		if role.resync.paused() && m.prefix.remaining() == 0 { // the limit is never within the prefix
 			allowed := role.resync.limit - min(role.resync.limit, role.state.Dispatched())
 			capacity = min(capacity, len(turns)+int(min(allowed, executor.MaxBatch)))
 		} else if m.standby.isIdle() {
@@ -49,6 +49,8 @@ func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) [
 		next = role.state.Next
 		if role.replaysEarly {
 			next = role.state.NextHeld
+		} else if !role.state.Started() && m.prefix.remaining() > 0 {
+			return turns
 		}
 	case *Primary:
 		if role.tail == nil || m.standby.needsRestore() {
@@ -57,6 +59,9 @@ func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) [
 		next = role.tail.Next
 	default:
 		return turns
+	}
+	if m.prefix.remaining() > 0 {
+		next = m.prefix.next
 	}
 	for m.ctx.Err() == nil && len(turns) < capacity {
 		o, m, ok := next()

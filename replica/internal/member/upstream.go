@@ -151,10 +151,10 @@ func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
 }
 
 // Join turns a joiner into a backup and starts replaying the spool. state is the unrestored
-// checkpoint of a passive backup, and nil otherwise.
+// checkpoint of a passive backup, and nil otherwise. prefix may be nil too.
 func (u *Upstream) Join(
-	b *orderstate.Backup, state Staged, absent map[orderstate.Session]time.Duration, w *pb.ReplicateWelcome,
-	start *pb.EpochStart,
+	b *orderstate.Backup, prefix *Prefix, state Staged, absent map[orderstate.Session]time.Duration,
+	w *pb.ReplicateWelcome, start *pb.EpochStart,
 ) error {
 	m := u.m
 	u.backup = newBackup(m, b, start)
@@ -170,11 +170,12 @@ func (u *Upstream) Join(
 		m.resetChecksums(b.History(), b.Epoch())
 	}
 	m.recovered.Store(uint64(b.Last()))
+	m.prefix = prefix
 	m.startBackupJournal(b)
 	// A replica with a pending mismatch joins from the primary's checkpoint.
 	m.Quarantine.Use(func(q *verify.Quarantine) { q.Replaced(noLimit) })
 	m.saveQuarantine(true)
-	m.standby.reset(b.History().CompactedTo(), state)
+	m.standby.reset(prefix.checkpointBefore(b.History()), state)
 	m.notify(changes{state: true})
 	m.mu.Unlock()
 	defer u.scheduleAck()

@@ -71,20 +71,32 @@ func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
 	s.received, r.Compactable, r.Progress = received, true, true
 }
 
-// permitPause lets one backup at a time pause. A paused backup cannot take over promptly, and all
-// backups see the same log, so they would start their routine checkpoints together. Safety does not
-// depend on the permission.
+// permitPause lets one replica at a time pause. A paused backup cannot take over promptly, and all
+// replicas see the same log, so they would start their routine checkpoints together. Safety does
+// not depend on the permission.
 func (tr *Tracker) permitPause(p *Peer, r *Result) {
-	isOther := func(q *Peer) bool {
-		return q != p && q.stage == InSync && (q.stream.mayPause || q.stream.report.Paused)
-	}
 	if s := &p.stream; !s.report.WantsPause {
 		s.mayPause = false
-	} else if !s.mayPause && !tr.Peers.has(isOther) {
+	} else if !s.mayPause && !tr.ownPause && !tr.isOtherPaused(p) {
 		s.mayPause = true
 		r.add(PermitPause, p, nil)
 	}
 }
+
+func (tr *Tracker) isOtherPaused(p *Peer) bool {
+	return tr.Peers.has(func(q *Peer) bool {
+		return q != p && q.stage == InSync && (q.stream.mayPause || q.stream.report.Paused)
+	})
+}
+
+// BeginOwnPause reports whether the primary may pause. If so, no backup may until EndOwnPause.
+func (tr *Tracker) BeginOwnPause(overdue bool) bool {
+	tr.ownPause = overdue || !tr.isOtherPaused(nil)
+	return tr.ownPause
+}
+
+// EndOwnPause ends the primary's pause.
+func (tr *Tracker) EndOwnPause() { tr.ownPause = false }
 
 // turnTimer measures the primary's slowest entry. A backup may need as long for the same entry.
 type turnTimer struct {

@@ -24,6 +24,7 @@ type Tracker struct {
 	rejoinBy  time.Duration // until then, a backup that was evicted with an open stream may return
 	throttle  throttle
 	draining  *Peer // the last backup, while new calls wait for space in its log
+	ownPause  bool  // see BeginOwnPause
 }
 
 // An Input holds the facts about the primary that a decision needs, apart from its ordering state.

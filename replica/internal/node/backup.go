@@ -237,7 +237,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 		case state := <-states:
 			stop()
 			stateCtx = ctx
-			if err := u.Join(state.backup, state.deferred, state.absent, welcome, start); err != nil {
+			if err := u.Join(state.backup, state.prefix, state.deferred, state.absent, welcome, start); err != nil {
 				return err
 			}
 			in.spawn(func() { in.fetchLoop(ctx, u) })

@@ -129,7 +129,8 @@ func joinAsBackup(t *testing.T, in *incarnation, closeStream context.CancelCause
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := u.Join(b, nil, nil, &pb.ReplicateWelcome{Group: 7, Secret: make([]byte, secretSize)}, nil); err != nil {
+	welcome := &pb.ReplicateWelcome{Group: 7, Secret: make([]byte, secretSize)}
+	if err := u.Join(b, nil, nil, nil, welcome, nil); err != nil {
 		t.Fatal(err)
 	}
 	return u

@@ -13,30 +13,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-const (
-	// checkpointAge is how long an entry stays in the journal's log before a checkpoint replaces
-	// it. It limits what a new release has to replay after a crash.
-	checkpointAge = 30 * time.Second
-	// checkpointSpacing times the last checkpoint's duration replaces checkpointAge if it is
-	// longer, up to 10 minutes, so that a large state is not written continuously.
-	checkpointSpacing = 20
-	// stopCheckpointTimeout limits the checkpoint of a graceful stop that has no deadline.
-	stopCheckpointTimeout = 20 * time.Second
-)
-
-// checkpointTimer decides when the age of the log calls for a checkpoint.
-type checkpointTimer struct {
-	since time.Duration // when the log was last empty, or a checkpoint was last attempted
-	cost  time.Duration // the duration of that attempt
-}
-
-// expired reports whether a checkpoint is due at the time now.
-func (t *checkpointTimer) expired(now time.Duration, hasLog bool) bool {
-	if !hasLog {
-		t.since = now
-	}
-	return now-t.since >= max(checkpointAge, checkpointSpacing*min(t.cost, checkpointAge))
-}
+// stopCheckpointTimeout limits the checkpoint of a graceful stop that has no deadline.
+const stopCheckpointTimeout = 20 * time.Second
 
 // checkpointAndEnd calls end, which stops the replica, and leaves the journal with a checkpoint of
 // the final state, so that the next process has nothing to replay. It calls end as soon as the
@@ -99,16 +77,34 @@ func (in *incarnation) saveCheckpoint(state *member.Captured, commit func(journa
 		return err
 	}
 	defer c.Close()
-	if err := state.Write(c); err != nil {
+	counted := &countingWriter{Writer: c}
+	if err := state.Write(counted); err != nil {
 		return err
 	}
-	return commit(c)
+	if err := commit(c); err != nil {
+		return err
+	}
+	in.m.SetCheckpointSize(counted.size)
+	return nil
+}
+
+// countingWriter counts the bytes that are written to it.
+type countingWriter struct {
+	io.Writer
+	size int64
+}
+
+// Write implements io.Writer.
+func (w *countingWriter) Write(b []byte) (int, error) {
+	w.size += int64(len(b))
+	return w.Writer.Write(b)
 }
 
 // checkpointLoop writes a checkpoint when the journal's log is large or old, or the disk is full.
 func (in *incarnation) checkpointLoop() {
-	age := checkpointTimer{since: in.n.clock()}
-	yielded := false // hand over only once, because the peers' disks may be full too
+	since := in.n.clock()  // when the log was last empty, or a checkpoint was last attempted
+	var cost time.Duration // the duration of that attempt
+	yielded := false       // hand over only once, because the peers' disks may be full too
 	for nextFullCheck := time.Duration(0); in.awaitTick(member.PollInterval) == nil && !in.hasJournalFailed(); {
 		at, due := in.m.CheckpointDue()
 		full := false
@@ -117,14 +113,18 @@ func (in *incarnation) checkpointLoop() {
 			full, nextFullCheck = true, now+time.Second
 		}
 		began := in.n.clock()
-		due = age.expired(began, in.m.HasLog()) || due
+		if !in.m.HasLog() {
+			since = began
+		}
+		due = due || began-since >= in.m.MaxLogAge(cost)
 		if !full && !(due && in.m.RequestCheckpoint()) {
 			continue
 		}
 		if err := in.writeCheckpoint(at); err != nil && in.ctx.Err() == nil {
 			in.log.Warn("cannot write checkpoint", "err", err)
 		}
-		age = checkpointTimer{since: in.n.clock(), cost: in.n.clock() - began}
+		in.m.EndCheckpoint()
+		since, cost = in.n.clock(), in.n.clock()-began
 		if primary := in.m.ServingPrimary(); primary != nil && !yielded && in.isDiskFull() {
 			yielded = true
 			in.handOverOnFullDisk(primary)

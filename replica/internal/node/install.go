@@ -67,8 +67,11 @@ func (in *incarnation) install(
 	case err == nil && how.commit != nil:
 		err = how.commit()
 	}
-	if err != nil || !isCold {
+	if err != nil {
 		return nil, err
+	}
+	if in.m.SetCheckpointSize(c.Size()); !isCold {
+		return nil, nil
 	}
 	return s.Detach(), nil
 }
@@ -162,6 +165,19 @@ func (in *incarnation) installJournal(
 	}
 	unrestored, err = in.install(ctx, s, how)
 	return rec, unrestored, err
+}
+
+// feedPrefix supplies the part of a recovered log that is not in memory, if there is one.
+func (in *incarnation) feedPrefix(rec *member.Recovery, log *wal.Log) {
+	if rec.Prefix == nil {
+		return
+	}
+	records := log.All()
+	in.spawn(func() {
+		if err := rec.Prefix.Feed(records); err != nil {
+			in.end(journalError{fmt.Errorf("replica: journal: %w", err)})
+		}
+	})
 }
 
 // fetchCheckpoint stages the checkpoint of the donor at addr. See transfer.Stager.Fetch.

@@ -63,6 +63,7 @@ func (in *incarnation) fetchState(
 // joinState is the state that a joiner has obtained from a donor or from its journal.
 type joinState struct {
 	backup   *orderstate.Backup
+	prefix   *member.Prefix
 	deferred member.Staged                        // the checkpoint that a cold backup restores at takeover
 	absent   map[orderstate.Session]time.Duration // how long each client has been disconnected
 }
@@ -121,7 +122,8 @@ func (in *incarnation) catchUp(
 		return nil, err
 	}
 	in.log.Info("catching up from journal", "order_num", backup.Last())
-	return &joinState{backup, deferred, absent}, nil
+	in.feedPrefix(rec, log)
+	return &joinState{backup, rec.Prefix, deferred, absent}, nil
 }
 
 // retainedIncarnation returns the earlier incarnation of this replica that is still in the in-sync

@@ -59,6 +59,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 	}
 	rec.Staleness = member.Staleness{Copied: log.Copied, Behind: in.n.behind}
 	rec.Start(state)
+	in.feedPrefix(rec, log)
 	in.recovery, in.recoveredFrom = rec, of.Incarnation
 	in.log.Info("recovered state from journal", "previous_incarnation", of.String(),
 		"duration", in.n.clock()-began)
@@ -102,6 +103,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	var recovery *member.GroupRecovery
 	if err == nil {
 		recovery = member.NewGroupRecovery(rec, wal.NewWriter(old, in.memory.Limit()))
+		in.feedPrefix(rec, log)
 		err = rec.ExecuteAll(in.ctx, deferred)
 	}
 	var state *pb.CheckpointHeader

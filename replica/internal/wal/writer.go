@@ -32,11 +32,12 @@ type Writer struct {
 	urgent   bool // an acknowledgement is waiting for unwritten entries
 	held     int  // size of the log in bytes at the last write
 
-	number       uint64              // of the last record of entries
-	syncAt       uint64              // the record in flight if it must be synced even at journal.Async, or 0
-	checkpointAt orderstate.OrderNum // the journal's checkpoint includes at least this entry
-	logged       int                 // bytes written since that checkpoint
-	generation   int                 // counts the calls of Invalidate
+	number         uint64              // of the last record of entries
+	syncAt         uint64              // the record in flight if it must be synced even at journal.Async, or 0
+	checkpointAt   orderstate.OrderNum // the journal's checkpoint includes at least this entry
+	logged         int                 // bytes written since that checkpoint
+	checkpointSize int64               // in bytes
+	generation     int                 // counts the calls of Invalidate
 
 	starts      []orderstate.Start  // the known epoch starts at the last write
 	checksummed orderstate.OrderNum // the journal has the known checksums up to this entry
@@ -51,7 +52,7 @@ type Progress struct {
 }
 
 // NewWriter returns a Writer for j. The replica's memory limit, in bytes, determines when a
-// checkpoint is due, because a recovery loads the whole log.
+// small checkpoint is due.
 func NewWriter(j journal.Journal, memoryLimit int) *Writer {
 	if j.Durability() == journal.InMemory {
 		return new(Writer)
@@ -76,6 +77,12 @@ func (w *Writer) isOpen() bool { return w.Enabled() && !w.closed }
 func (w *Writer) StartAt(h *orderstate.History, checksummed orderstate.OrderNum) {
 	w.written.Last, w.durable.Last, w.checkpointAt, w.logged = h.Last(), h.Last(), h.CompactedTo(), h.Logged()
 	w.starts, w.checksummed, w.hasMethods = slices.Clone(h.Starts()), checksummed, false
+}
+
+// AddPrefix records that the log starts earlier than the history passed to StartAt: after entry
+// checkpointAt, and with size further bytes.
+func (w *Writer) AddPrefix(checkpointAt orderstate.OrderNum, size int) {
+	w.checkpointAt, w.logged = checkpointAt, w.logged+size
 }
 
 // Written returns the last entry that is in a record.
