@@ -84,15 +84,8 @@ func (d topology) mustServe() bool {
 		d.connects(siteBackup1, siteBackup2, siteStore, siteClient)
 }
 
-// maxPause returns how long calls may pause if mustServe is true. docs/operations/availability.md
-// explains the one exception: a primary that can neither serve nor hand over, but keeps its lease.
-func (d topology) maxPause() time.Duration {
-	if d.connects(sitePrimary, siteBackup1, siteBackup2) && !d.connects(sitePrimary, siteClient) &&
-		!d.connects(sitePrimary, siteStore) {
-		return 6 * time.Second
-	}
-	return 5 * time.Second
-}
+// maxPause is how long calls may pause if mustServe is true.
+const maxPause = 5 * time.Second
 
 // isolatesClient reports whether the client reaches no replica, which then cannot report a problem.
 func (d topology) isolatesClient() bool {
@@ -185,8 +178,8 @@ func runPartition(t *testing.T, d topology, delay time.Duration) {
 	}
 	time.Sleep(duration)
 	pause, serving := l.longestPause(began)
-	if d.mustServe() && (pause > d.maxPause() || !serving) {
-		t.Errorf("calls paused for %v (serving at the end: %v), want at most %v", pause, serving, d.maxPause())
+	if d.mustServe() && (pause > maxPause || !serving) {
+		t.Errorf("calls paused for %v (serving at the end: %v), want at most %v", pause, serving, maxPause)
 	}
 	if !serving && !d.isolatesClient() && !reportsProblem(c) {
 		t.Error("calls are blocked, but no replica's status gives a reason")

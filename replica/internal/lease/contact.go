@@ -82,7 +82,12 @@ func (c *Contact) IsPrimaryCutOff() bool { return c.primaryCutOff }
 // IsPrimaryStranded reports whether the primary has neither the store nor a lease.
 func (c *Contact) IsPrimaryStranded() bool { return c.primaryStranded }
 
-// ShouldReplacePrimary reports whether the primary counts as failed although it responds.
-func (c *Contact) ShouldReplacePrimary(t timeouts.Set) bool {
-	return c.strandedFrom != 0 && c.strandedTo-c.strandedFrom >= t.Stranded()
+// ShouldReplacePrimary reports whether the primary counts as failed although it responds. The wait
+// is shorter if clients report that it does not answer them, which a store's outage cannot explain.
+func (c *Contact) ShouldReplacePrimary(t timeouts.Set, clientsBlocked bool) bool {
+	wait := t.Stranded()
+	if clientsBlocked {
+		wait = t.Failure()
+	}
+	return c.strandedFrom != 0 && c.strandedTo-c.strandedFrom >= wait
 }

@@ -82,7 +82,7 @@ func TestStrandedPrimaryIsReplacedAfterUnbrokenReads(t *testing.T) {
 		for _, r := range tc.reads {
 			c.RecordRead(r, defaults)
 		}
-		if got := c.ShouldReplacePrimary(defaults); got != tc.want {
+		if got := c.ShouldReplacePrimary(defaults, false); got != tc.want {
 			t.Errorf("%s: ShouldReplacePrimary = %v", name, got)
 		}
 	}

@@ -37,7 +37,10 @@ func (m *Member) ShouldReplacePrimary() bool {
 	return m.shouldReplacePrimary()
 }
 
-func (m *Member) shouldReplacePrimary() bool { return m.contact.ShouldReplacePrimary(m.Timeouts()) }
+func (m *Member) shouldReplacePrimary() bool {
+	return m.contact.IsPrimaryStranded() &&
+		m.contact.ShouldReplacePrimary(m.Timeouts(), m.clients.countBlocked(m.knownPrimary.Incarnation) > 0)
+}
 
 // degradedReason returns why the group may be unable to change its members, or "".
 func (m *Member) degradedReason() string {

@@ -144,7 +144,7 @@ func receiveFrom(stream upstream, protocol uint32, methods method.Manifest) (*pb
 
 var errHeartbeatTimeout = errors.New("replica: primary heartbeat timed out")
 
-var errPrimaryStranded = errors.New("replica: the primary has lost both etcd and a backup")
+var errPrimaryStranded = errors.New("replica: the primary has lost etcd, and a backup or its clients")
 
 // watchHeartbeats closes the stream when the primary's heartbeat times out or it cannot serve.
 func (in *incarnation) watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u *member.Upstream) {

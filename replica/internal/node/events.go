@@ -40,7 +40,7 @@ func (in *incarnation) describeLoss(cause error) string {
 	case errors.Is(cause, errHeartbeatTimeout):
 		return "the primary's heartbeat timed out"
 	case errors.Is(cause, errPrimaryStranded):
-		return "the primary lost both etcd and a backup"
+		return "the primary lost etcd, and a backup or its clients"
 	}
 	return "the connection to the primary failed"
 }
