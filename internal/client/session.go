@@ -197,17 +197,19 @@ func (s *session) wakeNext() {
 	}
 }
 
-// requestOrder asks the primary for the order entries that a held reply is waiting for.
-func (s *session) requestOrder(order orderstate.OrderNum, now time.Duration) {
+// requestOrder asks the primary for what a reply has been waiting for since heldAt: order entries,
+// or else the stable point, which replaces the acknowledgement of a backup that cannot reach this
+// client. An acknowledgement gets more time, because it may be waiting for a disk.
+func (s *session) requestOrder(order orderstate.OrderNum, heldAt, now time.Duration) {
 	held := s.order.HeldUpTo()
-	if held >= order {
-		return // no entry is missing; the reply waits only for the backups' acknowledgements
+	if held >= order && now-heldAt < orderRequestInterval {
+		return
 	}
 	q := orderRequest{s.order.Epoch(), held, now}
 	if last := s.lastRequest; q.epoch == last.epoch && q.held == last.held && now-last.at < orderRequestInterval {
 		return
 	}
-	if s.sendOrderRequest(&pb.OrderRequest{Epoch: uint64(q.epoch), HeldUpTo: uint64(q.held)}) {
+	if s.sendOrderRequest(&pb.OrderRequest{Epoch: uint64(q.epoch), HeldUpTo: uint64(held), Stable: held >= order}) {
 		s.lastRequest = q
 	}
 }

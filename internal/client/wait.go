@@ -68,7 +68,7 @@ func (c *call) recheck(late, canceled bool) verdict {
 			c.verdict = verdictCanceled
 		default:
 			if late {
-				s.requestOrder(c.reply.header.OrderNum, now)
+				s.requestOrder(c.reply.header.OrderNum, c.heldAt, now)
 			}
 			return verdictWait
 		}

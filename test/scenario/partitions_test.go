@@ -211,8 +211,7 @@ func reportsProblem(c *understudytest.Cluster) bool {
 }
 
 // longestPause returns the longest time without a successful call since start, and whether one has
-// succeeded within the last two seconds. A call takes one if a backup's packets to the client are
-// dropped.
+// succeeded within the last second.
 func (l *load) longestPause(start time.Duration) (longest time.Duration, serving bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -222,5 +221,5 @@ func (l *load) longestPause(start time.Duration) (longest time.Duration, serving
 		}
 	}
 	last := time.Since(fakeStart) - start
-	return max(longest, last), last < 2*time.Second
+	return max(longest, last), last < time.Second
 }

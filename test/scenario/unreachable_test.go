@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -60,6 +61,21 @@ func TestPrimaryThatNoClientReachesHandsOver(t *testing.T) {
 			}, understudytest.Level(level), minInSync(1))
 		}
 	}
+}
+
+// The backup still receives the client's stream, so the primary expects it to acknowledge directly.
+func TestCallsArePromptIfOnlyABackupsPacketsToTheClientAreDropped(t *testing.T) {
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		g.wantCall(g.conn, "Add", "before")
+		drop(g.Cluster, "replica1", "client")
+		for i := range 30 {
+			began := time.Now()
+			if g.wantCall(g.conn, "Add", fmt.Sprint(i)); time.Since(began) > 100*time.Millisecond {
+				t.Fatalf("call %d took %v", i, time.Since(began))
+			}
+			time.Sleep(170 * time.Millisecond)
+		}
+	}, understudytest.Level(understudy.Stable))
 }
 
 // mtuConn delivers nothing from the first write that exceeds the path's MTU, as TCP does when large

@@ -246,8 +246,8 @@ func (cs *ClientStream) addRun(run orderstate.Announcement) {
 }
 
 // handleOrderRequest sends a client the order entries that it needs to accept a reply. A client
-// that is closing, or whose retry buffer is full, requests the stable point instead, and receives
-// it again when it advances.
+// that is closing, lacks a backup's acknowledgement or has a full retry buffer requests the stable
+// point instead, and receives it again when it advances.
 func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 	pr := cs.m.servingPrimary()
 	if pr == nil || orderstate.Epoch(w.GetEpoch()) != pr.state.Epoch() {
