@@ -63,6 +63,25 @@ func TestPrimaryThatNoClientReachesHandsOver(t *testing.T) {
 	}
 }
 
+// Only a stock client that calls the primary itself shows that clients can reach it.
+func TestWorkingStockClientsOutweighABlockedClient(t *testing.T) {
+	for entry, wantHandovers := range []int{0, 1} {
+		runFloor(t, fmt.Sprint("calling replica", entry), 3, registerLedger, func(t *testing.T, g floorGroup) {
+			stock := g.DialStock("stock", []int{entry})
+			partition(g.Cluster, "client", "replica0")
+			write := g.write()
+			for i := range 30 {
+				g.wantCall(stock, "Add", fmt.Sprint(i))
+				time.Sleep(200 * time.Millisecond)
+			}
+			if n := g.countHandovers(); n != wantHandovers {
+				t.Errorf("got %d handovers, want %d", n, wantHandovers)
+			}
+			g.wantCode(write, codes.OK) // at the latest once the stock client is idle
+		}, understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+	}
+}
+
 // The backup still receives the client's stream, so the primary expects it to acknowledge directly.
 func TestCallsArePromptIfOnlyABackupsPacketsToTheClientAreDropped(t *testing.T) {
 	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {

@@ -11,6 +11,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
 )
 
 // refusalPeriod is how long an isolated replica refuses a host after disconnecting a stock client
@@ -22,8 +24,9 @@ var errIsolated = status.Error(codes.Unavailable,
 
 // Conns disconnects stock clients from a replica that cannot reach the primary. gRPC's default
 // policy, pick_first, ignores health checks, and tries another address only if it cannot connect.
-// The zero value is ready to use. It is safe for concurrent use.
+// It is safe for concurrent use.
 type Conns struct {
+	clock    clock.Clock
 	accepted sync.Map // remote address to *acceptedConn
 	isolated atomic.Bool
 
@@ -33,7 +36,7 @@ type Conns struct {
 
 type acceptedConn struct {
 	net.Conn
-	stock atomic.Bool // it has carried a stock client's call
+	lastCall atomic.Int64 // when a stock client's call last arrived, on Conns.clock; 0 if none has
 }
 
 // Listener returns lis with its connections tracked by c.
@@ -66,7 +69,7 @@ func (c *Conns) Admit(rpc context.Context) error {
 	if p, ok := peer.FromContext(rpc); ok && p.Addr != nil {
 		if v, ok := c.accepted.Load(p.Addr.String()); ok { // absent if it came from another listener
 			conn := v.(*acceptedConn)
-			if conn.stock.Store(true); isolated {
+			if conn.lastCall.Store(max(int64(c.clock()), 1)); isolated {
 				c.disconnect(conn)
 			}
 		}
@@ -77,6 +80,17 @@ func (c *Conns) Admit(rpc context.Context) error {
 	return nil
 }
 
+// CountActive returns the number of connections on which a stock client's call has arrived within
+// the given time.
+func (c *Conns) CountActive(within time.Duration) (n int) {
+	for _, v := range c.accepted.Range {
+		if at := v.(*acceptedConn).lastCall.Load(); at != 0 && c.clock()-time.Duration(at) <= within {
+			n++
+		}
+	}
+	return n
+}
+
 // update sets whether the replica is isolated, and forgets closed connections.
 func (c *Conns) update(isolated bool) {
 	c.isolated.Store(isolated)
@@ -84,7 +98,7 @@ func (c *Conns) update(isolated bool) {
 		switch conn := v.(*acceptedConn); {
 		case conn.SetWriteDeadline(time.Time{}) != nil: // closed
 			c.accepted.CompareAndDelete(addr, v)
-		case isolated && conn.stock.Load():
+		case isolated && conn.lastCall.Load() != 0:
 			c.disconnect(conn)
 		}
 	}

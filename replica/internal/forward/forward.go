@@ -36,7 +36,7 @@ type Forwarder struct {
 
 // New returns a Forwarder, which connects when it is first used.
 func New(c Config) *Forwarder {
-	f := &Forwarder{group: c.Group, pool: newPool(c.dial)}
+	f := &Forwarder{Conns: Conns{clock: c.Clock}, group: c.Group, pool: newPool(c.dial)}
 	f.draining, f.drain = context.WithCancel(context.Background())
 	return f
 }

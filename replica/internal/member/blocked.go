@@ -73,14 +73,14 @@ func (pr *Primary) ProbeClients() (began time.Duration) {
 	return m.Clock()
 }
 
-// BetterReached compares the blocked clients with those that have answered ProbeClients. It returns
-// the backups to hand over to, best first, or the reason not to. Both are nil if no client is
-// blocked any more.
-func (pr *Primary) BetterReached(probed time.Duration) (names []string, err error) {
+// BetterReached compares the blocked clients with those that have answered ProbeClients, and the
+// given number of stock clients that reach the primary. It returns the backups to hand over to,
+// best first, or the reason not to. Both are nil if no client is blocked any more.
+func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []string, err error) {
 	m, tracker := pr.m, pr.Backups.tracker
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now, reaching := m.runTime(), 0
+	now, reaching := m.runTime(), stock
 	for _, cs := range m.clients.bySession {
 		if cs.mayWitness() && cs.pingedAt >= probed && !cs.isBlocked(m.Self.Incarnation) {
 			reaching++

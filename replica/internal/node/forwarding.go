@@ -38,6 +38,15 @@ func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
 	}
 }
 
+// countStockClients returns how many stock clients have recently called this replica itself. They
+// cannot be probed, and a call that another replica forwards says nothing about their network.
+func (n *Node) countStockClients() int {
+	if n.forwarder == nil {
+		return 0
+	}
+	return n.forwarder.Conns.CountActive(n.Timeouts().ClientAck())
+}
+
 // drainStockClients moves stock clients to other replicas without failing their unary calls. The
 // replica already reports NOT_SERVING, and stays in the group meanwhile.
 func (n *Node) drainStockClients(s *grpc.Server) {

@@ -150,7 +150,7 @@ func (p *primaryLoop) blockedClientsLoop() {
 		}
 		probed := p.primary.ProbeClients()
 		closedWithin(p.in.m.Timeouts().Failure(), p.primary.Ctx.Done())
-		names, err := p.primary.BetterReached(probed)
+		names, err := p.primary.BetterReached(probed, p.in.n.countStockClients())
 		for _, name := range names {
 			p.in.log.RateLimited(p.in.n.clock(), slog.LevelWarn, "most clients cannot reach the primary; handing over",
 				"to", name)
