@@ -46,7 +46,7 @@ func replyHeader(t testing.TB, m *Member, cs *ClientStream, k orderstate.OrderNu
 	r := &Request{primary: m.primary()}
 	r.MessageID = orderstate.MessageID{Session: cs.session, SeqNum: orderstate.SeqNum(k - 1)}
 	h := &wire.Header{OrderNum: k}
-	if err := r.Reply(context.Background(), 0, h); err != nil {
+	if err := r.Reply(context.Background(), 0, h, RPC{}); err != nil {
 		t.Fatal(err)
 	}
 	return h
