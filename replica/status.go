@@ -109,6 +109,9 @@ type PassiveStatus struct {
 	// prevent a new snapshot; BlockedBy then names their method. See understudy.StreamState.
 	Behind    time.Duration
 	BlockedBy string
+	// Checkpoint is the last order number in the checkpoint that a cold backup holds. Such a backup
+	// restores it, and advances Status.Executed, only to become primary. It is 0 for a warm one.
+	Checkpoint uint64
 }
 
 // ShardStatus counts the slots of a group of a sharded service, as far as the replica has executed
@@ -332,7 +335,7 @@ func (r *Replica) Status() Status {
 		s.StoreError = st.StoreError.Error()
 	}
 	if r.config.Standby != member.SemiActive {
-		s.Passive = &PassiveStatus{Behind: st.Behind, BlockedBy: st.BlockedBy}
+		s.Passive = &PassiveStatus{Behind: st.Behind, BlockedBy: st.BlockedBy, Checkpoint: uint64(st.ColdCheckpoint)}
 	}
 	return s
 }

@@ -480,13 +480,20 @@ func (c *Cluster) AwaitInSync(n int) {
 	})
 }
 
-// AwaitExecuted waits until every running replica has caught up with the primary.
+// AwaitExecuted waits until every running replica has caught up with the primary. A cold backup has
+// caught up once it holds a current checkpoint; its [Cluster.State] stays out of date.
 func (c *Cluster) AwaitExecuted() {
 	c.t.Helper()
 	p := c.Primary()
 	c.await("the backups to execute", func() bool {
 		want := c.nodes[p].r.Status().Executed
-		return !slices.ContainsFunc(c.nodes, func(n *node) bool { return !n.dead && n.r.Status().Executed != want })
+		return !slices.ContainsFunc(c.nodes, func(n *node) bool {
+			if n.dead {
+				return false
+			}
+			s := n.r.Status()
+			return s.Executed != want && (s.Passive == nil || s.Passive.Checkpoint < max(want, 1))
+		})
 	})
 }
 

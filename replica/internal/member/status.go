@@ -34,6 +34,8 @@ type Status struct {
 	// calls block its next checkpoint.
 	Behind    time.Duration
 	BlockedBy string
+	// ColdCheckpoint is the last entry in the checkpoint of a cold backup.
+	ColdCheckpoint orderstate.OrderNum
 
 	Degraded     string        // why the store cannot be used, or ""
 	StoreReadAge time.Duration // since the start of the last successful read
@@ -102,6 +104,9 @@ func (m *Member) Status() Status {
 	if b := m.standby; b != nil && m.backup() != nil {
 		s.Behind, s.BlockedBy = b.behind, b.blockedBy
 		s.Lag = b.behind // it executes nothing until it takes over
+		if m.Standby == Cold {
+			s.ColdCheckpoint = b.at
+		}
 	}
 	if pr := m.primary(); pr != nil {
 		now := m.runTime()
