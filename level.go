@@ -6,7 +6,8 @@ import (
 )
 
 // Level determines how the backups learn the order of requests and when a call returns. It is set
-// per group and may be raised per client or call. The zero value is Reflected.
+// per group, where the default is Stable, and may be raised per client or call. The zero value is
+// Reflected, the lowest level.
 type Level int
 
 const (

@@ -227,9 +227,7 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 	options := []replica.Option{replica.WithJournal(j), replica.WithName(cfg.name),
 		replica.WithPeerListener(m.listenPeers(peers), peerTLS, peerTLS), replica.WithPeerDialer(m.dialPeer),
 		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(onFailover)}
-	if replicaMode.unset { // these are about to become the defaults
-		options = append(options, replica.WithLevel(understudy.Stable), replica.WithMinInSync(2))
-	} else {
+	if !replicaMode.unset {
 		options = append(options, replica.WithLevel(replicaMode.level))
 	}
 	if cfg.tight {

@@ -7,12 +7,16 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/protostruct"
 	disks "github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -125,14 +129,18 @@ func TestAdminReplaceGroupRequiresEmptyJournal(t *testing.T) {
 	})
 }
 
-// The level of a running group can be raised to Stable, after which calls wait for all backups.
-func TestAdminRaiseLevel(t *testing.T) {
+// The level of a running group can be raised to Stable, after which calls wait for all backups, and
+// lowered again, after which only the calls that request Stable do.
+func TestAdminSetLevel(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnv(t)
-		took := func() time.Duration {
+		took := func(opts ...grpc.CallOption) time.Duration {
 			v, start := fmt.Sprint("timed ", len(s.wrote)), time.Now()
-			mustWrite(t, s.good, v)
+			if err := s.good.Invoke(t.Context(), write, wrapperspb.String(v), new(wrapperspb.Int64Value),
+				opts...); err != nil {
+				t.Fatal(err)
+			}
 			s.wrote = append(s.wrote, v)
 			return time.Since(start)
 		}
@@ -142,21 +150,19 @@ func TestAdminRaiseLevel(t *testing.T) {
 		if d := took(); d > 50*time.Millisecond {
 			t.Errorf("call at Reflected took %v, want no wait for the slow backup", d)
 		}
-		raise := func(i int, l pb.Level) error {
+		setLevel := func(i int, l pb.Level) error {
 			_, err := s.admin(i).Handover(t.Context(), &pb.HandoverRequest{Group: "test", To: "replica1", Level: l})
 			return err
 		}
-		for _, l := range []pb.Level{pb.Level_LEVEL_REFLECTED, pb.Level_LEVEL_STABLE + 1, -1} {
-			wantStatus(t, l.String(), raise(0, l), codes.FailedPrecondition, "cannot raise the level to")
+		for _, l := range []pb.Level{pb.Level_LEVEL_STABLE + 1, -1} {
+			wantStatus(t, l.String(), setLevel(0, l), codes.InvalidArgument, "unknown level")
 		}
-		if err := raise(0, pb.Level_LEVEL_STABLE); err != nil {
+		if err := setLevel(0, pb.Level_LEVEL_STABLE); err != nil {
 			t.Fatal(err)
 		}
 		if l := s.c.View().Group.Level; l != "Stable" {
 			t.Errorf("stored level = %s, want Stable", l)
 		}
-		wantStatus(t, "again", raise(1, pb.Level_LEVEL_STABLE), codes.FailedPrecondition,
-			"cannot raise the level to Stable")
 		for range 3 { // including the first call after the handover
 			if d := took(); d < 100*time.Millisecond {
 				t.Errorf("call at Stable took %v, want it to wait for the slow backup", d)
@@ -169,5 +175,23 @@ func TestAdminRaiseLevel(t *testing.T) {
 		s.c.Start(1) // still configured with Reflected
 		s.c.AwaitInSync(3)
 		s.checkServing()
+
+		if s.c.Primary() != 0 {
+			if err := s.c.Replica(s.c.Primary()).Handover(t.Context(), "replica0"); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := setLevel(0, pb.Level_LEVEL_REFLECTED); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(2 * time.Second) // until the slow backup has attached the session in the new epoch
+		if d := took(); d > 50*time.Millisecond {
+			t.Errorf("call after lowering the level took %v, want no wait for the slow backup", d)
+		}
+		if d := took(transport.CallLevel(understudy.Stable)); d < 100*time.Millisecond {
+			t.Errorf("call that requests Stable took %v, want it to wait for the slow backup", d)
+		}
+		s.c.Kill(1) // the takeover needs the client again
+		s.checkServingOn(0, 2)
 	})
 }

@@ -55,7 +55,7 @@ func TestServeRejectsUndeclaredStream(t *testing.T) {
 func TestReadOnlyHealthWatchBlocksNobody(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerHealth, understudytest.ReplicaOptions(replica.WithReadOnly(watchMethod)))
+		c := newReflected(t, 3, registerHealth, understudytest.ReplicaOptions(replica.WithReadOnly(watchMethod)))
 		conn := c.Dial("client")
 		if err := startWatch(t, conn).RecvMsg(new(healthpb.HealthCheckResponse)); err != nil {
 			t.Fatal(err)
@@ -80,7 +80,7 @@ func TestStuckTurnIsReported(t *testing.T) {
 		const method = "/test.Gate/Wait"
 		var log logBuffer
 		gate := make(chan struct{})
-		c := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&gateDesc, gate)
 			return registerTurnstile(r)
 		}, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))))

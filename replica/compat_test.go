@@ -91,7 +91,7 @@ func dialGroup(t *testing.T, group string, opts ...grpc.DialOption) *grpc.Client
 func TestDialOptionsServeManyConnections(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerTurnstile)
+		c := newReflected(t, 3, registerTurnstile)
 		opts := simulatedDialOptions(c, transport.WithStore(c.Store().Client("test")))
 		var pool [4]*grpc.ClientConn
 		for i := range pool {

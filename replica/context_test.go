@@ -34,7 +34,7 @@ func withClaims() understudytest.Option {
 func TestContextValuesReachOnlyReadOnlyHandlers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		conn := understudytest.New(t, 2, registerTurnstile, withClaims()).Dial("client")
+		conn := newReflected(t, 2, registerTurnstile, withClaims()).Dial("client")
 		wantTurnstile(t, conn, "OrderedClaim", "<nil>")
 		wantTurnstile(t, conn, "Claim", "ada")
 		stream, err := conn.NewStream(t.Context(), &turnstileDesc.Streams[0], "/test.Turnstile/StreamClaim")

@@ -60,8 +60,8 @@ func ExampleNew() {
 			return new(net.Dialer).DialContext(ctx, "tcp4", addr)
 		}),
 
-		// Every acknowledged write has at least two copies.
-		replica.WithLevel(understudy.Stable),
+		// Reply without waiting for the backups, but never without a second in-sync replica.
+		replica.WithLevel(understudy.Reflected),
 		replica.WithMinInSync(2),
 
 		replica.WithMemoryLimit(64<<20),

@@ -38,7 +38,7 @@ func TestViewRequestsCannotFloodTheStore(t *testing.T) {
 		t.Run(group, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var reads atomic.Int64
-				c := understudytest.New(t, 1, registerRecorder, understudytest.WrapElection(
+				c := newReflected(t, 1, registerRecorder, understudytest.WrapElection(
 					func(_ string, e election.Election) election.Election { return readCounter{e, &reads} }))
 				client := pb.NewConnectionClient(c.DialStock("stranger", []int{0}))
 				view := func() (*pb.ViewResponse, error) {
@@ -101,7 +101,7 @@ func TestClientsCannotFloodTheLog(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var records atomic.Int64
-				c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+				c := newReflected(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 					s.RegisterService(&faultyDesc, struct{}{})
 					return nil
 				}, understudytest.Stateless(), understudytest.Load(fakeload.Busy),

@@ -174,7 +174,7 @@ func TestNilReplyIsSentAsEmptyMessage(t *testing.T) {
 						return i(ctx, in, &grpc.UnaryServerInfo{Server: srv, FullMethod: "/test.Nil/Say"}, h)
 					},
 				}}}
-				c := understudytest.New(t, 2, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+				c := newReflected(t, 2, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 					s.RegisterService(&desc, nil)
 					return noState{}
 				})

@@ -66,7 +66,7 @@ func TestInvalidReplicationHandshakeIsRejected(t *testing.T) {
 		s := newHostileEnv(t)
 		hello := func(change func(*pb.ReplicateHello)) *pb.ReplicateRequest {
 			h := &pb.ReplicateHello{Protocol: wire.Protocol, Group: s.group, Replica: "rogue", Incarnation: 7,
-				Epoch: s.epoch, Joining: true, Level: pb.Level_LEVEL_REFLECTED}
+				Epoch: s.epoch, Joining: true}
 			change(h)
 			return &pb.ReplicateRequest{Hello: h}
 		}
@@ -85,12 +85,6 @@ func TestInvalidReplicationHandshakeIsRejected(t *testing.T) {
 				h.Group++
 			}), codes.FailedPrecondition,
 				fmt.Sprintf("peer belongs to group %x, but this replica belongs to group %x", s.group+1, s.group)},
-			{"another level", hello(func(h *pb.ReplicateHello) {
-				h.Level = pb.Level_LEVEL_STABLE
-			}), codes.FailedPrecondition, "the group's level is Reflected"},
-			{"no level", hello(func(h *pb.ReplicateHello) {
-				h.Level = 0
-			}), codes.FailedPrecondition, "the group's level is Reflected"},
 			{"another version", hello(func(h *pb.ReplicateHello) {
 				h.Versions = "2,3"
 			}), codes.FailedPrecondition, `the group's version is now one of ""`},
@@ -151,7 +145,7 @@ func TestInvalidBackupAcksAreRejected(t *testing.T) {
 		m := s.member(1)
 		hello := &pb.ReplicateRequest{Hello: &pb.ReplicateHello{Protocol: wire.Protocol, Group: s.group,
 			Replica:     m.Name,
-			Incarnation: m.Incarnation, Epoch: s.epoch, Level: pb.Level_LEVEL_REFLECTED}}
+			Incarnation: m.Incarnation, Epoch: s.epoch}}
 		ack := func(epoch, k uint64) *pb.ReplicateRequest {
 			return &pb.ReplicateRequest{Acknowledgement: &pb.Acknowledgement{Epoch: epoch, OrderNum: k}}
 		}

@@ -424,6 +424,7 @@ func TestUnorderedFramesAreNeverExecuted(t *testing.T) {
 			}
 		}
 		s.checkServing()
+		s.c.SetMinInSync(1)
 		s.c.Kill(0)
 		s.checkServingOn(1, 2)
 		s.c.Kill(s.c.Primary())

@@ -121,7 +121,7 @@ func newHostileEnvWith(
 ) *hostileEnv {
 	t.Helper()
 	s := &hostileEnv{
-		t: t, c: understudytest.New(t, 3, register,
+		t: t, c: newReflected(t, 3, register,
 			append([]understudytest.Option{understudytest.Logger(verbose)}, opts...)...),
 		nonce: []byte("the hostile one."), method: write,
 	}

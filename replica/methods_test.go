@@ -79,7 +79,7 @@ func TestClientsLearnMethodOptions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var finished atomic.Int32
 		s := foreignService{handle: func(context.Context, string) error { return nil }}
-		c := understudytest.New(t, 2, s.register,
+		c := newReflected(t, 2, s.register,
 			foreignOptions(replica.WithReadOnly(foreignPing), replica.WithOneWay(foreignEmpty)))
 		if _, err := testpb.NewTestServiceClient(c.Dial("a")).Ping(t.Context(), new(testpb.PingRequest)); err != nil {
 			t.Fatal(err)
@@ -130,7 +130,7 @@ func checkMethodMismatch(t *testing.T, err error, method string) {
 func TestJoinerWithOtherMethodOptionsIsRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var opts []replica.Option
-		c := understudytest.New(t, 1, foreignService{}.register, foreignTables, foreignOptions(),
+		c := newReflected(t, 1, foreignService{}.register, foreignTables, foreignOptions(),
 			understudytest.EachReplica(func(string) []replica.Option { return opts }))
 		for _, o := range []replica.Option{replica.WithReadOnly(foreignEmpty), replica.WithOneWay(foreignEmpty)} {
 			opts = []replica.Option{o}
@@ -156,7 +156,7 @@ func TestBackupsMustAgreeOnMethodThatPrimaryLacks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		desc, opts := testpb.TestService_ServiceDesc, []replica.Option(nil)
 		desc.Methods = nil
-		c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			s.RegisterService(&desc, foreignService{})
 			return foreignService{}
 		}, foreignOptions(), understudytest.EachReplica(func(string) []replica.Option { return opts }))

@@ -359,6 +359,7 @@ func TestQuarantineSurvivesRestart(t *testing.T) {
 
 func TestPrimaryWarnsWhenLastBackupIsLost(t *testing.T) {
 	withWallets(t, 3, disks.InMemory, func(t *testing.T, g *wallets) {
+		g.SetMinInSync(1)
 		for i := range 2 {
 			g.Kill(i + 1)
 			time.Sleep(time.Second)

@@ -44,7 +44,7 @@ func (reader) PingEmpty(context.Context, *testpb.PingEmptyRequest) (*testpb.Ping
 func startReader(t *testing.T, r reader, opts ...understudytest.Option) (*muxEnv, *grpc.ClientConn) {
 	t.Helper()
 	s := new(muxEnv)
-	s.c = understudytest.New(t, 3, func(to grpc.ServiceRegistrar) replica.Snapshotter {
+	s.c = newReflected(t, 3, func(to grpc.ServiceRegistrar) replica.Snapshotter {
 		testpb.RegisterTestServiceServer(to, r)
 		return r
 	}, slices.Concat(s.options(), opts, []understudytest.Option{foreignOptions(replica.WithReadOnly(foreignPing))})...)

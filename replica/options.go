@@ -186,9 +186,12 @@ func WithAdvertisePeerAddr(addr string) Option {
 	}
 }
 
-// WithLevel sets the group's level if this replica creates the group, and otherwise the minimum
-// level that it accepts. The default is understudy.Reflected. Use understudyctl raise-level to
-// change a running group.
+// WithLevel sets the level, which determines when a call returns. The default is understudy.Stable.
+// understudy.Reflected saves a network hop, but can lose the latest acknowledged writes if a client
+// fails together with the primary; see docs/concepts/levels.md.
+//
+// The level belongs to the group, and the replica that creates the group sets it. A replica with
+// another value logs a warning and uses the group's. Change it with understudyctl set-level.
 func WithLevel(l understudy.Level) Option {
 	return func(c *config) {
 		c.check("WithLevel", l >= understudy.Reflected && l <= understudy.Stable, fmt.Sprintf("unknown level %v", l))
@@ -230,14 +233,17 @@ func (c *config) checkVersion(option, version string) {
 	c.check(option, !strings.Contains(version, ","), fmt.Sprintf("%q contains a comma", version))
 }
 
-// WithMinInSync sets the minimum number of in-sync replicas, including the primary. The default is
-// 1: the primary serves alone. Give all replicas the same value; the primary's applies.
+// WithMinInSync sets the floor: the minimum number of in-sync replicas, including the primary. By
+// default it is 1 until three replicas have been in-sync at the same time, and 2 from then on.
 //
 // A write that is acknowledged at Stable has at least n copies. While fewer than n replicas are
 // available, new calls fail with Unavailable, and calls in progress, open streams and timers wait.
 // Members that fail meanwhile are not evicted: they stay eligible for election until they resume
 // or other replicas have joined (see Status.Retained). A primary that is stopping uses at least 2,
 // and makes calls wait instead of failing them.
+//
+// The floor belongs to the group, and the replica that creates the group sets it. A replica with
+// another value logs a warning and uses the group's. Change it with understudyctl set-min-in-sync.
 func WithMinInSync(n int) Option {
 	return func(c *config) {
 		c.check("WithMinInSync", n >= 1, fmt.Sprintf("got %d replicas, the minimum is 1", n))

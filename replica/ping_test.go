@@ -133,7 +133,7 @@ func (p *ping) history() []turnRecord {
 // startPings starts three replicas of the ping service.
 func startPings(t *testing.T, w turnHook, opts ...understudytest.Option) *understudytest.Cluster {
 	t.Helper()
-	return understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+	return newReflected(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		p := &ping{hook: w}
 		testpb.RegisterTestServiceServer(s, p)
 		return p

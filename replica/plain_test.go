@@ -35,7 +35,7 @@ func newClusterAndPlainServer(
 	t *testing.T, register understudytest.Register, server []grpc.ServerOption, opts ...understudytest.Option,
 ) (c *understudytest.Cluster, plain *grpc.ClientConn) {
 	t.Helper()
-	c = understudytest.New(t, 3, register, append(opts, understudytest.ServerOptions(server...))...)
+	c = newReflected(t, 3, register, append(opts, understudytest.ServerOptions(server...))...)
 	s := grpc.NewServer(server...)
 	register(s)
 	lis, err := c.Network().Listen("plain")
@@ -318,7 +318,7 @@ func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			away := status.Error(codes.Unavailable, "away")
-			c := understudytest.New(t, 3, registerScript,
+			c := newReflected(t, 3, registerScript,
 				understudytest.ClientOptions(transport.WithServiceConfig(config)),
 				understudytest.ServerOptions(
 					grpc.UnaryInterceptor(func(context.Context, any, *grpc.UnaryServerInfo,
@@ -359,7 +359,7 @@ func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 func TestNilRequestIsSentAsEmptyMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerScript,
+		c := newReflected(t, 3, registerScript,
 			understudytest.ReplicaOptions(replica.WithIncomingMetadata("user")))
 		conn, ctx := c.Dial("client"), metadata.AppendToOutgoingContext(t.Context(), "user", "me")
 		for range 2 {
@@ -375,7 +375,7 @@ func TestNilRequestIsSentAsEmptyMessage(t *testing.T) {
 func TestClientInterceptorGoexitFailsStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		conn := understudytest.New(t, 3, registerScript).Dial("client", grpc.WithChainStreamInterceptor(
+		conn := newReflected(t, 3, registerScript).Dial("client", grpc.WithChainStreamInterceptor(
 			func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
 				streamer grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 				if method == "/test.Script/Both" {

@@ -20,6 +20,7 @@ func TestQuarantinedBackupCanBePromotedAfterPrimaryFails(t *testing.T) {
 	for _, d := range []disks.Durability{disks.InMemory, disks.Async, disks.Sync} {
 		t.Run(d.String(), func(t *testing.T) {
 			withWallets(t, 3, d, func(t *testing.T, g *wallets) {
+				g.SetMinInSync(1)
 				if g.promote(1, true) == nil {
 					t.Fatal("promoted a replica that is not quarantined")
 				}

@@ -17,7 +17,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/understudytest"
 )
 
 // echo is a read-only method that echoes each message. It deliberately reads EOF twice.
@@ -42,7 +41,7 @@ func (*recorder) echo(stream grpc.ServerStream) error {
 func TestReadOnlyMethodsReceiveStreams(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		conn := understudytest.New(t, 3, registerChat).Dial("client")
+		conn := newReflected(t, 3, registerChat).Dial("client")
 		for _, lines := range []int{0, 1, 3 * many} {
 			stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
 				echoMethod)
@@ -126,7 +125,7 @@ func (*recorder) ticks(stream grpc.ServerStream) error {
 func TestReadOnlyBidiStreamResumesAfterFailover(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerChat)
+		c := newReflected(t, 3, registerChat)
 		stream, err := c.Dial("client").NewStream(t.Context(),
 			&grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, "/test.Chat/Ticks")
 		if err != nil {

@@ -158,7 +158,7 @@ func TestStreamDoesNotStartBeforeInterceptorsAdmitIt(t *testing.T) {
 			started.Add(1)
 			return next(srv, ss)
 		}
-		c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			room := testservice.NewRoom()
 			s.RegisterService(&testservice.RoomDesc, room)
 			return room

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/locator"
@@ -53,7 +54,7 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	}
 	r := new(Replica)
 	c := &r.config
-	c.MinInSync, c.Build, c.Journal = 1, buildID(), new(journal.Memory)
+	c.Level, c.Build, c.Journal = understudy.Stable, buildID(), new(journal.Memory)
 	c.Protocol = wire.Protocol
 	c.Server.Metadata = []string{wire.IdempotencyKey}
 	c.Server.Unreplicated = method.UnreplicatedServices()
@@ -128,8 +129,7 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 // primary with a valid lease. An outage of etcd does not make it unready. In a rolling restart the
 // next replica may then be stopped, unless [Status.UnsafeToRestart] is set.
 //
-// [WithMinInSync] is ignored, so the first replica of a new group
-// becomes ready on its own.
+// [WithMinInSync] is ignored, so the first replica of a new group becomes ready on its own.
 //
 // A backup must also be able to take over promptly: it is not ready while a backlog, Snapshot or
 // Restore keeps it more than the failure timeout behind the primary. The work that [WithPassive]

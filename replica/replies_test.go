@@ -85,7 +85,7 @@ func TestDeliveredRepliesAreFreed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		held := make(chan struct{})
-		c := understudytest.New(t, 3, registerLarge, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
+		c := newReflected(t, 3, registerLarge, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
 			func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 				if info.FullMethod == write {
 					<-held
@@ -145,7 +145,7 @@ func TestClientQueuesExcessConcurrentCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		inside, most := 0, 0
-		c := understudytest.New(t, 2, registerLarge, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
+		c := newReflected(t, 2, registerLarge, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
 			func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 				mu.Lock()
 				inside++

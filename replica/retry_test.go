@@ -171,7 +171,7 @@ func TestHandlerUnavailableIsRecordedAsReply(t *testing.T) {
 					option = grpc.WithChainUnaryInterceptor(retries)
 				}
 				a := new(arrivals)
-				c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+				c := newReflected(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 					r := &flakyPing{ping: &ping{}}
 					testpb.RegisterTestServiceServer(testservice.UnaryOnly(s), r)
 					return r.ping

@@ -45,7 +45,7 @@ func startOrder(t *testing.T, calls []scheduledCall, opts ...understudytest.Opti
 		return err
 	}}
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 1, s.register, opts...)
+		c := newReflected(t, 1, s.register, opts...)
 		conns := []*grpc.ClientConn{c.Dial("a"), c.Dial("b")}
 		for _, conn := range conns { // opens the session; an empty key may fail
 			_ = conn.Invoke(t.Context(), foreignPing, new(testpb.PingRequest), new(emptypb.Empty))

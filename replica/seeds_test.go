@@ -31,7 +31,7 @@ func dialSeeds(t *testing.T, c *understudytest.Cluster, group string, names ...s
 func TestSeededClientOutlivesAllOriginalReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerTurnstile)
+		c := newReflected(t, 3, registerTurnstile)
 		conn := dialSeeds(t, c, "test", "replica0")
 		wantTurnstile(t, conn, "Pass", "1")
 		for i := range 3 {
@@ -47,7 +47,7 @@ func TestSeededClientOutlivesAllOriginalReplicas(t *testing.T) {
 func TestSeededClientSkipsSilentSeed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerTurnstile)
+		c := newReflected(t, 3, registerTurnstile)
 		c.Network().Partition(simnet.Link{From: "replica2", To: "client"})
 		wantTurnstile(t, dialSeeds(t, c, "test", "replica2", "replica1"), "Pass", "1")
 	})
@@ -56,7 +56,7 @@ func TestSeededClientSkipsSilentSeed(t *testing.T) {
 func TestSeededClientStartsWithoutStore(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerTurnstile)
+		c := newReflected(t, 3, registerTurnstile)
 		conn := dialSeeds(t, c, "test", "replica1")
 		for i := range 3 {
 			c.Link(i).Partition()
@@ -74,7 +74,7 @@ func TestSeedRefusalIsReported(t *testing.T) {
 	})
 	for want, opts := range map[string][]replica.Option{`belongs to group "test"`: nil, "no ticket": {deny}} {
 		synctest.Test(t, func(t *testing.T) {
-			c := understudytest.New(t, 1, registerTurnstile, understudytest.ReplicaOptions(opts...))
+			c := newReflected(t, 1, registerTurnstile, understudytest.ReplicaOptions(opts...))
 			conn := dialGroup(t, "other", simulatedDialOptions(c, transport.WithSeeds(c.View().Replicas[0].Addr))...)
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()

@@ -226,7 +226,7 @@ func TestServeTimesOutWithoutStore(t *testing.T) {
 	})
 }
 
-// A replica with an incompatible level or version gets a MismatchError that contains both values.
+// A replica with an incompatible version gets a MismatchError that contains both values.
 func TestMismatchedReplicasAreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -234,7 +234,6 @@ func TestMismatchedReplicasAreRefused(t *testing.T) {
 		first, _ := p.start("a", &recorder{}, replica.WithVersion("1"))
 		waitFor(t, "primary", func() bool { return inSync(first) })
 		for field, opts := range map[string][]replica.Option{
-			"level":   {replica.WithLevel(understudy.Stable), replica.WithVersion("1")},
 			"version": {replica.WithVersion("2")},
 		} {
 			_, ended := p.start(field, &recorder{}, opts...)
@@ -251,6 +250,28 @@ func TestMismatchedReplicasAreRefused(t *testing.T) {
 			t.Errorf("registered replicas = %v, %v; want 2", view.Replicas, err)
 		}
 	})
+}
+
+// A replica follows the group's level, so that it can rejoin after an operator has lowered it.
+func TestGroupKeepsLevelOfItsCreator(t *testing.T) {
+	t.Parallel()
+	for want, opts := range map[string][]replica.Option{
+		"Stable": nil, "Reflected": {replica.WithLevel(understudy.Reflected)},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			p := newTestEnv(t)
+			first, _ := p.start("a", &recorder{}, opts...)
+			waitFor(t, "primary", func() bool { return inSync(first) })
+			second, _ := p.start("b", &recorder{}, replica.WithLevel(understudy.Direct))
+			waitFor(t, "backup", func() bool { return inSync(second) })
+			if got := p.store.State("test").Group.Level; got != want {
+				t.Errorf("level = %s, want %s", got, want)
+			}
+			if got := second.Status().LastWarning.Text; !strings.Contains(got, "understudyctl set-level") {
+				t.Errorf("last warning = %q, want one about the level", got)
+			}
+		})
+	}
 }
 
 func TestUnsupportedGroupProtocolIsRejected(t *testing.T) {

@@ -30,7 +30,7 @@ func (empty) Restore(io.Reader) error { return nil }
 // A session must expire even if its client disconnects before it receives the Welcome.
 func TestSessionAbandonedDuringHandshakeExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, func(grpc.ServiceRegistrar) replica.Snapshotter { return empty{} })
+		c := newReflected(t, 2, func(grpc.ServiceRegistrar) replica.Snapshotter { return empty{} })
 		conn, err := grpc.NewClient("passthrough:///replica0:1", grpc.WithContextDialer(c.Network().Dialer("client")),
 			grpc.WithTransportCredentials(insecure.NewCredentials()))
 		if err != nil {
@@ -74,7 +74,7 @@ type sessionEnv struct {
 }
 
 func newSessionEnv(t *testing.T) *sessionEnv {
-	return &sessionEnv{t, understudytest.New(t, 2, registerRecorder, understudytest.Logger(verbose))}
+	return &sessionEnv{t, newReflected(t, 2, registerRecorder, understudytest.Logger(verbose))}
 }
 
 // attach sends a Hello to replica i without waiting for the Welcome.

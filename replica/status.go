@@ -261,7 +261,10 @@ type Status struct {
 	// to its backups, so they survive a failover, but not a restart of all replicas.
 	Events      []Event      `json:",omitempty"`
 	BlockedKeys []BlockedKey `json:",omitempty"` // at most 20, longest wait first
-	MinInSync   int          // see [WithMinInSync]
+	MinInSync   int          // the group's, or 0 until the replica has read it; see [WithMinInSync]
+	// Risks says whether the group runs with one copy, or without disks, and can therefore lose
+	// acknowledged writes even at Stable. Only the primary reports them.
+	Risks []string `json:",omitempty"`
 	// Ineligible is why the replica may not become primary, such as "marked never-primary" (see
 	// [WithNeverPrimary]), or empty if it may.
 	Ineligible string `json:",omitempty"`
@@ -304,7 +307,7 @@ func (r *Replica) Status() Status {
 		Degraded: st.Degraded, UnsafeToRestart: st.Degraded != "", StoreReadAge: st.StoreReadAge,
 		FailureTimeout: r.node.Timeouts().Failure(),
 		Expected:       slices.Clone(st.Timeline.GetExpected()),
-		MinInSync:      r.config.MinInSync, Ineligible: st.Standing.Obstacles().String(),
+		MinInSync:      st.MinInSync, Risks: st.Risks, Ineligible: st.Standing.Obstacles().String(),
 		Counters: Counters{
 			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Rejected: counts.Rejected.Load(),
 			AuthFailures: counts.AuthFailures.Load(), Dropped: counts.Dropped.Load(), Relayed: counts.Relayed.Load(),

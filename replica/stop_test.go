@@ -51,6 +51,7 @@ func (env *testEnv) startThree(
 	s func() replica.Snapshotter, opts ...replica.Option,
 ) (all []*replica.Replica, ended []<-chan error) {
 	env.t.Helper()
+	opts = append([]replica.Option{replica.WithLevel(understudy.Reflected), replica.WithMinInSync(1)}, opts...)
 	for _, host := range []string{"a", "b", "c"} {
 		r, end := env.start(host, s(), opts...)
 		waitFor(env.t, "replica", func() bool { return inSync(r) })

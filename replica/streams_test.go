@@ -27,7 +27,7 @@ func startChat(t *testing.T, method string, opts ...understudytest.Option) (
 	stream grpc.ClientStream, finished *atomic.Int32,
 ) {
 	t.Helper()
-	return startChatIn(t, understudytest.New(t, 3, registerChat,
+	return startChatIn(t, newReflected(t, 3, registerChat,
 		append([]understudytest.Option{understudytest.Logger(verbose)}, opts...)...), method)
 }
 
@@ -211,7 +211,7 @@ func TestDuplicateStreamOpenResumesSameCall(t *testing.T) {
 func TestStreamIsCanceledAfterLongDisconnect(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerChat, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerChat, understudytest.Logger(verbose))
 		stream, _ := startChatIn(t, c, talk)
 		if err := testservice.Send(stream, "here"); err != nil {
 			t.Fatal(err)
@@ -245,7 +245,7 @@ func TestStreamIsCanceledAfterLongDisconnect(t *testing.T) {
 func TestStreamCanceledBeforeFirstSendFinishesOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerChat, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerChat, understudytest.Logger(verbose))
 		var finished atomic.Int32
 		ctx, cancel := context.WithCancel(t.Context())
 		stream, err := c.Dial("client").NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, list,
@@ -270,7 +270,7 @@ func TestStreamCanceledBeforeFirstSendFinishesOnce(t *testing.T) {
 func TestUnaryCallWakesWaitingStreamHandler(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerChat, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerChat, understudytest.Logger(verbose))
 		stream, _ := startChatIn(t, c, talk)
 		if err := testservice.Send(stream, "wait for a write"); err != nil {
 			t.Fatal(err)

@@ -37,6 +37,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/replay"
@@ -100,7 +101,7 @@ type Option func(*Cluster)
 // different names.
 func Name(name string) Option { return func(c *Cluster) { c.group = name } }
 
-// Level sets the group's level. The default is understudy.Reflected.
+// Level sets the group's level. The default is understudy.Stable.
 func Level(l understudy.Level) Option { return func(c *Cluster) { c.level = l } }
 
 // Tables makes each replica keep its state in the given tables; see [replica.Tables]. The
@@ -158,7 +159,7 @@ func New(t testing.TB, n int, register Register, opts ...Option) *Cluster {
 	t.Helper()
 	elapsed := clock.Monotonic()
 	c := &Cluster{
-		group: group, load: fakeload.Default,
+		group: group, level: understudy.Stable, load: fakeload.Default,
 		t: t, net: simnet.New(), store: memory.NewStore(memory.Latency(100 * time.Microsecond)), register: register,
 		each: func(string) []replica.Option {
 			return nil
@@ -477,6 +478,18 @@ func (c *Cluster) AwaitInSync(n int) {
 				return !n.dead && n.host == m.Name && n.r.Status().Role != replica.RoleJoining
 			})
 		})
+	})
+}
+
+// SetMinInSync changes the group's floor, like understudyctl set-min-in-sync, and waits until the
+// running replicas know it. A cluster of three or more replicas starts with a floor of 2.
+func (c *Cluster) SetMinInSync(n int) {
+	c.t.Helper()
+	if err := c.store.Client(c.group).Configure(context.Background(), c.View(), record.MinInSync(n)); err != nil {
+		c.t.Fatal(err)
+	}
+	c.await("the new floor", func() bool {
+		return !slices.ContainsFunc(c.nodes, func(m *node) bool { return !m.dead && m.r.Status().MinInSync != n })
 	})
 }
 

@@ -18,7 +18,8 @@ shards:
   - name: ""
     bootstrap: true
 
-# Replicas per shard.
+# Replicas per shard. With three or more, a write needs two of them. Before you scale such a group to
+# one, run understudyctl set-min-in-sync GROUP 1.
 replicas: 3
 
 tls:

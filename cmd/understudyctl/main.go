@@ -99,8 +99,8 @@ Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary, 4 i
 	a.register(root.PersistentFlags())
 	root.AddCommand(newDev(a), newUI(a), newGroups(a), newHistory(a), newVersion(), newNeverPrimary(a), newForget(a))
 	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newReplaceGroup(a), newInspect(), newForceRecover(a),
-		newRaiseLevel(a), newFinalizeUpgrade(a), newSkip(a), newPromote(a), newCompare(a))
-	root.AddCommand(newReattach(a), newSetFailureTimeout(a))
+		newSetLevel(a), newFinalizeUpgrade(a), newSkip(a), newPromote(a), newCompare(a))
+	root.AddCommand(newReattach(a), newSetFailureTimeout(a), newSetMinInSync(a))
 	root.AddCommand(newSnapshot(a), newShards(a))
 	return root
 }

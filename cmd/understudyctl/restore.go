@@ -171,7 +171,7 @@ func (r *restorer) reserve(ctx context.Context, view election.State, protocol ui
 	if err == nil {
 		defer reg.Close(ctx)
 		_, err = r.store.Create(ctx, election.Group{ID: self.Incarnation, Protocol: protocol,
-			Level: understudy.Reflected.String(), Reserved: true}, reg)
+			Level: understudy.Stable.String(), Reserved: true}, reg)
 	}
 	if err != nil {
 		return fmt.Errorf("reserve the group's name: %w", err)

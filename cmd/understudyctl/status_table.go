@@ -81,6 +81,7 @@ func (s *groupStatus) notes() (notes []string) {
 		if st == nil {
 			continue
 		}
+		notes = append(notes, st.Risks...)
 		if t := st.Transfer; t != nil {
 			add("%s is joining: %s, %.1f MiB of state received, %d entries to replay", r.Name, t.Phase,
 				float64(t.CheckpointBytes)/(1<<20), t.Backlog)

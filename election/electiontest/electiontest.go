@@ -87,7 +87,7 @@ type harness struct {
 // group is the group name that most cases use.
 const group = "greeter"
 
-var testGroup = election.Group{ID: 0xfeed, Protocol: 3, Level: "stable"}
+var testGroup = election.Group{ID: 0xfeed, Protocol: 3, Level: "stable", MinInSync: 1}
 
 func member(name string, incarnation uint64) election.Member {
 	return election.Member{Name: name, Incarnation: incarnation}

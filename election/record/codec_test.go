@@ -40,7 +40,8 @@ func TestEveryFieldIsStored(t *testing.T) {
 		Passive: true, Versions: `2 "quoted",1`, Protocol: 4}
 	want := running()
 	want.Group = record.Group{ID: math.MaxUint64, Protocol: 1, Level: "stable", FailureTimeout: time.Second,
-		Durability: "sync", Replaces: "a,b", Recovered: true, Reserved: true, Development: true, Forced: true}
+		Durability: "sync", Replaces: "a,b", Recovered: true, Reserved: true, Development: true, Forced: true,
+		MinInSync: 2}
 	want.InSync[2], want.Unregistered[0] = full.Member, full
 	want.FirstOrderNum, want.Skipped = math.MaxUint64, []string{"call-1-0123abcd"}
 	want.Watermark = record.Watermark{Member: full.Member, OrderNum: math.MaxUint64}

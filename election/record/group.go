@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 )
 
-// A Group holds the settings chosen when a group is created. Only Handover and Configure change it.
+// A Group holds the settings chosen when a group is created. Each field says what can change it.
 type Group struct {
 	// ID is random and nonzero. A different ID under the same name means the group was re-created.
 	ID uint64 `json:"id,string"`
@@ -22,6 +22,9 @@ type Group struct {
 	// FailureTimeout is how long a replica may be silent before it counts as failed: 100 ms to
 	// 30 s, or 0 for the default. Handover can change it.
 	FailureTimeout time.Duration `json:"failureTimeoutNs,omitempty"`
+	// MinInSync is the group's floor; see [Group.Floor]. While it is 0, AddInSync sets it to 2 once
+	// three replicas are in sync. Otherwise only Configure changes it.
+	MinInSync int `json:"minInSync,omitempty"`
 	// Durability is the journal durability that each in-sync replica has at least: "async", "sync",
 	// or empty for none. Configure can raise it. At most 128 bytes.
 	Durability string `json:"durability,omitempty"`
@@ -91,6 +94,9 @@ func (g Group) IsZero() bool { return g == Group{} }
 func (g Group) Validate() error {
 	if g.ID == 0 {
 		return &InvalidError{Field: "group id", Reason: "is 0"}
+	}
+	if g.MinInSync < 0 {
+		return &InvalidError{Field: "floor", Reason: "is negative"}
 	}
 	if err := g.validateSettings(); err != nil {
 		return err

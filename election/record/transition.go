@@ -161,7 +161,7 @@ func (s State) checkInSyncChange(epoch uint64, m Member) error {
 
 // AddInSync adds m to the in-sync set, replacing any other incarnation of its name. It returns
 // ErrDeposed if epoch is not current, ErrNotRegistered if m is not registered, and an *InvalidError
-// if m is less durable than the group.
+// if m is less durable than the group. The third member sets the default Group.MinInSync.
 func AddInSync(s State, epoch uint64, m Member) (Change, error) {
 	if err := s.checkInSyncChange(epoch, m); err != nil {
 		return Change{}, err
@@ -175,6 +175,7 @@ func AddInSync(s State, epoch uint64, m Member) (Change, error) {
 	}
 	c := s.nextInSync(m.Name)
 	c.add(r)
+	c.applyDefaultFloor()
 	return c, nil
 }
 

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/examples/internal/demo/demotest"
@@ -38,7 +39,8 @@ func TestMain(m *testing.M) {
 // Runs the demo with real processes, killing and restarting the primaries of both groups.
 func TestDemoSurvivesFailover(t *testing.T) {
 	runner, stop, err := newDemo(runConfig{callers: 4,
-		Config: demo.Config{Duration: time.Minute, KillEvery: 1700 * time.Millisecond, Replicas: 3}})
+		Config: demo.Config{Duration: time.Minute, KillEvery: 1700 * time.Millisecond, Replicas: 3,
+			Level: understudy.Stable}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/examples/internal/demo/demotest"
@@ -36,7 +37,8 @@ func TestMain(m *testing.M) {
 // Runs the demo with real processes, killing and restarting the primary.
 func TestDemoSurvivesFailover(t *testing.T) {
 	demotest.CheckFailover(t, newDemo(runConfig{guests: 8,
-		Config: demo.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3}}))
+		Config: demo.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3,
+			Level: understudy.Reflected}}))
 }
 
 const maxPending = 200

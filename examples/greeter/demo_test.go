@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/examples/internal/demo/demotest"
 	"github.com/understudy-rpc/understudy/examples/internal/greeterdemo"
@@ -24,8 +25,8 @@ func TestMain(m *testing.M) {
 
 // Runs the demo with real processes, killing and restarting the primary.
 func TestDemoSurvivesFailover(t *testing.T) {
-	demotest.CheckFailover(t, greeterdemo.New(
-		demo.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3}, 4, ""))
+	demotest.CheckFailover(t, greeterdemo.New(demo.Config{Duration: time.Minute,
+		KillEvery: 2700 * time.Millisecond, Replicas: 3, Level: understudy.Stable}, 4, ""))
 }
 
 func TestDemoSurvivesHandovers(t *testing.T) {
@@ -34,7 +35,7 @@ func TestDemoSurvivesHandovers(t *testing.T) {
 	}
 	var out strings.Builder
 	ok, err := greeterdemo.New(
-		demo.Config{Duration: 5 * time.Second, Replicas: 3, Scenario: "handover"}, 4, "",
+		demo.Config{Duration: 5 * time.Second, Replicas: 3, Scenario: "handover", Level: understudy.Direct}, 4, "",
 	).Run(t.Context(), t.Context(), &out)
 	if err != nil || !ok || !strings.Contains(out.String(), " failed=0 lost=0 duplicated=0 failovers=20 ") {
 		t.Errorf("Run() = %v, %v; want success with 20 handovers", ok, err)
@@ -44,7 +45,7 @@ func TestDemoSurvivesHandovers(t *testing.T) {
 
 func TestDemoSurvivesRollingUpgrade(t *testing.T) {
 	demotest.CheckFailover(t, greeterdemo.New(
-		demo.Config{Duration: time.Minute, Replicas: 3, Scenario: "upgrade"}, 4, ""))
+		demo.Config{Duration: time.Minute, Replicas: 3, Scenario: "upgrade", Level: understudy.Reflected}, 4, ""))
 }
 
 func TestDemoSurvivesPowerCuts(t *testing.T) {

@@ -90,7 +90,7 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 		s.frames.skipTo(r.SeqNum)
 		s.client.reserved.enter(s, r.SeqNum)
 	}
-	if r.Level > s.client.level {
+	if r.Level > pb.Level_LEVEL_REFLECTED { // even if the group has that level, which may be lowered
 		c.level = r.Level
 	}
 	if keys := s.client.keys; len(keys) > 0 && !r.prefixed {

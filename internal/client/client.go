@@ -211,7 +211,7 @@ type call struct {
 	*Request // this field and those up to the field named retained never change
 	ctx      context.Context
 	session  *session
-	level    pb.Level // 0 if the group's level is sufficient
+	level    pb.Level // the level that the caller requires; 0 if any is sufficient
 	seqNum   uint64   // 0 for a read-only call, which is not retained
 	readID   uint64   // 0 unless the call is unary and read-only
 	// outstanding is seqNum minus frames.lowWater at the start of the call. It must be the same in

@@ -32,7 +32,7 @@ func (c *call) chooseRelay(size int) bool {
 	if cl.forwarding { // the primary sends the backups every request of a session that is not attached
 		return true
 	}
-	if c.FanOut || cl.callerEpoch != 0 || c.level != 0 || size > wire.MaxInMessage {
+	if c.FanOut || cl.callerEpoch != 0 || c.level > cl.level || size > wire.MaxInMessage {
 		return false
 	}
 	if l := cl.primaryLink(); l == nil || l.session != s || !l.relays {

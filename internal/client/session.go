@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"time"
@@ -67,7 +68,7 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	switch {
 	case err == nil:
 		s.knownEpoch = orderstate.Epoch(e.GetEpoch())
-		s.client.level = max(s.client.level, e.GetLevel()) // the new level must apply to the epoch's first reply
+		s.client.level = cmp.Or(e.GetLevel(), s.client.level) // it must apply to the epoch's first reply
 		s.advance()
 		return nil
 	case errors.As(err, &fenced):

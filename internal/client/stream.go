@@ -215,7 +215,9 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	case s.number != 0 && w.Session != s.number:
 		return errWrongSession
 	}
-	cl.level, cl.keys = max(cl.level, w.Level), w.Metadata // never lower the level: a backup's may be outdated
+	if cl.keys = w.Metadata; s.knownEpoch < n.epoch || cl.level == pb.Level_LEVEL_UNSPECIFIED {
+		cl.level = max(cl.level, w.Level) // until an epoch start gives it; a backup's may be outdated
+	}
 	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting}
 	l.number = w.Session
 	cl.methods.merge(w.Methods)

@@ -118,7 +118,7 @@ func TestGroupLifecycle(t *testing.T) {
 	env.call(5)
 
 	const ready = ` +(primary|backup) +yes +yes +[67] +0 +0.0/\d+ MiB +[01]\n`
-	waitForOutput(t, `^group test \([0-9a-f]+\), level Reflected, epoch \d+
+	waitForOutput(t, `^group test \([0-9a-f]+\), level Stable, epoch \d+
 healthy: 3 of 3 replicas in-sync
 
 REPLICA +ROLE +IN-SYNC +READY +EXECUTED +LAG +MEMORY +SESSIONS
@@ -136,14 +136,16 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	wantOutput(t, exitFailed, `a at 127.*nobody is not in-sync`, "handover", "test", "nobody")
 	waitForOutput(t, `a +primary.*handover +b -> a `, "status", "test")
 	wantOutput(t, exitFailed, `this replica has its state`, "replace-group", "test", "b", "--replaces", now.ID)
-	wantOutput(t, exitOK, `^the group's level is Stable from epoch \d+; [bc] is the primary\n$`, "raise-level", "test",
-		"stable")
-	wantOutput(t, exitOK, `level is already Stable`, "raise-level", "test", "stable")
-	wantOutput(t, exitFailed, `cannot raise the level to Reflected`, "raise-level", "test", "reflected")
+	wantOutput(t, exitOK, `^the group's level is Direct from epoch \d+; [bc] is the primary\n$`, "set-level", "test",
+		"direct")
+	wantOutput(t, exitOK, `level is already Direct`, "set-level", "test", "direct")
+	wantOutput(t, exitFailed, `want 1 to 3 while 3 replicas are in-sync`, "set-min-in-sync", "test", "4")
+	wantOutput(t, exitOK, `in-sync replicas is 1\n$`, "set-min-in-sync", "test", "1")
+	waitForOutput(t, `"MinInSync": 1`, "status", "test", "--output", "json")
 	wantOutput(t, exitOK, `^the group's protocol is 1, the newest that its replicas support\n$`, "finalize-upgrade",
 		"test")
 	env.call(1)
-	waitForOutput(t, `level Stable.*a +backup +yes +yes`, "status", "test")
+	waitForOutput(t, `level Direct.*a +backup +yes +yes`, "status", "test")
 	waitForOutput(t, `^a is the primary in epoch \d+\n$`, "handover", "test", "a")
 	wantOutput(t, exitFailed, `a at 127.*is not waiting for any peer`, "force-recover", "test", "--without",
 		"b")

@@ -26,7 +26,7 @@ func TestAbandonedCallsDoNotFailLaterCalls(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 			return next(ctx, req)
 		}
-		c := understudytest.New(t, 1, registerSizes, understudytest.Logger(verbose),
+		c := newReflected(t, 1, registerSizes, understudytest.Logger(verbose),
 			understudytest.ServerOptions(grpc.ChainUnaryInterceptor(slow)))
 		conn := c.Dial("client")
 		if err := do(t.Context(), conn, 0, 0); err != nil {
@@ -93,7 +93,7 @@ func TestCheckpointStaysOpenUntilRestoreReturns(t *testing.T) {
 				t.Error("checkpoint closed during Restore")
 			}
 		}
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.restore = func(r io.Reader) error {
 				restoring.Store(true)
 				defer restoring.Store(false)

@@ -29,7 +29,7 @@ type drill struct {
 
 func runDrill(t *testing.T, replicas int, f func(*testing.T, drill), opts ...understudytest.Option) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, replicas, registerLedger, append(opts, understudytest.Logger(verbose))...)
+		c := newReflected(t, replicas, registerLedger, append(opts, understudytest.Logger(verbose))...)
 		l := startLoad(t, c, 1, 200*time.Millisecond)
 		time.Sleep(310 * time.Millisecond)
 		f(t, drill{c, l, c.View()})
@@ -81,6 +81,7 @@ func adminOf(t testing.TB, c *understudytest.Cluster, i int) pb.AdminClient {
 func TestGroupServesDuringStoreOutage(t *testing.T) {
 	for _, replicas := range []int{1, 3} {
 		runDrill(t, replicas, func(t *testing.T, d drill) {
+			time.Sleep(11 * time.Second) // past the warning about one copy
 			d.Store().SetDown(true)
 			time.Sleep(time.Minute)
 			d.wantDegraded(true)
@@ -281,7 +282,7 @@ func TestWithoutBootstrapCreatesNoSecondGroup(t *testing.T) {
 
 func TestTimersFireDuringStoreOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
 			r.RegisterService(&counterDesc, a)
 			return a

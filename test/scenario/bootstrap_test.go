@@ -58,7 +58,7 @@ func replaceWithLaggingWatch(t *testing.T, recovery bool, delay time.Duration) {
 	t.Cleanup(disk.Crash)
 	opts := []replica.Option{replica.WithJournal(disk.Open())}
 	t.Cleanup(func() { time.Sleep(time.Second) }) // lets the watches drain
-	c := understudytest.New(t, 1, registerLedger, understudytest.Logger(verbose),
+	c := newReflected(t, 1, registerLedger, understudytest.Logger(verbose),
 		understudytest.EachReplica(func(string) []replica.Option { return opts }),
 		understudytest.WrapElection(func(_ string, e election.Election) election.Election {
 			return laggingWatch{e, delay}

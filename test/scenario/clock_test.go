@@ -35,7 +35,7 @@ func registerSlowLedger(s grpc.ServiceRegistrar) replica.Snapshotter {
 
 // newSkewedCluster returns a cluster in which the wall clocks are offset by ahead nanoseconds.
 func newSkewedCluster(t *testing.T, ahead *atomic.Int64) *understudytest.Cluster {
-	return understudytest.New(t, 3, registerSlowLedger, understudytest.WallClocks(func(string) func() time.Time {
+	return newReflected(t, 3, registerSlowLedger, understudytest.WallClocks(func(string) func() time.Time {
 		return func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
 	}))
 }

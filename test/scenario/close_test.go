@@ -29,7 +29,7 @@ func testCloseThenCrash(t *testing.T, replicas int, kind string) {
 	if kind == "relayed" || kind == "multiplexed" || kind == "crash first" {
 		load = fakeload.Busy
 	}
-	c := understudytest.New(t, replicas, registerLedger, understudytest.Logger(verbose),
+	c := newReflected(t, replicas, registerLedger, understudytest.Logger(verbose),
 		understudytest.Load(load))
 	conn := c.Dial("client0")
 	if kind == "relayed" || kind == "multiplexed" || kind == "crash first" {
@@ -88,7 +88,7 @@ func crashWithClient(c *understudytest.Cluster, replicas int) {
 
 func TestCloseIsBoundedWhenGroupIsUnreachable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerLedger, understudytest.Logger(verbose))
 		conn := c.Dial("client0")
 		if _, err := add(t.Context(), conn, "first"); err != nil {
 			t.Fatal(err)
@@ -105,7 +105,7 @@ func TestCloseIsBoundedWhenGroupIsUnreachable(t *testing.T) {
 // With a call in flight the session stays open, but what the client has received must survive.
 func TestCloseReplicatesOpenStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerRoom, understudytest.Logger(verbose))
 		conn := c.Dial("client0")
 		slowReplication(c, 3)
 		stream, err := openStream(t.Context(), conn, "Talk")

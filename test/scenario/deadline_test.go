@@ -72,7 +72,7 @@ func TestNestedCallUsesTheGivenTimeout(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+				c := newReflected(t, 2, registerHooked(func(h *hooked) {
 					conn := tc.dial(t)
 					h.handle = func(ctx context.Context, _ string) (int64, error) {
 						if tc.deadline > 0 {
@@ -136,7 +136,7 @@ func TestStopAndHandoverWaitForSlowTurnWithinDeadline(t *testing.T) {
 						time.Sleep(3 * time.Second)
 						return nil, nil
 					}
-					c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+					c := newReflected(t, 2, registerHooked(func(h *hooked) {
 						h.handle = func(ctx context.Context, _ string) (n int64, err error) {
 							if sideEffect {
 								_, err = understudy.SideEffect(ctx, "effect", slow)

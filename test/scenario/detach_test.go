@@ -50,6 +50,7 @@ func TestDepartedClientDoesNotDelayTakeover(t *testing.T) {
 						understudytest.Logger(verbose),
 						understudytest.ReplicaOptions(
 							replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
+					c.SetMinInSync(1)
 					stays, leaving := c.Dial("stays"), c.Dial("leaving")
 					for _, conn := range []*grpc.ClientConn{stays, leaving} {
 						if _, err := add(t.Context(), conn, "x"); err != nil {
@@ -229,6 +230,7 @@ func TestSessionsStartDetachedInNewEpoch(t *testing.T) {
 			understudytest.WrapElection(func(host string, e election.Election) election.Election {
 				return riggedElection{e, func() bool { return host != "replica2" || second.Load() }}
 			}))
+		c.SetMinInSync(1)
 		l := startLoad(t, c, 2, 10*time.Millisecond)
 		time.Sleep(100 * time.Millisecond)
 		partition(c, "client0", "replica2")

@@ -29,7 +29,7 @@ func wantNoMismatches(t *testing.T, c *understudytest.Cluster, replicas int) {
 func TestSimultaneousStreamAbortsAreDeterministic(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 3, registerRoom, log.option())
+		c := newReflected(t, 3, registerRoom, log.option())
 		conn := c.Dial("client")
 		ctx, cancel := context.WithCancel(t.Context())
 		for i := range 5 {
@@ -63,7 +63,7 @@ func TestBackupResyncsFromPrimaryAfterDigestMismatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var snapshots []int
-		c := understudytest.New(t, 5, registerHooked(func(h *hooked) {
+		c := newReflected(t, 5, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				if name == "apples" && h.host > 0 {
 					name = "pears"
@@ -104,7 +104,7 @@ func TestBackupResyncsFromPrimaryAfterDigestMismatch(t *testing.T) {
 // A backup compares its state only once the primary has sent a digest.
 func TestCompareWorksBeforeTheFirstCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, registerHooked(func(*hooked) {}))
+		c := newReflected(t, 2, registerHooked(func(*hooked) {}))
 		if err := c.Compare(); err != nil {
 			t.Error(err)
 		}

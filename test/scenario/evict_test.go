@@ -40,6 +40,7 @@ func TestBackupRejoinsAfterLateEvictionCommit(t *testing.T) {
 							return s.Election.RemoveInSync(ctx, epoch, m)
 						}
 					}))
+				c.SetMinInSync(1)
 				l := startLoad(t, c, 2, 5*time.Millisecond)
 				time.Sleep(20 * time.Millisecond)
 				first, dead := "replica0", []int{0}

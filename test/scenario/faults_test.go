@@ -343,6 +343,7 @@ func doubleFailure(t *testing.T, level understudy.Level, n, k int, before bool) 
 				}
 			}}
 		}))
+	c.SetMinInSync(1)
 	number := func() int {
 		var i int
 		_, _ = fmt.Sscanf(second, "replica%d", &i)

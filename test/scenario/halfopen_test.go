@@ -181,7 +181,7 @@ func TestHalfOpenConnectionsAtAFailover(t *testing.T) {
 // A slow handler must not look like a dead connection, because the primary still answers pings.
 func TestSlowHandlerCausesNoReconnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerSlowestLedger)
+		c := newReflected(t, 3, registerSlowestLedger)
 		conn := c.Dial("client0")
 		link := simnet.Link{From: "client0", To: "replica0"}
 		for i := range 2 {

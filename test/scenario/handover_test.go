@@ -187,6 +187,7 @@ func TestStoppingPrimaryDoesNotEvictBackups(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 			understudytest.Logger(verbose))
+		c.SetMinInSync(1)
 		conn := c.Dial("client")
 		c.AwaitInSync(3)
 		if n, err := add(t.Context(), conn, "apples"); err != nil || n != 1 {
@@ -234,7 +235,7 @@ func TestStoppingPrimaryDoesNotEvictBackups(t *testing.T) {
 // An impossible handover returns an error that gives the reason, and calls continue.
 func TestHandoverErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+		c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
 		l := startLoad(t, c, 1, time.Millisecond)
 		time.Sleep(150 * time.Millisecond)
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)

@@ -72,7 +72,7 @@ func TestBackupThatHangsIsEvicted(t *testing.T) {
 // A backup that is ten times slower than the primary stays in-sync as long as it makes progress.
 func TestSlowBackupWithProgressIsNotEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				time.Sleep([]time.Duration{300 * time.Millisecond, 3 * time.Second}[h.host])
 				return h.ledger.add(ctx, name)
@@ -101,7 +101,7 @@ func TestBackupWithFullLogIsEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
 		register, release := registerHanging(1)
-		c := understudytest.New(t, 2, register, log.option())
+		c := newReflected(t, 2, register, log.option())
 		t.Cleanup(release)
 		conn := c.Dial("client")
 		if _, err := add(t.Context(), conn, "hang"); err != nil {
@@ -133,6 +133,7 @@ func TestElectedReplicaWithHungHandlerStepsDown(t *testing.T) {
 				})
 				c := understudytest.New(t, 3, register, understudytest.Level(level), slower,
 					understudytest.Logger(verbose))
+				c.SetMinInSync(1)
 				t.Cleanup(release)
 				conn := c.Dial("client")
 				if n, err := add(t.Context(), conn, "hang"); n != 1 || err != nil {

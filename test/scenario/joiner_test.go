@@ -55,7 +55,7 @@ func joined(s replica.Status) bool { return s.Role == replica.RoleBackup && s.Jo
 func TestStalledJoinerDoesNotBlockGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 1, registerDelayed(t, func(int) delays { return delays{restore: time.Minute} }),
+		c := newReflected(t, 1, registerDelayed(t, func(int) delays { return delays{restore: time.Minute} }),
 			log.option(), understudytest.ReplicaOptions(smallMemory))
 		c.Start(c.AddReplica())
 		time.Sleep(time.Second)
@@ -74,7 +74,7 @@ func TestHungRestoreTimesOut(t *testing.T) {
 		unblock := make(chan struct{})
 		release := sync.OnceFunc(func() { close(unblock) })
 		var tries atomic.Int32
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			if h.host == 2 {
 				h.restore = func(r io.Reader) error {
 					if tries.Add(1) == 1 {
@@ -100,7 +100,7 @@ func TestHungRestoreTimesOut(t *testing.T) {
 // A Restore that takes minutes does not time out as long as it keeps reading.
 func TestSlowRestoreWithProgressCompletes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			if h.host == 2 {
 				h.restore = func(r io.Reader) error {
 					return h.ledger.Restore(readerFunc(func(b []byte) (int, error) {
@@ -130,7 +130,7 @@ func TestJoinerReplacesUnreachableDonor(t *testing.T) {
 		var donorDone sync.WaitGroup
 		donorDone.Add(1)
 		log := &logRecorder{}
-		c = understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c = newReflected(t, 2, registerHooked(func(h *hooked) {
 			if h.host == 1 {
 				h.snapshot = func() (func(io.Writer) error, error) {
 					write, err := h.ledger.Snapshot()
@@ -165,7 +165,7 @@ func TestFailingJoinsBackOff(t *testing.T) {
 		var fixed atomic.Bool
 		var snapshots atomic.Int64
 		log := &logRecorder{}
-		c := understudytest.New(t, 1, registerHooked(func(h *hooked) {
+		c := newReflected(t, 1, registerHooked(func(h *hooked) {
 			h.restore = func(r io.Reader) error {
 				if fixed.Load() {
 					return h.ledger.Restore(r)
@@ -212,7 +212,7 @@ func TestLargeStateJoins(t *testing.T) {
 		}
 		var baseline int64
 		restored := false
-		c := understudytest.New(t, 1, registerHooked(func(h *hooked) {
+		c := newReflected(t, 1, registerHooked(func(h *hooked) {
 			h.snapshot = func() (func(io.Writer) error, error) {
 				return func(w io.Writer) error { // as if it were read from a file
 					b := make([]byte, part)
@@ -253,7 +253,7 @@ func TestLargeStateJoins(t *testing.T) {
 func TestDonorWithSlowSnapshotIsNotEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var slow atomic.Bool
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.snapshot = func() (func(io.Writer) error, error) {
 				if slow.Load() {
 					time.Sleep(20 * time.Second)

@@ -325,6 +325,7 @@ func TestBackupWithFailedJournalAndNoStoreDoesNotBlockCalls(t *testing.T) {
 func TestReplicaWithFailedJournalExitsOnceAnotherCanServe(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newDiskGroup(t, disks.Sync)
+		g.SetMinInSync(1)
 		conn := g.Dial("client")
 		g.Kill(1)
 		g.Kill(2)

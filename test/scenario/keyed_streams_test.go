@@ -300,7 +300,7 @@ func TestStreamAbortsAreOrderedOneByOne(t *testing.T) {
 			return err
 		}
 		const method = "/test.Cleanup/Run"
-		g := &rowGroup{t: t, Cluster: understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		g := &rowGroup{t: t, Cluster: newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&grpc.ServiceDesc{ServiceName: "test.Cleanup", Streams: []grpc.StreamDesc{
 				{StreamName: "Run", ClientStreams: true, ServerStreams: true, Handler: handle}}}, nil)
 			return testservice.NewRoom()

@@ -33,7 +33,7 @@ func TestKeysLargeResultsWaitForLogSpace(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const limit = 16 << 20
-		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&fillerDesc, struct{}{})
 			return nil
 		}, understudytest.Tables(rowTable), understudytest.Logger(verbose), understudytest.ReplicaOptions(
@@ -63,7 +63,7 @@ func TestKeysTimerSurvivesAChangedKeyOption(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g, field := &rowGroup{t: t}, "oneofs"
-		g.Cluster = understudytest.New(t, 1, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		g.Cluster = newReflected(t, 1, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&rowsDesc, &rowService{group: g})
 			return nil
 		}, understudytest.Tables(rowTable), understudytest.Logger(verbose), understudytest.Journals(disks.Sync),

@@ -151,7 +151,7 @@ type rowGroup struct {
 func newRowGroup(t testing.TB, n int, opts ...understudytest.Option) *rowGroup {
 	g, starts := &rowGroup{t: t, released: make(chan struct{})}, 0
 	g.release = sync.OnceFunc(func() { close(g.released) })
-	g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	g.Cluster = newReflected(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 		r.RegisterService(&rowsDesc, &rowService{g, starts})
 		r.RegisterService(&rowStreamsDesc, &rowStreams{rowService: rowService{g, starts}})
 		starts++

@@ -54,7 +54,7 @@ func TestLargeMessageOnASlowNetwork(t *testing.T) {
 func TestLargeFrameOnASlowNetwork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 2, registerLedger, understudytest.ServerOptions(grpc.MaxRecvMsgSize(math.MaxInt32)),
+		c := newReflected(t, 2, registerLedger, understudytest.ServerOptions(grpc.MaxRecvMsgSize(math.MaxInt32)),
 			log.option())
 		conn := c.Dial("client")
 		if _, err := add(t.Context(), conn, "x"); err != nil {

@@ -56,7 +56,7 @@ func watchMemory(t *testing.T, c *understudytest.Cluster, replicas int) (peaks f
 func TestManyClientsDontWaitForASlowBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 3, registerLedger, log.option(),
+		c := newReflected(t, 3, registerLedger, log.option(),
 			understudytest.ReplicaOptions(replica.WithMemoryLimit(32<<20)))
 		watchMemory(t, c, 3)
 		hosts := []string{"replica0", "replica2"}
@@ -96,7 +96,7 @@ func TestManyClientsDontWaitForASlowBackup(t *testing.T) {
 // queue in the client instead of being rejected.
 func TestClientRespectsReplicaMemoryLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				time.Sleep(20 * time.Millisecond)
 				return h.ledger.add(ctx, name)
@@ -124,7 +124,7 @@ func TestMemoryIsBoundedUnderCombinedFaults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		unblock := make(chan struct{})
 		release := sync.OnceFunc(func() { close(unblock) })
-		c := understudytest.New(t, 3, registerHooked(func(h *hooked) {
+		c := newReflected(t, 3, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				switch {
 				case name == "hang" && h.host == 1:

@@ -97,7 +97,7 @@ func (deniedStore) Watch(ctx context.Context) <-chan election.State {
 
 func TestCallersLearnThatTheStoreRejectsTheirCredentials(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 1, registerCounter, understudytest.Logger(verbose),
+		c := newReflected(t, 1, registerCounter, understudytest.Logger(verbose),
 			understudytest.ClientOptions(transport.WithStore(deniedStore{})))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()

@@ -40,7 +40,7 @@ func TestHandlersReadMetadata(t *testing.T) {
 			}
 			return nil
 		}
-		c := understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose),
+		c := newReflected(t, 3, registerRoom, understudytest.Logger(verbose),
 			understudytest.EachReplica(func(host string) []replica.Option {
 				return []replica.Option{replica.WithIncomingMetadata("X-User"),
 					replica.WithReplicatedStreamInterceptor(func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo,
@@ -85,7 +85,7 @@ func TestForgedMetadataIsNeverRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		read := map[string]int{} // number of handler calls by user
-		c := understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose),
+		c := newReflected(t, 3, registerRoom, understudytest.Logger(verbose),
 			understudytest.ReplicaOptions(replica.WithIncomingMetadata("x-user"),
 				replica.WithReplicatedStreamInterceptor(func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo,
 					h grpc.StreamHandler) error {

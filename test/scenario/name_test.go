@@ -24,7 +24,7 @@ func namedAs(host, name string) understudytest.Option {
 func TestDuplicateNameDoesNotDisplaceLivePrimary(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose), namedAs("replica3", "replica0"))
+		c := newReflected(t, 3, registerLedger, understudytest.Logger(verbose), namedAs("replica3", "replica0"))
 		l := startLoad(t, c, 1, 10*time.Millisecond)
 		before := c.View()
 		c.AddReplica()
@@ -59,7 +59,7 @@ func TestDuplicateNameDoesNotDisplaceLivePrimary(t *testing.T) {
 func TestRestartAtTheSameAddressIsQuick(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerLedger, understudytest.Logger(verbose))
 		l := startLoad(t, c, 1, 10*time.Millisecond)
 		for i := range 3 {
 			c.Kill(i)

@@ -111,7 +111,7 @@ func newInterpreters(t *testing.T, multiplex bool, calleeOpts ...replica.Option)
 		if multiplex {
 			load = fakeload.Busy
 		}
-		return understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		return newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&interpreterDesc, register())
 			return nil
 		}, understudytest.Name(name), understudytest.Logger(verbose.With("group", name)),

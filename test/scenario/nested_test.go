@@ -272,13 +272,13 @@ func TestNestedCallToUnreachableGroupTimesOut(t *testing.T) {
 func TestNestedCallCycleIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var front *understudytest.Cluster
-		back := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		back := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			p := &forwarder{ledger: &ledger{}}
 			r.RegisterService(&counterDesc, p)
 			return p
 		}, understudytest.Logger(verbose))
 		hosts := 0
-		front = understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		front = newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			p := &forwarder{ledger: &ledger{}, other: back.Dial(fmt.Sprintf("front%d", hosts))}
 			hosts++
 			r.RegisterService(&counterDesc, p)
@@ -355,7 +355,7 @@ func (c *crossCaller) add(ctx context.Context, name string) (int64, error) {
 func TestDeadlockBetweenGroupsIsBroken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		group := func() *understudytest.Cluster {
-			return understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			return newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 				c := &crossCaller{ledger: &ledger{}}
 				r.RegisterService(&counterDesc, c)
 				return c
@@ -421,9 +421,9 @@ func (r *reader) get(ctx context.Context) int64 {
 // handler can read another group too.
 func TestHandlersReadAnotherGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		back := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+		back := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
 		hosts := 0
-		front := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		front := newReflected(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			s := &reader{&ledger{}, back.Dial(fmt.Sprintf("front%d", hosts))}
 			hosts++
 			r.RegisterService(&counterDesc, s)

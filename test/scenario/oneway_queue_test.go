@@ -36,7 +36,7 @@ type oneWayRig struct {
 }
 
 func newOneWayRig(t *testing.T, opts ...understudytest.Option) *oneWayRig {
-	c := understudytest.New(t, 3, registerLedger, append(opts, understudytest.Logger(verbose))...)
+	c := newReflected(t, 3, registerLedger, append(opts, understudytest.Logger(verbose))...)
 	return &oneWayRig{Cluster: c, t: t, conn: c.Dial("client")}
 }
 
@@ -147,6 +147,7 @@ func TestOneWayCallsExecuteOnceInOrder(t *testing.T) {
 		"two failovers": {
 			options{beforeHandler(func(string) error { time.Sleep(10 * time.Millisecond); return nil })},
 			func(r *oneWayRig) {
+				r.SetMinInSync(1)
 				r.send(100)
 				for range 2 {
 					primary := r.Primary()

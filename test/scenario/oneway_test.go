@@ -76,7 +76,7 @@ func TestOneWayCallsSurviveFailover(t *testing.T) {
 // connection is closed right afterwards.
 func TestOneWayCallsDontWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerLedger, understudytest.Logger(verbose))
 		conn := c.Dial("client")
 		if _, err := get(t.Context(), conn); err != nil { // opens the session
 			t.Fatal(err)
@@ -115,7 +115,7 @@ func (l rejectingLedger) add(ctx context.Context, name string) (int64, error) {
 // Errors that occur before the call is queued, such as a canceled context, are returned as usual.
 func TestOneWayFailuresAreCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			m := rejectingLedger{&ledger{}}
 			r.RegisterService(&counterDesc, m)
 			return m
@@ -162,9 +162,9 @@ func (f *oneWayForwarder) add(ctx context.Context, name string) (int64, error) {
 // The outbox delivers a handler's one-way call exactly once, also across a failover.
 func TestHandlersSendOneWayMessagesOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		back := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+		back := newReflected(t, 3, registerLedger, understudytest.Logger(verbose))
 		started := 0
-		front := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		front := newReflected(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			n := &oneWayForwarder{&ledger{}, back.Dial(fmt.Sprintf("front%d", started))}
 			started++
 			r.RegisterService(&counterDesc, n)

@@ -53,6 +53,7 @@ func TestHistorySurvivesFailovers(t *testing.T) {
 
 func TestNeverPrimaryWaitsForOperator(t *testing.T) {
 	runDrill(t, 3, func(t *testing.T, d drill) {
+		d.SetMinInSync(1)
 		for range 2 {
 			if p := d.Primary(); p == 1 {
 				t.Fatal("the marked replica is the primary")
@@ -95,7 +96,7 @@ func TestRestartOfWholeGroup(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				dev := tt.devBefore
-				c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose),
+				c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose),
 					understudytest.EachReplica(func(string) []replica.Option {
 						if dev {
 							return []replica.Option{replica.WithDevelopment()}

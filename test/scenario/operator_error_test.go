@@ -24,7 +24,7 @@ func (o replicaOptions) option() understudytest.Option {
 // development replica may discard.
 func TestProductionReplicaRefusesDevelopmentGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 1, registerLedger, replicaOptions{"replica0": {replica.WithDevelopment()}}.option())
+		c := newReflected(t, 1, registerLedger, replicaOptions{"replica0": {replica.WithDevelopment()}}.option())
 		c.Start(c.AddReplica())
 		time.Sleep(time.Second)
 		if inSync := c.View().InSync; len(inSync) != 1 {

@@ -81,7 +81,7 @@ func TestReplayIsBounded(t *testing.T) {
 	for k := range steps(8) {
 		synctest.Test(t, func(t *testing.T) {
 			reports := make(chan replica.Failover, 1)
-			c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+			c := newReflected(t, 2, registerHooked(func(h *hooked) {
 				h.handle = func(ctx context.Context, name string) (int64, error) {
 					time.Sleep(5 * time.Millisecond)
 					return h.ledger.add(ctx, name)
@@ -113,7 +113,7 @@ func TestPassiveBackupSurvivesFailedCheckpointTransfer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const chunks = 4
 		var broken, written atomic.Int32
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.snapshot = func() (func(io.Writer) error, error) {
 				write, err := h.ledger.Snapshot()
 				return func(w io.Writer) error {
@@ -156,7 +156,7 @@ func TestPassiveBackupRecoversFromFailedRestore(t *testing.T) {
 	for _, standby := range []replica.Standby{replica.Warm, replica.Cold} {
 		synctest.Test(t, func(t *testing.T) {
 			var fails atomic.Int32
-			c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+			c := newReflected(t, 2, registerHooked(func(h *hooked) {
 				h.restore = func(r io.Reader) error {
 					if fails.Add(-1) >= 0 {
 						_, _ = r.Read(make([]byte, 10))
@@ -293,7 +293,7 @@ var echoDesc = testservice.Describe("test.Echo", testservice.Streaming[*echoServ
 // must neither run nor block, or the backup would leave the group at every refresh.
 func TestPassiveBackupsPerformNoSideEffects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			h := &echoService{registerLedger(s)}
 			s.RegisterService(&echoDesc, h)
 			return h

@@ -46,7 +46,7 @@ func TestPoisonRequestIsAbandonedAfterThreeCrashes(t *testing.T) {
 		var died []int
 		started := 0
 		hosts := []string{"replica0", "replica1", "replica2", "replica3", "replica4", "client", "other"}
-		c = understudytest.New(t, 5, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		c = newReflected(t, 5, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			i := started
 			started++
 			d := &crashingCounter{counter: counter{count: map[string]int64{}}}
@@ -116,7 +116,7 @@ func TestPoisonRequestIsAbandonedAfterThreeCrashes(t *testing.T) {
 func TestGracefulStopsDoNotMarkRequestAsPoison(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 5, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 5, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			d := &crashingCounter{counter: counter{count: map[string]int64{}}}
 			d.beforeAdd = func(name string) {
 				if name == "slow" {

@@ -102,6 +102,7 @@ func TestPowerCutLosesNothingWithSyncJournals(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 					understudytest.Journals(disks.Sync), understudytest.Logger(verbose))
+				c.SetMinInSync(min(len(back), 2))
 				load := startCallers(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
 				for round := range 3 {
 					time.Sleep(time.Second + time.Duration(round)*137*time.Microsecond)
@@ -144,6 +145,7 @@ func TestPassiveReplicasSurvivePowerCut(t *testing.T) {
 						understudytest.Journals(disks.Sync), understudytest.Logger(verbose),
 						understudytest.ReplicaOptions(replica.WithPassive(standby),
 							replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
+					c.SetMinInSync(min(len(back), 2))
 					load := startCallers(t, 1, func(host string) *grpc.ClientConn { return c.Dial(host) })
 					for _, d := range []time.Duration{12 * time.Second, time.Second} {
 						time.Sleep(d)
@@ -288,7 +290,7 @@ func TestFailedDiskStopsOnlyItsReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		broken := fakedisk.New(disks.Sync, 0)
 		t.Cleanup(broken.Crash)
-		c := understudytest.New(t, 3, registerCounter, understudytest.Journals(disks.Sync),
+		c := newReflected(t, 3, registerCounter, understudytest.Journals(disks.Sync),
 			understudytest.Logger(verbose), understudytest.EachReplica(func(host string) []replica.Option {
 				if host != "replica0" {
 					return nil
@@ -321,7 +323,7 @@ func TestAPrimaryWithAFullDiskHandsOver(t *testing.T) {
 			t.Cleanup(d.Crash)
 			kept[fmt.Sprintf("replica%d", i)] = d
 		}
-		c := understudytest.New(t, 3, registerCounter, understudytest.Journals(disks.Sync),
+		c := newReflected(t, 3, registerCounter, understudytest.Journals(disks.Sync),
 			understudytest.Logger(verbose), understudytest.EachReplica(func(host string) []replica.Option {
 				return []replica.Option{replica.WithJournal(kept[host].Open())}
 			}))
@@ -350,7 +352,7 @@ func TestAPrimaryWithAFullDiskHandsOver(t *testing.T) {
 func TestIncompatibleVersionCannotRecoverJournal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		options := []replica.Option{replica.WithVersion("1")}
-		c := understudytest.New(t, 2, registerCounter, understudytest.Journals(disks.Sync),
+		c := newReflected(t, 2, registerCounter, understudytest.Journals(disks.Sync),
 			understudytest.Logger(verbose),
 			understudytest.EachReplica(func(string) []replica.Option { return options }))
 		conn := c.Dial("client")
@@ -385,7 +387,7 @@ func TestJournalOfAnotherReplicaIsRejected(t *testing.T) {
 				d.Crash()
 			}
 		})
-		c := understudytest.New(t, 2, registerCounter, understudytest.Journals(disks.Sync),
+		c := newReflected(t, 2, registerCounter, understudytest.Journals(disks.Sync),
 			understudytest.Logger(verbose), understudytest.EachReplica(func(host string) []replica.Option {
 				if host == "replica2" {
 					host = "replica1"
@@ -499,7 +501,7 @@ func TestRestartedReplicaCatchesUpFromLog(t *testing.T) {
 func TestReplicaWithLongJournalRejoins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 3, registerHooked(func(h *hooked) {
+		c := newReflected(t, 3, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				time.Sleep(50 * time.Millisecond)
 				return h.ledger.add(ctx, name)
@@ -566,7 +568,7 @@ func TestHungAsyncDiskFailsNoCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hanging := fakedisk.New(disks.Async, 0)
 		t.Cleanup(hanging.Crash)
-		c := understudytest.New(t, 3, registerCounter, understudytest.Journals(disks.Async),
+		c := newReflected(t, 3, registerCounter, understudytest.Journals(disks.Async),
 			understudytest.Logger(verbose), understudytest.EachReplica(func(host string) []replica.Option {
 				if host != "replica0" {
 					return nil

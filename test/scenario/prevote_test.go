@@ -85,7 +85,7 @@ func TestIsolatedBackupIsEvicted(t *testing.T) {
 				t.Parallel()
 				synctest.Test(t, func(t *testing.T) {
 					c := understudytest.New(t, tc.replicas, registerLedger, understudytest.Level(level),
-						understudytest.Logger(verbose))
+						understudytest.Logger(verbose), minInSync(min(tc.replicas-tc.isolated, 2)))
 					l := startLoad(t, c, 2, pause)
 					time.Sleep(min(5*pause, 1500*time.Millisecond))
 					replicas, left := hostNames("replica", tc.replicas), tc.replicas-tc.isolated
@@ -111,7 +111,8 @@ func TestIsolatedBackupIsEvicted(t *testing.T) {
 // instead of assuming that the group has no clients and deposing the healthy primary.
 func TestBackupsIsolatedInTwoStepsAreEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerLedger, understudytest.Logger(verbose))
+		c.SetMinInSync(1)
 		l := startLoad(t, c, 1, 50*time.Millisecond)
 		for _, other := range []string{"client0", "replica0"} {
 			time.Sleep(200 * time.Millisecond)
@@ -159,7 +160,7 @@ func TestPreVoteDelayAfterPrimaryFailure(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, tc.replicas, registerLedger, understudytest.Logger(verbose))
+				c := newReflected(t, tc.replicas, registerLedger, understudytest.Logger(verbose))
 				defer startLoad(t, c, tc.clients, time.Hour).finish()
 				time.Sleep(150 * ms)
 				for i := range tc.failed {
@@ -215,7 +216,7 @@ func TestUnwitnessedBackupWaitsForPrimaryRegistration(t *testing.T) {
 // that reach both must then report the primary as failed, so that the backup can take over.
 func TestClientsWitnessExpiredPrimaryLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+		c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
 		l := startLoad(t, c, 2, 50*time.Millisecond)
 		time.Sleep(150 * time.Millisecond)
 		c.Store().SetDown(true)
@@ -263,7 +264,7 @@ func TestNewClientConfirmsPrimaryFailure(t *testing.T) {
 	for _, crashed := range []bool{true, false} {
 		t.Run(fmt.Sprint("crashed=", crashed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+				c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
 				want, limit := "replica0", time.Second
 				if crashed {
 					want, limit = "replica1", 100*time.Millisecond

@@ -107,6 +107,7 @@ func hostOf(i int) string { return [...]string{"replica0", "replica1", "replica2
 func TestDeposedPrimaryServesNoStaleReads(t *testing.T) {
 	forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
+		c.SetMinInSync(1)
 		l := startLoad(t, c, 2, 7*time.Millisecond)
 		stop := l.startReads("reader", 3*time.Millisecond)
 		time.Sleep(50*time.Millisecond + time.Duration(k)*170*time.Microsecond)
@@ -175,7 +176,7 @@ func (s *torn) Restore(io.Reader) error { return nil }
 // A read-only method never overlaps with an ordered handler.
 func TestReadsSeeNoPartialWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			state := &torn{}
 			s.RegisterService(&counterDesc, state)
 			return state

@@ -77,7 +77,7 @@ func TestPrimaryCrashAfterRelayedCall(t *testing.T) {
 func TestRelayBatchesCallsOfManyClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const many = 100
-		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose),
+		c := newReflected(t, 3, registerLedger, understudytest.Logger(verbose),
 			understudytest.Load(fakeload.Busy))
 		l := &load{t: t, c: c}
 		for i := range many {

@@ -21,7 +21,7 @@ import (
 // to transfer to a joiner.
 func TestUnsendableErrorsDontStopJoins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				_, _ = h.ledger.add(ctx, name)
 				if err := grpc.SetHeader(ctx, metadata.MD{"Key\xff": {"x"}}); status.Code(err) != codes.Internal {
@@ -74,7 +74,7 @@ func TestTooLargeReplyIsAnError(t *testing.T) {
 func TestUnsendableMethodIsRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 2, registerLedger, log.option())
+		c := newReflected(t, 2, registerLedger, log.option())
 		conn := c.Dial("client")
 		for _, method := range []string{"Add\xff", strings.Repeat("x", 2000)} {
 			if _, err := invoke(t.Context(), conn, method, "x"); status.Code(err) != codes.Unimplemented {
@@ -96,7 +96,7 @@ func TestUnsendableMethodIsRefused(t *testing.T) {
 func TestReadEndsWithItsCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var ended []error
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.onRead = func(ctx context.Context) {
 				if at, ok := ctx.Deadline(); !ok || time.Until(at) > 20*time.Second {
 					t.Errorf("ctx.Deadline() = %v, %v; want the caller's deadline", at, ok)
@@ -133,7 +133,7 @@ func TestReadEndsWithItsCall(t *testing.T) {
 func TestSlowReadsAreLogged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.onRead = func(context.Context) { time.Sleep(4 * time.Second) }
 		}), log.option())
 		reader, writer := c.Dial("reader"), c.Dial("writer")

@@ -35,7 +35,7 @@ func TestResumedStreamIgnoresLateDuplicate(t *testing.T) {
 			}
 			return next(srv, ss)
 		}
-		c := understudytest.New(t, 1, registerSizes, understudytest.Logger(verbose),
+		c := newReflected(t, 1, registerSizes, understudytest.Logger(verbose),
 			understudytest.ServerOptions(grpc.ChainStreamInterceptor(slow)))
 		conn := c.Dial("client")
 		s := openSizesStream(t.Context(), t, conn, "Talk")

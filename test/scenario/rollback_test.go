@@ -37,6 +37,7 @@ type rollbackTest struct {
 
 func newRollbackTest(t *testing.T, opts ...understudytest.Option) *rollbackTest {
 	c := &rollbackTest{t: t}
+	opts = append([]understudytest.Option{minInSync(1)}, opts...) // the most exposed to a rollback
 	c.Cluster = understudytest.New(t, 3, registerLedger, append(opts, understudytest.Level(understudy.Stable),
 		understudytest.Logger(slog.New(slog.NewTextHandler(c, &slog.HandlerOptions{Level: slog.LevelWarn}))))...)
 	t.Cleanup(func() {

@@ -148,6 +148,7 @@ func TestPartitionsLoseNothing(t *testing.T) {
 			forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
 				c := understudytest.New(t, 3, registerLedger, understudytest.Level(level),
 					understudytest.Logger(verbose))
+				c.SetMinInSync(1)
 				l := startLoad(t, c, 2, time.Millisecond)
 				time.Sleep(20*time.Millisecond + time.Duration(k)*131*time.Microsecond)
 				if strings.HasPrefix(name, "the store") {
@@ -224,6 +225,7 @@ func TestElectionOfUnknownOutcomeIsSettled(t *testing.T) {
 func TestBackupsRestartUnderLoad(t *testing.T) {
 	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
+		c.SetMinInSync(1)
 		l := startLoad(t, c, 2, 20*time.Millisecond)
 		for range 2 {
 			for _, i := range []int{1, 2} {
@@ -340,7 +342,7 @@ func TestLargeMessagesAndStatesSurviveAFailover(t *testing.T) {
 // requests, without waiting for the primary's periodic report of what is replicated.
 func TestFullRetryBufferDrainsPromptly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerLedger, understudytest.Logger(verbose))
 		l := &load{t: t, c: c, stop: make(chan struct{})}
 		conn := c.Dial("client")
 		began := time.Now()

@@ -97,7 +97,7 @@ func withScans(t *testing.T, test func(t *testing.T, g scanGroup)) {
 			return next(srv, streamWithValue{s})
 		}
 		start := func(dial func() *grpc.ClientConn, name string) *understudytest.Cluster {
-			return understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			return newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 				r.RegisterService(&scanDesc, &scanner{dial()})
 				return nil
 			}, understudytest.Name(name), understudytest.Tables(rowTable), understudytest.Logger(verbose), withDisks,

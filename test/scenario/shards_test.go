@@ -270,7 +270,7 @@ var relayDesc = testservice.Describe("test.Relay",
 func (g *rowGroup) newRelay() *rowGroup {
 	started := 0
 	front := &rowGroup{t: g.t}
-	front.Cluster = understudytest.New(g.t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	front.Cluster = newReflected(g.t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 		r.RegisterService(&relayDesc, &relay{g.Dial(fmt.Sprint("front", started))})
 		started++
 		return nil
@@ -356,7 +356,7 @@ func TestShardsCallTheirOwnServiceOnlyOneWay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g := &rowGroup{t: t}
-		g.Cluster = understudytest.New(t, 0, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		g.Cluster = newReflected(t, 0, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&rowsDesc, &rowService{group: g})
 			r.RegisterService(&relayDesc, &relay{g.Dial("self")})
 			return nil

@@ -67,7 +67,7 @@ func TestStopCheckpointsAfterSlowTurnWithinDeadline(t *testing.T) {
 	for _, n := range []int{1, 2} {
 		synctest.Test(t, func(t *testing.T) {
 			runs := make(chan struct{}, 10)
-			c := understudytest.New(t, n, registerHooked(func(h *hooked) {
+			c := newReflected(t, n, registerHooked(func(h *hooked) {
 				h.handle = func(context.Context, string) (int64, error) {
 					runs <- struct{}{}
 					time.Sleep(3 * time.Second)

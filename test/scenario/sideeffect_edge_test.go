@@ -32,7 +32,7 @@ func slowEffect(ctx context.Context, delay time.Duration) (string, error) {
 // used to deadlock the group.
 func TestSideEffectsMayCompleteOutOfOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerHooked(func(h *hooked) {
+		c := newReflected(t, 3, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				var other string
 				var otherErr error
@@ -87,7 +87,7 @@ func TestCallCycleThroughReadOnlyMethodFailsFast(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var other [2][2]*grpc.ClientConn // connections to the other group, by group and replica
 				group := func(g int) *understudytest.Cluster {
-					return understudytest.New(t, 2, registerHooked(func(h *hooked) {
+					return newReflected(t, 2, registerHooked(func(h *hooked) {
 						h.handle = func(ctx context.Context, name string) (int64, error) {
 							conn := other[g][h.host]
 							switch name {
@@ -125,7 +125,7 @@ func TestCallCycleThroughReadOnlyMethodFailsFast(t *testing.T) {
 // freed only when that call ends.
 func TestSideEffectResultsOfOneCallAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerHooked(func(h *hooked) {
+		c := newReflected(t, 3, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				for i := 0; name == "much" && i < 600; i++ {
 					_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
@@ -158,9 +158,9 @@ func TestSideEffectResultsOfOneCallAreLimited(t *testing.T) {
 // Context cancellation and call options work on a nested call as they do in plain gRPC.
 func TestNestedCallHonorsContextAndCallOptions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		back := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+		back := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
 		var finished [3]atomic.Int64
-		front := understudytest.New(t, 3, registerHooked(func(h *hooked) {
+		front := newReflected(t, 3, registerHooked(func(h *hooked) {
 			conn := back.Dial(fmt.Sprint("front", h.host))
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				called, cancel := context.WithCancel(ctx)

@@ -165,7 +165,7 @@ func TestSideEffectResultIsSameOnEveryReplica(t *testing.T) {
 func TestSideEffectsRunConcurrently(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &shop{receipts: map[string][]string{}}
-		c := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			b := &buyer{&ledger{}, s}
 			r.RegisterService(&counterDesc, b)
 			return b
@@ -205,7 +205,7 @@ func TestOnlyPrimaryCallsExternalServer(t *testing.T) {
 		server.RegisterService(&counterDesc, s)
 		go func() { _ = server.Serve(lis) }()
 		defer server.Stop()
-		c = understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c = newReflected(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			conn, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(
 				interceptor.ExternalDialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()),
 				grpc.WithContextDialer(net.Dialer("buyer")),

@@ -102,7 +102,7 @@ func roundTrip(s grpc.ClientStream, bytes, replySize int) error {
 // but together exceeded it.
 func TestReadOnlyStreamAcceptsMixedMessageSizes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerSizes, understudytest.Logger(verbose))
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		s := openSizesStream(ctx, t, c.Dial("client"), "Watch")
@@ -120,7 +120,7 @@ func TestStreamMemoryOfIdleClientsIsFreed(t *testing.T) {
 	for _, cancels := range []bool{false, true} {
 		t.Run(fmt.Sprint("cancels ", cancels), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
+				c := newReflected(t, 3, registerSizes, understudytest.Logger(verbose))
 				for i := range 20 {
 					ctx, cancel := context.WithCancel(t.Context())
 					s := openSizesStream(ctx, t, c.Dial(fmt.Sprint("client", i)), "Talk")
@@ -162,7 +162,7 @@ func finishStream(t *testing.T, s grpc.ClientStream) {
 // the other replicas do.
 func TestBackupFreesStreamMemoryOfUnreachableClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerSizes, understudytest.Logger(verbose))
 		conn := c.Dial("client")
 		if err := do(t.Context(), conn, 0, 0); err != nil {
 			t.Fatal(err)
@@ -190,7 +190,7 @@ func TestBackupFreesStreamMemoryOfUnreachableClient(t *testing.T) {
 // before a later call needs the memory.
 func TestConsecutiveDownloadsDoNotExhaustMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerSizes, understudytest.Logger(verbose))
 		conn := c.Dial("client")
 		for range 20 {
 			s := openSizesStream(t.Context(), t, conn, "Talk")
@@ -236,7 +236,7 @@ func fillBackups(t *testing.T, c *understudytest.Cluster) {
 // for new ones.
 func TestNewPrimaryFreesExpiredRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerSizes, understudytest.Logger(verbose))
 		fillBackups(t, c)
 		c.Kill(c.Primary())
 		fresh := c.Dial("fresh")
@@ -257,7 +257,7 @@ func TestFullBackupsLoseNothing(t *testing.T) {
 	for _, bytes := range []int{50 << 10, 1 << 20} { // a single message, and a chunked one
 		t.Run(fmt.Sprint(bytes), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
+				c := newReflected(t, 3, registerSizes, understudytest.Logger(verbose))
 				fillBackups(t, c)
 				conn := c.Dial("fresh")
 				for _, size := range []int{0, bytes} {
@@ -289,7 +289,7 @@ func TestFullBackupsLoseNothing(t *testing.T) {
 // fails.
 func TestBusyStreamsDoNotFailMultiplexedCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose),
+		c := newReflected(t, 3, registerSizes, understudytest.Logger(verbose),
 			understudytest.Load(fakeload.Busy))
 		conn := c.Dial("client")
 		if err := do(t.Context(), conn, 0, 0); err != nil {

@@ -31,7 +31,7 @@ func TestSlowCallDoesNotStopConnection(t *testing.T) {
 			}
 			return next(ctx, req)
 		}
-		c := understudytest.New(t, 1, registerLedger, understudytest.Logger(verbose),
+		c := newReflected(t, 1, registerLedger, understudytest.Logger(verbose),
 			understudytest.ServerOptions(grpc.ChainUnaryInterceptor(delay)),
 			understudytest.Load(fakeload.Busy))
 		conn, slow := c.Dial("client"), make(chan error)

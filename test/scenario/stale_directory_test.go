@@ -33,7 +33,7 @@ func newRollbackCluster(
 		c.disks[i] = fakedisk.New(durability, 0)
 		t.Cleanup(func() { c.disks[i].Crash() })
 	}
-	c.Cluster = understudytest.New(t, 3, registerCounter, understudytest.Level(level), c.log.option(),
+	c.Cluster = understudytest.New(t, 3, registerCounter, understudytest.Level(level), c.log.option(), minInSync(1),
 		understudytest.EachReplica(func(host string) []replica.Option {
 			return append(slices.Clone(c.options), replica.WithJournal(c.disks[host[len(host)-1]-'0'].Open()))
 		}))

@@ -87,7 +87,7 @@ func TestNoElectionWhileStoreIsDamaged(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+				c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
 				old := c.Store().Backup()
 				c.Start(c.AddReplica())
 				c.AwaitInSync(3)
@@ -253,7 +253,7 @@ func TestDeposedPrimaryDetectsStaleStore(t *testing.T) {
 func TestNewProcessInAnEmptiedStore(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+		c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
 		l := startLoad(t, c, 1, 10*time.Millisecond)
 		time.Sleep(50 * time.Millisecond)
 		good := c.Store().Backup()
@@ -296,7 +296,7 @@ func TestReplaceGroup(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				var opts []replica.Option
-				c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose),
+				c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose),
 					understudytest.EachReplica(func(string) []replica.Option { return opts }))
 				conn := c.Dial("client")
 				for i := range 3 {

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/understudytest"
 )
 
 // A replica that starts while the group's record is incomplete reports the problem and waits. It
@@ -15,7 +14,7 @@ func TestStartWaitsWhileStoreIsDamaged(t *testing.T) {
 	for _, key := range []string{"id", "primary", "insync"} {
 		t.Run(key, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, 3, registerLedger)
+				c := newReflected(t, 3, registerLedger)
 				c.Kill(2)
 				c.AwaitInSync(2)
 				whole := c.Store().Backup()

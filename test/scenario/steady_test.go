@@ -56,7 +56,7 @@ func TestSteadyPrimaryEvictsOnTime(t *testing.T) {
 	} {
 		for offset := time.Duration(0); offset < 2*time.Second; offset += 310 * time.Millisecond {
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+				c := newReflected(t, 3, registerLedger, understudytest.Logger(verbose))
 				time.Sleep(3*time.Second + offset)
 				tc.fail(c)
 				time.Sleep(tc.limit)

@@ -92,7 +92,7 @@ func healLink(c *understudytest.Cluster, a, b string) {
 func TestBootstrapTransactionCommitsLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var once sync.Once
-		c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose),
+		c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose),
 			hookStore(func(_ string, s *hookedStore) {
 				s.create = func(ctx context.Context, g election.Group, self election.Registration) (uint64, error) {
 					once.Do(func() { time.AfterFunc(5*time.Millisecond, s.Election.(*memory.Client).HoldNext()) })
@@ -155,6 +155,7 @@ func TestJoinerIsAddedBeforeElection(t *testing.T) {
 					}
 				}
 			}))
+		c.SetMinInSync(1)
 		witnesses := dialWitnesses(t, c, 1)
 		c.Start(c.AddReplica())
 		<-adding
@@ -278,7 +279,7 @@ func TestJoinerStaysConnectedWhileAddInSyncIsRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		tries := map[election.Member]int{}
-		c := understudytest.New(t, 1, registerRoom, understudytest.Logger(verbose),
+		c := newReflected(t, 1, registerRoom, understudytest.Logger(verbose),
 			hookStore(func(_ string, s *hookedStore) {
 				s.add = func(ctx context.Context, epoch uint64, m election.Member) error {
 					mu.Lock()
@@ -312,7 +313,7 @@ func TestJoinerStaysConnectedWhileAddInSyncIsRetried(t *testing.T) {
 func TestFullStoreIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var full atomic.Bool
-		c := understudytest.New(t, 2, registerLedger, hookStore(func(_ string, s *hookedStore) {
+		c := newReflected(t, 2, registerLedger, hookStore(func(_ string, s *hookedStore) {
 			s.elect = func(ctx context.Context, self election.Registration, seen uint64) (uint64, error) {
 				if full.Load() {
 					return 0, errors.New("the store is full")

@@ -57,7 +57,7 @@ func disconnectClient(c *understudytest.Cluster, replicas ...string) (reconnect 
 // caller leave, and the client receives Canceled when it reconnects.
 func TestStreamIsCanceledAfterLongDisconnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerRoom, understudytest.Logger(verbose))
 		stream := startChat(t, c)
 		reconnect := disconnectClient(c, "replica0", "replica1", "replica2")
 		time.Sleep(10 * time.Second)
@@ -77,7 +77,7 @@ func TestStreamIsCanceledAfterLongDisconnect(t *testing.T) {
 // A client that could reach only the failed primary gets a grace period to reach the new one.
 func TestStreamSurvivesLateReconnectToNewPrimary(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerRoom, understudytest.Logger(verbose))
 		stream := startChat(t, c)
 		reconnect := disconnectClient(c, "replica1", "replica2")
 		time.Sleep(10 * time.Second)
@@ -97,7 +97,7 @@ func TestStreamSurvivesLateReconnectToNewPrimary(t *testing.T) {
 // A stream is aborted even if the client's connection is never closed, as when its machine fails.
 func TestStreamOfHalfOpenClientIsAborted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose))
+		c := newReflected(t, 3, registerRoom, understudytest.Logger(verbose))
 		startChat(t, c)
 		for i := range 3 {
 			c.Network().HalfOpen("client0", fmt.Sprint("replica", i))
@@ -115,7 +115,7 @@ func TestStreamOfHalfOpenClientIsAborted(t *testing.T) {
 // none of its messages were executed.
 func TestStreamsWaitForEnoughReplicas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose),
+		c := newReflected(t, 3, registerRoom, understudytest.Logger(verbose),
 			understudytest.ReplicaOptions(replica.WithMinInSync(2)))
 		stream := startChat(t, c)
 		c.Kill(1)

@@ -16,7 +16,7 @@ import (
 func TestStreamOutputIsAcceptedPromptlyAfterIdlePeriod(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose),
+		c := newReflected(t, 3, registerRoom, understudytest.Logger(verbose),
 			understudytest.Clocks(func(host string) func() time.Duration {
 				elapsed, rate := clock.Monotonic(), 1.0
 				if host == "client0" {

@@ -218,6 +218,7 @@ func TestStreamsSurvivePrimaryCrashAtEveryMessage(t *testing.T) {
 func TestJoinersTakeOverOpenStreams(t *testing.T) {
 	forEachLevel(t, 12, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 2, registerRoom, understudytest.Level(level), understudytest.Logger(verbose))
+		c.SetMinInSync(1)
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
 		stream, err := openStream(ctx, c.Dial("client"), "Talk")
@@ -299,6 +300,7 @@ func TestJoinAbortsNonResumableStreams(t *testing.T) {
 func TestReadOnlyStreamResumesAfterLastMessage(t *testing.T) {
 	forEachLevel(t, 12, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerRoom, understudytest.Level(level), understudytest.Logger(verbose))
+		c.SetMinInSync(1)
 		conn := c.Dial("client")
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()

@@ -20,7 +20,7 @@ func TestUnresponsivePrimaryIsReplacedAfterStoreOutage(t *testing.T) {
 		t.Run(fmt.Sprint(k), func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+				c := newReflected(t, 3, registerLedger, understudytest.Logger(verbose))
 				l := startLoad(t, c, 1, 20*time.Millisecond)
 				time.Sleep(50 * time.Millisecond)
 				c.Store().SetDown(true)

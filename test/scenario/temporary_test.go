@@ -480,7 +480,7 @@ func TestRerunDoesNotRepeatTheSideEffectOfACallee(t *testing.T) {
 func TestSideEffectOfAKeylessCallKeepsItsKeyAfterARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p provider
-		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&interpreterDesc, payThenCheck(&p, new(outage)))
 			return nil
 		}, understudytest.Tables(words), understudytest.Logger(verbose), withDisks,

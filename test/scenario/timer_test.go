@@ -101,7 +101,7 @@ func TestTimersFireOnce(t *testing.T) {
 // A replica that joins after some timers have fired executes later timers like the other replicas.
 func TestJoinerFiresSameTimersAsPeers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
 			r.RegisterService(&counterDesc, a)
 			return a
@@ -154,7 +154,7 @@ func (a *effectAlarm) add(ctx context.Context, name string) (int64, error) {
 // would have to rejoin.
 func TestHandoverWaitsForTimerHandler(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &effectAlarm{&alarm{&ledger{}}}
 			r.RegisterService(&counterDesc, a)
 			return a
@@ -180,7 +180,7 @@ func TestHandoverWaitsForTimerHandler(t *testing.T) {
 // Timers do not fire while the group is below MinInSync.
 func TestTimersWaitForReplicas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
 			r.RegisterService(&counterDesc, a)
 			return a
@@ -206,7 +206,7 @@ func TestTimersWaitForReplicas(t *testing.T) {
 // Schedule rejects read-only and unknown methods, and calls from outside a handler.
 func TestScheduleRejectsInvalidCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			s := &methodScheduler{&ledger{}}
 			r.RegisterService(&counterDesc, s)
 			return s

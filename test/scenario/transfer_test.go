@@ -153,7 +153,7 @@ func TestJoinFinishesUnderLoad(t *testing.T) {
 func TestSpoolErrorNamesDirectoryAndSize(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		c := understudytest.New(t, 1, registerDelayed(t, func(int) delays { return delays{restore: time.Second} }),
+		c := newReflected(t, 1, registerDelayed(t, func(int) delays { return delays{restore: time.Second} }),
 			understudytest.ReplicaOptions(smallMemory, replica.WithSpoolDir(dir)))
 		c.Start(c.AddReplica())
 		if err := os.Remove(dir); err != nil {
@@ -171,7 +171,7 @@ func TestPrimaryThrottlesForJoiner(t *testing.T) {
 	for handle, joins := range map[time.Duration]bool{50 * time.Millisecond: true, 200 * time.Millisecond: false} {
 		synctest.Test(t, func(t *testing.T) {
 			log := &logRecorder{}
-			c := understudytest.New(t, 1, registerDelayed(t, func(host int) delays {
+			c := newReflected(t, 1, registerDelayed(t, func(host int) delays {
 				return delays{handle: []time.Duration{50 * time.Millisecond, handle}[host], restore: 3 * time.Second}
 			}), log.option())
 			l := startLoad(t, c, 2, 0)
@@ -195,7 +195,7 @@ func TestPrimaryThrottlesForJoiner(t *testing.T) {
 func TestPrimaryThrottlesForSlowLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 1, registerDelayed(t, func(int) delays { return delays{restore: time.Minute} }),
+		c := newReflected(t, 1, registerDelayed(t, func(int) delays { return delays{restore: time.Minute} }),
 			log.option(), understudytest.ReplicaOptions(smallMemory))
 		c.Start(c.AddReplica())
 		time.Sleep(time.Second)
@@ -240,7 +240,7 @@ func TestBackupsTakeTurnsAtSlowCheckpoints(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			log := &logRecorder{}
-			c := understudytest.New(t, 3, registerDelayed(t, func(host int) delays {
+			c := newReflected(t, 3, registerDelayed(t, func(host int) delays {
 				return []delays{{}, d, d}[host]
 			}), option, log.option())
 			l := startLoad(t, c, 1, 500*time.Millisecond)
@@ -269,7 +269,7 @@ func TestSlowCheckpointDoesNotEvictLastBackup(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			log := &logRecorder{}
 			var slow atomic.Bool
-			c := understudytest.New(t, 2, registerDelayed(t, func(host int) delays {
+			c := newReflected(t, 2, registerDelayed(t, func(host int) delays {
 				if host == 1 && slow.Load() {
 					return d
 				}
@@ -294,7 +294,7 @@ func TestSlowCheckpointDoesNotEvictLastBackup(t *testing.T) {
 func TestBackupWithLongHandlerIsNotEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 2, registerDelayed(t, func(host int) delays {
+		c := newReflected(t, 2, registerDelayed(t, func(host int) delays {
 			return delays{handle: time.Duration(6+3*host) * time.Second}
 		}), log.option())
 		l := startLoad(t, c, 1, 0)
@@ -307,7 +307,7 @@ func TestBackupWithLongHandlerIsNotEvicted(t *testing.T) {
 func TestStateComparisonWaitsForSlowSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := &logRecorder{}
-		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
+		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.handle = func(context.Context, string) (int64, error) { return int64(h.host), nil }
 			h.snapshot = func() (func(io.Writer) error, error) {
 				time.Sleep(12 * time.Second)
@@ -329,7 +329,7 @@ func TestSlowReplayOfOldEntriesIsNotInterrupted(t *testing.T) {
 		var slowEntries atomic.Int32
 		slowEntries.Store(100)
 		log := &logRecorder{}
-		c := understudytest.New(t, 3, registerDelayed(t, func(host int) delays {
+		c := newReflected(t, 3, registerDelayed(t, func(host int) delays {
 			if host == 3 && slowEntries.Add(-1) >= 0 { // the fourth process
 				return delays{handle: 150 * time.Millisecond}
 			}

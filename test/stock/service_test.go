@@ -166,10 +166,11 @@ func run(t *testing.T, f func(*testing.T)) {
 	synctest.Test(t, f)
 }
 
-// newLedgers starts three replicas that accept stock clients. Replica 0 is the primary.
+// newLedgers starts three replicas that accept stock clients. Replica 0 is the primary. The
+// group's level is Reflected, so that only the forwarding rules protect the calls.
 func newLedgers(t *testing.T, opts ...understudytest.Option) *understudytest.Cluster {
 	return understudytest.New(t, 3, registerLedger, append([]understudytest.Option{
-		understudytest.ReplicaOptions(replica.WithStockClients(userOf)),
+		understudytest.Level(understudy.Reflected), understudytest.ReplicaOptions(replica.WithStockClients(userOf)),
 		understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary),
 			grpc.ChainStreamInterceptor(authenticateStream)),
 	}, opts...)...)

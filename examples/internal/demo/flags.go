@@ -134,7 +134,8 @@ func (c *ReplicaConfig) Check() error {
 }
 
 func levelVar(f *flag.FlagSet, level *understudy.Level) {
-	f.Func("level", "the group's `level`: reflected, direct or stable (default reflected)", func(s string) (err error) {
+	*level = understudy.Stable
+	f.Func("level", "the group's `level`: reflected, direct or stable (default stable)", func(s string) (err error) {
 		*level, err = understudy.ParseLevel(s)
 		return err
 	})

@@ -27,8 +27,8 @@ func TestFlags(t *testing.T) {
 		wantErr string // substring of the expected error output
 	}{
 		{parse: run,
-			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3},
-				callers: 16}},
+			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
+				Level: understudy.Stable}, callers: 16}},
 		{parse: run, args: "--duration 1m --kill-every 1500ms --callers 4 --level direct --replicas 5 --etcd " +
 			"10.0.0.1:2379,etcd:2379 --no-kill --logs /tmp",
 			want: runConfig{Config: demo.Config{Duration: time.Minute, KillEvery: 1500 * time.Millisecond,
@@ -42,16 +42,16 @@ func TestFlags(t *testing.T) {
 				NoKill: true}, callers: 16}},
 		{parse: run, args: "--scenario handover",
 			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
-				Scenario: "handover"}, callers: 16}},
+				Level: understudy.Stable, Scenario: "handover"}, callers: 16}},
 		{parse: run, args: "--metrics 127.0.0.1:9464",
-			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3},
-				callers: 16, metrics: "127.0.0.1:9464"}},
+			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
+				Level: understudy.Stable}, callers: 16, metrics: "127.0.0.1:9464"}},
 		{parse: run, args: "--metrics :0", wantErr: `":0" is not a host:port with a port`},
 		{parse: run, args: "--metrics 9464", wantErr: `"9464" is not a host:port with a port`},
 		{parse: run, args: "--scenario flood", wantErr: `unknown --scenario "flood"`},
 		{parse: run, args: "--mode mixed",
 			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
-				Mode: "mixed"}, callers: 16}},
+				Level: understudy.Stable, Mode: "mixed"}, callers: 16}},
 		{parse: run, args: "--mode warm", wantErr: `unknown --mode "warm"`},
 		{parse: run, args: "--replicas 1", wantErr: "--no-kill"},
 		{parse: run, args: "--replicas 0 --no-kill", wantErr: "--replicas must be from 1 to 26"},
@@ -67,7 +67,7 @@ func TestFlags(t *testing.T) {
 		{parse: run, args: "--no-kill replica", wantErr: `unexpected argument "replica"`},
 		{parse: replica, args: "--name a",
 			want: replicaConfig{listen: "127.0.0.1:0", ReplicaConfig: demo.ReplicaConfig{
-				Name: "a", Peers: "127.0.0.1:0",
+				Name: "a", Peers: "127.0.0.1:0", Level: understudy.Stable,
 				ProcessConfig: demo.ProcessConfig{Etcd: "127.0.0.1:2379", Group: "greeter"}}}},
 		{parse: replica, args: "--name b --listen :50051 --peers 10.0.0.1:50052 --etcd h:1 --group g --level stable " +
 			"--verbose --control",

@@ -393,7 +393,7 @@ type HandoverRequest struct {
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The successor's name. If empty, the backup that has executed the most entries is chosen.
 	To string `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
-	// If set, raises the group's level from the next epoch on.
+	// If set, changes the group's level from the next epoch on.
 	Level Level `protobuf:"varint,3,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
 	// If set, activates this protocol version from the next epoch on. It must be the active version
 	// plus one, and all replicas and clients must support it.

@@ -311,7 +311,6 @@ type ReplicateHello struct {
 	Joining bool `protobuf:"varint,5,opt,name=joining,proto3" json:"joining,omitempty"`
 	// The backup's service version and the versions compatible with it, separated by commas.
 	Versions string `protobuf:"bytes,6,opt,name=versions,proto3" json:"versions,omitempty"`
-	Level    Level  `protobuf:"varint,7,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
 	// The backup supports this protocol version and the previous one. One of them must be active.
 	Protocol     uint32        `protobuf:"varint,8,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
@@ -403,13 +402,6 @@ func (x *ReplicateHello) GetVersions() string {
 		return x.Versions
 	}
 	return ""
-}
-
-func (x *ReplicateHello) GetLevel() Level {
-	if x != nil {
-		return x.Level
-	}
-	return Level_LEVEL_UNSPECIFIED
 }
 
 func (x *ReplicateHello) GetProtocol() uint32 {
@@ -3449,15 +3441,14 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0fblocked_clients\x18! \x01(\rR\x0eblockedClients\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\"\xb0\x04\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\"\x8a\x04\n" +
 	"\x0eReplicateHello\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12\x18\n" +
 	"\ajoining\x18\x05 \x01(\bR\ajoining\x12\x1a\n" +
-	"\bversions\x18\x06 \x01(\tR\bversions\x12*\n" +
-	"\x05level\x18\a \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x12\x1a\n" +
+	"\bversions\x18\x06 \x01(\tR\bversions\x12\x1a\n" +
 	"\bprotocol\x18\b \x01(\rR\bprotocol\x12@\n" +
 	"\rstore_version\x18\n" +
 	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12\x1f\n" +
@@ -3469,7 +3460,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"process_id\x18\t \x01(\x06R\tprocessId\x126\n" +
 	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12\x12\n" +
 	"\x04wall\x18\x0f \x01(\x03R\x04wall\x12\x1a\n" +
-	"\bstanding\x18\x10 \x01(\rR\bstanding\"\xd9\a\n" +
+	"\bstanding\x18\x10 \x01(\rR\bstandingJ\x04\b\a\x10\b\"\xd9\a\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -3798,106 +3789,104 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*SessionState)(nil),              // 32: understudy.v1.SessionState
 	(*LoggedReply)(nil),               // 33: understudy.v1.LoggedReply
 	(*Acknowledgement)(nil),           // 34: understudy.v1.Acknowledgement
-	(Level)(0),                        // 35: understudy.v1.Level
-	(*StoreVersion)(nil),              // 36: understudy.v1.StoreVersion
-	(*MethodOptions)(nil),             // 37: understudy.v1.MethodOptions
-	(*EpochStart)(nil),                // 38: understudy.v1.EpochStart
-	(*Run)(nil),                       // 39: understudy.v1.Run
-	(*OpenStreams)(nil),               // 40: understudy.v1.OpenStreams
-	(*Timeline)(nil),                  // 41: understudy.v1.Timeline
-	(*MetadataEntry)(nil),             // 42: understudy.v1.MetadataEntry
-	(*CallerUpdate)(nil),              // 43: understudy.v1.CallerUpdate
-	(*Slot)(nil),                      // 44: understudy.v1.Slot
-	(*NewEpoch)(nil),                  // 45: understudy.v1.NewEpoch
-	(*Start)(nil),                     // 46: understudy.v1.Start
-	(*ExpiredSession)(nil),            // 47: understudy.v1.ExpiredSession
-	(StreamMessageType)(0),            // 48: understudy.v1.StreamMessageType
-	(*RequestComparisonRequest)(nil),  // 49: understudy.v1.RequestComparisonRequest
-	(*HashStateRequest)(nil),          // 50: understudy.v1.HashStateRequest
-	(*RequestComparisonResponse)(nil), // 51: understudy.v1.RequestComparisonResponse
-	(*HashStateResponse)(nil),         // 52: understudy.v1.HashStateResponse
+	(*StoreVersion)(nil),              // 35: understudy.v1.StoreVersion
+	(*MethodOptions)(nil),             // 36: understudy.v1.MethodOptions
+	(*EpochStart)(nil),                // 37: understudy.v1.EpochStart
+	(*Run)(nil),                       // 38: understudy.v1.Run
+	(*OpenStreams)(nil),               // 39: understudy.v1.OpenStreams
+	(*Timeline)(nil),                  // 40: understudy.v1.Timeline
+	(*MetadataEntry)(nil),             // 41: understudy.v1.MetadataEntry
+	(*CallerUpdate)(nil),              // 42: understudy.v1.CallerUpdate
+	(*Slot)(nil),                      // 43: understudy.v1.Slot
+	(*NewEpoch)(nil),                  // 44: understudy.v1.NewEpoch
+	(*Start)(nil),                     // 45: understudy.v1.Start
+	(*ExpiredSession)(nil),            // 46: understudy.v1.ExpiredSession
+	(StreamMessageType)(0),            // 47: understudy.v1.StreamMessageType
+	(*RequestComparisonRequest)(nil),  // 48: understudy.v1.RequestComparisonRequest
+	(*HashStateRequest)(nil),          // 49: understudy.v1.HashStateRequest
+	(*RequestComparisonResponse)(nil), // 50: understudy.v1.RequestComparisonResponse
+	(*HashStateResponse)(nil),         // 51: understudy.v1.HashStateResponse
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
 	34, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
-	35, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
-	36, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	37, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
-	7,  // 6: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	38, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	39, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
-	8,  // 9: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
-	6,  // 10: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	40, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
-	4,  // 12: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
-	41, // 13: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
-	5,  // 14: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	36, // 15: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	37, // 16: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
-	42, // 17: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	42, // 18: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	43, // 19: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
-	10, // 20: understudy.v1.EffectResult.shard:type_name -> understudy.v1.ShardUpdate
-	44, // 21: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
-	11, // 22: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
-	28, // 23: understudy.v1.SlotData.timers:type_name -> understudy.v1.Timer
-	27, // 24: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	44, // 25: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
-	33, // 26: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	28, // 27: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
-	28, // 28: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
-	45, // 29: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	36, // 30: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	46, // 31: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	39, // 32: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	36, // 33: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	18, // 34: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	8,  // 35: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	36, // 36: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	36, // 37: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	46, // 38: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
-	32, // 39: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
-	33, // 40: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
-	29, // 41: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
-	43, // 42: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
-	28, // 43: understudy.v1.CheckpointHeader.timers:type_name -> understudy.v1.Timer
-	36, // 44: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
-	14, // 45: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
-	37, // 46: understudy.v1.CheckpointHeader.methods:type_name -> understudy.v1.MethodOptions
-	27, // 47: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	12, // 48: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
-	47, // 49: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
-	30, // 50: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	42, // 51: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	42, // 52: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	42, // 53: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	33, // 54: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	48, // 55: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	42, // 56: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	42, // 57: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	42, // 58: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 59: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	15, // 60: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	17, // 61: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	20, // 62: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	22, // 63: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	23, // 64: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	49, // 65: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
-	50, // 66: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
-	3,  // 67: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	16, // 68: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	19, // 69: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	21, // 70: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	25, // 71: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	24, // 72: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	51, // 73: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
-	52, // 74: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
-	67, // [67:75] is the sub-list for method output_type
-	59, // [59:67] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	35, // 3: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 4: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
+	7,  // 5: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
+	37, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	38, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	8,  // 8: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
+	6,  // 9: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
+	39, // 10: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	4,  // 11: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
+	40, // 12: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
+	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
+	35, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	41, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	41, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	42, // 18: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
+	10, // 19: understudy.v1.EffectResult.shard:type_name -> understudy.v1.ShardUpdate
+	43, // 20: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
+	11, // 21: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
+	28, // 22: understudy.v1.SlotData.timers:type_name -> understudy.v1.Timer
+	27, // 23: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	43, // 24: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
+	33, // 25: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	28, // 26: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
+	28, // 27: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
+	44, // 28: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	35, // 29: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	45, // 30: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	38, // 31: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	35, // 32: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	18, // 33: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	8,  // 34: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	35, // 35: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 36: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	45, // 37: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
+	32, // 38: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
+	33, // 39: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
+	29, // 40: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
+	42, // 41: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
+	28, // 42: understudy.v1.CheckpointHeader.timers:type_name -> understudy.v1.Timer
+	35, // 43: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
+	14, // 44: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
+	36, // 45: understudy.v1.CheckpointHeader.methods:type_name -> understudy.v1.MethodOptions
+	27, // 46: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	12, // 47: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
+	46, // 48: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
+	30, // 49: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	41, // 50: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	41, // 51: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	41, // 52: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	33, // 53: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	47, // 54: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	41, // 55: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	41, // 56: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	41, // 57: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 58: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	15, // 59: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	17, // 60: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	20, // 61: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	22, // 62: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	23, // 63: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	48, // 64: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
+	49, // 65: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
+	3,  // 66: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	16, // 67: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	19, // 68: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	21, // 69: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	25, // 70: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	24, // 71: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	50, // 72: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
+	51, // 73: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
+	66, // [66:74] is the sub-list for method output_type
+	58, // [58:66] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }

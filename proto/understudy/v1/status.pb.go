@@ -66,6 +66,7 @@ type ReplicaStatus struct {
 	Certificate     *CertificateStatus     `protobuf:"bytes,50,opt,name=certificate,proto3" json:"certificate,omitempty"`
 	Slow            []*SlowMember          `protobuf:"bytes,51,rep,name=slow,proto3" json:"slow,omitempty"`
 	Unreachable     string                 `protobuf:"bytes,52,opt,name=unreachable,proto3" json:"unreachable,omitempty"`
+	Risks           []string               `protobuf:"bytes,60,rep,name=risks,proto3" json:"risks,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -378,6 +379,13 @@ func (x *ReplicaStatus) GetUnreachable() string {
 		return x.Unreachable
 	}
 	return ""
+}
+
+func (x *ReplicaStatus) GetRisks() []string {
+	if x != nil {
+		return x.Risks
+	}
+	return nil
 }
 
 type CertificateStatus struct {
@@ -1529,7 +1537,7 @@ var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xdb\f\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf1\f\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1576,7 +1584,8 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\x05shard\x18( \x01(\v2\x1a.understudy.v1.ShardStatusR\x05shard\x12B\n" +
 	"\vcertificate\x182 \x01(\v2 .understudy.v1.CertificateStatusR\vcertificate\x12-\n" +
 	"\x04slow\x183 \x03(\v2\x19.understudy.v1.SlowMemberR\x04slow\x12 \n" +
-	"\vunreachable\x184 \x01(\tR\vunreachable\"h\n" +
+	"\vunreachable\x184 \x01(\tR\vunreachable\x12\x14\n" +
+	"\x05risks\x18< \x03(\tR\x05risks\"h\n" +
 	"\x11CertificateStatus\x127\n" +
 	"\tnot_after\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\bnotAfter\x12\x1a\n" +
 	"\bexpiring\x18\x02 \x01(\bR\bexpiring\"k\n" +

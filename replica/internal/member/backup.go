@@ -290,7 +290,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		ch.Changes = started
 		bk.start, bk.replaysEarly = s, false
 		bk.m.dropSuperseded(bk.history())
-		bk.m.raiseLevel(understudy.Level(s.GetLevel()) - 1) // adopt the primary's level without waiting for etcd
+		bk.m.setLevel(understudy.Level(s.GetLevel()) - 1) // adopt the primary's level without waiting for etcd
 		bk.m.raiseProtocol(s.GetProtocol())
 		bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
 		bk.attachAll()

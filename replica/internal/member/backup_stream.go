@@ -92,8 +92,6 @@ func (m *Member) AcceptBackup(
 		return nil, status.Error(codes.Unavailable, ErrDeposed.Error())
 	case !hello.GetJoining() && (!member || epoch < pr.Epoch), p != nil && p.IsRevoked():
 		return nil, errEvicted
-	case hello.GetJoining() && (hello.GetLevel() < 1 || hello.GetLevel() > pb.Level(m.level()+1)):
-		return nil, status.Errorf(codes.FailedPrecondition, "understudy: the group's level is %v", m.level())
 	case hello.GetJoining() && !VersionsCompatible(hello.GetVersions(), m.Versions):
 		return nil, status.Errorf(codes.FailedPrecondition, "understudy: the group's version is now one of %q",
 			m.Versions)

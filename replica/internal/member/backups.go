@@ -3,6 +3,7 @@ package member
 import (
 	"log/slog"
 	"slices"
+	"time"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -28,8 +29,10 @@ type Backups struct {
 	relayPending bool // RelayDue was signalled since the last SendNull
 	flushPending bool // the next SendNull must flush the journal
 
-	unprotected bool   // the loss of the last backup was logged
-	lastLoss    string // why the most recent backup was lost
+	aloneSince  time.Duration // the run time since which the group has run with one copy, or 0
+	warnedAlone bool          // running with one copy was logged
+	unprotected bool          // the loss of the last backup was logged
+	lastLoss    string        // why the most recent backup was lost
 }
 
 // streamOf returns the stream of p, or nil. p may be nil.

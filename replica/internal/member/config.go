@@ -29,12 +29,10 @@ import (
 // Config is the immutable configuration of a Member.
 type Config struct {
 	Self            election.Member
-	ProcessID       uint64           // shared by all incarnations of this process
-	PeerAddr        string           // address that other replicas dial
-	Level           understudy.Level // requested level; the group's may be higher
-	Versions        string           // service versions; see election.Replica
-	Build           uint64           // identifies the binary; 0 if unknown
-	MinInSync       int
+	ProcessID       uint64                     // shared by all incarnations of this process
+	PeerAddr        string                     // address that other replicas dial
+	Versions        string                     // service versions; see election.Replica
+	Build           uint64                     // identifies the binary; 0 if unknown
 	MaxRequest      int                        // the server's request size limit in bytes; 0 if unknown
 	Metadata        []string                   // keys that handlers may read
 	CheckCompatible func(election.State) error // returns an error if this replica cannot join the group
@@ -94,11 +92,12 @@ type common struct {
 	ctx context.Context // ends with the incarnation
 	end context.CancelCauseFunc
 
-	raisedLevel    atomic.Int32 // the group's level if it is above Config.Level, otherwise 0
+	groupLevel     atomic.Int32
 	activeProtocol atomic.Uint32
 	failureTimeout atomic.Int64 // the group's, in nanoseconds; 0 until it is known
 
-	run runClock // guarded by the member's mu
+	minInSync int      // the group's floor, or 0 until it is known; guarded by the member's mu
+	run       runClock // guarded by the member's mu
 
 	replay    verify.Replay // guarded by the member's mu
 	recovered atomic.Uint64 // the last entry that came from a journal
@@ -114,10 +113,8 @@ func (cm *common) logThrottled(level slog.Level, msg string, args ...any) {
 	cm.Log.RateLimited(cm.Clock(), level, msg, args...)
 }
 
-// level returns the group's level. It can only increase, and only between epochs.
-func (cm *common) level() understudy.Level {
-	return max(cm.Level, understudy.Level(cm.raisedLevel.Load()))
-}
+// level returns the group's level. It changes only with a handover.
+func (cm *common) level() understudy.Level { return understudy.Level(cm.groupLevel.Load()) }
 
 // protocol returns the active protocol version. It can only increase, and only between epochs. A
 // feature must not be used before the version that introduces it is active.
@@ -134,8 +131,9 @@ func (cm *common) applyGroupRecord(g election.Group) {
 		return
 	}
 	if l, err := understudy.ParseLevel(g.Level); err == nil {
-		cm.raiseLevel(l)
+		cm.setLevel(l)
 	}
+	cm.minInSync = g.Floor()
 	cm.raiseProtocol(g.Protocol)
 	cm.failureTimeout.Store(int64(g.FailureTimeout))
 }
@@ -157,9 +155,9 @@ func (cm *common) CheckProtocol(subject string, newest uint32) error {
 			wire.DescribeUnsupported(newest, cm.protocol()))}
 }
 
-func (cm *common) raiseLevel(l understudy.Level) {
-	if l > cm.level() && l <= understudy.Stable {
-		cm.raisedLevel.Store(int32(l))
+func (cm *common) setLevel(l understudy.Level) {
+	if l >= understudy.Reflected && l <= understudy.Stable {
+		cm.groupLevel.Store(int32(l))
 	}
 }
 

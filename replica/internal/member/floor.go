@@ -11,7 +11,7 @@ import (
 
 // floor returns the minimum size of the in-sync set.
 func (m *Member) floor() membership.Floor {
-	return membership.Floor{MinInSync: m.MinInSync, Stopping: m.stopping}
+	return membership.Floor{MinInSync: m.minInSync, Stopping: m.stopping}
 }
 
 func (m *Member) markStopping() {
@@ -19,15 +19,27 @@ func (m *Member) markStopping() {
 	m.notify(changes{state: true})
 }
 
-// AwaitHigherFloor waits until a graceful stop has raised the floor above the one that the latest
-// CheckMembers applied, or until ctx ends. Its evictions must then be reconsidered.
+// HasHigherFloor reports whether the floor has risen above the one that the latest CheckMembers
+// applied. Its evictions must then be reconsidered.
+func (b *Backups) HasHigherFloor() bool {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	return b.hasHigherFloor()
+}
+
+func (b *Backups) hasHigherFloor() bool { return b.m.floor().Size() > b.appliedFloor }
+
+// AwaitHigherFloor waits until HasHigherFloor is true, or until ctx ends.
 func (b *Backups) AwaitHigherFloor(ctx context.Context) {
 	b.m.mu.Lock()
 	defer b.m.mu.Unlock()
-	_ = b.m.await(ctx, func() bool { return b.m.floor().Size() > b.appliedFloor })
+	_ = b.m.await(ctx, b.hasHigherFloor)
 }
 
 func (b *Backups) belowFloor() bool { return b.tracker.IsBelow(b.m.floor()) }
+
+// hasOneCopy reports whether the primary accepts writes although no backup receives them.
+func (b *Backups) hasOneCopy() bool { return b.tracker.Available() == 1 && !b.belowFloor() }
 
 // floorAllows reports whether MinInSync permits a reply that depends on the entries up to k.
 func (b *Backups) floorAllows(k orderstate.OrderNum, stable bool) bool {
@@ -39,7 +51,7 @@ func (b *Backups) floorError() error {
 	if !b.tracker.MustRefuseCalls(b.m.floor()) {
 		return nil
 	}
-	err := errMinInSync(b.tracker.Available(), b.m.MinInSync)
+	err := errMinInSync(b.tracker.Available(), b.m.minInSync)
 	if b.tracker.HasUnknownLog() {
 		return err // not a definite "not executed": the failed member's log may hold an earlier attempt of the call
 	}
@@ -76,7 +88,7 @@ func (b *Backups) checkOpen() error {
 		return errJournalFailed
 	}
 	if b.tracker.MustRefuseSessions(b.m.floor()) {
-		return errMinInSync(b.tracker.Available(), b.m.MinInSync)
+		return errMinInSync(b.tracker.Available(), b.m.minInSync)
 	}
 	return nil
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // A backup must start acknowledging to clients at Stable without waiting for an update from etcd.
-func TestBackupLearnsRaisedLevelFromPrimary(t *testing.T) {
+func TestBackupLearnsLevelFromPrimary(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
 	for _, tt := range []struct {
@@ -17,6 +17,7 @@ func TestBackupLearnsRaisedLevelFromPrimary(t *testing.T) {
 	}{
 		{pb.Level_LEVEL_DIRECT, understudy.Direct}, {pb.Level_LEVEL_UNSPECIFIED, understudy.Direct},
 		{pb.Level_LEVEL_STABLE, understudy.Stable}, {99, understudy.Stable},
+		{pb.Level_LEVEL_REFLECTED, understudy.Reflected},
 	} {
 		err := m.backup().handleResponse(m.upstream, &pb.ReplicateResponse{
 			EpochStart: &pb.EpochStart{Epoch: 1, FirstOrderNum: 1, Level: tt.sent},

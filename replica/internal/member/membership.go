@@ -166,6 +166,22 @@ func (b *Backups) WarnIfUnprotected() {
 	b.m.Log.Warn("primary has no backup that can take over", "cause", strings.Join(causes, "; "))
 }
 
+// WarnIfAlone logs a warning, once per epoch, if the group runs with one copy. Every group starts
+// that way, so the other replicas first get as long to join as they would to recover.
+func (b *Backups) WarnIfAlone() {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	switch now := b.m.runTime(); {
+	case !b.hasOneCopy():
+		b.aloneSince = 0
+	case b.aloneSince == 0:
+		b.aloneSince = now
+	case !b.warnedAlone && now-b.aloneSince >= b.m.Timeouts().Recovery() && !b.m.view.Group.Development:
+		b.warnedAlone = true
+		b.m.Log.Warn("group runs with one copy; start more replicas")
+	}
+}
+
 // isLast reports whether the primary has no connected backup that is certain to be in-sync.
 func (b *Backups) isLast() bool {
 	return b.m.ctx.Err() == nil && !b.pr.isOver() && !b.tracker.HasBackup(b.m.runTime())

@@ -292,6 +292,9 @@ func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epo
 	if err != nil {
 		return nil, err
 	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.applyGroupRecord(group) // first, because pendingMax depends on the level
 	primary, err := orderstate.NewPrimary(history, e, origin.Executed, nil, m.pendingMax())
 	if err != nil {
 		return nil, err
@@ -300,8 +303,6 @@ func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epo
 		primary.SetDurable(0, origin.Executed)
 	}
 	m.Executor.Bootstrap(secret)
-	m.mu.Lock()
-	defer m.mu.Unlock()
 	created := election.State{
 		Group: group, Primary: m.Self, InSync: []election.Member{m.Self}, Replicas: m.view.Replicas,
 		Epoch: uint64(e), InSyncRevision: int64(e),
@@ -309,7 +310,6 @@ func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epo
 	if !isOlder(created, m.view) { // the watch has not delivered the new group yet
 		m.view = created
 	}
-	m.applyGroupRecord(group)
 	m.Journal.StartAt(history, 0)
 	m.group, m.secret, m.seal, m.fence = group.ID, secret, wire.NewSeal(secret), int64(e)
 	return newPrimary(m, primary, nil, membership.Peers{}), nil

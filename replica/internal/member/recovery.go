@@ -275,7 +275,7 @@ func (t *Takeover) PeerWait(peer election.Member) lifecycle.PeerWait {
 	return lifecycle.PeerWait{Peer: peer, Epoch: uint64(t.election.Epoch), Acknowledged: uint64(m.role.epoch()),
 		Complete: t.isOver(), Awaited: !t.isOver() && p != nil && !p.IsRetained(),
 		Recovering: t.former.recovering, LogIncomplete: t.former.mayBeIncomplete(),
-		View: m.view, Plan: t.plan, MinInSync: m.MinInSync, Timeouts: m.Timeouts()}
+		View: m.view, Plan: t.plan, MinInSync: m.minInSync, Timeouts: m.Timeouts()}
 }
 
 // MarkForced records that the takeover continues only with an operator's consent.

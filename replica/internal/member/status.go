@@ -15,6 +15,7 @@ import (
 type Status struct {
 	Role       Role
 	Level      understudy.Level // the group's
+	MinInSync  int              // the group's floor, or 0 if it is not known
 	Protocol   uint32           // the active version
 	Primary    string           // as this replica knows it
 	Epoch      orderstate.Epoch
@@ -44,6 +45,7 @@ type Status struct {
 	ThrottledBy string                // at the primary: the replica for which new calls are delayed
 	Slow        []membership.Slowness // at the primary
 	Unreachable string                // at the primary: see replica.Status
+	Risks       []string              // at the primary: see replica.Status
 }
 
 // Transfer is the progress of a joiner. See replica.TransferStatus.
@@ -85,6 +87,17 @@ func (m *Member) transferStatus() *Transfer {
 	return t
 }
 
+// risks describes the ways in which the group can lose acknowledged writes at any level.
+func (pr *Primary) risks() (risks []string) {
+	if pr.m.view.Group.Durability == "" {
+		risks = append(risks, "the group runs without disks: its state is lost if all in-sync replicas stop")
+	}
+	if pr.Backups.hasOneCopy() {
+		risks = append(risks, "the group runs with one copy: writes are lost with the primary's machine")
+	}
+	return risks
+}
+
 // Status returns the member's current status.
 func (m *Member) Status() Status {
 	m.mu.Lock()
@@ -93,7 +106,7 @@ func (m *Member) Status() Status {
 		Role: m.role.public(), Level: m.level(), Protocol: m.protocol(), Primary: m.knownPrimary.Name,
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
 		Transfer: m.transferStatus(), Outbox: m.Executor.Outbox(), Standing: m.standing(),
-		Degraded: m.degradedReason(), StoreReadAge: m.contact.Age(m.Clock()),
+		Degraded: m.degradedReason(), StoreReadAge: m.contact.Age(m.Clock()), MinInSync: m.minInSync,
 	}
 	if h := m.role.history(); h != nil {
 		s.Sessions, s.Ordered = h.OpenSessions(), h.Last()
@@ -110,7 +123,7 @@ func (m *Member) Status() Status {
 	}
 	if pr := m.primary(); pr != nil {
 		now := m.runTime()
-		s.Unreachable = pr.describeBlocked()
+		s.Unreachable, s.Risks = pr.describeBlocked(), pr.risks()
 		s.Slow = pr.Backups.tracker.Slow(m.Self.Name, m.diskLatency(now), now)
 		if p := pr.Backups.tracker.ThrottledBy(); p != nil {
 			s.ThrottledBy = p.Member.Name

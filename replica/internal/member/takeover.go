@@ -121,9 +121,10 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	m, b, e := t.m, t.former.state, t.election
 	// At Stable the peers have every acknowledged write. Clients still matter if they could accept
-	// a stale read from the old primary, or if a handover may just have raised the level.
-	waitForSessions := m.level() != understudy.Stable || m.HasReadOnly || e.View.FirstOrderNum != 0
+	// a stale read from the old primary, or if a handover may just have changed the level.
+	wasStable := m.level() == understudy.Stable
 	m.applyGroupRecord(e.View.Group) // applies to the new epoch only
+	waitForSessions := !wasStable || m.level() != understudy.Stable || m.HasReadOnly || e.View.FirstOrderNum != 0
 	if e.View.FirstOrderNum != 0 {
 		if t.state, err = b.AcceptHandover(e.Epoch, orderstate.OrderNum(e.View.FirstOrderNum), peers); err == nil {
 			return nil

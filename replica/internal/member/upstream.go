@@ -88,7 +88,7 @@ func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, e
 	m.upstream.Hello = &pb.ReplicateHello{
 		Group: m.view.Group.ID, Replica: m.Self.Name, Incarnation: m.Self.Incarnation,
 		Epoch: uint64(m.role.epoch()), Joining: bk == nil || !bk.inSync, Versions: m.Versions,
-		Level: pb.Level(m.level() + 1), StoreVersion: m.storeVersion(), DigestMismatch: m.Quarantine.Pending(),
+		StoreVersion: m.storeVersion(), DigestMismatch: m.Quarantine.Pending(),
 		ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID, Methods: m.Methods.List(),
 		Wall: m.Wall().UnixMicro(), Standing: uint32(m.standing()),
 	}

@@ -62,7 +62,7 @@ func (m *Member) UpdateCandidate(c *lifecycle.Candidate) error {
 	defer m.mu.Unlock()
 	c.Acknowledged, c.AcknowledgedEpoch = m.knownPrimary, uint64(m.role.epoch())
 	c.Standing, c.Stable = m.standing(), m.level() == understudy.Stable
-	c.MinInSync, c.Timeouts = m.MinInSync, m.Timeouts()
+	c.MinInSync, c.Timeouts = m.minInSync, m.Timeouts()
 	bk := m.backup()
 	if c.Ahead, c.LogIncomplete = "", bk != nil && bk.mayBeIncomplete(); bk != nil && bk.isBehind() {
 		c.Ahead = bk.staleness.Behind.Peer

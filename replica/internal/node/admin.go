@@ -98,9 +98,8 @@ func (a *adminServer) Handover(ctx context.Context, req *pb.HandoverRequest) (*p
 	}
 	if req.GetLevel() != pb.Level_LEVEL_UNSPECIFIED {
 		level := understudy.Level(req.GetLevel() - 1)
-		if in := a.n.current(); in != nil && (level <= in.m.Status().Level || level > understudy.Stable) {
-			return nil, status.Errorf(codes.FailedPrecondition,
-				"understudy: cannot raise the level to %v from %v", level, in.m.Status().Level)
+		if level < understudy.Reflected || level > understudy.Stable {
+			return nil, status.Errorf(codes.InvalidArgument, "understudy: unknown level %v", level)
 		}
 		raise.Level = level.String()
 	}

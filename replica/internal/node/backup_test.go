@@ -86,7 +86,7 @@ func TestBackupSendsNoAckBeforeFirstResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := newIncarnation(t.Context(), New(t.Context(), Config{
 			Name: "b", Store: memory.NewStore().Client("test"), Journal: new(journal.Memory), MemoryLimit: 16 << 20,
-			MinInSync: 1, Protocol: wire.Protocol, Log: logs.Default(), Clock: clock.System(),
+			Protocol: wire.Protocol, Log: logs.Default(), Clock: clock.System(),
 		}))
 		ctx, cancel := context.WithCancelCause(in.ctx)
 		u := joinAsBackup(t, in, cancel)

@@ -271,7 +271,7 @@ func (in *incarnation) awaitEpoch(view election.State) error {
 // mustRetainPrimary reports whether the primary of view must stay in-sync when it is replaced.
 // Without a journal its copy ends with its process.
 func (in *incarnation) mustRetainPrimary(view election.State, responsive []string) bool {
-	return in.n.hasJournal() && membership.Floor{MinInSync: in.n.config.MinInSync}.MustRetainPrimary(view, responsive)
+	return in.n.hasJournal() && membership.Floor{MinInSync: view.Group.Floor()}.MustRetainPrimary(view, responsive)
 }
 
 // withdraw removes the candidate's registration briefly. A primary whose lease has expired waits

@@ -46,12 +46,12 @@ type Config struct {
 	AdvertisePeers string
 	SpoolDir       string // empty means os.TempDir
 	Standby        member.Standby
-	Level          understudy.Level
-	FailureTimeout time.Duration // for a new group; 0 means the default
+	Level          understudy.Level // for a new group
+	FailureTimeout time.Duration    // for a new group; 0 means the default
 	NoBootstrap    bool
 	NeverPrimary   bool
 	Development    bool
-	MinInSync      int
+	MinInSync      int // for a new group; 0 means the default
 	MemoryLimit    int // bytes
 	PeerListener   net.Listener
 	PeerAuth       peerauth.Config
@@ -72,10 +72,11 @@ type Config struct {
 
 // checkCompatible returns a MismatchError if the replica cannot join the group of view.
 func (c *Config) checkCompatible(view election.State) error {
+	_, levelErr := understudy.ParseLevel(view.Group.Level)
 	switch g := view.Group; {
 	case !wire.Supports(c.Protocol, g.Protocol):
 		return mismatchedProtocol(c.Protocol, g.Protocol)
-	case !c.acceptsLevel(g):
+	case levelErr != nil: // a later release has set it
 		return &MismatchError{Field: "level", Local: c.Level.String(), Group: g.Level}
 	case !member.VersionsCompatible(c.Versions.String(), view.Versions):
 		group, _, _ := strings.Cut(view.Versions, ",")
@@ -94,12 +95,6 @@ func (c *Config) checkCompatible(view election.State) error {
 func (c *Config) hasSnapshot() bool {
 	_, replays := c.State.(*executor.ReplayLog)
 	return !c.Stateless && !replays
-}
-
-// acceptsLevel reports whether the group's level is at least the configured one.
-func (c *Config) acceptsLevel(g election.Group) bool {
-	level, err := understudy.ParseLevel(g.Level)
-	return err == nil && level >= c.Level
 }
 
 // durabilityOf returns j's durability as it appears in the group's record.

@@ -66,9 +66,9 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	in.log = n.log.With("replica", in.self.String())
 	in.ctx, in.end = context.WithCancelCause(ctx)
 	in.m = member.New(in.ctx, in.end, member.Config{
-		Self: in.self, PeerAddr: n.peerAddr, Level: n.config.Level, Versions: n.config.Versions.String(),
+		Self: in.self, PeerAddr: n.peerAddr, Versions: n.config.Versions.String(),
 		Build: n.config.Build, ProcessID: n.processID,
-		MinInSync: n.config.MinInSync, MaxRequest: n.maxRequest,
+		MaxRequest:      n.maxRequest,
 		Metadata:        n.Server.EmbeddedKeys(),
 		Methods:         n.Server.Manifest(),
 		CheckCompatible: n.config.checkCompatible,

@@ -197,6 +197,7 @@ func (p *primaryLoop) maintenanceLoop(readDue, checkDue chan struct{}) {
 			return
 		}
 		p.primary.Backups.WarnIfUnprotected()
+		p.primary.Backups.WarnIfAlone()
 		if p.primary.StepDownIfStalled() {
 			return
 		}
@@ -231,6 +232,9 @@ func (p *primaryLoop) evict(failed member.FailedMember) error {
 	}
 	ctx, cancel := p.whileConfirmed(p.primary.Ctx)
 	defer cancel()
+	if err := p.checkFloor(ctx); err != nil {
+		return err
+	}
 	go func() { // the store may be slow, and a stopping primary must keep its last backup
 		p.primary.Backups.AwaitHigherFloor(ctx)
 		cancel()
@@ -247,6 +251,24 @@ func (p *primaryLoop) evict(failed member.FailedMember) error {
 	}
 	return err
 }
+
+// checkFloor returns an error if the floor has risen since the eviction was decided. The write that
+// adds a third member sets the default floor, and the watch may not have delivered it.
+func (p *primaryLoop) checkFloor(ctx context.Context) error {
+	if p.in.m.View().Group.MinInSync == 0 {
+		view, err := p.in.n.store.ReadOnce(ctx)
+		if err != nil {
+			return err
+		}
+		p.in.m.ObserveView(view)
+	}
+	if p.primary.Backups.HasHigherFloor() {
+		return errFloorRaised
+	}
+	return nil
+}
+
+var errFloorRaised = errors.New("replica: the in-sync floor has risen")
 
 // removeInSync removes m from the in-sync set in etcd, provided that e is the current epoch.
 func (in *incarnation) removeInSync(ctx context.Context, e orderstate.Epoch, m election.Member) error {

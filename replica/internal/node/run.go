@@ -48,7 +48,7 @@ func (in *incarnation) run() error {
 	in.m.ObserveView(view)
 	in.startJournal()
 	in.m.RecordStoreRead(in.n.clock(), nil) // registering has read the store
-	in.warnIfTimeoutDiffers(view.Group)
+	in.warnIfSettingsDiffer(view.Group)
 	in.spawn(in.watchStore)
 	in.spawn(in.tickLoop)
 	in.spawn(in.executeLoop)
@@ -197,7 +197,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	secret, id := newSecret(), randomID()
 	group := election.Group{ID: id, Protocol: in.n.config.Protocol, Level: in.n.config.Level.String(),
 		Durability: durabilityOf(in.n.config.Journal), Recovered: in.n.recovered != nil,
-		FailureTimeout: in.n.config.FailureTimeout, Development: in.n.config.Development}
+		FailureTimeout: in.n.config.FailureTimeout, MinInSync: in.n.config.MinInSync,
+		Development: in.n.config.Development}
 	if old != 0 {
 		replaced := view.Group
 		if origin := in.plan.origin; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
@@ -261,6 +262,9 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	}
 	in.finishCommand(nil)
 	in.log.Info("bootstrapped the group", "epoch", epoch)
+	if group.Durability == "" && !group.Development { // the durability never falls, so this is logged once
+		in.log.Warn("group runs without disks; add replica.WithJournal to survive a stop of all replicas")
+	}
 	err = (&primaryLoop{in, primary}).run(creationEvent(group, old), Failover{})
 	if !errors.Is(err, member.ErrHandedOver) {
 		return err
@@ -268,11 +272,23 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	return nil
 }
 
-// warnIfTimeoutDiffers reports a WithFailureTimeout option that an existing group overrides.
-func (in *incarnation) warnIfTimeoutDiffers(g election.Group) {
-	own, group := in.n.config.FailureTimeout, timeouts.From(g.FailureTimeout).Failure()
-	if !g.IsZero() && own != 0 && own != group {
-		in.log.Warn("using the group's failure timeout; change it with understudyctl set-failure-timeout",
-			"group_timeout", group, "configured", own)
+// warnIfSettingsDiffer reports the options that an existing group overrides.
+func (in *incarnation) warnIfSettingsDiffer(g election.Group) {
+	if g.IsZero() || g.Reserved {
+		return
+	}
+	warn := func(setting string, group, configured any) {
+		in.log.Warn("using the group's setting instead of this replica's option", "setting", setting,
+			"group_value", group, "configured", configured, "remedy", "understudyctl set-"+setting)
+	}
+	c := &in.n.config
+	if g.Level != c.Level.String() {
+		warn("level", g.Level, c.Level.String())
+	}
+	if c.MinInSync != 0 && c.MinInSync != g.Floor() {
+		warn("min-in-sync", g.Floor(), c.MinInSync)
+	}
+	if group := timeouts.From(g.FailureTimeout).Failure(); c.FailureTimeout != 0 && c.FailureTimeout != group {
+		warn("failure-timeout", group, c.FailureTimeout)
 	}
 }

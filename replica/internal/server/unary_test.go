@@ -55,7 +55,7 @@ func BenchmarkUnaryProcess(b *testing.B) {
 	now, log, limit := clock.System(), logs.Default(), budget.New(128<<20)
 	app := executor.NewApp(nil, log, now)
 	m := member.New(ctx, end, member.Config{
-		Self: election.Member{Name: "a", Incarnation: 1}, MinInSync: 1, Clock: now, Wall: time.Now, Log: log,
+		Self: election.Member{Name: "a", Incarnation: 1}, Clock: now, Wall: time.Now, Log: log,
 		Store:    storeguard.New(memory.NewStore().Client("test")),
 		Executor: executor.New(app, limit),
 		Memory:   limit, Stats: new(member.Stats), Quarantine: new(member.Quarantine),

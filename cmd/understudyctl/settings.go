@@ -3,35 +3,38 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newRaiseLevel(flags *globalFlags) *cobra.Command {
+func newSetLevel(flags *globalFlags) *cobra.Command {
 	return &cobra.Command{
-		Use:   "raise-level GROUP LEVEL",
-		Short: "Raise a group's level",
-		Long: `raise-level raises the level of a running group to direct or stable, for all clients. The change
-takes effect through a handover to another in-sync replica, and no call fails. The level cannot be
-lowered again.
+		Use:   "set-level GROUP LEVEL",
+		Short: "Change a group's level",
+		Long: `set-level changes the level of a running group to reflected, direct or stable. The change takes
+effect through a handover to another in-sync replica, and no call fails. Below stable, the group can
+lose acknowledged writes, except those of clients and calls that request a higher level.
 
 Also set the level with replica.WithLevel, so that it still applies if the group is ever re-created.
 
 This command requires an operator certificate: see --peers-cert.`,
-		Example: `  understudyctl raise-level greeter stable`,
+		Example: `  understudyctl set-level greeter reflected`,
 		Args:    usage(cobra.ExactArgs(2)),
 		ValidArgsFunction: func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 			if len(args) != 1 {
 				return nil, cobra.ShellCompDirectiveNoFileComp
 			}
-			return []string{"direct", "stable"}, cobra.ShellCompDirectiveNoFileComp
+			return []string{"reflected", "direct", "stable"}, cobra.ShellCompDirectiveNoFileComp
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			level, err := understudy.ParseLevel(args[1])
@@ -72,6 +75,50 @@ This command requires an operator certificate: see --peers-cert.`,
 				return &pb.HandoverRequest{FailureTimeoutNs: int64(d)}, fmt.Sprint("failure timeout is ", d)
 			})
 		},
+	}
+}
+
+func newSetMinInSync(flags *globalFlags) *cobra.Command {
+	return &cobra.Command{
+		Use:   "set-min-in-sync GROUP REPLICAS",
+		Short: "Change a group's minimum number of in-sync replicas",
+		Long: `set-min-in-sync changes the number of in-sync replicas, including the primary, below which the
+group refuses writes. It cannot raise that number above the current size of the in-sync set.
+
+With 1, the primary evicts the failed members and serves alone, so new writes have only one copy.
+The group keeps that value when replicas return; run this command again to restore 2.
+
+The value is stored in etcd, so the command also works while the group has no primary. It needs an
+etcd user that may write the group's keys.`,
+		Example:           `  understudyctl set-min-in-sync greeter 2`,
+		Args:              usage(cobra.ExactArgs(2)),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			n, err := strconv.Atoi(args[1])
+			if err != nil || n < 1 {
+				return usageError{fmt.Errorf("%q is not a positive number of replicas", args[1])}
+			}
+			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+				if err := g.configure(ctx, record.MinInSync(n)); err != nil {
+					return err
+				}
+				fmt.Fprintf(cmd.OutOrStdout(), "the group's minimum number of in-sync replicas is %d\n", n)
+				return nil
+			})
+		},
+	}
+}
+
+// configure writes a setting to the group's record, and retries if the record has just changed.
+func (g *group) configure(ctx context.Context, setting record.Setting) error {
+	for {
+		view, err := g.read(ctx)
+		if err != nil {
+			return err
+		}
+		if err := g.store.Configure(ctx, view, setting); !errors.Is(err, election.ErrStaleView) {
+			return err
+		}
 	}
 }
 
