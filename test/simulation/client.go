@@ -42,7 +42,8 @@ type Call struct {
 	Code         codes.Code
 	Err          error
 	Reply        *Reply
-	Copies       int // replicas that had the write when it was acknowledged; 0 if not counted
+	Copies       int // replicas that had the write when it was acknowledged or read; 0 if not counted
+	MinCopies    int // how many were required
 
 	// Reinterpreted means that the call succeeded, and that an operator then promoted a replica
 	// that may have replayed it with another result. Its Outcome is Unknown.
@@ -288,7 +289,10 @@ func (r *run) recordCall(m Call) {
 		return
 	}
 	if r.plan.needsCopies(m) {
-		m.Copies = r.copies.count(m.Reply.OrderNum, r.began.Add(m.Began))
+		m.Copies, m.MinCopies = r.copies.count(m.Reply.OrderNum, r.began.Add(m.Began)), r.plan.MinInSync
+	} else if r.plan.needsReadCopies(m) {
+		// The write may be old, so a replica may have lost it in any restart since the run began.
+		m.MinCopies, m.Copies = len(r.cluster.View().InSync), r.copies.count(m.Reply.Saw.OrderNum, r.began)
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -13,7 +13,10 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-const copiesCounted = "the copies of a write were counted"
+const (
+	copiesCounted     = "the copies of a write were counted"
+	readCopiesCounted = "the copies of a write that a read returned were counted"
+)
 
 // stallBackups adds, to some plans, a stall of all backups for longer than the heartbeat timeout,
 // at the end of which the primary loses its disk, or its memory if it has no disk.
@@ -83,16 +86,24 @@ func (p Plan) needsCopies(c Call) bool {
 		!c.Request.Read
 }
 
-// checkCopies checks that each write had MinInSync copies when it was acknowledged at Stable.
+// needsReadCopies reports whether c is a read at Stable, which may return only writes that every
+// in-sync replica has. The store's in-sync set is reliable only if it is never rolled back.
+func (p Plan) needsReadCopies(c Call) bool {
+	return c.Request.Read && c.Stable && c.Outcome == Accepted && c.Reply != nil && !c.Buffered &&
+		p.Shards == nil && p.Disaster == nil &&
+		!slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == "store rollback" })
+}
+
+// checkCopies checks that each write had enough copies when it was acknowledged or read at Stable.
 func (v *verifier) checkCopies() {
-	p := v.rec.Plan
 	for _, c := range v.rec.Calls {
 		if c.Copies == 0 { // not counted, like the nested calls that are reconstructed from a ledger
 			continue
 		}
-		v.rec.Coverage.add(copiesCounted, 1)
-		if c.Copies < p.MinInSync {
-			v.failf("too few copies: %v was acknowledged with %d copies, MinInSync is %d", c, c.Copies, p.MinInSync)
+		v.rec.Coverage.add(copiesCounted, boolToInt(!c.Request.Read))
+		v.rec.Coverage.add(readCopiesCounted, boolToInt(c.Request.Read))
+		if c.Copies < c.MinCopies {
+			v.failf("too few copies: %v returned with %d copies, want %d", c, c.Copies, c.MinCopies)
 		}
 	}
 }

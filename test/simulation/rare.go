@@ -77,6 +77,7 @@ var Rare = []string{
 	"a takeover timed out on a connected session",
 	"a takeover evicted a peer",
 	copiesCounted,
+	readCopiesCounted,
 	slotMoved,
 	moverCrashed,
 	streamOutmoved,

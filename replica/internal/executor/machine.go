@@ -50,7 +50,7 @@ type Machine struct {
 	caller     nested.Caller
 	stepped    timeSteps
 
-	visible      atomic.Uint64 // the highest step that has changed the state
+	visible      visibility
 	shardUpdated atomic.Uint64 // the last entry with a ShardUpdate, or 0
 	turnTime     atomic.Int64  // total execution time in nanoseconds
 	restoreTime  atomic.Int64  // nanoseconds
@@ -125,14 +125,7 @@ func (m *Machine) UnlockState() {
 }
 
 // Visible returns the highest entry whose changes a read can have seen, or 0 after a Restore.
-func (m *Machine) Visible() orderstate.OrderNum { return orderstate.OrderNum(m.visible.Load()) }
-
-// markVisible records that reads may see the changes of step k.
-func (m *Machine) markVisible(k orderstate.OrderNum) {
-	for old := m.visible.Load(); old < uint64(k) && !m.visible.CompareAndSwap(old, uint64(k)); {
-		old = m.visible.Load()
-	}
-}
+func (m *Machine) Visible() orderstate.OrderNum { return orderstate.OrderNum(m.visible.highest.Load()) }
 
 // AcquireRead waits for shared access to the state, or until ctx is done. A read of tables never
 // waits. The caller must pass slot to ReleaseRead. The error may be a DeadlockError.
@@ -156,7 +149,8 @@ func (m *Machine) ReleaseRead(slot int) {
 
 // Read runs a read-only method between AcquireRead and ReleaseRead, at a time given in Unix
 // microseconds. The handler's context derives from rpc. reply is filled in, but not logged. It
-// depends on the highest step that the handler can see, which may be above Executed.
+// depends on the highest step that the handler can see, which may be above Executed. If the method
+// has keys, only the steps that may have written them count.
 func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *replies.Reply) (value any) {
 	keys, err := i.Method.Keys(i.Message)
 	if reply.OrderNum = m.Executed(); err != nil {
@@ -164,7 +158,10 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *rep
 		return nil
 	}
 	tx := m.app.BeginRead(keys)
-	reply.OrderNum = max(reply.OrderNum, orderstate.OrderNum(m.visible.Load()))
+	at := max(reply.OrderNum, m.Visible())
+	if reply.OrderNum = at; tx != nil && len(keys) > 0 {
+		reply.OrderNum = m.visible.lastWrite(keys)
+	}
 	if tx != nil {
 		if err := m.app.checkSlot(tx.Owned(), keys); err != nil {
 			reply.SetError(err)
@@ -172,7 +169,7 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *rep
 		}
 		tx.WithScope(scopeOf(i.Caller))
 	}
-	t := turn.NewRead(i.Method.Name, orderstate.OrderInfo{OrderNum: reply.OrderNum, Time: now})
+	t := turn.NewRead(i.Method.Name, orderstate.OrderInfo{OrderNum: at, Time: now})
 	if t.Tx = tx; tx == nil || len(i.Caller[wire.ChainKey]) > 0 {
 		t.Group, t.Track = m.group(), m.tracker(nil)
 	}

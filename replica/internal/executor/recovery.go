@@ -71,6 +71,7 @@ func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
 	m.origin = protocol
 	callAll(saved.tables)
 	m.steps.executed.Store(uint64(protocol.Executed))
+	m.visible.reset(protocol.Executed)
 	m.Checksums.Use(func(l *verify.ChecksumLog) { l.Reset(protocol.Executed) })
 	m.Digests.reset(protocol.Executed, 0)
 	return nil

@@ -49,7 +49,7 @@ func IsShardUpdate(result []byte) bool {
 
 // beginShardUpdate applies the records of entry k. It runs in log order and does not block.
 func (m *Machine) beginShardUpdate(k orderstate.OrderNum, u *pb.ShardUpdate) {
-	m.markVisible(k) // first, so that a read that observes the change depends on the entry
+	m.visible.mark(k, nil) // first, so that a read that observes the change depends on the entry
 	m.shardUpdated.Store(uint64(k))
 	m.app.slots.Set(u.GetSlots(), k)
 }

@@ -106,7 +106,7 @@ func (m *Machine) Restore(secret []byte, saved SavedState, state io.Reader) erro
 	m.secret = secret
 	callAll(saved.tables) // first the tables, then the parked turns that use them, then the streams
 	m.steps.executed.Store(uint64(executed))
-	m.visible.Store(0)
+	m.visible.reset(executed)
 	m.Digests.reset(executed, h.GetDigest())
 	defer m.streams.out.reset() // the saved sum already includes restored outputs
 	if err := m.restoreParked(h.GetParkedTurns(), h.GetParkedResults()); err != nil {

@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
@@ -113,6 +114,30 @@ func TestReadDependsOnStepsAboveExecuted(t *testing.T) {
 			}}, 0, &reply)
 		if text(t, &reply) != "fast" || reply.OrderNum != 3 || m.Executed() != 1 {
 			t.Errorf("read %q at %d with Executed %d, want fast, 3, 1", text(t, &reply), reply.OrderNum, m.Executed())
+		}
+	})
+}
+
+// A checkpoint does not say which entry wrote a row, and that entry may not be stable.
+func TestKeyedReadDependsOnRestoredState(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, restored := newKeyedMachine(t, parkOnKey), newKeyedMachine(t, parkOnKey)
+		dependency := func(m *Machine, key string) orderstate.OrderNum {
+			var reply replies.Reply
+			m.Read(t.Context(), &Invocation{Method: m.app.Method(method),
+				Message: request(t, 0, key).Logged.Body.(*wire.Body).Payload,
+				Handler: func(context.Context, any) (any, error) { return wrapperspb.String(""), nil }}, 0, &reply)
+			return reply.OrderNum
+		}
+		dispatchAll(m, request(t, 1, "a"), request(t, 2, "b"))
+		if written, unwritten := dependency(m, "a"), dependency(m, "c"); written != 2 || unwritten != 1 {
+			t.Errorf("reads depend on entries %d and %d, want 2 and 1", written, unwritten)
+		}
+		if _, err := (&replayer{restored}).RestoreFrom(&replayer{m}); err != nil {
+			t.Fatal(err)
+		}
+		if k := dependency(restored, "a"); k != 3 {
+			t.Errorf("after Restore a read depends on entry %d, want 3", k)
 		}
 	})
 }

@@ -481,7 +481,7 @@ func (t *Turn) finish() {
 	}
 	if t.scope == scopeState {
 		m.streams.current = m.streams.idle
-		m.markVisible(t.step.orderNum)
+		m.visible.mark(t.step.orderNum, nil)
 	}
 	t.endCalls()
 	t.releaseResults()

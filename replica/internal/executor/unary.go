@@ -156,7 +156,7 @@ func (t *Turn) commit(writes tables.Writes) {
 // apply changes the replicated state in the running step.
 func (t *Turn) apply(writes tables.Writes, timers []*pb.Timer) error {
 	if len(writes) > 0 {
-		t.m.markVisible(t.step.orderNum) // first, so that a read that sees the writes depends on the step
+		t.m.visible.mark(t.step.orderNum, t.keys) // first, so that a read that sees the writes depends on the step
 		if err := t.m.app.tables.Apply(writes); err != nil {
 			t.out.defect = "this replica cannot apply the writes"
 			return status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err)

@@ -13,6 +13,9 @@ const (
 	blocksOnlyItsKeys = "TestKeysWaitingHandlerBlocksOnlyItsKeys/hold"
 )
 
+// neverWaits makes the reply to a keyed read depend on no write.
+var neverWaits = []edit{{executor + "/visibility.go", "k := max(v.keyless.Load(), 1)", `if MUTANT { return 1 }`}}
+
 // patches has the mutants of the primary lease, of concurrent turns and of routing.
 // modelcheck.Tested has six more for tickets.
 var patches = []patch{
@@ -75,7 +78,14 @@ var patches = []patch{
 		{executor + "/turn.go", "if t.out.addReply(t.reply);",
 			`if MUTANT && t.reply != nil { t.reply.OrderNum = t.entry.OrderNum }`}}},
 	{"keys: a read depends on the highest committed step", executor, "TestReadDependsOnStepsAboveExecuted", []edit{
-		{executor + "/machine.go", "for old := m.visible.Load();", `if MUTANT { return }`}}},
+		{executor + "/visibility.go", "raise(&v.highest, k)", `if MUTANT { return }`}}},
+	{"keys: a keyed read waits for its keys", scenario, "TestKeyedReadReturnsNoWriteThatIsLost", neverWaits},
+	{"keys: a keyed read waits for its keys (simulation)", "test/simulation",
+		"TestRegressions/keyed-read-sees-unstable-write", neverWaits},
+	{"keys: a keyed read waits for keyless writes", scenario, "TestKeyedReadWaitsOnlyForItsKeys/keyless", []edit{
+		{executor + "/visibility.go", "raise(&v.keyless, k)", `if MUTANT { return }`}}},
+	{"keys: a keyed read waits for a restored state", executor, "TestKeyedReadDependsOnRestoredState", []edit{
+		{executor + "/visibility.go", "v.keyless.Store(uint64(k))", `if MUTANT { k = 0 }`}}},
 	{"keys: a checkpoint has the parked turns", scenario, "TestKeysParkedTurnsSurvive/^join", []edit{
 		{executor + "/parked.go", "o := t.entry", `if MUTANT { continue }`}}},
 	{"keys: a primary-only reply waits for its result", scenario, "TestKeysReplyWaitsForResults/primary", []edit{
