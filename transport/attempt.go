@@ -30,7 +30,8 @@ type request struct {
 	client.Request
 	message, response any
 	conn              *grpc.ClientConn
-	group             int // groupConn.id
+	group             int                  // groupConn.id
+	local             *client.LocalReplica // nil unless a replica of that group forwards the call
 	invoker           grpc.UnaryInvoker
 	opts              []grpc.CallOption
 	canonical         bool      // a retry by another process must have the same bytes
@@ -73,6 +74,9 @@ type attempt struct {
 func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
 	r.stats.end(nil, nil, errRetriedAsRPC)
 	r.muxReply = nil
+	if r.local != nil && r.local.Name == replica {
+		return r.invokeLocal(ctx, h)
+	}
 	a := new(attempt)
 	a.request, a.Group, a.Replica = r, r.group, replica
 	if a.OnPick = r.Queued; a.OnPick != nil { // run Queued as soon as gRPC has picked a connection
@@ -91,6 +95,19 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 			delete(*o.TrailerAddr, wire.HeaderKey)
 		}
 	}
+	return end
+}
+
+// invokeLocal passes an attempt to the replica in this process. Its reply has the form of a
+// multiplexed one.
+func (r *request) invokeLocal(ctx context.Context, h wire.Header) client.AttemptResult {
+	reply, header := r.local.Serve(ctx, r.Method, r.Message, h)
+	if reply == nil {
+		return client.AttemptResult{Err: status.FromContextError(ctx.Err()).Err(), Failure: client.FailureCanceled,
+			Sent: true}
+	}
+	end := client.AttemptResult{Header: header, Sent: true, Size: len(reply.Message)}
+	end.Failure, end.Err = r.HandleReply(reply, header)
 	return end
 }
 

@@ -154,6 +154,9 @@ func (c *groupConn) call(ctx context.Context, cl *client.Client, r *request, mul
 		c.began.Add(1)
 		defer c.ended.Add(1)
 	}
+	if r.local = nil; c.cfg.local != nil && c.cfg.local.Group == c.name {
+		r.local = c.cfg.local
+	}
 	if multiplex {
 		r.enableMux(ctx, c.serviceConn, cl)
 	}

@@ -40,7 +40,8 @@ type config struct {
 	elapsed          clock.Clock
 	monitor          *Monitor
 	principal        func(context.Context) string
-	forwarding       bool // the connection forwards stock clients' calls for a replica
+	forwarding       bool                 // the connection forwards stock clients' calls for a replica
+	local            *client.LocalReplica // that replica, or nil
 	fanOut           bool
 	handlerCallsOnly bool
 }
@@ -106,7 +107,8 @@ func WithEtcd(tls *tls.Config, username, password string) Option {
 func WithStore(s election.Store) Option {
 	return func(c *config) {
 		c.check("WithStore", s != nil, nilArgument)
-		_, c.forwarding = s.(client.ForwardingStore)
+		f, ok := s.(client.ForwardingStore)
+		c.forwarding, c.local = ok, f.Local
 		c.openElection = func(t locator.Target) (election.Election, io.Closer, error) {
 			return s.Open(t.Group, election.Config{Logger: c.log.Logger}), nil, nil
 		}

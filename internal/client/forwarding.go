@@ -4,11 +4,23 @@ import (
 	"context"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // ForwardingStore is the election store of a replica that forwards the calls of stock clients.
 // Passing one to transport.WithStore selects forwarding sessions, which have no public option.
-type ForwardingStore struct{ election.Store }
+type ForwardingStore struct {
+	election.Store
+	Local *LocalReplica
+}
+
+// A LocalReplica is the replica in whose process a forwarding session runs.
+type LocalReplica struct {
+	Group, Name string
+	// Serve replaces the RPC of one attempt of a unary call. It returns nil if ctx ends first.
+	Serve func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header)
+}
 
 type (
 	forwardingKey struct{}

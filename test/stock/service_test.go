@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -54,6 +55,8 @@ func (l *ledger) add(ctx context.Context, in text) (text, error) {
 		return wrapperspb.String(strings.Repeat("x", 65<<10)), nil
 	case "timers":
 		return fillTimers(ctx), nil
+	case "exit":
+		runtime.Goexit()
 	case "slow":
 		pause(ctx)
 	case "metadata":

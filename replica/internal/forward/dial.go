@@ -13,21 +13,28 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
 // Config specifies how a replica reaches the groups of its service.
 type Config struct {
-	Service, Group string
-	Store          election.Store
-	View           func(group string) election.State // the replica's latest view; zero if it has none
-	Clock          clock.Clock
-	Creds          credentials.TransportCredentials
-	Dial           func(context.Context, string) (net.Conn, error) // nil for TCP
+	Service, Group, Name string
+	Store                election.Store
+	View                 func(group string) election.State // the replica's latest view; zero if it has none
+	Clock                clock.Clock
+	Creds                credentials.TransportCredentials
+	Dial                 func(context.Context, string) (net.Conn, error) // nil for TCP
+
+	// ServeLocal receives the unary calls for the replica itself; see client.LocalReplica.
+	ServeLocal func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header)
 }
 
 func (c Config) dial() (*grpc.ClientConn, error) {
-	opts := transport.DialOptions(transport.WithStore(client.ForwardingStore{Store: peerStores{c.Store, c}}),
+	store := client.ForwardingStore{Store: peerStores{c.Store, c},
+		Local: &client.LocalReplica{Group: c.Group, Name: c.Name, Serve: c.ServeLocal}}
+	opts := transport.DialOptions(transport.WithStore(store),
 		transport.WithLevel(understudy.Stable), transport.WithClock(c.Clock))
 	return grpc.NewClient("replicated:///"+c.Service, append(opts,
 		grpc.WithTransportCredentials(peerCreds{c.Creds}), grpc.WithContextDialer(c.dialPeer),

@@ -8,6 +8,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 )
 
@@ -16,8 +18,11 @@ const drainTimeout = 10 * time.Second
 
 func (n *Node) newForwarder() *forward.Forwarder {
 	c := &n.config
-	return forward.New(forward.Config{Service: c.Service, Group: c.Group, Store: c.Groups, View: n.latestView,
-		Clock: c.Clock, Creds: n.peerAuth.DialCredentials(), Dial: c.Dial})
+	return forward.New(forward.Config{Service: c.Service, Group: c.Group, Name: c.Name, Store: c.Groups,
+		View: n.latestView, Clock: c.Clock, Creds: n.peerAuth.DialCredentials(), Dial: c.Dial,
+		ServeLocal: func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header) {
+			return n.forwarded.ServeLocal(ctx, method, request, h) // n.forwarded is set later
+		}})
 }
 
 // startForwarding returns the listener to serve, and a function that ends forwarding.
@@ -34,6 +39,7 @@ func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
 	}()
 	return f.Conns.Listener(lis), func() {
 		f.Close()
+		n.forwarded.CloseLocal()
 		<-done
 	}
 }

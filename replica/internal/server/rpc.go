@@ -79,8 +79,7 @@ func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 }
 
 // handleGoexit must be deferred. If user code calls runtime.Goexit, gRPC never responds, which
-// blocks the client and GracefulStop. handleGoexit sends a status instead. For an ordered call that
-// is Unavailable, so that the client retries and receives the logged reply.
+// blocks the client and GracefulStop. handleGoexit sends a status instead.
 //
 // WriteStatus is not public gRPC API. If it disappears,
 // TestHandlerGoexitGivesSameErrorOnAllReplicas fails.
@@ -91,11 +90,17 @@ func (c *call) handleGoexit(ctx context.Context, returned *bool) {
 	if p := recover(); p != nil {
 		panic(p) // an interceptor panicked; behave like plain gRPC
 	}
+	if s, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ WriteStatus(*status.Status) error }); ok {
+		_ = s.WriteStatus(c.exitStatus())
+	}
+}
+
+// exitStatus returns the status of a call whose goroutine has exited. For an ordered call that is
+// Unavailable, so that the client retries and receives the logged reply.
+func (c *call) exitStatus() *status.Status {
 	st := status.Convert(executor.ErrExited(c.invocation.Method.Name))
 	if c.req.IsOrdered() {
-		st = status.New(codes.Unavailable, st.Message())
+		return status.New(codes.Unavailable, st.Message())
 	}
-	if s, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ WriteStatus(*status.Status) error }); ok {
-		_ = s.WriteStatus(st)
-	}
+	return st
 }

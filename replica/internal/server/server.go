@@ -26,6 +26,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
 // Config holds the options of package replica that concern clients.
@@ -58,6 +59,8 @@ type Server struct {
 	stopped <-chan struct{}
 	public  *Server // set by NewForwarded to the server of the client port
 	peers   forward.PeerCodec
+
+	localWorkers work.Pool // see ServeLocal
 
 	// All interceptors of the gRPC server, or nil if they are unknown. Constant after Check.
 	unaryChain  grpc.UnaryServerInterceptor

@@ -23,6 +23,8 @@ import (
 //
 //	admit → the user's interceptors → describe → forward to the primary
 //
+// The primary forwards to itself too, but without a socket (local.go).
+//
 // Context values cannot be forwarded, so a read-only call whose interceptors may have set any runs
 // on this replica instead (stock_read.go), if it can (forwarded_read.go).
 

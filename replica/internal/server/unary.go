@@ -26,7 +26,8 @@ import (
 //
 // A repeated attempt takes the same steps, with the logged reply in place of order and execute.
 
-// carrier is the transport of one attempt of a unary call: rpcCarrier or muxCarrier.
+// carrier is the transport of one attempt of a unary call: rpcCarrier, muxCarrier or
+// localCarrier.
 type carrier interface {
 	// config returns the configuration of the server that received the call.
 	config() *Config
