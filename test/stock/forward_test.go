@@ -158,6 +158,22 @@ func TestDeposedPrimaryServesNoStaleRead(t *testing.T) {
 	})
 }
 
+// If its Recv failed instead, the handler would end the stream as if the client had closed it.
+func TestOpenReadStreamWaitsBelowMinInSync(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newLedgers(t)
+		reads := open(t, c.DialStock("client", []int{0}), "/stock.Ledger/CountEach")
+		expect(t, exchange(reads, ""), "0//")
+		c.Kill(1)
+		c.Kill(2)
+		c.AwaitInSync(1)
+		pending := async(func() string { return exchange(reads, "") })
+		time.Sleep(time.Second)
+		c.Start(1)
+		expect(t, <-pending, "0//")
+	})
+}
+
 func TestPickFirstLeavesAnIsolatedReplica(t *testing.T) {
 	run(t, func(t *testing.T) {
 		c := newLedgers(t)

@@ -16,7 +16,7 @@ import (
 
 // ReadIndex returns a stable entry that was ordered after ReadIndex was called.
 func (r *Request) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
-	return r.primary.readIndex(ctx)
+	return r.primary.readIndex(ctx, false)
 }
 
 // ExecutedReadIndex is like ReadIndex, but also waits until this replica has executed the entry.
@@ -37,16 +37,17 @@ func (r *Request) ExecutedReadIndex(ctx context.Context) (*pb.Acknowledgement, e
 	return index, nil
 }
 
-// ReadIndex is like Request.ReadIndex.
-func (s *StreamingCall) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
-	return s.pr.readIndex(ctx)
+// ReadIndex is like Request.ReadIndex. If midStream is set, it waits while the group is below the
+// floor, as every open stream does.
+func (s *StreamingCall) ReadIndex(ctx context.Context, midStream bool) (*pb.Acknowledgement, error) {
+	return s.pr.readIndex(ctx, midStream)
 }
 
-func (pr *Primary) readIndex(ctx context.Context) (*pb.Acknowledgement, error) {
+func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowledgement, error) {
 	m, p := pr.m, pr.state
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if err := pr.Backups.floorError(); err != nil {
+	if err := pr.Backups.floorError(); err != nil && !midStream {
 		return nil, err
 	}
 	// Waiting for the earlier entries first lets concurrent reads share the next one.

@@ -108,9 +108,9 @@ func (c *call) executeForwardedRead(ctx context.Context) (*replies.Reply, error)
 }
 
 // awaitReadIndex makes a forwarded read-only stream observe the writes that preceded its input.
-func (c *serverStream) awaitReadIndex(ctx context.Context) (err error) {
+func (c *serverStream) awaitReadIndex(ctx context.Context, midStream bool) (err error) {
 	if c.server.config.forwarded {
-		_, err = c.member.ReadIndex(ctx)
+		_, err = c.member.ReadIndex(ctx, midStream)
 	}
 	return err
 }

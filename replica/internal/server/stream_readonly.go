@@ -40,7 +40,7 @@ func (c *serverStream) serveReadOnly() error {
 	defer stop()
 	_, caller, err := c.server.config.identify(c.chain.Context())
 	if err == nil {
-		err = c.awaitReadIndex(ctx)
+		err = c.awaitReadIndex(ctx, false)
 	}
 	if err != nil {
 		return err
@@ -136,7 +136,7 @@ func (r *readOnlyStream) RecvMsg(v any) error {
 	err := r.ServerStream.RecvMsg(v)
 	r.ended = errors.Is(err, io.EOF) || err == nil && !r.c.method.ClientStreams
 	if err == nil && !r.ended {
-		err = r.c.awaitReadIndex(r.ctx)
+		err = r.c.awaitReadIndex(r.ctx, true)
 	}
 	if err != nil {
 		return err
