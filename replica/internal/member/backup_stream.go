@@ -218,7 +218,7 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 	bs.sendChecksums(last)
 	bs.sendOpenStreams(bs.Primary.m.clients.openStreams, last)
 	if bs.Primary.m.signals.ackWaiters > 0 || len(bs.Primary.stableWaiters) > 0 || !bs.Primary.serving ||
-		bs.expedited > bs.Primary.state.Stable() || bs.Primary.collectsAcks() {
+		bs.expedited > bs.Primary.state.Stable() || bs.Primary.collectsAcks() || bs.Primary.m.held.needAcks {
 		last.Acknowledge = uint64(bs.Primary.state.Last())
 	}
 	if bs.Primary.collectsAcks() {

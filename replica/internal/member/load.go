@@ -58,7 +58,7 @@ func (pr *Primary) updateMode() {
 	switch collects := l.mode.CollectsAcks() && pr.m.level() == understudy.Stable; {
 	case collects && !pr.collectsAcks():
 		l.collectAfter, l.collectUpTo = pr.state.Last(), math.MaxUint64
-		pr.m.wakeBackups() // to request the acknowledgements of earlier entries; see awaitReplication
+		pr.m.wakeBackups() // to request the acknowledgements of earlier entries; see requestCopies
 	case !collects && pr.collectsAcks():
 		l.collectUpTo = pr.state.Last()
 	}

@@ -45,6 +45,7 @@ type Member struct {
 	journalFailed    bool               // see SetJournalFailed
 	refusesWrites    bool               // see SetJournalFailed
 	clients          clients
+	held             heldReplies
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
 	checkpointing    bool             // between RequestCheckpoint and EndCheckpoint
 	prefix           *Prefix          // nil unless a long log was recovered
@@ -148,6 +149,9 @@ func (m *Member) notify(ch changes) {
 		close(m.signals.replicated)
 		m.signals.replicated = nil
 	}
+	if len(m.held.list) > 0 && (ch.Stable || ch.Ready || ch.Replies || ch.acked || ch.state) {
+		m.releaseHeld()
+	}
 	if ch.state {
 		close(m.signals.changed)
 		m.signals.changed = make(chan struct{})
@@ -206,14 +210,7 @@ func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
 	}
 	m.signals.ackWaiters++
 	defer func() { m.signals.ackWaiters-- }()
-	pr := m.primary()
-	// Otherwise SendNull requests the acknowledgements.
-	if pr == nil || pr.Backups.expedited < pr.state.Last() && !pr.collectsAcks() {
-		m.wakeBackups()
-	}
-	if pr == nil || !pr.Backups.flushPending {
-		m.flushJournal()
-	}
+	m.requestCopies(true)
 	for !cond() {
 		if m.signals.replicated == nil {
 			m.signals.replicated = make(chan struct{})
@@ -225,6 +222,18 @@ func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
 	return nil
 }
 
+// requestCopies flushes the journal and, if acks is set, wakes the senders that request the
+// backups' acknowledgements. It omits what the next SendNull does anyway.
+func (m *Member) requestCopies(acks bool) {
+	pr := m.primary()
+	if acks && pr != nil && pr.Backups.expedited < pr.state.Last() && !pr.collectsAcks() {
+		m.wakeBackups()
+	}
+	if pr == nil || !pr.Backups.flushPending {
+		m.flushJournal()
+	}
+}
+
 // awaitDisk is like awaitProgress, but only flushes the journal and requests no acknowledgements.
 func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	if cond() {
@@ -232,9 +241,7 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	}
 	m.signals.waiting++
 	defer func() { m.signals.waiting-- }()
-	if pr := m.primary(); pr == nil || !pr.Backups.flushPending { // otherwise SendNull flushes the journal
-		m.flushJournal()
-	}
+	m.requestCopies(false)
 	for !cond() {
 		if err := m.awaitSignal(ctx, m.signals.changed, m.signals.progress); err != nil {
 			return err

@@ -54,35 +54,54 @@ func (r MuxReply) output() pendingOutput {
 	return r.Request.output(orderstate.OrderNum(r.Reply.OrderNum))
 }
 
-// TryReply queues r if it may be released now. Otherwise it returns false, and the caller must pass
-// r to AwaitReplies. It queues nothing if ctx has ended.
-func (cs *ClientStream) TryReply(ctx context.Context, r MuxReply) bool {
-	cs.m.mu.Lock()
-	defer cs.m.mu.Unlock()
-	return cs.tryReply(ctx, r)
+// heldReplies are the replies to multiplexed calls that may not be released yet. They need no
+// goroutines: notify queues each one as soon as it may be.
+type heldReplies struct {
+	list     []heldReply
+	needAcks bool // one of them waits for the backups, and not only for the local journal
 }
 
-// AwaitReplies queues each reply as soon as it may be released. It modifies held.
-func (cs *ClientStream) AwaitReplies(ctx context.Context, held []MuxReply) {
-	cs.m.mu.Lock()
-	defer cs.m.mu.Unlock()
-	released := func() bool {
-		held = slices.DeleteFunc(held, func(r MuxReply) bool { return cs.tryReply(ctx, r) })
-		return len(held) == 0
+type heldReply struct {
+	MuxReply
+	ctx context.Context
+	to  *ClientStream
+}
+
+// Reply queues r now, or as soon as it may be released. It does not block, and queues nothing once
+// ctx has ended.
+func (cs *ClientStream) Reply(ctx context.Context, r MuxReply) {
+	m := cs.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if cs.tryReply(ctx, r) {
+		return
 	}
-	needsBackups := func() bool {
-		return slices.ContainsFunc(held, func(r MuxReply) bool { return !r.output().isReplicated() })
+	m.held.list = append(m.held.list, heldReply{r, ctx, cs})
+	m.held.needAcks = m.held.needAcks || !r.output().isReplicated()
+	if cs.cork.held = cs.cork.active; !cs.cork.active {
+		m.requestCopies(m.held.needAcks)
 	}
-	if cs.m.awaitCopies(ctx, released, needsBackups) != nil {
-		for _, r := range held {
-			cs.finishCall(ctx, r, ErrNotPrimary)
+}
+
+// releaseHeld queues the held replies that may now be released, and drops those of closed streams.
+func (m *Member) releaseHeld() {
+	h, needAcks := &m.held, false
+	h.list = slices.DeleteFunc(h.list, func(r heldReply) bool {
+		if r.to.tryReply(r.ctx, r.MuxReply) {
+			return true
 		}
+		needAcks = needAcks || !r.output().isReplicated()
+		return false
+	})
+	if needAcks && !h.needAcks { // a session has been detached, for example
+		m.wakeBackups()
 	}
+	h.needAcks = needAcks
 }
 
 func (cs *ClientStream) tryReply(ctx context.Context, r MuxReply) bool {
 	var decision error
-	if r.Request.primary != nil && r.Reply.OrderNum > 0 {
+	if r.Request.primary != nil && r.Reply.OrderNum > 0 && !cs.closed {
 		decision = r.output().release(muxReply)
 	}
 	if errors.Is(decision, errPending) {
@@ -129,6 +148,7 @@ func (cs *ClientStream) queueReply(reply *pb.Reply, fetchable bool) {
 // cork is the state of a client's stream during a batch of multiplexed calls.
 type cork struct {
 	active bool
+	held   bool // a reply of the batch is held
 	push   bool // the backups need the order entries of the batch
 }
 
@@ -146,6 +166,9 @@ func (cs *ClientStream) Uncork() {
 	defer cs.m.mu.Unlock()
 	signal(cs.out.wake)
 	cs.m.notify(changes{Changes: orderstate.Changes{Push: cs.cork.push}})
+	if cs.cork.held {
+		cs.m.requestCopies(cs.m.held.needAcks)
+	}
 	cs.cork = cork{}
 }
 

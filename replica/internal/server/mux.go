@@ -29,7 +29,7 @@ import (
 
 // muxCarrier carries a unary call on its session's stream. Its methods do nothing, because their
 // work happens outside the interceptor chain: muxServer.dispatch decodes requests in batches, and
-// member.ClientStream.TryReply checks and queues each reply under a single lock acquisition.
+// member.ClientStream.Reply checks and queues each reply under a single lock acquisition.
 type muxCarrier struct{ server *Server }
 
 func (c muxCarrier) config() *Config { return &c.server.config }
@@ -87,16 +87,14 @@ type muxServer struct {
 
 	maxHeaderSize int // what the stream's own metadata leaves of the server's limit
 
-	mu     sync.Mutex          // guards the fields below
-	open   map[uint64]*muxCall // by call ID
-	corked bool                // a batch is running
-	held   []member.MuxReply   // of that batch
+	mu   sync.Mutex          // guards open
+	open map[uint64]*muxCall // by call ID
 }
 
 // newMuxServer decides whether the stream may get grants. It must be called before cs.Attach.
 func newMuxServer(ctx context.Context, s *Server, cs *member.ClientStream, hello *pb.Hello) *muxServer {
 	mux := &muxServer{server: s, ctx: ctx, stream: cs, open: map[uint64]*muxCall{}}
-	mux.runner = newBatchRunner(mux)
+	mux.runner = newBatchRunner(cs)
 	if s.config.NoMultiplexing {
 		return mux
 	}
@@ -193,7 +191,7 @@ func (s *muxServer) register(c *muxCall) (bool, error) {
 
 // requireRPC makes the client send a call, which has not been served, as an RPC of its own.
 func (s *muxServer) requireRPC(c *muxCall) {
-	s.send(member.MuxReply{Request: &c.req, Reply: &pb.Reply{CallId: c.id, FetchByRpc: true}})
+	s.stream.Reply(s.ctx, member.MuxReply{Request: &c.req, Reply: &pb.Reply{CallId: c.id, FetchByRpc: true}})
 }
 
 // muxCall is a multiplexed call. It is also its own context and grpc.ServerTransportStream.
@@ -397,43 +395,6 @@ func (c *muxCall) reply(value any, err error, inLog bool) {
 	c.mux.mu.Lock()
 	delete(c.mux.open, c.id)
 	c.mux.mu.Unlock()
-	c.mux.send(member.MuxReply{Request: &c.req, Reply: reply, Fetchable: err == nil || c.isReadOnly()})
-}
-
-// send queues a reply. One that must wait for replication or the disk is held, so that it does not
-// delay the rest of its batch.
-func (s *muxServer) send(r member.MuxReply) {
-	if s.stream.TryReply(s.ctx, r) {
-		return
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.held = append(s.held, r); !s.corked {
-		s.awaitHeld()
-	}
-}
-
-// Cork implements corker.
-func (s *muxServer) Cork() {
-	s.stream.Cork()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.corked = true
-}
-
-// Uncork implements corker.
-func (s *muxServer) Uncork() {
-	s.stream.Uncork()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.corked = false
-	s.awaitHeld()
-}
-
-// awaitHeld passes the held replies to a goroutine. The caller must hold s.mu.
-func (s *muxServer) awaitHeld() {
-	if held := s.held; len(held) > 0 {
-		s.held = nil
-		s.runner.workers.Go(func() { s.stream.AwaitReplies(s.ctx, held) })
-	}
+	c.mux.stream.Reply(c.mux.ctx,
+		member.MuxReply{Request: &c.req, Reply: reply, Fetchable: err == nil || c.isReadOnly()})
 }
