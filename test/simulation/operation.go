@@ -315,7 +315,7 @@ func (r *run) restore() {
 	d, old := r.plan.Disaster, r.cluster.View()
 	var file []byte
 	if d.Remedy == "snapshot" {
-		file = r.saveSnapshot(old.Primary)
+		file = r.saveSnapshot()
 		time.Sleep(d.Wait)
 	} else {
 		r.discarded.from = r.elapsed() - maxUnsynced
@@ -342,9 +342,10 @@ func (r *run) restore() {
 	r.coverage.add(map[string]string{"snapshot": restoredFile, "journal": restoredJournal}[d.Remedy], 1)
 }
 
-func (r *run) saveSnapshot(primary election.Member) []byte {
+// saveSnapshot looks up the primary for each attempt, because one with a full disk hands over.
+func (r *run) saveSnapshot() []byte {
 	var file bytes.Buffer
-	r.command("save a snapshot", hostIndex(primary.Name), func(ctx context.Context, c pb.AdminClient) error {
+	save := func(ctx context.Context, c pb.AdminClient) error {
 		r.discarded.from = r.elapsed()
 		file.Reset()
 		stream, err := c.SaveSnapshot(ctx, &pb.SaveSnapshotRequest{Group: group, AbortStreams: true})
@@ -352,6 +353,14 @@ func (r *run) saveSnapshot(primary election.Member) []byte {
 			return err
 		}
 		return archive.ReceiveChunks(&file, stream.Recv)
+	}
+	r.retry("save a snapshot", func(ctx context.Context) error {
+		view := r.cluster.View()
+		primary, ok := view.Locate(view.Primary)
+		if !ok {
+			return errors.New("the primary is not registered")
+		}
+		return r.admin(ctx, primary, recoveryTimeout, save)
 	})
 	return file.Bytes()
 }
