@@ -228,7 +228,13 @@ func (d *defaultsRun) measureYCSB(ctx context.Context, ratios []ratio, workloads
 			fmt.Fprintf(d.out, r.name+"=%.2f\n", w.name, sum(results[r.baseline])/sum(results[r.system]))
 		}
 	}
-	return errors.Join(d.writeAmplification(ctx, "", disks[0]), d.writeAmplification(ctx, "raft_", disks[1]))
+	err = errors.Join(d.writeAmplification(ctx, "", disks[0]), d.writeAmplification(ctx, "raft_", disks[1]))
+	for _, f := range fleets {
+		if f.rejoined {
+			fmt.Fprintf(d.out, "# The figures of %s include an eviction or a failover.\n", f.system.name)
+		}
+	}
+	return err
 }
 
 // ycsbWindow returns the time per operation in a closed loop, in microseconds. It warms up with

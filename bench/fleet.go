@@ -24,6 +24,9 @@ type fleet struct {
 	servers []*child
 	client  *child
 	expect  state // expected Adds and Sum on every server
+
+	startEvents uint64 // view.events when the group had formed
+	rejoined    bool   // a YCSB replica has been replaced from a checkpoint
 }
 
 const (
@@ -78,7 +81,7 @@ func startFleet(ctx context.Context, s system, cfg config, etcd string) (f *flee
 	if err != nil {
 		return f, err
 	}
-	f.addrs = []string{v.primary().Addr}
+	f.addrs, f.startEvents = []string{v.primary().Addr}, v.events()
 	for _, r := range v {
 		if r.Addr != f.addrs[0] {
 			f.addrs = append(f.addrs, r.Addr)

@@ -62,6 +62,8 @@ type groupStatus struct {
 	Ready bool `json:"ready"`
 	// Ordered is the order number up to which an Understudy replica has all entries and requests.
 	Ordered uint64 `json:"holds"`
+	// Executed is the last order number that an Understudy replica has executed.
+	Executed uint64 `json:"executed"`
 	// MemoryUsed is the fraction of its memory limit that an Understudy replica uses.
 	MemoryUsed float64 `json:"memory_used"`
 }
@@ -262,7 +264,8 @@ func (s *replicaServer) status() groupStatus {
 	now := s.replica.Status()
 	st := groupStatus{IsLeader: now.Role == replica.RolePrimary, Epoch: now.Epoch,
 		Events: s.logged.events.Load() + now.Dropped + now.AuthFailures + now.Rejected, Ordered: now.Ordered,
-		Ready: now.NotReadyReason == "", MemoryUsed: float64(now.Memory.Used()) / float64(max(1, now.Memory.Limit))}
+		Executed: now.Executed, Ready: now.NotReadyReason == "",
+		MemoryUsed: float64(now.Memory.Used()) / float64(max(1, now.Memory.Limit))}
 	if st.IsLeader {
 		st.Members = len(now.InSync)
 	}

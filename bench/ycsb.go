@@ -180,7 +180,21 @@ func (f *fleet) ycsb(ctx context.Context, c command) (ycsbReport, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, settleTimeout, errors.New("servers did not catch up"))
 	defer cancel()
 	_, err = f.await(ctx, func(v view) error {
-		return errors.Join(v.checkFormed(), v.checkExecuted(f.expect.Adds, false))
+		err := v.checkExecuted(f.expect.Adds, false)
+		// The count is not part of a table, so a replica that has fetched a checkpoint has lost it.
+		if err != nil && !f.system.raft && v.events() != f.startEvents && v.haveExecutedEqually() {
+			f.rejoined, err = true, nil
+		}
+		return errors.Join(v.checkFormed(), err)
 	})
+	for _, p := range f.servers {
+		if err != nil {
+			err = fmt.Errorf("%w\nlog of %s:\n%s", err, p.Name, p.Log())
+		}
+	}
 	return *e.YCSB, err
+}
+
+func (v view) haveExecutedEqually() bool {
+	return !slices.ContainsFunc(v, func(r serverReport) bool { return r.Status.Executed != v[0].Status.Executed })
 }
