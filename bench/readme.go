@@ -35,6 +35,15 @@ var readmeRows = []readmeRow{
 	{"ycsb_b_fsync_x_raft", "Throughput, YCSB B (95 % reads) with fsync", true},
 }
 
+const (
+	readmeIntroduction = "Three replicas with the default options, and `disk.Sync` journals for YCSB. All " +
+		"processes share one machine.\nRun [`make bench-defaults`](bench/README.md#defaults), or see " +
+		"[all benchmarks](docs/reference/benchmarks.md).\n\n"
+	readmeCaveat = "\nThe gain under load comes mostly from multiplexing, and for reads also from a lease. A Raft " +
+		"service could adopt both.\nThe stock client's row has one RPC per call, like Raft. The protocol's own " +
+		"advantage is the lower latency.\n"
+)
+
 // figures holds the values of name=value lines.
 type figures map[string]float64
 
@@ -103,11 +112,13 @@ func (all figures) markdown() (string, error) {
 		rows = append(rows, []string{r.title, required(r.name), all.cell("tls_" + r.name)})
 	}
 	var b strings.Builder
+	b.WriteString(readmeIntroduction)
 	writeTable(&b, rows)
 	b.WriteString("![The table as a bar chart](bench/plots/defaults.svg)\n\n")
 	fmt.Fprintf(&b, "With 1 ms per network hop, a call takes %s of plain gRPC's time at `Stable`, and %s at\n"+
 		"`Reflected`. With hashicorp/raft it takes %s.\n", required("stable_latency_x_plain"),
 		required("reflected_latency_x_plain"), required("raft_latency_x_plain"))
+	b.WriteString(readmeCaveat)
 	return b.String(), err
 }
 

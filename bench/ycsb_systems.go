@@ -47,9 +47,9 @@ type tableKV struct {
 	app *adder
 }
 
-// tableKVOptions keep every acknowledged write on at least two replicas, as Raft does.
+// tableKVOptions describe the methods.
 func tableKVOptions() []replica.Option {
-	return []replica.Option{replica.WithMinInSync(2), replica.WithReadOnly(kv.KV_Get_FullMethodName),
+	return []replica.Option{replica.WithReadOnly(kv.KV_Get_FullMethodName),
 		replica.WithKey(kv.KV_Put_FullMethodName, "key"), replica.WithKey(kv.KV_Get_FullMethodName, "key")}
 }
 
