@@ -201,7 +201,7 @@ func describeProblem(s replica.Status) string {
 }
 
 // checkPauses checks each client's longest pause between two times. It reports whether a client
-// that need not be served was not.
+// that need not be served is still blocked at the end.
 func (r *trialRun) checkPauses(t Trial, from, to time.Duration, res *TrialResult) (blocked bool) {
 	for _, n := range r.clients {
 		pause := longestPause(n.succeeded(), from, to)
@@ -209,7 +209,7 @@ func (r *trialRun) checkPauses(t Trial, from, to time.Duration, res *TrialResult
 		switch {
 		case pause <= maxPause(n.host):
 		case slices.Contains(t.blocked, n.host):
-			blocked = true
+			blocked = blocked || longestPause(n.succeeded(), to-maxPause(hostGo), to) == maxPause(hostGo)
 		default:
 			res.failf("client %s paused for %v, want at most %v",
 				n.host, pause.Round(time.Millisecond), maxPause(n.host))

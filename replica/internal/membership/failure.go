@@ -67,6 +67,8 @@ func (tr *Tracker) checkMember(p *Peer, view record.State, in Input) error {
 		return ErrDeregistered
 	case in.Now > tr.deadline(p), !p.stream.open && p.retained:
 		return ErrHeartbeatTimeout
+	case tr.isReconnectingInVain(p, in.Now):
+		return ErrCatchUpStalled
 	}
 	return tr.checkProgress(p, in)
 }
@@ -160,6 +162,7 @@ func (tr *Tracker) NeedsChecks(view record.State, in Input) bool {
 		s := &p.stream
 		stalled := in.Now-s.progressAt > tr.timeouts.Stall()/2 && !p.standing.Has(Passive)
 		return !p.IsAvailable() || p.mayBeEvicted() || !isRegistered(view, p.Member) || p.unregisteredAt != 0 ||
+			tr.isReconnectingInVain(p, in.Now) ||
 			!s.open || stalled || s.report.LogFull || s.report.Resyncing || s.ackTarget != 0 ||
 			tr.hasTooManyEntries(p, in)
 	})

@@ -36,6 +36,7 @@ type Peer struct {
 	lostAt         time.Duration // when its stream ended; 0 if it is connected or never was
 	pinged         bool          // it has pinged the primary since then
 	unregisteredAt time.Duration // since when it has been connected without a registration, or 0
+	reconnects     reconnects
 
 	inEpoch         bool // it has sent an acknowledgement in this epoch
 	retained        bool

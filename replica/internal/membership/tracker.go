@@ -110,6 +110,7 @@ func (tr *Tracker) Connect(h Hello, in Input) *Peer {
 	if p == nil || !p.IsMember() {
 		p = tr.Peers.add(h.Member, Empty)
 	}
+	tr.countReconnect(p, in.Now)
 	p.process, p.standing, p.lostAt = h.Process, h.Standing, 0
 	p.stream = stream{open: true, lastRecv: in.Now}
 	if s := &p.stream; p.IsJoining() {
