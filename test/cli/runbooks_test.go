@@ -24,22 +24,23 @@ var runRunbooks = flag.Bool("runbooks", false, "run the runbooks; needs etcdctl,
 // incidents maps a pattern of documented commands to a function that sets up the situation for such
 // a command, runs it, and checks its effect.
 var incidents = map[string]func(*incident){
-	`^understudyctl status`:        (*incident).status,
-	`^understudyctl watch`:         (*incident).watch,
-	`^understudyctl handover`:      (*incident).handOver,
-	`^understudyctl inspect`:       (*incident).inspect,
-	`^understudyctl promote`:       (*incident).promote,
-	`^understudyctl skip`:          (*incident).skip,
-	`^understudyctl reattach`:      (*incident).reattach,
-	`^understudyctl replace-group`: (*incident).replace,
-	`force-recover.*--without`:     (*incident).loseDisk,
-	`force-recover.*--accept`:      (*incident).acceptStale,
-	`snapshot (save|status)`:       (*incident).save,
-	`ctl snapshot restore`:         (*incident).restore,
-	`^etcdctl (endpoint|alarm)`:    func(in *incident) { in.run(``) },
-	`^etcdctl get.*etcdctl put`:    (*incident).editRecord,
-	`^etcdutl snapshot restore`:    (*incident).restoreEtcd,
-	`openssl req`:                  (*incident).issueCertificates,
+	`^understudyctl status`:          (*incident).status,
+	`^understudyctl watch`:           (*incident).watch,
+	`^understudyctl handover`:        (*incident).handOver,
+	`^understudyctl inspect`:         (*incident).inspect,
+	`^understudyctl promote`:         (*incident).promote,
+	`^understudyctl set-min-in-sync`: (*incident).serveAlone,
+	`^understudyctl skip`:            (*incident).skip,
+	`^understudyctl reattach`:        (*incident).reattach,
+	`^understudyctl replace-group`:   (*incident).replace,
+	`force-recover.*--without`:       (*incident).loseDisk,
+	`force-recover.*--accept`:        (*incident).acceptStale,
+	`snapshot (save|status)`:         (*incident).save,
+	`ctl snapshot restore`:           (*incident).restore,
+	`^etcdctl (endpoint|alarm)`:      func(in *incident) { in.run(``) },
+	`^etcdctl get.*etcdctl put`:      (*incident).editRecord,
+	`^etcdutl snapshot restore`:      (*incident).restoreEtcd,
+	`openssl req`:                    (*incident).issueCertificates,
 }
 
 // runbookCommands returns the lines of all shell blocks, and all inline commands with arguments.
@@ -184,6 +185,14 @@ func (in *incident) watch() {
 func (in *incident) handOver() {
 	in.boot("a", "b")
 	in.run(`b is the primary`)
+}
+
+func (in *incident) serveAlone() {
+	in.start("a", replica.WithMinInSync(2))
+	in.awaitStatus(`refuses writes until 2`)
+	in.run(`in-sync replicas is 1`)
+	in.awaitStatus(`(?s)a +primary +yes +yes.*runs with one copy`)
+	in.call(1)
 }
 
 func (in *incident) inspect() {
