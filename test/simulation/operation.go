@@ -15,7 +15,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
