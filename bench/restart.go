@@ -64,7 +64,11 @@ func restartMain(args []string, out, errOut io.Writer) (err error) {
 	if err := fleets[0].growLog(ctx, records); err != nil {
 		return fmt.Errorf("grow the log: %w", err)
 	}
-	return fleets[0].measureRestart(ctx, records, out)
+	err = fleets[0].measureRestart(ctx, records, out)
+	for _, p := range fleets[0].servers { // they show the duration of each phase
+		fmt.Fprintln(errOut, p.Log())
+	}
+	return err
 }
 
 // growLog fills the records, and then updates three times as many without a checkpoint.
