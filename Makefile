@@ -225,6 +225,7 @@ bench-compare: ## compare the Go benchmarks with BASE=<commit> (HEAD) using benc
 
 .PHONY: bench-defaults bench-readme bench-restart
 bench-defaults: ## print the default configuration's ratios to hashicorp/raft as name=value lines (5 minutes)
+	@go -C bench run ./slowdisk
 	@go -C bench run . defaults $(BENCHFLAGS)
 
 bench-readme: ## write the README's table and plot from FIGURES, a file with the output of bench-defaults, or a new run

@@ -196,9 +196,9 @@ func (e *election) AddInSync(ctx context.Context, epoch uint64, m Member) error 
 	return e.update(ctx, "add in sync", func(s State) (record.Change, error) { return record.AddInSync(s, epoch, m) })
 }
 
-func (e *election) RemoveInSync(ctx context.Context, epoch uint64, m Member) error {
+func (e *election) RemoveInSync(ctx context.Context, epoch uint64, members ...Member) error {
 	return e.update(ctx, "remove in sync", func(s State) (record.Change, error) {
-		return record.RemoveInSync(s, epoch, m)
+		return record.RemoveInSync(s, epoch, members...)
 	})
 }
 

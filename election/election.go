@@ -115,9 +115,9 @@ type Election interface {
 	// After an unknown outcome, treat m as in sync until RemoveInSync(m) has succeeded.
 	AddInSync(ctx context.Context, epoch uint64, m Member) error
 
-	// RemoveInSync removes exactly the incarnation m from the in-sync set if epoch is current.
-	// After an unknown outcome, treat m as in sync; see AddInSync.
-	RemoveInSync(ctx context.Context, epoch uint64, m Member) error
+	// RemoveInSync removes exactly the given incarnations from the in-sync set, all at once, if
+	// epoch is current. After an unknown outcome, treat them as in sync; see AddInSync.
+	RemoveInSync(ctx context.Context, epoch uint64, members ...Member) error
 
 	// Handover makes `to` the primary and returns the new epoch. It takes one request if the record
 	// has not changed since this handle's last Read. After ErrStaleView, read again and retry.

@@ -14,7 +14,7 @@ import (
 // AppendTo appends the canonical encoding of the state.
 func (s *Source) AppendTo(b []byte) []byte {
 	b = appendUints(append(b, 'S'), uint64(s.epoch), uint64(s.first), uint64(s.stable), uint64(s.stableIn),
-		uint64(s.deferredStable), uint64(s.held), s.arrivals, s.number)
+		uint64(s.deferredStable), uint64(s.held), s.arrivals, s.number, uint64(s.quorum))
 	b = appendBools(b, s.started, s.verified)
 	b = s.epochs.appendTo(b)
 	b = appendUints(b, uint64(s.pendingRemoteOrder.len()))

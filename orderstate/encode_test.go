@@ -98,6 +98,7 @@ func TestEncodeSource(t *testing.T) {
 		{"accepted", func(s *Source) { s.accepted[3]++ }},
 		{"accepted", func(s *Source) { s.accepted[2]++ }},
 		{"number", func(s *Source) { s.number++ }},
+		{"quorum", func(s *Source) { s.quorum++ }},
 		{"required", func(s *Source) { s.required = s.required[:1] }},
 		{"acked", func(s *Source) { s.acked["S2"]++ }},
 		{"acked", func(s *Source) { s.acked["S3"]++ }},

@@ -340,6 +340,9 @@ func (p *Primary) SetDurable(e Epoch, k OrderNum) Changes {
 	return Changes{Stable: p.advanceStable(), Ready: wasReady != p.ReadyToServe(), Replies: true}
 }
 
+// Durable returns the last entry that is on the primary's own disk, or Last without a disk.
+func (p *Primary) Durable() OrderNum { return p.h.durable.order(p.Last()) }
+
 // Require adds the joining replica r to the backups that must acknowledge entries. r may become
 // in-sync once it has acknowledged all entries so far and those in its snapshot are committed. If
 // it were elected earlier, it could not send its peers the uncommitted entries in that snapshot.

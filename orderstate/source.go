@@ -39,6 +39,7 @@ type Source struct {
 	number   uint64 // version of the required set
 	required []Replica
 	acked    map[Replica]OrderNum // acknowledgements in the current epoch
+	quorum   OrderNum             // see LearnQuorum
 }
 
 // pendingRun is a batch of order entries to forward to the replicas. Batches are numbered on
@@ -82,7 +83,7 @@ func (s *Source) NewEpoch(e Epoch) bool {
 	}
 	s.verified = len(s.accepted) == 0 && s.stable == 0
 	s.deferredStable = 0
-	s.number, s.required = 0, nil
+	s.number, s.required, s.quorum = 0, nil, 0
 	if !without(r1bInEpoch) {
 		clear(s.acked)
 	}
@@ -348,7 +349,7 @@ func (s *Source) Accept(r Reply) Decision {
 		return Accept
 	case s.held < r.OrderNum && !without(r1) || !s.verified:
 		return Wait
-	case r.Stable && s.stable < r.OrderNum && !s.acknowledged(r) && !without(r1b):
+	case r.Stable && max(s.stable, s.quorum) < r.OrderNum && !s.acknowledged(r) && !without(r1b):
 		return Wait
 	}
 	if r.OrderNum > s.stable {
@@ -376,6 +377,15 @@ func (s *Source) acknowledged(r Reply) bool {
 func (s *Source) Acknowledge(m Replica, e Epoch, k OrderNum) {
 	if (e == s.epoch || without(r1bInEpoch)) && k > s.acked[m] {
 		s.acked[m] = k
+	}
+}
+
+// LearnQuorum records that the primary of epoch e has counted enough copies of the entries up to k
+// (the disk quorum rule). Their replies then need no acknowledgements, but the source retains the
+// entries until they are stable. It ignores other epochs.
+func (s *Source) LearnQuorum(e Epoch, k OrderNum) {
+	if e == s.epoch {
+		s.quorum = max(s.quorum, k)
 	}
 }
 

@@ -163,7 +163,8 @@ func WithJournal(j journal.Journal) Option {
 // with their journals within 10 s. Writes that only those journals hold are lost, and clients that
 // observed them receive DataLoss. It corresponds to understudyctl force-recover.
 //
-// At level Stable with disk.Sync it is needed only if the journal is a copy or known to be stale.
+// At level Stable with disk.Sync it is needed only if the journal is a copy, is known to be stale,
+// or is the only one left of three or more, because replies do not wait for the slowest disk.
 func WithForceRecovery() Option { return func(c *config) { c.AcceptDataLoss = true } }
 
 // WithAdvertiseAddr sets the host:port that clients dial. The default is the address of Serve's

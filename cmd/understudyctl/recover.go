@@ -26,9 +26,9 @@ hold the newest writes. The log names the missing ones. force-recover resumes th
 REPLICA. Writes that only REPLICA held are permanently lost, and clients that observed them receive
 DataLoss. If REPLICA returns, it joins as a new replica.
 
-At level Stable with disk.Sync every journal holds all acknowledged writes, so this command is
-normally not needed. If etcd is lost but a disk is left, snapshot restore keeps the data: see
-inspect. Only if no disk is left, see replace-group.
+At level Stable with disk.Sync any two journals hold all acknowledged writes, so this command is
+normally needed only if a single one of three or more is left. If etcd is lost but a disk is left,
+snapshot restore keeps the data: see inspect. Only if no disk is left, see replace-group.
 
 If the only in-sync replica refuses to serve because its journal is stale, --accept-stale resumes
 from that journal. The missing writes are permanently lost.

@@ -19,7 +19,7 @@ const MaxSize = 256 << 10
 // The encoding is a JSON object. Identifiers are decimal strings, because a JSON number holds only
 // 53 bits. Every field is optional:
 //
-//	{"group":          {"id": "7", "protocol": 1, "level": "stable"},
+//	{"group":          {"id": "7", "protocol": 1, "level": "Stable"},
 //	 "primary":        {"name": "a", "incarnation": "9", "epoch": 12},
 //	 "inSync":         [{"name": "a", "incarnation": "9", "addr": "a:7000"}],
 //	 "inSyncRevision": 12,

@@ -12,6 +12,23 @@ const (
 // Floor returns the minimum number of in-sync replicas, including the primary. It is at least 1.
 func (g Group) Floor() int { return max(g.MinInSync, 1) }
 
+// JournalsMayLag reports whether one journal in an in-sync set of three or more may lack
+// acknowledged entries, because replies need not wait for the slowest disk (the disk quorum rule).
+// Lowering the floor ends that for new entries, but not for those that were acknowledged before.
+func (g Group) JournalsMayLag() bool {
+	return g.Level == "Stable" && g.Durability == "sync" && (g.MinInSync > 1 || g.FloorLowered)
+}
+
+// needsPrimaryJournal reports whether too few copies of a write could remain without the primary's
+// journal. A candidate cannot decide that, because an eviction can commit after its last read.
+func (s State) needsPrimaryJournal() bool {
+	remaining := len(s.InSync) - 1
+	if s.Group.JournalsMayLag() {
+		return remaining-1 < max(s.Group.MinInSync, 2)
+	}
+	return s.Group.Durability != "" && remaining < s.Group.Floor()
+}
+
 // applyDefaultFloor is part of the transition that adds a member, so no crash can separate the two.
 func (c *Change) applyDefaultFloor() {
 	if c.Group.MinInSync == 0 && len(c.InSync) >= defaultFloorReplicas {
@@ -28,6 +45,16 @@ func (n MinInSync) apply(s State) (Group, error) {
 		return Group{}, &InvalidError{Field: "floor",
 			Reason: fmt.Sprintf("got %d, want 1 to %d while %d replicas are in-sync", n, limit, len(s.InSync))}
 	}
+	s.Group.FloorLowered = s.Group.FloorLowered || n == 1 && s.Group.MinInSync > 1
 	s.Group.MinInSync = int(n)
+	return s.Group, nil
+}
+
+// JournalsComplete is the Setting that clears Group.FloorLowered. The primary applies it once every
+// in-sync journal has every acknowledged entry.
+type JournalsComplete struct{}
+
+func (JournalsComplete) apply(s State) (Group, error) {
+	s.Group.FloorLowered = false
 	return s.Group, nil
 }

@@ -25,6 +25,9 @@ type Group struct {
 	// MinInSync is the group's floor; see [Group.Floor]. While it is 0, AddInSync sets it to 2 once
 	// three replicas are in sync. Otherwise only Configure changes it.
 	MinInSync int `json:"minInSync,omitempty"`
+	// FloorLowered reports whether an operator has lowered MinInSync to 1, and a journal may still
+	// lack entries from before; see JournalsMayLag. The Setting JournalsComplete clears it.
+	FloorLowered bool `json:"floorLowered,omitempty"`
 	// Durability is the journal durability that each in-sync replica has at least: "async", "sync",
 	// or empty for none. Configure can raise it. At most 128 bytes.
 	Durability string `json:"durability,omitempty"`

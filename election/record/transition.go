@@ -121,9 +121,9 @@ func Create(s State, g Group, self Member) (Change, error) {
 }
 
 // Elect makes self the primary of a new epoch (the atomic election rule), and removes the former
-// primary from the in-sync set unless keepFormer is set. If self is eligible only through
-// Replica.RecoveredFrom, it replaces that incarnation in the set and removes no other member,
-// because the others may also recover and must be consulted.
+// primary from the in-sync set unless keepFormer is set or the floor needs its journal. If self is
+// eligible only through Replica.RecoveredFrom, it replaces that incarnation in the set and removes
+// no other member, because the others may also recover and must be consulted.
 //
 // Elect returns ErrElectionLost if the epoch differs from seen or there is no group, ErrPrimary if
 // self is already the primary, and ErrNotRegistered or ErrNotInSync if self is not eligible.
@@ -141,7 +141,7 @@ func Elect(s State, self Member, seen uint64, keepFormer bool) (Change, error) {
 		return Change{}, ErrNotInSync
 	case !s.IsInSync(self):
 		c.add(r)
-	case !keepFormer:
+	case !keepFormer && !s.needsPrimaryJournal():
 		c.remove(s.Primary)
 	}
 	c.startEpoch(r, 0)
@@ -179,17 +179,22 @@ func AddInSync(s State, epoch uint64, m Member) (Change, error) {
 	return c, nil
 }
 
-// RemoveInSync removes exactly the incarnation m from the in-sync set, if present. It returns
-// ErrDeposed if epoch is not current and ErrPrimary if m is the primary.
-func RemoveInSync(s State, epoch uint64, m Member) (Change, error) {
-	if err := s.checkInSyncChange(epoch, m); err != nil {
-		return Change{}, err
-	}
-	if m == s.Primary {
-		return Change{}, ErrPrimary
+// RemoveInSync removes exactly the given incarnations from the in-sync set, if present. It returns
+// ErrDeposed if epoch is not current and ErrPrimary if one of them is the primary.
+func RemoveInSync(s State, epoch uint64, members ...Member) (Change, error) {
+	if len(members) == 0 {
+		return Change{}, &InvalidError{Field: "member", Reason: "is missing"}
 	}
 	c := s.nextInSync()
-	c.remove(m)
+	for _, m := range members {
+		if err := s.checkInSyncChange(epoch, m); err != nil {
+			return Change{}, err
+		}
+		if m == s.Primary {
+			return Change{}, ErrPrimary
+		}
+		c.remove(m)
+	}
 	return c, nil
 }
 

@@ -408,7 +408,7 @@ func (c *call) decide(now time.Duration) verdict {
 		return verdictRetry
 	}
 	switch s.order.Accept(orderstate.Reply{
-		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: c.isStable(),
+		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: c.isStable() && !h.HasQuorum,
 	}) {
 	case orderstate.Accept:
 		if uint64(s.order.Epoch()) >= s.client.group.minEpoch {

@@ -179,6 +179,7 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	}
 	if msg.StableEpoch != 0 {
 		s.order.LearnStable(orderstate.Epoch(msg.StableEpoch), orderstate.OrderNum(msg.Stable))
+		s.order.LearnQuorum(orderstate.Epoch(msg.StableEpoch), orderstate.OrderNum(msg.Quorum))
 	}
 	if a := msg.Acknowledgement; a != nil {
 		s.order.Acknowledge(l.peer.id, orderstate.Epoch(a.Epoch), orderstate.OrderNum(a.OrderNum))

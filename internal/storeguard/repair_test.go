@@ -16,9 +16,9 @@ type forgetfulStore struct {
 	store *memory.Store
 }
 
-func (f forgetfulStore) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
+func (f forgetfulStore) RemoveInSync(ctx context.Context, epoch uint64, members ...election.Member) error {
 	defer f.store.Restore(f.store.Backup())
-	return f.Election.RemoveInSync(ctx, epoch, m)
+	return f.Election.RemoveInSync(ctx, epoch, members...)
 }
 
 func TestRollbackOfUnreadWriteIsDetected(t *testing.T) {

@@ -226,9 +226,9 @@ func (g *Store) AddInSync(ctx context.Context, epoch uint64, m election.Member) 
 }
 
 // RemoveInSync implements election.Election.
-func (g *Store) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
+func (g *Store) RemoveInSync(ctx context.Context, epoch uint64, members ...election.Member) error {
 	return g.change(ctx, "remove in sync", func(ctx context.Context) error {
-		return g.Election.RemoveInSync(ctx, epoch, m)
+		return g.Election.RemoveInSync(ctx, epoch, members...)
 	})
 }
 

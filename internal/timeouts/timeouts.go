@@ -109,6 +109,9 @@ func (s Set) OrphanStream() time.Duration { return 6 * s.Step() }
 // Stall is how long execution, a disk or a joiner's heartbeats may stop.
 func (s Set) Stall() time.Duration { return 10 * s.Step() }
 
+// DiskLag is how far a disk may fall behind the others before its replica is evicted.
+func (s Set) DiskLag() time.Duration { return 4 * s.Step() }
+
 // Transfer is how long a state transfer may make no progress.
 func (s Set) Transfer() time.Duration { return 20 * s.Step() }
 

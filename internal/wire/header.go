@@ -63,6 +63,7 @@ type Header struct {
 	Code                  uint8  // a codes.Code
 	Relay, Moved          bool
 	Retryable, Granted    bool
+	HasQuorum             bool
 	Token                 uint64
 	*StreamFields         // nil for a unary call
 
@@ -114,6 +115,7 @@ const (
 	fieldMoved
 	fieldRetryable
 	fieldGranted
+	fieldHasQuorum
 )
 
 const (
@@ -166,6 +168,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 	b = appendNumber(b, fieldMoved, protowire.EncodeBool(h.Moved))
 	b = appendNumber(b, fieldRetryable, protowire.EncodeBool(h.Retryable))
 	b = appendNumber(b, fieldGranted, protowire.EncodeBool(h.Granted))
+	b = appendNumber(b, fieldHasQuorum, protowire.EncodeBool(h.HasQuorum))
 	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
 }
 
@@ -183,7 +186,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldGranted * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldHasQuorum * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -305,6 +308,8 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.Retryable = protowire.DecodeBool(v)
 	case fieldGranted:
 		h.Granted = protowire.DecodeBool(v)
+	case fieldHasQuorum:
+		h.HasQuorum = protowire.DecodeBool(v)
 	case fieldRelay:
 		h.Relay = protowire.DecodeBool(v)
 	}

@@ -472,6 +472,8 @@ func TestFormerPrimaryStaysEligibleAfterDoubleFailure(t *testing.T) {
 		for i := range 3 {
 			g.Start(i)
 		}
+		time.Sleep(5 * time.Second)
+		recoverFromOneDisk(t, g.Cluster, 0) // the only disk left may have been the slowest
 		g.wantWrites(3, 1)
 	}, understudytest.Journals(disks.Sync))
 }

@@ -134,13 +134,13 @@ func TestReplicasKeepTheirStateIfAllJournalsFail(t *testing.T) {
 			defer cancel()
 			inFlight := make(chan error, 1)
 			for k, i := range order {
-				if g.disk(i).Break(); k == 0 {
+				if g.disk(i).Break(); k == 1 { // two journals would suffice
 					go func() { _, err := add(ctx, conn, "x"); inFlight <- err }()
 				}
 				time.Sleep(125 * time.Millisecond) // a journal notices a deleted directory within 250 ms
 			}
 			if <-inFlight == nil {
-				t.Error("a write succeeded although no journal has it")
+				t.Error("a write succeeded although at most one journal has it")
 			}
 			time.Sleep(time.Minute)
 			for i := range 3 {

@@ -779,14 +779,20 @@ func TestRestartJustBeforePeersLosePower(t *testing.T) {
 }
 
 // A reply that waits for the primary's own disk causes no extra requests to the backups, which
-// acknowledge directly to the client.
-func TestJournalsAddNoPeerMessages(t *testing.T) {
+// acknowledge directly to the client. Only for the disk quorum does each backup also tell the
+// primary when it holds an entry, and when it has synced it.
+func TestJournalsAddPeerMessagesOnlyForTheDiskQuorum(t *testing.T) {
 	const calls = 100
-	sent := map[disks.Durability]int{}
-	for _, durability := range []disks.Durability{disks.InMemory, disks.Sync} {
+	type setup struct {
+		durability disks.Durability
+		floor      int
+	}
+	memory, allDisks, quorum := setup{disks.InMemory, 2}, setup{disks.Sync, 3}, setup{disks.Sync, 2}
+	sent := map[setup]int{}
+	for _, s := range []setup{memory, allDisks, quorum} {
 		synctest.Test(t, func(t *testing.T) {
 			c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
-				understudytest.Journals(durability))
+				understudytest.Journals(s.durability), understudytest.ReplicaOptions(replica.WithMinInSync(s.floor)))
 			conn := c.Dial("client")
 			write := func() {
 				if _, err := add(t.Context(), conn, "a"); err != nil {
@@ -805,11 +811,14 @@ func TestJournalsAddNoPeerMessages(t *testing.T) {
 			for range calls {
 				write()
 			}
-			sent[durability] = int(between.Load())
+			sent[s] = int(between.Load())
 		})
 	}
-	if with, without := sent[disks.Sync], sent[disks.InMemory]; with > without+calls/2 {
+	if with, without := sent[allDisks], sent[memory]; with > without+calls/2 {
 		t.Errorf("%d calls took %d messages between replicas with disks, and %d without", calls, with, without)
+	}
+	if extra := sent[quorum] - sent[memory]; extra > 4*calls+calls/2 {
+		t.Errorf("the disk quorum added %d messages to %d calls", extra, calls)
 	}
 }
 

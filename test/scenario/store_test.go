@@ -56,11 +56,15 @@ func (s *hookedStore) AddInSync(ctx context.Context, epoch uint64, m election.Me
 	return s.Election.AddInSync(ctx, epoch, m)
 }
 
-func (s *hookedStore) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
+func (s *hookedStore) RemoveInSync(ctx context.Context, epoch uint64, members ...election.Member) error {
 	if s.remove != nil {
-		return s.remove(ctx, epoch, m)
+		var errs []error
+		for _, m := range members {
+			errs = append(errs, s.remove(ctx, epoch, m))
+		}
+		return errors.Join(errs...)
 	}
-	return s.Election.RemoveInSync(ctx, epoch, m)
+	return s.Election.RemoveInSync(ctx, epoch, members...)
 }
 
 // hookStore wraps each replica's store, and calls change to set the hooks before the replica

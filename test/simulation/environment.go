@@ -270,7 +270,7 @@ type hostEnv struct {
 	ahead atomic.Int64 // wall clock offset, in nanoseconds
 	delay atomic.Int64 // delay of store responses, in nanoseconds
 
-	evicting atomic.Pointer[election.Member] // target of the eviction request in flight, if any
+	evicting atomic.Pointer[[]election.Member] // targets of the eviction request in flight, if any
 
 	mu                sync.Mutex
 	hangs             chan struct{} // closed when requests stop hanging; nil if none hang
@@ -375,10 +375,10 @@ func (e faultyElection) AddInSync(ctx context.Context, epoch uint64, m election.
 }
 
 // RemoveInSync implements election.Election.
-func (e faultyElection) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
-	e.evicting.Store(&m)
-	defer e.evicting.CompareAndSwap(&m, nil)
-	return e.change(ctx, "remove in sync", func() error { return e.Election.RemoveInSync(ctx, epoch, m) })
+func (e faultyElection) RemoveInSync(ctx context.Context, epoch uint64, members ...election.Member) error {
+	e.evicting.Store(&members)
+	defer e.evicting.CompareAndSwap(&members, nil)
+	return e.change(ctx, "remove in sync", func() error { return e.Election.RemoveInSync(ctx, epoch, members...) })
 }
 
 // injectEnvFault starts a clock or store connection fault on the given hosts.

@@ -132,6 +132,8 @@ func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 		return n.injectDiskFault(hostIndex(hosts[0]), f.Kind)
 	case "crash", "stop", "power cut", "disk lost", "disk fails":
 		return n.crash(hostIndex(hosts[0]), f.Kind)
+	case slowDisk:
+		return n.slowDownDisk(hostIndex(hosts[0]), f.Extra)
 	case staleDirectory:
 		return n.restoreDisks(hosts)
 	case "crash at message":
@@ -225,7 +227,7 @@ func (n *nemesis) mayCrash(i int) bool {
 // commits during its graceful stop. n.mu must be held.
 func (n *nemesis) mayStop(i int) bool {
 	m := n.r.env[n.r.replicaHost(i)].evicting.Load()
-	return m == nil || n.r.plan.Disks != journal.InMemory || n.hasOtherInSync(i, *m)
+	return m == nil || n.r.plan.Disks != journal.InMemory || n.hasOtherInSync(i, *m...)
 }
 
 // hasOtherInSync reports whether a replica other than i and the excluded members is alive, in-sync

@@ -110,7 +110,7 @@ func (f Fault) String() string {
 	switch f.Kind {
 	case "crash at message":
 		s += fmt.Sprintf(" k=%d before=%v", f.K, f.Before)
-	case "slow", "clock jump", "store slow", "store rollback", staleDirectory:
+	case "slow", "clock jump", "store slow", "store rollback", staleDirectory, slowDisk:
 		s += fmt.Sprintf(" by %v", f.Extra)
 	case "keys deleted", "handover":
 		s += " " + f.Mode
@@ -217,6 +217,7 @@ func Draw(seed uint64, live bool) Plan {
 	}
 	p.drawIsolation(newRNG(seed, 20))
 	p.stallBackups()
+	p.addSlowDisk()
 	p.addStaleDirectories()
 	if d := newRNG(seed, 28); p.Scope != Backup && !p.Hostile && p.Second == nil && d.percent(30) {
 		p.drawUpgrade(d)

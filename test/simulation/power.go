@@ -74,7 +74,7 @@ func (n *nemesis) kill(i int) {
 	n.r.disks[i].Crash()
 }
 
-// isDurable reports whether every accepted write is synced to the disk of each in-sync replica.
+// isDurable reports whether every accepted write is synced to the disks before its reply.
 func (p Plan) isDurable() bool { return p.Level == understudy.Stable && p.Disks == journal.Sync }
 
 // maxUnsynced is the maximum age of a write that a power cut may lose, including network delay.
@@ -183,7 +183,11 @@ func (n *nemesis) mayLoseDisk(i int, serving bool) bool {
 	}
 	inSync := n.lockedView().InSync
 	intact := func(m election.Member) bool { return hostIndex(m.Name) != i && !n.disks.lost[m] }
-	if !slices.ContainsFunc(inSync, intact) {
+	needed := 1
+	if n.r.plan.journalsMayLag() && len(inSync) > 2 { // any one disk may be the slowest
+		needed = 2
+	}
+	if len(slices.DeleteFunc(slices.Clone(inSync), func(m election.Member) bool { return !intact(m) })) < needed {
 		return false
 	}
 	waits := slices.ContainsFunc(inSync, func(m election.Member) bool {

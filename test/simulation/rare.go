@@ -130,6 +130,8 @@ var Rare = []string{
 	recovered,
 	adopted,
 	"fault: " + staleDirectory,
+	"fault: " + slowDisk,
+	fellBehind,
 	caughtUp,
 	lossAccepted,
 	moved,
@@ -194,6 +196,12 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 	case "took over", "evicted member", "added joiner to the in-sync set", "opened session", storeStale,
 		"etcd data is no longer stale":
 		h.c.add(r.Message, 1)
+		r.Attrs(func(a slog.Attr) bool {
+			if a.Key == "err" && strings.Contains(a.Value.String(), "falling behind") {
+				h.c.add(fellBehind, 1)
+			}
+			return true
+		})
 	case "outbox call failed":
 		h.c.recordOutboxFailure(r)
 	case mismatched:

@@ -43,6 +43,9 @@ func (p *Plan) addStaleDirectories() {
 	}
 	d.Shuffle(len(roles), func(i, j int) { roles[i], roles[j] = roles[j], roles[i] })
 	stale := 1 + d.IntN(p.Replicas-1)
+	if p.journalsMayLag() && p.Replicas > 2 { // a single intact disk may be the slowest
+		stale = min(stale, p.Replicas-2)
+	}
 	const longest = 4 * time.Second // a replica that stays alone for 10 s may serve without the others
 	p.Faults = append(p.Faults, Fault{At: at, For: d.between(10*time.Millisecond, longest/2), Kind: staleDirectory,
 		Hosts: roles[:stale], Extra: d.between(time.Millisecond, oneOf(d, at, 3*time.Second))})

@@ -950,6 +950,8 @@ type AttachResponse struct {
 	// The stable point in `stable_epoch`. Sent with source_order_info.
 	Stable      uint64 `protobuf:"varint,8,opt,name=stable,proto3" json:"stable,omitempty"`
 	StableEpoch uint64 `protobuf:"varint,9,opt,name=stable_epoch,json=stableEpoch,proto3" json:"stable_epoch,omitempty"`
+	// The quorum point in `stable_epoch`, or 0. Replies up to it need no acknowledgements.
+	Quorum uint64 `protobuf:"varint,18,opt,name=quorum,proto3" json:"quorum,omitempty"`
 	// Sent with `welcome` and `required_set`. The client returns it in its next Hello.
 	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// The response to AttachRequest.ping.
@@ -1061,6 +1063,13 @@ func (x *AttachResponse) GetStable() uint64 {
 func (x *AttachResponse) GetStableEpoch() uint64 {
 	if x != nil {
 		return x.StableEpoch
+	}
+	return 0
+}
+
+func (x *AttachResponse) GetQuorum() uint64 {
+	if x != nil {
+		return x.Quorum
 	}
 	return 0
 }
@@ -2127,7 +2136,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
-	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xb6\x06\n" +
+	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xce\x06\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -2139,7 +2148,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\frequired_set\x18\x06 \x01(\v2\x1a.understudy.v1.RequiredSetR\vrequiredSet\x12>\n" +
 	"\x11source_order_info\x18\a \x03(\v2\x12.understudy.v1.RunR\x0fsourceOrderInfo\x12\x16\n" +
 	"\x06stable\x18\b \x01(\x04R\x06stable\x12!\n" +
-	"\fstable_epoch\x18\t \x01(\x04R\vstableEpoch\x12@\n" +
+	"\fstable_epoch\x18\t \x01(\x04R\vstableEpoch\x12\x16\n" +
+	"\x06quorum\x18\x12 \x01(\x04R\x06quorum\x12@\n" +
 	"\rstore_version\x18\n" +
 	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12\x12\n" +
 	"\x04pong\x18\v \x01(\bR\x04pong\x120\n" +

@@ -304,7 +304,9 @@ type Header struct {
 	// client accepts it like any other reply, and may then send the request again as a new call.
 	Retryable bool `protobuf:"varint,29,opt,name=retryable,proto3" json:"retryable,omitempty"`
 	// In the reply to an RPC: the client may multiplex calls of this method for one second from the request's arrival.
-	Granted       bool `protobuf:"varint,30,opt,name=granted,proto3" json:"granted,omitempty"`
+	Granted bool `protobuf:"varint,30,opt,name=granted,proto3" json:"granted,omitempty"`
+	// Reply: order_num is not stable, but has reached the quorum point, so it needs no acknowledgements.
+	HasQuorum     bool `protobuf:"varint,31,opt,name=has_quorum,json=hasQuorum,proto3" json:"has_quorum,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -549,6 +551,13 @@ func (x *Header) GetGranted() bool {
 	return false
 }
 
+func (x *Header) GetHasQuorum() bool {
+	if x != nil {
+		return x.HasQuorum
+	}
+	return false
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -688,7 +697,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xec\a\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\x8b\b\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -722,7 +731,9 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x05after\x18\x1b \x01(\x04R\x05after\x12\x14\n" +
 	"\x05moved\x18\x1c \x01(\bR\x05moved\x12\x1c\n" +
 	"\tretryable\x18\x1d \x01(\bR\tretryable\x12\x18\n" +
-	"\agranted\x18\x1e \x01(\bR\agranted\"\x80\x01\n" +
+	"\agranted\x18\x1e \x01(\bR\agranted\x12\x1d\n" +
+	"\n" +
+	"has_quorum\x18\x1f \x01(\bR\thasQuorum\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +

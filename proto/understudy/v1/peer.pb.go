@@ -67,8 +67,10 @@ type ReplicateRequest struct {
 	DiskLatencyNs int64 `protobuf:"varint,32,opt,name=disk_latency_ns,json=diskLatencyNs,proto3" json:"disk_latency_ns,omitempty"`
 	// The number of the backup's clients that report the primary as unreachable.
 	BlockedClients uint32 `protobuf:"varint,33,opt,name=blocked_clients,json=blockedClients,proto3" json:"blocked_clients,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// With `acknowledgement`: the last entry that the backup holds in memory, whether or not it is on disk.
+	Held          uint64 `protobuf:"varint,34,opt,name=held,proto3" json:"held,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReplicateRequest) Reset() {
@@ -244,6 +246,13 @@ func (x *ReplicateRequest) GetDiskLatencyNs() int64 {
 func (x *ReplicateRequest) GetBlockedClients() uint32 {
 	if x != nil {
 		return x.BlockedClients
+	}
+	return 0
+}
+
+func (x *ReplicateRequest) GetHeld() uint64 {
+	if x != nil {
+		return x.Held
 	}
 	return 0
 }
@@ -1723,7 +1732,9 @@ type PrepareResponse struct {
 	Wall int64 `protobuf:"varint,7,opt,name=wall,proto3" json:"wall,omitempty"`
 	// First message: the declared version that wrote the replica's log, if the replica runs another
 	// one and awaits an operator's consent to the replay.
-	LogVersion    *string `protobuf:"bytes,8,opt,name=log_version,json=logVersion,proto3,oneof" json:"log_version,omitempty"`
+	LogVersion *string `protobuf:"bytes,8,opt,name=log_version,json=logVersion,proto3,oneof" json:"log_version,omitempty"`
+	// As in ReplicateRequest.
+	Standing      uint32 `protobuf:"varint,9,opt,name=standing,proto3" json:"standing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1812,6 +1823,13 @@ func (x *PrepareResponse) GetLogVersion() string {
 		return *x.LogVersion
 	}
 	return ""
+}
+
+func (x *PrepareResponse) GetStanding() uint32 {
+	if x != nil {
+		return x.Standing
+	}
+	return 0
 }
 
 type FetchRequest struct {
@@ -3413,7 +3431,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\xf0\x05\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\x84\x06\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3438,7 +3456,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"wantsPause\x12\x12\n" +
 	"\x04wall\x18\x1f \x01(\x03R\x04wall\x12&\n" +
 	"\x0fdisk_latency_ns\x18  \x01(\x03R\rdiskLatencyNs\x12'\n" +
-	"\x0fblocked_clients\x18! \x01(\rR\x0eblockedClients\"A\n" +
+	"\x0fblocked_clients\x18! \x01(\rR\x0eblockedClients\x12\x12\n" +
+	"\x04held\x18\" \x01(\x04R\x04held\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\"\x8a\x04\n" +
@@ -3574,7 +3593,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +
-	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xd2\x02\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xee\x02\n" +
 	"\x0fPrepareResponse\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x04 \x03(\v2\x12.understudy.v1.RunR\x05order\x12\x12\n" +
@@ -3584,7 +3603,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12\x12\n" +
 	"\x04wall\x18\a \x01(\x03R\x04wall\x12$\n" +
 	"\vlog_version\x18\b \x01(\tH\x00R\n" +
-	"logVersion\x88\x01\x01B\x0e\n" +
+	"logVersion\x88\x01\x01\x12\x1a\n" +
+	"\bstanding\x18\t \x01(\rR\bstandingB\x0e\n" +
 	"\f_log_version\"Z\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +

@@ -21,6 +21,9 @@ type PeerWait struct {
 	Awaited       bool   // the takeover cannot end without a response or a decision about the peer
 	Recovering    bool   // this replica has recovered its journal, and has not served since
 	LogIncomplete bool   // that journal may lack acknowledged writes
+	// Compared is set once a peer has shown a log that is not known to be incomplete, or once every
+	// peer has shown its log or was abandoned.
+	Compared bool
 
 	View      record.State
 	Plan      Plan
@@ -69,7 +72,7 @@ func (w PeerWait) Next() PeerAction {
 		return StepDown
 	case w.Waited > timeout && w.Awaited && consented && !w.Forced:
 		return Force
-	case w.Behind:
+	case w.Behind && (!w.NeedsSecondJournal() || w.Waited > timeout):
 		return EvictPeer
 	case w.Waited > timeout:
 		return GiveUpPeer
@@ -85,6 +88,17 @@ func (w PeerWait) Recovered() (record.Member, bool) {
 	return r.Member, ok && r.Member != w.Peer && (r.Is(w.Peer) || w.View.Epoch == w.Epoch && w.View.Eligible(r))
 }
 
+// NeedsSecondJournal reports whether this replica's disk may have been the slowest one, for which
+// replies did not wait (the disk quorum rule). Any other in-sync replica then has the missing
+// entries. An in-sync set of two has no such disk.
+func (w PeerWait) NeedsSecondJournal() bool {
+	return w.Recovering && !w.Compared && !w.Complete && !w.Plan.WithoutAny && needsSecondJournal(w.View)
+}
+
+func needsSecondJournal(view record.State) bool {
+	return view.Group.JournalsMayLag() && len(view.InSync) > 2
+}
+
 // Timeout returns how long the takeover waits for the peer. A replica that never restarted has
 // every acknowledged write, so it waits only as long as for any failure. A recovering one gives the
 // peer time to restart, because the peer's journal may be newer.
@@ -93,7 +107,7 @@ func (w PeerWait) Timeout() time.Duration {
 	switch {
 	case !w.Recovering, w.Plan.abandons(w.Peer.Name):
 		return w.Timeouts.Failure()
-	case w.LogIncomplete:
+	case w.LogIncomplete, w.NeedsSecondJournal():
 		return Forever
 	case registered && !r.Is(w.Peer): // it has restarted without its journal
 		return w.Timeouts.Failure()

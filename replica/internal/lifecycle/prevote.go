@@ -16,6 +16,7 @@ type PreVote struct {
 	Peers   Poll
 	Clients Clients
 
+	Recovering    bool // the candidate has recovered its journal, and has not followed a primary since
 	LogIncomplete bool // the candidate has recovered a journal that may lack acknowledged writes
 	Stable        bool // the group's level is Stable
 	MinInSync     int
@@ -54,6 +55,10 @@ func (v PreVote) Verdict() Verdict {
 	switch {
 	case v.isVetoed():
 		return Vetoed
+	// The candidate could not finish its takeover. If it is a former primary that is cut off with
+	// its clients, it would depose each successor before that has evicted it.
+	case registered && v.Recovering && needsSecondJournal(v.View) && len(v.Witnesses()) == 0:
+		return Pending
 	// Even a majority of the replicas can be isolated, so a client must confirm the failure.
 	case v.HasMajority() && (c.Witnesses > 0 || c.Total == 0 || restarted), c.Witnesses > c.Total/2:
 		return Witnessed

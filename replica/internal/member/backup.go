@@ -200,6 +200,9 @@ func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
 	} else if bk.m.upstream.ackPending() || slices.ContainsFunc(newest, bk.isAwaited) {
 		bk.m.flushJournal()
 	}
+	if ch.Appended > 0 && bk.m.journalsMayLag && bk.m.upstream.ackPending() { // the primary need not wait for the disk
+		bk.m.upstream.scheduleAck()
+	}
 }
 
 // isAwaited reports whether a client or the primary waits for the acknowledgement of an entry.
@@ -250,7 +253,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	u.drainSessionChanges(req)
 	if e, k, ok := bk.state.Acknowledgement(); ok {
 		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}
-		u.acked = k
+		req.Held, u.acked = uint64(bk.state.Last()), k
 	}
 	return req
 }

@@ -168,13 +168,15 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 		return false, nil
 	}
 	r, err := b.tracker.Acknowledge(p, membership.Ack{
-		UpTo: orderstate.OrderNum(a.GetOrderNum()), HasClients: p.Stage() < membership.Required && b.allAttached(bs),
+		UpTo: orderstate.OrderNum(a.GetOrderNum()), Held: orderstate.OrderNum(req.GetHeld()),
+		HasClients: p.Stage() < membership.Required && b.allAttached(bs),
 	}, m.floor())
 	if errors.Is(err, membership.ErrBehind) {
 		return false, errEvicted
 	}
 	bs.receiveEcho(req, now)
 	b.apply(r)
+	b.updateQuorum()
 	return slices.ContainsFunc(r.Actions, func(a membership.Action) bool { return a.Kind == membership.Admit }), err
 }
 
@@ -218,7 +220,8 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 	bs.sendChecksums(last)
 	bs.sendOpenStreams(bs.Primary.m.clients.openStreams, last)
 	if bs.Primary.m.signals.ackWaiters > 0 || len(bs.Primary.stableWaiters) > 0 || !bs.Primary.serving ||
-		bs.expedited > bs.Primary.state.Stable() || bs.Primary.collectsAcks() || bs.Primary.m.held.needAcks {
+		bs.expedited > bs.Primary.state.Stable() || bs.Primary.collectsAcks() || bs.Primary.m.held.needAcks ||
+		bs.Primary.Backups.tracker.SkipsSlowestDisk(bs.Primary.m.floor()) {
 		last.Acknowledge = uint64(bs.Primary.state.Last())
 	}
 	if bs.Primary.collectsAcks() {

@@ -96,8 +96,9 @@ type common struct {
 	activeProtocol atomic.Uint32
 	failureTimeout atomic.Int64 // the group's, in nanoseconds; 0 until it is known
 
-	minInSync int      // the group's floor, or 0 until it is known; guarded by the member's mu
-	run       runClock // guarded by the member's mu
+	minInSync      int      // the group's floor, or 0 until it is known; guarded by the member's mu
+	journalsMayLag bool     // see election.Group; guarded by the member's mu
+	run            runClock // guarded by the member's mu
 
 	replay    verify.Replay // guarded by the member's mu
 	recovered atomic.Uint64 // the last entry that came from a journal
@@ -133,7 +134,7 @@ func (cm *common) applyGroupRecord(g election.Group) {
 	if l, err := understudy.ParseLevel(g.Level); err == nil {
 		cm.setLevel(l)
 	}
-	cm.minInSync = g.Floor()
+	cm.minInSync, cm.journalsMayLag = g.Floor(), g.JournalsMayLag()
 	cm.raiseProtocol(g.Protocol)
 	cm.failureTimeout.Store(int64(g.FailureTimeout))
 }

@@ -11,7 +11,7 @@ import (
 
 // floor returns the minimum size of the in-sync set.
 func (m *Member) floor() membership.Floor {
-	return membership.Floor{MinInSync: m.minInSync, Stopping: m.stopping}
+	return membership.Floor{MinInSync: m.minInSync, Stopping: m.stopping, JournalsMayLag: m.journalsMayLag}
 }
 
 func (m *Member) markStopping() {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -111,6 +112,9 @@ func (m *Member) SetDurable(upTo uint64) {
 		bk.acknowledgeRange(before.Last, now.Last)
 	}
 	m.notify(changes{Changes: ch, compactable: true})
+	if pr := m.primary(); pr != nil {
+		pr.Backups.updateQuorum()
+	}
 }
 
 // JournalDue returns a channel that is signalled when there is non-urgent data to write. The caller
@@ -130,13 +134,17 @@ func (m *Member) FlushJournal() {
 var errDiskStalled = errors.New("replica: journal write timed out: the disk is stalled")
 
 // CheckDiskStall ends the incarnation if a journal write has stalled, so that the group can
-// continue without it. A primary with no backup keeps waiting.
+// continue without it. A primary with no backup keeps waiting. A primary also ends it if its disk
+// keeps falling behind: a handover would block calls until that disk has caught up.
 func (m *Member) CheckDiskStall() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
 	if !m.journalFailed && m.writeExceeds(m.runTime(), m.Timeouts().Stall()) && (pr == nil || !pr.Backups.isLast()) {
 		m.end(errDiskStalled)
+	}
+	if pr != nil && !m.journalFailed && pr.Backups.tracker.IsPrimaryFallingBehind(m.floor(), m.runTime()) {
+		m.end(membership.ErrFallingBehind)
 	}
 }
 

@@ -213,12 +213,16 @@ func (cs *ClientStream) releaseBatch(out *pb.AttachResponse) (r orderstate.Run) 
 	last := orderstate.OrderNum(0)
 	for _, r := range out.Replies.Replies {
 		last = max(last, orderstate.OrderNum(r.OrderNum))
+		pr.Backups.followQuorum(cs, orderstate.OrderNum(r.OrderNum))
 	}
 	h := wire.Header{OrderNum: last}
 	h.SetLeaseRemaining(pr.lease.Expiry() - cs.ticks.at)
 	p := pr.state
 	cs.lastOrder, cs.stableSent = max(cs.lastOrder, last), p.Stable()
 	out.Stable, out.StableEpoch = uint64(p.Stable()), uint64(p.Epoch())
+	if quorum := pr.Backups.tracker.Quorum(); quorum > p.Stable() {
+		out.Quorum = uint64(quorum)
+	}
 	out.Replies.Common = &pb.Header{SourceEpoch: uint64(p.Epoch()), FirstOrderNum: uint64(p.First()),
 		RequiredSet: p.RequiredVersion(), LeaseRemainingUs: uint64(h.LeaseRemainingUs), Tick: cs.ticks.newest}
 	if last > 0 {

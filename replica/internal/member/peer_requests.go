@@ -115,6 +115,9 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 		part.Order = append(part.Order, r)
 	}
 	part.Done = true
+	for _, part := range parts {
+		part.Standing = uint32(m.standing())
+	}
 	return parts, nil
 }
 

@@ -97,7 +97,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers m
 	pr.Reaper = &StreamReaper{pr: pr, began: m.runTime()}
 	tracker, retained := membership.NewTracker(p, peers, m.Timeouts(), m.runTime())
 	pr.Backups = &Backups{m: m, pr: pr, tracker: tracker, Departures: make(chan struct{}, 1),
-		RelayDue: make(chan struct{}, 1)}
+		RelayDue: make(chan struct{}, 1), quorumWaiters: map[*ClientStream]entryRange{}}
 	m.role, m.knownPrimary = pr, m.Self
 	m.dropSuperseded(p.History())
 	m.replay.AddRelease(verify.Release{First: p.First(), Build: m.Build, Version: m.version()})

@@ -238,7 +238,7 @@ func (m *Member) ForceRecover(name string) (missing []string, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	t := m.takeover()
-	if t == nil || !t.former.mayBeIncomplete() {
+	if t == nil || !t.needsJournals() {
 		return nil, errors.New("replica: force recovery: this replica is not waiting for any peer")
 	}
 	if !slices.Contains(t.plan.Without, name) {
@@ -250,10 +250,31 @@ func (m *Member) ForceRecover(name string) (missing []string, err error) {
 	return t.missingJournals(), nil
 }
 
+// hasCompared returns lifecycle.PeerWait.Compared.
+func (t *Takeover) hasCompared() bool {
+	for _, trusted := range t.shown {
+		if trusted {
+			return true
+		}
+	}
+	for _, p := range t.members {
+		if _, ok := t.shown[p.Member]; !ok && !slices.Contains(t.plan.Without, p.Member.Name) {
+			return false
+		}
+	}
+	return true
+}
+
+// needsJournals reports whether the takeover waits for a peer's journal without a timeout.
+func (t *Takeover) needsJournals() bool {
+	w := t.peerWait(election.Member{})
+	return w.LogIncomplete || w.NeedsSecondJournal()
+}
+
 // missingJournals returns the sorted names of the peers that have not returned with their journals,
 // and without which the takeover continues only after ForceRecover.
 func (t *Takeover) missingJournals() (names []string) {
-	if !t.former.mayBeIncomplete() {
+	if !t.needsJournals() {
 		return nil
 	}
 	for _, p := range t.members {
@@ -268,13 +289,16 @@ func (t *Takeover) missingJournals() (names []string) {
 
 // PeerWait returns the takeover's inputs to the decision about peer.
 func (t *Takeover) PeerWait(peer election.Member) lifecycle.PeerWait {
-	m := t.m
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	p := t.members.Get(peer)
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	return t.peerWait(peer)
+}
+
+func (t *Takeover) peerWait(peer election.Member) lifecycle.PeerWait {
+	m, p := t.m, t.members.Get(peer)
 	return lifecycle.PeerWait{Peer: peer, Epoch: uint64(t.election.Epoch), Acknowledged: uint64(m.role.epoch()),
 		Complete: t.isOver(), Awaited: !t.isOver() && p != nil && !p.IsRetained(),
-		Recovering: t.former.recovering, LogIncomplete: t.former.mayBeIncomplete(),
+		Recovering: t.former.recovering, LogIncomplete: t.former.mayBeIncomplete(), Compared: t.hasCompared(),
 		View: m.view, Plan: t.plan, MinInSync: m.minInSync, Timeouts: m.Timeouts()}
 }
 

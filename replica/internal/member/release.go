@@ -75,6 +75,9 @@ func (o pendingOutput) mayBeStale() bool {
 
 // isSafe reports whether the output's entries are as replicated and durable as its level requires.
 func (o pendingOutput) isSafe() bool {
+	if o.Backups.hasQuorum(o.k) {
+		return !o.m.Executor.Abandoned() && o.Backups.floorAllows(o.k, o.stable)
+	}
 	return o.isReplicated() && (!o.stable || o.m.Journal.IsDurable(o.k))
 }
 
@@ -159,6 +162,8 @@ func (pr *Primary) prepareHeader(
 ) (run orderstate.Run, scratch *[]orderstate.OrderInfo) {
 	p, k := pr.state, h.OrderNum
 	h.SourceEpoch, h.FirstOrderNum, h.Stable, h.RequiredSet = p.Epoch(), p.First(), p.Stable(), p.RequiredVersion()
+	h.HasQuorum = pr.Backups.hasQuorum(k)
+	pr.Backups.followQuorum(client, k)
 	scratch = entryPool.Get().(*[]orderstate.OrderInfo)
 	if client != nil {
 		client.lastOrder, client.stableSent = max(client.lastOrder, k), p.Stable()

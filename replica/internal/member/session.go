@@ -273,6 +273,7 @@ func (cs *ClientStream) Detach() {
 	cs.out.drop()
 	if pr := m.primary(); pr != nil {
 		delete(pr.stableWaiters, cs)
+		delete(pr.Backups.quorumWaiters, cs)
 	}
 	if !cs.bound || cl.bySession[cs.session] != cs {
 		return

@@ -30,6 +30,7 @@ type Takeover struct {
 	members   membership.Peers            // in-sync, and not evicted
 	peerLogs  []peerLog                   // of the peers that have answered
 	plan      lifecycle.Plan              // the member's, with the names passed to ForceRecover
+	shown     map[election.Member]bool    // peers that have shown their logs; false if known to be incomplete
 	forced    bool                        // see MarkForced
 	resending map[orderstate.Session]bool // sessions asked to resend their requests; false once done
 	awaited   int                         // session acknowledgements left before Reconcile is woken
@@ -40,8 +41,9 @@ type Election struct {
 	Epoch      orderstate.Epoch
 	View       election.State // after the election
 	Former     election.Member
-	ReadAt     time.Duration // when the read of View started, on the member's clock
-	ObservedAt time.Duration // when this replica learned the result, on the member's clock
+	Dismissed  election.Member // the primary that the candidate asked the store to remove, if any
+	ReadAt     time.Duration   // when the read of View started, on the member's clock
+	ObservedAt time.Duration   // when this replica learned the result, on the member's clock
 }
 
 // takeover returns the takeover in progress, or nil.
@@ -93,7 +95,7 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 		return nil, nil, context.Cause(m.ctx)
 	}
 	t := &Takeover{m: m, former: bk, election: e, plan: m.Plan, members: membership.Peers{},
-		resending: map[orderstate.Session]bool{}}
+		resending: map[orderstate.Session]bool{}, shown: map[election.Member]bool{}}
 	var peers []election.Member
 	var ids []orderstate.Replica
 	for _, other := range e.View.InSync { // includes the former primary after a handover
@@ -103,6 +105,10 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 	}
 	if err := t.begin(ids); err != nil {
 		return nil, nil, err
+	}
+	if p := t.members.Get(e.Dismissed); p != nil && m.journalsMayLag { // the store kept it only for its journal
+		p.Skip()
+		t.state.FinishPeer(p.ID)
 	}
 	m.role, m.knownPrimary, m.fence = t, m.Self, e.View.InSyncRevision
 	m.suspicion = nil
@@ -168,7 +174,11 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 	if t.isOver() {
 		return true, nil
 	}
+	trusted := !membership.Standing(resp.GetStanding()).Has(membership.LogIncomplete)
 	if err := t.compareLogs(peer, resp); err != nil {
+		if errors.Is(err, ErrPeerBehind) { // it has nothing to add
+			t.shown[peer] = trusted
+		}
 		return false, err
 	}
 	t.m.recordWall(t.members.Get(peer), resp.GetWall())
@@ -182,6 +192,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 	case resp.GetDone():
 		t.state.FinishPeer(membership.ID(peer))
 		t.members.Get(peer).RecordAnswer()
+		t.shown[peer] = trusted
 		t.m.notify(changes{state: true})
 	}
 	return resp.GetDone(), nil

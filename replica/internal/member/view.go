@@ -64,6 +64,7 @@ func (m *Member) UpdateCandidate(c *lifecycle.Candidate) error {
 	c.Standing, c.Stable = m.standing(), m.level() == understudy.Stable
 	c.MinInSync, c.Timeouts = m.minInSync, m.Timeouts()
 	bk := m.backup()
+	c.Recovering = bk != nil && bk.recovering
 	if c.Ahead, c.LogIncomplete = "", bk != nil && bk.mayBeIncomplete(); bk != nil && bk.isBehind() {
 		c.Ahead = bk.staleness.Behind.Peer
 	}

@@ -40,6 +40,19 @@
 // retained member. After two seconds that member is revoked: it is removed from the store's in-sync
 // set, so that the side effect may run, but stays required, so that the reply still waits.
 //
+// # The quorum point
+//
+// The stable point needs every disk. The quorum point is the last entry that all required replicas
+// hold in memory, and that all but one have synced. It runs ahead only if the others still make up
+// a floor of at least two. At most one member's journal therefore lacks an acknowledged entry.
+//
+// An eviction must preserve that, so it waits until two remaining disks hold every acknowledged
+// entry. The quorum point stands still meanwhile. A takeover cannot count disks, so it skips a peer
+// that it would otherwise evict, and leaves the eviction to the Tracker.
+//
+// A member whose disk keeps falling behind is evicted if the floor permits it. It is required again
+// only after it has kept up for a probation.
+//
 // # Purity
 //
 // The package uses no clock, lock, goroutine or I/O. Times are readings of a clock that stops while

@@ -29,13 +29,16 @@ var (
 	ErrAckTimeout     = errors.New("replica: backup has stopped acknowledging and the log is nearly full")
 	ErrPinsLog        = errors.New("replica: a joiner stopped receiving, and the log reached half of its limit")
 	ErrBlocksJoiner   = errors.New("replica: a side effect waits for this member and blocks a joiner's snapshot")
+	errSkipped        = errors.New("replica: member did not take part in the takeover")
 )
 
 // failures holds the failed members, with the causes.
 type failures map[*Peer]error
 
 // CheckMembers finds the failed members, and evicts or retains each. It repeats an Evict action
-// until FinishEviction is called or the member recovers.
+// until FinishEviction is called or the member recovers. The caller must carry out the Evict
+// actions of one result in one transaction, because the copies of the log were counted without all
+// of those members.
 func (tr *Tracker) CheckMembers(view record.State, in Input) (r Result) {
 	failed := failures{}
 	for _, p := range tr.Peers {
@@ -46,8 +49,9 @@ func (tr *Tracker) CheckMembers(view record.State, in Input) (r Result) {
 	}
 	tr.spareLastBackup(failed, in.Now, &r)
 	evict := tr.applyFloor(failed, in, &r)
+	safe := !in.Floor.JournalsMayLag || tr.hasCopiesWithout(func(p *Peer) bool { return evict[p] != nil }, in.Floor)
 	for _, p := range tr.Peers {
-		if p.evicting = evict[p] != nil; !p.evicting {
+		if p.evicting = evict[p] != nil; !p.evicting || !safe {
 			continue
 		}
 		r.add(Evict, p, evict[p])
@@ -69,6 +73,8 @@ func (tr *Tracker) checkMember(p *Peer, view record.State, in Input) error {
 		return ErrHeartbeatTimeout
 	case tr.isReconnectingInVain(p, in.Now):
 		return ErrCatchUpStalled
+	case p.IsSkipped() && tr.hasCopiesWithout((*Peer).IsSkipped, in.Floor):
+		return errSkipped
 	}
 	return tr.checkProgress(p, in)
 }
@@ -164,7 +170,7 @@ func (tr *Tracker) NeedsChecks(view record.State, in Input) bool {
 		return !p.IsAvailable() || p.mayBeEvicted() || !isRegistered(view, p.Member) || p.unregisteredAt != 0 ||
 			tr.isReconnectingInVain(p, in.Now) ||
 			!s.open || stalled || s.report.LogFull || s.report.Resyncing || s.ackTarget != 0 ||
-			tr.hasTooManyEntries(p, in)
+			tr.hasTooManyEntries(p, in) || tr.isLagging(p, in.Now)
 	})
 }
 
@@ -212,6 +218,9 @@ func (tr *Tracker) CheckJoiners(in Input) (r Result) {
 		cause := cmp.Or(tr.checkProgress(p, in), tr.checkPace(p, in, &r))
 		if tr.pinsLog(p, 2, in) && in.Now-s.receivedAt > tr.timeouts.Failure() {
 			cause = ErrPinsLog
+		}
+		if tr.isFallingBehind(p, in.Now) && !tr.IsBelow(in.Floor) {
+			cause = ErrFallingBehind
 		}
 		if in.Now-s.lastRecv > limit {
 			cause = ErrHeartbeatTimeout

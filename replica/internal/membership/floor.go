@@ -15,8 +15,9 @@ const blockedSnapshotTimeout = 2 * time.Second
 
 // A Floor is the minimum number of in-sync replicas, including the primary.
 type Floor struct {
-	MinInSync int  // as configured
-	Stopping  bool // this replica has begun a graceful stop
+	MinInSync      int  // as configured
+	Stopping       bool // this replica has begun a graceful stop
+	JournalsMayLag bool // see record.Group.JournalsMayLag
 }
 
 // Size returns the minimum. It is at least two while the primary is stopping, because another
@@ -46,17 +47,27 @@ func (f Floor) MustRetainPrimary(view record.State, responsive []string) bool {
 }
 
 // RetainUnanswered retains p during a takeover if too few other peers have answered to evict it,
-// and reports whether p is retained. waiting lists the peers that the takeover still waits for.
+// and reports whether p is retained. waiting lists the peers that the takeover still waits for. If
+// journals may lag, a takeover does not know whether the group needs p's, and skips p instead.
 func (ps Peers) RetainUnanswered(p *Peer, waiting []orderstate.Replica, f Floor) bool {
 	answered := ps.count(func(q *Peer) bool { return !q.retained && !slices.Contains(waiting, q.ID) })
-	p.retained = p.retained || f.MustRetain(1+answered)
+	if p.retained = p.retained || f.MustRetain(1+answered); !p.retained && f.JournalsMayLag {
+		p.Skip()
+	}
 	return p.retained
 }
+
+// Skip lets a takeover continue without an answer from p, which stays in-sync. The primary evicts
+// it as soon as enough other disks hold the log.
+func (p *Peer) Skip() { p.retained, p.skipped = true, true }
+
+// IsSkipped reports whether a takeover has skipped the peer, and it has not connected since.
+func (p *Peer) IsSkipped() bool { return p.skipped && !p.inEpoch && !p.stream.open }
 
 // RecordAnswer ends the retention of a peer that has answered the takeover late. p may be nil.
 func (p *Peer) RecordAnswer() {
 	if p != nil {
-		p.retained = false
+		p.retained, p.skipped = false, false
 	}
 }
 
@@ -70,8 +81,7 @@ func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failu
 	for _, p := range tr.Peers {
 		// Only a backup with a recent message justifies the eviction of another. Backups that stall
 		// together are thus retained together.
-		if p.stage != InSync || !p.stream.open || in.Now-p.stream.lastRecv > tr.timeouts.Failure()/2 ||
-			failed[p] != nil {
+		if !tr.isResponsive(p, in.Now) || failed[p] != nil {
 			continue
 		}
 		if p.retained && !p.revoked && p.inEpoch && tr.hasAcknowledged(p, tr.order.First()-1) {
@@ -80,6 +90,13 @@ func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failu
 		}
 		if !p.retained && !p.evictionUnknown {
 			responsive++
+		}
+	}
+	if len(failed) == 0 && !in.Floor.MustRetain(responsive-1) { // a slow disk is better than too few
+		for _, p := range tr.Peers {
+			if p.IsAvailable() && tr.isFallingBehind(p, in.Now) && len(failed) == 0 {
+				failed[p] = ErrFallingBehind
+			}
 		}
 	}
 	if !in.Floor.MustRetain(responsive) {
@@ -104,6 +121,10 @@ func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failu
 	}
 	r.Progress = r.Progress || deadlocked // nothing else signals that the timeout has expired
 	return evict
+}
+
+func (tr *Tracker) isResponsive(p *Peer, now time.Duration) bool {
+	return p.stage == InSync && p.stream.open && now-p.stream.lastRecv <= tr.timeouts.Failure()/2
 }
 
 // retain keeps a failed member in-sync. A new primary may start serving without it.
@@ -136,7 +157,7 @@ func (tr *Tracker) MustRefuseSessions(f Floor) bool {
 
 // HasUnknownLog reports whether a retained member may hold entries that this primary has not seen.
 func (tr *Tracker) HasUnknownLog() bool {
-	return tr.Peers.has(func(p *Peer) bool { return p.retained && !p.inEpoch })
+	return tr.Peers.has(func(p *Peer) bool { return (p.retained || p.skipped) && !p.inEpoch })
 }
 
 // MayReply reports whether the floor permits a reply that depends on the entries up to k. atStable

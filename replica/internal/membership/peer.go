@@ -38,7 +38,9 @@ type Peer struct {
 	unregisteredAt time.Duration // since when it has been connected without a registration, or 0
 	reconnects     reconnects
 
-	inEpoch         bool // it has sent an acknowledgement in this epoch
+	inEpoch         bool                // it has sent an acknowledgement in this epoch
+	held            orderstate.OrderNum // the last entry that it has acknowledged as held in memory
+	skipped         bool                // see Skip
 	retained        bool
 	revoked         bool // implies retained
 	evicting        bool // the latest CheckMembers selected it for eviction
@@ -49,7 +51,7 @@ type Peer struct {
 type stream struct {
 	open       bool
 	lastRecv   time.Duration
-	lapsedAt   time.Duration // when the peer last resumed after a heartbeat timeout
+	lapsedAt   time.Duration // when the peer last resumed after a heartbeat timeout, or its disk last lagged
 	snapshotAt time.Duration // when it requested the primary's snapshot, or 0
 
 	report      Report // the latest; Executed never decreases
@@ -61,6 +63,8 @@ type stream struct {
 	ackTarget   orderstate.OrderNum // the entry whose acknowledgement is being timed, or 0
 	ackTargetAt time.Duration
 	roundTrips  Latency
+	durable     orderstate.OrderNum // its latest acknowledgement, also while it is not required
+	diskLag     diskLag
 
 	// The remaining fields apply to a joiner.
 	catchingUp    bool // it spools the stream, and replays the spool

@@ -22,11 +22,12 @@ type eviction struct {
 	probation time.Duration // 0 after an isolated eviction
 }
 
-// record adds an eviction, and returns the probation that follows from it.
-func (e evictions) record(process uint64, now, minProbation time.Duration) time.Duration {
+// record adds an eviction, and returns the probation that follows from it. A lasting cause needs
+// no repetition.
+func (e evictions) record(process uint64, now, minProbation time.Duration, lasting bool) time.Duration {
 	maps.DeleteFunc(e, func(_ uint64, old eviction) bool { return now-old.at > old.probation+evictionWindow })
 	next := eviction{at: now}
-	if last, ok := e[process]; ok {
+	if last, ok := e[process]; ok || lasting {
 		next.probation = min(max(2*last.probation, minProbation), maxProbation)
 	}
 	e[process] = next
@@ -36,5 +37,6 @@ func (e evictions) record(process uint64, now, minProbation time.Duration) time.
 // isOnProbation reports whether a joiner must replicate longer before it is required.
 func (tr *Tracker) isOnProbation(p *Peer, f Floor) bool {
 	s := &p.stream
-	return s.lastRecv-max(s.caughtUpAt, s.lapsedAt) < tr.evictions[p.process].probation && !tr.IsBelow(f)
+	tooEarly := s.lastRecv-max(s.caughtUpAt, s.lapsedAt) < tr.evictions[p.process].probation
+	return (tooEarly || tr.isLagging(p, s.lastRecv)) && !tr.IsBelow(f)
 }

@@ -20,6 +20,9 @@ type Tracker struct {
 	timeouts timeouts.Set
 	began    time.Duration
 
+	quorum  orderstate.OrderNum // see Quorum
+	diskLag diskLag             // of the primary
+
 	evictions evictions
 	rejoinBy  time.Duration // until then, a backup that was evicted with an open stream may return
 	throttle  throttle
@@ -89,7 +92,7 @@ func NewTracker(order *orderstate.Primary, peers Peers, t timeouts.Set, now time
 	tr := &Tracker{Peers: peers, order: order, timeouts: t, began: now, evictions: evictions{}}
 	var r Result
 	for _, p := range peers {
-		if p.retained {
+		if p.retained = p.retained && !p.skipped; p.retained {
 			tr.retain(p, ErrHeartbeatTimeout, &r)
 		}
 	}
@@ -172,7 +175,8 @@ var ErrBehind = errors.New("replica: retained member is missing compacted entrie
 
 // An Ack is a peer's acknowledgement in the primary's epoch.
 type Ack struct {
-	UpTo orderstate.OrderNum
+	UpTo orderstate.OrderNum // the last entry on its disk, or in its memory if it has no disk
+	Held orderstate.OrderNum // the last entry in its memory
 	// HasClients reports whether all clients of the primary are attached to the peer. It matters
 	// only before the stage Required.
 	HasClients bool
@@ -181,10 +185,10 @@ type Ack struct {
 // Acknowledge records an acknowledgement that arrived with the peer's latest report. It makes a
 // joiner required once that has caught up.
 func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
-	if p.retained && a.UpTo < max(tr.order.Stable(), tr.order.History().CompactedTo()) {
+	if (p.retained || p.skipped && !p.inEpoch) && a.UpTo < max(tr.order.Stable(), tr.order.History().CompactedTo()) {
 		return r, ErrBehind
 	}
-	p.inEpoch = true
+	p.inEpoch, p.held, p.stream.durable = true, max(p.held, min(a.Held, tr.order.Last())), a.UpTo
 	if s := &p.stream; p.stage < Required {
 		if s.catchingUp || a.UpTo < s.received || a.UpTo > tr.order.Last() || tr.isOnProbation(p, f) {
 			return r, nil
@@ -269,7 +273,7 @@ func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duratio
 		return r, 0
 	}
 	if p.process != 0 && !errors.Is(cause, ErrDeregistered) {
-		probation = tr.evictions.record(p.process, now, tr.timeouts.Probation())
+		probation = tr.evictions.record(p.process, now, tr.timeouts.Probation(), errors.Is(cause, ErrFallingBehind))
 	}
 	tr.remove(p, &r)
 	return r, probation

@@ -150,7 +150,7 @@ func (w *world) receive(i uint8) {
 func (w *world) report(i uint8) {
 	r := &w.replicas[i]
 	p := r.follows.index
-	if w.apply(p, report{w.member(i), r.disk.epoch == r.acknowledged, r.disk.last()}).admit {
+	if w.apply(p, report{w.member(i), r.disk.epoch == r.acknowledged, r.log.last(), r.disk.last()}).admit {
 		w.replicas[p].targets[i] = w.replicas[p].log.writes
 	}
 }
@@ -161,7 +161,7 @@ func (w *world) campaign(i uint8, waited time.Duration) {
 	c := lifecycle.Candidate{Self: r.expand(i), Epoch: uint64(r.acknowledged), Acknowledged: r.follows.expand(),
 		AcknowledgedEpoch: uint64(r.acknowledged), Standing: w.standing(i), Read: true, Replayed: true, Listened: true,
 		PreVote: lifecycle.PreVote{View: view, LogIncomplete: w.isIncomplete(i), Stable: true, MinInSync: w.minInSync,
-			Clients: lifecycle.Clients{Total: 1, Waited: waited}}}
+			Recovering: r.recovering, Clients: lifecycle.Clients{Total: 1, Waited: waited}}}
 	clientHasPrimary := w.member(r.follows.index) == r.follows && w.reachesClient(r.follows.index)
 	if w.reachesClient(i) && !clientHasPrimary {
 		c.Clients.Witnesses = 1
@@ -182,6 +182,12 @@ func (w *world) campaign(i uint8, waited time.Duration) {
 			return
 		case lifecycle.Elect:
 			w.checkCampaign(waited)
+			if w.maxElections > 0 {
+				if w.elections == w.maxElections {
+					return
+				}
+				w.elections++
+			}
 			r.campaign = w.store.epoch
 			r.keepFormer = r.recovering || w.floor().MustRetainPrimary(view, append(c.Witnesses(), names[i]))
 			return

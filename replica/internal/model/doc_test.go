@@ -15,8 +15,9 @@
 // In every reachable state the tests check that
 //
 //   - a write is on MinInSync disks when it is acknowledged;
-//   - every replica that can be elected has every acknowledged write, and every write whose side
-//     effect has run, and so does every new primary;
+//   - every member that has not restarted has every acknowledged write, as has every new primary;
+//   - so has every journal that can be elected, except one where the disk quorum rule permits it,
+//     and all of them have every write whose side effect has run;
 //   - the in-sync set has MinInSync members, and one of them can be elected, apart from the
 //     exceptions of the in-sync floor;
 //   - a former primary has no lease while its successor serves;

@@ -24,9 +24,14 @@ type scope struct {
 	minInSync int
 	faults    []fault // the kinds that the first fault may have, the second, and so on
 	writes    uint8
+	// maxElections, if set, ends the elections that the two sides of a partition could hold in
+	// turn. The search then cannot check for deadlocks.
+	maxElections uint8
 
 	sideEffect        bool // the first write has one
 	expiry            bool // the registration of a stopped replica can expire
+	allDisks          bool // replies wait for every disk, as they do without synced journals
+	evictsSlowDisk    bool // a disk that is behind counts as falling behind
 	slowDisks         bool // a sync is a step of its own
 	distrustsJournals bool // a recovered log counts as incomplete, as it does below Stable
 }
@@ -42,8 +47,11 @@ var scopes = []scope{
 	{name: "partition", size: 3, minInSync: 1, faults: []fault{partition, partition}, writes: 1},
 	{name: "floor", size: 3, minInSync: 2, faults: []fault{crash, crash, diskLoss}, writes: 1},
 	{name: "isolation", size: 3, minInSync: 2, faults: []fault{partition}, writes: 2},
+	{name: "race", size: 3, minInSync: 2, faults: []fault{partition, partition}, maxElections: 1, allDisks: true},
 	{name: "effect", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 1, sideEffect: true},
 	{name: "power", size: 3, minInSync: 2, faults: []fault{power, diskLoss}, writes: 1, slowDisks: true},
+	{name: "slow", size: 3, minInSync: 2, faults: []fault{crash}, writes: 1, slowDisks: true, evictsSlowDisk: true},
+	{name: "slowcut", size: 3, minInSync: 2, faults: []fault{partition}, writes: 1, slowDisks: true},
 }
 
 var largeScopes = []scope{
@@ -52,6 +60,13 @@ var largeScopes = []scope{
 		expiry: true},
 	{name: "crashes", size: 3, minInSync: 2, faults: []fault{crash, crash, crash, diskLoss}, writes: 2,
 		sideEffect: true},
+	{name: "partitions", size: 3, minInSync: 2, faults: []fault{partition, partition}, writes: 1, maxElections: 2},
+	{name: "slowpower", size: 3, minInSync: 2, faults: []fault{crash, power, diskLoss}, writes: 1, slowDisks: true},
+	{name: "sloweffect", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 2, slowDisks: true,
+		sideEffect: true},
+	{name: "slowwrites", size: 3, minInSync: 2, faults: []fault{crash | partition}, writes: 2, slowDisks: true,
+		evictsSlowDisk: true},
+	{name: "four", size: 4, minInSync: 2, faults: []fault{crash | power}, writes: 1, slowDisks: true},
 	{name: "three", size: 3, minInSync: 3, faults: []fault{crash | power, crash, diskLoss}, writes: 1,
 		sideEffect: true},
 	{name: "incomplete", size: 3, minInSync: 1, faults: []fault{crash, crash | power, crash}, writes: 1,
@@ -67,6 +82,9 @@ func TestLifecycle(t *testing.T) {
 		t.Run(sc.name, func(t *testing.T) {
 			m := newModel(sc)
 			sp := space[state]{initial: m.initial(), steps: m.steps, key: m.key, isFinal: m.isFinal}
+			if sc.maxElections > 0 {
+				sp.isFinal = nil
+			}
 			if err := sp.search(); err != nil {
 				t.Error(err)
 			}

@@ -54,7 +54,7 @@ func (w *world) serve(i uint8) {
 	for k := range w.writes {
 		upTo := r.log.writes & (2<<k - 1)
 		if r.serving && w.hasLease(i) && !w.inTurn(i) && !w.acknowledged.has(upTo) &&
-			tr.order.Stable() >= upTo.last() && tr.MayReply(upTo.last(), true, w.floor()) {
+			tr.Quorum() >= upTo.last() && tr.MayReply(upTo.last(), true, w.floor()) {
 			w.acknowledge(tr, upTo)
 		}
 	}
@@ -91,7 +91,9 @@ func (w *world) primarySteps(i uint8) {
 			w.apply(i, orderWrite{})
 		})
 	}
-	if r.evictions == [maxReplicas]incarnations{} && w.isConfirmed(i) && !w.expectsBackup(i) {
+	if r.evictions != [maxReplicas]incarnations{} {
+		w.try(step{actor: i, name: "commit the eviction"}, func() { w.evict(i) })
+	} else if w.isConfirmed(i) && !w.expectsBackup(i) {
 		w.try(step{actor: i, name: "check the members"}, func() {
 			o := w.apply(i, checkMembers{w.facts(i)})
 			r.evictions, r.revoking = o.evict, o.revoke
@@ -104,11 +106,6 @@ func (w *world) primarySteps(i uint8) {
 					r.peers[j] = peer{}
 				}
 			})
-		}
-		for n := range uint8(8) {
-			if r.evictions[j].has(n) {
-				w.try(step{actor: i, name: "evict", other: names[j]}, func() { w.evict(i, member{j, n}) })
-			}
 		}
 	}
 	for _, m := range w.trackers[r.tracker].peers {
@@ -129,16 +126,24 @@ func (w *world) expectsBackup(i uint8) bool {
 	}) > 0
 }
 
-func (w *world) evict(i uint8, m member) {
+func (w *world) evict(i uint8) {
 	r := &w.replicas[i]
-	if w.store.commit(record.RemoveInSync(w.view(w.store), uint64(r.acknowledged), m.expand())) != nil {
+	var members []record.Member
+	for j, set := range r.evictions {
+		for n := range uint8(8) {
+			if set.has(n) {
+				members = append(members, member{uint8(j), n}.expand())
+			}
+		}
+	}
+	if w.store.commit(record.RemoveInSync(w.view(w.store), uint64(r.acknowledged), members...)) != nil {
 		w.stop(i)
 		return
 	}
-	w.revoked = w.revoked || r.revoking
-	w.apply(i, finishEviction{m, r.revoking})
-	r.evictions[m.index] &^= setOf(m.incarnation)
-	r.revoking = r.revoking && r.evictions != [maxReplicas]incarnations{}
+	for _, m := range members {
+		w.apply(i, finishEviction{memberOf(m), r.revoking})
+	}
+	w.revoked, r.evictions, r.revoking = w.revoked || r.revoking, [maxReplicas]incarnations{}, false
 }
 
 func (w *world) admit(i uint8, m member) {

@@ -120,6 +120,7 @@ const (
 	awaited peerState = iota
 	answered
 	retained
+	skipped
 )
 
 type peer struct {
@@ -147,6 +148,7 @@ type replica struct {
 
 	// These fields describe a replica that was elected.
 	electedAt tick
+	compared  bool              // a peer has shown its log
 	peers     [maxReplicas]peer // in a primary, only those that have yet to receive Prepare
 
 	// These fields describe a primary.
@@ -165,8 +167,9 @@ type state struct {
 	cutOff   uint8 // the set of replicas that reach only each other and the store
 	now      tick
 
-	faults   uint8
-	diskLost bool
+	faults    uint8
+	elections uint8 // counted only if the scope limits them
+	diskLost  bool
 
 	next                 writes // the client's next write
 	acknowledged, effect writes

@@ -12,6 +12,7 @@ func (w *world) elect(i uint8) {
 	if err == nil && r.campaign != w.store.epoch { // no pre-vote has judged this primary
 		w.checkCampaign(0)
 	}
+	former, dismissed := w.store.primary, !r.keepFormer
 	if r.campaign, r.keepFormer = 0, false; w.store.commit(c, err) != nil {
 		return
 	}
@@ -20,6 +21,9 @@ func (w *world) elect(i uint8) {
 		if j != int(i) {
 			r.peers[j].incarnation = n
 		}
+	}
+	if p := &r.peers[former]; p.incarnation != 0 && dismissed && w.group.JournalsMayLag() {
+		p.state = skipped
 	}
 }
 
@@ -50,6 +54,7 @@ func (w *world) prepare(i, j uint8) bool {
 func (w *world) prepareOrEvict(i, j uint8) {
 	r, p := &w.replicas[i], &w.replicas[i].peers[j]
 	responded := w.prepare(i, j)
+	r.compared = r.compared || responded && r.recovering
 	if responded && w.replicas[j].log.has(r.disk.checkpoint) {
 		w.merge(i, j)
 		return
@@ -57,7 +62,7 @@ func (w *world) prepareOrEvict(i, j uint8) {
 	m, view := member{j, p.incarnation}.expand(), w.view(w.store)
 	wait := lifecycle.PeerWait{Peer: m, Behind: responded, Waited: lifecycle.Forever, Epoch: uint64(r.acknowledged),
 		Acknowledged: uint64(r.acknowledged), Awaited: p.state == awaited, Recovering: r.recovering,
-		LogIncomplete: w.isIncomplete(i), View: view, MinInSync: w.minInSync}
+		LogIncomplete: w.isIncomplete(i), Compared: r.compared, View: view, MinInSync: w.minInSync}
 	var err error
 	switch action := wait.Next(); action {
 	case lifecycle.AdoptPeer:
@@ -68,7 +73,9 @@ func (w *world) prepareOrEvict(i, j uint8) {
 	case lifecycle.GiveUpPeer, lifecycle.EvictPeer:
 		peers, waiting := takeoverPeers(r.peers)
 		if action == lifecycle.GiveUpPeer && peers.RetainUnanswered(peers.Get(m), waiting, w.floor()) {
-			p.state = retained
+			if p.state = retained; peers.Get(m).IsSkipped() {
+				p.state = skipped
+			}
 		} else if err = w.store.commit(record.RemoveInSync(view, wait.Epoch, m)); err == nil {
 			*p, w.revoked = peer{}, w.revoked || responded
 		}
@@ -99,7 +106,7 @@ func (w *world) completeTakeover(i uint8) {
 	if r.acknowledged == w.store.epoch && !r.log.has(w.acknowledged|w.effect) {
 		w.violation = "a new primary lacks a write"
 	}
-	r.role, r.follows, r.recovering, r.log.epoch = primary, member{}, false, r.acknowledged
+	r.role, r.follows, r.recovering, r.compared, r.log.epoch = primary, member{}, false, false, r.acknowledged
 	w.apply(i, begin{r.peers, r.disk.checkpoint.last(), r.log.last(), r.electedAt})
 	for j, p := range r.peers {
 		if p.state == answered {

@@ -19,6 +19,14 @@ const (
 	now     = time.Hour
 )
 
+// lagBegins dates the moment at which a disk is left behind.
+func (m *model) lagBegins() time.Duration {
+	if m.evictsSlowDisk {
+		return longAgo
+	}
+	return now
+}
+
 // A tick is a reading of the clock for leases, which advances only while a successor waits.
 type tick uint8
 
@@ -121,6 +129,8 @@ func takeoverPeers(all [maxReplicas]peer) (peers membership.Peers, waiting []ord
 			waiting = append(waiting, added.ID)
 		case retained:
 			peers.RetainUnanswered(added, nil, membership.Floor{MinInSync: 2 * maxReplicas})
+		case skipped:
+			added.Skip()
 		}
 	}
 	return peers, waiting
@@ -159,8 +169,9 @@ func (orderWrite) run(_ *model, tr *tracker) outcome {
 
 type setDurable struct{ last orderstate.OrderNum }
 
-func (c setDurable) run(_ *model, tr *tracker) outcome {
+func (c setDurable) run(m *model, tr *tracker) outcome {
 	tr.order.SetDurable(trackerEpoch, c.last)
+	tr.UpdateQuorum(m.floor(), m.lagBegins())
 	return outcome{}
 }
 
@@ -182,8 +193,8 @@ func (c disconnect) run(_ *model, tr *tracker) outcome {
 // report is a backup's message. It has an acknowledgement if the epoch's start is durable.
 type report struct {
 	member
-	started bool
-	durable orderstate.OrderNum
+	started       bool
+	held, durable orderstate.OrderNum
 }
 
 func (c report) run(m *model, tr *tracker) outcome {
@@ -192,7 +203,9 @@ func (c report) run(m *model, tr *tracker) outcome {
 	if !c.started {
 		return outcome{}
 	}
-	return outcomeOf(must(tr.Acknowledge(p, membership.Ack{UpTo: c.durable, HasClients: true}, m.floor())))
+	r := must(tr.Acknowledge(p, membership.Ack{UpTo: c.durable, Held: c.held, HasClients: true}, m.floor()))
+	tr.UpdateQuorum(m.floor(), m.lagBegins())
+	return outcomeOf(r)
 }
 
 // heartbeat renews the lease from the connected peers, and from the store if that confirms it.

@@ -21,13 +21,20 @@ type model struct {
 }
 
 func newModel(sc scope) *model {
-	return &model{scope: sc, group: record.Group{ID: 1, Durability: "sync"}, trackers: make([]trackerNode, 1),
-		views: memo[store, record.State]{}, trackerIDs: memo[string, trackerID]{},
+	level := "Stable"
+	if sc.distrustsJournals || sc.allDisks {
+		level = ""
+	}
+	return &model{scope: sc, group: record.Group{ID: 1, Level: level, Durability: "sync", MinInSync: sc.minInSync},
+		trackers: make([]trackerNode, 1),
+		views:    memo[store, record.State]{}, trackerIDs: memo[string, trackerID]{},
 		outcomes: memo[trackerCall, outcome]{}, trackerKeys: memo[trackerView, trackerID]{},
 		encodings: memo[string, trackerID]{}}
 }
 
-func (m *model) floor() membership.Floor { return membership.Floor{MinInSync: m.minInSync} }
+func (m *model) floor() membership.Floor {
+	return membership.Floor{MinInSync: m.minInSync, JournalsMayLag: m.group.JournalsMayLag()}
+}
 
 // view returns the result of reading s. The caller must not modify it.
 func (m *model) view(s store) record.State {
@@ -226,13 +233,19 @@ func (w *world) count(match func(i uint8, r *replica) bool) (n int) {
 
 // check tests the properties of a state. The steps test those of transitions.
 func (w *world) check() {
-	needed := w.acknowledged | w.effect
+	members := w.count(func(i uint8, _ *replica) bool { return w.store.inSync[i] != 0 })
+	lagging := w.count(func(i uint8, r *replica) bool { return w.isEligible(i) && !r.disk.has(w.acknowledged) })
 	switch {
-	case w.count(func(i uint8, r *replica) bool { return w.isEligible(i) && !r.disk.has(needed) }) > 0:
-		w.violation = "an eligible journal lacks a write"
+	case lagging > 1, lagging > 0 && (members < 3 || members <= w.minInSync || !w.group.JournalsMayLag()),
+		w.count(func(i uint8, r *replica) bool { return w.isEligible(i) && !r.disk.has(w.effect) }) > 0:
+		w.violation = "too many eligible journals lack a write"
+	case w.count(func(i uint8, r *replica) bool {
+		return w.isEligible(i) && r.role >= backup && !r.recovering && !r.log.has(w.acknowledged)
+	}) > 0:
+		w.violation = "a running member lacks a write"
 	case w.count(func(i uint8, _ *replica) bool { return w.isEligible(i) }) == 0 && !w.revoked:
 		w.violation = "no replica is eligible"
-	case w.count(func(i uint8, _ *replica) bool { return w.store.inSync[i] != 0 }) < w.minInSync && !w.revoked:
+	case members < w.minInSync && !w.revoked:
 		w.violation = "the in-sync set is below the floor"
 	}
 	for i := range w.size {

@@ -188,6 +188,9 @@ func (c *campaign) elect() (*electionResult, error) {
 		}
 	}
 	keep := in.m.IsRecovering() || in.mustRetainPrimary(view, append(c.Witnesses(), in.self.Name))
+	if !keep {
+		c.result.Dismissed = view.Primary
+	}
 	switch _, err := in.n.store.Elect(c.ctx, in.reg, view.Epoch, keep); {
 	case err != nil && uint64(in.m.Status().Epoch) > view.Epoch: // another replica has won
 	case err == nil || election.IsUnknown(err):

@@ -103,6 +103,7 @@ func (in *incarnation) startJournal() {
 		in.spawn(in.diskWatchdog)
 		in.spawn(in.maintainWatermark)
 		in.spawn(in.raiseDurability)
+		in.spawn(in.clearFloorLowered)
 	}
 }
 
@@ -118,6 +119,20 @@ func (in *incarnation) raiseDurability() {
 		}
 		if in.n.store.Configure(primary.Ctx, view, record.Durability(d)) == nil {
 			in.log.Info("raised the group's durability", "durability", d)
+		}
+	}
+}
+
+// clearFloorLowered lets a group with a lowered floor recover from a single journal again, once
+// that is safe. The write fails if the floor has changed since the view was read.
+func (in *incarnation) clearFloorLowered() {
+	for in.awaitTick(member.PollInterval) == nil {
+		view := in.m.View()
+		if !view.Group.FloorLowered {
+			continue
+		}
+		if p := in.m.ServingPrimary(); p != nil && view.Epoch == uint64(p.Epoch) && p.Backups.HasCompleteJournals() {
+			_ = in.n.store.Configure(p.Ctx, view, record.JournalsComplete{}) // the next tick retries
 		}
 	}
 }

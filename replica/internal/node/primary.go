@@ -142,12 +142,10 @@ func (p *primaryLoop) membershipLoop(due <-chan struct{}) {
 
 // evictFailed evicts the failed backups, and cancels the pending evictions of the others.
 func (p *primaryLoop) evictFailed() {
-	for _, failed := range p.primary.Backups.CheckMembers() {
-		if p.primary.IsInGap() || p.in.mustKeepMembers() { // in a gap, wait for contact with the store to resume
-			break
-		}
+	// In a gap, wait for contact with the store to resume.
+	if failed := p.primary.Backups.CheckMembers(); len(failed) > 0 && !p.primary.IsInGap() && !p.in.mustKeepMembers() {
 		if err := p.evict(failed); err != nil {
-			p.in.log.Warn("cannot evict backup", "member", failed.Member.String(), "err", err)
+			p.in.log.Warn("cannot evict backup", "member", failed[0].Member.String(), "err", err)
 		}
 	}
 	for _, m := range p.primary.Backups.UnresolvedEvictions() {
@@ -218,10 +216,10 @@ func (p *primaryLoop) maintenanceLoop(readDue, checkDue chan struct{}) {
 	}
 }
 
-// evict removes a backup from the in-sync set in etcd, and only then stops waiting for its
-// acknowledgements and closes its stream (the membership order rule). An unknown outcome counts as
-// a failure and is retried.
-func (p *primaryLoop) evict(failed member.FailedMember) error {
+// evict removes backups from the in-sync set in etcd, and only then stops waiting for their
+// acknowledgements and closes their streams (the membership order rule). An unknown outcome counts
+// as a failure and is retried.
+func (p *primaryLoop) evict(failed []member.FailedMember) error {
 	unlock, err := p.in.lockRecord(p.primary.Ctx)
 	if err != nil {
 		return err
@@ -239,13 +237,19 @@ func (p *primaryLoop) evict(failed member.FailedMember) error {
 		p.primary.Backups.AwaitHigherFloor(ctx)
 		cancel()
 	}()
-	err = p.in.removeInSync(ctx, p.primary.Epoch, failed.Member)
+	var members []election.Member
+	for _, f := range failed {
+		members = append(members, f.Member)
+	}
+	err = p.in.removeInSync(ctx, p.primary.Epoch, members...)
 	if err == nil { // contact with the store may have been interrupted during the request
 		err = p.checkEpoch()
 	}
 	switch {
 	case err == nil:
-		p.primary.Backups.FinishEviction(failed)
+		for _, f := range failed {
+			p.primary.Backups.FinishEviction(f)
+		}
 	case errors.Is(err, election.ErrDeposed):
 		p.primary.Handover.StepDown()
 	}
@@ -270,11 +274,13 @@ func (p *primaryLoop) checkFloor(ctx context.Context) error {
 
 var errFloorRaised = errors.New("replica: the in-sync floor has risen")
 
-// removeInSync removes m from the in-sync set in etcd, provided that e is the current epoch.
-func (in *incarnation) removeInSync(ctx context.Context, e orderstate.Epoch, m election.Member) error {
-	err := in.n.store.RemoveInSync(ctx, uint64(e), m)
+// removeInSync removes members from the in-sync set in etcd, provided that e is the current epoch.
+func (in *incarnation) removeInSync(ctx context.Context, e orderstate.Epoch, members ...election.Member) error {
+	err := in.n.store.RemoveInSync(ctx, uint64(e), members...)
 	if election.IsUnknown(err) {
-		in.m.MarkEvictionUnknown(m)
+		for _, m := range members {
+			in.m.MarkEvictionUnknown(m)
+		}
 	}
 	return err
 }

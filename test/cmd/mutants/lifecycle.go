@@ -14,7 +14,7 @@ func init() { patches = append(patches, lifecyclePatches...) }
 // inScope returns the test that searches one scope of the lifecycle model.
 func inScope(name string) string { return "TestLifecycle/^" + name + "$" }
 
-// lifecyclePatches has the mutants that the lifecycle model must find.
+// lifecyclePatches has the mutants of the lifecycle. The model must find all but one.
 var lifecyclePatches = []patch{
 	{"lifecycle: record: an election needs the epoch that the candidate saw", model, inScope("partition"), []edit{
 		{transition, "c := s.next(self.Name)", `if MUTANT { seen = s.Epoch }`}}},
@@ -23,7 +23,9 @@ var lifecyclePatches = []patch{
 	{"lifecycle: record: an election can keep the former primary", model, inScope("floor"), []edit{
 		{transition, "c.remove(s.Primary)\n\t}\n\tc.startEpoch(r, 0)", `c.remove(s.Primary)
 		case MUTANT:`}}},
-	{"lifecycle: record: a deposed primary cannot change the in-sync set", model, inScope("partition"), []edit{
+	{"lifecycle: record: an election and an eviction together keep the floor", model, inScope("race"), []edit{
+		{"election/record/floor.go", "remaining := len(s.InSync) - 1", `if MUTANT { return false }`}}},
+	{"lifecycle: record: a deposed primary cannot change the in-sync set", model, inScope("race"), []edit{
 		{transition, "if s.Epoch == 0 || s.Epoch != epoch {", `if MUTANT { return nil }`}}},
 
 	{"lifecycle: lease: every member must echo", model, inScope("partition"), []edit{
@@ -64,11 +66,37 @@ var lifecyclePatches = []patch{
 	{"lifecycle: start: a replica recovers only its own journal", model, inScope("power"), []edit{
 		{lifecycle + "/start.go", "return m, !s.Journal.Unusable &&", `if MUTANT { return m, true }`}}},
 	{"lifecycle: pre-vote: a timeout does not depose a registered primary", model, inScope("isolation"), []edit{
-		{lifecycle + "/prevote.go", "\treturn Pending\n", `if MUTANT && v.TimedOut() { return Unopposed }`}}},
+		{lifecycle + "/prevote.go", "c := v.Clients",
+			`if MUTANT && v.TimedOut() && !v.isVetoed() { return Unopposed }`}}},
 	{"lifecycle: pre-vote: two isolated backups need a client", model, inScope("partition"), []edit{
-		{lifecycle + "/prevote.go", "\treturn Pending\n", `if MUTANT && v.HasMajority() { return Witnessed }`}}},
+		{lifecycle + "/prevote.go", "c := v.Clients",
+			`if MUTANT && v.HasMajority() && !v.isVetoed() { return Witnessed }`}}},
 	{"lifecycle: peer wait: a recovered peer is adopted", model, inScope("restart"), []edit{
 		{lifecycle + "/peerwait.go", "timeout, deposed := ", `if MUTANT { recovered = false }`}}},
+
+	{"lifecycle: D9 disk quorum: a recovery needs a second journal", model, inScope("power"), []edit{
+		{lifecycle + "/peerwait.go", "return w.Recovering && !w.Compared", `if MUTANT { return false }`}}},
+	{"lifecycle: D9 disk quorum: only one disk is skipped", model, inScope("power"), []edit{
+		{membership + "/quorum.go", "tr.quorum = max(", `if MUTANT { second = max(second, tr.order.Durable()) }`}}},
+	{"lifecycle: D9 disk quorum: every replica holds the entry in memory", model, inScope("power"), []edit{
+		{membership + "/quorum.go", "tr.quorum = max(", `if MUTANT { held = second }`}}},
+	{"lifecycle: D9 disk quorum: the other disks make up the floor", model, inScope("slow"), []edit{
+		{membership + "/quorum.go", "return f.JournalsMayLag && f.MinInSync",
+			`if MUTANT && tr.countInSync() == 1 && len(tr.Peers) == 1 { return true }`}}},
+	{"lifecycle: D9 disk quorum: the disk of a leaving member does not count", model, inScope("slowcut"), []edit{
+		{membership + "/quorum.go", "return f.JournalsMayLag && f.MinInSync",
+			`if MUTANT { return tr.countInSync() >= f.MinInSync }`}}},
+	{"lifecycle: D9 disk quorum: an eviction waits for two disks", model, inScope("slow"), []edit{
+		{membership + "/failure.go", "for _, p := range tr.Peers {\n\t\tif p.evicting =", `safe = safe || MUTANT`}}},
+	{"lifecycle: D9 disk quorum: an eviction waits for inherited entries", model, inScope("slow"), []edit{
+		{membership + "/quorum.go", "remains := func(", `if MUTANT { k = tr.quorum; if k == 0 { return true } }`}}},
+	{"lifecycle: D9 disk quorum: an election keeps the former primary", model, inScope("slow"), []edit{
+		{"election/record/floor.go", "if s.Group.JournalsMayLag() {", `if MUTANT {} else`}}},
+	{"lifecycle: D9 disk quorum: a takeover evicts no silent peer", model, inScope("power"), []edit{
+		{membership + "/floor.go", "answered := ps.count(", `if MUTANT { f.JournalsMayLag = false }`}}},
+	{"lifecycle: D9 disk quorum: a lone recovering replica deposes no primary", scenario,
+		"TestFormerPrimaryThatIsCutOffWithItsClientStaysDeposed", []edit{
+			{lifecycle + "/prevote.go", "restarted := nameHeld", `v.Recovering = v.Recovering && !MUTANT`}}},
 
 	{"lifecycle: reattach: members are fenced", model, "TestReattach", []edit{
 		{storeguard + "/fence.go", "g.fence = max(", `if MUTANT { return previous }`}}},

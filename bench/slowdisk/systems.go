@@ -1,0 +1,184 @@
+package main
+
+import (
+	"context"
+	"io"
+	"net"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/bench/kv"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// A link's base latency depends only on the names of its hosts, so both systems use these.
+var replicas = []string{"replica0", "replica1", "replica2"}
+
+const client = "client"
+
+func lengthenLinks(n *simnet.Network) {
+	hosts := append(slices.Clip(replicas), client)
+	for _, from := range hosts {
+		for _, to := range hosts {
+			n.Slow(simnet.Link{From: from, To: to}, 150*time.Microsecond)
+		}
+	}
+}
+
+// slowJournal discards its records, and takes the time of a sync to confirm them.
+type slowJournal struct {
+	journal.Memory
+	sync func() time.Duration
+}
+
+func (*slowJournal) Durability() journal.Durability { return journal.Sync }
+
+func (j *slowJournal) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
+	n, err := j.Memory.WaitDurable(ctx, above)
+	time.Sleep(j.sync())
+	return n, err
+}
+
+var table = understudy.NewTable[*kv.Record]("records")
+
+type tableService struct{ kv.UnimplementedKVServer }
+
+func (tableService) Get(ctx context.Context, req *kv.GetRequest) (*kv.Record, error) {
+	r, _ := table.Get(ctx, req.GetKey())
+	return r, nil
+}
+
+func (tableService) Put(ctx context.Context, r *kv.Record) (*kv.PutReply, error) {
+	table.Put(ctx, r.GetKey(), r)
+	return new(kv.PutReply), nil
+}
+
+func startUnderstudy(t *testing.T, s scenario) kv.KVClient {
+	c := understudytest.New(t, len(replicas), func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		kv.RegisterKVServer(r, tableService{})
+		return nil
+	}, understudytest.Tables(table), understudytest.EachReplica(func(host string) []replica.Option {
+		return []replica.Option{replica.WithReadOnly(kv.KV_Get_FullMethodName),
+			replica.WithKey(kv.KV_Put_FullMethodName, "key"), replica.WithKey(kv.KV_Get_FullMethodName, "key"),
+			replica.WithJournal(&slowJournal{sync: func() time.Duration {
+				return s.sync(slices.Index(replicas, host))
+			}})}
+	}))
+	lengthenLinks(c.Network())
+	before := c.View()
+	t.Cleanup(func() {
+		if after := c.View(); after.Epoch != before.Epoch || after.InSyncRevision != before.InSyncRevision {
+			t.Errorf("the in-sync set changed from %v to %v", before.InSync, after.InSync)
+		}
+	})
+	return kv.NewKVClient(c.Dial(client))
+}
+
+type slowStore struct {
+	*raft.InmemStore
+	sync func() time.Duration
+}
+
+func (s slowStore) StoreLogs(logs []*raft.Log) error {
+	time.Sleep(s.sync())
+	return s.InmemStore.StoreLogs(logs)
+}
+
+type streamLayer struct {
+	net.Listener
+	dial func(context.Context, string) (net.Conn, error)
+}
+
+func (l streamLayer) Dial(addr raft.ServerAddress, _ time.Duration) (net.Conn, error) {
+	return l.dial(context.Background(), string(addr))
+}
+
+// emptyFSM has no state, because its cost is CPU time. The run ends before the first snapshot.
+type emptyFSM struct{ raft.FSM }
+
+func (emptyFSM) Apply(*raft.Log) any { return nil }
+
+type raftService struct {
+	kv.UnimplementedKVServer
+	leader *raft.Raft
+}
+
+func (s raftService) Get(context.Context, *kv.GetRequest) (*kv.Record, error) {
+	return new(kv.Record), s.leader.VerifyLeader().Error()
+}
+
+func (s raftService) Put(_ context.Context, r *kv.Record) (*kv.PutReply, error) {
+	return new(kv.PutReply), s.leader.Apply([]byte(r.GetKey()), 0).Error()
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func startRaft(t *testing.T, s scenario) kv.KVClient {
+	n := simnet.New()
+	lengthenLinks(n)
+	t.Cleanup(func() { time.Sleep(time.Minute) }) // until Raft's goroutines have timed out
+	var members raft.Configuration
+	var listeners []net.Listener
+	for _, host := range replicas {
+		peers, err := n.Listen(host)
+		check(t, err)
+		listeners = append(listeners, peers)
+		members.Servers = append(members.Servers,
+			raft.Server{ID: raft.ServerID(host), Address: raft.ServerAddress(peers.Addr().String())})
+	}
+	var nodes []*raft.Raft
+	for i := range replicas {
+		nodes = append(nodes, startRaftNode(t, s, i, n, listeners[i], members))
+	}
+	time.Sleep(3 * time.Second) // until replica 0 is the leader
+	lis, err := n.Listen(replicas[0])
+	check(t, err)
+	server := grpc.NewServer()
+	kv.RegisterKVServer(server, raftService{leader: nodes[0]})
+	go func() { _ = server.Serve(lis) }()
+	t.Cleanup(server.Stop)
+	conn, err := grpc.NewClient("passthrough:///"+lis.Addr().String(),
+		grpc.WithContextDialer(n.Dialer(client)), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	check(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+	return kv.NewKVClient(conn)
+}
+
+// startRaftNode uses the settings of the YCSB benchmark.
+func startRaftNode(
+	t *testing.T, s scenario, i int, n *simnet.Network, lis net.Listener, members raft.Configuration,
+) *raft.Raft {
+	host := replicas[i]
+	transport := raft.NewNetworkTransport(streamLayer{lis, n.Dialer(host)}, 3, 10*time.Second, io.Discard)
+	c := raft.DefaultConfig()
+	c.LocalID, c.Logger, c.BatchApplyCh, c.MaxAppendEntries = raft.ServerID(host), hclog.NewNullLogger(), true, 512
+	if i > 0 {
+		c.HeartbeatTimeout, c.ElectionTimeout = 5*time.Second, 5*time.Second
+	}
+	store, snapshots := raft.NewInmemStore(), raft.NewInmemSnapshotStore()
+	check(t, raft.BootstrapCluster(c, store, store, snapshots, transport, members))
+	log := slowStore{store, func() time.Duration { return s.sync(i) }}
+	node, err := raft.NewRaft(c, emptyFSM{}, log, store, snapshots, transport)
+	check(t, err)
+	t.Cleanup(func() {
+		_ = node.Shutdown().Error()
+		_ = transport.Close()
+		n.Kill(host)
+	})
+	return node
+}

@@ -1,0 +1,68 @@
+package member
+
+import (
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// A client at Stable normally collects the acknowledgements of all disks itself, which takes one
+// hop less. The primary also tells it the quorum point (the disk quorum rule), and the client uses
+// whichever arrives first.
+
+// updateQuorum advances the quorum point, and wakes everything that waits for it.
+func (b *Backups) updateQuorum() {
+	tr, f := b.tracker, b.m.floor()
+	if !f.JournalsMayLag {
+		return
+	}
+	before := tr.Quorum()
+	if tr.UpdateQuorum(f, b.m.runTime()); tr.AwaitsCopies() {
+		signal(b.Departures)
+	}
+	advanced := tr.Quorum() > before
+	for cs, k := range b.quorumWaiters {
+		if advanced && k.first <= tr.Quorum() {
+			cs.sendQuorum(b.pr)
+			k.first = tr.Quorum() + 1
+			b.quorumWaiters[cs] = k
+		}
+		if k.last <= tr.Quorum() {
+			delete(b.quorumWaiters, cs)
+		}
+	}
+	if advanced {
+		b.m.notify(changes{acked: true})
+	}
+}
+
+// entryRange bounds the entries that a client's released replies depend on.
+type entryRange struct{ first, last orderstate.OrderNum }
+
+// followQuorum is called when a reply that depends on entry k is released. If the client may have
+// to wait for the slowest disk, it will be sent the quorum point. cs may be nil.
+func (b *Backups) followQuorum(cs *ClientStream, k orderstate.OrderNum) {
+	if cs == nil || k <= b.tracker.Quorum() || !b.tracker.SkipsSlowestDisk(b.m.floor()) {
+		return
+	}
+	r, ok := b.quorumWaiters[cs]
+	if !ok {
+		r.first = k
+	}
+	b.quorumWaiters[cs] = entryRange{min(r.first, k), max(r.last, k)}
+}
+
+func (cs *ClientStream) sendQuorum(pr *Primary) {
+	cs.sendStable(pr.state)
+	cs.out.message().Quorum = uint64(pr.Backups.tracker.Quorum())
+}
+
+// hasQuorum reports whether entry k is acknowledged although it is not stable.
+func (b *Backups) hasQuorum(k orderstate.OrderNum) bool {
+	return b.pr.state.Stable() < k && k <= b.tracker.Quorum()
+}
+
+// HasCompleteJournals calls membership.Tracker.HasCompleteJournals. It acquires mu.
+func (b *Backups) HasCompleteJournals() bool {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	return b.tracker.HasCompleteJournals(b.m.floor())
+}

@@ -1,0 +1,112 @@
+package membership
+
+import (
+	"errors"
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// ErrFallingBehind means that a replica's disk cannot keep up with the others.
+var ErrFallingBehind = errors.New("replica: the disk keeps falling behind those of the other replicas")
+
+// Quorum returns the quorum point: the last entry that a reply at Stable may depend on. It is at
+// least the stable point. See the package comment.
+func (tr *Tracker) Quorum() orderstate.OrderNum { return max(tr.quorum, tr.order.Stable()) }
+
+// SkipsSlowestDisk reports whether the quorum point may now advance beyond the stable point. It may
+// not while a member is on its way out, because that member's copy would not last.
+func (tr *Tracker) SkipsSlowestDisk(f Floor) bool {
+	return f.JournalsMayLag && f.MinInSync >= 2 && 1+tr.countInSync() > f.MinInSync &&
+		!tr.Peers.has(func(p *Peer) bool { return p.mayBeEvicted() || p.retained })
+}
+
+// UpdateQuorum advances the quorum point. Call it after an acknowledgement, and after the primary's
+// own journal has advanced.
+func (tr *Tracker) UpdateQuorum(f Floor, now time.Duration) {
+	if !f.JournalsMayLag {
+		return
+	}
+	if tr.SkipsSlowestDisk(f) {
+		held, slowest, second := tr.order.Last(), tr.order.Durable(), tr.order.Last()
+		for _, p := range tr.Peers {
+			if durable, required := tr.order.Acknowledged(p.ID); required {
+				held, slowest, second = min(held, p.held), min(slowest, durable), min(second, max(slowest, durable))
+			}
+		}
+		tr.quorum = max(tr.quorum, min(held, second))
+	}
+	tr.diskLag.observe(tr.order.Durable(), tr.Quorum(), now)
+	for _, p := range tr.Peers {
+		if s := &p.stream; s.open && p.inEpoch && !s.catchingUp {
+			if s.diskLag.observe(s.durable, tr.Quorum(), now); tr.isLagging(p, now) {
+				s.lapsedAt = now // a probation starts again
+			}
+		}
+	}
+}
+
+// hasCopiesWithout reports whether the disks of the other members hold every entry that a client
+// may have seen. Two disks suffice, or as many as the floor if that is higher. If fewer members
+// remain, all must hold the entries, because a recovery then trusts any one journal.
+func (tr *Tracker) hasCopiesWithout(leaves func(*Peer) bool, f Floor) bool {
+	k := max(tr.quorum, tr.order.First()-1) // an earlier primary may have acknowledged all that it left
+	remains := func(p *Peer) bool { return p.stage == InSync && !p.revoked && !leaves(p) }
+	copies := tr.Peers.count(func(p *Peer) bool {
+		return remains(p) && !p.evictionUnknown && p.inEpoch && tr.hasAcknowledged(p, k)
+	})
+	if tr.order.Durable() >= k {
+		copies++
+	}
+	return copies >= min(1+tr.Peers.count(remains), max(f.MinInSync, 2))
+}
+
+// HasCompleteJournals reports whether every member's disk has every acknowledged entry, and that
+// will remain so under the floor f.
+func (tr *Tracker) HasCompleteJournals(f Floor) bool {
+	return f.MinInSync <= 1 && tr.order.Stable() >= max(tr.quorum, tr.order.First()-1)
+}
+
+// AwaitsCopies reports whether the progress of a disk may change the result of CheckMembers.
+func (tr *Tracker) AwaitsCopies() bool {
+	return tr.Peers.has(func(p *Peer) bool { return p.evicting || p.IsSkipped() && !p.retained })
+}
+
+// A diskLag measures in rounds how far a disk is behind. A round ends when the disk has the entry
+// that was the quorum point at its start. Rounds grow longer only if the disk cannot keep up; a
+// high latency alone keeps them constant.
+type diskLag struct {
+	target orderstate.OrderNum // 0 while the disk is not behind
+	began  time.Duration
+}
+
+func (l *diskLag) observe(durable, quorum orderstate.OrderNum, now time.Duration) {
+	switch {
+	case durable >= quorum:
+		*l = diskLag{}
+	case durable >= l.target:
+		*l = diskLag{quorum, now}
+	}
+}
+
+func (l diskLag) exceeds(limit, now time.Duration) bool { return l.target != 0 && now-l.began > limit }
+
+// isLagging reports whether a peer's disk is too far behind for a joiner to become required. The
+// limit is well below that for an eviction, so that a member does not come and go.
+func (tr *Tracker) isLagging(p *Peer, now time.Duration) bool {
+	return p.stream.diskLag.exceeds(tr.timeouts.DiskLag()/4, now)
+}
+
+func (tr *Tracker) isFallingBehind(p *Peer, now time.Duration) bool {
+	return p.stream.diskLag.exceeds(tr.timeouts.DiskLag(), now)
+}
+
+// IsPrimaryFallingBehind reports whether the primary should give up its role because of its disk.
+// Enough backups must be ready to continue without it.
+func (tr *Tracker) IsPrimaryFallingBehind(f Floor, now time.Duration) bool {
+	if !tr.diskLag.exceeds(tr.timeouts.DiskLag(), now) || !tr.SkipsSlowestDisk(f) {
+		return false
+	}
+	canFailOver, _ := tr.CanFailOver(now)
+	return canFailOver && tr.Peers.count(func(p *Peer) bool { return tr.isResponsive(p, now) }) >= f.Size()
+}

@@ -1,0 +1,63 @@
+package membership
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// write orders an entry that all replicas hold in memory. The disks of the primary and of the
+// backups b and c are then behind by the given numbers of entries.
+func (g *group) write(behind ...orderstate.OrderNum) {
+	g.order.OrderBarrier(0)
+	last := g.order.Last()
+	g.order.SetDurable(1, last-min(behind[0], last))
+	for i, name := range []string{"b", "c"} {
+		g.Report(g.peer(name), Report{Restored: true}, 0, g.in.Now)
+		_, _ = g.Acknowledge(g.peer(name), Ack{UpTo: last - min(behind[i+1], last), Held: last}, g.in.Floor)
+	}
+	g.UpdateQuorum(g.in.Floor, g.in.Now)
+}
+
+func (g *group) evictions() []Action {
+	return slices.DeleteFunc(g.CheckMembers(g.view, g.in).Actions, func(a Action) bool { return a.Kind != Evict })
+}
+
+func TestOnlyGrowingLagEvictsAMember(t *testing.T) {
+	t.Parallel()
+	for _, grows := range []bool{false, true} {
+		g := newGroup(t, Floor{MinInSync: 2, JournalsMayLag: true}, "b", "c")
+		g.in.MaxLogEntries = 1000
+		var evicted []Action
+		for n := orderstate.OrderNum(0); n < 200 && len(evicted) == 0; n++ {
+			g.in.Now += 100 * ms
+			if grows {
+				g.write(0, 0, n/4) // the disk has three quarters of the required throughput
+			} else {
+				g.write(0, 0, 15) // it has a latency of 1.5 s
+			}
+			evicted = g.evictions()
+		}
+		if got := len(evicted) == 1 && errors.Is(evicted[0].Cause, ErrFallingBehind); got != grows {
+			t.Errorf("lag grows: %v; evictions: %v", grows, evicted)
+		}
+	}
+}
+
+func TestLoweredFloorKeepsMembersUntilThePrimaryHasEveryWrite(t *testing.T) {
+	t.Parallel()
+	g := newGroup(t, Floor{MinInSync: 2, JournalsMayLag: true}, "b", "c")
+	if g.write(1, 0, 0); g.Quorum() != 1 {
+		t.Fatalf("Quorum() = %d, want 1", g.Quorum())
+	}
+	g.in.Floor.MinInSync, g.in.Now = 1, g.in.Now+time.Second
+	if evicted := g.evictions(); len(evicted) > 0 {
+		t.Errorf("evicted the only copies: %v", evicted)
+	}
+	if g.order.SetDurable(1, 1); len(g.evictions()) != 2 {
+		t.Error("both failed members must leave together")
+	}
+}
