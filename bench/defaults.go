@@ -176,7 +176,7 @@ func (d *defaultsRun) measureCounter(ctx context.Context, l counterLoad) error {
 	m := findMetric(l.metric)
 	unit := fmt.Sprintf("(%s; %s, %d connections)", m.text, formatCallers(l.callers), l.sessions)
 	results, err := d.interleave(fleets, unit, func(f *fleet) (float64, error) {
-		w, err := f.window(ctx, l.callers, d.window/2, d.window)
+		w, err := f.window(ctx, l.callers, d.window, d.window) // a primary needs time to notice the load
 		return m.value(w), err
 	})
 	for _, f := range fleets {
