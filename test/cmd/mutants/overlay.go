@@ -112,6 +112,7 @@ func checkPatches(words string, trace bool) (missed int, err error) {
 func (p patch) isCaught(dir string, trace bool) bool {
 	run := func(rule string) ([]byte, error) {
 		c := exec.Command(filepath.Join(dir, filepath.Base(p.pkg)+".test"), "-test.timeout=1m", "-test.run="+p.test)
+		c.Dir = filepath.Join(root, p.pkg) // for its testdata
 		c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
 		return c.CombinedOutput()
 	}
