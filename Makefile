@@ -85,7 +85,7 @@ race: ## run the tests that check omits: bench, and the slow suites with -race (
 	cd examples && $(GOTEST) -race ./...
 	cd election/kubernetes && $(GOTEST) -race ./...
 	cd test && $(GOTEST) -race -timeout 60m $(NO_RACE:%=./%/...)
-	UNDERSTUDY_LOAD=flapping $(GOTEST) -race -timeout 60m ./replica
+	UNDERSTUDY_LOAD=crowded $(GOTEST) -race -timeout 60m ./replica
 
 faults: ## inject a crash or partition at every message of each scenario, in fake time
 	go -C test test -timeout 60m -v ./scenario
