@@ -506,6 +506,7 @@ type PassiveStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Behind        *durationpb.Duration   `protobuf:"bytes,1,opt,name=behind,proto3" json:"behind,omitempty"`
 	BlockedBy     string                 `protobuf:"bytes,2,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
+	Checkpoint    uint64                 `protobuf:"varint,3,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -552,6 +553,13 @@ func (x *PassiveStatus) GetBlockedBy() string {
 		return x.BlockedBy
 	}
 	return ""
+}
+
+func (x *PassiveStatus) GetCheckpoint() uint64 {
+	if x != nil {
+		return x.Checkpoint
+	}
+	return 0
 }
 
 // See replica.ShardStatus.
@@ -1593,11 +1601,14 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"SlowMember\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x123\n" +
-	"\alatency\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\alatency\"a\n" +
+	"\alatency\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\alatency\"\x81\x01\n" +
 	"\rPassiveStatus\x121\n" +
 	"\x06behind\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06behind\x12\x1d\n" +
 	"\n" +
-	"blocked_by\x18\x02 \x01(\tR\tblockedBy\"\xb9\x01\n" +
+	"blocked_by\x18\x02 \x01(\tR\tblockedBy\x12\x1e\n" +
+	"\n" +
+	"checkpoint\x18\x03 \x01(\x04R\n" +
+	"checkpoint\"\xb9\x01\n" +
 	"\vShardStatus\x12\x14\n" +
 	"\x05owned\x18\x01 \x01(\x03R\x05owned\x12\x1a\n" +
 	"\breleased\x18\x02 \x01(\x03R\breleased\x12\x1c\n" +
