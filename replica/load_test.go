@@ -2,8 +2,10 @@ package replica_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -291,6 +293,59 @@ func TestReplyAboveTheReceiveLimitIsInternal(t *testing.T) {
 			_, conns := startClients(t, 1, understudytest.Load(load))
 			err := conns[0].Invoke(t.Context(), write, nil, new(wrapperspb.Int64Value), grpc.MaxCallRecvMsgSize(1))
 			wantStatus(t, "the call", err, codes.Internal)
+		})
+	}
+}
+
+// A proxy applies its policy to an RPC's header, and the client chooses when the message follows.
+func TestWithheldRequestDoesNotExtendGrant(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		env := newHostileEnv(t, understudytest.Load(fakeload.Busy))
+		h := env.header(1)
+		h.Relay = true
+		header, _ := marshalHeader(h)
+		rpc, err := env.conns[0].NewStream(metadata.AppendToOutgoingContext(t.Context(), wire.HeaderKey, header),
+			&grpc.StreamDesc{}, write)
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(wire.GrantDuration)
+		err = errors.Join(rpc.SendMsg(wrapperspb.String("late")), rpc.RecvMsg(new(wrapperspb.Int64Value)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if reply := env.multiplex(env.attached, env.frame(2, "x"), nil); !reply.GetFetchByRpc() {
+			t.Errorf("got %v a second after the RPC's header, want a request for an RPC", reply)
+		}
+	})
+}
+
+func TestInterceptorsErrorDoesNotDependOnLoad(t *testing.T) {
+	t.Parallel()
+	for _, load := range []fakeload.Func{fakeload.Quiet, fakeload.Busy} {
+		synctest.Test(t, func(t *testing.T) {
+			errs := map[codes.Code]error{
+				codes.Canceled:         context.Canceled,
+				codes.DeadlineExceeded: fmt.Errorf("check the token: %w", context.DeadlineExceeded),
+				codes.PermissionDenied: status.Error(codes.PermissionDenied, "unknown token \xff"),
+			}
+			_, conns := startClients(t, 1, understudytest.Load(load),
+				understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
+					func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+						for code, err := range errs {
+							if slices.Contains(metadata.ValueFromIncomingContext(ctx, "fail"), code.String()) {
+								return nil, err
+							}
+						}
+						return next(ctx, req)
+					})))
+			for code, want := range errs {
+				ctx := metadata.AppendToOutgoingContext(t.Context(), "fail", code.String())
+				if err := conns[0].Invoke(ctx, write, nil, new(wrapperspb.Int64Value)); status.Code(err) != code {
+					t.Errorf("the interceptor returned %q, but the caller got %v", want, err)
+				}
+			}
 		})
 	}
 }

@@ -90,8 +90,9 @@ type Grants struct {
 
 // RPC identifies the method and the connection of a unary RPC.
 type RPC struct {
-	Method string
-	Conn   *peer.Peer
+	Method  string
+	Conn    *peer.Peer
+	Arrived time.Duration // when its header did; a client can delay the message past a proxy's check
 }
 
 // grant lets the client multiplex a method whose RPC has succeeded, and reports whether it did.
@@ -110,7 +111,7 @@ func (cs *ClientStream) grant(r *Request, rpc RPC) bool {
 	case g.grantedAt == nil:
 		g.grantedAt = map[string]time.Duration{}
 	}
-	g.grantedAt[rpc.Method] = max(g.grantedAt[rpc.Method], r.received)
+	g.grantedAt[rpc.Method] = max(g.grantedAt[rpc.Method], rpc.Arrived)
 	return true
 }
 

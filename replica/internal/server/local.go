@@ -6,8 +6,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -95,11 +93,7 @@ func (c *localCall) encodeReply(value any, err error) {
 		c.reply.Message, err = executor.Marshal(value)
 	}
 	if err != nil {
-		st, ok := status.FromError(err)
-		if !ok {
-			st = status.FromContextError(err) // as gRPC's server does
-		}
-		c.reply.Status, _ = proto.Marshal(st.Proto())
+		c.reply.Status = marshalStatus(err)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()

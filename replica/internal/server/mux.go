@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode/utf8"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -361,6 +362,20 @@ func (c *muxCall) handle() (any, error) {
 	return c.mux.server.serveUnary(c, &c.call)
 }
 
+// marshalStatus encodes the status that gRPC's server would send for err.
+func marshalStatus(err error) []byte {
+	st, ok := status.FromError(err)
+	if !ok {
+		st = status.FromContextError(err)
+	}
+	p := st.Proto()
+	if !utf8.ValidString(p.GetMessage()) {
+		p.Message = string([]rune(p.Message)) // replaces each invalid byte with U+FFFD
+	}
+	b, _ := proto.Marshal(p)
+	return b
+}
+
 // reply queues the call's result. A large reply would block the stream, so the client fetches it
 // with an RPC, which reads the reply log or repeats a read-only call.
 func (c *muxCall) reply(value any, err error, inLog bool) {
@@ -378,8 +393,7 @@ func (c *muxCall) reply(value any, err error, inLog bool) {
 		}
 	}
 	if err != nil {
-		reply.Message = nil
-		reply.Status, _ = proto.Marshal(status.Convert(err).Proto())
+		reply.Message, reply.Status = nil, marshalStatus(err)
 	}
 	c.mu.Lock()
 	delete(c.head, wire.HeaderKey)

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -15,7 +16,10 @@ import (
 )
 
 // rpcCarrier carries a unary call as its own RPC, with the protocol header in gRPC metadata.
-type rpcCarrier struct{ server *Server }
+type rpcCarrier struct {
+	server  *Server
+	arrived time.Duration // see member.RPC
+}
 
 func (c rpcCarrier) config() *Config { return &c.server.config }
 
@@ -38,9 +42,10 @@ func readHeader(ctx context.Context, method string, h *wire.Header) error {
 	return nil
 }
 
-func (rpcCarrier) release(ctx context.Context, c *call) error {
+func (r rpcCarrier) release(ctx context.Context, c *call) error {
 	conn, _ := peer.FromContext(ctx)
-	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader, member.RPC{Method: c.invocation.Method.Name, Conn: conn})
+	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader,
+		member.RPC{Method: c.invocation.Method.Name, Conn: conn, Arrived: r.arrived})
 }
 
 // encode puts the protocol header in the trailer; a response header would disable gRPC's retries.
@@ -57,7 +62,11 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 			return nil, errMissingInterceptor("Unary")
 		}
 		s.captureChain(interceptor)
-		c := &call{carrier: rpcCarrier{s}, invocation: executor.Invocation{Method: m}, chain: interceptor}
+		carrier := rpcCarrier{server: s}
+		if current := s.member.Load(); current != nil { // before dec, which waits for the client
+			carrier.arrived = current.Clock()
+		}
+		c := &call{carrier: carrier, invocation: executor.Invocation{Method: m}, chain: interceptor}
 		c.raw.Init(nil)
 		if err := dec(&c.raw); err != nil {
 			return nil, err

@@ -85,7 +85,7 @@ func BenchmarkUnaryProcess(b *testing.B) {
 	}
 	app.Register(invocation.Method)
 	payload := make([]byte, 100)
-	carrier := rpcCarrier{new(Server)}
+	carrier := rpcCarrier{server: new(Server)}
 	b.ReportAllocs()
 	for n := uint64(1); b.Loop(); n++ {
 		c := &call{carrier: carrier, invocation: invocation}
