@@ -21,8 +21,8 @@ const (
 	// call only within one network hop of the reply.
 	Direct
 	// Stable returns the reply only after every in-sync backup has acknowledged the request and its
-	// order to the client. A call takes three message delays. Stable tolerates any crashes that one
-	// in-sync replica survives.
+	// order. A call takes three message delays, or four under load from many connections. Stable
+	// tolerates any crashes that one in-sync replica survives.
 	Stable
 )
 

@@ -197,7 +197,7 @@ type Status struct {
 	Primary        string // the last known primary
 	Epoch          uint64 // the highest epoch that the replica has acknowledged
 	InSync         []string
-	// Retained lists the failed members that stay eligible for election because of [WithMinInSync].
+	// Retained lists the failed members that stay eligible for election because of MinInSync.
 	// Only the primary reports them, and it omits them from InSync.
 	Retained []string `json:",omitempty"`
 	Outbox   OutboxStatus

@@ -457,7 +457,7 @@ func (c *Cluster) Primary() int {
 }
 
 // AwaitInSync waits until exactly n replicas are in-sync and have finished joining. Failed members
-// that the primary retains because of replica.WithMinInSync do not count.
+// that the primary retains because of the group's MinInSync do not count.
 func (c *Cluster) AwaitInSync(n int) {
 	c.t.Helper()
 	c.await(fmt.Sprintf("%d in-sync replicas", n), func() bool {

@@ -12,7 +12,7 @@ import (
 const columns = `Columns:
   ROLE      the replica's role; taken from etcd if the replica could not be queried
   IN-SYNC   yes: up to date and eligible for election; gone: the in-sync process is no longer registered and has not
-            been replaced; retained: it has failed, but stays eligible because of replica.WithMinInSync
+            been replaced; retained: it has failed, but stays eligible because of the group's MinInSync
   READY     yes: it serves calls or is up to date; no: the reason is printed below the table
   EXECUTED  the order number of the last executed log entry
   LAG       the number of entries not yet executed, and the time span of those already received; rarely 0 under load,

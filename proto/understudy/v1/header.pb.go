@@ -290,7 +290,7 @@ type Header struct {
 	// Output of a read-only call: the handler called LastDelivered, so it can resume after failover.
 	Resumable bool `protobuf:"varint,25,opt,name=resumable,proto3" json:"resumable,omitempty"`
 	// Request: the client sent this message only to the primary, which must relay it to the backups.
-	// Requires Welcome.supports_relay.
+	// A busy primary asks for that with AttachResponse.relay.
 	Relay bool `protobuf:"varint,26,opt,name=relay,proto3" json:"relay,omitempty"`
 	// Request: seq_num minus that of the previous one-way call, which must be ordered first; 0 if
 	// there is none. Less than `outstanding`.
