@@ -23,3 +23,15 @@ func TestDurabilityRisesOnlyWhenAllReplicasHaveIt(t *testing.T) {
 		t.Errorf("AddInSync without a journal = %v, with durability %q; want an error", err, c.CommonDurability())
 	}
 }
+
+// The replica has checked its journal against a view from before the durability was raised.
+func TestLessDurableRecoveredReplicaIsNotElected(t *testing.T) {
+	old, recovered := Member{Name: "a", Incarnation: 1}, Member{Name: "a", Incarnation: 2}
+	for durability, elected := range map[string]bool{"async": false, "sync": true} {
+		s := State{Group: Group{ID: 1, Durability: "sync"}, Primary: old, Epoch: 1, InSync: []Member{old},
+			Replicas: []Replica{{Member: recovered, RecoveredFrom: 1, Durability: durability}}}
+		if _, err := Elect(s, recovered, 1, true); (err == nil) != elected {
+			t.Errorf("Elect with durability %s = %v, want success: %v", durability, err, elected)
+		}
+	}
+}

@@ -126,7 +126,8 @@ func Create(s State, g Group, self Member) (Change, error) {
 // no other member, because the others may also recover and must be consulted.
 //
 // Elect returns ErrElectionLost if the epoch differs from seen or there is no group, ErrPrimary if
-// self is already the primary, and ErrNotRegistered or ErrNotInSync if self is not eligible.
+// self is already the primary, and ErrNotRegistered or ErrNotInSync if self is not eligible. It
+// returns an *InvalidError if self has recovered a journal that is less durable than the group.
 func Elect(s State, self Member, seen uint64, keepFormer bool) (Change, error) {
 	c := s.next(self.Name)
 	r, ok := s.registered(self)
@@ -140,6 +141,9 @@ func Elect(s State, self Member, seen uint64, keepFormer bool) (Change, error) {
 	case !s.Eligible(r):
 		return Change{}, ErrNotInSync
 	case !s.IsInSync(self):
+		if err := s.checkDurability(r); err != nil { // it may have been raised while self was recovering
+			return Change{}, err
+		}
 		c.add(r)
 	case !keepFormer && !s.needsPrimaryJournal():
 		c.remove(s.Primary)
