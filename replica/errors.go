@@ -6,8 +6,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/node"
 )
 
-// ErrLastInSync is returned by [Replica.Stop] if the replica was the last in-sync one and had no
-// journal. The group's state is then lost, and the group is down.
+// ErrLastInSync is returned by [Replica.Stop] if the replica had no journal and no connected
+// in-sync backup. The group's state is then lost, unless an unreachable member is still running.
 var ErrLastInSync = node.ErrLastInSync
 
 // MismatchError is returned by [Replica.Serve] if the replica's configuration is incompatible with

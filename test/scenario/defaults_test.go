@@ -133,6 +133,17 @@ func TestLoweredFloorLetsOneReplicaRecover(t *testing.T) {
 	})
 }
 
+func TestStopReportsThatARetainedMemberMayHaveTheState(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newDefaultGroup(t, 3)
+		resume := g.stall(1, 2)
+		time.Sleep(5 * time.Second)
+		wantOutcome(t, g.Replica(0).Stop(t.Context()), "unless an unreachable member is still running")
+		resume()
+		g.wantWrites(2, 1)
+	})
+}
+
 func TestGroupReportsItsRisks(t *testing.T) {
 	for name, tt := range map[string]struct {
 		replicas   int

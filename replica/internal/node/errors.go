@@ -15,8 +15,9 @@ var (
 	errEvicted = errors.New("replica: evicted: no longer in-sync")
 )
 
-// ErrLastInSync reports that the only copy of the state was lost by stopping.
-var ErrLastInSync = errors.New("replica: stopped the last in-sync replica; the group's state is lost")
+// ErrLastInSync reports that the only known copy of the state was lost by stopping.
+var ErrLastInSync = errors.New("replica: stopped the last in-sync replica that was available; " +
+	"the group's state is lost unless an unreachable member is still running")
 
 // MismatchError reports that the replica's configuration is incompatible with the group's.
 type MismatchError struct {
