@@ -1,6 +1,7 @@
 package scenario
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -10,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/journal"
@@ -188,6 +190,45 @@ func TestWriteOnTwoDisksSurvivesPowerCutAndLossOfOne(t *testing.T) {
 			g.Start(intact)
 			g.wantRecovered(3)
 		})
+	}
+}
+
+// An operator acts while one disk lacks a write. The power then fails, and a second disk is lost.
+func TestOperationsKeepAWriteThatOneDiskLacks(t *testing.T) {
+	for name, operate := range map[string]func(ctx context.Context, g *quorumGroup, intact int){
+		"lower the floor": func(_ context.Context, g *quorumGroup, _ int) { g.SetMinInSync(1) },
+		"lower the floor and kill": func(_ context.Context, g *quorumGroup, intact int) {
+			g.SetMinInSync(1)
+			g.Kill(intact)
+		},
+		"lower the level": func(ctx context.Context, g *quorumGroup, _ int) {
+			req := &pb.HandoverRequest{Group: "test", Level: pb.Level(understudy.Reflected + 1)}
+			if _, err := adminOf(g.t, g.Cluster, 0).Handover(ctx, req); err == nil {
+				g.t.Error("the level was lowered although a disk lacks a write")
+			}
+		},
+		"stop": func(ctx context.Context, g *quorumGroup, intact int) { _ = g.Replica(intact).Stop(ctx) },
+	} {
+		for _, order := range [][3]int{{0, 1, 2}, {1, 0, 2}, {1, 2, 0}} {
+			slow, lost, intact := order[0], order[1], order[2]
+			t.Run(fmt.Sprint(name, order), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					g := newQuorumGroup(t)
+					g.writeWithout(slow)
+					ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
+					defer cancel()
+					operate(ctx, g, intact)
+					<-ctx.Done()
+					g.cutPower(lost)
+					g.Start(slow)
+					g.Start(lost)
+					time.Sleep(15 * time.Second)
+					g.wantNoPrimary()
+					g.Start(intact)
+					g.wantRecovered(3)
+				})
+			})
+		}
 	}
 }
 
