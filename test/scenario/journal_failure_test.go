@@ -338,3 +338,61 @@ func TestReplicaWithFailedJournalExitsOnceAnotherCanServe(t *testing.T) {
 		wantOutcome(t, g.AwaitExit(0), "the disk is broken")
 	})
 }
+
+func TestReplicasKeepTheirStateIfAllDisksHang(t *testing.T) {
+	for _, fails := range []bool{true, false} {
+		t.Run(fmt.Sprint("fails=", fails), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				g := newDiskGroup(t, disks.Sync)
+				conn := g.Dial("client")
+				g.wantAdd(conn, 1)
+				for i := range 3 {
+					g.disk(i).Hang(true)
+				}
+				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+				defer cancel()
+				if _, err := add(ctx, conn, "y"); err == nil {
+					t.Error("a write succeeded although no journal has it")
+				}
+				for i := range 3 {
+					if g.disk(i).Hang(fails); fails {
+						g.disk(i).Break()
+					}
+				}
+				if time.Sleep(10 * time.Second); fails {
+					g.rescue(0)
+				}
+				g.wantAdd(g.Dial("another"), 2)
+			})
+		})
+	}
+}
+
+// The recovered replica had the slowest disk, so the last copy of a write is in its peer's memory.
+func TestReplicaWithFailedJournalOutlivesARecoveryFromTheSlowestDisk(t *testing.T) {
+	for _, failed := range []int{0, 2} { // the primary and a backup
+		t.Run(fmt.Sprint(failed), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				g := newQuorumGroup(t)
+				g.writeWithout(1)
+				g.disks[failed].Break()
+				g.disks[1].CutPower()
+				g.disks[1].Hang(false)
+				g.PowerCut(1, 2-failed)
+				time.Sleep(3 * time.Second)
+				g.Start(1)
+				time.Sleep(20 * time.Second)
+				g.disks[2-failed].Crash()
+				g.disks[2-failed] = fakedisk.New(disks.Sync, time.Millisecond)
+				g.Start(2 - failed)
+				time.Sleep(20 * time.Second)
+				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+				defer cancel()
+				if n, err := add(ctx, g.Dial("another"), "x"); n != g.accepted+1 || err != nil {
+					t.Errorf("add() = %d, %v; want %d", n, err, g.accepted+1)
+				}
+				wantOutcome(t, g.AwaitExit(failed), "the disk is broken")
+			})
+		})
+	}
+}

@@ -16,7 +16,7 @@ type Response struct {
 	From             record.Member // the address may now belong to another incarnation or replica
 	Epoch            uint64        // the highest that it has acknowledged; 0 if it has no state
 	PrimaryConnected bool          // it is, or is connected to, the primary of the epoch in the request
-	TakingOver       bool          // it is in a takeover, or has stopped
+	TakingOver       bool          // it is in a takeover, needs a second journal for one, or has stopped
 	Standing         membership.Standing
 
 	// The remaining fields are set only if the replica knows the group with the requested ID.

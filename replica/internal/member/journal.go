@@ -131,21 +131,17 @@ func (m *Member) FlushJournal() {
 	}
 }
 
-var errDiskStalled = errors.New("replica: journal write timed out: the disk is stalled")
-
-// CheckDiskStall ends the incarnation if a journal write has stalled, so that the group can
-// continue without it. A primary with no backup keeps waiting. A primary also ends it if its disk
-// keeps falling behind: a handover would block calls until that disk has caught up.
-func (m *Member) CheckDiskStall() {
+// CheckDiskStall reports whether a journal write has stalled, unless this is a primary with no
+// backup. It ends the incarnation of a primary whose disk keeps falling behind: a handover would
+// block calls until that disk has caught up.
+func (m *Member) CheckDiskStall() (stalled bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
-	if !m.journalFailed && m.writeExceeds(m.runTime(), m.Timeouts().Stall()) && (pr == nil || !pr.Backups.isLast()) {
-		m.end(errDiskStalled)
-	}
 	if pr != nil && !m.journalFailed && pr.Backups.tracker.IsPrimaryFallingBehind(m.floor(), m.runTime()) {
 		m.end(membership.ErrFallingBehind)
 	}
+	return !m.journalFailed && m.writeExceeds(m.runTime(), m.Timeouts().Stall()) && (pr == nil || !pr.Backups.isLast())
 }
 
 // CheckpointDue returns the end of the journal, and whether the journal needs a new checkpoint.

@@ -9,6 +9,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
@@ -34,10 +36,16 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	defer m.mu.Unlock()
 	// If an elected member has stopped, the next takeover needs the journals of its peers too.
 	_, ended := m.role.(stopped)
+	// A peer with a bad disk discards its state if this replica appears able to serve. The limit is
+	// below the peer's own, because disks that stall together may begin their writes apart.
+	stalled := membership.JournalFailed.If(m.writeExceeds(m.runTime(), m.Timeouts().Stall()/2))
+	bk := m.backup()
+	wait := lifecycle.PeerWait{Recovering: bk != nil && bk.recovering, View: m.view, Plan: m.Plan}
 	resp := &pb.PreVoteResponse{
 		Incarnation: m.Self.Incarnation, Replica: m.Self.Name, AcknowledgedEpoch: uint64(m.role.epoch()),
-		TakingOver: ended || m.takeover() != nil,
-		Standing:   uint32(m.standing()), // for any epoch, or two recovering replicas could wait for each other
+		TakingOver: ended || m.takeover() != nil || wait.NeedsSecondJournal(),
+		// The standing is sent for any epoch, or two recovering replicas could wait for each other.
+		Standing: uint32(m.standing() | stalled),
 	}
 	if m.group == 0 || req.GetGroup() != m.group {
 		// Even without the group's state, report the newest etcd version that this process has

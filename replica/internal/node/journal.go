@@ -193,9 +193,7 @@ func (in *incarnation) outliveJournal(cause error) {
 	in.m.SetJournalFailed(false)
 	for in.pause(journalFailureDelay) == nil {
 		in.m.LeavePrimary(cause) // it can acknowledge nothing, so calls and joiners must not wait for it
-		view, err := in.n.store.ReadOnce(in.ctx)
-		peers := slices.DeleteFunc(in.others(view.Replicas), func(r election.Replica) bool { return !view.Eligible(r) })
-		if err == nil && in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), peers...).CanServe() {
+		if view, err := in.n.store.ReadOnce(in.ctx); err == nil && in.canPeerServe(view) {
 			return
 		}
 		in.m.SetJournalFailed(true)
@@ -204,6 +202,12 @@ func (in *incarnation) outliveJournal(cause error) {
 			"err", cause,
 			"remedy", "before you stop this replica, run understudyctl snapshot save --from "+in.n.peerAddr)
 	}
+}
+
+// canPeerServe asks the other eligible replicas of view whether one of them can serve the group.
+func (in *incarnation) canPeerServe(view election.State) bool {
+	peers := slices.DeleteFunc(in.others(view.Replicas), func(r election.Replica) bool { return !view.Eligible(r) })
+	return in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), peers...).CanServe()
 }
 
 // hasJournalFailed reports whether outliveJournal has been called.
@@ -218,10 +222,15 @@ func (in *incarnation) mustKeepMembers() bool {
 		!slices.ContainsFunc(view.Replicas, func(r election.Replica) bool { return !view.IsInSync(r.Member) })
 }
 
-// diskWatchdog detects a stalled disk. checkpointLoop cannot do so, because it blocks on the disk.
+var errDiskStalled = errors.New("replica: journal write timed out: the disk is stalled")
+
+// diskWatchdog ends the incarnation if its disk has stalled and another replica can serve. If none
+// can, the disks may all be about to fail, and this replica's memory may hold the last copy.
 func (in *incarnation) diskWatchdog() {
 	for in.awaitTick(member.PollInterval) == nil {
-		in.m.CheckDiskStall()
+		if in.m.CheckDiskStall() && in.canPeerServe(in.m.View()) {
+			in.end(errDiskStalled)
+		}
 	}
 }
 
