@@ -27,8 +27,8 @@ REPLICA. Writes that only REPLICA held are permanently lost, and clients that ob
 DataLoss. If REPLICA returns, it joins as a new replica.
 
 At level Stable with disk.Sync any two journals hold all acknowledged writes, so this command is
-normally needed only if a single one of three or more is left. If etcd is lost but a disk is left,
-snapshot restore keeps the data: see inspect. Only if no disk is left, see replace-group.
+normally needed only if a single one of three or more is left. If etcd is lost but disks are left,
+use snapshot restore with the newest: see inspect. Only if no disk is left, see replace-group.
 
 If the only in-sync replica refuses to serve because its journal is stale, --accept-stale resumes
 from that journal. The missing writes are permanently lost.

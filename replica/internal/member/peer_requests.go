@@ -123,8 +123,14 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 		part.Order = append(part.Order, r)
 	}
 	part.Done = true
+	standing := m.standing()
+	// To the peer that this replica has yielded to, a shorter log is no sign of a stale journal.
+	// This disk may have been the slowest, and that peer may have a joiner's checkpoint.
+	if bk.staleness.Behind.Peer == elected.GetPrimary() && !bk.mayLackWrites(false) {
+		standing &^= membership.LogIncomplete
+	}
 	for _, part := range parts {
-		part.Standing = uint32(m.standing())
+		part.Standing = uint32(standing)
 	}
 	return parts, nil
 }

@@ -226,8 +226,10 @@ func (rec *Recovery) AwaitPeers(ctx context.Context) {
 // so, its takeover must wait for all in-sync replicas, unless an operator accepts data loss. A
 // journal is known to have every acknowledged write only at level Stable, and only if the group's
 // record promises synced journals and this one is not stale.
-func (bk *backup) mayBeIncomplete() bool {
-	stale := bk.staleness.Copied || bk.isBehind()
+func (bk *backup) mayBeIncomplete() bool { return bk.mayLackWrites(bk.isBehind()) }
+
+func (bk *backup) mayLackWrites(behind bool) bool {
+	stale := bk.staleness.Copied || behind
 	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.Durability == "sync"
 	return bk.recovering && (bk.m.level() != understudy.Stable || !synced || stale) && !bk.m.Plan.WithoutAny
 }
