@@ -62,7 +62,9 @@ func (p *Plan) addStaleDirectories() {
 func (n *nemesis) snapshotDisks() {
 	n.disks.snapshots = nil
 	for _, d := range n.r.disks {
-		n.disks.snapshots = append(n.disks.snapshots, d.Snapshot())
+		snapshot := d.Snapshot()
+		snapshot.SetLatency(syncLatency) // the end of a slowDisk fault would not reach the copy
+		n.disks.snapshots = append(n.disks.snapshots, snapshot)
 	}
 }
 
