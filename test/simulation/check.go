@@ -317,7 +317,7 @@ func (v *verifier) hasClockJump() bool {
 func (v *verifier) checkNow(c Call) {
 	firstEntry := c.Ended
 	for _, other := range v.rec.Calls {
-		if other.Reply.Now != 0 {
+		if other.Reply != nil && other.Reply.Now != 0 {
 			firstEntry = min(firstEntry, other.Ended)
 			break
 		}
