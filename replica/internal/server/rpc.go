@@ -21,7 +21,7 @@ type rpcCarrier struct {
 	arrived time.Duration // see member.RPC
 }
 
-func (c rpcCarrier) config() *Config { return &c.server.config }
+func (r rpcCarrier) config() *Config { return &r.server.config }
 
 func (rpcCarrier) decode(ctx context.Context, c *call) error {
 	return readHeader(ctx, c.invocation.Method.Name, &c.header)
