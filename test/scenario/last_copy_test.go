@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
@@ -78,4 +79,26 @@ func TestRolloutStallsDuringStoreOutage(t *testing.T) {
 			c.wantAdd(conn, 2)
 		})
 	}
+}
+
+// An election would remove the primary from the in-sync set, and the winner would then exit with
+// the only eligible copy of the state.
+func TestStoppingBackupDoesNotCampaign(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t, 2, disks.InMemory, replica.WithStockClients(replica.Anonymous),
+			replica.WithDrainDelay(3*time.Second))
+		d.add(0, "Ann")
+		time.AfterFunc(100*time.Millisecond, func() {
+			d.Link(0).Partition()
+			d.Network().Pause("replica0")
+		})
+		d.stop(1)
+		if got := d.View().Primary.Name; got != "replica0" {
+			t.Errorf("the primary is %s, want replica0", got)
+		}
+		d.Link(0).Heal()
+		d.Network().Resume("replica0")
+		d.start(release1, 1)
+		d.wantGuests("Ann")
+	})
 }

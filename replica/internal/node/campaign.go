@@ -49,6 +49,11 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 		if first {
 			c.result.Former = c.Acknowledged
 		}
+		select {
+		case <-in.n.stopping: // its election could remove the only replica that keeps the state
+			c.Standing |= membership.NeverPrimary
+		default:
+		}
 		action, reason := c.Next()
 		if action >= lifecycle.Reconnect {
 			return c.finish(action, reason)
