@@ -235,6 +235,9 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	if e := s.order.Epoch(); s.number == 0 && n.primary == member && n.epoch == e && n.start != nil &&
 		orderstate.Epoch(n.start.Epoch) == e {
 		s.adopt(w.Session, w.Token)
+		// The primary has waited until the opening was stable. If a later epoch lacks it, the group
+		// has lost data, which must not be reported as an expired session.
+		s.order.LearnStable(e, orderstate.OrderNum(w.Session))
 		// Record which calls of the expired session were ordered. A failover cannot change that
 		// list, because all in-sync replicas have logged the expiry by now.
 		if old := cl.oneWay.expired; old != nil && old.number == w.GetExpired().GetSession() {
