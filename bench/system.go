@@ -122,7 +122,7 @@ func levelNames() []string { return []string{"reflected", "direct", "stable"} }
 
 // comparedNames returns the names of all systems except plain.
 func comparedNames() (names []string) {
-	for _, s := range systems[1:] {
+	for _, s := range slices.Concat(systems[1:], defaultsSystems[:4]) {
 		names = append(names, s.name)
 	}
 	return names
