@@ -40,22 +40,42 @@ func ExampleTable() {
 	// rpc error: code = AlreadyExists desc = visit 2
 }
 
-// Keys with the same prefix up to a slash are listed in order.
-func ExampleTable_All() {
-	call, stop := serveTable(func(ctx context.Context, pageToken string) error {
-		for _, key := range []string{"ada/3", "ada/1", "ada/2"} {
-			visits.Put(ctx, key, wrapperspb.Int64(1))
+// A call may use the rows below its key, and lists them in order.
+func ExampleTable_Scan() {
+	call, stop := serveTable(func(ctx context.Context, user string) error {
+		for _, day := range []int{10, 9, 11} {
+			visits.Put(ctx, understudy.Key(user, day), wrapperspb.Int64(int64(day)))
 		}
-		for key := range visits.All(ctx, pageToken) {
+		for key := range visits.Scan(ctx, user, understudy.After(understudy.Key(user, 9))) {
 			fmt.Println(key)
 		}
 		return nil
-	})
+	}, replica.WithKey(testpb.TestService_Ping_FullMethodName, "value"))
 	defer stop()
-	must(call("ada/1"))
+	must(call("ada"))
 	// Output:
-	// ada/2
-	// ada/3
+	// ada/00000000000000000010
+	// ada/00000000000000000011
+}
+
+var mostVisited = understudy.NewIndex(visits, 1, "-value")
+
+// An index sorts the rows below a key by their fields.
+func ExampleIndex() {
+	call, stop := serveTable(func(ctx context.Context, user string) error {
+		for page, count := range map[string]int64{"home": 7, "help": 1, "cart": 30} {
+			visits.Put(ctx, understudy.Key(user, page), wrapperspb.Int64(count))
+		}
+		for key, count := range mostVisited.Scan(ctx, user, understudy.Before(1)) {
+			fmt.Println(key, count.Value)
+		}
+		return nil
+	}, replica.WithKey(testpb.TestService_Ping_FullMethodName, "value"))
+	defer stop()
+	must(call("ada"))
+	// Output:
+	// ada/cart 30
+	// ada/home 7
 }
 
 // With a key option, a handler that waits blocks only its own key.
@@ -135,7 +155,7 @@ func serveTable(handle func(context.Context, string) error, opts ...replica.Opti
 		}))
 	g := group{etcd: memory.NewStore(),
 		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
-	stopReplica, conn := g.joinWith("alone", replica.Tables(visits), opts...), g.dial()
+	stopReplica, conn := g.joinWith("alone", replica.Tables(visits, mostVisited), opts...), g.dial()
 	call := func(value string) error {
 		_, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), &testpb.PingRequest{Value: value})
 		return err

@@ -21,34 +21,55 @@ import (
 //
 // The methods return no errors. Instead, an invalid operation fails the call on every replica,
 // whatever the handler returns, and the call's later reads find nothing. The status code is:
-//   - InvalidArgument if a key is empty or exceeds 1 KiB, or a value is nil, cannot be marshalled
-//     or exceeds 1 MiB.
+//   - InvalidArgument if a key is empty, has a zero byte or exceeds 1 KiB or 64 segments; if a
+//     value is nil, cannot be marshalled or exceeds 1 MiB; or if a [ScanOption] does not fit.
 //   - FailedPrecondition if the method has a key option that does not cover the key, a read-only
-//     method writes, or the table is not registered with the replica.
+//     method writes, or the table or index is not registered with the replica.
 //   - ResourceExhausted if the call's writes exceed 16 MiB.
 //   - Internal if a stored value is not a valid V.
 //
 // The methods panic unless ctx derives from the context of a handler in a service with tables, from
 // Replica.ReadContext, or from understudytest.Context.
-type Table[V proto.Message] struct{ name string }
-
-// AnyTable is a [Table] with any value type.
-type AnyTable interface {
-	// Name returns the table's name.
-	Name() string
-
-	newValue() proto.Message
+type Table[V proto.Message] struct {
+	declaration
+	name string
 }
+
+// A Declaration is a part of a service's replicated state, such as a [Table] or an [Index]. Pass
+// all of them to replica.Tables.
+type Declaration interface{ sealed }
+
+// sealed has only unexported methods.
+type sealed = tables.Declaration
+
+// declaration makes the type that embeds it a Declaration, without adding to its public methods.
+type declaration = tables.DeclareFunc
 
 // NewTable declares a table. V must be a pointer to a generated message type. The name identifies
 // the rows in checkpoints, so it must stay the same across versions of the service. NewTable panics
-// if the name is empty, exceeds 128 bytes or contains a zero byte.
+// if the name is empty, exceeds 128 bytes, contains a zero byte or starts with "understudy.".
 func NewTable[V proto.Message](name string) *Table[V] {
 	if err := tables.CheckTable(name); err != nil {
 		panic("understudy: NewTable: " + err.Error())
 	}
-	return &Table[V]{name}
+	if tables.IsReserved(name) {
+		panic(fmt.Sprintf("understudy: NewTable: names that start with %q are reserved", tables.Reserved))
+	}
+	t := &Table[V]{name: name}
+	t.declaration = func(c *tables.Catalog) error { return c.AddTable(name, t.newValue().ProtoReflect().Type()) }
+	return t
 }
+
+// Key joins parts with slashes. A key is a path: a call with the key k may use the rows k and k/…,
+// and [Table.Scan] lists the latter. The first segment, the root, determines the shard.
+//
+// A part is a string, an integer or a byte slice. Integers have 20 digits, so that keys sort in
+// numeric order, and bytes are in hexadecimal. Key options format such fields in the same way.
+//
+// If a part is empty, contains a slash or has another type, the result is an invalid key, which
+// fails the call that uses it. A name from a request therefore cannot reach into another's range.
+// To extend a key that has several segments, write key + "/" + Key(part).
+func Key(parts ...any) string { return tables.Key(parts...) }
 
 // Name returns the table's name.
 func (t *Table[V]) Name() string { return t.name }
@@ -67,19 +88,28 @@ func (t *Table[V]) Put(ctx context.Context, key string, value V) { t.tx(ctx).Put
 // Delete removes key if it exists.
 func (t *Table[V]) Delete(ctx context.Context, key string) { t.tx(ctx).Delete(t.name, key) }
 
-// All iterates over copies of the rows that follow the key after, or of all rows if after is empty.
-// To paginate, pass the last key of the previous page, which need not exist any more. Only methods
-// without a key option may use All. The loop may write to the table, but does not observe that.
+// Scan iterates over copies of the rows below key, whose keys start with key and a slash, in the
+// byte order of their keys. One of the call's keys must cover key. Each row takes logarithmic time,
+// so a loop that stops early does not pay for the rest.
 //
-// In a sharded service, All sees the rows of one group. It fails the call with FailedPrecondition
-// or Unavailable if the caller expects other rows; see transport.CallGroup.
+// The loop observes the call's earlier writes. It may write to the table, but does not observe
+// that until the writes are committed. In an ordered stream it therefore continues, after each
+// Send, Recv or [Wait], with the rows that then follow its last one.
 //
-// The order is the same on every replica, but it is not alphabetical: rows are sorted by a hash of
-// the key up to its first slash, and then by key. All(ctx, "alice/") therefore starts with the keys
-// that have this prefix, in byte order.
-func (t *Table[V]) All(ctx context.Context, after string) iter.Seq2[string, V] {
+// The empty key selects the whole table, and requires a method without a key option. The order is
+// then by a hash of the root, and by key within a root. In a sharded service such a scan sees the
+// rows of one group. It fails the call with FailedPrecondition or Unavailable if the caller expects
+// other rows; see transport.CallGroup.
+func (t *Table[V]) Scan(ctx context.Context, key string, opts ...ScanOption) iter.Seq2[string, V] {
+	return t.scan(ctx, tables.Query{Table: t.name, Key: key}, opts)
+}
+
+func (t *Table[V]) scan(ctx context.Context, q tables.Query, opts []ScanOption) iter.Seq2[string, V] {
+	for _, opt := range opts {
+		opt.apply(&q)
+	}
 	return func(yield func(string, V) bool) {
-		for key, m := range t.tx(ctx).Scan(t.name, after, t.newValue) {
+		for key, m := range t.tx(ctx).Scan(q, t.newValue) {
 			if !yield(key, m.(V)) {
 				return
 			}

@@ -35,7 +35,7 @@ func (hotel) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.PingRes
 
 // PingList has no key, so it lists the guests of one shard.
 func (hotel) PingList(_ *testpb.PingListRequest, s grpc.ServerStreamingServer[testpb.PingListResponse]) error {
-	for name := range guests.All(s.Context(), "") {
+	for name := range guests.Scan(s.Context(), "") {
 		if err := s.Send(&testpb.PingListResponse{Value: name}); err != nil {
 			return err
 		}

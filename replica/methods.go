@@ -8,13 +8,14 @@ import (
 )
 
 // WithKey names the request fields that hold a call's keys, and replaces the method's proto option
-// understudy.v1.key. Calls that share no key run concurrently, and a handler may access only the
-// table rows with its keys. By default a call has all keys and runs alone. Keys require tables.
+// understudy.v1.key. A key k covers the rows k and k/… of every table, and a handler may access
+// only those. Calls run concurrently unless a key of one covers a key of the other. By default a
+// call covers all rows and runs alone. Keys require tables.
 //
-// fullMethod has the form "/package.Service/Method". A field is a string, bytes or an integer
-// (whose key is its decimal form). It may be repeated or nested, as in "items.sku". For a
-// client-streaming method, name one metadata entry instead. A call fails with InvalidArgument
-// unless it has 1 to 64 keys of 1 to 1,024 bytes each.
+// fullMethod has the form "/package.Service/Method". A field is a string, which is the key, or
+// bytes or an integer, which [understudy.Key] formats. It may be repeated or nested, as in
+// "items.sku". For a client-streaming method, name one metadata entry instead. A call fails with
+// InvalidArgument unless it has 1 to 64 valid keys.
 //
 // As for all method options, Serve returns an error if the method is not registered, the option
 // does not suit it, or the group's primary has different options for it.

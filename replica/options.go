@@ -49,7 +49,7 @@ type Snapshotter interface {
 // [Stateless].
 type Kind struct {
 	state  Snapshotter
-	tables []understudy.AnyTable // not nil if the library manages the state
+	tables []understudy.Declaration // not nil if the library manages the state
 	replay *logReplay
 }
 
@@ -57,9 +57,10 @@ type Kind struct {
 // snapshots, and rolls back the writes and timers of a call that fails or panics. Calls with
 // different keys run concurrently (see [WithKey]); a writing call without a key runs alone.
 //
-// [New] fails if a table is nil or its name is invalid or repeated.
-func Tables(declared ...understudy.AnyTable) Kind {
-	return Kind{tables: append([]understudy.AnyTable{}, declared...)}
+// Pass the tables and their indexes, in any order. [New] fails if a declaration is nil, invalid or
+// repeated.
+func Tables(declared ...understudy.Declaration) Kind {
+	return Kind{tables: append([]understudy.Declaration{}, declared...)}
 }
 
 // newState returns the state of one replica.
@@ -73,14 +74,11 @@ func (k Kind) newState() (Snapshotter, error) {
 	if k.tables == nil {
 		return nil, errors.New("kind must be Tables, LogReplay, State or Stateless")
 	}
-	names := make([]string, len(k.tables))
-	for i, t := range k.tables {
-		if t == nil {
-			return nil, fmt.Errorf("table %d is nil", i)
-		}
-		names[i] = t.Name()
+	catalog, err := tables.Declare(k.tables...)
+	if err != nil {
+		return nil, err
 	}
-	return tables.New(names...)
+	return tables.New(catalog), nil
 }
 
 // State declares a stateful service. A joining replica receives the state as a snapshot, which may

@@ -114,7 +114,7 @@ func (d *destination) resolve(ctx context.Context, c *serviceConn) error {
 	default:
 		keys, _ = o.Keys(d.message)
 	}
-	if len(keys) > 0 { // the group rejects keys with different prefixes
+	if len(keys) > 0 { // the group rejects keys with different roots
 		d.slot = int(slot.Of(keys[0]))
 	}
 	return nil

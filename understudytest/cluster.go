@@ -106,7 +106,7 @@ func Level(l understudy.Level) Option { return func(c *Cluster) { c.level = l } 
 
 // Tables makes each replica keep its state in the given tables; see [replica.Tables]. The
 // [Register] function then returns nil.
-func Tables(tables ...understudy.AnyTable) Option {
+func Tables(tables ...understudy.Declaration) Option {
 	kind := replica.Tables(tables...)
 	return func(c *Cluster) { c.stateKind = &kind }
 }

@@ -15,17 +15,13 @@ import (
 // All uses of the context form one transaction, which may access every key and write 16 MiB. An
 // error from a handler therefore does not roll it back. Use [New] to test rollback, method options
 // and timers.
-func Context(t testing.TB, declared ...understudy.AnyTable) context.Context {
+func Context(t testing.TB, declared ...understudy.Declaration) context.Context {
 	t.Helper()
-	var names []string
-	for _, table := range declared {
-		names = append(names, table.Name())
-	}
-	s, err := tables.New(names...)
+	catalog, err := tables.Declare(declared...)
 	if err != nil {
 		t.Fatal(err)
 	}
-	tx := s.Begin(nil)
+	tx := tables.New(catalog).Begin(nil)
 	t.Cleanup(func() {
 		if err := tx.Err(); err != nil {
 			t.Errorf("invalid table operation: %v", err)

@@ -30,10 +30,10 @@ func dumpAccounts(ctx context.Context) state {
 
 func dumpLedger(ctx context.Context) state {
 	l := new(ledgerDump)
-	for _, p := range postingTable.All(ctx, "") {
+	for _, p := range postingTable.Scan(ctx, "") {
 		l.Postings = append(l.Postings, p)
 	}
-	for _, payer := range payerTable.All(ctx, "") {
+	for _, payer := range payerTable.Scan(ctx, "") {
 		l.Duplicates += payer.Duplicates
 	}
 	return state{Ledger: l}

@@ -66,7 +66,7 @@ func paymentMemo(order string, times uint32) string { return fmt.Sprintf("%s #%d
 // Orders lists the active standing orders. It is read-only.
 func (a *accounts) Orders(ctx context.Context, _ *emptypb.Empty) (*bankpb.StandingOrders, error) {
 	reply := new(bankpb.StandingOrders)
-	for _, o := range orderTable.All(ctx, "") {
+	for _, o := range orderTable.Scan(ctx, "") {
 		reply.Orders = append(reply.Orders, o)
 	}
 	return reply, nil

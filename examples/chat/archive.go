@@ -41,7 +41,7 @@ func truncate(s string) string { return fmt.Sprintf("%.*s", maxText, s) }
 // transcripts returns the formatted lines of each room.
 func transcripts(ctx context.Context) map[string][]string {
 	all := map[string][]string{}
-	for room, recent := range archive.All(ctx, "") {
+	for room, recent := range archive.Scan(ctx, "") {
 		for _, line := range recent.Lines {
 			all[room] = append(all[room], formatLine(line))
 		}

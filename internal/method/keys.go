@@ -94,7 +94,7 @@ func parsePath(request protoreflect.MessageDescriptor, dotted string) (fieldPath
 }
 
 // Keys returns the sorted, distinct keys in an encoded request, or nil if the method takes no keys
-// from its request. Integers are formatted in decimal. Errors have the code InvalidArgument.
+// from its request. tables.Key formats integers and bytes. Errors have the code InvalidArgument.
 func (o *Options) Keys(request []byte) ([]string, error) {
 	if o.request == nil {
 		return nil, nil
@@ -164,10 +164,13 @@ type keySet []string
 // collect adds the keys that path selects in v.
 func (s *keySet) collect(v protoreflect.Value, path fieldPath) error {
 	if len(path) == 0 {
-		if b, ok := v.Interface().([]byte); ok {
-			return s.add(string(b))
+		if key, ok := v.Interface().(string); ok {
+			return s.add(key)
 		}
-		return s.add(v.String())
+		if b, ok := v.Interface().([]byte); ok && len(b) == 0 {
+			return s.add("")
+		}
+		return s.add(tables.Key(v.Interface()))
 	}
 	if v = v.Message().Get(path[0]); !path[0].IsList() {
 		return s.collect(v, path[1:])

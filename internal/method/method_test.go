@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/descriptorpb"
 
+	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -27,9 +28,9 @@ func TestKeys(t *testing.T) {
 		many.Cancelled = append(many.Cancelled, i)
 	}
 	for _, c := range []struct{ option, request, want string }{ // an empty want means InvalidArgument
-		{"tick", "", "0"},
-		{"tick, cancelled", "tick: 7 cancelled: [9, 7, 10]", "10 7 9"},
-		{"hello.nonce", `hello {nonce: "n"}`, "n"},
+		{"tick", "", tables.Key(0)},
+		{"tick, cancelled", "tick: 7 cancelled: [9, 7, 10]", strings.ReplaceAll(tables.Key(7, 9, 10), "/", " ")},
+		{"hello.nonce", `hello {nonce: "n"}`, "6e"},
 		{"frames.method", `frames {method: "b"} frames {method: "a"}`, "a b"},
 		{"frames.method", `frames {method: "b"} frames {}`, ""},
 		{"frames.method", "", ""},

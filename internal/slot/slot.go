@@ -20,26 +20,40 @@ type ID uint16
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Prefix returns key up to its first slash, or all of it if it has none.
-func Prefix(key string) string {
-	prefix, _, _ := strings.Cut(key, "/")
-	return prefix
+// Root returns the first segment of a key: the text up to its first slash, or all of it.
+func Root(key string) string {
+	root, _, _ := strings.Cut(key, "/")
+	return root
 }
 
-// Of returns the slot of a key: the CRC-32C of its prefix, modulo Count.
+// Covers reports whether other is key or below it. The empty key covers all keys. Any other covers
+// only keys with its own root, and therefore its own slot.
+func Covers(key, other string) bool {
+	rest, ok := strings.CutPrefix(other, key)
+	return ok && (key == "" || rest == "" || rest[0] == '/')
+}
+
+// Of returns the slot of a key: the CRC-32C of its root, mixed with the 32-bit finalizer of
+// MurmurHash3, modulo Count. A CRC alone is linear, so similar keys would agree in some bits.
 func Of(key string) ID {
 	sum := ^uint32(0)
 	for i := 0; i < len(key) && key[i] != '/'; i++ { // crc32.Checksum would copy the string to the heap
 		sum = castagnoli[byte(sum)^key[i]] ^ sum>>8
 	}
-	return ID(^sum % Count)
+	return ID(mix(^sum) % Count)
+}
+
+func mix(h uint32) uint32 {
+	h = (h ^ h>>16) * 0x85ebca6b
+	h = (h ^ h>>13) * 0xc2b2ae35
+	return h ^ h>>16
 }
 
 // OfKeys returns the slot of a call with at least one key. It returns InvalidArgument if the keys
-// have different prefixes, even in one slot, so that the rule does not depend on the hash.
+// have different roots, even in one slot, so that the rule does not depend on the hash.
 func OfKeys(keys []string) (ID, error) {
 	for _, key := range keys[1:] {
-		if Prefix(key) != Prefix(keys[0]) {
+		if Root(key) != Root(keys[0]) {
 			return 0, status.Errorf(codes.InvalidArgument,
 				"understudy: keys %q and %q may belong to different shards; in a sharded service, the keys of a "+
 					"call and of its timers must be equal up to the first slash", keys[0], key)

@@ -6,7 +6,6 @@ package tables
 
 import (
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -18,71 +17,87 @@ import (
 // tree maps rows to encoded values, which are never nil and never modified.
 type tree = btree.Map[rowID, []byte]
 
+// A view is one version of the rows and of their index entries. It does not change while it has
+// readers, which therefore need no lock.
+type view struct {
+	rows, entries *tree
+	readers       int // guarded by DB.mu
+}
+
+// tree returns the tree to which id belongs.
+func (v *view) tree(id rowID) *tree {
+	if id[0] == 0 {
+		return v.entries
+	}
+	return v.rows
+}
+
 // DB is a set of tables. It is safe for concurrent use.
 type DB struct {
-	tables []string // the tables that transactions may access; rows may belong to others
+	catalog *Catalog // the tables that transactions may access; rows may belong to others
 
 	mu    sync.Mutex
-	rows  *tree
-	owned atomic.Pointer[slot.Share] // changed under mu, so that a copy has the rows of its slots
+	live  *view
+	owned atomic.Pointer[slot.Share] // changed under mu, so that a view has the rows of its slots
 }
 
-// New returns an empty DB with the given tables.
-func New(tables ...string) (*DB, error) {
-	for i, name := range tables {
-		if err := CheckTable(name); err != nil {
-			return nil, err
-		}
-		if slices.Contains(tables[:i], name) {
-			return nil, fmt.Errorf("two tables are named %q", name)
-		}
+// New returns an empty DB.
+func New(c *Catalog) *DB {
+	return &DB{catalog: c, live: &view{rows: new(tree), entries: new(tree)}}
+}
+
+// Catalog returns the argument of New.
+func (s *DB) Catalog() *Catalog { return s.catalog }
+
+// pin returns the current rows, which later writes do not change, and the owned slots.
+func (s *DB) pin() (*view, *slot.Share) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.live.readers++
+	return s.live, s.Owned()
+}
+
+// unpin ends a use of the result of pin. It is optional, but saves the next write from copying the
+// nodes that it changes.
+func (s *DB) unpin(v *view) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	v.readers--
+}
+
+// pinRows returns the current rows, which the caller must not change.
+func (s *DB) pinRows() *tree {
+	v, _ := s.pin()
+	return v.rows
+}
+
+// get returns a row's value in v, or nil if the row does not exist. A nil v is the current view.
+func (s *DB) get(v *view, id rowID) []byte {
+	if v == nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		v = s.live
 	}
-	return &DB{tables: slices.Clone(tables), rows: new(tree)}, nil
-}
-
-// Clone returns an independent copy of s in constant time.
-func (s *DB) Clone() *DB {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.withRows(s.rows.Copy())
-}
-
-// withRows returns a DB like s with other rows. The caller must hold s.mu.
-func (s *DB) withRows(rows *tree) *DB {
-	c := &DB{tables: s.tables, rows: rows}
-	c.owned.Store(s.Owned())
-	return c
-}
-
-func (s *DB) cloneRows() *tree {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.rows.Copy()
-}
-
-// cloneKeys returns a copy of the rows with the given keys. Unlike Clone, it does not force later
-// writes to copy nodes of the tree.
-func (s *DB) cloneKeys(keys []string) *DB {
-	rows := new(tree)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, table := range s.tables {
-		for _, key := range keys {
-			id := newRowID(table, key)
-			if value, ok := s.rows.Get(id); ok {
-				rows.Set(id, value)
-			}
-		}
-	}
-	return s.withRows(rows)
-}
-
-// get returns a row's value, or nil if the row does not exist.
-func (s *DB) get(id rowID) []byte {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	value, _ := s.rows.Get(id)
+	value, _ := v.rows.Get(id)
 	return value
+}
+
+// first is like span.first for the rows or entries of v. A nil v is the current view.
+func (s *DB) first(v *view, within span, reverse bool) record {
+	if v == nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		v = s.live
+	}
+	return within.first(v.tree(within.lo), reverse)
+}
+
+// write changes one row and its index entries. The caller must hold s.mu.
+func (s *DB) write(r record) {
+	if s.live.readers > 0 {
+		s.live = &view{rows: s.live.rows.Copy(), entries: s.live.entries.Copy()}
+	}
+	s.catalog.reindex(r, r.applyTo(s.live.rows), func(entry record) { entry.applyTo(s.live.entries) })
 }
 
 // Apply commits w atomically. If w is malformed, it returns an error and changes nothing. It does
@@ -99,7 +114,7 @@ func (s *DB) Apply(w Writes) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, r := range records {
-		r.applyTo(s.rows)
+		s.write(r)
 	}
 	return nil
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -29,8 +28,7 @@ func must(t testing.TB, err error) {
 
 // newStore returns a DB in which the tables t and tt map each key to itself.
 func newStore(t testing.TB, keys ...string) *DB {
-	s, err := New("t", "tt")
-	must(t, err)
+	s := filledStore(t, 0, "t", "tt")
 	tx := s.Begin(nil)
 	for _, key := range keys {
 		tx.Put("t", key, text(key))
@@ -49,7 +47,7 @@ func encode(t testing.TB, s *DB) []byte {
 func checkRows(t *testing.T, tx *Tx, want map[string]string) {
 	t.Helper()
 	got := map[string]string{}
-	for key, m := range tx.Scan("t", "", newText) {
+	for key, m := range tx.Scan(Query{Table: "t"}, newText) {
 		got[key] = m.(*wrapperspb.StringValue).Value
 	}
 	if !maps.Equal(got, want) {
@@ -95,16 +93,6 @@ func TestKeyedReadIgnoresLaterWrites(t *testing.T) {
 	}
 }
 
-func TestScanResumesWithinPrefix(t *testing.T) {
-	var got []string
-	for key := range newStore(t, "a/3", "b/1", "a/1", "c", "a/2").Begin(nil).Scan("t", "a/1", newText) {
-		got = append(got, key)
-	}
-	if len(got) < 2 || !slices.Equal(got[:2], []string{"a/2", "a/3"}) {
-		t.Errorf("keys = %q, want a/2 and a/3 first", got)
-	}
-}
-
 func TestConcurrentWritesEncodeDeterministically(t *testing.T) {
 	s := newStore(t)
 	serial, concurrent := s.Begin(nil), s.Begin(nil)
@@ -133,8 +121,7 @@ func TestInvalidOperationFailsTransaction(t *testing.T) {
 		"invalid UTF-8":  {invalid, s.Begin(nil), func(tx *Tx) { tx.Put("t", "a", text("\xff")) }},
 		"value is nil":   {invalid, s.Begin(nil), func(tx *Tx) { tx.Put("t", "a", (*wrapperspb.StringValue)(nil)) }},
 		"not registered": {precondition, s.Begin(nil), func(tx *Tx) { tx.Delete("u", "a") }},
-		"not declared":   {precondition, s.Begin([]string{"a"}), func(tx *Tx) { tx.Get("t", "b", newText()) }},
-		"All requires":   {precondition, s.Begin([]string{"a"}), func(tx *Tx) { tx.Scan("t", "", newText)(nil) }},
+		"not covered":    {precondition, s.Begin([]string{"a"}), func(tx *Tx) { tx.Get("t", "b", newText()) }},
 		"read-only":      {precondition, s.BeginRead(nil), func(*Tx) {}},
 		"stored value": {codes.Internal, s.Begin(nil), func(tx *Tx) {
 			tx.Put("t", "a", wrapperspb.Bytes([]byte{0xff}))
@@ -167,7 +154,7 @@ func FuzzRestore(f *testing.F) {
 	f.Add(append(valid, 0))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s := newStore(t, "old")
-		s.tables = nil
+		s.catalog = new(Catalog)
 		want := encode(t, s)
 		if s.Restore(bytes.NewReader(b)) == nil {
 			want = b

@@ -31,12 +31,13 @@ const (
 	magic = "understudy tables 1\n"
 )
 
-func (r record) applyTo(rows *tree) {
+func (r record) applyTo(rows *tree) (old []byte) {
 	if r.value == nil {
-		rows.Delete(r.id)
+		old, _ = rows.Delete(r.id)
 	} else {
-		rows.Set(r.id, r.value)
+		old, _ = rows.Set(r.id, r.value)
 	}
+	return old
 }
 
 func (r record) size() int {
@@ -98,11 +99,16 @@ func cutRecord(b []byte) (r record, rest []byte, err error) {
 
 // Snapshot captures the rows in constant time and returns a function that writes them. It never
 // returns an error.
-func (s *DB) Snapshot() (write func(io.Writer) error, err error) { return s.Clone().Encode, nil }
+func (s *DB) Snapshot() (write func(io.Writer) error, err error) {
+	rows := s.pinRows()
+	return func(w io.Writer) error { return encodeRows(w, rows) }, nil
+}
 
 // Encode writes a checkpoint of the current rows. It does not block transactions.
-func (s *DB) Encode(w io.Writer) error {
-	rows, out := s.cloneRows(), bufio.NewWriterSize(w, 32<<10)
+func (s *DB) Encode(w io.Writer) error { return encodeRows(w, s.pinRows()) }
+
+func encodeRows(w io.Writer, rows *tree) error {
+	out := bufio.NewWriterSize(w, 32<<10)
 	if _, err := out.Write(binary.BigEndian.AppendUint64([]byte(magic), uint64(rows.Len()))); err != nil {
 		return err
 	}
@@ -121,9 +127,10 @@ func (s *DB) Restore(r io.Reader) error {
 	if err != nil {
 		return fmt.Errorf("decode tables: %w", err)
 	}
+	restored := &view{rows: rows, entries: s.catalog.buildEntries(rows)}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.rows = rows
+	s.live = restored
 	return nil
 }
 

@@ -1,7 +1,6 @@
 package tables
 
 import (
-	"errors"
 	"fmt"
 	"strings"
 
@@ -16,22 +15,14 @@ const (
 	MaxWrites = 16 << 20 // the encoded writes of one transaction
 )
 
+// MaxSegments limits the segments of a key, each of which is a node in the lock table.
+const MaxSegments = 64
+
 // CheckTable returns an error if name is not a valid table name.
 func CheckTable(name string) error {
 	if name == "" || len(name) > MaxTable || strings.IndexByte(name, 0) >= 0 {
 		// The copy lets callers keep name on the stack.
 		return fmt.Errorf("table name %q must have 1 to %d bytes, none of them zero", strings.Clone(name), MaxTable)
-	}
-	return nil
-}
-
-// CheckKey returns an error if key is empty or too long.
-func CheckKey(key string) error {
-	switch {
-	case key == "":
-		return errors.New("key is empty")
-	case len(key) > MaxKey:
-		return fmt.Errorf("key has %d bytes, the maximum is %d", len(key), MaxKey)
 	}
 	return nil
 }

@@ -61,7 +61,7 @@ func tablesOf(rows *tree) iter.Seq[string] {
 // Export captures the rows of the given slots in constant time. The iterator yields the encoding of
 // each, which is valid until the next. Any concatenation of them is a valid argument for Apply.
 func (s *DB) Export(slots *slot.Set) iter.Seq[Writes] {
-	rows := s.cloneRows()
+	rows := s.pinRows()
 	return func(yield func(Writes) bool) {
 		var w Writes
 		for id, value := range rowsIn(rows, slots) {
@@ -75,9 +75,9 @@ func (s *DB) Export(slots *slot.Set) iter.Seq[Writes] {
 // DeleteSlots deletes the rows of the given slots, which nothing may write meanwhile. It does not
 // block transactions on other slots.
 func (s *DB) DeleteSlots(slots *slot.Set) {
-	for id := range rowsIn(s.cloneRows(), slots) {
+	for id := range rowsIn(s.pinRows(), slots) {
 		s.mu.Lock()
-		s.rows.Delete(id)
+		s.write(record{id: id})
 		s.mu.Unlock()
 	}
 }
@@ -85,7 +85,7 @@ func (s *DB) DeleteSlots(slots *slot.Set) {
 // Sizes returns the bytes of keys and values in each slot.
 func (s *DB) Sizes() []uint64 {
 	sizes := make([]uint64, slot.Count)
-	for id, value := range s.cloneRows().Scan {
+	for id, value := range s.pinRows().Scan {
 		_, key := id.split()
 		sizes[id.slot()] += uint64(len(key) + len(value))
 	}
@@ -96,7 +96,7 @@ func (s *DB) Sizes() []uint64 {
 func (s *DB) Len() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.rows.Len()
+	return s.live.rows.Len()
 }
 
 // Filter returns the writes in w that belong to the given slots, or an error if w is malformed.

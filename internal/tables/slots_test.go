@@ -6,18 +6,17 @@ import (
 	"slices"
 	"testing"
 
+	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
 // filledStore returns a DB with n rows of 100 bytes in each table.
-func filledStore(t *testing.T, n int, tables ...string) *DB {
-	s, err := New(tables...)
-	if err != nil {
-		t.Fatal(err)
-	}
+func filledStore(t testing.TB, n int, tables ...string) *DB {
+	s := New(&Catalog{Tables: map[string]protoreflect.MessageType{}})
 	for _, table := range tables {
+		must(t, s.catalog.AddTable(table, text("").ProtoReflect().Type()))
 		for i := range n {
 			tx := s.Begin(nil)
 			tx.Put(table, fmt.Sprint(i), wrapperspb.Bytes(make([]byte, 100)))
@@ -41,7 +40,7 @@ func slotsExceptEvery(n slot.ID) *slot.Set {
 
 func TestExportAndDeleteCoverEveryTable(t *testing.T) {
 	source, moving := filledStore(t, 500, "a", "a\x01", "ab", "\x01"), slotsExceptEvery(2)
-	source.tables = nil // another release may have written them
+	source.catalog = new(Catalog) // another release may have written them
 	before, rows := source.Sizes(), source.Export(moving)
 	source.DeleteSlots(moving)
 	target := filledStore(t, 0)

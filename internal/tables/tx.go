@@ -1,7 +1,8 @@
 package tables
 
 import (
-	"iter"
+	"cmp"
+	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -19,15 +20,18 @@ import (
 // concurrent use and needs no cleanup.
 type Tx struct {
 	db       *DB
-	keys     []string // the keys that may be accessed; nil allows all
+	keys     []string // cover the rows that may be accessed; nil allows all
 	readOnly bool
 	owned    atomic.Pointer[slot.Share] // the slots that may be accessed; nil allows all
 	scope    *slot.Scope                // what a scan must cover; nil if any share will do
 
-	mu     sync.Mutex
-	writes writeSet
-	size   int // of the encoded writes
-	err    error
+	mu      sync.Mutex
+	view    *view // what a read-only transaction reads
+	writes  writeSet
+	entries *tree // the changes that writes make to index entries; nil until a scan needs them
+	size    int   // of the encoded writes
+	commits int   // counts the calls of TakeWrites that took any
+	err     error
 }
 
 // Begin starts a transaction on the given keys, or on all keys if keys is nil. The caller must
@@ -48,19 +52,27 @@ func (s *DB) BeginIn(keys []string, owned *slot.Share) *Tx {
 // transaction does not observe later writes, so it needs no locks. It is limited to the slots that
 // are owned now.
 func (s *DB) BeginRead(keys []string) *Tx {
-	tx := &Tx{keys: keys, readOnly: true}
-	if keys == nil {
-		tx.db = s.Clone()
-	} else {
-		tx.db = s.cloneKeys(keys)
-	}
-	tx.owned.Store(tx.db.Owned())
+	tx := &Tx{db: s, keys: keys, readOnly: true}
+	s.Refresh(tx)
 	return tx
+}
+
+var errEnded = status.Error(codes.FailedPrecondition, "understudy: a table was used after its handler had returned")
+
+// End fails a transaction from BeginRead. It is optional, but saves the next write from preserving
+// the transaction's rows.
+func (tx *Tx) End() {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if tx.view != nil {
+		tx.db.unpin(tx.view)
+		tx.view, tx.err = nil, cmp.Or(tx.err, errEnded)
+	}
 }
 
 // WithScope makes a scan fail unless it covers scope, and returns tx. Call it before tx is used.
 func (tx *Tx) WithScope(scope slot.Scope) *Tx {
-	if tx.keys == nil { // no other transaction can scan
+	if tx.keys == nil { // no other transaction can scan more than one slot
 		tx.scope = new(scope)
 	}
 	return tx
@@ -75,11 +87,11 @@ func (tx *Tx) Owned() *slot.Share { return tx.owned.Load() }
 // Refresh lets a transaction from BeginRead observe the writes applied so far. A scan in progress
 // is not affected.
 func (s *DB) Refresh(tx *Tx) {
-	view := s.BeginRead(tx.keys).db
-	tx.db.mu.Lock()
-	defer tx.db.mu.Unlock()
-	tx.db.rows = view.rows
-	tx.owned.Store(view.Owned())
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	view, owned := s.pin()
+	tx.view = view
+	tx.owned.Store(owned)
 }
 
 // Err returns the status error of the first invalid operation, or nil.
@@ -99,7 +111,7 @@ func (tx *Tx) Fail(err error) {
 }
 
 func (tx *Tx) checkTable(table string) error {
-	if !slices.Contains(tx.db.tables, table) {
+	if tx.db.catalog.Tables[table] == nil {
 		return status.Errorf(codes.FailedPrecondition, "understudy: table %q is not registered with the replica", table)
 	}
 	return nil
@@ -109,9 +121,11 @@ func (tx *Tx) checkRow(table, key string) error {
 	if err := CheckKey(key); err != nil {
 		return status.Errorf(codes.InvalidArgument, "understudy: invalid key for table %q: %v", table, err)
 	}
-	if tx.keys != nil && !slices.Contains(tx.keys, key) {
+	covers := func(held string) bool { return slot.Covers(held, key) }
+	if tx.keys != nil && !slices.ContainsFunc(tx.keys, covers) {
 		return status.Errorf(codes.FailedPrecondition,
-			"understudy: table %q: key %q is not declared by the method's key option", table, key)
+			"understudy: table %q: key %q is not covered by the call's keys %.200s",
+			table, key, fmt.Sprintf("%q", tx.keys))
 	}
 	if owned := tx.Owned(); owned != nil && !owned.Has(slot.Of(key)) {
 		return status.Errorf(codes.FailedPrecondition,
@@ -136,10 +150,15 @@ func (tx *Tx) read(id rowID) []byte {
 	if tx.err != nil {
 		return nil
 	}
+	return tx.current(id)
+}
+
+// current returns a row's value, or nil. The caller must hold tx.mu.
+func (tx *Tx) current(id rowID) []byte {
 	if value, ok := tx.writes.get(id); ok {
 		return value
 	}
-	return tx.db.get(id)
+	return tx.db.get(tx.view, id)
 }
 
 // unmarshal omits protobuf's error text, which varies between binaries, from the replicated error.
@@ -190,6 +209,9 @@ func (tx *Tx) buffer(r record) {
 	if tx.err != nil {
 		return
 	}
+	if tx.entries != nil {
+		tx.reindex(r, tx.current(r.id))
+	}
 	if old, replaced := tx.writes.set(r); replaced {
 		tx.size -= record{r.id, old}.size()
 	}
@@ -197,54 +219,6 @@ func (tx *Tx) buffer(r record) {
 		tx.err = status.Errorf(codes.ResourceExhausted,
 			"understudy: the call's table writes exceed %d bytes; split the work into several calls", MaxWrites)
 	}
-}
-
-// Scan iterates over the rows of a table that follow the key after, or over all if after is empty.
-// It decodes each into a message from newValue. It does not observe writes made during the loop.
-func (tx *Tx) Scan(table, after string, newValue func() proto.Message) iter.Seq2[string, proto.Message] {
-	return func(yield func(string, proto.Message) bool) {
-		if err := tx.checkScan(table); err != nil {
-			tx.Fail(err)
-			return
-		}
-		first := rowID(table)
-		if after != "" {
-			first = newRowID(table, after) + "\x00"
-		}
-		rows, owned := tx.view()
-		if tx.scope != nil {
-			tx.Fail(owned.CheckScan(*tx.scope))
-		}
-		rows.Ascend(first, func(id rowID, value []byte) bool {
-			rowTable, key := id.split()
-			if owned != nil && !owned.Has(id.slot()) {
-				return rowTable == table
-			}
-			m := newValue()
-			return rowTable == table && tx.Err() == nil && tx.unmarshal(table, key, value, m) && yield(key, m)
-		})
-	}
-}
-
-func (tx *Tx) checkScan(table string) error {
-	if tx.keys != nil {
-		return status.Errorf(codes.FailedPrecondition,
-			"understudy: table %q: All requires a method without a key option", table)
-	}
-	return tx.checkTable(table)
-}
-
-// view returns a copy of the rows with the buffered writes applied, and the slots to read.
-func (tx *Tx) view() (*tree, *slot.Share) {
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	tx.db.mu.Lock()
-	rows, owned := tx.db.rows.Copy(), tx.Owned()
-	tx.db.mu.Unlock()
-	for id, value := range tx.writes.all {
-		record{id, value}.applyTo(rows)
-	}
-	return rows, owned
 }
 
 // TakeWrites removes and returns the buffered writes, for [DB.Apply]. It returns nil if there
@@ -259,6 +233,7 @@ func (tx *Tx) TakeWrites() Writes {
 	for id, value := range tx.writes.all {
 		w = record{id, value}.appendTo(w)
 	}
-	tx.writes, tx.size = writeSet{}, 0
+	tx.writes, tx.entries, tx.size = writeSet{}, nil, 0
+	tx.commits++
 	return w
 }

@@ -122,7 +122,7 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 	case "timerfor": // a timer with another key
 		return s.execute(ctx, "timer:add:t", []string{arg})
 	case "scan": // appends to every row
-		for key := range rowTable.All(ctx, "") {
+		for key := range rowTable.Scan(ctx, "") {
 			_ = s.execute(ctx, "add:"+arg, []string{key})
 		}
 	case "fill": // appends that many bytes

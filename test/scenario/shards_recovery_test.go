@@ -131,7 +131,7 @@ func TestShardsMoveASlotWithSlowHandlers(t *testing.T) {
 
 func TestShardsExplainAReleaseThatTimesOut(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, _, b shard) {
-		g.want(rowsRun, "a", "timer:hold", "")
+		g.want(rowsRun, "a/1", "timer:hold", "")
 		time.Sleep(time.Second)
 		err := g.newMover().Run(t.Context(), mover.To(b.name, []int{int(slot.Of("a"))}), b.name)
 		wantErrorText(t, err, "running handlers")

@@ -65,7 +65,7 @@ var scanDesc = testservice.Describe("test.Scan",
 // read returns the keys of the rows.
 func (*scanner) read(ctx context.Context, _ *script) (*script, error) {
 	keys := new(script)
-	for key := range rowTable.All(ctx, "") {
+	for key := range rowTable.Scan(ctx, "") {
 		keys.Value += key
 	}
 	return keys, nil
@@ -76,7 +76,7 @@ func (s *scanner) write(ctx context.Context, in *script) (*script, error) {
 	if in.GetValue() == "effect" {
 		_, _ = understudy.SideEffect(ctx, "effect", noEffect)
 	}
-	for key, row := range rowTable.All(ctx, "") {
+	for key, row := range rowTable.Scan(ctx, "") {
 		rowTable.Put(ctx, key, wrapperspb.String(row.GetValue()+"x"))
 	}
 	return s.read(ctx, in)

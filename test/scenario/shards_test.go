@@ -309,7 +309,7 @@ func TestShardsNestedCallGetsANewTicketAfterMoved(t *testing.T) {
 		install := a.releaseKey("a", b)
 		_, err := front.call(time.Minute, relayRun, "a", "add:lost")
 		wantStatus(t, err, codes.Unavailable)
-		wait := front.start(relayRun, "a", "add:1", "1")
+		wait := front.start(relayRun, "a/1", "add:1", "1")
 		front.want(relayPost, "a/2", "add:1", "")
 		front.want(relayPost, "b", "add:1", "")
 		time.Sleep(100 * time.Millisecond)
@@ -320,7 +320,7 @@ func TestShardsNestedCallGetsANewTicketAfterMoved(t *testing.T) {
 		install()
 		wait()
 		time.Sleep(time.Second)
-		g.want(rowsGet, "a,a/2", "", "11")
+		g.want(rowsGet, "a,a/1,a/2", "", "11")
 	})
 }
 

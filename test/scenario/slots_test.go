@@ -232,7 +232,7 @@ func TestSlotsAreServedOnlyByTheirOwner(t *testing.T) {
 	})
 }
 
-func TestSlotsRequireOnePrefix(t *testing.T) {
+func TestSlotsRequireOneRoot(t *testing.T) {
 	withShards(t, func(t *testing.T, a, _ shard) {
 		for _, c := range [][3]string{
 			{rowsRun, "x,y", "add:1"}, {rowsPrimary, "x,y", "add:1"}, {rowsGet, "x,y", ""},
@@ -275,7 +275,7 @@ func TestSlotsReleaseWaitsOnlyForItsTurns(t *testing.T) {
 	for _, method := range []string{rowsRun, rowsPrimary, rowsAll} {
 		t.Run(method[len("/test.Rows/"):], func(t *testing.T) {
 			withShards(t, func(t *testing.T, a, b shard) {
-				parked := a.start(method, "k", "hold add:1", "1")
+				parked := a.start(method, "k/1", "hold add:1", "1")
 				wantStatus(t, a.releaseWithin(time.Second, slotsOf("k", 2), b), codes.DeadlineExceeded)
 				if method != rowsAll {
 					a.want(rowsRun, "k/2", "add:2", "2") // a failed release leaves the slot in service
@@ -302,7 +302,7 @@ func TestSlotsReleaseWaitsOnlyForItsTurns(t *testing.T) {
 					t.Errorf("a call that waited behind the release returned %v", err)
 				}
 				mustSucceed(t, b.install(a.export(slotsOf("k", 2))))
-				b.want(rowsGet, "k,k/3", "", "1")
+				b.want(rowsGet, "k/1,k/3", "", "1")
 				a.wantEqualReplicas()
 			})
 		})

@@ -34,8 +34,8 @@ var (
 	}()
 )
 
-func allTables() []understudy.AnyTable {
-	all := []understudy.AnyTable{changes, lengths}
+func allTables() []understudy.Declaration {
+	all := []understudy.Declaration{changes, lengths}
 	for _, p := range pages {
 		all = append(all, p)
 	}

@@ -21,7 +21,7 @@ type Service struct {
 // readCounts returns all counts in the tables of ctx.
 func (s Service) readCounts(ctx context.Context) map[string]uint64 {
 	counts := map[string]uint64{}
-	for name, count := range s.Counts.All(ctx, "") {
+	for name, count := range s.Counts.Scan(ctx, "") {
 		counts[name] = count.Value
 	}
 	return counts

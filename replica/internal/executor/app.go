@@ -88,7 +88,7 @@ func (a *App) HasTables() bool { return a.tables != nil }
 // HasReplayLog reports whether replicas join by log replay.
 func (a *App) HasReplayLog() bool { return a.replayLog != nil }
 
-// BeginRead returns a view of the committed rows with the given keys, or of all rows if keys is
+// BeginRead returns a view of the committed rows that keys cover, or of all rows if keys is
 // nil. It returns nil if the service has no tables.
 func (a *App) BeginRead(keys []string) *tables.Tx {
 	if a.tables == nil {

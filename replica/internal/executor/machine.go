@@ -163,6 +163,7 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *rep
 		reply.OrderNum = m.visible.lastWrite(keys)
 	}
 	if tx != nil {
+		defer tx.End()
 		if err := m.app.checkSlot(tx.Owned(), keys); err != nil {
 			reply.SetError(err)
 			return nil

@@ -49,11 +49,11 @@ func parkOnKey(ctx context.Context, key string) (err error) {
 
 // newKeyedMachine is like newMachine with tables.
 func newKeyedMachine(t *testing.T, h keyHandler) *Machine {
-	db, err := tables.New(testRows.Name())
+	catalog, err := tables.Declare(testRows)
 	if err != nil {
 		t.Fatal(err)
 	}
-	app := NewApp(db, logs.New(nil), clock.Monotonic())
+	app := NewApp(tables.New(catalog), logs.New(nil), clock.Monotonic())
 	keyed := NewMethod(method, h, keyDesc.Methods[0].Handler, ChainInterceptors(nil))
 	if keyed.Options, err = (options.Declarations{method: {Key: []string{"value"}}}).Resolve(method, nil); err != nil {
 		t.Fatal(err)

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"log/slog"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -36,7 +35,7 @@ type Turn struct {
 	invalid      error      // why the request has no valid keys
 	fromLog      bool       // another primary ordered the entry
 
-	keys       []string          // the rows that the handler may access; nil for all
+	keys       []string          // cover the rows that the handler may access; nil for all
 	isGlobal   bool              // the request has an idempotency key, no keys, and names no group
 	owned      *slot.Share       // the group's slots at the turn's entry; nil unless the service is sharded
 	scanScope  slot.Scope        // what a scan must cover; set by runUnary
@@ -218,9 +217,7 @@ func (t *Turn) Postponed(id orderstate.MessageID) *replies.Reply {
 
 // conflicts reports whether the two turns cannot be open at the same time.
 func (t *Turn) conflicts(other *Turn) bool {
-	a, b := t.lock.Keys, other.lock.Keys
-	return t.scope != scopeNone && other.scope != scopeNone &&
-		(a == nil || b == nil || slices.ContainsFunc(a, func(key string) bool { return slices.Contains(b, key) }))
+	return t.scope != scopeNone && other.scope != scopeNone && t.lock.Conflicts(&other.lock)
 }
 
 // Lock waits for all of the turn's keys, or until ctx or epoch is done. A primary must pass the

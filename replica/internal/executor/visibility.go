@@ -11,7 +11,8 @@ import (
 // the writes that it can have seen. A writer marks its step before it changes the state, and a
 // reader looks after it has copied its rows. The zero value is ready for concurrent use.
 //
-// Keys are tracked by slot, which depends only on a key's first segment. Keys that share a slot
+// Keys are tracked by slot, which depends only on a key's root, as do the rows that it covers.
+// Keys that share a slot
 // make a read wait longer than necessary, but never too briefly.
 type visibility struct {
 	highest atomic.Uint64 // of all steps

@@ -17,7 +17,7 @@ type fence struct {
 
 // covers reports whether r may access the fenced slots. In a sharded service the first key
 // determines the slot of a call.
-func (f *fence) covers(r *Request) bool { return r.isKeyless() || f.slots.Has(slot.Of(r.Keys[0])) }
+func (f *fence) covers(r *Request) bool { return len(r.Keys) == 0 || f.slots.Has(slot.Of(r.Keys[0])) }
 
 // Fence waits for exclusive access to slots: until no request holds a key in them, and no keyless
 // request holds all keys. Such requests wait from now until lift is called or Fence fails. Requests
@@ -43,7 +43,7 @@ func (t *Table) Fence(ctx context.Context, slots *slot.Set) (lift func(), err er
 
 func (s *scheduler) addFence(f *fence) {
 	counted := map[*Request]bool{}
-	for _, r := range s.allHolders() {
+	for _, r := range s.holdersWithin("") {
 		if f.covers(r) {
 			counted[r] = true
 		}
@@ -55,7 +55,7 @@ func (s *scheduler) addFence(f *fence) {
 func (s *scheduler) removeFence(f *fence) {
 	s.fences = slices.DeleteFunc(s.fences, func(other *fence) bool { return other == f })
 	s.grantFences()
-	s.candidates = append(s.candidates, s.waiters...)
+	s.candidates = append(s.candidates, s.root.waitersWithin...)
 }
 
 // leaveFences records that r has released its keys.

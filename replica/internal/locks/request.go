@@ -3,8 +3,11 @@ package locks
 import (
 	"cmp"
 	"context"
+	"iter"
 	"slices"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
 // A Request is one call's claim on a set of keys. It must not be copied or modified while it waits
@@ -36,13 +39,39 @@ const (
 	holding
 )
 
-func (r *Request) isKeyless() bool { return len(r.Keys) == 0 }
+var everything = []string{""}
+
+// keys returns the keys that r claims. The empty key covers all others.
+func (r *Request) keys() []string {
+	if len(r.Keys) == 0 {
+		return everything
+	}
+	return r.Keys
+}
+
+// Conflicts reports whether a key of one request covers a key of the other.
+func (r *Request) Conflicts(other *Request) bool {
+	return slices.ContainsFunc(r.keys(), func(a string) bool {
+		return slices.ContainsFunc(other.keys(), func(b string) bool { return slot.Covers(a, b) || slot.Covers(b, a) })
+	})
+}
+
+// path iterates over the keys that cover key, from the empty one down to key itself.
+func path(key string) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		for i := range len(key) + 1 {
+			if (i == 0 || i == len(key) || key[i] == '/') && !yield(key[:i]) {
+				return
+			}
+		}
+	}
+}
 
 func compareRank(a, b *Request) int {
 	return cmp.Or(cmp.Compare(a.rank, b.rank), cmp.Compare(a.number, b.number))
 }
 
-// queue is a list of waiters, sorted by rank.
+// queue is a list of waiters, sorted by rank. It may have a waiter several times.
 type queue []*Request
 
 func (q *queue) insert(r *Request) {
@@ -62,10 +91,8 @@ func (q *queue) remove(r *Request) {
 // precedes reports whether a waiter in q ranks before r.
 func (q queue) precedes(r *Request) bool { return len(q) > 0 && compareRank(q[0], r) < 0 }
 
-// previous returns the last waiter that ranks before r, or nil.
-func (q queue) previous(r *Request) *Request {
-	if i, _ := slices.BinarySearchFunc(q, r, compareRank); i > 0 {
-		return q[i-1]
-	}
-	return nil
+// before returns the waiters that rank before r.
+func (q queue) before(r *Request) queue {
+	i, _ := slices.BinarySearchFunc(q, r, compareRank)
+	return q[:i]
 }

@@ -1,21 +1,20 @@
 package locks
 
 import (
-	"maps"
 	"slices"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
 // scheduler is the state of a Table. A release examines only the waiters that it may unblock, so a
 // long queue for one key does not slow down the others.
 type scheduler struct {
-	held      map[string]*Request // the holder of each key
-	exclusive *Request            // the keyless holder
-	holders   int
-	fences    []*fence // in order of arrival
-
-	waiters queue            // all requests in state awaitingKeys
-	keyless queue            // those without keys
-	byKey   map[string]queue // the others
+	root    node             // of the empty key
+	nodes   map[string]*node // of the other keys that cover a key with a holder or a waiter
+	spare   []*node          // unused, so that a call need not allocate
+	holders int
+	waiters int      // the requests in state awaitingKeys
+	fences  []*fence // in order of arrival
 	limits  map[string]*limit
 
 	arrivals uint64
@@ -26,6 +25,58 @@ type scheduler struct {
 	relieved   *limit     // a limit that regained a permit
 }
 
+// A node is a key in the tree of locks. "Within" includes the key itself and all keys below it, and
+// counts a request once for each such key that it has.
+type node struct {
+	holder        *Request
+	waiters       queue
+	heldWithin    int
+	waitersWithin queue
+}
+
+const maxSpareNodes = 64
+
+// node returns the node of key, or nil if nothing within it is held or awaited.
+func (s *scheduler) node(key string) *node {
+	if key == "" {
+		return &s.root
+	}
+	return s.nodes[key]
+}
+
+// update calls f for the nodes on the path to each of r's keys. isOwn marks the end of a path.
+func (s *scheduler) update(r *Request, f func(n *node, isOwn bool)) {
+	for _, own := range r.keys() {
+		for key := range path(own) {
+			n := s.node(key)
+			if n == nil {
+				if last := len(s.spare) - 1; last >= 0 {
+					n, s.spare = s.spare[last], s.spare[:last]
+				} else {
+					n = new(node)
+				}
+				s.nodes[key] = n
+			}
+			if f(n, len(key) == len(own)); key != "" && n.heldWithin == 0 && len(n.waitersWithin) == 0 {
+				if delete(s.nodes, key); len(s.spare) < maxSpareNodes {
+					*n, s.spare = node{}, append(s.spare, n)
+				}
+			}
+		}
+	}
+}
+
+// visit is like update, but skips nodes that do not exist, and must not change any.
+func (s *scheduler) visit(keys []string, f func(n *node, isOwn bool)) {
+	for _, own := range keys {
+		for key := range path(own) {
+			if n := s.node(key); n != nil {
+				f(n, len(key) == len(own))
+			}
+		}
+	}
+}
+
 // limit is a counting semaphore for the calls of one method.
 type limit struct {
 	free    int   // negative if ordered requests exceed the limit
@@ -33,24 +84,21 @@ type limit struct {
 }
 
 func newScheduler(limits map[string]int) scheduler {
-	s := scheduler{held: map[string]*Request{}, byKey: map[string]queue{}, limits: map[string]*limit{},
-		queued: map[uint64]int{}}
+	s := scheduler{nodes: map[string]*node{}, limits: map[string]*limit{}, queued: map[uint64]int{}}
 	for method, n := range limits {
 		s.limits[method] = &limit{free: n}
 	}
 	return s
 }
 
+// keysAvailable reports whether no holder or better-ranked waiter is at, above or below r's keys.
 func (s *scheduler) keysAvailable(r *Request) bool {
-	if len(s.fences) > 0 && s.isFenced(r) {
-		return false
-	}
-	if r.isKeyless() {
-		return s.holders == 0 && !s.waiters.precedes(r)
-	}
-	return s.exclusive == nil && !s.keyless.precedes(r) && !slices.ContainsFunc(r.Keys, func(key string) bool {
-		return s.held[key] != nil || s.byKey[key].precedes(r)
+	blocked := len(s.fences) > 0 && s.isFenced(r)
+	s.visit(r.keys(), func(n *node, isOwn bool) {
+		blocked = blocked || n.holder != nil || n.waiters.precedes(r) ||
+			isOwn && (n.heldWithin > 0 || n.waitersWithin.precedes(r))
 	})
+	return !blocked
 }
 
 func (s *scheduler) permitAvailable(r *Request) bool {
@@ -109,53 +157,45 @@ func (s *scheduler) queueForPermit(r *Request) {
 
 func (s *scheduler) queueForKeys(r *Request) {
 	r.state = awaitingKeys
-	s.waiters.insert(r)
-	if r.isKeyless() {
-		s.keyless.insert(r)
-	}
-	for _, key := range r.Keys {
-		q := s.byKey[key]
-		q.insert(r)
-		s.byKey[key] = q
-	}
+	s.waiters++
+	s.update(r, func(n *node, isOwn bool) {
+		if n.waitersWithin.insert(r); isOwn {
+			n.waiters.insert(r)
+		}
+	})
 }
 
 func (s *scheduler) leaveKeyQueues(r *Request) {
-	s.waiters.remove(r)
-	if r.isKeyless() {
-		s.keyless.remove(r)
-	}
-	for _, key := range r.Keys {
-		q := s.byKey[key]
-		if q.remove(r); len(q) == 0 {
-			delete(s.byKey, key)
-		} else {
-			s.byKey[key] = q
+	s.waiters--
+	s.update(r, func(n *node, isOwn bool) {
+		if n.waitersWithin.remove(r); isOwn {
+			n.waiters.remove(r)
 		}
-	}
+	})
 }
 
 func (s *scheduler) hold(r *Request) {
 	r.state = holding
 	s.holders++
 	s.takePermit(r)
-	if r.isKeyless() {
-		s.exclusive = r
-	}
-	for _, key := range r.Keys {
-		s.held[key] = r
-	}
+	s.update(r, func(n *node, isOwn bool) {
+		if n.heldWithin++; isOwn {
+			n.holder = r
+		}
+	})
 }
 
 func (s *scheduler) release(r *Request) {
 	if r.state != holding {
 		return
 	}
-	r.state, s.exclusive = idle, nil
+	r.state = idle
 	s.holders--
-	for _, key := range r.Keys {
-		delete(s.held, key)
-	}
+	s.update(r, func(n *node, isOwn bool) {
+		if n.heldWithin--; isOwn {
+			n.holder = nil
+		}
+	})
 	if len(s.fences) > 0 {
 		s.leaveFences(r)
 	}
@@ -180,16 +220,18 @@ func (s *scheduler) cancel(r *Request) bool {
 
 // markSuccessors adds the waiters that r may have blocked to the candidates.
 func (s *scheduler) markSuccessors(r *Request) {
-	for _, key := range r.Keys {
-		if q := s.byKey[key]; len(q) > 0 {
-			s.candidates = append(s.candidates, q[0])
-		}
+	if s.waiters == 0 {
+		return
 	}
-	for _, w := range s.waiters {
-		if s.candidates = append(s.candidates, w); w.isKeyless() || !r.isKeyless() {
-			break
+	s.visit(r.keys(), func(n *node, isOwn bool) {
+		below := n.waitersWithin
+		if len(n.waiters) > 0 { // the first blocks all later ones within the key
+			s.candidates, below = append(s.candidates, n.waiters[0]), below.before(n.waiters[0])
 		}
-	}
+		if isOwn {
+			s.candidates = append(s.candidates, below...)
+		}
+	})
 }
 
 // dispatch grants every request that can proceed, and appends their callbacks.
@@ -225,7 +267,7 @@ func (s *scheduler) passPermit() bool {
 	}
 	r := l.waiters[0]
 	l.waiters.remove(r)
-	if !slices.ContainsFunc(r.Keys, func(key string) bool { return s.followsPermit(r, key) }) {
+	if !slices.ContainsFunc(r.keys(), func(key string) bool { return s.followsPermit(r, key) }) {
 		s.takePermit(r)
 	}
 	s.queueForKeys(r)
@@ -235,36 +277,47 @@ func (s *scheduler) passPermit() bool {
 
 // followsPermit reports whether a call with a permit for r's method gets key before r.
 func (s *scheduler) followsPermit(r *Request, key string) bool {
-	if holder := s.held[key]; holder != nil && holder.Method == r.Method {
-		return true
-	}
-	return slices.ContainsFunc(s.byKey[key], func(w *Request) bool {
-		return w.hasPermit && w.Method == r.Method && compareRank(w, r) < 0
-	})
+	n := s.node(key)
+	return n != nil && (n.holder != nil && n.holder.Method == r.Method ||
+		slices.ContainsFunc(n.waiters.before(r), func(w *Request) bool { return w.hasPermit && w.Method == r.Method }))
 }
 
 // predecessors returns the holders and the nearest waiters that block r. Elements may be nil.
-func (s *scheduler) predecessors(r *Request) []*Request {
+func (s *scheduler) predecessors(r *Request) (all []*Request) {
 	switch {
 	case r.state == awaitingPermit:
-		all := slices.Concat(s.allHolders(), s.waiters)
+		all = append(s.holdersWithin(""), s.root.waitersWithin...)
 		return slices.DeleteFunc(all, func(p *Request) bool { return !p.hasPermit || p.Method != r.Method })
 	case r.state != awaitingKeys:
 		return nil
-	case r.isKeyless():
-		return s.allHolders()
 	}
-	all := []*Request{s.exclusive, s.keyless.previous(r)}
-	for _, key := range r.Keys {
-		all = append(all, s.held[key], s.byKey[key].previous(r))
+	for _, key := range r.keys() {
+		s.visit([]string{key}, func(n *node, isOwn bool) {
+			all = append(all, n.holder)
+			below := n.waitersWithin.before(r)
+			if q := n.waiters.before(r); len(q) > 0 { // the last waits for all earlier ones within the key
+				all, below = append(all, q[len(q)-1]), below[len(below.before(q[len(q)-1])):]
+			}
+			if isOwn {
+				all = append(all, below...)
+			}
+			if isOwn && n.holder == nil && n.heldWithin > 0 {
+				all = append(all, s.holdersWithin(key)...)
+			}
+		})
 	}
 	return all
 }
 
-// allHolders returns each holder at least once.
-func (s *scheduler) allHolders() []*Request {
-	if s.exclusive != nil {
-		return []*Request{s.exclusive}
+// holdersWithin returns each holder of a key that key covers at least once.
+func (s *scheduler) holdersWithin(key string) (holders []*Request) {
+	if key == "" && s.root.holder != nil {
+		return []*Request{s.root.holder}
 	}
-	return slices.Collect(maps.Values(s.held))
+	for other, n := range s.nodes {
+		if n.holder != nil && slot.Covers(key, other) {
+			holders = append(holders, n.holder)
+		}
+	}
+	return holders
 }

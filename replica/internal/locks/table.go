@@ -1,9 +1,12 @@
 // Package locks grants calls exclusive access to their keys, and schedules the calls that wait
 // (patent ¶42).
 //
+// Keys form a tree, and two keys conflict if one covers the other (see slot.Covers). A call without
+// keys claims the empty key, which is the root.
+//
 // A call acquires all its keys at once, so the locks cannot deadlock. Waiters are ranked by their
 // arrival time plus a bounded penalty, and no call overtakes a better-ranked waiter with which it
-// shares a key, so no call starves. A call that waits for its method's limit reserves no keys.
+// conflicts, so no call starves. A call that waits for its method's limit reserves no keys.
 package locks
 
 import (
@@ -131,7 +134,7 @@ func (t *Table) dispatchAndUnlock() {
 func (t *Table) Len() (held, waiting int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	waiting = len(t.s.waiters)
+	waiting = t.s.waiters
 	for _, l := range t.s.limits {
 		waiting += len(l.waiters)
 	}
@@ -142,7 +145,7 @@ func (t *Table) Len() (held, waiting int) {
 type Blocked struct {
 	Key     string        // empty if the holder has all keys
 	Holder  string        // the holder's method
-	Waiters int           // includes the keyless waiters
+	Waiters int           // at, above and below the key
 	Waited  time.Duration // the longest wait so far
 }
 
@@ -151,20 +154,28 @@ func (t *Table) Blocked() []Blocked {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := time.Since(t.created)
-	longestWait := func(q queue) (d time.Duration) {
-		for _, r := range q {
-			d = max(d, now-r.arrival)
-		}
-		return d
-	}
-	if t.s.exclusive != nil && len(t.s.waiters) > 0 {
-		return []Blocked{{"", t.s.exclusive.Method, len(t.s.waiters), longestWait(t.s.waiters)}}
-	}
 	var all []Blocked
-	keylessWait := longestWait(t.s.keyless)
-	for key, holder := range t.s.held {
-		if q := t.s.byKey[key]; len(q)+len(t.s.keyless) > 0 {
-			all = append(all, Blocked{key, holder.Method, len(q) + len(t.s.keyless), max(keylessWait, longestWait(q))})
+	add := func(key string, holder *Request) {
+		b, seen := Blocked{Key: key, Holder: holder.Method}, map[*Request]bool{}
+		t.s.visit([]string{key}, func(n *node, isOwn bool) {
+			q := n.waiters
+			if isOwn {
+				q = n.waitersWithin
+			}
+			for _, r := range q {
+				seen[r], b.Waited = true, max(b.Waited, now-r.arrival)
+			}
+		})
+		if b.Waiters = len(seen); b.Waiters > 0 {
+			all = append(all, b)
+		}
+	}
+	if holder := t.s.root.holder; holder != nil {
+		add("", holder)
+	}
+	for key, n := range t.s.nodes {
+		if n.holder != nil {
+			add(key, n.holder)
 		}
 	}
 	slices.SortFunc(all, func(a, b Blocked) int {

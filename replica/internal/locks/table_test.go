@@ -11,9 +11,12 @@ import (
 	"time"
 )
 
-// request acquires or queues for the keys named by the letters of keys.
+// request acquires or queues for the keys named by the letters of keys, or by its words.
 func request(table *Table, method, keys string) *Request {
 	r := &Request{Method: method, Keys: strings.Split(keys, "")}
+	if strings.ContainsAny(keys, "/ ") {
+		r.Keys = strings.Fields(keys)
+	}
 	table.AcquireFunc(r, func() {})
 	return r
 }
@@ -42,6 +45,24 @@ func TestWaitersAreNotOvertaken(t *testing.T) {
 		table.Release(wide)
 		checkHolders(t, table, b)
 	}
+}
+
+func TestKeyConflictsAboveAndBelow(t *testing.T) {
+	table := New(Config{})
+	one, two, similar := request(table, "holder", "a/1"), request(table, "m", "a/2"), request(table, "m", "ab ")
+	whole, late := request(table, "m", "a"), request(table, "m", "a/3")
+	checkHolders(t, table, one, two, similar) // later calls below a cannot starve it
+	table.Release(two)
+	if got := table.Blockers(late); !slices.Equal(got, []*Request{one}) {
+		t.Errorf("Blockers() = %v, want the holder of a/1", got)
+	}
+	if got := table.Blocked(); len(got) != 1 || got[0].Key != "a/1" || got[0].Waiters != 1 {
+		t.Errorf("Blocked() = %v, want key a/1 and one waiter", got)
+	}
+	table.Release(one)
+	checkHolders(t, table, whole, similar)
+	table.Release(whole)
+	checkHolders(t, table, late, similar)
 }
 
 func TestLimitReservesNoKeysAndDoesNotStarve(t *testing.T) {
@@ -92,10 +113,7 @@ func TestCanceledAcquireHoldsNothing(t *testing.T) {
 	checkHolders(t, table, holder, request(table, "m", "b"))
 }
 
-func conflict(a, b *Request) bool {
-	return a != b && (a.isKeyless() || b.isKeyless() ||
-		slices.ContainsFunc(a.Keys, func(key string) bool { return slices.Contains(b.Keys, key) }))
-}
+func conflict(a, b *Request) bool { return a != b && a.Conflicts(b) }
 
 // checkInvariants checks mutual exclusion, the limit of 2, and that every waiter has a blocker.
 func checkInvariants(t *testing.T, table *Table, live []*Request) {
@@ -132,12 +150,14 @@ func TestRandomOperations(t *testing.T) {
 				}
 				live = slices.Delete(live, i, i+1)
 			} else if step < 10_000 {
-				keys := pick("", "a", "b", "c", "d", "e", "f", "g", "ab", "bc", "cde")
+				keys := pick("", "a", "b", "c", "d", "e", "f", "g", "ab", "bc", "cde",
+					"a/1", "a/2", "a/1/x", "a/10", "ab ", "a a/1", "a/1 a/2", "a/2 b/1", "/a", "b/", "b//")
 				live = append(live, request(table, pick("x", "x", "y", "free"), keys))
 			}
 			checkInvariants(t, table, live)
 		}
-		if s := table.s; len(s.held)+len(s.byKey)+len(s.queued)+len(s.waiters) > 0 || s.limits["x"].free != 2 {
+		if s := table.s; len(s.nodes)+len(s.queued)+s.waiters+s.root.heldWithin+len(s.root.waitersWithin) > 0 ||
+			s.limits["x"].free != 2 {
 			t.Errorf("the idle table retains state: %+v", s)
 		}
 	})

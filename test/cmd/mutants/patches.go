@@ -41,6 +41,20 @@ var patches = []patch{
 			`if MUTANT && !t.fromLog { _ = t.Lock(context.Background(), context.Background()) }`}}},
 	{"keys: all keys are locked", scenario, blocksOnlyItsKeys, []edit{
 		{executor + "/turn.go", "t.bindIdempotencyKey()", `if MUTANT && t.keys != nil { t.lock.Keys = t.keys[:1] }`}}},
+	{"keys: a key waits for the holders below it", scenario, "TestRangesKeyBlocksOnlyAboveAndBelow", []edit{
+		{"replica/internal/locks/scheduler.go", "(n.heldWithin > 0 ||", `!MUTANT &&`}}},
+	{"keys: a key waits for the holders above it", scenario, "TestRangesOverlappingTurnsRunAsIfSerially", []edit{
+		{"replica/internal/locks/scheduler.go", "blocked = blocked ||", `if MUTANT && !isOwn { return }`}}},
+	{"keys: a key covers whole segments", scenario, "TestRangesKeyBlocksOnlyAboveAndBelow", []edit{
+		{"internal/slot/slot.go", "return ok && (key ==", `if MUTANT { return ok }`}}},
+	{"keys: a write preserves the rows of open reads", "internal/tables", "TestKeyedReadIgnoresLaterWrites", []edit{
+		{"internal/tables/db.go", "if s.live.readers > 0 {", `if MUTANT { s.live.readers = 0 }`}}},
+	{"indexes: a restore rebuilds them", scenario, "TestIndexSurvives/cold", []edit{
+		{"internal/tables/index.go", "var all []record", `if MUTANT { return new(tree) }`}}},
+	{"indexes: a write removes the old entry", scenario, "TestIndexSurvives/failover", []edit{
+		{"internal/tables/index.go", "table, key := r.id.split()", `if MUTANT { old = nil }`}}},
+	{"indexes: a moved slot leaves no entries", scenario, "TestIndexFollowsItsSlot", []edit{
+		{"internal/tables/slots.go", "s.write(record{id: id})", `if MUTANT { s.live.rows.Delete(id) }`}}},
 	{"keys: a keyless call locks every key", scenario, "TestKeysKeylessCallRunsAlone", []edit{
 		{executor + "/turn.go", "t.bindIdempotencyKey()",
 			`if MUTANT && t.keys == nil { t.lock.Keys = []string{"unused"} }`}}},

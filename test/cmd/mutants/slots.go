@@ -14,14 +14,14 @@ func init() { patches = append(patches, slotPatches...) }
 
 // slotPatches has the mutants of the rules that replicas follow in a sharded service.
 var slotPatches = []patch{
-	{"shards: M1 one prefix", scenario, "TestSlotsRequireOnePrefix", []edit{
-		{"internal/slot/slot.go", "if Prefix(key) != Prefix(keys[0]) {", `if MUTANT { break }`}}},
+	{"shards: M1 one root", scenario, "TestSlotsRequireOneRoot", []edit{
+		{"internal/slot/slot.go", "if Root(key) != Root(keys[0]) {", `if MUTANT { break }`}}},
 	{"shards: M2 ownership: it is checked in the turn, not on arrival", scenario, releaseWaits, []edit{
 		{executor + "/turn.go", "if t.isInput() {\n\t\tt.bindInput()", `if MUTANT { t.owned = m.app.owned() }`},
 		{executor + "/turn.go", "t.owned = t.m.app.owned()", `if !MUTANT {`},
 		{executor + "/turn.go", "t.moved = t.m.app.checkSlot(", `}`}}},
 	{"shards: M2 ownership: reads check it", scenario, ownerServes, []edit{
-		{"internal/tables/tx.go", "tx.owned.Store(tx.db.Owned())", `if MUTANT { return tx }`}}},
+		{"internal/tables/tx.go", "tx.view = view", `if MUTANT { owned = nil }`}}},
 	{"shards: M2 ownership: timers check it", scenario, "TestSlotsReleasedDataIsFrozen", []edit{
 		{executor + "/shard.go", "return isPending &&", `if MUTANT { return isPending }`}}},
 	{"shards: M2 ownership: keyless calls see only owned slots", scenario, "TestSlotsLimitKeylessCalls", []edit{

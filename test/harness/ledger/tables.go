@@ -70,7 +70,7 @@ type account struct {
 // for replica.New. Call it before serving.
 func (svc *Service) UseTables() (replica.Kind, []replica.Option) {
 	svc.tables = true
-	all := []understudy.AnyTable{heads, accounts}
+	all := []understudy.Declaration{heads, accounts}
 	for _, p := range pages {
 		all = append(all, p)
 	}
@@ -145,7 +145,7 @@ func DumpTables(ctx context.Context) Dump {
 	for _, a := range slices.Concat(byPosition...) {
 		d.Entries, d.NestedCalls = append(d.Entries, a.Entries...), append(d.NestedCalls, a.NestedCalls...)
 	}
-	for _, row := range accounts.All(ctx, "") {
+	for _, row := range accounts.Scan(ctx, "") {
 		a := decode[account](row.Value)
 		d.Digest = sha256.Sum256(append(d.Digest[:], row.Value...))
 		d.Balance += a.Balance

@@ -1,0 +1,72 @@
+package understudy
+
+import (
+	"context"
+	"iter"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+)
+
+// An Index lists the rows of a [Table] in the order of some of their fields. Like a Table, it holds
+// no data and is safe for concurrent use.
+//
+// Each replica derives the index from its rows: it builds the index when it loads its state, and
+// updates it with every commit. A release can therefore add or remove an index without a backfill.
+type Index[V proto.Message] struct {
+	declaration
+	table *Table[V]
+	index *tables.Index
+}
+
+// NewIndex declares an index of t. It sorts the rows below each key of depth segments by the given
+// fields, and then by their keys. With rows such as "queue/job", depth 1 sorts the jobs of each
+// queue. Depth 0 sorts all rows of a group.
+//
+// A field is a scalar, an enum, a google.protobuf.Timestamp or a google.protobuf.Duration. It may
+// be nested, as in "owner.name", but not repeated. A leading "-" sorts it in descending order. A
+// field that is not set has its default value. Several rows may have equal values.
+//
+// replica.New fails if a field is unknown or unsuitable, or if t is not declared too.
+func NewIndex[V proto.Message](t *Table[V], depth int, fields ...string) *Index[V] {
+	x := &tables.Index{Table: t.name, Depth: depth, Fields: slices.Clone(fields)}
+	return &Index[V]{func(c *tables.Catalog) error { return c.AddIndex(x) }, t, x}
+}
+
+// Scan is like [Table.Scan], but in the order of the index. key must have as many segments as the
+// index has depth, so it is empty for depth 0.
+func (x *Index[V]) Scan(ctx context.Context, key string, opts ...ScanOption) iter.Seq2[string, V] {
+	return x.table.scan(ctx, tables.Query{Table: x.table.name, Index: x.index, Key: key}, opts)
+}
+
+// A ScanOption restricts or reverses a scan. Of two options of one kind, the later applies.
+//
+// A scan sorts rows by the fields of its index, if it has one, and then by the whole row key. The
+// values of an option stand for these parts from left to right. A value has the field's Go type or
+// a similar one: any integer for an integer, and a time.Time or time.Duration for those messages.
+type ScanOption struct{ apply func(*tables.Query) }
+
+// Equal selects the rows whose leading fields have the given values. The values of [After] and
+// [Before] then start at the next field.
+func Equal(values ...any) ScanOption {
+	return ScanOption{func(q *tables.Query) { q.Equal = values }}
+}
+
+// After selects the rows that sort after the given values, for which no row has to exist.
+//
+// To paginate, pass the remaining fields and the key of the previous page's last row. An empty row
+// key includes all rows with those fields, so an empty page token selects the first page.
+func After(values ...any) ScanOption {
+	return ScanOption{func(q *tables.Query) { q.After = values }}
+}
+
+// Before is like [After] for the rows that sort before the given values.
+func Before(values ...any) ScanOption {
+	return ScanOption{func(q *tables.Query) { q.Before = values }}
+}
+
+// Reverse makes a scan start with its last row. It does not change which rows [After] and [Before]
+// select, so a reverse scan paginates with Before.
+func Reverse() ScanOption { return ScanOption{func(q *tables.Query) { q.Reverse = true }} }

@@ -1,0 +1,67 @@
+package tables
+
+import (
+	"fmt"
+	"reflect"
+	"strings"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// Reserved starts the names of the tables that the library declares.
+const Reserved = "understudy."
+
+// IsReserved reports whether a table belongs to the library.
+func IsReserved(table string) bool { return strings.HasPrefix(table, Reserved) }
+
+// A Declaration adds something to a Catalog. Other packages implement it by embedding DeclareFunc.
+type Declaration interface{ declare(*Catalog) error }
+
+// DeclareFunc is a function that implements Declaration.
+type DeclareFunc func(*Catalog) error
+
+func (f DeclareFunc) declare(c *Catalog) error { return f(c) }
+
+// A Catalog holds what one release of a service declares. It is constant once Declare has returned.
+// The zero value is empty.
+type Catalog struct {
+	Tables map[string]protoreflect.MessageType // the type of the values, by table name
+
+	declaredIndexes []*Index
+	indexes         map[string][]*index // by table name
+}
+
+// Declare returns the catalog of the given declarations, whose order does not matter.
+func Declare[D Declaration](declared ...D) (*Catalog, error) {
+	c := &Catalog{Tables: map[string]protoreflect.MessageType{}}
+	for i, d := range declared {
+		if v := reflect.ValueOf(d); !v.IsValid() || v.IsZero() || reflect.Indirect(v).IsZero() {
+			return nil, fmt.Errorf("declaration %d is nil or a zero value", i)
+		}
+		if err := d.declare(c); err != nil {
+			return nil, err
+		}
+	}
+	if err := c.resolveIndexes(); err != nil {
+		return nil, err
+	}
+	return c, nil
+}
+
+// AddTable declares a table. Its name may be reserved.
+func (c *Catalog) AddTable(name string, value protoreflect.MessageType) error {
+	if err := CheckTable(name); err != nil {
+		return err
+	}
+	if c.Tables[name] != nil {
+		return fmt.Errorf("two tables are named %q", name)
+	}
+	c.Tables[name] = value
+	return nil
+}
+
+// AddIndex declares an index, which Declare validates once it knows all tables.
+func (c *Catalog) AddIndex(x *Index) error {
+	c.declaredIndexes = append(c.declaredIndexes, x)
+	return nil
+}

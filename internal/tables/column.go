@@ -1,0 +1,225 @@
+package tables
+
+import (
+	"encoding/binary"
+	"fmt"
+	"math"
+	"reflect"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+)
+
+// A column is one field of an index. It encodes the field's values so that their byte order is
+// their natural order, and none is a prefix of another. A number takes 8 bytes, and a time two
+// numbers. Text has 0xff after each zero byte, and ends with the bytes 0 and 1.
+type column struct {
+	field      protoreflect.FieldDescriptor
+	path       []protowire.Number // from the row's message to the field
+	wireType   protowire.Type
+	descending bool   // all bits are inverted
+	missing    []byte // the encoding of the field's default value
+}
+
+const timestamp, duration protoreflect.FullName = "google.protobuf.Timestamp", "google.protobuf.Duration"
+
+func newColumn(message protoreflect.MessageDescriptor, name string) (c column, _ error) {
+	name, c.descending = strings.CutPrefix(name, "-")
+	path, err := findField(message, name)
+	if err != nil {
+		return c, err
+	}
+	for _, c.field = range path {
+		c.path = append(c.path, c.field.Number())
+	}
+	switch c.field.Kind() {
+	case protoreflect.MessageKind:
+		if m := c.field.Message().FullName(); m != timestamp && m != duration {
+			return c, fmt.Errorf("field %q is a message; name one of its fields", name)
+		}
+		c.wireType, c.missing = protowire.BytesType, c.orient(appendTime(nil, 0, 0), 0)
+		return c, nil
+	case protoreflect.StringKind, protoreflect.BytesKind:
+		c.wireType = protowire.BytesType
+	case protoreflect.Fixed32Kind, protoreflect.Sfixed32Kind, protoreflect.FloatKind:
+		c.wireType = protowire.Fixed32Type
+	case protoreflect.Fixed64Kind, protoreflect.Sfixed64Kind, protoreflect.DoubleKind:
+		c.wireType = protowire.Fixed64Type
+	default:
+		c.wireType = protowire.VarintType
+	}
+	c.missing, _ = c.appendValue(nil, c.field.Default().Interface())
+	return c, nil
+}
+
+// appendField appends the column of an encoded row. It does not decode the other fields, and treats
+// a field that it cannot parse as missing.
+func (c *column) appendField(b, row []byte) []byte {
+	last := len(c.path) - 1
+	for _, number := range c.path[:last] {
+		_, row, _ = lookup(row, number, protowire.BytesType)
+	}
+	n, data, ok := lookup(row, c.path[last], c.wireType)
+	if !ok {
+		return append(b, c.missing...)
+	}
+	start := len(b)
+	switch c.field.Kind() {
+	case protoreflect.MessageKind:
+		seconds, _, _ := lookup(data, 1, protowire.VarintType)
+		nanos, _, _ := lookup(data, 2, protowire.VarintType)
+		b = appendTime(b, int64(seconds), int32(nanos))
+	case protoreflect.StringKind, protoreflect.BytesKind:
+		b = appendText(b, data)
+	case protoreflect.FloatKind:
+		b = appendFloat(b, float64(math.Float32frombits(uint32(n))))
+	case protoreflect.DoubleKind:
+		b = appendFloat(b, math.Float64frombits(n))
+	case protoreflect.EnumKind, protoreflect.Int32Kind, protoreflect.Sfixed32Kind:
+		b = appendInt(b, int64(int32(n)))
+	case protoreflect.Int64Kind, protoreflect.Sfixed64Kind:
+		b = appendInt(b, int64(n))
+	case protoreflect.Sint32Kind, protoreflect.Sint64Kind:
+		b = appendInt(b, protowire.DecodeZigZag(n))
+	default:
+		b = binary.BigEndian.AppendUint64(b, n)
+	}
+	return c.orient(b, start)
+}
+
+// lookup returns the last occurrence of a field in an encoded message, as a number or as data.
+func lookup(message []byte, field protowire.Number, want protowire.Type) (n uint64, data []byte, found bool) {
+	for len(message) > 0 {
+		number, wireType, size := protowire.ConsumeField(message)
+		if size < 0 {
+			break
+		}
+		if number == field && wireType == want {
+			_, _, tag := protowire.ConsumeTag(message)
+			switch found = true; wireType {
+			case protowire.BytesType:
+				data, _ = protowire.ConsumeBytes(message[tag:])
+			case protowire.Fixed32Type:
+				n = uint64(binary.LittleEndian.Uint32(message[tag:]))
+			case protowire.Fixed64Type:
+				n = binary.LittleEndian.Uint64(message[tag:])
+			default:
+				n, _ = protowire.ConsumeVarint(message[tag:])
+			}
+		}
+		message = message[size:]
+	}
+	return n, data, found
+}
+
+// appendValue appends the column of a row whose field has the given Go value. It returns false if
+// the field cannot have it.
+func (c *column) appendValue(b []byte, value any) (_ []byte, ok bool) {
+	start, v := len(b), reflect.ValueOf(value)
+	if enum, ok := value.(protoreflect.Enum); ok &&
+		(c.field.Enum() == nil || c.field.Enum().FullName() != enum.Descriptor().FullName()) {
+		return b, false
+	}
+	switch kind := c.field.Kind(); kind {
+	case protoreflect.MessageKind:
+		b = c.appendTimeValue(b, value)
+	case protoreflect.StringKind, protoreflect.BytesKind:
+		if v.Kind() == reflect.String {
+			b = appendText(b, []byte(v.String()))
+		} else if isBytes(v) {
+			b = appendText(b, v.Bytes())
+		}
+	case protoreflect.FloatKind, protoreflect.DoubleKind:
+		if v.CanInt() {
+			v = reflect.ValueOf(float64(v.Int()))
+		}
+		if v.CanFloat() && kind == protoreflect.FloatKind {
+			b = appendFloat(b, float64(float32(v.Float())))
+		} else if v.CanFloat() {
+			b = appendFloat(b, v.Float())
+		}
+	case protoreflect.BoolKind:
+		if v.Kind() == reflect.Bool {
+			b = binary.BigEndian.AppendUint64(b, protowire.EncodeBool(v.Bool()))
+		}
+	case protoreflect.Uint32Kind, protoreflect.Uint64Kind, protoreflect.Fixed32Kind, protoreflect.Fixed64Kind:
+		if v.CanUint() {
+			b = binary.BigEndian.AppendUint64(b, v.Uint())
+		} else if v.CanInt() && v.Int() >= 0 {
+			b = binary.BigEndian.AppendUint64(b, uint64(v.Int()))
+		}
+	default:
+		if v.CanInt() {
+			b = appendInt(b, v.Int())
+		} else if v.CanUint() && v.Uint() <= math.MaxInt64 {
+			b = appendInt(b, int64(v.Uint()))
+		}
+	}
+	return c.orient(b, start), len(b) > start
+}
+
+// appendTimeValue appends nothing if value has the wrong type.
+func (c *column) appendTimeValue(b []byte, value any) []byte {
+	switch v := value.(type) {
+	case time.Time:
+		value = timestamppb.New(v)
+	case time.Duration:
+		value = durationpb.New(v)
+	}
+	if m, ok := value.(interface {
+		protoreflect.ProtoMessage
+		GetSeconds() int64
+		GetNanos() int32
+	}); ok && m.ProtoReflect().Descriptor().FullName() == c.field.Message().FullName() {
+		return appendTime(b, m.GetSeconds(), m.GetNanos())
+	}
+	return b
+}
+
+// orient inverts b[start:] if the column descends.
+func (c *column) orient(b []byte, start int) []byte {
+	for i := start; c.descending && i < len(b); i++ {
+		b[i] = ^b[i]
+	}
+	return b
+}
+
+// skip returns what follows the column at the start of id.
+func (c *column) skip(id string) string {
+	if c.wireType != protowire.BytesType || c.field.Kind() == protoreflect.MessageKind {
+		return id[len(c.missing):]
+	}
+	_, rest, _ := strings.Cut(id, string(c.missing[len(c.missing)-2:])) // the end of any text
+	return rest
+}
+
+func appendInt(b []byte, n int64) []byte { return binary.BigEndian.AppendUint64(b, uint64(n)^1<<63) }
+
+func appendTime(b []byte, seconds int64, nanos int32) []byte {
+	return appendInt(appendInt(b, seconds), int64(nanos))
+}
+
+// appendFloat orders as cmp.Compare does: the zeros are equal, and NaN is below all numbers.
+func appendFloat(b []byte, f float64) []byte {
+	switch bits := int64(math.Float64bits(math.Abs(f))); {
+	case math.IsNaN(f):
+		return appendInt(b, math.MinInt64)
+	case f < 0:
+		return appendInt(b, -bits)
+	default:
+		return appendInt(b, bits)
+	}
+}
+
+func appendText(b, text []byte) []byte {
+	for _, c := range text {
+		if b = append(b, c); c == 0 {
+			b = append(b, 0xff)
+		}
+	}
+	return append(b, 0, 1)
+}

@@ -1,0 +1,160 @@
+package tables
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+)
+
+// An Index declares another order for the rows of a table; see understudy.NewIndex. Its address
+// identifies it.
+type Index struct {
+	Table  string
+	Depth  int
+	Fields []string
+}
+
+// String describes x for error messages.
+func (x *Index) String() string {
+	return fmt.Sprintf("index (%s) of table %q", strings.Join(x.Fields, ", "), x.Table)
+}
+
+// index is an Index of a Catalog. It has an entry for each row that is below a key with Depth
+// segments. The entry shares the row's value, and its ID consists of:
+//
+//	a zero byte, which no row's ID starts with, and the index's number
+//	unless Depth is 0, the slot, the first Depth segments of the row's key, and a zero byte
+//	the columns
+//	the row's key
+//
+// Entries are a function of the rows, so they are not part of write sets, digests, checkpoints or
+// moves, and the replicas of a group may have different indexes.
+type index struct {
+	*Index
+	number  uint32
+	columns []column
+}
+
+func (c *Catalog) resolveIndexes() error {
+	c.indexes = map[string][]*index{}
+	for i, declared := range c.declaredIndexes {
+		x := &index{Index: declared, number: uint32(i)}
+		if err := x.resolve(c); err != nil {
+			return fmt.Errorf("%v: %w", declared, err)
+		}
+		c.indexes[x.Table] = append(c.indexes[x.Table], x)
+	}
+	return nil
+}
+
+func (x *index) resolve(c *Catalog) error {
+	switch {
+	case c.Tables[x.Table] == nil:
+		return errors.New("the table is not declared")
+	case c.index(x.Index) != nil:
+		return errors.New("it is declared twice")
+	case x.Depth < 0 || x.Depth >= MaxSegments:
+		return fmt.Errorf("depth %d is not between 0 and %d", x.Depth, MaxSegments-1)
+	}
+	for _, field := range x.Fields {
+		column, err := newColumn(c.Tables[x.Table].Descriptor(), field)
+		if err != nil {
+			return err
+		}
+		x.columns = append(x.columns, column)
+	}
+	return nil
+}
+
+// index returns nil unless c has declared x.
+func (c *Catalog) index(x *Index) *index {
+	for _, resolved := range c.indexes[x.Table] {
+		if resolved.Index == x {
+			return resolved
+		}
+	}
+	return nil
+}
+
+// appendPrefix appends what the IDs of the entries below key have in common.
+func (x *index) appendPrefix(b []byte, key string) []byte {
+	if b = binary.BigEndian.AppendUint32(append(b, 0), x.number); x.Depth == 0 {
+		return b
+	}
+	return append(append(binary.BigEndian.AppendUint16(b, uint16(slot.Of(key))), key...), 0)
+}
+
+// appendEntry appends the ID of a row's entry, or nothing if the row has none or does not exist.
+func (x *index) appendEntry(b []byte, key string, value []byte) []byte {
+	above, ok := ancestor(key, x.Depth)
+	if !ok || value == nil {
+		return b
+	}
+	b = x.appendPrefix(b, above)
+	for i := range x.columns {
+		b = x.columns[i].appendField(b, value)
+	}
+	return append(b, key...)
+}
+
+// rowKey returns the key at the end of an entry's ID, given the part that follows its prefix.
+func (x *index) rowKey(rest string) string {
+	for i := range x.columns {
+		rest = x.columns[i].skip(rest)
+	}
+	return rest
+}
+
+// reindex passes to apply the changes of entries that follow when r replaces the value old.
+func (c *Catalog) reindex(r record, old []byte, apply func(record)) {
+	table, key := r.id.split()
+	for _, x := range c.indexes[table] {
+		was, is := x.appendEntry(make([]byte, 0, 128), key, old), x.appendEntry(make([]byte, 0, 128), key, r.value)
+		if len(was) > 0 && !bytes.Equal(was, is) {
+			apply(record{rowID(was), nil})
+		}
+		if len(is) > 0 {
+			apply(record{rowID(is), r.value})
+		}
+	}
+}
+
+// buildEntries returns the entries of all indexes for the given rows.
+func (c *Catalog) buildEntries(rows *tree) *tree {
+	var all []record
+	for id, value := range rows.Scan {
+		c.reindex(record{id, value}, nil, func(entry record) { all = append(all, entry) })
+	}
+	slices.SortFunc(all, func(a, b record) int { return cmp.Compare(a.id, b.id) })
+	entries := new(tree)
+	for _, entry := range all {
+		entries.Load(entry.id, entry.value)
+	}
+	return entries
+}
+
+// findField returns the fields that lead to a dotted name.
+func findField(message protoreflect.MessageDescriptor, dotted string) (path []protoreflect.FieldDescriptor, _ error) {
+	for name, within := strings.Split(dotted, "."), message; len(name) > 0; name = name[1:] {
+		var field protoreflect.FieldDescriptor
+		if within != nil {
+			field = within.Fields().ByName(protoreflect.Name(name[0]))
+		}
+		switch {
+		case field == nil:
+			return nil, fmt.Errorf("%s has no field %q", message.FullName(), dotted)
+		case field.Cardinality() == protoreflect.Repeated, field.Kind() == protoreflect.GroupKind:
+			return nil, fmt.Errorf("field %q is repeated or a group", field.Name())
+		}
+		path, within = append(path, field), field.Message()
+	}
+	return path, nil
+}

@@ -1,0 +1,265 @@
+package tables
+
+import (
+	"fmt"
+	"iter"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+)
+
+// A Query selects the rows of a table that are below Key, or all of them if Key is empty. Their
+// sort key consists of the fields of Index, which may be nil, and the row's key.
+type Query struct {
+	Table string
+	Index *Index
+	Key   string
+
+	Equal         []any // the leading parts of the sort key
+	After, Before []any // exclusive bounds for the parts that follow; an empty row key is no bound
+	Reverse       bool
+}
+
+// A span is the IDs from lo up to, but not including, hi.
+type span struct{ lo, hi rowID }
+
+// spanOf returns the IDs that start with prefix, which must have a byte below 0xff.
+func spanOf(prefix []byte) span {
+	last := len(prefix) - 1
+	for prefix[last] == 0xff {
+		last--
+	}
+	return span{rowID(prefix), rowID(append(prefix[:last:last], prefix[last]+1))}
+}
+
+// first returns the lowest record of t in s, or the highest. Its ID is empty if there is none.
+func (s span) first(t *tree, reverse bool) (r record) {
+	visit := func(id rowID, value []byte) bool {
+		if s.lo <= id && id < s.hi {
+			r = record{id, value}
+		}
+		return id == s.hi
+	}
+	if t != nil && reverse {
+		t.Descend(s.hi, visit)
+	} else if t != nil {
+		t.Ascend(s.lo, visit)
+	}
+	return r
+}
+
+// A cursor is a scan in progress. It seeks each row anew, so that it needs no copy of the committed
+// rows, which would make the next write copy nodes of the tree.
+type cursor struct {
+	span    // what remains
+	reverse bool
+	index   *index // nil for a scan in the order of the keys
+	prefix  []byte // of the IDs; the sort key follows it
+
+	view    *view       // nil if the transaction can write
+	owned   *slot.Share // nil for all slots
+	writes  *tree       // the rows or entries that the transaction had buffered at the start; may be nil
+	commits int         // Tx.commits at the start
+}
+
+// Scan is like Rows, but decodes each value into a message from newValue.
+func (tx *Tx) Scan(q Query, newValue func() proto.Message) iter.Seq2[string, proto.Message] {
+	return func(yield func(string, proto.Message) bool) {
+		for key, value := range tx.Rows(q) {
+			if m := newValue(); !tx.unmarshal(q.Table, key, value, m) || !yield(key, m) {
+				return
+			}
+		}
+	}
+}
+
+// Rows iterates over the keys and encoded values that q selects. The caller must not modify the
+// values. The loop observes its own writes only after TakeWrites, and then continues after its last
+// row in the rows that are committed by then.
+func (tx *Tx) Rows(q Query) iter.Seq2[string, []byte] {
+	return func(yield func(string, []byte) bool) {
+		c, err := tx.open(q)
+		if err != nil {
+			tx.Fail(err)
+			return
+		}
+		for r := tx.next(c); r.id != ""; r = tx.next(c) {
+			key := c.rowKey(r.id)
+			if r.value != nil && (c.owned == nil || c.owned.Has(slot.Of(key))) && !yield(key, r.value) {
+				return
+			}
+		}
+	}
+}
+
+// open validates q and returns a cursor at its start.
+func (tx *Tx) open(q Query) (*cursor, error) {
+	if err := tx.checkScan(q); err != nil {
+		return nil, err
+	}
+	c := &cursor{reverse: q.Reverse}
+	switch {
+	case q.Index != nil:
+		c.index = tx.db.catalog.index(q.Index)
+		c.prefix = c.index.appendPrefix(nil, q.Key)
+		c.span = spanOf(c.prefix)
+	case q.Key != "":
+		c.prefix = []byte(firstRowID(q.Table, slot.Of(q.Key)))
+		c.span = spanOf(append(append(c.prefix, q.Key...), '/'))
+	default:
+		c.prefix = append([]byte(q.Table), 0)
+		c.span = spanOf(c.prefix)
+	}
+	if err := c.narrow(q); err != nil {
+		return nil, status.Errorf(codes.InvalidArgument, "understudy: invalid scan of table %q: %v", q.Table, err)
+	}
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if c.view, c.commits = tx.view, tx.commits; tx.size > 0 {
+		c.writes = tx.cloneWrites(q.Index != nil)
+	}
+	if q.Key == "" {
+		if c.owned = tx.Owned(); tx.scope != nil {
+			return c, c.owned.CheckScan(*tx.scope)
+		}
+	}
+	return c, nil
+}
+
+func (tx *Tx) checkScan(q Query) error {
+	switch x := q.Index; {
+	case x != nil && tx.db.catalog.index(x) == nil:
+		return status.Errorf(codes.FailedPrecondition, "understudy: %v is not registered with the replica", x)
+	case q.Key == "" && tx.keys != nil:
+		return status.Errorf(codes.FailedPrecondition,
+			"understudy: table %q: a scan with the empty key requires a method without a key option", q.Table)
+	case strings.HasSuffix(q.Key, "/"):
+		return status.Errorf(codes.InvalidArgument,
+			"understudy: invalid scan of table %q: key %q ends with a slash; remove it", q.Table, q.Key)
+	case q.Key != "":
+		if err := tx.checkRow(q.Table, q.Key); err != nil {
+			return err
+		}
+	}
+	if x := q.Index; x != nil && segments(q.Key) != x.Depth {
+		return status.Errorf(codes.InvalidArgument, "understudy: invalid scan of table %q: "+
+			"key %q has %d segments, but the index has depth %d", q.Table, q.Key, segments(q.Key), x.Depth)
+	}
+	return tx.checkTable(q.Table)
+}
+
+// narrow applies the conditions of q.
+func (c *cursor) narrow(q Query) error {
+	for i, values := range [...][]any{q.Equal, q.After, q.Before} {
+		if len(values) == 0 {
+			continue
+		}
+		if i > 0 {
+			values = slices.Concat(q.Equal, values)
+		}
+		s, isOpen, err := c.match(values, q.Key == "" && c.index == nil)
+		switch {
+		case err != nil:
+			return err
+		case i == 0 && isOpen: // no row has the empty key
+			s.hi = s.lo
+		case i == 1 && !isOpen:
+			s = span{s.hi, c.hi}
+		case i == 1:
+			s.hi = c.hi
+		case i == 2 && !isOpen:
+			s = span{c.lo, s.lo}
+		case i == 2:
+			s.lo = c.lo
+		}
+		c.span = span{max(c.lo, s.lo), min(c.hi, s.hi)}
+	}
+	return nil
+}
+
+// match returns the IDs whose sort key starts with the given values. It ignores an empty row key,
+// and reports that as isOpen. bySlot is set if the slot precedes the row key.
+func (c *cursor) match(values []any, bySlot bool) (s span, isOpen bool, _ error) {
+	var columns []column
+	if c.index != nil {
+		columns = c.index.columns
+	}
+	if len(values) > len(columns)+1 {
+		return s, false, fmt.Errorf("%d values for %d index fields and the row key", len(values), len(columns))
+	}
+	id, ok := slices.Clone(c.prefix), false
+	for i, value := range values[:min(len(values), len(columns))] {
+		if id, ok = columns[i].appendValue(id, value); !ok {
+			return s, false, fmt.Errorf("field %q cannot have this value of type %T", c.index.Fields[i], value)
+		}
+	}
+	if len(values) <= len(columns) {
+		return spanOf(id), false, nil
+	}
+	switch key, ok := values[len(columns)].(string); {
+	case !ok:
+		return s, false, fmt.Errorf("the row key has type %T, want string", values[len(columns)])
+	case key == "":
+		return spanOf(id), true, nil
+	case bySlot:
+		s.lo = newRowID(string(id[:len(id)-1]), key)
+	default:
+		s.lo = rowID(id) + rowID(key)
+	}
+	return span{s.lo, s.lo + "\x00"}, false, nil
+}
+
+// next advances c and returns the record that it has passed, which may be a buffered deletion. The
+// record's ID is empty at the end, and if the transaction has failed.
+func (tx *Tx) next(c *cursor) (r record) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if tx.err != nil {
+		return r
+	}
+	if c.commits != tx.commits {
+		c.writes = nil
+	}
+	r = tx.db.first(c.view, c.span, c.reverse)
+	if w := c.first(c.writes, c.reverse); w.id != "" && (r.id == "" || w.id == r.id || (w.id < r.id) != c.reverse) {
+		r = w
+	}
+	if c.reverse {
+		c.hi = r.id
+	} else {
+		c.lo = r.id + "\x00"
+	}
+	return r
+}
+
+func (c *cursor) rowKey(id rowID) string {
+	if c.index != nil {
+		return c.index.rowKey(string(id[len(c.prefix):]))
+	}
+	_, key := id.split()
+	return key
+}
+
+// cloneWrites returns a copy of the buffered rows, or of the entries that they change. The caller
+// must hold tx.mu.
+func (tx *Tx) cloneWrites(entries bool) *tree {
+	if !entries {
+		return tx.writes.clone()
+	}
+	if tx.entries == nil {
+		tx.entries = new(tree)
+		for id, value := range tx.writes.all {
+			tx.reindex(record{id, value}, tx.db.get(nil, id))
+		}
+	}
+	return tx.entries.Copy()
+}
+
+func (tx *Tx) reindex(r record, old []byte) {
+	tx.db.catalog.reindex(r, old, func(entry record) { tx.entries.Set(entry.id, entry.value) })
+}
