@@ -73,7 +73,7 @@ func ExampleWithShard() {
 	}
 	defer conn.Close()
 	client := testpb.NewTestServiceClient(conn)
-	for _, name := range []string{"ada", "ada/child", "grace", "barbara"} {
+	for _, name := range []string{"ada", "ada/child", "grace", "edsger"} {
 		if _, err := client.Ping(ctx, &testpb.PingRequest{Value: name}); err != nil {
 			log.Fatal(err)
 		}
@@ -92,10 +92,10 @@ func ExampleWithShard() {
 		}
 	}
 	// Output:
-	// hotel.s1 barbara
-	// hotel.s2 grace
-	// hotel.s2 ada
-	// hotel.s2 ada/child
+	// hotel.s1 grace
+	// hotel.s1 ada
+	// hotel.s1 ada/child
+	// hotel.s2 edsger
 }
 
 // initShards does what understudyctl shards init does, which needs a store outside this process.
