@@ -2,10 +2,12 @@ package replica_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"log"
 	"net"
-	"path"
+	"strings"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
@@ -21,7 +23,10 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-var guests = understudy.NewTable[*wrapperspb.BoolValue]("guests")
+var (
+	guests = understudy.NewTable[*wrapperspb.BoolValue]("guests")
+	byName = understudy.NewIndex(guests, 0) // without fields, it sorts by key
+)
 
 type hotel struct {
 	testpb.UnimplementedTestServiceServer
@@ -33,23 +38,25 @@ func (hotel) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.PingRes
 	return new(testpb.PingResponse), nil
 }
 
-// PingList has no key, so it lists the guests of one shard.
-func (hotel) PingList(_ *testpb.PingListRequest, s grpc.ServerStreamingServer[testpb.PingListResponse]) error {
-	for name := range guests.Scan(s.Context(), "") {
-		if err := s.Send(&testpb.PingListResponse{Value: name}); err != nil {
+// PingList has no key, so it sees one shard. It sends a page of the guests after the given one.
+func (hotel) PingList(req *testpb.PingListRequest, s grpc.ServerStreamingServer[testpb.PingListResponse]) error {
+	sent := 0
+	for name := range byName.Scan(s.Context(), "", understudy.After(req.Value)) {
+		err := s.Send(&testpb.PingListResponse{Value: name})
+		if sent++; err != nil || sent == 2 {
 			return err
 		}
 	}
 	return nil
 }
 
-// Two groups share the keys of one service. Calls with a key find their group, and a call without
-// one names it.
+// Two groups share the keys of one service. Calls with a key find their group, and transport.Scan
+// merges the results of a call without one.
 func ExampleWithShard() {
 	ctx, store := context.Background(), memory.NewStore()
 	for _, shard := range []string{"s1", "s2"} {
-		r, err := replica.New(ctx, "hotel", replica.Tables(guests), replica.WithShard(shard), replica.WithStore(store),
-			replica.WithKey(testpb.TestService_Ping_FullMethodName, "value"),
+		r, err := replica.New(ctx, "hotel", replica.Tables(guests, byName), replica.WithShard(shard),
+			replica.WithStore(store), replica.WithKey(testpb.TestService_Ping_FullMethodName, "value"),
 			replica.WithReadOnly(testpb.TestService_PingList_FullMethodName,
 				testpb.TestService_PingStream_FullMethodName, testpb.TestService_PingClientStream_FullMethodName))
 		if err != nil {
@@ -78,24 +85,30 @@ func ExampleWithShard() {
 			log.Fatal(err)
 		}
 	}
-	groups, err := transport.Groups(ctx, conn)
-	if err != nil {
-		log.Fatal(err)
+	page := func(ctx context.Context, after string, group grpc.CallOption) (names []string, err error) {
+		list, err := client.PingList(ctx, &testpb.PingListRequest{Value: after}, group)
+		for err == nil {
+			var guest *testpb.PingListResponse
+			if guest, err = list.Recv(); err == nil {
+				names = append(names, guest.Value)
+			}
+		}
+		if errors.Is(err, io.EOF) {
+			return names, nil
+		}
+		return nil, err
 	}
-	for _, group := range groups {
-		list, err := client.PingList(ctx, new(testpb.PingListRequest), transport.CallGroup(group))
+	for name, err := range transport.Scan(ctx, conn, "", strings.Compare, page) {
 		if err != nil {
 			log.Fatal(err)
 		}
-		for guest, err := list.Recv(); err == nil; guest, err = list.Recv() {
-			fmt.Println(path.Dir(group), guest.Value)
-		}
+		fmt.Println(name)
 	}
 	// Output:
-	// hotel.s1 grace
-	// hotel.s1 ada
-	// hotel.s1 ada/child
-	// hotel.s2 edsger
+	// ada
+	// ada/child
+	// edsger
+	// grace
 }
 
 // initShards does what understudyctl shards init does, which needs a store outside this process.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -19,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -60,6 +62,13 @@ func (s ranges) run(ctx context.Context, in *rowScript) (*script, error) {
 			for _, row := range map[bool]*understudy.Index[*script]{false: byValue, true: allByValue}[first == ""].
 				Scan(ctx, first) {
 				out.Value += row.GetValue()
+			}
+		case op == "page": // the two rows after the one with the value and key in Edition
+			value, key, _ := strings.Cut(in.GetEdition(), ",")
+			for key, row := range allByValue.Scan(ctx, "", understudy.After(value, key)) {
+				if out.Value += row.GetValue() + "," + key + " "; strings.Count(out.Value, " ") == 2 {
+					break
+				}
 			}
 		case op == "pop":
 			for key, row := range byValue.Scan(ctx, first) {
@@ -267,4 +276,73 @@ func TestIndexFollowsItsSlot(t *testing.T) {
 		b.moveTo(a, slotsOf("k", 3))
 		a.want(rangesEverything, "", "sorted", "23")
 	})
+}
+
+// scanAll lists "value,key" of all rows, and calls each after every one.
+func (g *rowGroup) scanAll(compare func(a, b string) int, each func(n int)) (items []string, _ error) {
+	page := func(ctx context.Context, after string, group grpc.CallOption) ([]string, error) {
+		in, out := &rowScript{Name: "page", Oneofs: []string{""}, Edition: after}, new(script)
+		err := g.conn.Invoke(ctx, rangesEverything, in, out, group)
+		return strings.Fields(out.GetValue()), err
+	}
+	for item, err := range transport.Scan(g.t.Context(), g.conn, "", compare, page) {
+		if err != nil {
+			return items, err
+		}
+		items = append(items, item)
+		each(len(items))
+	}
+	return items, nil
+}
+
+func TestScanAcrossShardsYieldsEachRowOnceInOrder(t *testing.T) {
+	withRanges(t, 2, func(t *testing.T, g *rowGroup) {
+		var want []string
+		for i := range 30 {
+			key, value := fmt.Sprintf("k%02d", i), fmt.Sprint(i*7%10)
+			g.want(rangesRun, key, key+"="+value, "")
+			want = append(want, value+","+key)
+		}
+		slices.Sort(want)
+		b, c := g.addShard("b"), g.addShard("c")
+		var moving sync.WaitGroup
+		defer moving.Wait()
+		got, err := g.scanAll(strings.Compare, func(n int) {
+			switch n {
+			case 3:
+				g.InitShards()
+				g.Balance(b.Cluster, c.Cluster)
+			case 9:
+				b.Kill(b.Primary())
+				b.Start(0)
+			case 15:
+				c.Drain()
+			case 21: // the scan meets a slot that no group serves
+				b.TakeKeys("k07")
+				b.releaseKey("k07", c)
+				moving.Go(func() {
+					time.Sleep(2 * time.Second)
+					c.TakeKeys("k07")
+				})
+			}
+		})
+		if err != nil || !slices.Equal(got, want) {
+			t.Errorf("got %q, %v; want %q", got, err, want)
+		}
+		_, err = g.scanAll(func(a, b string) int { return strings.Compare(b, a) }, func(int) {})
+		wantStatus(t, err, codes.Internal)
+	})
+}
+
+func TestScanAcrossShardsFailsWhileSlotsAreSuspended(t *testing.T) {
+	withRanges(t, 2, func(t *testing.T, g *rowGroup) {
+		g.want(rangesRun, "a", "a=1", "")
+		g.InitShards()
+		shard{g, "test"}.save()()
+		g.conn = g.Dial("late")
+		_, err := g.scanAll(strings.Compare, func(int) {})
+		wantStatus(t, err, codes.Unavailable)
+		_, err = g.call(time.Second, rangesEverything, "", "sorted")
+		wantStatus(t, err, codes.Unavailable)
+	}, withDisks)
 }
