@@ -102,6 +102,10 @@ simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k
 	"$$dir/simulation.test" -test.timeout 0 \
 		$(if $(SEED),-test.run '^TestSeed$$' -seed $(SEED),-test.run '^TestSimulate$$' -seeds $(SEEDS)) $(SIMULATEFLAGS)
 
+.PHONY: test-timers
+test-timers: ## fire a million timers across a failover, and again after a drain (1 minute, 4 GB)
+	go -C test test -count=1 -parallel 1 -run 'TestManyTimers|TestPeriodicTimers' ./scenario -timers 1000000
+
 .PHONY: test-runbooks
 test-runbooks: ## run the commands in the runbooks; needs etcdctl, etcdutl and jq
 	go -C test test -count=1 -run TestRunbooks ./cli -runbooks

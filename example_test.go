@@ -3,7 +3,6 @@ package understudy_test
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 
@@ -71,27 +70,4 @@ func ExampleSideEffect() {
 	// Output:
 	// receipt 1 <nil>
 	// receipt 2 <nil>
-}
-
-// A handler starts a round of a game and schedules the call that ends it.
-func ExampleSchedule() {
-	ended := make(chan struct{})
-	client, stop := serve(&service{ping: func(ctx context.Context, req *testpb.PingRequest) {
-		fmt.Println(req.GetValue())
-		if req.GetValue() == "end round" {
-			close(ended)
-			return
-		}
-		method := "/" + testpb.TestService_ServiceDesc.ServiceName + "/Ping"
-		at := understudy.Now(ctx).Add(10 * time.Millisecond)
-		must(understudy.Schedule(ctx, at, method, &testpb.PingRequest{Value: "end round"}))
-	}})
-	defer stop()
-
-	_, err := client.Ping(context.Background(), &testpb.PingRequest{Value: "start round"})
-	must(err)
-	<-ended
-	// Output:
-	// start round
-	// end round
 }

@@ -93,47 +93,11 @@ type idempotencyKey struct{}
 // IdempotencyKey returns a key with which an external service can deduplicate a side effect. The
 // key is the same for every attempt on any replica, and unique across side effects and services. It
 // also stays the same if a unary call runs again because its caller repeats its idempotency-key
-// metadata, or because an outbox resends it. ctx must derive from the context that [SideEffect]
-// passes to its function in a turn; otherwise the key is empty.
+// metadata or because an outbox resends it, and if a [Timer] is retried. ctx must derive from the
+// context that [SideEffect] passes to its function in a turn; otherwise the key is empty.
 func IdempotencyKey(ctx context.Context) string {
 	id, _ := ctx.Value(idempotencyKey{}).(string)
 	return id
-}
-
-// Schedule sets a timer that calls one of the group's own unary methods with request m at time t.
-// method is the full gRPC method name.
-//
-//	end := understudy.Now(ctx).Add(time.Minute)
-//	err := understudy.Schedule(ctx, end, gamepb.Game_EndRound_FullMethodName, round)
-//
-// Timers are replicated, so each fires once even across failovers. A timer fires at most about 25
-// ms late, or a second late while the primary evicts a replica. If t is in the past or the group is
-// unavailable at t, the timer fires as soon as possible.
-//
-// The method runs in its own turn. Its reply is discarded, and an error is logged. A timer cannot
-// be canceled, so the method should check whether its work is still needed.
-//
-// Schedule returns:
-//   - InvalidArgument if the method is unknown, streaming or read-only.
-//   - ResourceExhausted if m exceeds 64 KiB or the client is over its quota. A group holds at most
-//     100,000 timers and 64 MiB. A client's timers, including those that they schedule, may use
-//     half as much as remains free: a third of the total if no other client has any.
-//   - FailedPrecondition outside a turn and in a read-only method.
-//
-// With tables, the timer commits or rolls back with the call's writes, and locks the keys in m when
-// it fires. One call may set 256 timers with 256 KiB in total. The client's quota is checked before
-// its calls are ordered: above it, calls to methods that have set timers fail, and each of its
-// timers may set only one that is no larger.
-func Schedule(ctx context.Context, t time.Time, method string, m proto.Message) error {
-	current := turn.FromContext(ctx)
-	if current == nil || current.Effects == nil {
-		return status.Error(codes.FailedPrecondition, "understudy: Schedule: called outside a turn")
-	}
-	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
-	if err != nil {
-		return status.Errorf(codes.Internal, "understudy: Schedule: marshal request: %v", err)
-	}
-	return current.Effects.Schedule(current, t.UnixMicro(), method, b)
 }
 
 // Wait blocks a streaming handler until cond returns true. If cond is false, the current turn ends,

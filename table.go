@@ -82,11 +82,27 @@ func (t *Table[V]) Get(ctx context.Context, key string) (value V, found bool) {
 	return m.(V), found
 }
 
-// Put sets key to a copy of value. A message with no fields set is a valid value.
-func (t *Table[V]) Put(ctx context.Context, key string, value V) { t.tx(ctx).Put(t.name, key, value) }
+// Put sets key to a copy of value. A message with no fields set is a valid value. Put cancels the
+// row's earlier [TTL], unless it has the option [KeepTTL].
+func (t *Table[V]) Put(ctx context.Context, key string, value V, opts ...PutOption) {
+	var last PutOption
+	if len(opts) > 0 {
+		last = opts[len(opts)-1]
+	}
+	tx := t.tx(ctx)
+	if tx.Put(t.name, key, value); last.set {
+		tx.SetTTL(t.name, key, Now(ctx).Add(last.ttl).UnixMicro())
+	} else if !last.keep {
+		tx.CancelTTL(t.name, key)
+	}
+}
 
 // Delete removes key if it exists.
-func (t *Table[V]) Delete(ctx context.Context, key string) { t.tx(ctx).Delete(t.name, key) }
+func (t *Table[V]) Delete(ctx context.Context, key string) {
+	tx := t.tx(ctx)
+	tx.Delete(t.name, key)
+	tx.CancelTTL(t.name, key)
+}
 
 // Scan iterates over copies of the rows below key, whose keys start with key and a slash, in the
 // byte order of their keys. One of the call's keys must cover key. Each row takes logarithmic time,

@@ -161,8 +161,6 @@ func TestBackupRejectsMalformedEntryBatches(t *testing.T) {
 		"session barrier":   one(OrderInfo{Session: 1, Kind: Barrier, First: 1}),
 		"numbered barrier":  one(OrderInfo{SeqNum: 1, Kind: Barrier, First: 1}),
 		"numbered effect":   one(OrderInfo{SeqNum: 1, Kind: EffectResult, First: 1}),
-		"timer 0":           one(OrderInfo{Kind: Timer, First: 1}),
-		"session's timer":   one(OrderInfo{Session: 1, SeqNum: 1, Kind: Timer, First: 1}),
 	} {
 		b := newBackup(t)
 		if _, err := b.Receive(r); err == nil {

@@ -225,7 +225,7 @@ func (h *History) canAppend(o OrderInfo) bool {
 		return s == nil && !(held && opened)
 	case Expire, Abort:
 		return s != nil
-	case Barrier, Timer:
+	case Barrier:
 		return true
 	case EffectResult:
 		return s == nil

@@ -438,8 +438,3 @@ func (p *Primary) OrderEffect(digest uint64, body any, size int, now int64) (o O
 	p.h.messages.add(nil, Message{MessageID: MessageID{name, 0}, Digest: digest, Body: body, Size: size})
 	return p.appendEntry(OrderInfo{Session: name, Kind: EffectResult, Digest: digest}, now)
 }
-
-// OrderTimer orders the firing of a timer.
-func (p *Primary) OrderTimer(timer SeqNum, now int64) (OrderInfo, Changes) {
-	return p.appendEntry(OrderInfo{SeqNum: timer, Kind: Timer}, now)
-}

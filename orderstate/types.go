@@ -29,10 +29,9 @@ const lastOrderNum OrderNum = math.MaxUint64 - 1
 //	Abort         the client's  the aborted call's  none
 //	Barrier       0             0                   none
 //	EffectResult  OrderNum      0                   the result
-//	Timer         0             the timer's number  none
 //
-// The last four are control entries: events at the primary that all replicas must apply at the same
-// point in the order. Every message has a unique [MessageID].
+// The last three are control entries: events at the primary that all replicas must apply at the
+// same point in the order. Every message has a unique [MessageID].
 type Kind uint8
 
 const (
@@ -46,10 +45,9 @@ const (
 	Abort
 	// Barrier is a no-op at which a checkpoint may be taken.
 	Barrier
-	// EffectResult is the result of a side effect or nested call.
+	// EffectResult is the result of a side effect or nested call, or another event whose message
+	// only the primary has, such as the firing of a timer.
 	EffectResult
-	// Timer runs a scheduled call.
-	Timer
 )
 
 // IsControl reports whether k is a control entry, which originates at the primary.
@@ -59,7 +57,7 @@ func (k Kind) IsControl() bool { return k >= Abort }
 func (k Kind) HasMessage() bool { return k == Request || k == Open || k == EffectResult }
 
 func (k Kind) String() string {
-	names := [...]string{"request", "open", "expire", "abort", "barrier", "effect", "timer"}
+	names := [...]string{"request", "open", "expire", "abort", "barrier", "effect"}
 	if int(k) < len(names) {
 		return names[k]
 	}
@@ -111,8 +109,6 @@ func (o OrderInfo) check() error {
 	case o.Kind == Barrier && o.SeqNum == 0 && o.Session == 0:
 		return nil
 	case o.Kind == EffectResult && o.SeqNum == 0 && OrderNum(o.Session) == o.OrderNum:
-		return nil
-	case o.Kind == Timer && o.SeqNum > 0 && o.Session == 0:
 		return nil
 	}
 	return fmt.Errorf("orderstate: malformed entry: %v, session %d, seqNum %d at orderNum %d", o.Kind, o.Session,

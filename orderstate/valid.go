@@ -24,7 +24,7 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 		}
 		add(o.Time <= h.lastTime, "H3", "lastTime is %d, but %v has time %d", h.lastTime, o, o.Time)
 		s := h.sessions.known[o.Session]
-		if o.Kind == Barrier || o.Kind == Timer {
+		if o.Kind == Barrier {
 			continue
 		}
 		if s == nil && o.Kind != EffectResult {

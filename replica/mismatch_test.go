@@ -37,6 +37,8 @@ type wallet struct {
 	restores   atomic.Int64
 }
 
+var walletTimer = understudy.NewTimer("wallet")
+
 var walletDesc = testservice.Describe("test.Wallet",
 	testservice.Unary("Add", func(a *wallet, _ context.Context, in *amount) (*amount, error) {
 		return wrapperspb.Int64(a.balance.Add(in.GetValue() - a.fee.Load())), nil
@@ -47,9 +49,10 @@ var walletDesc = testservice.Describe("test.Wallet",
 	testservice.Unary("Fail", func(a *wallet, _ context.Context, _ *amount) (*amount, error) {
 		return nil, status.Error(codes.NotFound+codes.Code(a.fee.Load()), "failed")
 	}),
-	testservice.Unary("Schedule", func(a *wallet, ctx context.Context, in *amount) (*amount, error) {
+	testservice.Unary("Schedule", func(a *wallet, ctx context.Context, _ *amount) (*amount, error) {
 		at := understudy.Now(ctx).Add(time.Duration(a.id) * time.Hour)
-		return wrapperspb.Int64(a.id), understudy.Schedule(ctx, at, "/test.Wallet/Add", in)
+		walletTimer.Set(ctx, "", at)
+		return wrapperspb.Int64(a.id), nil
 	}),
 	testservice.Unary("Pack", func(*wallet, context.Context, *amount) (*anypb.Any, error) { return packMap(), nil }),
 	testservice.Streaming[*wallet, *amount, *anypb.Any]("Watch", true, true,
@@ -119,6 +122,7 @@ func withWallets(t *testing.T, n int, d disks.Durability, test func(*testing.T, 
 			started++
 			a := &wallet{id: started}
 			s.RegisterService(&walletDesc, a)
+			replica.RegisterTimers(s, walletTimer.Handle(func(context.Context, string) error { return nil }))
 			return a
 		}, understudytest.Logger(slog.New(slog.NewTextHandler(&g.log, nil))), understudytest.Journals(d),
 			understudytest.Level(understudy.Stable), understudytest.EachReplica(func(host string) []replica.Option {

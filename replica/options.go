@@ -57,8 +57,8 @@ type Kind struct {
 // snapshots, and rolls back the writes and timers of a call that fails or panics. Calls with
 // different keys run concurrently (see [WithKey]); a writing call without a key runs alone.
 //
-// Pass the tables and their indexes, in any order. [New] fails if a declaration is nil, invalid or
-// repeated.
+// Pass the tables, their indexes and the timers' handlers, in any order. [New] fails if a
+// declaration is nil, invalid or repeated.
 func Tables(declared ...understudy.Declaration) Kind {
 	return Kind{tables: append([]understudy.Declaration{}, declared...)}
 }

@@ -58,20 +58,19 @@ type MemoryStatus struct {
 	Queues   int // send queues to clients and other replicas
 	Transfer int // data buffered while this replica joins
 	Parked   int // calls that wait for side effects, with their requests and results; and the outbox
-	Timers   int // timers set with understudy.Schedule
 }
 
 func memoryStatus(b *budget.Budget) MemoryStatus {
 	return MemoryStatus{
 		Limit: b.Limit(), Waiting: b.Waiting.Bytes(), Log: b.Log.Bytes(), Replies: b.Replies.Bytes(),
 		Streams: b.Streams.Bytes(), Queues: b.Queues.Bytes(), Transfer: b.Transfer.Bytes(),
-		Parked: b.Parked.Bytes(), Timers: b.Timers.Bytes(),
+		Parked: b.Parked.Bytes(),
 	}
 }
 
 // Used returns the total number of bytes in use.
 func (m MemoryStatus) Used() int {
-	return m.Waiting + m.Log + m.Replies + m.Streams + m.Queues + m.Transfer + m.Parked + m.Timers
+	return m.Waiting + m.Log + m.Replies + m.Streams + m.Queues + m.Transfer + m.Parked
 }
 
 // Warning is a message logged at level Warn or above. See docs/reference/log-messages.md.
@@ -201,6 +200,7 @@ type Status struct {
 	// Only the primary reports them, and it omits them from InSync.
 	Retained []string `json:",omitempty"`
 	Outbox   OutboxStatus
+	Timers   TimerStatus
 
 	Sessions int    // open client sessions
 	Ordered  uint64 // the last order number up to which the log is complete
@@ -299,7 +299,7 @@ func (r *Replica) Status() Status {
 	s := Status{
 		Group: r.config.Group, Name: r.config.Name, Role: roles[st.Role], NotReadyReason: st.NotReadyReason,
 		Primary: st.Primary, Epoch: uint64(st.Epoch), InSync: st.InSync, Retained: st.Retained,
-		Outbox: OutboxStatus(st.Outbox), ReplayLogBytes: r.replayLogBytes(),
+		Outbox: OutboxStatus(st.Outbox), Timers: TimerStatus(st.Timers), ReplayLogBytes: r.replayLogBytes(),
 		Sessions: st.Sessions, Detached: st.Detached, Lag: st.Lag, Memory: memoryStatus(st.Memory),
 		Ordered: uint64(st.Ordered), Executed: uint64(st.Executed), Stable: uint64(st.Stable),
 		Quarantine: st.Quarantine, JoinFailure: st.JoinFailure, ThrottledBy: st.ThrottledBy,

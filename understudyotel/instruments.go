@@ -82,7 +82,6 @@ var replicaMetrics = []metricDef[replica.Status]{
 			emit(int64(m.Queues), Use.String("queues"))
 			emit(int64(m.Transfer), Use.String("transfer"))
 			emit(int64(m.Parked), Use.String("parked"))
-			emit(int64(m.Timers), Use.String("timers"))
 		}},
 	{"understudy.replica.memory.limit", upDownCounter, "By", "Limit on the memory used for replication.",
 		scalar(func(s replica.Status) int64 { return int64(s.Memory.Limit) })},
@@ -92,6 +91,12 @@ var replicaMetrics = []metricDef[replica.Status]{
 		ofShard(func(s replica.ShardStatus) int64 { return int64(s.Suspended) })},
 	{"understudy.replica.slots.move_age", durationGauge, "s", "Age of the oldest unfinished move out of the group.",
 		ofShard(func(s replica.ShardStatus) int64 { return int64(s.ReleasedFor) })},
+	{"understudy.replica.timers.pending", gauge, "{timer}", "Timers and TTLs that have yet to fire, at the primary.",
+		scalar(func(s replica.Status) int64 { return int64(s.Timers.Pending) })},
+	{"understudy.replica.timers.lag", durationGauge, "s", "Time for which the oldest due timer has waited.",
+		scalar(func(s replica.Status) int64 { return int64(s.Timers.Lag) })},
+	{"understudy.replica.timers.dead", gauge, "{timer}", "Timers that have failed and await an operator.",
+		scalar(func(s replica.Status) int64 { return int64(s.Timers.Dead) })},
 	{"understudy.replica.outbox.calls", gauge, "{call}", "One-way calls of handlers that wait for other groups.",
 		scalar(func(s replica.Status) int64 { return int64(s.Outbox.Calls) })},
 	{"understudy.replica.outbox.age", durationGauge, "s", "Age of the oldest call in the outbox.",

@@ -3,6 +3,7 @@ package understudytest
 import (
 	"context"
 	"testing"
+	"time"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/tables"
@@ -13,8 +14,8 @@ import (
 // no synctest bubble. An invalid table operation fails the test when the test ends.
 //
 // All uses of the context form one transaction, which may access every key and write 16 MiB. An
-// error from a handler therefore does not roll it back. Use [New] to test rollback, method options
-// and timers.
+// error from a handler therefore does not roll it back. Use [New] to test rollback and method
+// options. Timers fire only in [FireTimers].
 func Context(t testing.TB, declared ...understudy.Declaration) context.Context {
 	t.Helper()
 	catalog, err := tables.Declare(declared...)
@@ -28,4 +29,12 @@ func Context(t testing.TB, declared ...understudy.Declaration) context.Context {
 		}
 	})
 	return turn.WithTx(t.Context(), tx)
+}
+
+// FireTimers fires the timers of a context from [Context] that are due within d from now, earliest
+// first, and deletes the rows whose TTL ends by then. It does not advance the clock, and does not
+// fire timers that these handlers set. It returns the first error of a handler, whose timer is
+// neither rolled back nor retried.
+func FireTimers(ctx context.Context, d time.Duration) error {
+	return turn.TxFromContext(ctx).FireTimers(ctx, time.Now().Add(d).UnixMicro())
 }

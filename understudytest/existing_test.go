@@ -114,10 +114,16 @@ type notesGroup struct {
 	conn *grpc.ClientConn
 }
 
+var noteTimer = understudy.NewTimer("note")
+
 func startNotes(t *testing.T, add addFunc, opts ...understudytest.Option) notesGroup {
 	c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		n := &notes{add: add, env: replica.NewEnv(s)}
 		s.RegisterService(&notesDesc, n)
+		replica.RegisterTimers(s, noteTimer.Handle(func(ctx context.Context, text string) error {
+			_, err := add(ctx, n, text)
+			return err
+		}))
 		return n
 	}, opts...)
 	return notesGroup{c, t, c.Dial("client")}
@@ -267,7 +273,7 @@ func TestLogReplayRepeatsEnvStreamsAndTimersButNoSideEffects(t *testing.T) {
 				t.Errorf("RecordWrite in an ordered handler: %v", err)
 			}
 			if text == "first" {
-				_ = understudy.Schedule(ctx, n.env.Now().Add(time.Millisecond), addNote, wrapperspb.String("timer"))
+				noteTimer.Set(ctx, "timer", n.env.Now().Add(time.Millisecond))
 			}
 			result, _ := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 				effects.Add(1)

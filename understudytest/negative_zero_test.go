@@ -41,9 +41,6 @@ var gaugeDesc = testservice.Describe("test.Gauge",
 		_, err := g.set(ctx, in)
 		return new(emptypb.Empty), err
 	}).OneWay(),
-	testservice.Unary("SetLater", func(_ *gauge, ctx context.Context, in *number) (*number, error) {
-		return in, understudy.Schedule(ctx, understudy.Now(ctx), "/test.Gauge/Set", in)
-	}),
 	testservice.Unary("SetCallee", func(g *gauge, ctx context.Context, in *number) (*number, error) {
 		out := new(number)
 		return out, g.callee.Invoke(ctx, "/test.Gauge/Set", in, out)
@@ -114,7 +111,6 @@ func TestEveryKindOfCallDeliversNegativeZero(t *testing.T) {
 		"primary-only":    {method: "SetOnPrimary"},
 		"one-way":         {method: "Post"},
 		"stream":          {method: "SetEach"},
-		"timer":           {method: "SetLater"},
 		"idempotency key": {method: "Set", key: true},
 		"nested":          {method: "SetCallee", nested: true},
 		"outbox":          {method: "PostCallee", nested: true},
@@ -141,7 +137,7 @@ func TestEveryKindOfCallDeliversNegativeZero(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
-				time.Sleep(time.Second) // for the timer and the outbox
+				time.Sleep(time.Second) // for the outbox
 				c.Start(c.AddReplica())
 				c.AwaitInSync(4)
 				if err := c.Replica(c.Primary()).Handover(ctx, "replica3"); err != nil {

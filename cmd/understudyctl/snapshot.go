@@ -201,7 +201,6 @@ type snapshotInfo struct {
 	Protocol    uint32
 	SavedAt     time.Time
 	LastEntry   uint64
-	Timers      int
 	ParkedTurns int  // calls that were waiting for a side effect
 	IsShard     bool `json:",omitempty"`
 	Bytes       int64
@@ -222,9 +221,9 @@ func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
 	return &snapshotInfo{
 		Group: h.GetGroup(), ID: fmt.Sprintf("%x", h.GetGroupId()), Versions: h.GetVersions(),
 		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(),
-		LastEntry: a.CheckpointHeader.GetExecuted(),
-		Timers:    len(a.CheckpointHeader.GetTimers()), ParkedTurns: len(a.CheckpointHeader.GetParkedTurns()),
-		IsShard: a.CheckpointHeader.GetShard() != nil, Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),
+		LastEntry:   a.CheckpointHeader.GetExecuted(),
+		ParkedTurns: len(a.CheckpointHeader.GetParkedTurns()),
+		IsShard:     a.CheckpointHeader.GetShard() != nil, Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),
 	}, nil
 }
 
@@ -234,7 +233,6 @@ func (s *snapshotInfo) table(b *strings.Builder) {
 		{"versions", cmp.Or(s.Versions, "-")},
 		{"saved at", s.SavedAt.Format(time.RFC3339)},
 		{"last entry", fmt.Sprint(s.LastEntry)},
-		{"timers", fmt.Sprint(s.Timers)},
 		{"parked turns", fmt.Sprint(s.ParkedTurns)},
 		{"bytes", fmt.Sprint(s.Bytes)},
 		{"checksum", s.Checksum},

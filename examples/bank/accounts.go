@@ -32,9 +32,14 @@ var (
 // accountKeys lets calls for different accounts run concurrently.
 var accountKeys = []replica.Option{
 	replica.WithKey(bankpb.Accounts_Transfer_FullMethodName, "from", "to"),
-	replica.WithKey(bankpb.Accounts_Order_FullMethodName, "transfer.memo"),
-	replica.WithKey(bankpb.Accounts_Pay_FullMethodName, "memo", "from", "to"),
+	replica.WithKey(bankpb.Accounts_Order_FullMethodName, "transfer.memo", "transfer.from", "transfer.to"),
 	replica.WithKey(bankpb.Accounts_Statement_FullMethodName, "account"),
+}
+
+// register adds the service and its timer to a replica.
+func (a *accounts) register(s grpc.ServiceRegistrar) {
+	bankpb.RegisterAccountsServer(s, a)
+	replica.RegisterTimers(s, paymentDue.Handle(a.pay))
 }
 
 var owners = []string{"ada", "ben", "cleo", "dan", "eve", "finn", "gail", "hugo"}

@@ -81,7 +81,7 @@ func newBank(t *testing.T) *bank {
 		}
 		t.Cleanup(func() { _ = notifier.Close() })
 		a := newAccounts(b.ledger.Dial(host), notifier)
-		bankpb.RegisterAccountsServer(s, a)
+		a.register(s)
 		return nil
 	}, understudytest.Tables(accountTable, orderTable), understudytest.ReplicaOptions(accountKeys...))
 	b.client = bankpb.NewAccountsClient(b.accounts.Dial("client"))

@@ -13,7 +13,10 @@ import (
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
 )
 
-// Order stores a standing order and schedules a call to Pay for its first payment.
+// paymentDue fires for the memo of an order, and holds the keys of the call that created it.
+var paymentDue = understudy.NewTimer("payment-due")
+
+// Order stores a standing order and sets the timer for its first payment.
 func (a *accounts) Order(ctx context.Context, o *bankpb.StandingOrder) (*emptypb.Empty, error) {
 	memo := o.GetTransfer().GetMemo()
 	if _, exists := orderTable.Get(ctx, memo); exists {
@@ -25,33 +28,28 @@ func (a *accounts) Order(ctx context.Context, o *bankpb.StandingOrder) (*emptypb
 	if err := checkTransfer(nextPayment(o)); err != nil {
 		return nil, err
 	}
-	return &emptypb.Empty{}, schedulePayment(ctx, o)
+	schedulePayment(ctx, o)
+	return &emptypb.Empty{}, nil
 }
 
 // schedulePayment stores an order and sets the timer for its next payment.
-func schedulePayment(ctx context.Context, o *bankpb.StandingOrder) error {
-	t := o.GetTransfer()
-	orderTable.Put(ctx, t.GetMemo(), o)
-	due := understudy.Now(ctx).Add(o.GetEvery().AsDuration())
-	return understudy.Schedule(ctx, due, bankpb.Accounts_Pay_FullMethodName,
-		&bankpb.PayRequest{Memo: t.GetMemo(), From: t.GetFrom(), To: t.GetTo()})
+func schedulePayment(ctx context.Context, o *bankpb.StandingOrder) {
+	memo := o.GetTransfer().GetMemo()
+	orderTable.Put(ctx, memo, o)
+	paymentDue.Set(ctx, memo, understudy.Now(ctx).Add(o.GetEvery().AsDuration()))
 }
 
-// Pay makes the next transfer of an order.
-func (a *accounts) Pay(ctx context.Context, r *bankpb.PayRequest) (*emptypb.Empty, error) {
-	o, found := orderTable.Get(ctx, r.GetMemo())
-	if !found {
-		return nil, status.Errorf(codes.NotFound, "order %q not found", r.GetMemo())
-	}
+// pay makes the next transfer of an order.
+func (a *accounts) pay(ctx context.Context, memo string) error {
+	o, _ := orderTable.Get(ctx, memo)
 	t := nextPayment(o)
 	if o.Times--; o.Times == 0 {
-		orderTable.Delete(ctx, r.GetMemo())
-	} else if err := schedulePayment(ctx, o); err != nil {
-		return nil, err
+		orderTable.Delete(ctx, memo)
+	} else {
+		schedulePayment(ctx, o)
 	}
-	// Skip a payment that lacks funds. Returning the error would roll back the next timer too.
-	_, _ = a.Transfer(ctx, t)
-	return &emptypb.Empty{}, nil
+	_, _ = a.Transfer(ctx, t) // skip a payment that lacks funds; an error would retry it
+	return nil
 }
 
 func nextPayment(o *bankpb.StandingOrder) *bankpb.TransferRequest {

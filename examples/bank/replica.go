@@ -35,7 +35,7 @@ func accountsMain(cfg accountsConfig, in io.Reader, out, errOut io.Writer) int {
 	defer notifier.Close()
 	a := newAccounts(ledger, notifier)
 	return serve(cfg.replicaConfig, in, out, errOut, replica.Tables(accountTable, orderTable), dumpAccounts,
-		func(s grpc.ServiceRegistrar) { bankpb.RegisterAccountsServer(s, a) }, accountKeys...)
+		a.register, accountKeys...)
 }
 
 // ledgerMain runs the ledger subcommand: one replica of the ledger service.

@@ -52,7 +52,6 @@ type Budget struct {
 	Streams  Account // stream messages that handlers have not received or clients have not acknowledged
 	Queues   Account // send queues to clients and peers
 	Transfer Account // data that a joining replica buffers until it has restored the state
-	Timers   Account // pending timers
 }
 
 // New returns a budget of limit bytes.
@@ -76,17 +75,12 @@ func (b *Budget) ClientBytes() int { return b.Replies.Bytes() + b.Streams.Bytes(
 
 // Used returns the total of all accounts.
 func (b *Budget) Used() int {
-	return b.Waiting.Bytes() + b.Log.Bytes() + b.Parked.Bytes() + b.Transfer.Bytes() + b.Timers.Bytes() +
-		b.ClientBytes()
+	return b.Waiting.Bytes() + b.Log.Bytes() + b.Parked.Bytes() + b.Transfer.Bytes() + b.ClientBytes()
 }
-
-// timerBytes returns how much of the pending timers' memory counts against the limit: at most half
-// of it. A primary with more memory may have accepted more timers, and they cannot be dropped.
-func (b *Budget) timerBytes() int { return min(b.Timers.Bytes(), b.limit/2) }
 
 // LogLimit returns how many bytes the log may use now: at least an eighth of the limit.
 func (b *Budget) LogLimit() int {
-	return max(b.limit/8, b.limit/8*5-b.ClientBytes()-b.Transfer.Bytes()-b.timerBytes())
+	return max(b.limit/8, b.limit/8*5-b.ClientBytes()-b.Transfer.Bytes())
 }
 
 // FitsRequest reports whether a session with pending bytes of waiting requests may add size more.
@@ -106,7 +100,7 @@ func (b *Budget) ReplyQuota() int {
 }
 
 // available returns the free bytes, excluding the eighth reserved for sessions' minimum quotas.
-func (b *Budget) available() int { return b.limit/8*7 - b.Used() + b.Timers.Bytes() - b.timerBytes() }
+func (b *Budget) available() int { return b.limit/8*7 - b.Used() }
 
 // quota returns min(ceiling, available/2), but at least the session's part of the reserve. Half of
 // the reserve is for requests and half for replies.

@@ -62,21 +62,6 @@ func TestUnreadOutputDoesNotBlockRequests(t *testing.T) {
 	}
 }
 
-func TestTimersCountForAtMostHalfOfLimit(t *testing.T) {
-	t.Parallel()
-	b := New(testLimit)
-	b.Timers.Add(testLimit / 4)
-	if b.Used() != testLimit/4 || b.LogLimit() != testLimit/8*3 || b.FitsRequest(0, testLimit/8*5+1) ||
-		!b.FitsRequest(0, testLimit/8*5) {
-		t.Errorf("timers use a quarter of the limit: wrong quotas; LogLimit = %d", b.LogLimit())
-	}
-	b.Timers.Add(10 * testLimit)
-	if b.LogLimit() != testLimit/8 || !b.FitsRequest(0, testLimit/8*3) || b.FitsRequest(0, testLimit/2) ||
-		b.ReplyQuota() < testLimit/16 {
-		t.Errorf("timers exceed the limit: wrong quotas; LogLimit = %d, ReplyQuota = %d", b.LogLimit(), b.ReplyQuota())
-	}
-}
-
 func TestSubAccountChargesParent(t *testing.T) {
 	t.Parallel()
 	b := Unbounded()

@@ -1,6 +1,7 @@
 package tables
 
 import (
+	"cmp"
 	"fmt"
 	"reflect"
 	"strings"
@@ -22,10 +23,10 @@ type DeclareFunc func(*Catalog) error
 
 func (f DeclareFunc) declare(c *Catalog) error { return f(c) }
 
-// A Catalog holds what one release of a service declares. It is constant once Declare has returned.
-// The zero value is empty.
+// A Catalog holds what one release of a service declares. It is constant once the replica serves.
 type Catalog struct {
 	Tables map[string]protoreflect.MessageType // the type of the values, by table name
+	Timers map[string]TimerFunc
 
 	declaredIndexes []*Index
 	indexes         map[string][]*index // by table name
@@ -33,19 +34,21 @@ type Catalog struct {
 
 // Declare returns the catalog of the given declarations, whose order does not matter.
 func Declare[D Declaration](declared ...D) (*Catalog, error) {
-	c := &Catalog{Tables: map[string]protoreflect.MessageType{}}
+	c := NewCatalog()
+	return c, cmp.Or(DeclareIn(c, declared...), c.resolveIndexes())
+}
+
+// DeclareIn adds declarations to c. It does not resolve indexes.
+func DeclareIn[D Declaration](c *Catalog, declared ...D) error {
 	for i, d := range declared {
 		if v := reflect.ValueOf(d); !v.IsValid() || v.IsZero() || reflect.Indirect(v).IsZero() {
-			return nil, fmt.Errorf("declaration %d is nil or a zero value", i)
+			return fmt.Errorf("declaration %d is nil or a zero value", i)
 		}
 		if err := d.declare(c); err != nil {
-			return nil, err
+			return err
 		}
 	}
-	if err := c.resolveIndexes(); err != nil {
-		return nil, err
-	}
-	return c, nil
+	return nil
 }
 
 // AddTable declares a table. Its name may be reserved.

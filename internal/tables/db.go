@@ -38,6 +38,7 @@ type DB struct {
 
 	mu    sync.Mutex
 	live  *view
+	feeds []*Feed
 	owned atomic.Pointer[slot.Share] // changed under mu, so that a view has the rows of its slots
 }
 
@@ -97,7 +98,9 @@ func (s *DB) write(r record) {
 	if s.live.readers > 0 {
 		s.live = &view{rows: s.live.rows.Copy(), entries: s.live.entries.Copy()}
 	}
-	s.catalog.reindex(r, r.applyTo(s.live.rows), func(entry record) { entry.applyTo(s.live.entries) })
+	old := r.applyTo(s.live.rows)
+	s.catalog.reindex(r, old, func(entry record) { entry.applyTo(s.live.entries) })
+	s.publish(r, old)
 }
 
 // Apply commits w atomically. If w is malformed, it returns an error and changes nothing. It does

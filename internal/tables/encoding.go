@@ -87,7 +87,7 @@ func cutRecord(b []byte) (r record, rest []byte, err error) {
 		return r, nil, cmp.Or(err, io.ErrUnexpectedEOF)
 	}
 	table, key := string(b[headerSize:l.key]), string(b[l.key:l.value])
-	if err := cmp.Or(CheckTable(table), CheckKey(key)); err != nil {
+	if err := checkStored(table, key); err != nil {
 		return r, nil, err
 	}
 	r.id = newRowID(table, key)
@@ -127,11 +127,17 @@ func (s *DB) Restore(r io.Reader) error {
 	if err != nil {
 		return fmt.Errorf("decode tables: %w", err)
 	}
-	restored := &view{rows: rows, entries: s.catalog.buildEntries(rows)}
+	s.Replace(&DB{live: &view{rows: rows, entries: s.catalog.buildEntries(rows)}})
+	return nil
+}
+
+// Replace replaces the rows with those of other, which must not be used afterwards.
+func (s *DB) Replace(other *DB) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.live = restored
-	return nil
+	s.publishAll(ownedBy(s.Owned()), noRow)
+	s.live = other.live
+	s.publishAll(noRow, ownedBy(s.Owned()))
 }
 
 // decoder reads a checkpoint.

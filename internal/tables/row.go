@@ -1,6 +1,7 @@
 package tables
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -20,11 +21,20 @@ const MaxSegments = 64
 
 // CheckTable returns an error if name is not a valid table name.
 func CheckTable(name string) error {
-	if name == "" || len(name) > MaxTable || strings.IndexByte(name, 0) >= 0 {
+	if name == "" || len(name) > MaxTable && !IsReserved(name) || len(name) > maxReservedTable ||
+		strings.IndexByte(name, 0) >= 0 {
 		// The copy lets callers keep name on the stack.
 		return fmt.Errorf("table name %q must have 1 to %d bytes, none of them zero", strings.Clone(name), MaxTable)
 	}
 	return nil
+}
+
+// checkStored returns an error unless a stored row may have the table and the key.
+func checkStored(table, key string) error {
+	if IsReserved(table) && key != "" && len(key) <= maxReservedKey {
+		return CheckTable(table)
+	}
+	return cmp.Or(CheckTable(table), CheckKey(key))
 }
 
 // rowID is a table name, a zero byte, the key's two-byte slot and the key. Rows sort by ID, so each

@@ -13,6 +13,7 @@ import (
 func (s *DB) SetOwned(owned *slot.Share) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.publishAll(ownedBy(s.Owned()), ownedBy(owned))
 	s.owned.Store(owned)
 }
 
@@ -24,6 +25,9 @@ func (s *DB) Owned() *slot.Share { return s.owned.Load() }
 func rowsIn(rows *tree, slots *slot.Set) iter.Seq2[rowID, []byte] {
 	return func(yield func(rowID, []byte) bool) {
 		for table := range tablesOf(rows) {
+			if IsGroupTable(table) {
+				continue
+			}
 			for id := range slots.All() {
 				first, more := firstRowID(table, id), true
 				rows.Ascend(first, func(row rowID, value []byte) bool {
@@ -86,8 +90,9 @@ func (s *DB) DeleteSlots(slots *slot.Set) {
 func (s *DB) Sizes() []uint64 {
 	sizes := make([]uint64, slot.Count)
 	for id, value := range s.pinRows().Scan {
-		_, key := id.split()
-		sizes[id.slot()] += uint64(len(key) + len(value))
+		if table, key := id.split(); !IsGroupTable(table) {
+			sizes[id.slot()] += uint64(len(key) + len(value))
+		}
 	}
 	return sizes
 }
@@ -107,7 +112,7 @@ func Filter(w Writes, slots *slot.Set) (Writes, error) {
 		if err != nil {
 			return nil, fmt.Errorf("decode table writes: %w", err)
 		}
-		if w = rest; slots.Has(r.id.slot()) {
+		if w = rest; slots.Has(r.id.slot()) && !IsGroupTable(string(r.id)) {
 			kept = r.appendTo(kept)
 		}
 	}

@@ -190,17 +190,11 @@ func (tx *Tx) Put(table, key string, m proto.Message) {
 func (tx *Tx) Delete(table, key string) { tx.write(table, key, nil) }
 
 func (tx *Tx) write(table, key string, value []byte) {
-	switch err := tx.checkRow(table, key); {
-	case tx.readOnly:
-		tx.Fail(status.Errorf(codes.FailedPrecondition, "understudy: table %q: write in a read-only method", table))
-	case err != nil:
+	if err := tx.checkRow(table, key); err != nil && !tx.readOnly {
 		tx.Fail(err)
-	case len(value) > MaxValue:
-		tx.Fail(status.Errorf(codes.InvalidArgument,
-			"understudy: table %q: value is too large: %d bytes, the maximum is %d", table, len(value), MaxValue))
-	default:
-		tx.buffer(record{newRowID(table, key), value})
+		return
 	}
+	tx.PutRow(Row{table, key, value})
 }
 
 func (tx *Tx) buffer(r record) {

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -23,8 +24,9 @@ type Effects interface {
 	// InCoroutine reports whether such a coroutine is running.
 	Spawn(t *Turn, f func()) (wait func())
 	InCoroutine() bool
-	// Schedule sets a timer that calls method at a time given in Unix microseconds.
-	Schedule(t *Turn, at int64, method string, message []byte) error
+	// Transact lets a handler of a service without tables write the library's rows. If f fails the
+	// transaction, the call fails.
+	Transact(f func(*tables.Tx))
 }
 
 // Effect describes a side effect or a nested call to another service.

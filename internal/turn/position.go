@@ -91,3 +91,12 @@ func (p *Position) Rand() *rand.Rand {
 	}
 	return p.rand
 }
+
+// ID returns a number that identifies the turn among those of all groups.
+func (p *Position) ID() uint64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	b := binary.BigEndian.AppendUint64(append(make([]byte, 0, 64), p.secret...), uint64(p.order.First))
+	sum := sha256.Sum256(binary.BigEndian.AppendUint64(b, uint64(p.order.OrderNum)))
+	return binary.BigEndian.Uint64(sum[:])
+}

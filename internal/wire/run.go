@@ -153,7 +153,7 @@ func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 const (
 	flagKind    = 3
 	kindControl = 3 // a sub-kind from 1 to lastControl follows
-	lastControl = byte(orderstate.Timer-orderstate.Abort) + 1
+	lastControl = byte(orderstate.EffectResult-orderstate.Abort) + 1
 	flagKnown   = 1 << 2
 	flagNext    = 1 << 3
 	flagFirst   = 1 << 4

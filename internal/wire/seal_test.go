@@ -53,7 +53,7 @@ func TestSealRoundTrip(t *testing.T) {
 	open := func(s orderstate.Session) orderstate.OrderInfo {
 		return orderstate.OrderInfo{Kind: orderstate.Open, Session: s, First: 7, Time: 5, Digest: 1}
 	}
-	most := orderstate.OrderInfo{Kind: orderstate.Timer, Session: math.MaxUint64, SeqNum: math.MaxUint64,
+	most := orderstate.OrderInfo{Kind: orderstate.EffectResult, Session: math.MaxUint64, SeqNum: math.MaxUint64,
 		First: math.MaxUint64, Time: math.MaxInt64, TimeoutMs: math.MaxUint32, Digest: digestMax}
 	least := orderstate.OrderInfo{Time: math.MinInt64}
 	for name, r := range map[string]orderstate.Run{
@@ -74,7 +74,7 @@ func TestSealRoundTrip(t *testing.T) {
 			orderstate.OrderInfo{Kind: orderstate.Abort, Session: 3, SeqNum: 1, First: 7, Time: 6},
 			orderstate.OrderInfo{Kind: orderstate.Barrier, First: 7, Time: 6},
 			orderstate.OrderInfo{Kind: orderstate.EffectResult, SeqNum: 1, First: 7, Time: 6, Digest: 2},
-			orderstate.OrderInfo{Kind: orderstate.Timer, SeqNum: 2, First: 6, Time: 7}),
+			orderstate.OrderInfo{Kind: orderstate.Abort, SeqNum: 2, First: 6, Time: 7}),
 		"entries from older epochs": run(7, 3,
 			orderstate.OrderInfo{Session: 1, SeqNum: 9, First: 6, Time: 6, Digest: 2},
 			orderstate.OrderInfo{Session: 1, SeqNum: 10, First: 7, Time: 6, Digest: 2},
@@ -105,7 +105,7 @@ func TestSealRoundTrip(t *testing.T) {
 func TestPackedBytes(t *testing.T) {
 	t.Parallel()
 	r := run(7, 3)
-	for k := orderstate.Request; k <= orderstate.Timer; k++ {
+	for k := orderstate.Request; k <= orderstate.EffectResult; k++ {
 		r.Entries = append(r.Entries, orderstate.OrderInfo{Kind: k, Session: 3, SeqNum: 1 + orderstate.SeqNum(k)/2,
 			First: 7 - orderstate.Epoch(k)%2, Time: 10, Digest: 1})
 	}
@@ -114,8 +114,7 @@ func TestPackedBytes(t *testing.T) {
 		"1e" + "00" + "00" + "000000000001" + // expire
 		"07" + "01" + "00" + "02" + "06" + "00" + "000000000001" + // abort
 		"1f" + "02" + "00" + "00" + "000000000001" + // barrier
-		"07" + "03" + "00" + "03" + "06" + "00" + "000000000001" + // effect result
-		"1f" + "04" + "00" + "00" + "000000000001" // timer
+		"07" + "03" + "00" + "03" + "06" + "00" + "000000000001" // effect result
 	if got := hex.EncodeToString(pack(nil, r)); got != want {
 		t.Errorf("packed\n%s, want\n%s", got, want)
 	}
@@ -341,8 +340,9 @@ func entriesOf(data []byte) []orderstate.OrderInfo {
 		what, a, b, c := data[0], data[1], data[2], data[3]
 		data = data[4:]
 		o := orderstate.OrderInfo{
-			Kind: orderstate.Kind(what % 7), Session: orderstate.Session(a), SeqNum: orderstate.SeqNum(b),
-			First: orderstate.Epoch(c % 4), Time: last.Time + int64(c), Digest: uint64(a)<<40 | uint64(b),
+			Kind: orderstate.Kind(what % (3 + lastControl)), Session: orderstate.Session(a),
+			SeqNum: orderstate.SeqNum(b),
+			First:  orderstate.Epoch(c % 4), Time: last.Time + int64(c), Digest: uint64(a)<<40 | uint64(b),
 		}
 		if what&0x10 != 0 {
 			o.Session, o.SeqNum = last.Session, last.SeqNum+1

@@ -436,6 +436,9 @@ func (w *world) describe() string {
 // load starts a random workload on a client.
 func (n *node) load(ctx context.Context, rng *rand.Rand) error {
 	l := drawLoad(rng)
+	if n.w.tables {
+		l.Transfer = 8
+	}
 	return n.command(ctx, ledger.Command{Do: ledger.DoLoad, Load: &l})
 }
 

@@ -284,7 +284,7 @@ func TestTimersFireDuringStoreOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
-			r.RegisterService(&counterDesc, a)
+			registerAlarm(r, a)
 			return a
 		}, understudytest.Logger(verbose))
 		if _, err := add(t.Context(), c.Dial("client"), "a in 3s"); err != nil {

@@ -58,7 +58,7 @@ func TestCrashLoopIsReportedAndSkipped(t *testing.T) {
 		items              string
 	}{
 		{"after a side effect", "call", scriptRun, func(g *scriptGroup) { g.begin("once:x die") }, "a z"},
-		{"timer", "timer", scriptRun, func(g *scriptGroup) { g.run("timer:die timer:add:b") }, "a b z"},
+		{"timer", "timer", laterMethod, func(g *scriptGroup) { g.run("timer:die timer:go:add:b") }, "a b z"},
 		// The second side effect makes the first one's result durable. After the skip, the side
 		// effect in the stream's cleanup must not receive that result.
 		{"stream", "call", scriptOpen, func(g *scriptGroup) { g.openStream("once:b", "once:x once:y die") }, "a b z"},

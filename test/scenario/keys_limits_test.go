@@ -13,7 +13,6 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
-	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -54,33 +53,6 @@ func TestKeysLargeResultsWaitForLogSpace(t *testing.T) {
 		}
 		if wg.Wait(); peak < limit/2 || peak > limit*3/4 {
 			t.Errorf("the log reached %d bytes, want about five eighths of %d", peak, limit)
-		}
-	})
-}
-
-// A timer that has no valid key after an upgrade is kept for a release that can fire it.
-func TestKeysTimerSurvivesAChangedKeyOption(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		g, field := &rowGroup{t: t}, "oneofs"
-		g.Cluster = newReflected(t, 1, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			r.RegisterService(&rowsDesc, &rowService{group: g})
-			return nil
-		}, understudytest.Tables(rowTable), understudytest.Logger(verbose), understudytest.Journals(disks.Sync),
-			understudytest.EachReplica(func(string) []replica.Option {
-				return []replica.Option{replica.WithKey(rowsRun, field)}
-			}))
-		g.conn = g.Dial("client")
-		g.want(rowsRun, "a", "timer:timer:timer:add:1", "")
-		for _, step := range [][2]string{{"source_context.file_name", ""}, {"oneofs", "1"}} {
-			_ = g.conn.Close()
-			wantOutcome(t, g.Replica(0).Stop(t.Context()), "")
-			wantOutcome(t, g.AwaitExit(0), "")
-			field = step[0]
-			g.Start(0)
-			time.Sleep(3 * time.Second)
-			g.conn = g.Dial("client")
-			g.want(rowsAll, "a", "", step[1])
 		}
 	})
 }

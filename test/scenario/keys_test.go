@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net/url"
+	"path"
 	"runtime"
 	"strconv"
 	"strings"
@@ -114,11 +116,10 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 	case "go":
 		understudy.Go(ctx, func(ctx context.Context) { _ = s.execute(ctx, arg, keys) })
 	case "timer":
-		return understudy.Schedule(ctx, understudy.Now(ctx).Add(100*time.Millisecond), rowsRun,
-			&rowScript{Name: strings.ReplaceAll(arg, ",", " "), Oneofs: keys})
+		setScriptTimer(ctx, 100*time.Millisecond, strings.ReplaceAll(arg, ",", " "), keys)
 	case "timerin":
 		d, _ := time.ParseDuration(arg)
-		return understudy.Schedule(ctx, understudy.Now(ctx).Add(d), rowsRun, &rowScript{Name: "add:t", Oneofs: keys})
+		setScriptTimer(ctx, d, "add:t", keys)
 	case "timerfor": // a timer with another key
 		return s.execute(ctx, "timer:add:t", []string{arg})
 	case "scan": // appends to every row
@@ -138,6 +139,19 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 	return nil
 }
 
+// setScriptTimer runs a script after d. The timer's key holds the script and its keys.
+func setScriptTimer(ctx context.Context, d time.Duration, ops string, keys []string) {
+	now := understudy.Now(ctx)
+	query := url.Values{"a": {ops}, "key": keys, "time": {now.Format(time.RFC3339Nano)}}
+	later.Set(ctx, keys[0]+"/"+query.Encode(), now.Add(d))
+}
+
+func (s *rowService) fire(ctx context.Context, key string) error {
+	query, _ := url.ParseQuery(path.Base(key))
+	_, err := s.run(ctx, &rowScript{Name: query.Get("a"), Oneofs: query["key"]})
+	return err
+}
+
 type rowGroup struct {
 	*understudytest.Cluster
 	t        testing.TB
@@ -154,6 +168,7 @@ func newRowGroup(t testing.TB, n int, opts ...understudytest.Option) *rowGroup {
 	g.Cluster = newReflected(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 		r.RegisterService(&rowsDesc, &rowService{g, starts})
 		r.RegisterService(&rowStreamsDesc, &rowStreams{rowService: rowService{g, starts}})
+		replica.RegisterTimers(r, later.Handle((&rowService{g, starts}).fire))
 		starts++
 		return nil
 	}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),

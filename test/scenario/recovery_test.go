@@ -76,7 +76,7 @@ func (s *scriptService) run(ctx context.Context, in *script) (out *script, err e
 		case "go":
 			understudy.Go(ctx, func(ctx context.Context) { _, _ = s.run(ctx, nested) })
 		case "timer":
-			err = understudy.Schedule(ctx, understudy.Now(ctx).Add(2*time.Second), scriptRun, nested)
+			later.Set(ctx, nested.GetValue(), understudy.Now(ctx).Add(2*time.Second))
 		case "call":
 			err = s.callee.Invoke(ctx, scriptRun, nested, out)
 		case "read":
@@ -145,6 +145,10 @@ func newScriptGroup(t *testing.T, callee *scriptGroup, d disks.Durability, opts 
 			s.callee = callee.dial()
 		}
 		r.RegisterService(&scriptDesc, s)
+		replica.RegisterTimers(r, later.Handle(func(ctx context.Context, steps string) error {
+			_, err := s.run(ctx, wrapperspb.String(steps))
+			return err
+		}))
 		return s
 	}, understudytest.EachReplica(func(host string) []replica.Option {
 		starting = int(host[len(host)-1] - '0')

@@ -87,12 +87,14 @@ func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapp
 
 const timerDelay = 5 * time.Second
 
+var listLater = understudy.NewTimer("list")
+
 // list returns the guests. The request "schedule" also sets two timers, and "unsorted" simulates
 // map iteration order by reversing the list if deployment.reversed is set.
 func (g *guestList) list(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
 	if now := understudy.Now(ctx); in.GetValue() == "schedule" {
-		_ = understudy.Schedule(ctx, now.Add(timerDelay), "/guests.Add/Do", wrapperspb.String("Late"))
-		_ = understudy.Schedule(ctx, now.Add(2*timerDelay), "/guests.List/Do", wrapperspb.String(""))
+		later.Set(ctx, "Late", now.Add(timerDelay))
+		listLater.Set(ctx, "", now.Add(2*timerDelay))
 	}
 	guests := slices.Clone(g.guests)
 	if in.GetValue() == "unsorted" && g.d.reversed.Load() {
@@ -123,7 +125,12 @@ func newDeployment(t *testing.T, n int, durability disks.Durability, opts ...rep
 		g := &guestList{release: d.next, d: d}
 		if s.RegisterService(&guestListDesc, g); g.defect != "drops" {
 			s.RegisterService(&guestAddDesc, g)
+			replica.RegisterTimers(s, later.Handle(func(ctx context.Context, name string) error {
+				_, err := g.add(ctx, wrapperspb.String(name))
+				return err
+			}))
 		}
+		replica.RegisterTimers(s, listLater.Handle(func(context.Context, string) error { return nil }))
 		return g
 	}, understudytest.Level(understudy.Stable), understudytest.Journals(durability), understudytest.Logger(verbose),
 		understudytest.EachReplica(func(string) []replica.Option {

@@ -43,7 +43,8 @@ var scanDesc = testservice.Describe("test.Scan",
 		return new(emptypb.Empty), err
 	}).OneWay(),
 	testservice.Unary("Later", func(_ *scanner, ctx context.Context, in *script) (*script, error) {
-		return in, understudy.Schedule(ctx, understudy.Now(ctx).Add(time.Minute), scanService+"Write", in)
+		later.Set(ctx, "", understudy.Now(ctx).Add(time.Minute))
+		return in, nil
 	}),
 	testservice.Streaming[*scanner, *script, *script]("Stream", false, true,
 		func(s *scanner, stream grpc.ServerStream) error {
@@ -98,7 +99,12 @@ func withScans(t *testing.T, test func(t *testing.T, g scanGroup)) {
 		}
 		start := func(dial func() *grpc.ClientConn, name string) *understudytest.Cluster {
 			return newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-				r.RegisterService(&scanDesc, &scanner{dial()})
+				s := &scanner{dial()}
+				r.RegisterService(&scanDesc, s)
+				replica.RegisterTimers(r, later.Handle(func(ctx context.Context, _ string) error {
+					_, err := s.write(ctx, new(script))
+					return err
+				}))
 				return nil
 			}, understudytest.Name(name), understudytest.Tables(rowTable), understudytest.Logger(verbose), withDisks,
 				understudytest.ServerOptions(grpc.ChainStreamInterceptor(addValue)),

@@ -17,6 +17,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -236,7 +237,6 @@ func TestSlotsRequireOneRoot(t *testing.T) {
 	withShards(t, func(t *testing.T, a, _ shard) {
 		for _, c := range [][3]string{
 			{rowsRun, "x,y", "add:1"}, {rowsPrimary, "x,y", "add:1"}, {rowsGet, "x,y", ""},
-			{rowsRun, "x", "add:1 timerfor:y"}, {rowsPrimary, "x", "add:1 timerfor:y"}, {rowsAll, "x,y", "timer:add:1"},
 		} {
 			_, err := a.call(time.Second, c[0], c[1], c[2])
 			if status.Code(err) != codes.InvalidArgument || !strings.Contains(err.Error(), "different shards") {
@@ -336,7 +336,7 @@ func TestSlotsTimersFireOnceAtTheOwner(t *testing.T) {
 		time.Sleep(time.Second)
 		a.want(rowsGet, "k", "", "123")
 		for _, s := range []shard{a, b} {
-			if s.wantEqualReplicas(); s.Replica(0).Status().Memory.Timers != 0 {
+			if s.wantEqualReplicas(); s.Replica(0).Status().Timers != (replica.TimerStatus{}) {
 				t.Errorf("%s has kept timers", s.name)
 			}
 		}
@@ -414,8 +414,8 @@ func (s shard) fill() {
 func TestSlotsInstallIsAllOrNothing(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
 		a.fill()
-		a.want(rowsRun, "k", "timer:add:1", "")
 		size := a.get().GetSizes()[slot.Of("k")]
+		a.want(rowsRun, "k", "timer:add:1", "")
 		mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
 		chunks := a.export(slotsOf("k", 2))
 		last := len(chunks) - 1
@@ -461,13 +461,13 @@ func TestSlotsFirstShardKeepsItsData(t *testing.T) {
 		wantStatus(t, first.adopt(allSlots(1)), codes.FailedPrecondition) // the timer could not move
 		time.Sleep(time.Second)
 		first.wantOnce("id", "k", "add:2", "12")
-		parked := first.start(rowsRun, "x,k", "hold add:3 timerfor:k", "13123")
+		parked := first.start(rowsRun, "x,k", "hold add:3", "13123")
 		time.AfterFunc(time.Second, g.release)
 		mustSucceed(t, first.adopt(allSlots(1)))
 		parked()
 		first.moveTo(b, slotsOf("k", 2))
 		first.wantEqualReplicas()
 		b.wantOnce("id", "k", "add:2", "12")
-		b.want(rowsGet, "k", "", "123t")
+		b.want(rowsGet, "k", "", "123")
 	})
 }

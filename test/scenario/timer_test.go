@@ -9,15 +9,28 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
+
+// later is the timer of most services in this package. Its key says what to do.
+var later = understudy.NewTimer("later")
+
+const laterMethod = "understudy.timer.later"
+
+// registerAlarm registers a counter, to which a timer adds its key.
+func registerAlarm(r grpc.ServiceRegistrar, a interface {
+	add(context.Context, string) (int64, error)
+}) {
+	r.RegisterService(&counterDesc, a)
+	replica.RegisterTimers(r, later.Handle(func(ctx context.Context, name string) error {
+		_, err := a.add(ctx, name)
+		return err
+	}))
+}
 
 // alarm is a ledger in which a name such as "a in 1s" schedules another call after that delay.
 type alarm struct{ *ledger }
@@ -28,11 +41,7 @@ func (a *alarm) add(ctx context.Context, name string) (int64, error) {
 		if err != nil {
 			return 0, err
 		}
-		err = understudy.Schedule(ctx, understudy.Now(ctx).Add(d), "/test.Counter/Add",
-			wrapperspb.String(what+" after "+after))
-		if err != nil {
-			return 0, err
-		}
+		later.Set(ctx, what+" after "+after, understudy.Now(ctx).Add(d))
 	}
 	return a.ledger.add(ctx, name)
 }
@@ -42,7 +51,7 @@ func TestTimersFireOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
-			r.RegisterService(&counterDesc, a)
+			registerAlarm(r, a)
 			return a
 		}, understudytest.Level(understudy.Stable), understudytest.Journals(disks.Sync), understudytest.Logger(verbose))
 		conn := c.Dial("client")
@@ -103,7 +112,7 @@ func TestJoinerFiresSameTimersAsPeers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
-			r.RegisterService(&counterDesc, a)
+			registerAlarm(r, a)
 			return a
 		}, understudytest.Logger(verbose))
 		conn := c.Dial("client")
@@ -156,7 +165,7 @@ func TestHandoverWaitsForTimerHandler(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &effectAlarm{&alarm{&ledger{}}}
-			r.RegisterService(&counterDesc, a)
+			registerAlarm(r, a)
 			return a
 		}, understudytest.Logger(verbose))
 		if _, err := add(t.Context(), c.Dial("client"), "a in 1s"); err != nil {
@@ -182,7 +191,7 @@ func TestTimersWaitForReplicas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
-			r.RegisterService(&counterDesc, a)
+			registerAlarm(r, a)
 			return a
 		}, understudytest.Logger(verbose), understudytest.ReplicaOptions(replica.WithMinInSync(2)))
 		if _, err := add(t.Context(), c.Dial("client"), "a in 5s"); err != nil {
@@ -201,32 +210,4 @@ func TestTimersWaitForReplicas(t *testing.T) {
 			t.Errorf("got %d executed calls after the backup rejoined, want 2", n)
 		}
 	})
-}
-
-// Schedule rejects read-only and unknown methods, and calls from outside a handler.
-func TestScheduleRejectsInvalidCalls(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			s := &methodScheduler{&ledger{}}
-			r.RegisterService(&counterDesc, s)
-			return s
-		}, understudytest.Logger(verbose))
-		conn := c.Dial("client")
-		for _, method := range []string{"/test.Counter/Get", "/test.Counter/None", ""} {
-			if _, err := add(t.Context(), conn, method); status.Code(err) != codes.InvalidArgument {
-				t.Errorf("Schedule(%q) returned %v, want InvalidArgument", method, err)
-			}
-		}
-		err := understudy.Schedule(t.Context(), time.Now(), "/test.Counter/Add", nil)
-		if status.Code(err) != codes.FailedPrecondition {
-			t.Errorf("Schedule outside a handler returned %v, want FailedPrecondition", err)
-		}
-	})
-}
-
-// methodScheduler schedules the method that the request names.
-type methodScheduler struct{ *ledger }
-
-func (s *methodScheduler) add(ctx context.Context, name string) (int64, error) {
-	return 0, understudy.Schedule(ctx, understudy.Now(ctx), name, wrapperspb.String(""))
 }

@@ -24,9 +24,8 @@ type Variant struct {
 	Method   string        `json:",omitempty"` // empty for the keyless methods
 	Nested   string        `json:",omitempty"` // the Method of a move's call to the second group
 	Effects  int           `json:",omitempty"` // number of consecutive side effects
-	Timer    time.Duration `json:",omitempty"` // delay of a timer for another key
+	Timer    time.Duration `json:",omitempty"` // delay of a timer for the same cell
 	Rollback bool          `json:",omitempty"` // the handler fails after its writes
-	OneKey   bool          `json:",omitempty"` // the timer has the same key, as a sharded service requires
 }
 
 // Values of Variant.Method.
@@ -156,7 +155,7 @@ func keyOf(cell int) string { return strconv.Itoa(cell) }
 
 // timer returns the request that r's timer executes.
 func (r Request) timer() Request {
-	return Request{ID: "timer of " + r.ID, Op: "read", Cell: (r.Cell + boolToInt(!r.OneKey)) % len(Cells{}),
+	return Request{ID: "timer of " + r.ID, Op: "read", Cell: r.Cell,
 		Variant: Variant{Method: keyedDo, Effects: r.Effects}}
 }
 
@@ -164,7 +163,8 @@ func (r Request) timer() Request {
 func (r *run) awaitBackground() {
 	for until := r.elapsed() + recoveryTimeout; r.elapsed() < until; time.Sleep(20 * time.Millisecond) {
 		if !slices.ContainsFunc(r.groups, func(g *run) bool {
-			return g.cluster.Replica(g.cluster.Primary()).Status().Outbox.Calls > 0
+			s := g.cluster.Replica(g.cluster.Primary()).Status()
+			return s.Outbox.Calls+s.Timers.Pending > 0
 		}) {
 			break
 		}

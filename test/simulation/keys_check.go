@@ -9,6 +9,7 @@ import (
 const (
 	callRolledBack = "a call was rolled back"
 	timerFired     = "a keyed timer fired"
+	timerRetried   = "a timer was retried"
 	ranOnPrimary   = "a primary-only handler committed"
 	readOutOfOrder = "a read saw a turn commit before an earlier one"
 	outboxArrived  = "a call from the outbox was executed"
@@ -49,6 +50,9 @@ func (v *verifier) checkTables() {
 		if last := v.state[len(v.order)]; s.Cells != last {
 			v.failf("serial replay: replica %d has cells %v, want %v", i, s.Cells, last)
 		}
+		if s.leftovers > 0 {
+			v.failf("timers: replica %d has %d rows that a timer or a TTL should have deleted", i, s.leftovers)
+		}
 		for cell := range want {
 			if !slices.Equal(s.byCell[cell], want[cell]) {
 				v.failf("serial replay: on replica %d, the ledger of cell %d differs from the log order", i, cell)
@@ -71,7 +75,8 @@ func (v *verifier) checkVariant(e Entry) {
 		return
 	}
 	v.rec.Coverage.add(timerFired, 1)
-	if at := v.index[r.timer().ID]; at == 0 || v.order[at-1].Now < e.Now+r.Timer.Microseconds() {
+	v.rec.Coverage.add(timerRetried, boolToInt(r.timerSucceedsAfter() > r.Timer))
+	if at := v.index[r.timer().ID]; at == 0 || v.order[at-1].Now < e.Now+r.timerSucceedsAfter().Microseconds() {
 		v.failf("timers: the timer of %+v fired early or never (entry %d)", e, at)
 	}
 }

@@ -35,7 +35,7 @@ var (
 )
 
 func allTables() []understudy.Declaration {
-	all := []understudy.Declaration{changes, lengths}
+	all := []understudy.Declaration{changes, lengths, timerJobs, expiring}
 	for _, p := range pages {
 		all = append(all, p)
 	}
@@ -99,10 +99,7 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	s.shuffle(d)
 	e.Result = s.applyToRows(ctx, r)
 	if r.Timer > 0 {
-		err := understudy.Schedule(ctx, understudy.Now(ctx).Add(r.Timer), fullMethod(keyedDo), r.timer().message())
-		if err != nil {
-			return "", err
-		}
+		setTimers(ctx, r)
 	}
 	for i := range r.Effects {
 		took := d.between(0, maxEffectTime)
@@ -216,6 +213,7 @@ func (s *Service) dump(ctx context.Context) snapshot {
 	}
 	state := snapshot{Cells: s.readRows(ctx, Request{Op: "audit"}.cells())}
 	for cell := range state.byCell {
+		state.leftovers += countLeftovers(ctx, cell)
 		for i := range s.length(ctx, cell) {
 			e := s.entry(ctx, cell, i)
 			if state.byCell[cell] = append(state.byCell[cell], e); e.Request.Cell == cell {

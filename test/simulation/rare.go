@@ -138,6 +138,7 @@ var Rare = []string{
 	notMoved,
 	callRolledBack,
 	timerFired,
+	timerRetried,
 	ranOnPrimary,
 	readOutOfOrder,
 	outboxArrived,

@@ -157,6 +157,7 @@ func Register(p Plan, c Coverage) func(grpc.ServiceRegistrar) replica.Snapshotte
 				desc.Methods = desc.Methods[:2]
 			}
 			r.RegisterService(&desc, s)
+			replica.RegisterTimers(r, jobTimer.Handle(s.fireJob), canceledTimer.Handle(s.fireCanceled))
 		}
 		if p.RecordedPct > 0 {
 			r.RegisterService(&storageDesc, s)
@@ -271,6 +272,8 @@ type snapshot struct {
 	Cells  Cells
 	Ledger []Entry
 	byCell [len(Cells{})][]Entry // only with tables
+
+	leftovers int // rows that a timer should have deleted
 }
 
 // Snapshot implements replica.Snapshotter.

@@ -99,7 +99,7 @@ func (p Plan) route(r Request) Request {
 	if r.Op == "transfer" || r.Op == "audit" {
 		r.Op = "read"
 	}
-	r.Method, r.OneKey = keyedDo, true
+	r.Method = keyedDo
 	return r
 }
 

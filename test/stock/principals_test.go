@@ -3,10 +3,8 @@ package stock
 import (
 	"context"
 	"fmt"
-	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding/gzip"
@@ -14,7 +12,6 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
@@ -35,26 +32,6 @@ func TestStreamCannotForgeAPrincipal(t *testing.T) {
 				t.Errorf("%s ran with the forged principal: %q", method, got)
 			}
 		}
-	})
-}
-
-// fillTimers schedules timers until the quota is used up, and returns their number.
-func fillTimers(ctx context.Context) text {
-	n, message := 0, wrapperspb.String(strings.Repeat("x", 60<<10))
-	for understudy.Schedule(ctx, understudy.Now(ctx).Add(time.Hour), "/stock.Ledger/Add", message) == nil {
-		n++
-	}
-	return wrapperspb.String(strconv.Itoa(n))
-}
-
-func TestTimerQuotaIsPerPrincipal(t *testing.T) {
-	run(t, func(t *testing.T) {
-		c := newLedgers(t)
-		first, second := c.DialStock("a", []int{0}), c.DialStock("b", []int{1})
-		expect(t, call(first, "Add", "timers", "user", "ada"), "364")
-		expect(t, call(second, "Add", "timers", "user", "ada"), "0")
-		expect(t, exchange(open(t, second, "/stock.Ledger/AddEach", "user", "ada"), "timers"), "0")
-		expect(t, call(first, "Add", "timers", "user", "bob"), "243")
 	})
 }
 

@@ -53,8 +53,6 @@ func (l *ledger) add(ctx context.Context, in text) (text, error) {
 		return nil, status.Error(codes.Unavailable, n)
 	case "large":
 		return wrapperspb.String(strings.Repeat("x", 65<<10)), nil
-	case "timers":
-		return fillTimers(ctx), nil
 	case "exit":
 		runtime.Goexit()
 	case "slow":

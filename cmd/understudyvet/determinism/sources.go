@@ -28,9 +28,9 @@ const (
 
 var remedies = map[kind]string{
 	clock:      "use understudy.Now, or declare the method primary-only or read-only",
-	timer:      "use understudy.Schedule",
+	timer:      "use an understudy.Timer",
 	randomness: "use understudy.Rand, or declare the method primary-only or read-only",
-	goroutine:  "use understudy.Go, or understudy.Schedule for background work",
+	goroutine:  "use understudy.Go, or an understudy.Timer for background work",
 	wait:       "use understudy.Wait in a streaming method or understudy.SideEffect, or declare the method read-only",
 	mapOrder:   "iterate over slices.Sorted(maps.Keys(m)), or sort the result",
 }

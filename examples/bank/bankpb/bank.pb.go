@@ -199,68 +199,6 @@ func (x *StandingOrders) GetOrders() []*StandingOrder {
 	return nil
 }
 
-type PayRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The order's memo.
-	Memo string `protobuf:"bytes,1,opt,name=memo,proto3" json:"memo,omitempty"`
-	// The order's accounts. A call's keys must be in its request.
-	From          string `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`
-	To            string `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PayRequest) Reset() {
-	*x = PayRequest{}
-	mi := &file_bankpb_bank_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PayRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PayRequest) ProtoMessage() {}
-
-func (x *PayRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PayRequest.ProtoReflect.Descriptor instead.
-func (*PayRequest) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *PayRequest) GetMemo() string {
-	if x != nil {
-		return x.Memo
-	}
-	return ""
-}
-
-func (x *PayRequest) GetFrom() string {
-	if x != nil {
-		return x.From
-	}
-	return ""
-}
-
-func (x *PayRequest) GetTo() string {
-	if x != nil {
-		return x.To
-	}
-	return ""
-}
-
 // Posting is a completed transfer.
 type Posting struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -277,7 +215,7 @@ type Posting struct {
 
 func (x *Posting) Reset() {
 	*x = Posting{}
-	mi := &file_bankpb_bank_proto_msgTypes[4]
+	mi := &file_bankpb_bank_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -289,7 +227,7 @@ func (x *Posting) String() string {
 func (*Posting) ProtoMessage() {}
 
 func (x *Posting) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[4]
+	mi := &file_bankpb_bank_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -302,7 +240,7 @@ func (x *Posting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Posting.ProtoReflect.Descriptor instead.
 func (*Posting) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{4}
+	return file_bankpb_bank_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Posting) GetNumber() uint64 {
@@ -356,7 +294,7 @@ type PostRequest struct {
 
 func (x *PostRequest) Reset() {
 	*x = PostRequest{}
-	mi := &file_bankpb_bank_proto_msgTypes[5]
+	mi := &file_bankpb_bank_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -368,7 +306,7 @@ func (x *PostRequest) String() string {
 func (*PostRequest) ProtoMessage() {}
 
 func (x *PostRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[5]
+	mi := &file_bankpb_bank_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -381,7 +319,7 @@ func (x *PostRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostRequest.ProtoReflect.Descriptor instead.
 func (*PostRequest) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{5}
+	return file_bankpb_bank_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *PostRequest) GetPostings() []*Posting {
@@ -400,7 +338,7 @@ type StatementRequest struct {
 
 func (x *StatementRequest) Reset() {
 	*x = StatementRequest{}
-	mi := &file_bankpb_bank_proto_msgTypes[6]
+	mi := &file_bankpb_bank_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -412,7 +350,7 @@ func (x *StatementRequest) String() string {
 func (*StatementRequest) ProtoMessage() {}
 
 func (x *StatementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[6]
+	mi := &file_bankpb_bank_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -425,7 +363,7 @@ func (x *StatementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatementRequest.ProtoReflect.Descriptor instead.
 func (*StatementRequest) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{6}
+	return file_bankpb_bank_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *StatementRequest) GetAccount() string {
@@ -448,7 +386,7 @@ type Entry struct {
 
 func (x *Entry) Reset() {
 	*x = Entry{}
-	mi := &file_bankpb_bank_proto_msgTypes[7]
+	mi := &file_bankpb_bank_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -460,7 +398,7 @@ func (x *Entry) String() string {
 func (*Entry) ProtoMessage() {}
 
 func (x *Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[7]
+	mi := &file_bankpb_bank_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -473,7 +411,7 @@ func (x *Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Entry.ProtoReflect.Descriptor instead.
 func (*Entry) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{7}
+	return file_bankpb_bank_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Entry) GetNumber() uint64 {
@@ -506,7 +444,7 @@ type Notice struct {
 
 func (x *Notice) Reset() {
 	*x = Notice{}
-	mi := &file_bankpb_bank_proto_msgTypes[8]
+	mi := &file_bankpb_bank_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -518,7 +456,7 @@ func (x *Notice) String() string {
 func (*Notice) ProtoMessage() {}
 
 func (x *Notice) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[8]
+	mi := &file_bankpb_bank_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -531,7 +469,7 @@ func (x *Notice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Notice.ProtoReflect.Descriptor instead.
 func (*Notice) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{8}
+	return file_bankpb_bank_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Notice) GetText() string {
@@ -556,7 +494,7 @@ type Account struct {
 
 func (x *Account) Reset() {
 	*x = Account{}
-	mi := &file_bankpb_bank_proto_msgTypes[9]
+	mi := &file_bankpb_bank_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -568,7 +506,7 @@ func (x *Account) String() string {
 func (*Account) ProtoMessage() {}
 
 func (x *Account) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[9]
+	mi := &file_bankpb_bank_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -581,7 +519,7 @@ func (x *Account) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Account.ProtoReflect.Descriptor instead.
 func (*Account) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{9}
+	return file_bankpb_bank_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Account) GetBalance() int64 {
@@ -624,7 +562,7 @@ type Payer struct {
 
 func (x *Payer) Reset() {
 	*x = Payer{}
-	mi := &file_bankpb_bank_proto_msgTypes[10]
+	mi := &file_bankpb_bank_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -636,7 +574,7 @@ func (x *Payer) String() string {
 func (*Payer) ProtoMessage() {}
 
 func (x *Payer) ProtoReflect() protoreflect.Message {
-	mi := &file_bankpb_bank_proto_msgTypes[10]
+	mi := &file_bankpb_bank_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -649,7 +587,7 @@ func (x *Payer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Payer.ProtoReflect.Descriptor instead.
 func (*Payer) Descriptor() ([]byte, []int) {
-	return file_bankpb_bank_proto_rawDescGZIP(), []int{10}
+	return file_bankpb_bank_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Payer) GetLastPosting() uint64 {
@@ -681,12 +619,7 @@ const file_bankpb_bank_proto_rawDesc = "" +
 	"\x05every\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05every\x12\x14\n" +
 	"\x05times\x18\x03 \x01(\rR\x05times\"=\n" +
 	"\x0eStandingOrders\x12+\n" +
-	"\x06orders\x18\x01 \x03(\v2\x13.bank.StandingOrderR\x06orders\"D\n" +
-	"\n" +
-	"PayRequest\x12\x12\n" +
-	"\x04memo\x18\x01 \x01(\tR\x04memo\x12\x12\n" +
-	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\tR\x02to\"\x9d\x01\n" +
+	"\x06orders\x18\x01 \x03(\v2\x13.bank.StandingOrderR\x06orders\"\x9d\x01\n" +
 	"\aPosting\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12*\n" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x12\n" +
@@ -713,11 +646,10 @@ const file_bankpb_bank_proto_rawDesc = "" +
 	"\flast_posting\x18\x01 \x01(\x04R\vlastPosting\x12\x1e\n" +
 	"\n" +
 	"duplicates\x18\x02 \x01(\x04R\n" +
-	"duplicates2\x99\x02\n" +
+	"duplicates2\xe8\x01\n" +
 	"\bAccounts\x120\n" +
 	"\bTransfer\x12\x15.bank.TransferRequest\x1a\r.bank.Posting\x124\n" +
-	"\x05Order\x12\x13.bank.StandingOrder\x1a\x16.google.protobuf.Empty\x12/\n" +
-	"\x03Pay\x12\x10.bank.PayRequest\x1a\x16.google.protobuf.Empty\x12;\n" +
+	"\x05Order\x12\x13.bank.StandingOrder\x1a\x16.google.protobuf.Empty\x12;\n" +
 	"\x06Orders\x12\x16.google.protobuf.Empty\x1a\x14.bank.StandingOrders\"\x03\x90\x02\x01\x127\n" +
 	"\tStatement\x12\x16.bank.StatementRequest\x1a\v.bank.Entry\"\x03\x90\x02\x010\x012;\n" +
 	"\x06Ledger\x121\n" +
@@ -737,48 +669,45 @@ func file_bankpb_bank_proto_rawDescGZIP() []byte {
 	return file_bankpb_bank_proto_rawDescData
 }
 
-var file_bankpb_bank_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_bankpb_bank_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_bankpb_bank_proto_goTypes = []any{
 	(*TransferRequest)(nil),       // 0: bank.TransferRequest
 	(*StandingOrder)(nil),         // 1: bank.StandingOrder
 	(*StandingOrders)(nil),        // 2: bank.StandingOrders
-	(*PayRequest)(nil),            // 3: bank.PayRequest
-	(*Posting)(nil),               // 4: bank.Posting
-	(*PostRequest)(nil),           // 5: bank.PostRequest
-	(*StatementRequest)(nil),      // 6: bank.StatementRequest
-	(*Entry)(nil),                 // 7: bank.Entry
-	(*Notice)(nil),                // 8: bank.Notice
-	(*Account)(nil),               // 9: bank.Account
-	(*Payer)(nil),                 // 10: bank.Payer
-	(*durationpb.Duration)(nil),   // 11: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
-	(*emptypb.Empty)(nil),         // 13: google.protobuf.Empty
+	(*Posting)(nil),               // 3: bank.Posting
+	(*PostRequest)(nil),           // 4: bank.PostRequest
+	(*StatementRequest)(nil),      // 5: bank.StatementRequest
+	(*Entry)(nil),                 // 6: bank.Entry
+	(*Notice)(nil),                // 7: bank.Notice
+	(*Account)(nil),               // 8: bank.Account
+	(*Payer)(nil),                 // 9: bank.Payer
+	(*durationpb.Duration)(nil),   // 10: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
+	(*emptypb.Empty)(nil),         // 12: google.protobuf.Empty
 }
 var file_bankpb_bank_proto_depIdxs = []int32{
 	0,  // 0: bank.StandingOrder.transfer:type_name -> bank.TransferRequest
-	11, // 1: bank.StandingOrder.every:type_name -> google.protobuf.Duration
+	10, // 1: bank.StandingOrder.every:type_name -> google.protobuf.Duration
 	1,  // 2: bank.StandingOrders.orders:type_name -> bank.StandingOrder
-	12, // 3: bank.Posting.at:type_name -> google.protobuf.Timestamp
-	4,  // 4: bank.PostRequest.postings:type_name -> bank.Posting
-	4,  // 5: bank.Entry.posting:type_name -> bank.Posting
-	7,  // 6: bank.Account.entries:type_name -> bank.Entry
-	4,  // 7: bank.Account.unposted:type_name -> bank.Posting
+	11, // 3: bank.Posting.at:type_name -> google.protobuf.Timestamp
+	3,  // 4: bank.PostRequest.postings:type_name -> bank.Posting
+	3,  // 5: bank.Entry.posting:type_name -> bank.Posting
+	6,  // 6: bank.Account.entries:type_name -> bank.Entry
+	3,  // 7: bank.Account.unposted:type_name -> bank.Posting
 	0,  // 8: bank.Accounts.Transfer:input_type -> bank.TransferRequest
 	1,  // 9: bank.Accounts.Order:input_type -> bank.StandingOrder
-	3,  // 10: bank.Accounts.Pay:input_type -> bank.PayRequest
-	13, // 11: bank.Accounts.Orders:input_type -> google.protobuf.Empty
-	6,  // 12: bank.Accounts.Statement:input_type -> bank.StatementRequest
-	5,  // 13: bank.Ledger.Post:input_type -> bank.PostRequest
-	8,  // 14: bank.Notifier.Notify:input_type -> bank.Notice
-	4,  // 15: bank.Accounts.Transfer:output_type -> bank.Posting
-	13, // 16: bank.Accounts.Order:output_type -> google.protobuf.Empty
-	13, // 17: bank.Accounts.Pay:output_type -> google.protobuf.Empty
-	2,  // 18: bank.Accounts.Orders:output_type -> bank.StandingOrders
-	7,  // 19: bank.Accounts.Statement:output_type -> bank.Entry
-	13, // 20: bank.Ledger.Post:output_type -> google.protobuf.Empty
-	13, // 21: bank.Notifier.Notify:output_type -> google.protobuf.Empty
-	15, // [15:22] is the sub-list for method output_type
-	8,  // [8:15] is the sub-list for method input_type
+	12, // 10: bank.Accounts.Orders:input_type -> google.protobuf.Empty
+	5,  // 11: bank.Accounts.Statement:input_type -> bank.StatementRequest
+	4,  // 12: bank.Ledger.Post:input_type -> bank.PostRequest
+	7,  // 13: bank.Notifier.Notify:input_type -> bank.Notice
+	3,  // 14: bank.Accounts.Transfer:output_type -> bank.Posting
+	12, // 15: bank.Accounts.Order:output_type -> google.protobuf.Empty
+	2,  // 16: bank.Accounts.Orders:output_type -> bank.StandingOrders
+	6,  // 17: bank.Accounts.Statement:output_type -> bank.Entry
+	12, // 18: bank.Ledger.Post:output_type -> google.protobuf.Empty
+	12, // 19: bank.Notifier.Notify:output_type -> google.protobuf.Empty
+	14, // [14:20] is the sub-list for method output_type
+	8,  // [8:14] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
 	8,  // [8:8] is the sub-list for extension extendee
 	0,  // [0:8] is the sub-list for field type_name
@@ -795,7 +724,7 @@ func file_bankpb_bank_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bankpb_bank_proto_rawDesc), len(file_bankpb_bank_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   3,
 		},

@@ -22,7 +22,6 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Accounts_Transfer_FullMethodName  = "/bank.Accounts/Transfer"
 	Accounts_Order_FullMethodName     = "/bank.Accounts/Order"
-	Accounts_Pay_FullMethodName       = "/bank.Accounts/Pay"
 	Accounts_Orders_FullMethodName    = "/bank.Accounts/Orders"
 	Accounts_Statement_FullMethodName = "/bank.Accounts/Statement"
 )
@@ -37,8 +36,6 @@ type AccountsClient interface {
 	Transfer(ctx context.Context, in *TransferRequest, opts ...grpc.CallOption) (*Posting, error)
 	// Order creates a standing order, which repeats a transfer at a fixed interval.
 	Order(ctx context.Context, in *StandingOrder, opts ...grpc.CallOption) (*emptypb.Empty, error)
-	// Pay makes the next transfer of a standing order. The service schedules these calls itself.
-	Pay(ctx context.Context, in *PayRequest, opts ...grpc.CallOption) (*emptypb.Empty, error)
 	// Orders lists the active standing orders.
 	Orders(ctx context.Context, in *emptypb.Empty, opts ...grpc.CallOption) (*StandingOrders, error)
 	// Statement streams the recent entries of an account.
@@ -67,16 +64,6 @@ func (c *accountsClient) Order(ctx context.Context, in *StandingOrder, opts ...g
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(emptypb.Empty)
 	err := c.cc.Invoke(ctx, Accounts_Order_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *accountsClient) Pay(ctx context.Context, in *PayRequest, opts ...grpc.CallOption) (*emptypb.Empty, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(emptypb.Empty)
-	err := c.cc.Invoke(ctx, Accounts_Pay_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -122,8 +109,6 @@ type AccountsServer interface {
 	Transfer(context.Context, *TransferRequest) (*Posting, error)
 	// Order creates a standing order, which repeats a transfer at a fixed interval.
 	Order(context.Context, *StandingOrder) (*emptypb.Empty, error)
-	// Pay makes the next transfer of a standing order. The service schedules these calls itself.
-	Pay(context.Context, *PayRequest) (*emptypb.Empty, error)
 	// Orders lists the active standing orders.
 	Orders(context.Context, *emptypb.Empty) (*StandingOrders, error)
 	// Statement streams the recent entries of an account.
@@ -143,9 +128,6 @@ func (UnimplementedAccountsServer) Transfer(context.Context, *TransferRequest) (
 }
 func (UnimplementedAccountsServer) Order(context.Context, *StandingOrder) (*emptypb.Empty, error) {
 	return nil, status.Error(codes.Unimplemented, "method Order not implemented")
-}
-func (UnimplementedAccountsServer) Pay(context.Context, *PayRequest) (*emptypb.Empty, error) {
-	return nil, status.Error(codes.Unimplemented, "method Pay not implemented")
 }
 func (UnimplementedAccountsServer) Orders(context.Context, *emptypb.Empty) (*StandingOrders, error) {
 	return nil, status.Error(codes.Unimplemented, "method Orders not implemented")
@@ -210,24 +192,6 @@ func _Accounts_Order_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Accounts_Pay_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PayRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(AccountsServer).Pay(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Accounts_Pay_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AccountsServer).Pay(ctx, req.(*PayRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _Accounts_Orders_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(emptypb.Empty)
 	if err := dec(in); err != nil {
@@ -271,10 +235,6 @@ var Accounts_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Order",
 			Handler:    _Accounts_Order_Handler,
-		},
-		{
-			MethodName: "Pay",
-			Handler:    _Accounts_Pay_Handler,
 		},
 		{
 			MethodName: "Orders",

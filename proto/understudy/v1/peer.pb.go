@@ -1146,7 +1146,9 @@ type EffectResult struct {
 	// Likewise.
 	Shard *ShardUpdate `protobuf:"bytes,13,opt,name=shard,proto3" json:"shard,omitempty"`
 	// Likewise. The group's time steps forward by this much at the entry.
-	TimeStepUs    int64 `protobuf:"varint,20,opt,name=time_step_us,json=timeStepUs,proto3" json:"time_step_us,omitempty"`
+	TimeStepUs int64 `protobuf:"varint,20,opt,name=time_step_us,json=timeStepUs,proto3" json:"time_step_us,omitempty"`
+	// Likewise. The entry starts a turn.
+	Wake          *Wake `protobuf:"bytes,21,opt,name=wake,proto3" json:"wake,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1251,6 +1253,13 @@ func (x *EffectResult) GetTimeStepUs() int64 {
 	return 0
 }
 
+func (x *EffectResult) GetWake() *Wake {
+	if x != nil {
+		return x.Wake
+	}
+	return nil
+}
+
 // ShardUpdate changes a group's slots. The primary has validated it. The fields are applied in order.
 type ShardUpdate struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1311,7 +1320,6 @@ type SlotData struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In the encoding of HandlerResult.writes.
 	Rows            []byte            `protobuf:"bytes,1,opt,name=rows,proto3" json:"rows,omitempty"`
-	Timers          []*Timer          `protobuf:"bytes,2,rep,name=timers,proto3" json:"timers,omitempty"`
 	IdempotentCalls []*IdempotentCall `protobuf:"bytes,3,rep,name=idempotent_calls,json=idempotentCalls,proto3" json:"idempotent_calls,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1350,13 +1358,6 @@ func (*SlotData) Descriptor() ([]byte, []int) {
 func (x *SlotData) GetRows() []byte {
 	if x != nil {
 		return x.Rows
-	}
-	return nil
-}
-
-func (x *SlotData) GetTimers() []*Timer {
-	if x != nil {
-		return x.Timers
 	}
 	return nil
 }
@@ -1419,10 +1420,8 @@ type HandlerResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only the contents are set.
 	Reply *LoggedReply `protobuf:"bytes,1,opt,name=reply,proto3" json:"reply,omitempty"`
-	// The changes to the tables.
+	// The changes to the rows, including those of timers.
 	Writes []byte `protobuf:"bytes,2,opt,name=writes,proto3" json:"writes,omitempty"`
-	// They are numbered when they commit.
-	Timers []*Timer `protobuf:"bytes,3,rep,name=timers,proto3" json:"timers,omitempty"`
 	// The changes to a service's own storage, in the service's encoding.
 	RecordedWrites [][]byte `protobuf:"bytes,4,rep,name=recorded_writes,json=recordedWrites,proto3" json:"recorded_writes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -1473,13 +1472,6 @@ func (x *HandlerResult) GetWrites() []byte {
 	return nil
 }
 
-func (x *HandlerResult) GetTimers() []*Timer {
-	if x != nil {
-		return x.Timers
-	}
-	return nil
-}
-
 func (x *HandlerResult) GetRecordedWrites() [][]byte {
 	if x != nil {
 		return x.RecordedWrites
@@ -1497,10 +1489,9 @@ type ParkedTurn struct {
 	SeqNum     uint64 `protobuf:"varint,4,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
 	Time       int64  `protobuf:"varint,5,opt,name=time,proto3" json:"time,omitempty"`
 	Digest     uint64 `protobuf:"fixed64,6,opt,name=digest,proto3" json:"digest,omitempty"`
-	// Either a request with its metadata, or a timer.
+	// The request with its metadata, unless `wake` is set.
 	Method  string `protobuf:"bytes,7,opt,name=method,proto3" json:"method,omitempty"`
 	Request []byte `protobuf:"bytes,8,opt,name=request,proto3" json:"request,omitempty"`
-	Timer   *Timer `protobuf:"bytes,9,opt,name=timer,proto3" json:"timer,omitempty"`
 	// The order number of the last entry that ran the handler.
 	Step uint64 `protobuf:"varint,10,opt,name=step,proto3" json:"step,omitempty"`
 	// A digest of the side effects that the handler has started.
@@ -1513,6 +1504,7 @@ type ParkedTurn struct {
 	RetentionTime int64 `protobuf:"varint,14,opt,name=retention_time,json=retentionTime,proto3" json:"retention_time,omitempty"`
 	// The timeout in the log entry.
 	TimeoutMs     uint32 `protobuf:"varint,15,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	Wake          *Wake  `protobuf:"bytes,16,opt,name=wake,proto3" json:"wake,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1603,13 +1595,6 @@ func (x *ParkedTurn) GetRequest() []byte {
 	return nil
 }
 
-func (x *ParkedTurn) GetTimer() *Timer {
-	if x != nil {
-		return x.Timer
-	}
-	return nil
-}
-
 func (x *ParkedTurn) GetStep() uint64 {
 	if x != nil {
 		return x.Step
@@ -1650,6 +1635,13 @@ func (x *ParkedTurn) GetTimeoutMs() uint32 {
 		return x.TimeoutMs
 	}
 	return 0
+}
+
+func (x *ParkedTurn) GetWake() *Wake {
+	if x != nil {
+		return x.Wake
+	}
+	return nil
 }
 
 type PrepareRequest struct {
@@ -2458,7 +2450,8 @@ type CheckpointHeader struct {
 	Digest uint64 `protobuf:"fixed64,7,opt,name=digest,proto3" json:"digest,omitempty"`
 	// The sessions, tickets and outbox for calls to other groups.
 	Caller *CallerUpdate `protobuf:"bytes,8,opt,name=caller,proto3" json:"caller,omitempty"`
-	Timers []*Timer      `protobuf:"bytes,9,rep,name=timers,proto3" json:"timers,omitempty"`
+	// For a service without tables: the rows of the library, in the encoding of HandlerResult.writes.
+	Rows [][]byte `protobuf:"bytes,27,rep,name=rows,proto3" json:"rows,omitempty"`
 	// The newest store version that the replica had seen. The records that a checkpoint replaces also carry it.
 	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	ParkedTurns  []*ParkedTurn `protobuf:"bytes,11,rep,name=parked_turns,json=parkedTurns,proto3" json:"parked_turns,omitempty"`
@@ -2564,9 +2557,9 @@ func (x *CheckpointHeader) GetCaller() *CallerUpdate {
 	return nil
 }
 
-func (x *CheckpointHeader) GetTimers() []*Timer {
+func (x *CheckpointHeader) GetRows() [][]byte {
 	if x != nil {
-		return x.Timers
+		return x.Rows
 	}
 	return nil
 }
@@ -2753,112 +2746,6 @@ func (x *IdempotentCall) GetImported() bool {
 	return false
 }
 
-// Timer is a scheduled call to one of the group's own methods.
-type Timer struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Number uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	// The due time in Unix microseconds.
-	At      int64  `protobuf:"varint,2,opt,name=at,proto3" json:"at,omitempty"`
-	Method  string `protobuf:"bytes,3,opt,name=method,proto3" json:"method,omitempty"`
-	Message []byte `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
-	// Whose quota the timer uses: a hash of the caller's principal, or an anonymous caller's session.
-	Session uint64 `protobuf:"varint,5,opt,name=session,proto3" json:"session,omitempty"`
-	// The order number of the turn that scheduled it.
-	ScheduledBy uint64 `protobuf:"varint,6,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
-	// The slot of the message's first key; unset if the method has no keys.
-	Slot *uint32 `protobuf:"varint,7,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
-	// The call that scheduled it named this group, so a scan need not cover the whole service.
-	GroupScope    bool `protobuf:"varint,8,opt,name=group_scope,json=groupScope,proto3" json:"group_scope,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Timer) Reset() {
-	*x = Timer{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Timer) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Timer) ProtoMessage() {}
-
-func (x *Timer) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Timer.ProtoReflect.Descriptor instead.
-func (*Timer) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
-}
-
-func (x *Timer) GetNumber() uint64 {
-	if x != nil {
-		return x.Number
-	}
-	return 0
-}
-
-func (x *Timer) GetAt() int64 {
-	if x != nil {
-		return x.At
-	}
-	return 0
-}
-
-func (x *Timer) GetMethod() string {
-	if x != nil {
-		return x.Method
-	}
-	return ""
-}
-
-func (x *Timer) GetMessage() []byte {
-	if x != nil {
-		return x.Message
-	}
-	return nil
-}
-
-func (x *Timer) GetSession() uint64 {
-	if x != nil {
-		return x.Session
-	}
-	return 0
-}
-
-func (x *Timer) GetScheduledBy() uint64 {
-	if x != nil {
-		return x.ScheduledBy
-	}
-	return 0
-}
-
-func (x *Timer) GetSlot() uint32 {
-	if x != nil && x.Slot != nil {
-		return *x.Slot
-	}
-	return 0
-}
-
-func (x *Timer) GetGroupScope() bool {
-	if x != nil {
-		return x.GroupScope
-	}
-	return false
-}
-
 // StreamState is the state of a streaming call in a checkpoint.
 type StreamState struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -2903,7 +2790,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2915,7 +2802,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2928,7 +2815,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -3104,7 +2991,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3116,7 +3003,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3129,7 +3016,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Output) GetType() StreamMessageType {
@@ -3191,7 +3078,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3203,7 +3090,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3216,7 +3103,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -3240,7 +3127,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3252,7 +3139,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3265,7 +3152,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -3322,7 +3209,7 @@ type LoggedReply struct {
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[33]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3334,7 +3221,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[33]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3347,7 +3234,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{33}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -3431,7 +3318,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"\x84\x06\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\x1a\x19understudy/v1/timer.proto\"\x84\x06\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3541,7 +3428,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
 	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
-	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\x8b\x03\n" +
+	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xb4\x03\n" +
 	"\fEffectResult\x12\x16\n" +
 	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
@@ -3553,22 +3440,21 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\x120\n" +
 	"\x05shard\x18\r \x01(\v2\x1a.understudy.v1.ShardUpdateR\x05shard\x12 \n" +
 	"\ftime_step_us\x18\x14 \x01(\x03R\n" +
-	"timeStepUs\"e\n" +
+	"timeStepUs\x12'\n" +
+	"\x04wake\x18\x15 \x01(\v2\x13.understudy.v1.WakeR\x04wake\"e\n" +
 	"\vShardUpdate\x12)\n" +
 	"\x05slots\x18\x01 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12+\n" +
-	"\x04data\x18\x02 \x01(\v2\x17.understudy.v1.SlotDataR\x04data\"\x96\x01\n" +
+	"\x04data\x18\x02 \x01(\v2\x17.understudy.v1.SlotDataR\x04data\"n\n" +
 	"\bSlotData\x12\x12\n" +
-	"\x04rows\x18\x01 \x01(\fR\x04rows\x12,\n" +
-	"\x06timers\x18\x02 \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12H\n" +
-	"\x10idempotent_calls\x18\x03 \x03(\v2\x1d.understudy.v1.IdempotentCallR\x0fidempotentCalls\"7\n" +
+	"\x04rows\x18\x01 \x01(\fR\x04rows\x12H\n" +
+	"\x10idempotent_calls\x18\x03 \x03(\v2\x1d.understudy.v1.IdempotentCallR\x0fidempotentCallsJ\x04\b\x02\x10\x03\"7\n" +
 	"\n" +
 	"ShardState\x12)\n" +
-	"\x05slots\x18\x01 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"\xb0\x01\n" +
+	"\x05slots\x18\x01 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"\x88\x01\n" +
 	"\rHandlerResult\x120\n" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
-	"\x06writes\x18\x02 \x01(\fR\x06writes\x12,\n" +
-	"\x06timers\x18\x03 \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12'\n" +
-	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWrites\"\xd2\x03\n" +
+	"\x06writes\x18\x02 \x01(\fR\x06writes\x12'\n" +
+	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWritesJ\x04\b\x03\x10\x04\"\xd5\x03\n" +
 	"\n" +
 	"ParkedTurn\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
@@ -3579,8 +3465,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x04time\x18\x05 \x01(\x03R\x04time\x12\x16\n" +
 	"\x06digest\x18\x06 \x01(\x06R\x06digest\x12\x16\n" +
 	"\x06method\x18\a \x01(\tR\x06method\x12\x18\n" +
-	"\arequest\x18\b \x01(\fR\arequest\x12*\n" +
-	"\x05timer\x18\t \x01(\v2\x14.understudy.v1.TimerR\x05timer\x12\x12\n" +
+	"\arequest\x18\b \x01(\fR\arequest\x12\x12\n" +
 	"\x04step\x18\n" +
 	" \x01(\x04R\x04step\x12%\n" +
 	"\x0eeffects_digest\x18\v \x01(\aR\reffectsDigest\x12\x1f\n" +
@@ -3589,7 +3474,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0funsettled_slots\x18\r \x01(\bR\x0eunsettledSlots\x12%\n" +
 	"\x0eretention_time\x18\x0e \x01(\x03R\rretentionTime\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x0f \x01(\rR\ttimeoutMs\"\x9e\x01\n" +
+	"timeout_ms\x18\x0f \x01(\rR\ttimeoutMs\x12'\n" +
+	"\x04wake\x18\x10 \x01(\v2\x13.understudy.v1.WakeR\x04wakeJ\x04\b\t\x10\n" +
+	"\"\x9e\x01\n" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +
@@ -3650,7 +3537,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xdc\x06\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xc8\x06\n" +
 	"\x10CheckpointHeader\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -3659,8 +3546,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\tlast_time\x18\x05 \x01(\x03R\blastTime\x124\n" +
 	"\astreams\x18\x06 \x03(\v2\x1a.understudy.v1.StreamStateR\astreams\x12\x16\n" +
 	"\x06digest\x18\a \x01(\x06R\x06digest\x123\n" +
-	"\x06caller\x18\b \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\x12,\n" +
-	"\x06timers\x18\t \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12@\n" +
+	"\x06caller\x18\b \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\x12\x12\n" +
+	"\x04rows\x18\x1b \x03(\fR\x04rows\x12@\n" +
 	"\rstore_version\x18\n" +
 	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12<\n" +
 	"\fparked_turns\x18\v \x03(\v2\x19.understudy.v1.ParkedTurnR\vparkedTurns\x12%\n" +
@@ -3670,7 +3557,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05shard\x18\x13 \x01(\v2\x19.understudy.v1.ShardStateR\x05shard\x12\x1d\n" +
 	"\n" +
 	"stepped_us\x18\x14 \x01(\x03R\tsteppedUs\x12H\n" +
-	"\x10expired_sessions\x18\x19 \x03(\v2\x1d.understudy.v1.ExpiredSessionR\x0fexpiredSessions\"\x8d\x02\n" +
+	"\x10expired_sessions\x18\x19 \x03(\v2\x1d.understudy.v1.ExpiredSessionR\x0fexpiredSessionsJ\x04\b\t\x10\n" +
+	"\"\x8d\x02\n" +
 	"\x0eIdempotentCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1c\n" +
 	"\tprincipal\x18\x02 \x01(\x06R\tprincipal\x12\x10\n" +
@@ -3683,17 +3571,6 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x04slot\x18\t \x01(\rH\x00R\x04slot\x88\x01\x01\x12\x1a\n" +
 	"\bimported\x18\n" +
 	" \x01(\bR\bimportedB\a\n" +
-	"\x05_slot\"\xe1\x01\n" +
-	"\x05Timer\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
-	"\x02at\x18\x02 \x01(\x03R\x02at\x12\x16\n" +
-	"\x06method\x18\x03 \x01(\tR\x06method\x12\x18\n" +
-	"\amessage\x18\x04 \x01(\fR\amessage\x12\x18\n" +
-	"\asession\x18\x05 \x01(\x04R\asession\x12!\n" +
-	"\fscheduled_by\x18\x06 \x01(\x04R\vscheduledBy\x12\x17\n" +
-	"\x04slot\x18\a \x01(\rH\x00R\x04slot\x88\x01\x01\x12\x1f\n" +
-	"\vgroup_scope\x18\b \x01(\bR\n" +
-	"groupScopeB\a\n" +
 	"\x05_slot\"\xda\x05\n" +
 	"\vStreamState\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
@@ -3772,7 +3649,7 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_understudy_v1_peer_proto_goTypes = []any{
 	(*ReplicateRequest)(nil),          // 0: understudy.v1.ReplicateRequest
 	(*DetachRequest)(nil),             // 1: understudy.v1.DetachRequest
@@ -3802,21 +3679,21 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*FetchCheckpointResponse)(nil),   // 25: understudy.v1.FetchCheckpointResponse
 	(*CheckpointHeader)(nil),          // 26: understudy.v1.CheckpointHeader
 	(*IdempotentCall)(nil),            // 27: understudy.v1.IdempotentCall
-	(*Timer)(nil),                     // 28: understudy.v1.Timer
-	(*StreamState)(nil),               // 29: understudy.v1.StreamState
-	(*Output)(nil),                    // 30: understudy.v1.Output
-	(*Metadata)(nil),                  // 31: understudy.v1.Metadata
-	(*SessionState)(nil),              // 32: understudy.v1.SessionState
-	(*LoggedReply)(nil),               // 33: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),           // 34: understudy.v1.Acknowledgement
-	(*StoreVersion)(nil),              // 35: understudy.v1.StoreVersion
-	(*MethodOptions)(nil),             // 36: understudy.v1.MethodOptions
-	(*EpochStart)(nil),                // 37: understudy.v1.EpochStart
-	(*Run)(nil),                       // 38: understudy.v1.Run
-	(*OpenStreams)(nil),               // 39: understudy.v1.OpenStreams
-	(*Timeline)(nil),                  // 40: understudy.v1.Timeline
-	(*MetadataEntry)(nil),             // 41: understudy.v1.MetadataEntry
-	(*CallerUpdate)(nil),              // 42: understudy.v1.CallerUpdate
+	(*StreamState)(nil),               // 28: understudy.v1.StreamState
+	(*Output)(nil),                    // 29: understudy.v1.Output
+	(*Metadata)(nil),                  // 30: understudy.v1.Metadata
+	(*SessionState)(nil),              // 31: understudy.v1.SessionState
+	(*LoggedReply)(nil),               // 32: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),           // 33: understudy.v1.Acknowledgement
+	(*StoreVersion)(nil),              // 34: understudy.v1.StoreVersion
+	(*MethodOptions)(nil),             // 35: understudy.v1.MethodOptions
+	(*EpochStart)(nil),                // 36: understudy.v1.EpochStart
+	(*Run)(nil),                       // 37: understudy.v1.Run
+	(*OpenStreams)(nil),               // 38: understudy.v1.OpenStreams
+	(*Timeline)(nil),                  // 39: understudy.v1.Timeline
+	(*MetadataEntry)(nil),             // 40: understudy.v1.MetadataEntry
+	(*CallerUpdate)(nil),              // 41: understudy.v1.CallerUpdate
+	(*Wake)(nil),                      // 42: understudy.v1.Wake
 	(*Slot)(nil),                      // 43: understudy.v1.Slot
 	(*NewEpoch)(nil),                  // 44: understudy.v1.NewEpoch
 	(*Start)(nil),                     // 45: understudy.v1.Start
@@ -3829,84 +3706,82 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
-	34, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	33, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
-	35, // 3: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	36, // 4: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
+	34, // 3: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 4: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
 	7,  // 5: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	37, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	38, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	36, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	37, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
 	8,  // 8: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
 	6,  // 9: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	39, // 10: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	38, // 10: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
 	4,  // 11: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
-	40, // 12: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
+	39, // 12: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
 	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	35, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	36, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
-	41, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	41, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	42, // 18: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
+	34, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	40, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	40, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	41, // 18: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
 	10, // 19: understudy.v1.EffectResult.shard:type_name -> understudy.v1.ShardUpdate
-	43, // 20: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
-	11, // 21: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
-	28, // 22: understudy.v1.SlotData.timers:type_name -> understudy.v1.Timer
+	42, // 20: understudy.v1.EffectResult.wake:type_name -> understudy.v1.Wake
+	43, // 21: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
+	11, // 22: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
 	27, // 23: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
 	43, // 24: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
-	33, // 25: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	28, // 26: understudy.v1.HandlerResult.timers:type_name -> understudy.v1.Timer
-	28, // 27: understudy.v1.ParkedTurn.timer:type_name -> understudy.v1.Timer
-	44, // 28: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	35, // 29: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	45, // 30: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	38, // 31: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	35, // 32: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	18, // 33: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	8,  // 34: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	35, // 35: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 36: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	45, // 37: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
-	32, // 38: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
-	33, // 39: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
-	29, // 40: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
-	42, // 41: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
-	28, // 42: understudy.v1.CheckpointHeader.timers:type_name -> understudy.v1.Timer
-	35, // 43: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
-	14, // 44: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
-	36, // 45: understudy.v1.CheckpointHeader.methods:type_name -> understudy.v1.MethodOptions
-	27, // 46: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	12, // 47: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
-	46, // 48: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
-	30, // 49: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	41, // 50: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	41, // 51: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	41, // 52: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	33, // 53: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	47, // 54: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	41, // 55: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	41, // 56: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	41, // 57: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 58: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	15, // 59: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	17, // 60: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	20, // 61: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	22, // 62: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	23, // 63: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	48, // 64: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
-	49, // 65: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
-	3,  // 66: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	16, // 67: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	19, // 68: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	21, // 69: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	25, // 70: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	24, // 71: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	50, // 72: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
-	51, // 73: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
-	66, // [66:74] is the sub-list for method output_type
-	58, // [58:66] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	32, // 25: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	42, // 26: understudy.v1.ParkedTurn.wake:type_name -> understudy.v1.Wake
+	44, // 27: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	34, // 28: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	45, // 29: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	37, // 30: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	34, // 31: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	18, // 32: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	8,  // 33: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	34, // 34: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	34, // 35: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	45, // 36: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
+	31, // 37: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
+	32, // 38: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
+	28, // 39: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
+	41, // 40: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
+	34, // 41: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
+	14, // 42: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
+	35, // 43: understudy.v1.CheckpointHeader.methods:type_name -> understudy.v1.MethodOptions
+	27, // 44: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	12, // 45: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
+	46, // 46: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
+	29, // 47: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	40, // 48: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	40, // 49: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	40, // 50: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	32, // 51: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	47, // 52: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	40, // 53: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	40, // 54: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	40, // 55: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 56: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	15, // 57: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	17, // 58: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	20, // 59: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	22, // 60: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	23, // 61: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	48, // 62: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
+	49, // 63: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
+	3,  // 64: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	16, // 65: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	19, // 66: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	21, // 67: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	25, // 68: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	24, // 69: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	50, // 70: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
+	51, // 71: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
+	64, // [64:72] is the sub-list for method output_type
+	56, // [56:64] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -3920,17 +3795,17 @@ func file_understudy_v1_peer_proto_init() {
 	file_understudy_v1_nested_proto_init()
 	file_understudy_v1_shard_proto_init()
 	file_understudy_v1_status_proto_init()
+	file_understudy_v1_timer_proto_init()
 	file_understudy_v1_peer_proto_msgTypes[3].OneofWrappers = []any{}
 	file_understudy_v1_peer_proto_msgTypes[16].OneofWrappers = []any{}
 	file_understudy_v1_peer_proto_msgTypes[27].OneofWrappers = []any{}
-	file_understudy_v1_peer_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   34,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -224,7 +224,7 @@ type GetShardResponse struct {
 	// Sorted full names of the methods that can have several keys, and of those that have none.
 	MultiKeyMethods []string `protobuf:"bytes,5,rep,name=multi_key_methods,json=multiKeyMethods,proto3" json:"multi_key_methods,omitempty"`
 	KeylessMethods  []string `protobuf:"bytes,6,rep,name=keyless_methods,json=keylessMethods,proto3" json:"keyless_methods,omitempty"`
-	// Pending work that belongs to no slot and never moves: timers of keyless methods, and one-way
+	// Pending work that belongs to no slot and never moves: timers with the empty key, and one-way
 	// calls to other groups. It is lost if the group is shut down.
 	KeylessTimers uint64 `protobuf:"varint,7,opt,name=keyless_timers,json=keylessTimers,proto3" json:"keyless_timers,omitempty"`
 	OutboxCalls   uint64 `protobuf:"varint,8,opt,name=outbox_calls,json=outboxCalls,proto3" json:"outbox_calls,omitempty"`

@@ -67,6 +67,7 @@ type ReplicaStatus struct {
 	Slow            []*SlowMember          `protobuf:"bytes,51,rep,name=slow,proto3" json:"slow,omitempty"`
 	Unreachable     string                 `protobuf:"bytes,52,opt,name=unreachable,proto3" json:"unreachable,omitempty"`
 	Risks           []string               `protobuf:"bytes,60,rep,name=risks,proto3" json:"risks,omitempty"`
+	Timers          *TimerStatus           `protobuf:"bytes,80,opt,name=timers,proto3" json:"timers,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -384,6 +385,13 @@ func (x *ReplicaStatus) GetUnreachable() string {
 func (x *ReplicaStatus) GetRisks() []string {
 	if x != nil {
 		return x.Risks
+	}
+	return nil
+}
+
+func (x *ReplicaStatus) GetTimers() *TimerStatus {
+	if x != nil {
+		return x.Timers
 	}
 	return nil
 }
@@ -719,7 +727,6 @@ type MemoryStatus struct {
 	Queues        int64                  `protobuf:"varint,6,opt,name=queues,proto3" json:"queues,omitempty"`
 	Transfer      int64                  `protobuf:"varint,7,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	Parked        int64                  `protobuf:"varint,8,opt,name=parked,proto3" json:"parked,omitempty"`
-	Timers        int64                  `protobuf:"varint,9,opt,name=timers,proto3" json:"timers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -806,13 +813,6 @@ func (x *MemoryStatus) GetTransfer() int64 {
 func (x *MemoryStatus) GetParked() int64 {
 	if x != nil {
 		return x.Parked
-	}
-	return 0
-}
-
-func (x *MemoryStatus) GetTimers() int64 {
-	if x != nil {
-		return x.Timers
 	}
 	return 0
 }
@@ -1541,11 +1541,72 @@ func (x *OutboxStatus) GetFailed() uint64 {
 	return 0
 }
 
+// See replica.TimerStatus.
+type TimerStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Pending       int64                  `protobuf:"varint,1,opt,name=pending,proto3" json:"pending,omitempty"`
+	Dead          int64                  `protobuf:"varint,2,opt,name=dead,proto3" json:"dead,omitempty"`
+	Lag           *durationpb.Duration   `protobuf:"bytes,3,opt,name=lag,proto3" json:"lag,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TimerStatus) Reset() {
+	*x = TimerStatus{}
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TimerStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TimerStatus) ProtoMessage() {}
+
+func (x *TimerStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TimerStatus.ProtoReflect.Descriptor instead.
+func (*TimerStatus) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *TimerStatus) GetPending() int64 {
+	if x != nil {
+		return x.Pending
+	}
+	return 0
+}
+
+func (x *TimerStatus) GetDead() int64 {
+	if x != nil {
+		return x.Dead
+	}
+	return 0
+}
+
+func (x *TimerStatus) GetLag() *durationpb.Duration {
+	if x != nil {
+		return x.Lag
+	}
+	return nil
+}
+
 var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf1\f\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa5\r\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1593,7 +1654,8 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\vcertificate\x182 \x01(\v2 .understudy.v1.CertificateStatusR\vcertificate\x12-\n" +
 	"\x04slow\x183 \x03(\v2\x19.understudy.v1.SlowMemberR\x04slow\x12 \n" +
 	"\vunreachable\x184 \x01(\tR\vunreachable\x12\x14\n" +
-	"\x05risks\x18< \x03(\tR\x05risks\"h\n" +
+	"\x05risks\x18< \x03(\tR\x05risks\x122\n" +
+	"\x06timers\x18P \x01(\v2\x1a.understudy.v1.TimerStatusR\x06timers\"h\n" +
 	"\x11CertificateStatus\x127\n" +
 	"\tnot_after\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\bnotAfter\x12\x1a\n" +
 	"\bexpiring\x18\x02 \x01(\bR\bexpiring\"k\n" +
@@ -1620,7 +1682,7 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\x10checkpoint_bytes\x18\x02 \x01(\x03R\x0fcheckpointBytes\x12\x1f\n" +
 	"\vspool_bytes\x18\x03 \x01(\x03R\n" +
 	"spoolBytes\x12\x18\n" +
-	"\abacklog\x18\x04 \x01(\x04R\abacklog\"\xe8\x01\n" +
+	"\abacklog\x18\x04 \x01(\x04R\abacklog\"\xd6\x01\n" +
 	"\fMemoryStatus\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\x03R\x05limit\x12\x18\n" +
 	"\awaiting\x18\x02 \x01(\x03R\awaiting\x12\x10\n" +
@@ -1629,8 +1691,8 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\astreams\x18\x05 \x01(\x03R\astreams\x12\x16\n" +
 	"\x06queues\x18\x06 \x01(\x03R\x06queues\x12\x1a\n" +
 	"\btransfer\x18\a \x01(\x03R\btransfer\x12\x16\n" +
-	"\x06parked\x18\b \x01(\x03R\x06parked\x12\x16\n" +
-	"\x06timers\x18\t \x01(\x03R\x06timers\"\xbb\x04\n" +
+	"\x06parked\x18\b \x01(\x03R\x06parkedJ\x04\b\t\x10\n" +
+	"\"\xbb\x04\n" +
 	"\bFailover\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
@@ -1698,7 +1760,11 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\x05calls\x18\x01 \x01(\x03R\x05calls\x128\n" +
 	"\n" +
 	"oldest_age\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\toldestAge\x12\x16\n" +
-	"\x06failed\x18\x03 \x01(\x04R\x06failedBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x06failed\x18\x03 \x01(\x04R\x06failed\"h\n" +
+	"\vTimerStatus\x12\x18\n" +
+	"\apending\x18\x01 \x01(\x03R\apending\x12\x12\n" +
+	"\x04dead\x18\x02 \x01(\x03R\x04dead\x12+\n" +
+	"\x03lag\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03lagBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_status_proto_rawDescOnce sync.Once
@@ -1712,7 +1778,7 @@ func file_understudy_v1_status_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_status_proto_rawDescData
 }
 
-var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_understudy_v1_status_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),         // 0: understudy.v1.ReplicaStatus
 	(*CertificateStatus)(nil),     // 1: understudy.v1.CertificateStatus
@@ -1730,13 +1796,14 @@ var file_understudy_v1_status_proto_goTypes = []any{
 	(*Event)(nil),                 // 13: understudy.v1.Event
 	(*Timeline)(nil),              // 14: understudy.v1.Timeline
 	(*OutboxStatus)(nil),          // 15: understudy.v1.OutboxStatus
-	(*durationpb.Duration)(nil),   // 16: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 17: google.protobuf.Timestamp
+	(*TimerStatus)(nil),           // 16: understudy.v1.TimerStatus
+	(*durationpb.Duration)(nil),   // 17: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 18: google.protobuf.Timestamp
 }
 var file_understudy_v1_status_proto_depIdxs = []int32{
-	16, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
-	16, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
-	16, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
+	17, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
+	17, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
+	17, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
 	3,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
 	5,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
 	6,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
@@ -1750,27 +1817,29 @@ var file_understudy_v1_status_proto_depIdxs = []int32{
 	4,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
 	1,  // 14: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
 	2,  // 15: understudy.v1.ReplicaStatus.slow:type_name -> understudy.v1.SlowMember
-	17, // 16: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
-	16, // 17: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
-	16, // 18: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	16, // 19: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
-	17, // 20: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
-	17, // 21: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
-	17, // 22: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
-	16, // 23: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
-	16, // 24: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
-	17, // 25: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
-	11, // 26: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
-	16, // 27: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
-	17, // 28: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
-	16, // 29: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
-	13, // 30: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
-	16, // 31: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
-	32, // [32:32] is the sub-list for method output_type
-	32, // [32:32] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	16, // 16: understudy.v1.ReplicaStatus.timers:type_name -> understudy.v1.TimerStatus
+	18, // 17: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
+	17, // 18: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
+	17, // 19: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
+	17, // 20: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	18, // 21: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
+	18, // 22: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
+	18, // 23: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
+	17, // 24: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
+	17, // 25: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
+	18, // 26: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
+	11, // 27: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
+	17, // 28: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
+	18, // 29: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
+	17, // 30: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
+	13, // 31: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
+	17, // 32: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
+	17, // 33: understudy.v1.TimerStatus.lag:type_name -> google.protobuf.Duration
+	34, // [34:34] is the sub-list for method output_type
+	34, // [34:34] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_status_proto_init() }
@@ -1784,7 +1853,7 @@ func file_understudy_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_status_proto_rawDesc), len(file_understudy_v1_status_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

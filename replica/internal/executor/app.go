@@ -44,6 +44,8 @@ type App struct {
 	log              *logs.Logger
 	clock            clock.Clock
 	methods          map[string]*Method
+	catalog          *tables.Catalog                    // without tables, it has only timers
+	timers           atomic.Pointer[map[string]*Method] // see timerMethods
 	hasReadOnly      bool
 	sessionsPerEpoch bool         // see UseSessionsPerEpoch
 	tables           *tables.DB   // the state, if the library manages it
@@ -65,6 +67,9 @@ func NewApp(state Snapshotter, log *logs.Logger, clock clock.Clock) *App {
 	db, _ := state.(*tables.DB)
 	a := &App{state: state, tables: db, log: log, clock: clock, methods: map[string]*Method{},
 		locks: locks.New(locks.Config{}), Env: new(Env)}
+	if a.catalog = tables.NewCatalog(); db != nil {
+		a.catalog = db.Catalog()
+	}
 	a.slots = slots.New(clock, func(owned *slot.Share) { // turns and reads consult tables.DB.Owned
 		if db != nil {
 			db.SetOwned(owned)
@@ -163,9 +168,7 @@ type Method struct {
 
 	steps, stepTime atomic.Int64 // see HandlerStats
 
-	// Hints from earlier calls on this replica.
-	speed     work.Predictor // of keyed turns
-	schedules atomic.Bool    // a turn has set a timer
+	speed work.Predictor // of keyed turns on this replica
 }
 
 // Service returns the implementation that was registered with m.

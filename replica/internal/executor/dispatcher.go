@@ -8,7 +8,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/timers"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
@@ -108,11 +107,13 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 	var t *Turn
 	switch e.Kind {
 	case orderstate.EffectResult:
-		return nil, m.dispatchResult(ctx, e)
+		r := decodeResult(e.Logged.Body.(*wire.Body).Payload)
+		if r.GetWake() == nil {
+			return nil, m.dispatchResult(ctx, e, r)
+		}
+		t = m.NewTimerTurn(r.GetWake())
 	case orderstate.Request:
 		t = m.NewTurn(&e.Logged)
-	case orderstate.Timer:
-		t = m.NewTimerTurn(m.timers.Get(timers.ID(e.SeqNum)))
 	case orderstate.Open:
 		t = m.NewOpenTurn(e.Logged.Nonce)
 	case orderstate.Abort:
@@ -142,19 +143,16 @@ func (m *Machine) prerequisite(e *Entry) orderstate.OrderNum {
 	case m.guard.Isolates(e.Time),
 		e.Kind == orderstate.EffectResult && IsShardUpdate(e.Logged.Body.(*wire.Body).Payload): // instead of a fence
 		return e.OrderNum - 1
-	case e.Kind == orderstate.Timer:
-		return timers.ID(e.SeqNum).CommittedAt()
 	}
 	return 0
 }
 
-func (m *Machine) dispatchResult(ctx context.Context, e *Entry) error {
+func (m *Machine) dispatchResult(ctx context.Context, e *Entry, r loggedResult) error {
 	s, err := m.enterStep(ctx, &resuming)
 	if err != nil {
 		return err
 	}
 	s.orderNum, s.replayed = e.OrderNum, true
-	r := decodeResult(e.Logged.Body.(*wire.Body).Payload)
 	t := m.steps.claim(r.turn())
 	if t == nil && r.GetCaller() == nil && r.GetShard() == nil && verify.IsFinal(m.Checksums.Get(e.OrderNum)) {
 		m.Verify(verify.Result{OrderNum: e.OrderNum, Defect: "a side effect that this replica did not request"})
@@ -199,7 +197,7 @@ func (d *dispatcher) setInline(t *Turn) {
 // as it is when the primary has run the handler in a batch. The caller must own the batch.
 func (d *dispatcher) resultFollows(t *Turn) bool {
 	return t.lock.Keys != nil && t.method.PrimaryOnly && d.started < len(*d.entries) &&
-		(*d.entries)[d.started].Kind == orderstate.EffectResult
+		(*d.entries)[d.started].Kind == orderstate.EffectResult && !isWake(&(*d.entries)[d.started])
 }
 
 // resumeInline dispatches the result that follows a turn that has just parked, and reports whether

@@ -3,7 +3,7 @@
 // communicate with other replicas.
 //
 // An [App] holds the service's methods and state for the lifetime of the process. A [Machine] holds
-// the execution state of one incarnation: open turns, replies, streams and timers.
+// the execution state of one incarnation: open turns, replies and streams.
 //
 // # Turns and steps
 //

@@ -25,8 +25,8 @@ func (n *effectNames) use(name string) (earlier int) {
 }
 
 // hasStableKeys reports whether the turn's side effects get the same keys if its caller sends the
-// request again as a new call.
-func (t *Turn) hasStableKeys() bool { return t.idempotent != nil }
+// request again as a new call, or if its timer is retried.
+func (t *Turn) hasStableKeys() bool { return t.idempotent != nil || t.timer != nil }
 
 // hasUsedEffectKeys reports whether the handler may have received a result of effectKey. Backups
 // do not see the side effects of a primary-only handler.
@@ -39,6 +39,8 @@ func (t *Turn) hasUsedEffectKeys() bool {
 func (t *Turn) effectKey(name string, earlier int) string {
 	var entry, call string
 	switch {
+	case t.timer != nil:
+		call = fmt.Sprintf("%x %q %q", t.timer.GetId(), t.wake.GetTable(), t.wake.GetKey())
 	case t.idempotent != nil && t.idempotent.IsMessage(): // only one shard executes a message
 		call = t.idempotent.LockKey()
 	case t.idempotent != nil && t.keys != nil: // the key may have moved to another shard

@@ -232,7 +232,7 @@ const parkedOverhead = 8 << 10
 // chargeResults charges the memory budget with the request and the results that a parked turn
 // retains after the log has dropped them.
 func (t *Turn) chargeResults() {
-	size := parkedOverhead + len(t.timer.GetMessage()) + t.effects.resultBytes
+	size := parkedOverhead + t.effects.resultBytes
 	if t.body != nil {
 		size += len(t.body.Payload)
 	}

@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"hash/fnv"
@@ -14,11 +15,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
@@ -305,25 +306,21 @@ func (h handler) InCoroutine() bool { return h.current() != nil }
 // Spawn implements turn.Effects.
 func (h handler) Spawn(_ *turn.Turn, f func()) (wait func()) { return h.Go(f) }
 
-// Schedule implements turn.Effects.
-func (h handler) Schedule(_ *turn.Turn, at int64, method string, message []byte) error {
-	switch c := h.current(); {
+// Transact implements turn.Effects.
+func (h handler) Transact(f func(*tables.Tx)) {
+	switch rt, c := h.st.runtime, h.current(); {
 	case c == nil:
-		return errNoTurn
+		rt.app.logThrottled(slog.LevelError, "ignored a change of a timer outside a turn", h.st.Method.Name,
+			"method", h.st.Method.Name)
 	case c.owner.(*Stream).resume.active: // a resuming handler must not set the timer twice
 		c.owner.(*Stream).resume.deviated = true
-		return errStreamEnded
-	case h.st.runtime.isIdle():
-		return errNoTurn
+	case !rt.isIdle():
+		tx := rt.m.rows.Begin(nil)
+		f(tx)
+		if err := cmp.Or(tx.Err(), rt.current.apply(tx.TakeWrites())); err != nil {
+			c.owner.(*Stream).abort(err)
+		}
 	}
-	t := h.st.runtime.current
-	earlier := len(t.scheduled)
-	own := t.principal // the turn may be that of another call, which woke this handler
-	t.principal = idempotency.PrincipalID(h.st.caller)
-	err := t.schedule(at, method, message)
-	t.principal = own
-	h.st.scheduled = append(h.st.scheduled, t.scheduled[earlier:]...)
-	return err
 }
 
 // Perform implements turn.Effects.

@@ -33,14 +33,13 @@ func (l executionLog) AwaitExecuted(k orderstate.OrderNum) {
 	_ = l.steps.awaitSteps(k) // fails only if the incarnation has ended
 }
 
-// bindIdempotencyKey records the principal and the idempotency key or message ID of the turn's
+// bindIdempotencyKey records the idempotency key or message ID of the turn's
 // request, and adds the key to the turn's locks. A turn without keys already excludes all others.
 func (t *Turn) bindIdempotencyKey() {
 	if t.scope == scopeNone {
 		return
 	}
 	caller, request, _ := wire.SplitMetadata(t.body.Payload) // the primary rejects malformed requests
-	t.principal = idempotency.PrincipalID(caller)
 	t.idempotent = idempotency.NewCall(t.method.Name, caller, request)
 	if id := caller[wire.MessageKey]; len(id) > 0 && !t.method.IsStreaming() {
 		if t.isMessage = true; t.idempotent == nil {
@@ -88,10 +87,16 @@ func (t *Turn) runOnce(caller metadata.MD, call handlerCall) {
 // only on the log, so all replicas make the same one.
 func (t *Turn) markRetryable() {
 	evidence := retry.Executed
-	if t.scope == scopeKeys && (t.effects == nil || !t.effects.unrepeatable) { // only tables roll back
+	if t.isRepeatable() {
 		evidence = retry.RolledBack
 	}
 	t.reply.Retryable = retry.IsTemporary(codes.Code(t.reply.Status.GetCode()), evidence)
+}
+
+// isRepeatable reports whether a failed handler can run again without repeating any of its work.
+// Only tables roll back.
+func (t *Turn) isRepeatable() bool {
+	return t.scope == scopeKeys && (t.effects == nil || !t.effects.unrepeatable)
 }
 
 // storeReply records the turn's reply under its idempotency key.

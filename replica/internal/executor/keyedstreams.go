@@ -13,7 +13,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
 // In a service with tables, an ordered stream has one key, which each of its turns locks. The
@@ -22,7 +21,7 @@ import (
 
 var errStreamEffect = status.Error(codes.FailedPrecondition,
 	"understudy: with tables, a streaming handler cannot perform side effects or nested calls; "+
-		"use understudy.Schedule to run a unary method")
+		"set an understudy.Timer, whose handler can")
 
 // streamKeys returns the keys of a streaming call, or nil if the method has none. They are in the
 // metadata if the client streams, and otherwise in the request.
@@ -89,7 +88,6 @@ func (t *Turn) bindStream(id orderstate.MessageID) {
 	if st := t.m.streams.get(id); st.isRunning() {
 		t.scope, t.keys, t.method, t.name = scopeKeys, []string{st.runtime.key}, st.Method, st.method()
 		t.lock.Keys, t.lock.Method, t.lock.Session = t.keys, st.Method.Name, uint64(id.Session)
-		t.principal = idempotency.PrincipalID(st.caller)
 	}
 }
 
@@ -208,31 +206,29 @@ func (rt *streamRuntime) isForeignCaller() bool {
 	return c == nil || overlap && c.goroutineID.Load() != replay.GoroutineID()
 }
 
-// commit applies the handler's buffered writes and timers. After an invalid table operation it
+// commit applies the handler's buffered writes. After an invalid table operation it
 // aborts the call instead.
 func (st *Stream) commit() {
 	if !st.runtime.isKeyed() {
 		return
 	}
-	t, writes, timers := st.runtime.current, st.turn.Tx.TakeWrites(), st.scheduled
-	st.scheduled = nil
+	t, writes := st.runtime.current, st.turn.Tx.TakeWrites()
 	err := st.turn.Tx.Err()
 	switch {
 	case err != nil:
 	case st.runtime.isIdle(): // the handler is being restored or drained
 		st.resume.deviated = st.resume.deviated || len(writes) > 0
 	default:
-		err = t.apply(writes, timers)
+		err = t.apply(writes)
 	}
 	if err != nil {
 		st.abort(err)
 	}
 }
 
-// rollback drops the handler's buffered writes and timers.
+// rollback drops the handler's buffered writes.
 func (st *Stream) rollback() {
 	if st.runtime.isKeyed() {
 		st.turn.Tx.TakeWrites()
-		st.scheduled = nil
 	}
 }

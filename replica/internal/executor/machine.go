@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -13,7 +14,6 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
-	"github.com/understudy-rpc/understudy/replica/internal/timers"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
@@ -46,7 +46,7 @@ type Machine struct {
 	replicated []replicatedTable // the tables below, and App.slots
 	replies    *replies.Log
 	idempotent *idempotency.Table
-	timers     *timers.Table
+	rows       *tables.DB // App.tables, or else a DB for the rows of the library
 	caller     nested.Caller
 	stepped    timeSteps
 
@@ -64,13 +64,17 @@ func New(app *App, memory *budget.Budget) *Machine {
 		Digests: new(Digests), Checksums: new(ChecksumLog),
 		Verify: func(verify.Result) {}, OnExecuted: func() {}, Respawn: func() {},
 		app: app, memory: memory, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
-		replies: replies.NewLog(memory), timers: timers.New(app.timerKeys, app.log, &memory.Timers),
+		replies: replies.NewLog(memory), rows: app.tables,
 	}
 	m.dispatcher.m, m.streams = m, newStreams(m)
 	m.steps.init(m.Digests, m.Checksums)
 	m.caller.ChargeTo(&memory.Parked)
 	m.idempotent = idempotency.NewTable(executionLog{m})
-	m.replicated = []replicatedTable{&m.caller, m.timers, m.idempotent, &m.stepped, app.slots, m.replies}
+	m.replicated = []replicatedTable{&m.caller, m.idempotent, &m.stepped, app.slots, m.replies}
+	if m.rows == nil {
+		m.rows = tables.New(app.catalog)
+		m.replicated = append(m.replicated, headerRows{m.rows})
+	}
 	return m
 }
 

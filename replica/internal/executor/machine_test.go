@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"math"
 	"runtime"
 	"slices"
 	"strings"
@@ -23,12 +22,12 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
-	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 const method = "/a.B/C"
@@ -103,14 +102,6 @@ func (m *Machine) runCall(
 	m.app.Register(i.Method)
 	return run(m.NewTurn(&orderstate.Message{AnsweredUpTo: answeredUpTo, Body: &wire.Body{Method: i.Method.Name}}),
 		o, i, reply)
-}
-
-// fireTimer executes the earliest timer as the next entry.
-func (m *Machine) fireTimer() {
-	timer := m.timers.Claim(math.MaxInt64)
-	run(m.NewTimerTurn(timer),
-		orderstate.OrderInfo{OrderNum: m.Executed() + 1, SeqNum: m.timers.SeqNum(timer), Kind: orderstate.Timer},
-		nil, nil)
 }
 
 // result returns entry k, which is the result of side effect index of the turn at entry of.
@@ -307,68 +298,25 @@ func (*soloEffectLog) Group() uint64    { return 1 }
 // A timer's wait for a side effect is deducted from its own execution time, not from later turns.
 func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMachine(&lineStore{handle: func(ctx context.Context, _ string) (any, error) {
+		m := newMachine(new(lineStore))
+		_ = m.app.catalog.AddTimer("slow", func(ctx context.Context, _ string) error {
 			time.Sleep(time.Second)
 			_, err := understudy.SideEffect(ctx, "effect", func(context.Context) ([]byte, error) {
 				time.Sleep(time.Minute)
 				return nil, nil
 			})
-			return new(wrapperspb.StringValue), err
-		}})
+			return err
+		})
 		defer m.Close()
 		m.SetEffectLog(&soloEffectLog{2})
 		m.Lead(t.Context(), 1)
-		m.timers.Add(&pb.Timer{Number: 2, Method: method}, true)
-		m.fireTimer()
+		_ = m.rows.Apply(tables.Row{Table: tables.GroupTimers, Key: "slow", Value: []byte{}}.Writes())
+		run(m.NewTimerTurn(&pb.Wake{Table: tables.GroupTimers, Key: []byte("slow")}),
+			orderstate.OrderInfo{OrderNum: 2, Session: 2, Kind: orderstate.EffectResult}, nil, nil)
 		if m.Executed() != 3 || m.TurnTime() != time.Second {
 			t.Errorf("got Executed %d, TurnTime %v; want 3, 1s", m.Executed(), m.TurnTime())
 		}
 	})
-}
-
-// One session cannot exhaust the timer capacity, even through timers that schedule timers. The
-// quotas are the same after a restore.
-func TestTimerQuotaPerSession(t *testing.T) {
-	t.Parallel()
-	for name, message := range map[string][]byte{"many": nil, "large": make([]byte, maxTimerMessage)} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			memory := budget.Unbounded()
-			m, joiner := newMachineWithBudget(new(lineStore), memory), newMachine(new(lineStore))
-			k := orderstate.OrderNum(0)
-			fill := func(m *Machine, session orderstate.Session) (taken int) {
-				k++
-				by := m.newTurn(scopeState)
-				by.entry.Session, by.step.orderNum, by.timer = session, k, &pb.Timer{Session: 1}
-				for status.Code(by.schedule(1, method, message)) == codes.OK {
-					taken++
-				}
-				return taken
-			}
-			all := min(timers.MaxCount, timers.MaxBytes/max(1, len(message)))
-			greedy, second := fill(m, 1), fill(m, 2)
-			if greedy != all/3 || second < all/5 || fill(m, 1) > 0 {
-				t.Errorf("capacity %d: sessions got %d and %d timers, want a third and at least a fifth",
-					all, greedy, second)
-			}
-			if kept := (greedy + second) * (timers.Overhead + len(message)); memory.Used() != kept {
-				t.Errorf("memory usage = %d bytes, want %d", memory.Used(), kept)
-			}
-			joiner.timers.Restore(m.timers.List())
-			for _, m := range []*Machine{m, joiner} {
-				if n := fill(m, 1); n > 0 {
-					t.Errorf("session at its quota added %d timers, want 0", n)
-				}
-				m.fireTimer()
-				if n := fill(m, 0); n > 0 { // as if called by a timer of session 1
-					t.Errorf("timer of a session at its quota added %d timers, want 0", n)
-				}
-				if fill(m, 3) == 0 {
-					t.Error("a new session cannot add any timer")
-				}
-			}
-		})
-	}
 }
 
 // A restored machine has the state and the replies as of the snapshot, and no later changes.

@@ -19,7 +19,6 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/slots"
-	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 // ShardLog is what a ShardAdmin needs from the primary of one epoch.
@@ -163,7 +162,7 @@ func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse,
 	m := a.m
 	s := m.app.slots.Snapshot()
 	resp := &pb.GetShardResponse{Sharded: s != nil, Slots: s.GetSlots(), HasTables: m.HasTables(),
-		OutboxCalls: uint64(m.Outbox().Calls), KeylessTimers: uint64(len(m.timers.Filter(timers.IsKeyless)))}
+		OutboxCalls: uint64(m.Outbox().Calls), KeylessTimers: m.countRows(tables.GroupTimers)}
 	for name, method := range m.app.methods {
 		if !method.IsKeyed() {
 			resp.KeylessMethods = append(resp.KeylessMethods, name)
@@ -177,6 +176,13 @@ func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse,
 		resp.Sizes = m.app.tables.Sizes()
 	}
 	return resp, a.awaitDurable(ctx)
+}
+
+func (m *Machine) countRows(table string) (n uint64) {
+	for range m.rows.All(func(name string) bool { return name == table }) {
+		n++
+	}
+	return n
 }
 
 // Adopt implements Admin.AdoptSlots.
@@ -204,11 +210,11 @@ func (a *ShardAdmin) checkAdoption(n int) error {
 		return status.Error(codes.FailedPrecondition,
 			"understudy: an unsharded group has data in any slot, so it must adopt all of them")
 	}
-	for _, timer := range a.m.timers.List() {
-		if keys, _ := a.m.app.timerKeys(timer); keys != nil {
+	for row := range a.m.rows.All(tables.IsTimerTable) {
+		if keys := toStrings(tables.DecodeTimer(row.Value).GetKeys()); keys != nil {
 			if _, err := slot.OfKeys(keys); err != nil {
-				return status.Errorf(codes.FailedPrecondition, "%s; wait until the pending timer of %s has fired",
-					status.Convert(err).Message(), timer.GetMethod())
+				return status.Errorf(codes.FailedPrecondition, "%s; wait until the timer %q in %s has fired",
+					status.Convert(err).Message(), row.Key, row.Table)
 			}
 		}
 	}
@@ -233,16 +239,16 @@ func (a *ShardAdmin) Release(ctx context.Context, list []*pb.Slot, to string) er
 }
 
 // checkRelease returns an error if the group is not a shard, or has all slots and a timer that
-// needs them all. Nothing would retry the failed scan of that timer.
+// needs them all. Every scan of that timer would fail.
 func (a *ShardAdmin) checkRelease() error {
 	if err := a.checkSharded(); err != nil || a.m.app.owned().Len() < slot.Count {
 		return err
 	}
-	pending := a.m.timers.Filter(func(t *pb.Timer) bool { return timers.IsKeyless(t) && !t.GetGroupScope() })
-	if len(pending) > 0 {
-		return status.Errorf(codes.FailedPrecondition, "understudy: a timer without keys expects the whole service; "+
-			"wait until the pending timer of %s has fired, and set the next one in a call that names the group",
-			pending[0].GetMethod())
+	for row := range a.m.rows.All(func(table string) bool { return table == tables.GroupTimers }) {
+		if !tables.DecodeTimer(row.Value).GetGroupScope() {
+			return status.Errorf(codes.FailedPrecondition, "understudy: timer %q has the empty key and expects the "+
+				"whole service; wait until it has fired, or set it again in a call that names the group", row.Key)
+		}
 	}
 	return nil
 }
@@ -302,19 +308,13 @@ func (a *ShardAdmin) Export(ctx context.Context, list []*pb.Slot, send func(*pb.
 // captureSlots returns a function that writes the current data of slots to w. now is the retention
 // time.
 func (m *Machine) captureSlots(set *slot.Set, now int64, w *chunkWriter) (write func()) {
-	rows, calls, pending := m.app.tables.Export(set), m.idempotent.Export(set), m.timers.Filter(timers.IsIn(set))
+	rows, calls := m.app.tables.Export(set), m.idempotent.Export(set)
 	return func() {
 		for row := range rows {
 			if w.reserve(len(row)); w.err != nil {
 				return
 			}
 			w.data.Rows = append(w.data.Rows, row...)
-		}
-		// The target numbers the timers in this order, which breaks ties between their due times.
-		slices.SortFunc(pending, func(a, b *pb.Timer) int { return cmp.Compare(a.GetNumber(), b.GetNumber()) })
-		for _, timer := range pending {
-			w.reserve(proto.Size(timer) + 8)
-			w.data.Timers = append(w.data.Timers, timer)
 		}
 		for _, call := range idempotency.ToProto(calls) {
 			call.Time -= now
@@ -460,11 +460,7 @@ func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
 		return nil, errChunk(err)
 	}
 	calls = slices.DeleteFunc(calls, func(r *idempotency.Row) bool { return !r.IsIn(set) })
-	data := &pb.SlotData{Rows: rows, IdempotentCalls: idempotency.ToProto(calls),
-		Timers: slices.DeleteFunc(all.GetTimers(), func(t *pb.Timer) bool { return !timers.IsIn(set)(t) })}
-	if len(data.GetTimers()) > timers.MaxPerStep {
-		return nil, errChunk(errors.New("too many timers"))
-	}
+	data := &pb.SlotData{Rows: rows, IdempotentCalls: idempotency.ToProto(calls)}
 	now := in.log.RetentionTime()
 	for _, call := range data.GetIdempotentCalls() {
 		call.Time = now + min(call.GetTime(), 0) // a later time would evict other records too early

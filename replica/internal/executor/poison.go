@@ -4,6 +4,7 @@ import (
 	"crypto/hmac"
 	"crypto/sha256"
 	"fmt"
+	"hash/crc32"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -18,7 +19,7 @@ type TaskKind string
 // because a crash can lose that entry and the next primary then orders a different one.
 const (
 	CallTask    TaskKind = "call"    // a logged request, or a logged message of a streaming call
-	TimerTask   TaskKind = "timer"   // the call that a timer makes
+	TimerTask   TaskKind = "timer"   // the handler of a timer
 	CleanupTask TaskKind = "cleanup" // the rest of a streaming handler after its call was aborted
 )
 
@@ -27,7 +28,7 @@ const (
 type Task struct {
 	Kind   TaskKind
 	Method string
-	// OrderNum is the log position of the request (CallTask), of the entry that scheduled the timer
+	// OrderNum is the log position of the request (CallTask), of the entry that set the timer
 	// (TimerTask), or of the message that opened the stream (CleanupTask).
 	OrderNum orderstate.OrderNum
 	Time     int64 // when a call was ordered, in microseconds since 1970
@@ -116,8 +117,9 @@ func (t *Turn) admitCall(method string) bool {
 }
 
 func (t *Turn) admitTimer() bool {
-	return t.admit(Task{Kind: TimerTask, Method: *t.name, OrderNum: orderstate.OrderNum(t.timer.GetScheduledBy()),
-		details: [2]uint64{t.timer.GetNumber(), uint64(t.timer.GetAt())}})
+	row := crc32.Update(crc32.Checksum([]byte(t.wake.GetTable()), castagnoli), castagnoli, t.wake.GetKey())
+	return t.admit(Task{Kind: TimerTask, Method: *t.name, OrderNum: orderstate.OrderNum(t.timer.GetSetBy()),
+		details: [2]uint64{t.timer.GetId() + uint64(row), uint64(t.timer.GetDueUs())}})
 }
 
 // skipInput aborts the streaming call whose message the Guard has skipped. The handler cleans up as

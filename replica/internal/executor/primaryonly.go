@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"sync"
@@ -12,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -22,9 +24,8 @@ import (
 // primaryOnlyTimeout limits a primary-only handler whose caller has no deadline.
 const primaryOnlyTimeout = 10 * time.Second
 
-// runPrimaryOnly treats the whole handler as one side effect, whose result holds the writes, the
-// timers and the reply. Every replica commits that result. A new primary that finds none runs the
-// handler again.
+// runPrimaryOnly treats the whole handler as one side effect, whose result holds the writes and the
+// reply. Every replica commits that result. A new primary that finds none runs the handler again.
 func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 	var finished atomic.Pointer[primaryRun]
 	began := time.Now()
@@ -63,7 +64,7 @@ func (t *Turn) applyHandlerResult(res turn.EffectResult, written bool) error {
 	if err != nil {
 		return err
 	}
-	*t.reply, t.scheduled = *reply, result.GetTimers()
+	*t.reply = *reply
 	t.commit(result.GetWrites())
 	return nil
 }
@@ -78,6 +79,7 @@ type primaryRun struct {
 
 	ctx     context.Context
 	env     turn.Turn
+	tx      *tables.Tx // env.Tx, or without tables a transaction for the rows of the library
 	reply   replies.Reply
 	value   any
 	took    time.Duration // the handler's run time
@@ -85,7 +87,6 @@ type primaryRun struct {
 
 	mu       sync.Mutex // guards the fields below
 	names    effectNames
-	timers   []*pb.Timer
 	panicked error // in a function passed to understudy.Go
 }
 
@@ -112,8 +113,8 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 	ctx, cancel = context.WithDeadline(ctx, r.deadline())
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
 	r.ctx, r.env.Effects = ctx, r
-	if app.HasTables() {
-		r.env.Tx = app.tables.BeginIn(t.keys, t.owned).WithScope(t.scanScope)
+	if r.tx = t.m.rows.BeginIn(t.keys, t.owned).WithScope(t.scanScope); app.HasTables() {
+		r.env.Tx = r.tx
 	}
 	done := make(chan struct{})
 	t.m.workers.Go(func() {
@@ -156,15 +157,16 @@ func (t *Turn) TimeoutMs(rpc context.Context) uint32 {
 	return uint32(min(max(time.Until(deadline).Milliseconds(), 1), math.MaxUint32))
 }
 
-// output returns the reply and the timers of a handler that has returned. The result is never nil.
+// output returns the reply and the writes of a handler that has returned. The result is never nil.
 func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if result = new(pb.HandlerResult); r.panicked != nil {
-		return result, r.panicked
+	result = new(pb.HandlerResult)
+	if err := cmp.Or(r.panicked, txError(r.tx, r.names, len(r.names) > 0 && !r.t.hasStableKeys())); err != nil {
+		return result, err
 	}
 	if r.reply.Status == nil {
-		result.Timers = r.timers
+		result.Writes = r.tx.TakeWrites()
 	}
 	result.Reply, err = replies.ToProto(orderstate.MessageID{}, &r.reply)
 	return result, err
@@ -173,14 +175,6 @@ func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 func (r *primaryRun) encode() ([]byte, error) {
 	result, err := r.output()
 	if err != nil {
-		return nil, err
-	}
-	if r.reply.Status == nil {
-		result.Writes = r.env.Tx.TakeWrites()
-	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if err := txError(r.env.Tx, r.names, len(r.names) > 0 && !r.t.hasStableKeys()); err != nil {
 		return nil, err
 	}
 	return Marshal(result)
@@ -231,7 +225,7 @@ func (r *primaryRun) checkCall(call turn.NestedCall, info turn.EffectInfo) error
 	}
 	return status.Errorf(codes.FailedPrecondition,
 		"understudy: primary-only method %s cannot make a writing call to group %s; "+
-			"use understudy.Schedule to make it from another method", r.env.Method(), call.Callee().Name())
+			"set an understudy.Timer, whose handler can", r.env.Method(), call.Callee().Name())
 }
 
 // InCoroutine implements turn.Effects. Every goroutine may perform side effects.
@@ -255,13 +249,5 @@ func (r *primaryRun) Spawn(env *turn.Turn, f func()) (wait func()) {
 	return func() { <-done }
 }
 
-// Schedule implements turn.Effects.
-func (r *primaryRun) Schedule(_ *turn.Turn, at int64, method string, message []byte) error {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	timer, err := r.t.newTimer(r.timers, at, method, message)
-	if err == nil {
-		r.timers = append(r.timers, timer)
-	}
-	return err
-}
+// Transact implements turn.Effects.
+func (r *primaryRun) Transact(f func(*tables.Tx)) { f(r.tx) }

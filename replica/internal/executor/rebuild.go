@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -48,6 +49,9 @@ func (r *rebuild) RegisterService(desc *grpc.ServiceDesc, impl any) {
 // Env implements the lookup of replica.NewEnv.
 func (r *rebuild) Env() *Env { return r.app.Env }
 
+// Catalog implements the lookup of replica.RegisterTimers.
+func (r *rebuild) Catalog() *tables.Catalog { return r.app.catalog }
+
 // Enter implements Guard. It skips the tasks that the original execution skipped.
 func (r *rebuild) Enter(task Task) (id string, run bool) {
 	skipped := r.entry.Load().GetSkipped()
@@ -75,6 +79,11 @@ func (r *rebuild) bind(methods map[string]*Method) error {
 			ClientStreams: m.ClientStreams, ServerStreams: m.ServerStreams,
 			handle: m.handle, interceptor: m.interceptor, serve: m.serve, request: m.request, reply: m.reply})
 	}
+	for name := range r.live.catalog.Timers {
+		if r.app.catalog.Timers[name] == nil {
+			return fmt.Errorf("the function passed to replica.LogReplay does not register %s", tables.TimerTable(name))
+		}
+	}
 	return nil
 }
 
@@ -85,6 +94,9 @@ func (r *rebuild) swap(methods map[string]*Method) {
 		impl := r.services[m.serviceName()]
 		old[m.serviceName()] = m.instance()
 		m.rebuilt.Store(&impl)
+	}
+	for name, m := range r.live.timerMethods() {
+		m.rebuilt.Store(&r.app.timerMethods()[name].service)
 	}
 	r.services = old
 }

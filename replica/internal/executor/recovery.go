@@ -9,7 +9,7 @@ import (
 )
 
 // AbortStreams cancels every open streaming call, each in a turn of its own that is recorded with
-// the given epoch and time. Unlike in DrainStreams, the handlers' cleanup may schedule timers and
+// the given epoch and time. Unlike in DrainStreams, the handlers' cleanup may set timers and
 // perform side effects. It calls settle to complete each turn after its first step.
 func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now int64, settle func() error) error {
 	for _, st := range m.streams.all() {

@@ -1,8 +1,6 @@
 package executor
 
 import (
-	"slices"
-
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -15,7 +13,6 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/slots"
-	"github.com/understudy-rpc/understudy/replica/internal/timers"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
@@ -31,7 +28,7 @@ func (m *Machine) BootstrapShard(sharded bool) {
 		return
 	}
 	changed := m.app.slots.Suspensions()
-	if s == nil && m.app.tables.Len()+len(m.timers.List())+len(m.idempotent.Rows()) > 0 {
+	if s == nil && m.app.tables.Len()+len(m.idempotent.Rows()) > 0 {
 		for id := range uint32(slot.Count) {
 			changed = append(changed, &pb.Slot{Id: id, State: slots.Suspended})
 		}
@@ -56,19 +53,15 @@ func (m *Machine) beginShardUpdate(k orderstate.OrderNum, u *pb.ShardUpdate) {
 
 // finishShardUpdate changes the data of the slots, which no turn can access, and ends step s.
 func (m *Machine) finishShardUpdate(s step, u *pb.ShardUpdate) {
-	var cleared, owned slot.Set
+	var cleared slot.Set
 	for _, r := range u.GetSlots() {
-		switch id := slot.ID(r.GetId() % slot.Count); r.GetState() {
-		case slots.Absent, slots.Receiving:
-			cleared.Add(id)
-		case slots.Owned:
-			owned.Add(id)
+		if r.GetState() == slots.Absent || r.GetState() == slots.Receiving {
+			cleared.Add(slot.ID(r.GetId() % slot.Count))
 		}
 	}
 	m.idempotent.SetSharded(true)
 	if cleared.Len() > 0 {
 		m.app.tables.DeleteSlots(&cleared)
-		m.timers.DeleteSlots(&cleared)
 		if len(m.idempotent.Export(&cleared)) > 0 {
 			_ = m.steps.awaitSteps(s.orderNum - 1) // fails only if the incarnation has ended
 			m.idempotent.DeleteSlots(&cleared)
@@ -77,9 +70,6 @@ func (m *Machine) finishShardUpdate(s step, u *pb.ShardUpdate) {
 	if err := m.importData(s.orderNum, u.GetData()); err != nil {
 		m.Verify(verify.Result{OrderNum: s.orderNum,
 			Defect: "this replica cannot store the data of a slot: " + err.Error()})
-	}
-	if len(u.GetSlots()) > 0 {
-		m.timers.Requeue(&owned)
 	}
 	m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})
 	m.leaveStep(&s)
@@ -91,7 +81,6 @@ func (m *Machine) importData(k orderstate.OrderNum, data *pb.SlotData) error {
 		return err
 	}
 	m.idempotent.Import(rows, k)
-	m.timers.Import(data.GetTimers(), k)
 	return m.app.tables.Apply(data.GetRows())
 }
 
@@ -159,28 +148,5 @@ func scopeOf(caller metadata.MD) slot.Scope {
 // ownGroup is the scope of whatever this group owns. Only clients use the name in a scope.
 const ownGroup slot.Scope = "."
 
-// checkTimerKeys returns an error unless a timer with the given keys moves together with the rows
-// that the turn may write.
-func (t *Turn) checkTimerKeys(keys []string) error {
-	if t.owned == nil || keys == nil {
-		return nil
-	}
-	id, err := slot.OfKeys(slices.Concat(t.keys, keys))
-	if err == nil && t.keys == nil && !t.owned.Has(id) {
-		return status.Errorf(codes.FailedPrecondition, "understudy: Schedule: key %q belongs to another shard", keys[0])
-	}
-	return err
-}
-
 // ShardStatus returns nil unless the service is sharded.
 func (a *App) ShardStatus() *slots.Status { return a.slots.Status() }
-
-// CanFire reports whether the primary may order the turn's timer now. If not, the timer was deleted
-// with its slot, or stays claimed until the group owns the slot. A keyless timer waits until no
-// slot of the group is moving or suspended, because nothing would retry its failed scan.
-func (t *Turn) CanFire() bool {
-	isPending := t.m.timers.Get(timers.ID(t.timer.GetNumber())) == t.timer
-	owned := t.m.app.owned()
-	return isPending &&
-		(owned == nil || timers.IsKeyless(t.timer) && !owned.Unsettled || timers.IsIn(&owned.Set)(t.timer))
-}

@@ -20,7 +20,8 @@ func TestSplitBoundsPartsOfEverySection(t *testing.T) {
 	h, item := &pb.CheckpointHeader{Executed: 5, Shard: new(pb.ShardState), Caller: new(pb.CallerUpdate)},
 		make([]byte, wire.ChunkSize/3)
 	for range 5 {
-		h.Timers, h.ParkedResults = append(h.Timers, &pb.Timer{Message: item}), append(h.ParkedResults, item)
+		h.ParkedTurns, h.ParkedResults = append(h.ParkedTurns, &pb.ParkedTurn{Request: item}),
+			append(h.ParkedResults, item)
 		h.Caller.Issued = append(h.Caller.Issued, &pb.Ticket{Session: item})
 	}
 	whole := new(pb.CheckpointHeader)

@@ -8,12 +8,18 @@ type HandlerStats struct {
 	Time  time.Duration
 }
 
-// HandlerStats returns the totals of each registered method that is not read-only.
+// HandlerStats returns the totals of each registered method that is not read-only, and of each
+// timer once any has fired.
 func (a *App) HandlerStats() map[string]HandlerStats {
 	stats := make(map[string]HandlerStats, len(a.methods))
 	for name, m := range a.methods {
 		if !m.ReadOnly {
 			stats[name] = HandlerStats{m.steps.Load(), time.Duration(m.stepTime.Load())}
+		}
+	}
+	if timers := a.timers.Load(); timers != nil {
+		for _, m := range *timers {
+			stats[m.Name] = HandlerStats{m.steps.Load(), time.Duration(m.stepTime.Load())}
 		}
 	}
 	return stats

@@ -22,7 +22,6 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
-	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 var (
@@ -176,30 +175,6 @@ func TestRestoreChecksSideEffectsOfParkedTurns(t *testing.T) {
 		_, err := (&replayer{other}).RestoreFrom(&replayer{m})
 		if err == nil || !strings.Contains(err.Error(), method) {
 			t.Errorf("Restore with another handler: %v, want an error that names the method", err)
-		}
-	})
-}
-
-func TestTimerQuotaWithTables(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		scheduled := 0
-		m := newKeyedMachine(t, func(ctx context.Context, key string) error {
-			for scheduled = 0; understudy.Schedule(ctx, time.Time{}, method, wrapperspb.String(key)) == nil; {
-				scheduled++
-			}
-			return nil
-		})
-		for n := 1; ; n++ {
-			e := request(t, n, "a")
-			if m.NewTurn(&e.Logged).Check(0) != nil {
-				break
-			}
-			if dispatchAll(m, e); scheduled != maxTurnTimers || n*maxTurnTimers > timers.MaxCount/2 {
-				t.Fatalf("call %d was admitted and set %d timers", n, scheduled)
-			}
-		}
-		if m.fireTimer(); scheduled != 1 {
-			t.Errorf("a timer of a session above its quota set %d timers, want 1", scheduled)
 		}
 	})
 }

@@ -37,7 +37,6 @@ type Stream struct {
 	coroutines []*coroutine // may include finished ones
 	writers    []*coroutine // blocked in Send
 	resume     resumeState
-	scheduled  []*pb.Timer // timers that will commit with the table writes
 
 	cleaning bool // Guard.Enter has already decided whether the aborted handler may resume to clean up
 }

@@ -1,104 +1,135 @@
 package executor
 
 import (
-	"cmp"
+	"context"
 	"errors"
+	"log/slog"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
-// Limits on new timers. They ignore the memory limit, because all replicas must agree on them.
-const (
-	maxTimerMessage = 64 << 10
+// A wake entry starts the turn in which a timer fires. Only the primary has its message, so the log
+// treats it as an effect result.
 
-	// Concurrent turns see different totals on each replica. So with tables the primary checks the
-	// totals before it orders a call, and Schedule checks only these.
-	maxTurnTimers     = 256
-	maxTurnTimerBytes = 256 << 10
-)
+func isWake(e *Entry) bool {
+	const wakeField = 21 // of pb.EffectResult; it is never set together with another
+	if e.Kind != orderstate.EffectResult {
+		return false
+	}
+	field, _, _ := protowire.ConsumeTag(e.Logged.Body.(*wire.Body).Payload)
+	return field == wakeField
+}
 
-// schedule implements understudy.Schedule. A service without tables cannot roll back, so its timers
-// take effect at once.
-func (t *Turn) schedule(at int64, method string, message []byte) error {
-	timer, err := t.newTimer(t.scheduled, at, method, message)
+// timerMethods returns the method under which each named timer runs, and under the empty name that
+// of TTLs. Clients cannot call these methods, whose service is the handler. Timers that are
+// registered after the first call are missing.
+func (a *App) timerMethods() map[string]*Method {
+	if a.timers.Load() == nil {
+		expire := func(context.Context, string) error { return nil } // Tx.TakeTimer deletes the row
+		methods := map[string]*Method{"": {Name: tables.TTLTable, service: expire}}
+		for name, f := range a.catalog.Timers {
+			methods[name] = &Method{Name: tables.TimerTable(name), service: f}
+		}
+		a.timers.CompareAndSwap(nil, &methods)
+	}
+	return *a.timers.Load()
+}
+
+// NewTimerTurn returns the turn for a wake entry.
+func (m *Machine) NewTimerTurn(w *pb.Wake) *Turn {
+	t := m.newTurn(scopeState)
+	name, _ := tables.TimerOf(w.GetTable(), string(w.GetKey()))
+	if t.wake, t.method = w, m.app.timerMethods()[name]; t.method == nil {
+		t.scope, t.name = scopeNone, &w.Table
+		return t
+	}
+	if t.name, t.lock.Method = &t.method.Name, t.method.Name; m.HasTables() {
+		t.scope, t.keys = scopeKeys, toStrings(w.GetKeys())
+		t.lock.Keys = t.keys
+	}
+	return t
+}
+
+func toStrings(keys [][]byte) (converted []string) {
+	for _, key := range keys {
+		converted = append(converted, string(key))
+	}
+	return converted
+}
+
+// HasHandler reports whether this release can run the turn.
+func (t *Turn) HasHandler() bool { return t.method != nil }
+
+// WakeMessage returns the message of the turn's wake entry.
+func (t *Turn) WakeMessage() []byte {
+	message, _ := Marshal(&pb.EffectResult{Wake: t.wake}) // the name of a declared table is valid UTF-8
+	return message
+}
+
+// loggedBody returns the message of the turn's entry for the replay log, or nil.
+func (t *Turn) loggedBody() *wire.Body {
+	if t.wake == nil || t.m.app.replayLog == nil {
+		return t.body
+	}
+	return &wire.Body{Payload: t.WakeMessage()}
+}
+
+func (t *Turn) runTimer() {
+	row := tables.Row{Table: t.wake.GetTable(), Key: string(t.wake.GetKey())}
+	if t.timer = tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key)); t.timer == nil || t.method == nil {
+		t.m.app.log.Error("log entry fires an unknown timer; check the service version", "timer", *t.name,
+			"order_num", t.entry.OrderNum)
+		t.out.addEffect(1) // force a digest mismatch
+		t.out.defect = "this replica does not have the timer or its handler"
+		return
+	}
+	t.reply = new(replies.Reply)
+	defer t.recordFailure(row) // also after runtime.Goexit
 	switch {
-	case err != nil: // add the failure to the digest, so that replicas detect it even if the handler ignores the error
-		t.out.addEffect(1)
-		t.out.unordered++
-	case t.locksState():
-		t.commitTimer(timer)
+	case row.Table != tables.TTLTable && !t.admitTimer():
+		t.reply.SetError(errSkipped)
+	case t.moved != nil: // it was set before the service was sharded, and its keys have several roots
+		t.reply.SetError(t.moved)
 	default:
-		t.scheduled = append(t.scheduled, timer)
-	}
-	return err
-}
-
-// newTimer validates a timer that follows the turn's earlier, uncommitted ones.
-func (t *Turn) newTimer(earlier []*pb.Timer, at int64, method string, message []byte) (*pb.Timer, error) {
-	m := t.m.app.methods[method]
-	switch {
-	case m == nil || m.IsStreaming() || m.ReadOnly:
-		return nil, status.Errorf(codes.InvalidArgument,
-			"understudy: Schedule: method %q is unknown, streaming or read-only", method)
-	case len(message) > maxTimerMessage:
-		return nil, status.Errorf(codes.ResourceExhausted,
-			"understudy: Schedule: message exceeds the limit of %d bytes (got %d)", maxTimerMessage, len(message))
-	}
-	keys, err := m.Keys(message)
-	if err = cmp.Or(err, t.checkTimerKeys(keys)); err != nil {
-		return nil, err
-	}
-	timer := &pb.Timer{At: at, Method: method, Message: message, ScheduledBy: uint64(t.entry.OrderNum),
-		Session: cmp.Or(t.principal, uint64(t.entry.Session), t.timer.GetSession())}
-	timer.Slot, timer.GroupScope = timers.SlotOf(keys), t.scanScope != ""
-	if t.locksState() {
-		return timer, t.m.timers.CheckQuota(timer.Session, len(message))
-	}
-	return timer, t.checkTimerLimit(earlier, len(message))
-}
-
-func (t *Turn) checkTimerLimit(earlier []*pb.Timer, size int) error {
-	count, bytes := maxTurnTimers, maxTurnTimerBytes
-	if t.timer != nil && timers.ID(t.entry.SeqNum)&timers.OverQuota != 0 {
-		count, bytes = 1, len(t.timer.GetMessage())
-	}
-	for _, timer := range earlier {
-		size += len(timer.GetMessage())
-	}
-	if len(earlier) >= count || size > bytes {
-		return status.Errorf(codes.ResourceExhausted,
-			"understudy: Schedule: this call may set at most %d timers with %d bytes in total", count, bytes)
-	}
-	return nil
-}
-
-func (t *Turn) commitTimer(timer *pb.Timer) {
-	timer.Number = uint64(timers.NewID(t.step.orderNum, t.timersSet))
-	t.timersSet++
-	t.m.timers.Add(timer, t.m.app.hasTimerMethod(timer))
-	if t.scope == scopeKeys {
-		t.method.schedules.Store(true)
+		t.runUnary(nil, timerCall{t})
 	}
 }
 
-// hasTimerMethod reports whether this release has a writing unary method for the timer.
-func (a *App) hasTimerMethod(t *pb.Timer) bool {
-	m := a.methods[t.GetMethod()]
-	return m != nil && !m.IsStreaming() && !m.ReadOnly
+// timerCall invokes the handler of a turn's timer.
+type timerCall struct{ t *Turn }
+
+func (c timerCall) run(ctx context.Context) (any, error) {
+	t := c.t
+	table, rowKey := t.wake.GetTable(), string(t.wake.GetKey())
+	t.transact(t.env.Tx, func(tx *tables.Tx) { tx.TakeTimer(table, rowKey) })
+	_, key := tables.TimerOf(table, rowKey)
+	return nil, t.method.instance().(tables.TimerFunc)(ctx, key)
 }
 
-// timerKeys returns the timer's keys, or why this release cannot fire it. The key option may have
-// changed since the timer was set.
-func (a *App) timerKeys(t *pb.Timer) ([]string, error) {
-	if !a.hasTimerMethod(t) {
-		return nil, errors.New("it lacks the method")
+// recordFailure stores the retry or the dead letter of a timer whose handler has failed.
+func (t *Turn) recordFailure(row tables.Row) {
+	err := t.reply.Err()
+	if err == nil || !t.skipped && (!t.step.running || t.effects != nil && t.effects.interrupted != nil) {
+		return
 	}
-	return a.methods[t.GetMethod()].Keys(t.GetMessage())
+	// Without tables, a handler may have set its timer again before it failed.
+	if current := tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key)); current == nil ||
+		current.GetId() == t.timer.GetId() {
+		timers.Fail(t.timer, t.reply.Code(), t.entry.Time, t.isRepeatable() && !t.skipped && t.moved == nil)
+		row.Value = tables.EncodeTimer(t.timer)
+		err = errors.Join(err, t.apply(row.Writes()))
+	}
+	attrs := []any{"timer", *t.name, "key", row.Key, "attempts", t.timer.GetAttempts(), "err", err}
+	if t.timer.GetDead() {
+		t.m.app.logThrottled(slog.LevelError, "timer failed and is a dead letter", *t.name, attrs...)
+	} else {
+		t.m.app.logThrottled(slog.LevelWarn, "timer failed", *t.name, attrs...)
+	}
 }
-
-// Timers returns the pending timers, for the primary to fire.
-func (m *Machine) Timers() *timers.Table { return m.timers }

@@ -1,9 +1,7 @@
 package executor
 
 import (
-	"cmp"
 	"context"
-	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -29,7 +27,8 @@ type Turn struct {
 	entry        orderstate.OrderInfo
 	answeredUpTo orderstate.SeqNum
 	body         *wire.Body // nil unless the entry is a request
-	timer        *pb.Timer  // nil unless the entry fires a timer that this replica has
+	wake         *pb.Wake   // nil unless the entry fires a timer
+	timer        *pb.Timer  // the row that wake names; set by Run
 	method       *Method    // nil for control entries, later stream messages and unknown methods
 	name         *string    // of the method, for diagnostics; never nil
 	invalid      error      // why the request has no valid keys
@@ -43,7 +42,6 @@ type Turn struct {
 	idempotent *idempotency.Call // nil unless the request has an idempotency key or a message ID
 	isMessage  bool              // the request comes from an outbox
 	nonce      orderstate.Nonce  // of the session that the entry opens
-	principal  uint64            // whose timer quota the turn uses; 0 for that of its session
 	input      *streamInput      // nil unless the entry is a valid stream message
 	stream     *Stream           // the running stream that the entry addresses; set by Begin
 
@@ -54,16 +52,15 @@ type Turn struct {
 	held   heldLocks
 	waited time.Duration
 
-	env       turn.Turn       // what a unary handler sees
-	live      *Invocation     // the decoded request, at the primary that received it
-	replayed  replayedCall    // the request, if live is nil
-	rpc       context.Context // of live; supplies the deadline of a primary-only handler
-	reply     *replies.Reply
-	value     any         // the response message
-	scheduled []*pb.Timer // timers that will commit with the writes
-	timersSet int         // number of timers committed
-	tasks     []string    // recorded by the Guard
-	skipped   bool        // the Guard skipped a task
+	env      turn.Turn       // what a unary handler sees
+	live     *Invocation     // the decoded request, at the primary that received it
+	replayed replayedCall    // the request, if live is nil
+	rpc      context.Context // of live; supplies the deadline of a primary-only handler
+	reply    *replies.Reply
+	value    any      // the response message
+	rowsErr  error    // the first invalid use of a timer in a service without tables
+	tasks    []string // recorded by the Guard
+	skipped  bool     // the Guard skipped a task
 
 	step    step          // the running step, or the last one while the turn is parked
 	began   time.Duration // when the step began to run
@@ -117,16 +114,6 @@ func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
 	return t
 }
 
-// NewTimerTurn returns the turn that fires a timer.
-func (m *Machine) NewTimerTurn(timer *pb.Timer) *Turn {
-	t := m.newTurn(scopeNone)
-	if t.timer = timer; timer != nil {
-		t.scope, t.name, t.lock.Session = scopeState, &timer.Method, timer.GetSession()
-		t.bind(m.app.methods[timer.GetMethod()], timer.GetMessage())
-	}
-	return t
-}
-
 // NewOpenTurn returns the turn for an entry that opens the session with the given nonce.
 func (m *Machine) NewOpenTurn(nonce orderstate.Nonce) *Turn {
 	t := m.newTurn(scopeNone)
@@ -175,19 +162,12 @@ func (t *Turn) Check(now int64) error {
 		return err
 	}
 	if t.idempotent != nil {
-		now := t.m.RetentionTime(now)
-		if err := t.m.idempotent.Admit(t.idempotent, now); err != nil {
+		if err := t.m.idempotent.Admit(t.idempotent, t.m.RetentionTime(now)); err != nil {
 			return err
-		}
-		if t.m.idempotent.Contains(t.idempotent, now) { // a retry runs no handler, so it needs no quota
-			return nil
 		}
 	}
 	if t.lacksStreamKey() {
 		return errBadSequence
-	}
-	if t.scope == scopeKeys && t.method.schedules.Load() {
-		return t.m.timers.CheckQuota(cmp.Or(t.principal, t.lock.Session), 0)
 	}
 	return t.invalid
 }
@@ -297,16 +277,13 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.moved = t.m.app.checkSlot(t.owned, t.slotKeys())
 	t.m.steps.begin(t)
 	if h := t.m.app.replayLog; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
-		h.record(o, t.answeredUpTo, t.body, t.m.secret)
+		h.record(o, t.answeredUpTo, t.loggedBody(), t.m.secret)
 	}
 	switch o.Kind {
 	case orderstate.Open:
 		t.m.replies.Open(o.Session, t.nonce)
 	case orderstate.Expire:
 		t.m.replies.Expire(o.Session, t.m.steps.openCalls(o.Session))
-	}
-	if t.timer != nil {
-		t.m.timers.Remove(t.timer)
 	}
 	t.m.streams.route(t)
 }
@@ -353,7 +330,7 @@ func (t *Turn) Run() {
 	t.enterEnv()
 	defer t.leaveEnv()
 	switch {
-	case t.entry.Kind == orderstate.Timer:
+	case t.wake != nil:
 		t.runTimer()
 	case t.body == nil:
 		t.runControl()
@@ -397,24 +374,6 @@ func (t *Turn) runRequest() {
 		}
 		t.replayed = replayedCall{t.method, message}
 		t.runOnce(caller, &t.replayed)
-	}
-}
-
-func (t *Turn) runTimer() {
-	if t.scope == scopeNone || t.method.IsStreaming() {
-		t.m.app.log.Error("timer calls an unknown method; check the service version", "method", *t.name,
-			"order_num", t.entry.OrderNum)
-		t.out.addEffect(1) // force a digest mismatch
-		t.out.defect = "this replica does not have the timer or its method"
-		return
-	}
-	if !t.admitTimer() {
-		return
-	}
-	t.reply = new(replies.Reply)
-	t.runUnary(nil, &replayedCall{t.method, t.timer.GetMessage()})
-	if err := t.reply.Err(); err != nil {
-		t.m.app.logThrottled(slog.LevelWarn, "timer call failed", t.method.Name, "method", t.method.Name, "err", err)
 	}
 }
 

@@ -15,7 +15,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // Invocation is a unary call as it leaves the server's interceptor chain.
@@ -111,6 +110,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 // endHandler waits for the coroutines of a handler that has returned, and commits its writes.
 func (t *Turn) endHandler() {
 	t.fail(t.awaitSpawned())
+	t.fail(t.rowsErr)
 	t.env.End()
 	t.reply.OrderNum = t.step.orderNum // the reply also depends on the effect results
 	if tx := t.env.Tx; tx != nil {
@@ -143,28 +143,25 @@ func (t *Turn) fail(err error) {
 	}
 }
 
-// commit applies the turn's writes and timers, or drops them if the call has failed.
+// commit applies the turn's writes, or drops them if the call has failed.
 func (t *Turn) commit(writes tables.Writes) {
 	if t.effects != nil {
 		t.fail(t.effects.interrupted) // even if the handler ignored the error
 	}
 	if t.reply.Status == nil && t.step.running {
-		t.fail(t.apply(writes, t.scheduled))
+		t.fail(t.apply(writes))
 	}
 }
 
 // apply changes the replicated state in the running step.
-func (t *Turn) apply(writes tables.Writes, timers []*pb.Timer) error {
+func (t *Turn) apply(writes tables.Writes) error {
 	if len(writes) > 0 {
 		t.m.visible.mark(t.step.orderNum, t.keys) // first, so that a read that sees the writes depends on the step
-		if err := t.m.app.tables.Apply(writes); err != nil {
+		if err := t.m.rows.Apply(writes); err != nil {
 			t.out.defect = "this replica cannot apply the writes"
 			return status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err)
 		}
 		t.out.addWrites(writes)
-	}
-	for _, timer := range timers {
-		t.commitTimer(timer)
 	}
 	return nil
 }
@@ -183,10 +180,8 @@ func (u unaryEffects) Perform(ctx context.Context, env *turn.Turn, e *turn.Effec
 	return u.t.perform(ctx, env, e)
 }
 
-// Schedule implements turn.Effects.
-func (u unaryEffects) Schedule(_ *turn.Turn, at int64, method string, message []byte) error {
-	return u.t.schedule(at, method, message)
-}
+// Transact implements turn.Effects.
+func (u unaryEffects) Transact(f func(*tables.Tx)) { u.t.transact(nil, f) }
 
 // InCoroutine implements turn.Effects.
 func (u unaryEffects) InCoroutine() bool {

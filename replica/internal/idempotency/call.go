@@ -67,7 +67,7 @@ func (c *Call) IsMessage() bool { return c.isMessage }
 func newCall(key, method string, caller metadata.MD, request []byte) *Call {
 	c, principal := &Call{raw: Fingerprint(method, request), slot: noSlot}, ""
 	if p := caller[wire.PrincipalKey]; len(p) > 0 {
-		principal, c.principal = p[0], PrincipalID(caller)
+		principal, c.principal = p[0], principalID(caller)
 	}
 	c.id, c.canonical = hash(principal, []byte(key)), c.raw
 	if f := caller[wire.FingerprintKey]; len(f) > 0 {
@@ -76,9 +76,9 @@ func newCall(key, method string, caller metadata.MD, request []byte) *Call {
 	return c
 }
 
-// PrincipalID returns a hash of the principal in a request's embedded metadata, or 0 if the caller
+// principalID returns a hash of the principal in a request's embedded metadata, or 0 if the caller
 // is anonymous. Its highest bit distinguishes it from session numbers.
-func PrincipalID(caller metadata.MD) uint64 {
+func principalID(caller metadata.MD) uint64 {
 	p := caller[wire.PrincipalKey]
 	if len(p) == 0 {
 		return anonymous

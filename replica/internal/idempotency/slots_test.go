@@ -37,7 +37,8 @@ func TestMovedRowsKeepTheTableConsistent(t *testing.T) {
 		c.SetSlot(id)
 		_ = from.Admit(c, now.Microseconds()) // ages the quota
 		at, known := executed[id][key]
-		found := from.Contains(c, now.Microseconds())
+		row := from.find(c)
+		found := row != nil && !row.isOlder(maxRetention, now.Microseconds())
 		if found && !known || !found && known && now-at <= minRetention {
 			t.Fatalf("step %d: found = %v for a key that was executed (%v) at %v", step, found, known, at)
 		}

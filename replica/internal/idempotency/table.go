@@ -102,13 +102,6 @@ func (t *Table) Admit(c *Call, now int64) error {
 			"of %d; retry later", minRetention, own, t.youngBytes, t.limit)
 }
 
-// Contains reports whether c's key has a row at time now. Unlike Get, it does not wait for running
-// entries that may evict the row.
-func (t *Table) Contains(c *Call, now int64) bool {
-	r := t.find(c)
-	return r != nil && !r.isOlder(maxRetention, now)
-}
-
 // Get returns the row with c's key as of entry o, or nil.
 func (t *Table) Get(c *Call, o orderstate.OrderInfo) *Row {
 	r := t.find(c)

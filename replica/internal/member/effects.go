@@ -57,15 +57,22 @@ func (m *Member) OrderEffect(
 	case pr.Handover.paused:
 		return executor.ErrPaused
 	}
-	logged := m.Message(orderstate.MessageID{Session: orderstate.Session(pr.state.Last() + 1)}, 0, "", payload)
 	if step := executor.TimeStep(payload); step != 0 {
 		pr.stepTime(pr.state.Last()+1, step)
 	}
-	o, ch := pr.state.OrderEffect(logged.Digest, logged.Body, logged.Size, pr.now())
+	o, ch := pr.orderEffect(payload, pr.now())
 	apply(o.OrderNum)
-	pr.Backups.expedited, ch.Push = o.OrderNum, !m.clients.bySession[s].deferPush()
+	ch.Push = !m.clients.bySession[s].deferPush()
 	m.notify(changes{Changes: ch, executed: true})
 	return nil
+}
+
+// orderEffect appends an EffectResult entry, whose message the next SendNull sends to the backups.
+func (pr *Primary) orderEffect(payload []byte, now int64) (orderstate.OrderInfo, orderstate.Changes) {
+	logged := pr.m.Message(orderstate.MessageID{Session: orderstate.Session(pr.state.Last() + 1)}, 0, "", payload)
+	o, ch := pr.state.OrderEffect(logged.Digest, logged.Body, logged.Size, now)
+	pr.Backups.expedited = o.OrderNum
+	return o, ch
 }
 
 // AwaitLogSpace implements executor.EffectLog.

@@ -205,12 +205,15 @@ func (b *Backups) wantsBarrier() bool {
 
 // awaitThrottle delays a new request while a joiner or the last backup needs time to catch up.
 func (r *Request) awaitThrottle(ctx context.Context, pr *Primary) error {
-	admissible := func() bool {
-		t := pr.Backups.tracker
-		return pr.isOver() || t.ThrottledBy() == nil || !t.MustDelay(pr.Backups.input()) || pr.isKnown(r)
-	}
+	admissible := func() bool { return pr.isOver() || !pr.isThrottled() || pr.isKnown(r) }
 	if pr.m.awaitDisk(ctx, admissible) != nil || pr.isOver() {
 		return WaitError(ctx)
 	}
 	return nil
+}
+
+// isThrottled reports whether new work must wait for a peer to catch up.
+func (pr *Primary) isThrottled() bool {
+	t := pr.Backups.tracker
+	return t.ThrottledBy() != nil && t.MustDelay(pr.Backups.input())
 }

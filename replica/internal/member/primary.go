@@ -36,6 +36,7 @@ type Primary struct {
 	tail  *orderstate.Tail // unexecuted entries inherited from the takeover; may be nil
 	start *pb.EpochStart   // of its epoch
 
+	timers            *Timers // nil until NewTimers
 	load              loadState
 	blocked           blockedClients
 	lease             lease.Lease

@@ -1,34 +1,124 @@
 package member
 
 import (
-	"strings"
+	"bytes"
+	"log/slog"
+	"math"
 	"sync"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
-// Timers fires the group's replicated timers at the primary. Timers with the same keys form a lane
-// and fire in order. Each lane has a goroutine, so a timer that waits delays no other key.
+// Timers fires the group's timers at the primary of one epoch. Timers with the same keys form a
+// lane and fire in order. Each lane has a goroutine, so a timer that waits delays no other key.
 type Timers struct {
 	pr    *Primary
 	spawn func(func())
+	feed  *tables.Feed
+	freed chan struct{} // capacity 1; signalled when a lane has ended
 
-	mu    sync.Mutex             // guards lanes
-	lanes map[string][]*pb.Timer // the claimed timers that have not started, by their keys
+	pacing chan struct{} // a semaphore, so that an acknowledgement wakes only one lane
+	// The member's mutex guards the fields of the wakeWindow.
+	ordered           int
+	previous, current orderstate.OrderNum // the last entries of the two latest full windows
+
+	mu    sync.Mutex // guards the fields below; the member's mutex may be held
+	queue *timers.Queue
+	lanes map[string][]timers.Item // the due timers that have not ended, by their keys
 }
 
-// maxLanes bounds the goroutines. It leaves room beside the lanes that wait for parked turns.
-const maxLanes = 2 * executor.MaxOpenTurns
+const (
+	// maxLanes bounds the goroutines. It leaves room beside the lanes that wait for parked turns.
+	maxLanes = 2 * executor.MaxOpenTurns
+	// wakeWindow is the number of wake entries after which the primary waits until the previous
+	// window is stable. No client limits their rate, and every later reply waits for them.
+	wakeWindow = 128
+)
 
-// NewTimers returns the Timers for this epoch. spawn runs a function in a new goroutine.
+// NewTimers returns the Timers for this epoch, which the caller must close. spawn runs a function
+// in a new goroutine.
 func (pr *Primary) NewTimers(spawn func(func())) *Timers {
-	return &Timers{pr: pr, spawn: spawn, lanes: map[string][]*pb.Timer{}}
+	t := &Timers{pr: pr, spawn: spawn, feed: pr.m.Executor.Rows().Follow(tables.IsTimerTable),
+		freed: make(chan struct{}, 1), pacing: make(chan struct{}, 1), queue: timers.NewQueue(),
+		lanes: map[string][]timers.Item{}}
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	pr.timers = t
+	return t
 }
 
-// Fire starts the expired timers. It does not wait for them.
+// Close stops following the timers.
+func (t *Timers) Close() { t.feed.Close() }
+
+// TimerStatus converts to replica.TimerStatus, which documents the fields.
+type TimerStatus struct {
+	Pending, Dead int
+	Lag           time.Duration
+}
+
+// status requires the member's mutex. t may be nil.
+func (t *Timers) status() TimerStatus {
+	if t == nil {
+		return TimerStatus{}
+	}
+	now := t.pr.m.readTime().UnixMicro()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	oldest := min(now, t.queue.Next())
+	for _, lane := range t.lanes {
+		if len(lane) > 0 {
+			oldest = min(oldest, lane[0].DueUs)
+		}
+	}
+	return TimerStatus{t.queue.Pending, t.queue.Dead, time.UnixMicro(now).Sub(time.UnixMicro(oldest))}
+}
+
+// Await waits until a timer is due. It returns false if the epoch has ended.
+func (t *Timers) Await() bool {
+	m := t.pr.m
+	for retry := true; t.pr.Ctx.Err() == nil; retry = false {
+		var due <-chan time.Time
+		if at := t.update(); at < math.MaxInt64 {
+			now := m.Now()
+			wait := m.UntilTick() // the group's time can step
+			switch {
+			case at <= now && !retry:
+				return true
+			case at <= now: // Fire could not start it
+				wait = RetryInterval / 2
+			case at-now < wait.Microseconds():
+				wait = time.Duration(at-now) * time.Microsecond
+			}
+			due = time.After(wait)
+		}
+		select {
+		case <-due:
+		case <-t.freed:
+		case <-t.feed.Ready():
+		case <-t.pr.Ctx.Done():
+		}
+	}
+	return false
+}
+
+// update applies the changes of the rows to the queue, and returns when its first timer is due.
+func (t *Timers) update() (dueUs int64) {
+	for change := range t.feed.Take() {
+		t.mu.Lock()
+		t.queue.Apply(change)
+		t.mu.Unlock()
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.queue.Next()
+}
+
+// Fire starts the timers that are due. It does not wait for them.
 func (t *Timers) Fire() {
 	m := t.pr.m
 	m.mu.Lock()
@@ -36,96 +126,89 @@ func (t *Timers) Fire() {
 	m.mu.Unlock()
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for n := 0; ready && n < maxLanes && len(t.lanes) < maxLanes; n++ { // the lanes claim the rest
-		timer := m.Executor.Timers().Claim(now)
-		if timer == nil {
+	for n := 0; ready && n < maxLanes && len(t.lanes) < maxLanes; n++ { // the next call starts the rest
+		item, ok := t.queue.Pop(now)
+		if !ok {
 			return
 		}
-		key := strings.Join(m.Executor.NewTimerTurn(timer).Keys(), "\x00")
+		key := string(bytes.Join(tables.DecodeTimer(item.Value).GetKeys(), []byte{0}))
 		lane, running := t.lanes[key]
-		if t.lanes[key] = append(lane, timer); !running {
-			t.spawn(func() { t.runLane(key) })
+		if t.lanes[key] = append(lane, item); !running {
+			t.spawn(func() { t.runLane(key, item) })
 		}
 	}
 }
 
-// Await waits until a timer may be due. It returns false if the epoch has ended.
-func (t *Timers) Await() bool {
-	m := t.pr.m
-	var due <-chan time.Time
-	if at, ok := m.Executor.Timers().Next(); ok {
-		m.mu.Lock()
-		now := t.pr.now()
-		m.mu.Unlock()
-		wait := m.UntilTick() // the group's time can step
-		if at <= now {        // Fire could not start it
-			wait = RetryInterval / 2
-		} else if at-now < wait.Microseconds() {
-			wait = time.Duration(at-now) * time.Microsecond
+// runLane fires the timers of a lane. If one cannot be ordered now, it returns them to the queue.
+func (t *Timers) runLane(key string, item timers.Item) {
+	for more := true; more; {
+		done := t.fire(item.Row)
+		if !done && t.pr.Ctx.Err() == nil {
+			time.Sleep(RetryInterval / 2)
 		}
-		due = time.After(wait)
+		item, more = t.advance(key, done)
 	}
-	select {
-	case <-due:
-	case <-m.Executor.Timers().Added():
-	case <-t.pr.Ctx.Done():
-	}
-	return t.pr.Ctx.Err() == nil
+	signal(t.freed)
 }
 
-func (t *Timers) runLane(key string) {
-	for timer := t.next(key); timer != nil; timer = t.next(key) {
-		if !t.mayOrder() || t.fire(timer) != nil {
-			t.release(key, timer)
-			return
-		}
-	}
-	t.Fire() // the handlers may have set timers that are already due
-}
-
-// next dequeues the first timer of a lane, or removes the lane and returns nil.
-func (t *Timers) next(key string) *pb.Timer {
+// advance returns the next timer of a lane, or removes the lane and returns false.
+func (t *Timers) advance(key string, done bool) (next timers.Item, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	lane := t.lanes[key]
-	if len(lane) == 0 {
-		delete(t.lanes, key)
-		return nil
+	if done && len(lane) > 1 {
+		t.lanes[key] = lane[1:]
+		return lane[1], true
 	}
-	t.lanes[key] = lane[1:]
-	return lane[0]
-}
-
-// release removes a lane whose current timer could not be ordered. A later Fire retries its timers.
-func (t *Timers) release(key string, current *pb.Timer) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for _, timer := range append(t.lanes[key], current) {
-		t.pr.m.Executor.Timers().Release(timer)
-	}
-	delete(t.lanes, key)
-}
-
-func (t *Timers) fire(timer *pb.Timer) error {
-	pr := t.pr
-	turn := pr.m.Executor.NewTimerTurn(timer)
-	defer turn.Unlock()
-	if err := turn.Lock(pr.Ctx, pr.Ctx); err != nil {
-		return err
-	}
-	return pr.runTurn(pr.Ctx, turn, func(at int64) (orderstate.OrderInfo, bool) {
-		if !turn.CanFire() {
-			return orderstate.OrderInfo{}, false
+	if delete(t.lanes, key); !done {
+		for _, item := range lane {
+			t.queue.Return(item)
 		}
-		o, ch := pr.state.OrderTimer(pr.m.Executor.Timers().SeqNum(timer), at)
-		return o, ch.Push
-	})
+	}
+	return next, false
 }
 
-// mayOrder waits for log space and reports whether the group accepts writes, as for a call.
-func (t *Timers) mayOrder() bool {
-	m := t.pr.m
+// fire executes a timer, unless its row has changed or left the group. In both cases the feed
+// reports whatever replaces it. fire returns false if it must be called again.
+func (t *Timers) fire(row tables.Row) (done bool) {
+	pr, m, rows := t.pr, t.pr.m, t.pr.m.Executor.Rows()
+	turn := m.Executor.NewTimerTurn(&pb.Wake{Keys: tables.DecodeTimer(row.Value).GetKeys(), Table: row.Table,
+		Key: []byte(row.Key)})
+	if !turn.HasHandler() {
+		m.Log.RateLimited(m.Clock(), slog.LevelError, "this release cannot fire a pending timer; keeping the timer",
+			"table", row.Table, "key", row.Key)
+		return true
+	}
+	// The scan of a timer with the empty key would fail while slots are moving or suspended.
+	mustWait := func() bool {
+		owned := rows.Owned()
+		return row.Table == tables.GroupTimers && owned != nil && owned.Unsettled
+	}
+	if mustWait() || !t.awaitCapacity() {
+		return false
+	}
+	message := turn.WakeMessage()
+	err := pr.controlTurn(pr.Ctx, turn, func(now int64) (o orderstate.OrderInfo, push bool) {
+		if done = !mustWait(); !done || !rows.IsCurrent(row) {
+			return o, false
+		}
+		o, _ = pr.orderEffect(message, now)
+		if t.ordered++; t.ordered%wakeWindow == 0 {
+			t.previous, t.current = t.current, o.OrderNum
+		}
+		return o, true
+	})
+	return err == nil && done
+}
+
+// awaitCapacity waits for the wakeWindow, and reports whether the group would admit a call.
+func (t *Timers) awaitCapacity() bool {
+	t.pacing <- struct{}{}
+	defer func() { <-t.pacing }()
+	pr, m := t.pr, t.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return t.pr.awaitLogSpace(m.ctx, 0) == nil && !t.pr.Backups.belowFloor()
+	return m.awaitReplication(pr.Ctx, func() bool { return pr.isOver() || pr.state.Stable() >= t.previous }) == nil &&
+		m.awaitDisk(pr.Ctx, func() bool { return pr.isOver() || !pr.isThrottled() }) == nil &&
+		pr.awaitLogSpace(pr.Ctx, 0) == nil && !pr.isOver() && !pr.Backups.belowFloor()
 }

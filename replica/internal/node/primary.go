@@ -160,7 +160,9 @@ func (p *primaryLoop) mayBeDeposed() bool {
 
 // timerLoop fires the group's replicated timers when they are due.
 func (p *primaryLoop) timerLoop() {
-	for timers := p.primary.NewTimers(p.in.spawn); timers.Await(); {
+	timers := p.primary.NewTimers(p.in.spawn)
+	defer timers.Close()
+	for timers.Await() {
 		if p.in.hasJournalFailed() {
 			return
 		}

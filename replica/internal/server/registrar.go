@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
@@ -75,6 +76,9 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 
 // Env implements the lookup of replica.NewEnv.
 func (g *registrar) Env() *executor.Env { return g.server.app.Env }
+
+// Catalog implements the lookup of replica.RegisterTimers.
+func (g *registrar) Catalog() *tables.Catalog { return g.server.app.Catalog() }
 
 // checkService reports whether a service may be registered. If not, it makes Serve return an error,
 // where gRPC would exit the process.

@@ -156,6 +156,11 @@ func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
 		if call.Code == codes.OK {
 			c.countAccepted()
 		}
+		if call.Code == codes.OK && !load.Reads && load.Transfer > 0 && made%load.Transfer == 0 {
+			ctx, cancel := context.WithTimeout(context.Background(), load.Deadline)
+			_ = calls.Transfer(ctx) // the balances show whether it was atomic
+			cancel()
+		}
 	}
 }
 

@@ -23,7 +23,7 @@ var slotPatches = []patch{
 	{"shards: M2 ownership: reads check it", scenario, ownerServes, []edit{
 		{"internal/tables/tx.go", "tx.view = view", `if MUTANT { owned = nil }`}}},
 	{"shards: M2 ownership: timers check it", scenario, "TestSlotsReleasedDataIsFrozen", []edit{
-		{executor + "/shard.go", "return isPending &&", `if MUTANT { return isPending }`}}},
+		{"internal/tables/builtin.go", "return owned == nil || IsGroupTable(", `if MUTANT { return true }`}}},
 	{"shards: M2 ownership: keyless calls see only owned slots", scenario, "TestSlotsLimitKeylessCalls", []edit{
 		{"internal/tables/tx.go", "tx := s.Begin(keys)", `if MUTANT { owned = nil }`}}},
 	{"shards: M3 logged Moved: it is not a rejection", scenario, "TestSlotsRetryGetsTheLoggedReply/moved", []edit{
@@ -50,7 +50,15 @@ var slotPatches = []patch{
 		"TestSlotsSurviveFaultAfterEachStep/^async", []edit{
 			{"replica/internal/wal/writer.go", "return needed", `if MUTANT { return false }`}}},
 	{"shards: M5 durable move: timers move", scenario, "TestSlotsTimersFireOnceAtTheOwner", []edit{
-		{moves, "for _, timer := range pending {", `if MUTANT { pending = nil }`}}},
+		{"internal/tables/slots.go", "if IsGroupTable(table) {", `if MUTANT && IsTimerTable(table) { continue }`}}},
+	{"timers: the primary rereads the row under its keys", scenario, "TestTimerIsReplacedCanceledAndRolledBack", []edit{
+		{"internal/tables/builtin.go", "return r.IsIn(s.Owned()) &&", `if MUTANT { return true }`}}},
+	{"timers: no retry after a nested call", scenario, "TestTimerIsNotRetriedAfterANestedCall", []edit{
+		{"replica/internal/timers/timers.go", "delay := min(minDelay<<", `mayRetry = mayRetry || MUTANT`}}},
+	{"timers: a retry keeps the idempotency keys", scenario, "TestFailedTimerIsRetriedWithTheSameKeys", []edit{
+		{"replica/internal/timers/timers.go", "if t.Dead = !mayRetry", `if MUTANT { t.Id++ }`}}},
+	{"timers: a write cancels the TTL", scenario, "TestRowExpiresUnlessItIsWrittenAgain", []edit{
+		{"internal/tables/timers.go", "if id := newRowID(TTLTable,", `if MUTANT { return }`}}},
 	{"shards: M5 durable move: one Install call at a time writes a slot", scenario,
 		"TestSlotsInstallIsAllOrNothing", []edit{
 			{moves, "if in.m.app.slots.Get(", `if MUTANT { break }`}}},

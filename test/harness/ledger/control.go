@@ -65,6 +65,7 @@ type Load struct {
 	Reads    bool          `json:"reads"`    // the callers call Length instead of Append
 	Calls    int           `json:"calls"`    // per caller; 0 means until DoDrain
 	Chats    int           `json:"chats"`    // number of chat streams, which run until DoDrain
+	Transfer int           `json:"transfer"` // if set, one call in this many is followed by Client.Transfer
 	Timer    time.Duration `json:"timer"`    // if set, each call schedules an entry of TimerClient after this delay
 }
 

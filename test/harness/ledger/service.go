@@ -27,6 +27,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 // An Entry identifies one call of one client.
@@ -72,7 +73,6 @@ type state struct {
 	Last        int64  // time of the last turn, in Unix microseconds
 	Backward    int    // number of turns in which time went backwards
 	Length      uint64 // number of entries
-	Transfers   int    // number of scheduled transfers that must commit
 	Entries     []Entry
 	LastLine    uint64 // position of the last chat line
 	NestedCalls []Call // calls to the downstream group
@@ -142,9 +142,7 @@ func (svc *Service) write(ctx context.Context, e Entry, padding string) (positio
 		s.Last = now
 		s.Entries = append(s.Entries, e)
 		s.Length++
-		if position = s.Length; svc.tables && position%transferEvery == 0 && scheduleTransfer(ctx) {
-			s.Transfers++
-		}
+		position = s.Length
 	})
 	return position
 }
@@ -171,7 +169,7 @@ type Dump struct {
 
 	// Only with tables:
 	Balance          int64 `json:"balance,omitempty"` // of all accounts; must be 0
-	PendingTransfers int   `json:"pending,omitempty"` // scheduled minus committed; must reach 0
+	PendingTransfers int   `json:"pending,omitempty"` // transfers that await their refund; must reach 0
 }
 
 // Dump returns the current state. The entries are not copied.
@@ -216,7 +214,14 @@ var desc = testservice.Describe("understudy.e2e.Journal", testservice.Unary("App
 		(*Service).chat))
 
 // Register registers the service with s.
-func (svc *Service) Register(s grpc.ServiceRegistrar) { s.RegisterService(&desc, svc) }
+func (svc *Service) Register(s grpc.ServiceRegistrar) {
+	s.RegisterService(&desc, svc)
+	replica.RegisterTimers(s, refundTimer.Handle(refund))
+	replica.RegisterTimers(s, entryTimer.Handle(func(ctx context.Context, key string) error {
+		_, err := svc.serveAppend(ctx, &request{Name: strings.TrimPrefix(key, ledgerKey+"/")})
+		return err
+	}))
+}
 
 func (svc *Service) serveAppend(ctx context.Context, in *request) (*wrapperspb.UInt64Value, error) {
 	id, padding, _ := strings.Cut(in.GetName(), " ")
@@ -247,6 +252,8 @@ const TimerClient = "timer"
 
 const timerPrefix = "timer="
 
+var entryTimer = understudy.NewTimer("entry")
+
 // scheduleTimer sets the timer that padding requests, if any. See Load.Timer.
 func scheduleTimer(ctx context.Context, e Entry, padding string) error {
 	text, ok := strings.CutPrefix(padding, timerPrefix)
@@ -258,7 +265,8 @@ func scheduleTimer(ctx context.Context, e Entry, padding string) error {
 		return err
 	}
 	e.Client = TimerClient
-	return understudy.Schedule(ctx, understudy.Now(ctx).Add(delay), method, wrapperspb.String(e.String()))
+	entryTimer.Set(ctx, ledgerKey+"/"+e.String(), understudy.Now(ctx).Add(delay))
+	return nil
 }
 
 // Client calls the service.

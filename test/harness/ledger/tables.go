@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -20,18 +21,17 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// With tables, the ledger has one key, because its entries are totally ordered. Some entries also
-// schedule a transfer between two accounts, each with its own key. Transfers run concurrently with
-// each other and with the ledger's calls.
+// With tables, the ledger has one key, because its entries are totally ordered. Clients can also
+// transfer between two accounts, each with its own key, and a timer refunds each transfer. Both run
+// concurrently with each other and with the ledger's calls.
 
 // request avoids generated code: Name is the payload and Oneofs holds the keys.
 type request = typepb.Type
 
 const (
-	ledgerKey     = "ledger"
-	keyHeader     = "ledger-key"
-	accountCount  = 8
-	transferEvery = 8 // entries
+	ledgerKey    = "ledger"
+	keyHeader    = "ledger-key"
+	accountCount = 8
 
 	transferMethod = "/understudy.e2e.Journal/Transfer"
 	primaryMethod  = "/understudy.e2e.Journal/TransferOnPrimary"
@@ -62,7 +62,7 @@ type addition struct {
 
 type account struct {
 	Balance int64
-	Debits  int
+	Pending int   // transfers from this account that await their refund
 	Hash    int64 // depends on the order of the transfers
 }
 
@@ -94,45 +94,56 @@ func updateRows(ctx context.Context, change func(*state)) {
 	heads.Put(ctx, ledgerKey, wrapperspb.Bytes(encode(s)))
 }
 
-// scheduleTransfer sets a timer that is due at once, even after a clock jump. It reports whether
-// the timer was accepted and will commit.
-func scheduleTransfer(ctx context.Context) bool {
-	random := understudy.Rand(ctx)
-	pair, fails := random.Perm(accountCount), random.IntN(20) == 0
+// Transfer moves one unit between two random accounts of a service with tables. Some transfers
+// fail on purpose.
+func (c Client) Transfer(ctx context.Context) error {
+	pair := rand.Perm(accountCount)
 	in := &request{Oneofs: []string{fmt.Sprint(pair[0]), fmt.Sprint(pair[1])}}
-	if fails {
+	if rand.IntN(20) == 0 {
 		in.Name = "injected failure"
 	}
-	method := []string{transferMethod, primaryMethod}[random.IntN(2)]
-	return understudy.Schedule(ctx, time.Unix(1, 0), method, in) == nil && !fails
+	return c.conn.Invoke(ctx, []string{transferMethod, primaryMethod}[rand.IntN(2)], in, new(emptypb.Empty))
 }
 
-// transfer moves one unit between two accounts. Between the debit and the credit it waits for a
-// side effect, and fails if in.Name is set.
+var refundTimer = understudy.NewTimer("refund")
+
+// transfer sets a timer that is due at once, even after a clock jump. It fails if in.Name is set.
 func (*Service) transfer(ctx context.Context, in *request) (*emptypb.Empty, error) {
-	from, to := load[account](ctx, accounts, in.Oneofs[0]), load[account](ctx, accounts, in.Oneofs[1])
-	from.Balance--
-	from.Debits++
-	accounts.Put(ctx, in.Oneofs[0], wrapperspb.Bytes(encode(from)))
+	from, to := in.Oneofs[0], in.Oneofs[1]
+	refundTimer.Set(ctx, understudy.Key(from, to, understudy.Rand(ctx).Uint64()), time.Unix(1, 0))
+	if move(ctx, from, to, 1); in.Name != "" {
+		return nil, status.Error(codes.Aborted, in.Name)
+	}
+	return new(emptypb.Empty), nil
+}
+
+func refund(ctx context.Context, key string) error {
+	parts := strings.Split(key, "/")
+	move(ctx, parts[0], parts[1], -1)
+	return nil
+}
+
+// move waits for a side effect between the debit and the credit.
+func move(ctx context.Context, fromKey, toKey string, units int) {
+	from, to := load[account](ctx, accounts, fromKey), load[account](ctx, accounts, toKey)
+	from.Balance -= int64(units)
+	from.Pending += units
+	accounts.Put(ctx, fromKey, wrapperspb.Bytes(encode(from)))
 	noise, _ := understudy.SideEffect(ctx, "noise", func(context.Context) ([]byte, error) { // any logged result will do
 		time.Sleep(time.Millisecond)
 		return []byte{byte(rand.Uint32())}, nil
 	})
-	if in.Name != "" {
-		return nil, status.Error(codes.Aborted, in.Name)
-	}
-	to.Balance++
+	to.Balance += int64(units)
 	for _, b := range noise {
 		to.Hash = 31*to.Hash + from.Hash + int64(b)
 	}
-	accounts.Put(ctx, in.Oneofs[1], wrapperspb.Bytes(encode(to)))
-	return new(emptypb.Empty), nil
+	accounts.Put(ctx, toKey, wrapperspb.Bytes(encode(to)))
 }
 
 // DumpTables is like Service.Dump after UseTables. ctx must come from Replica.ReadContext.
 func DumpTables(ctx context.Context) Dump {
 	s := load[state](ctx, heads, ledgerKey)
-	d := Dump{Digest: s.Digest, Backward: s.Backward, PendingTransfers: s.Transfers}
+	d := Dump{Digest: s.Digest, Backward: s.Backward}
 	byPosition := make([][]addition, s.Length+1)
 	for _, page := range pages {
 		row, _ := page.Get(ctx, ledgerKey)
@@ -149,7 +160,7 @@ func DumpTables(ctx context.Context) Dump {
 		a := decode[account](row.Value)
 		d.Digest = sha256.Sum256(append(d.Digest[:], row.Value...))
 		d.Balance += a.Balance
-		d.PendingTransfers -= a.Debits
+		d.PendingTransfers += max(a.Pending, -a.Pending)
 	}
 	return d
 }

@@ -1,0 +1,50 @@
+package understudy_test
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+var (
+	holds   = understudy.NewTable[*wrapperspb.StringValue]("holds")
+	holdEnd = understudy.NewTimer("hold-end")
+)
+
+// A seat is released unless its holder pays in time.
+func ExampleTimer() {
+	released := make(chan string)
+	release := func(ctx context.Context, seat string) error {
+		holds.Delete(ctx, seat)
+		released <- seat // only for this example: a handler must not block
+		return nil
+	}
+	hold := func(_ any, ctx context.Context, _ *testpb.PingRequest) (*testpb.PingResponse, error) {
+		for _, seat := range []string{"1A", "1B"} {
+			holds.Put(ctx, seat, wrapperspb.String("ada"))
+			holdEnd.Set(ctx, seat, understudy.Now(ctx).Add(10*time.Millisecond))
+		}
+		holdEnd.Cancel(ctx, "1A") // paid
+		return new(testpb.PingResponse), nil
+	}
+	desc := testservice.Describe(testpb.TestService_ServiceDesc.ServiceName, testservice.Unary("Ping", hold))
+	g := group{etcd: memory.NewStore(),
+		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
+	stop, conn := g.joinWith("alone", replica.Tables(holds, holdEnd.Handle(release))), g.dial()
+	defer stop()
+	defer conn.Close()
+
+	_, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), new(testpb.PingRequest))
+	must(err)
+	fmt.Println("released", <-released)
+	// Output: released 1B
+}

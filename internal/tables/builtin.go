@@ -1,0 +1,106 @@
+package tables
+
+import (
+	"bytes"
+	"cmp"
+	"iter"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// The tables that every catalog has.
+const (
+	// TTLTable holds the timers that delete rows. See ttlKey.
+	TTLTable = Reserved + "ttl"
+	// GroupTimers holds the timers with the empty key, under their names.
+	GroupTimers = groupPrefix + "timers"
+)
+
+const (
+	groupPrefix = Reserved + "group."
+	// The library derives its names and keys from the service's, so they have higher limits.
+	maxReservedTable = 255
+	maxReservedKey   = MaxKey + 4*MaxTable
+)
+
+// IsGroupTable reports whether a table's rows belong to no slot, and therefore never move.
+func IsGroupTable(table string) bool { return strings.HasPrefix(table, groupPrefix) }
+
+// NewCatalog returns a catalog that has only the library's tables.
+func NewCatalog() *Catalog {
+	timer := (*pb.Timer)(nil).ProtoReflect().Type()
+	return &Catalog{Timers: map[string]TimerFunc{},
+		Tables: map[string]protoreflect.MessageType{TTLTable: timer, GroupTimers: timer}}
+}
+
+// A Row is a row with its encoded value, which must not be modified.
+type Row struct {
+	Table, Key string
+	Value      []byte // nil if the row does not exist
+}
+
+func (r record) row() Row {
+	table, key := r.id.split()
+	return Row{table, key, r.value}
+}
+
+// CompareRows orders rows by table and then by key.
+func CompareRows(a, b Row) int {
+	return cmp.Or(strings.Compare(a.Table, b.Table), strings.Compare(a.Key, b.Key))
+}
+
+// Writes returns the write set that stores r, or deletes the row if its value is nil.
+func (r Row) Writes() Writes { return record{newRowID(r.Table, r.Key), r.Value}.appendTo(nil) }
+
+// IsIn reports whether a group that owns the given slots, or all if they are nil, owns r.
+func (r Row) IsIn(owned *slot.Share) bool {
+	return owned == nil || IsGroupTable(r.Table) || owned.Has(slot.Of(r.Key))
+}
+
+// Get returns the committed value of a row, or nil.
+func (s *DB) Get(table, key string) []byte { return s.get(nil, newRowID(table, key)) }
+
+// IsCurrent reports whether the group owns r, and r has its committed value.
+func (s *DB) IsCurrent(r Row) bool {
+	return r.IsIn(s.Owned()) && bytes.Equal(s.Get(r.Table, r.Key), r.Value)
+}
+
+// All captures the rows of the matching tables in constant time, whether or not they are owned.
+func (s *DB) All(match func(table string) bool) iter.Seq[Row] { return rowsOf(s.pinRows(), match) }
+
+func rowsOf(rows *tree, match func(table string) bool) iter.Seq[Row] {
+	return func(yield func(Row) bool) {
+		for table := range tablesOf(rows) {
+			more := true
+			if match(table) {
+				rows.Ascend(rowID(table), func(id rowID, value []byte) bool {
+					r := record{id, value}.row()
+					more = r.Table != table || yield(r)
+					return more && r.Table == table
+				})
+			}
+			if !more {
+				return
+			}
+		}
+	}
+}
+
+// PutRow writes a row of the library, which the transaction's keys need not cover. The caller must
+// prevent concurrent writes to the row.
+func (tx *Tx) PutRow(r Row) {
+	if tx.readOnly {
+		tx.Fail(status.Errorf(codes.FailedPrecondition, "understudy: table %q: write in a read-only method", r.Table))
+	} else if len(r.Value) > MaxValue {
+		tx.Fail(status.Errorf(codes.InvalidArgument,
+			"understudy: table %q: value is too large: %d bytes, the maximum is %d", r.Table, len(r.Value), MaxValue))
+	} else {
+		tx.buffer(record{newRowID(r.Table, r.Key), r.Value})
+	}
+}

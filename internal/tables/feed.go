@@ -1,0 +1,117 @@
+package tables
+
+import (
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+)
+
+// A Feed reports the changes to the owned rows of some reserved tables, so that a primary can keep
+// a queue of them. Rows appear when the feed starts and when the group gains their slot, and
+// disappear when it loses the slot. A Feed has one reader, who must keep up.
+type Feed struct {
+	db      *DB
+	match   func(table string) bool
+	ready   chan struct{} // capacity 1
+	pending []feedItem    // guarded by db.mu
+}
+
+// A Change gives the new value of a row, and the previous one. Either may be nil.
+type Change struct {
+	Row
+	Old []byte
+}
+
+// feedItem is one change or, if rows is set, a change of the owned slots.
+type feedItem struct {
+	Change
+	rows          *tree
+	before, after func(Row) bool
+}
+
+func noRow(Row) bool { return false }
+
+func ownedBy(owned *slot.Share) func(Row) bool { return func(r Row) bool { return r.IsIn(owned) } }
+
+// Follow starts a feed of the matching tables in constant time. The caller must close it.
+func (s *DB) Follow(match func(table string) bool) *Feed {
+	f := &Feed{db: s, match: match, ready: make(chan struct{}, 1)}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.feeds = append(s.feeds, f)
+	s.live.readers++
+	f.push(feedItem{rows: s.live.rows, before: noRow, after: ownedBy(s.Owned())})
+	return f
+}
+
+// Close stops the feed.
+func (f *Feed) Close() {
+	f.db.mu.Lock()
+	defer f.db.mu.Unlock()
+	f.db.feeds = slices.DeleteFunc(f.db.feeds, func(other *Feed) bool { return other == f })
+}
+
+// Ready returns a channel that is signalled when there are changes to take.
+func (f *Feed) Ready() <-chan struct{} { return f.ready }
+
+// Take removes the pending changes, and iterates over them in the order of their commits.
+func (f *Feed) Take() iter.Seq[Change] {
+	f.db.mu.Lock()
+	defer f.db.mu.Unlock()
+	items := f.pending
+	f.pending = nil
+	return func(yield func(Change) bool) {
+		for _, item := range items {
+			if !item.changes(f.match, yield) {
+				return
+			}
+		}
+	}
+}
+
+func (item feedItem) changes(match func(string) bool, yield func(Change) bool) bool {
+	if item.rows == nil {
+		return yield(item.Change)
+	}
+	for r := range rowsOf(item.rows, match) {
+		switch before, after := item.before(r), item.after(r); {
+		case !before && after && !yield(Change{Row: r}),
+			before && !after && !yield(Change{Row{Table: r.Table, Key: r.Key}, r.Value}):
+			return false
+		}
+	}
+	return true
+}
+
+// The remaining methods require DB.mu.
+
+func (f *Feed) push(item feedItem) {
+	f.pending = append(f.pending, item)
+	select {
+	case f.ready <- struct{}{}:
+	default:
+	}
+}
+
+// publish reports the change of one row.
+func (s *DB) publish(r record, old []byte) {
+	if len(s.feeds) == 0 || !strings.HasPrefix(string(r.id), Reserved) {
+		return
+	}
+	row := r.row()
+	for _, f := range s.feeds {
+		if f.match(row.Table) && row.IsIn(s.Owned()) {
+			f.push(feedItem{Change: Change{row, old}})
+		}
+	}
+}
+
+// publishAll reports which of the current rows appear and disappear.
+func (s *DB) publishAll(before, after func(Row) bool) {
+	for _, f := range s.feeds {
+		s.live.readers++
+		f.push(feedItem{rows: s.live.rows, before: before, after: after})
+	}
+}

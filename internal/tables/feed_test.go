@@ -1,0 +1,35 @@
+package tables
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+)
+
+func TestFeedReportsTheOwnedRows(t *testing.T) {
+	db := New(NewCatalog())
+	put := func(table, key, value string) {
+		if err := db.Apply(Row{table, key, []byte(value)}.Writes()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	put(TTLTable, "a", "1")
+	f := db.Follow(IsTimerTable)
+	defer f.Close()
+	put(TTLTable, "a", "2")
+	put(Reserved+"other", "a", "not matched")
+	db.SetOwned(new(slot.Share))
+	put(TTLTable, "a", "3")
+	put(GroupTimers, "g", "4")
+	db.SetOwned(nil)
+	db.Replace(New(NewCatalog()))
+	var got []string
+	for c := range f.Take() {
+		got = append(got, fmt.Sprintf("%s:%s>%s", c.Key, c.Old, c.Value))
+	}
+	if want := []string{"a:>1", "a:1>2", "a:2>", "g:>4", "a:>3", "g:4>", "a:3>"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}

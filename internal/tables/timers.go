@@ -1,0 +1,151 @@
+package tables
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A timer is a row whose value is a pb.Timer. Each named timer has a table, in which the row has
+// the timer's key.
+
+const timerPrefix = Reserved + "timer."
+
+// A TimerFunc is the handler of a named timer.
+type TimerFunc = func(ctx context.Context, key string) error
+
+// TimerTable returns the table of a named timer.
+func TimerTable(name string) string { return timerPrefix + name }
+
+// IsTimerTable reports whether a table holds timers.
+func IsTimerTable(table string) bool {
+	return strings.HasPrefix(table, timerPrefix) || table == TTLTable || table == GroupTimers
+}
+
+// AddTimer declares a named timer.
+func (c *Catalog) AddTimer(name string, f TimerFunc) error {
+	switch {
+	case f == nil:
+		return fmt.Errorf("the handler of timer %q is nil", name)
+	case c.Timers[name] != nil:
+		return fmt.Errorf("two timers are named %q", name)
+	}
+	c.Timers[name] = f
+	return c.AddTable(TimerTable(name), c.Tables[TTLTable])
+}
+
+// TimerOf returns the name and the key of the timer in a row. The name of a TTL is empty.
+func TimerOf(table, rowKey string) (name, key string) {
+	switch table {
+	case TTLTable:
+		return "", rowKey
+	case GroupTimers:
+		return rowKey, ""
+	}
+	return strings.TrimPrefix(table, timerPrefix), rowKey
+}
+
+// DecodeTimer returns the timer in a row's value, or nil if there is none. A malformed value is a
+// dead letter.
+func DecodeTimer(value []byte) *pb.Timer {
+	if value == nil {
+		return nil
+	}
+	t := new(pb.Timer)
+	if proto.Unmarshal(value, t) != nil {
+		return &pb.Timer{Dead: true, Code: uint32(codes.DataLoss)}
+	}
+	return t
+}
+
+// EncodeTimer is the inverse of DecodeTimer.
+func EncodeTimer(t *pb.Timer) []byte {
+	if t == nil {
+		return nil
+	}
+	value, _ := proto.MarshalOptions{Deterministic: true}.MarshalAppend([]byte{}, t) // t contains no strings
+	return value
+}
+
+// SetTimer replaces a named timer with t, or cancels it if t is nil. It gives t the transaction's
+// keys and scope.
+func (tx *Tx) SetTimer(name, key string, t *pb.Timer) {
+	if tx.db.catalog.Timers[name] == nil {
+		tx.Fail(status.Errorf(codes.FailedPrecondition,
+			"understudy: timer %q is not registered with the replica", name))
+		return
+	}
+	if t != nil {
+		for _, held := range tx.keys {
+			t.Keys = append(t.Keys, []byte(held))
+		}
+		t.GroupScope = tx.scope != nil && *tx.scope != ""
+	}
+	if key == "" && tx.keys == nil {
+		tx.PutRow(Row{GroupTimers, name, EncodeTimer(t)})
+	} else {
+		tx.write(TimerTable(name), key, EncodeTimer(t))
+	}
+}
+
+// ttlKey returns the key of a row's timer in TTLTable. The row's key covers it.
+func ttlKey(table, key string) string { return key + "/" + url.PathEscape(table) }
+
+// SetTTL sets the timer that deletes a row, which the transaction has just written.
+func (tx *Tx) SetTTL(table, key string, dueUs int64) {
+	tx.PutRow(Row{TTLTable, ttlKey(table, key), EncodeTimer(&pb.Timer{DueUs: dueUs, Keys: [][]byte{[]byte(key)}})})
+}
+
+// CancelTTL undoes SetTTL, if necessary.
+func (tx *Tx) CancelTTL(table, key string) {
+	if id := newRowID(TTLTable, ttlKey(table, key)); tx.read(id) != nil {
+		tx.buffer(record{id: id})
+	}
+}
+
+// expire deletes the row that a key of TTLTable belongs to.
+func (tx *Tx) expire(key string) {
+	if i := strings.LastIndexByte(key, '/'); i > 0 {
+		if table, err := url.PathUnescape(key[i+1:]); err == nil && CheckTable(table) == nil {
+			tx.PutRow(Row{Table: table, Key: key[:i]})
+		}
+	}
+}
+
+// TakeTimer deletes the row of a timer that fires. For a TTL it also deletes the expired row.
+func (tx *Tx) TakeTimer(table, key string) {
+	if tx.PutRow(Row{Table: table, Key: key}); table == TTLTable {
+		tx.expire(key)
+	}
+}
+
+// FireTimers implements understudytest.FireTimers for a transaction on all keys of an empty DB.
+func (tx *Tx) FireTimers(ctx context.Context, untilUs int64) error {
+	tx.mu.Lock()
+	due := slices.Collect(rowsOf(tx.writes.clone(), IsTimerTable))
+	tx.mu.Unlock()
+	dueUs := func(r Row) int64 { return DecodeTimer(r.Value).GetDueUs() }
+	slices.SortStableFunc(due, func(a, b Row) int { return cmp.Or(cmp.Compare(dueUs(a), dueUs(b)), CompareRows(a, b)) })
+	for _, r := range due {
+		if r.Value == nil || dueUs(r) > untilUs || !bytes.Equal(tx.read(newRowID(r.Table, r.Key)), r.Value) {
+			continue
+		}
+		tx.TakeTimer(r.Table, r.Key)
+		if name, key := TimerOf(r.Table, r.Key); name != "" {
+			if err := tx.db.catalog.Timers[name](ctx, key); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

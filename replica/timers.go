@@ -1,0 +1,41 @@
+package replica
+
+import (
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/tables"
+)
+
+// RegisterTimers declares timers to the replica behind s. The arguments are results of
+// understudy.Timer.Handle. Use it instead of [Tables] if the service has no tables, or if the
+// handlers are methods of the value that implements the service.
+//
+// Call it before Serve, or in the function passed to [LogReplay]. It panics unless s is that
+// function's argument or the result of [Replica.Registrar], and if a declaration is nil, repeated
+// or not that of a timer.
+func RegisterTimers(s grpc.ServiceRegistrar, handlers ...understudy.Declaration) {
+	r, ok := s.(interface{ Catalog() *tables.Catalog })
+	if !ok {
+		panic(fmt.Sprintf("replica: RegisterTimers needs the result of Replica.Registrar, not a %T", s))
+	}
+	c := r.Catalog()
+	want := len(c.Timers) + len(handlers)
+	if err := tables.DeclareIn(c, handlers...); err != nil {
+		panic("replica: RegisterTimers: " + err.Error())
+	}
+	if len(c.Timers) != want {
+		panic("replica: RegisterTimers: an argument is not the result of Timer.Handle")
+	}
+}
+
+// TimerStatus describes the timers of the group, including those of rows with a TTL. Only the
+// primary reports it.
+type TimerStatus struct {
+	Pending int
+	Dead    int           // dead letters, which wait for an operator
+	Lag     time.Duration // how long the oldest due timer has waited to fire
+}
