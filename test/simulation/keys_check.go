@@ -71,6 +71,9 @@ func (v *verifier) checkVariant(e Entry) {
 	if strings.Count(e.Effect, r.ID+" took ") != r.Effects {
 		v.failf("side effects: %+v did not receive its own results", e)
 	}
+	if strings.Contains(e.Effect, badIndexMark) {
+		v.failf("indexes: a scan and an index disagree: %+v", e)
+	}
 	if r.Timer == 0 {
 		return
 	}

@@ -39,7 +39,7 @@ func allTables() []understudy.Declaration {
 	for _, p := range pages {
 		all = append(all, p)
 	}
-	return all
+	return append(all, recent, newestFirst)
 }
 
 // keyedRequest avoids generated code. Name holds the Request, and has the field number of a
@@ -170,6 +170,10 @@ func (s *Service) applyToRows(ctx context.Context, r Request) Result {
 // appendToRows adds e to the ledgers of its cells, and returns its 1-based index in the ledger of
 // Request.Cell.
 func appendToRows(ctx context.Context, e Entry) (index int) {
+	for _, cell := range e.Request.cells() {
+		length, _ := lengths.Get(ctx, keyOf(cell))
+		e.Effect += addRecent(ctx, cell, length.GetValue()+1)
+	}
 	line := text(e) + "\n"
 	for _, cell := range e.Request.cells() {
 		key := keyOf(cell)
@@ -190,8 +194,7 @@ func (s *Service) length(ctx context.Context, cell int) int {
 	if s.keys == nil {
 		return len(s.Ledger)
 	}
-	n, _ := lengths.Get(ctx, keyOf(cell))
-	return int(n.GetValue())
+	return indexedLength(ctx, cell)
 }
 
 // entry returns the entry with the 0-based index i in the ledger that length measures.
