@@ -25,7 +25,7 @@ func ExampleWait() {
 		ping: func(_ context.Context, req *testpb.PingRequest) { messages = append(messages, req.GetValue()) },
 		list: func(stream grpc.ServerStreamingServer[testpb.PingListResponse]) error {
 			for next := 0; ; next++ {
-				err := understudy.Wait(stream.Context(), func() bool { return len(messages) > next })
+				err := understudy.Wait(stream.Context(), 0, func() bool { return len(messages) > next })
 				if err != nil {
 					return err // the call has ended
 				}
@@ -61,7 +61,7 @@ func ExampleGo() {
 			closed := false
 			wait := understudy.Go(stream.Context(), func(ctx context.Context) {
 				for {
-					err := understudy.Wait(ctx, func() bool { return len(questions) > 0 || closed })
+					err := understudy.Wait(ctx, 0, func() bool { return len(questions) > 0 || closed })
 					if err != nil || len(questions) == 0 {
 						return
 					}

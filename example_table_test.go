@@ -115,7 +115,7 @@ func ExampleTable_stream() {
 		}
 		count, _ := visits.Get(ctx, req.Value)
 		visits.Put(ctx, req.Value, wrapperspb.Int64(count.Value+1))
-		if err := understudy.Wait(ctx, func() bool {
+		if err := understudy.Wait(ctx, 0, func() bool {
 			count, _ = visits.Get(ctx, req.Value)
 			return count.Value >= 2
 		}); err != nil {

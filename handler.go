@@ -7,8 +7,6 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/turn"
@@ -98,23 +96,6 @@ type idempotencyKey struct{}
 func IdempotencyKey(ctx context.Context) string {
 	id, _ := ctx.Value(idempotencyKey{}).(string)
 	return id
-}
-
-// Wait blocks a streaming handler until cond returns true. If cond is false, the current turn ends,
-// and the handler resumes in the turn that makes cond true.
-//
-// cond may read the service's state and the handler's variables. It is evaluated in later turns,
-// often, and must be fast. Wait returns a status error if the call ends first, for example because
-// the client disconnects. It returns FailedPrecondition outside a streaming handler's turn and in a
-// read-only method.
-//
-// With tables, Wait first commits the handler's writes, and cond is evaluated only in turns that
-// hold the stream's key.
-func Wait(ctx context.Context, cond func() bool) error {
-	if s := streaming(ctx); s != nil {
-		return s.Wait(cond)
-	}
-	return status.Error(codes.FailedPrecondition, "understudy: Wait: called outside a streaming handler")
 }
 
 // Go runs f(ctx) in a goroutine that is scheduled identically on every replica, unlike one started

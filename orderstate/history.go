@@ -223,7 +223,7 @@ func (h *History) canAppend(o OrderInfo) bool {
 		m, held := h.messages.held[o.Message()]
 		_, opened := h.sessions.byNonce[m.Nonce]
 		return s == nil && !(held && opened)
-	case Expire, Abort:
+	case Expire, Abort, Resume:
 		return s != nil
 	case Barrier:
 		return true

@@ -196,6 +196,15 @@ func (p *Primary) OrderAbort(n Session, call SeqNum, why Cause, now int64) (o Or
 	return o, Fresh, changes
 }
 
+// OrderResume appends a Resume entry for the streaming call that the given message has opened. It
+// returns a zero entry if the session is not open. The caller must send it to the backups directly.
+func (p *Primary) OrderResume(call MessageID, now int64) (o OrderInfo) {
+	if p.h.sessions.open(call.Session) != nil && call.SeqNum != 0 {
+		o, _ = p.appendEntry(OrderInfo{SeqNum: call.SeqNum, Session: call.Session, Kind: Resume}, now)
+	}
+	return o
+}
+
 // OrderBarrier appends a no-op entry at which a checkpoint may be taken. The caller must send it to
 // the backups directly, because it has no client to forward it.
 func (p *Primary) OrderBarrier(now int64) (o OrderInfo, v Verdict, changes Changes) {

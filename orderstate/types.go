@@ -48,6 +48,8 @@ const (
 	// EffectResult is the result of a side effect or nested call, or another event whose message
 	// only the primary has, such as the firing of a timer.
 	EffectResult
+	// Resume runs the handlers that wait with the key of a streaming call, if they can continue.
+	Resume
 )
 
 // IsControl reports whether k is a control entry, which originates at the primary.
@@ -57,7 +59,7 @@ func (k Kind) IsControl() bool { return k >= Abort }
 func (k Kind) HasMessage() bool { return k == Request || k == Open || k == EffectResult }
 
 func (k Kind) String() string {
-	names := [...]string{"request", "open", "expire", "abort", "barrier", "effect"}
+	names := [...]string{"request", "open", "expire", "abort", "barrier", "effect", "resume"}
 	if int(k) < len(names) {
 		return names[k]
 	}
@@ -104,7 +106,7 @@ func (o OrderInfo) check() error {
 		return nil
 	case o.Kind == Expire && o.SeqNum == 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
 		return nil
-	case o.Kind == Abort && o.SeqNum > 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
+	case (o.Kind == Abort || o.Kind == Resume) && o.SeqNum > 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
 		return nil
 	case o.Kind == Barrier && o.SeqNum == 0 && o.Session == 0:
 		return nil

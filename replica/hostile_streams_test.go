@@ -96,21 +96,21 @@ func (rec *recorder) runCommand(ctx context.Context, stream grpc.ServerStream, l
 		runtime.Goexit()
 	case "wait for a panic":
 		calls := 0
-		return understudy.Wait(ctx, func() bool {
+		return understudy.Wait(ctx, 0, func() bool {
 			if calls++; calls > 1 {
 				panic(line)
 			}
 			return false
 		})
 	case "wait for an exit":
-		return understudy.Wait(ctx, func() bool {
+		return understudy.Wait(ctx, 0, func() bool {
 			if rec.exits.Load() {
 				runtime.Goexit()
 			}
 			return false
 		})
 	case "wait":
-		return understudy.Wait(ctx, func() bool { return false })
+		return understudy.Wait(ctx, 0, func() bool { return false })
 	case "sleep":
 		<-ctx.Done()
 	case "many":
@@ -125,7 +125,7 @@ func (rec *recorder) runCommand(ctx context.Context, stream grpc.ServerStream, l
 		}
 	case "wait for a write":
 		n := len(rec.read())
-		return understudy.Wait(ctx, func() bool { return len(rec.read()) > n })
+		return understudy.Wait(ctx, 0, func() bool { return len(rec.read()) > n })
 	case "send later":
 		go func() {
 			<-ctx.Done() // the handler has returned

@@ -76,6 +76,7 @@ func (c *serviceConn) invoke(
 	if timeout := config.Timeout; timeout != nil && from.oneWay == nil { // one timeout covers all attempts
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(callerCtx, *timeout)
+		callerCtx = ctx
 		defer cancel()
 	}
 	// Another connection's stream has other credentials.
@@ -90,7 +91,7 @@ func (c *serviceConn) invoke(
 	}
 	r.Queued, r.Resend = from.queued, from.resend
 	r.OneWay, r.Nested, r.FanOut = from.oneWay, from.nested, c.cfg.fanOut
-	r.MayEnqueue = from.mayEnqueue
+	r.MayEnqueue, r.MayWait = from.mayEnqueue, from.ticket == nil && from.oneWay == nil && !from.nested
 	r.canonical = !c.cfg.forwarding && hasIdempotencyKey(ctx)
 	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	if err := r.encode(limits); err != nil {
@@ -110,6 +111,9 @@ func (c *serviceConn) invoke(
 	}
 	if err != nil {
 		err = c.statusOf(ctx, err)
+	}
+	if r.Sleeper != nil {
+		err = c.retryOnChange(callerCtx, r, multiplex, err)
 	}
 	return r.unpack(err, limits.receive)
 }

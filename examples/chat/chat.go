@@ -38,7 +38,7 @@ func (c *chat) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.L
 	understudy.Go(ctx, func(ctx context.Context) { c.receive(ctx, me, stream) })
 	understudy.Go(ctx, func(ctx context.Context) { c.follow(ctx, me) })
 	for {
-		err := understudy.Wait(ctx, func() bool { return len(me.Pending) > 0 || me.Leaving })
+		err := understudy.Wait(ctx, 0, func() bool { return len(me.Pending) > 0 || me.Leaving })
 		if err != nil || len(me.Pending) == 0 {
 			return err
 		}
@@ -81,7 +81,7 @@ func (c *chat) follow(ctx context.Context, me *chatpb.Guest) {
 		line, _ := newest.Get(ctx, me.Room)
 		return me.Name != "" && !me.Leaving && line.Number > me.Seen
 	}
-	for understudy.Wait(ctx, hasNewLine) == nil {
+	for understudy.Wait(ctx, 0, hasNewLine) == nil {
 		c.enqueueNewest(ctx, me)
 	}
 }
@@ -97,7 +97,7 @@ func (c *chat) enqueueNewest(ctx context.Context, me *chatpb.Guest) {
 func leave(ctx context.Context, me *chatpb.Guest) {
 	if me.Name != "" && !me.Leaving {
 		post(ctx, me.Room, "", me.Name+" disconnected")
-		_ = understudy.Wait(ctx, func() bool { return true }) // commit the line, or Talk's error would undo it
+		_ = understudy.Wait(ctx, 0, func() bool { return true }) // commit the line, or Talk's error would undo it
 	}
 }
 

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -231,6 +230,9 @@ func (c *call) prepareRPC(p *prepared) {
 		held := s.order.HeldUpTo()
 		p.header.HeldUpTo, p.header.DestOrderInfo = held, s.envelopes(held)
 	}
+	if c.readID != 0 {
+		p.header.ReadNumber = c.readID - wire.MinReadID
+	}
 	p.header.Relay = s.frames.isRelayed(c.seqNum)
 	if c.stream != nil {
 		p.header.StreamFields = &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN,
@@ -338,7 +340,7 @@ func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 		return verdictAccept
 	case l != nil: // no reply has arrived
 		if l.hasSent(c) {
-			l.sender.cancelled = append(l.sender.cancelled, cmp.Or(c.readID, c.seqNum))
+			l.sender.cancelled = append(l.sender.cancelled, c.id())
 			l.sender.notify()
 		}
 		s.withdrawMux(c)
@@ -439,6 +441,9 @@ func (c *call) apply(v verdict) verdict {
 // accept delivers the pending reply, or the pending output of a streaming call.
 func (c *call) accept() {
 	c.session.client.keepalive.recordAnswer()
+	if h := c.reply.header; h != nil && h.WaitMs > 0 && c.stream == nil && c.reply.err != nil {
+		c.beginSleep(time.Duration(h.WaitMs) * time.Millisecond)
+	}
 	if c.stream == nil || !c.stream.acceptOutput(c.reply.header) {
 		c.endLocked(endAccepted)
 	}

@@ -108,7 +108,8 @@ type session struct {
 	announced orderstate.OrderNum
 	// waiting holds the calls whose reply waits for order entries or acknowledgements.
 	waiting     []*call
-	wakePending bool // see wakeHeldLater
+	wakePending bool                // see wakeHeldLater
+	sleepers    map[uint64]*Sleeper // by call ID
 	// poison holds the calls that were in flight during two primary crashes and may have caused
 	// them. They are retried one at a time, in this order.
 	poison         []*call
@@ -136,7 +137,7 @@ type completionReport struct {
 
 func newSession(cl *Client) *session {
 	s := &session{client: cl, begun: make(chan struct{}), ended: make(chan struct{}), order: orderstate.NewSource(),
-		frames: newFrames(), reads: newReads(), openRejected: make(chan struct{}),
+		frames: newFrames(), reads: newReads(), openRejected: make(chan struct{}), sleepers: map[uint64]*Sleeper{},
 		calls: streamingCalls{open: map[uint64]*call{}, reads: map[*call]struct{}{}}}
 	_, _ = rand.Read(s.nonce[:]) // documented never to fail
 	if cl.forwarding {
@@ -153,6 +154,7 @@ type Request struct {
 	ReadOnly bool
 	FanOut   bool // never ask the primary to relay the request
 	MayMove  bool // fail with ErrPinned instead of waiting for a slow call
+	MayWait  bool // Call may set Sleeper
 	Nested   bool // a replicated handler's call that uses this process's session, not its group's
 
 	Mux      MuxReceiver         // nil unless UseGrant has allowed multiplexing
@@ -175,8 +177,9 @@ type Request struct {
 	Resend func(err error) (delay time.Duration, ok bool)
 
 	// Call sets these fields if it fails.
-	NoEffect  bool // the call has changed nothing, and never will
-	Retryable bool // see Header.retryable
+	NoEffect  bool     // the call has changed nothing, and never will
+	Retryable bool     // see Header.retryable
+	Sleeper   *Sleeper // nil unless the handler has asked the call to wait
 
 	prefixed bool    // Message already starts with the result of Prefix
 	stream   *Stream // nil for a unary call
@@ -227,6 +230,7 @@ type call struct {
 	heldAt        time.Duration // when the reply began to wait
 	wake          chan struct{} // capacity 1; signals a verdict on a held or multiplexed reply; may be nil
 	delivered     bool          // the multiplexed reply was accepted on arrival
+	woken         bool          // the call must not sleep, because its notice has arrived or may be lost
 }
 
 // verdict is the action to take after an attempt.

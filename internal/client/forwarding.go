@@ -18,6 +18,7 @@ type ForwardingStore struct {
 // A LocalReplica is the replica in whose process a forwarding session runs.
 type LocalReplica struct {
 	Group, Name string
+	Draining    <-chan struct{} // closed when the replica is stopping
 	// Serve replaces the RPC of one attempt of a unary call. It returns nil if ctx ends first.
 	Serve func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header)
 }

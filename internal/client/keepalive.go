@@ -114,8 +114,12 @@ func (l *Link) checkPing(due bool) {
 	}
 }
 
-// scanAttempts reports whether any attempt is in flight, and whether one is overdue.
+// scanAttempts reports whether any attempt is in flight, and whether one is overdue. A Sleeper
+// counts as both.
 func (cl *Client) scanAttempts() (active, late bool) {
+	if len(cl.session.sleepers) > 0 {
+		return true, true
+	}
 	for s := cl.session; s != nil; s = s.prev {
 		for c := range s.inFlight {
 			if c.attempt.cancel == nil && c.attempt.link == nil {

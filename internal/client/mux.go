@@ -26,7 +26,7 @@ func (l *Link) handleReplies(s *session, r *pb.Replies) {
 			FirstOrderNum: orderstate.OrderNum(common.GetFirstOrderNum()), RequiredSet: common.GetRequiredSet()}
 		h.SetLeaseRemaining(time.Duration(common.GetLeaseRemainingUs()) * time.Microsecond)
 		h.OrderNum, h.RejectReason = orderstate.OrderNum(one.GetOrderNum()), one.GetRejectReason()
-		h.Moved, h.Retryable = one.GetMoved(), one.GetRetryable()
+		h.Moved, h.Retryable, h.WaitMs = one.GetMoved(), one.GetRetryable(), one.GetWaitMs()
 		if one.GetFromInterceptor() {
 			h.SourceEpoch = 0
 		}

@@ -30,6 +30,7 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 	cl.primary = p
 	cl.keepalive.recordAnswer()
 	s.announced = 0
+	s.wakeAll()
 	if !before.IsZero() && before != p {
 		cl.Counts.Failovers.Add(1)
 		cl.log.Info("primary changed", "primary", p.String(), "epoch", uint64(epoch), "previous", before.String())
@@ -143,6 +144,7 @@ func (s *session) end(cause error) {
 		cl.oneWay.recordLoss(sessionError(s.number, cause))
 	}
 	close(s.ended)
+	s.wakeAll()
 	if errors.As(cause, new(*orderstate.LostError)) || errors.As(cause, new(*replacedError)) ||
 		errors.Is(cause, errRecovered) {
 		for c := range s.inFlight {

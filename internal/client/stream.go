@@ -195,6 +195,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	}
 	s.advance()
 	l.handleReplies(s, msg.Replies)
+	for _, id := range msg.Woken {
+		s.wake(id)
+	}
 	return nil
 }
 
@@ -251,6 +254,9 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	out := &l.sender
 	out.orderRequest, out.queued, out.ping, out.completed = nil, 0, false, s.report.last
 	l.reflect(true)
+	if l.isPrimary() {
+		s.wakeAll()
+	}
 	s.updateBufferLimit()
 	cl.broadcast()
 	return nil

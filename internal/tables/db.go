@@ -36,10 +36,11 @@ func (v *view) tree(id rowID) *tree {
 type DB struct {
 	catalog *Catalog // the tables that transactions may access; rows may belong to others
 
-	mu    sync.Mutex
-	live  *view
-	feeds []*Feed
-	owned atomic.Pointer[slot.Share] // changed under mu, so that a view has the rows of its slots
+	mu      sync.Mutex
+	live    *view
+	watches watches
+	feeds   []*Feed
+	owned   atomic.Pointer[slot.Share] // changed under mu, so that a view has the rows of its slots
 }
 
 // New returns an empty DB.
@@ -98,9 +99,12 @@ func (s *DB) write(r record) {
 	if s.live.readers > 0 {
 		s.live = &view{rows: s.live.rows.Copy(), entries: s.live.entries.Copy()}
 	}
-	old := r.applyTo(s.live.rows)
-	s.catalog.reindex(r, old, func(entry record) { entry.applyTo(s.live.entries) })
-	s.publish(r, old)
+	before := record{r.id, r.applyTo(s.live.rows)}
+	s.watches.observe(r, before.value, before)
+	s.catalog.reindex(r, before.value, func(entry record) {
+		s.watches.observe(entry, entry.applyTo(s.live.entries), before)
+	})
+	s.publish(r, before.value)
 }
 
 // Apply commits w atomically. If w is malformed, it returns an error and changes nothing. It does
@@ -115,7 +119,7 @@ func (s *DB) Apply(w Writes) error {
 		records, w = append(records, r), rest
 	}
 	s.mu.Lock()
-	defer s.mu.Unlock()
+	defer s.unlockAndNotify()
 	for _, r := range records {
 		s.write(r)
 	}

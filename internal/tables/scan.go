@@ -229,10 +229,17 @@ func (tx *Tx) next(c *cursor) (r record) {
 	if w := c.first(c.writes, c.reverse); w.id != "" && (r.id == "" || w.id == r.id || (w.id < r.id) != c.reverse) {
 		r = w
 	}
-	if c.reverse {
-		c.hi = r.id
-	} else {
+	passed := c.span
+	switch {
+	case r.id == "":
+	case c.reverse:
+		c.hi, passed.lo = r.id, r.id
+	default:
 		c.lo = r.id + "\x00"
+		passed.hi = c.lo
+	}
+	if tx.reads != nil {
+		tx.reads.add(passed)
 	}
 	return r
 }

@@ -82,7 +82,7 @@ func (s *DB) DeleteSlots(slots *slot.Set) {
 	for id := range rowsIn(s.pinRows(), slots) {
 		s.mu.Lock()
 		s.write(record{id: id})
-		s.mu.Unlock()
+		s.unlockAndNotify()
 	}
 }
 

@@ -28,9 +28,10 @@ type Tx struct {
 	mu      sync.Mutex
 	view    *view // what a read-only transaction reads
 	writes  writeSet
-	entries *tree // the changes that writes make to index entries; nil until a scan needs them
-	size    int   // of the encoded writes
-	commits int   // counts the calls of TakeWrites that took any
+	entries *tree  // the changes that writes make to index entries; nil until a scan needs them
+	size    int    // of the encoded writes
+	commits int    // counts the calls of TakeWrites that took any
+	reads   *Reads // nil unless the transaction records them
 	err     error
 }
 
@@ -149,6 +150,10 @@ func (tx *Tx) read(id rowID) []byte {
 	defer tx.mu.Unlock()
 	if tx.err != nil {
 		return nil
+	}
+	if tx.reads != nil {
+		next := id + "\x00"
+		tx.reads.add(span{next[:len(id)], next})
 	}
 	return tx.current(id)
 }

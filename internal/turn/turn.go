@@ -59,7 +59,7 @@ func (t *Turn) Init(method string, order orderstate.OrderInfo, secret []byte) {
 // Streaming implements the streaming functions of package understudy, which documents them.
 type Streaming interface {
 	ID() uint64
-	Wait(until func() bool) error
+	Wait(timeout time.Duration, cond func() bool) error
 	Go(f func()) (wait func())
 	StreamState(m proto.Message) bool
 	LastDelivered(m proto.Message) bool

@@ -64,6 +64,8 @@ type Header struct {
 	Relay, Moved          bool
 	Retryable, Granted    bool
 	HasQuorum             bool
+	WaitMs                uint32
+	ReadNumber            uint64
 	Token                 uint64
 	*StreamFields         // nil for a unary call
 
@@ -116,6 +118,8 @@ const (
 	fieldRetryable
 	fieldGranted
 	fieldHasQuorum
+	fieldWaitMs
+	fieldReadNumber
 )
 
 const (
@@ -169,6 +173,8 @@ func (h *Header) appendNumbers(b []byte) []byte {
 	b = appendNumber(b, fieldRetryable, protowire.EncodeBool(h.Retryable))
 	b = appendNumber(b, fieldGranted, protowire.EncodeBool(h.Granted))
 	b = appendNumber(b, fieldHasQuorum, protowire.EncodeBool(h.HasQuorum))
+	b = appendNumber(b, fieldWaitMs, uint64(h.WaitMs))
+	b = appendNumber(b, fieldReadNumber, h.ReadNumber)
 	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
 }
 
@@ -186,7 +192,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldHasQuorum * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldReadNumber * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -310,6 +316,10 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.Granted = protowire.DecodeBool(v)
 	case fieldHasQuorum:
 		h.HasQuorum = protowire.DecodeBool(v)
+	case fieldWaitMs:
+		h.WaitMs = uint32(v)
+	case fieldReadNumber:
+		h.ReadNumber = v
 	case fieldRelay:
 		h.Relay = protowire.DecodeBool(v)
 	}
@@ -460,6 +470,14 @@ func CheckRequest(h *Header) error {
 		return fmt.Errorf("wire: unknown level %d", h.Level)
 	}
 	return nil
+}
+
+// CallID returns the ID of a unary request; see the function CallID.
+func (h *Header) CallID() uint64 {
+	if h.SeqNum == 0 {
+		return MinReadID + h.ReadNumber
+	}
+	return uint64(h.SeqNum)
 }
 
 // Request returns the message ID and the low-water mark of a request header.

@@ -141,7 +141,7 @@ func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 // A packed entry consists of:
 //
 //	flags     the kind (2 bits), flagKnown, flagNext, flagFirst and flagTimeout
-//	sub-kind  control entries only: 1 abort, 2 barrier, 3 effect result, 4 timer
+//	sub-kind  control entries only: 1 abort, 2 barrier, 3 effect result, 4 resume
 //	session   an index into the run's session table if flagKnown, else a session to add to it
 //	seqNum    omitted if flagNext: it follows the session's previous one
 //	First     omitted if flagFirst: it equals the run's epoch
@@ -153,7 +153,7 @@ func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 const (
 	flagKind    = 3
 	kindControl = 3 // a sub-kind from 1 to lastControl follows
-	lastControl = byte(orderstate.EffectResult-orderstate.Abort) + 1
+	lastControl = byte(orderstate.Resume-orderstate.Abort) + 1
 	flagKnown   = 1 << 2
 	flagNext    = 1 << 3
 	flagFirst   = 1 << 4

@@ -105,7 +105,7 @@ func TestSealRoundTrip(t *testing.T) {
 func TestPackedBytes(t *testing.T) {
 	t.Parallel()
 	r := run(7, 3)
-	for k := orderstate.Request; k <= orderstate.EffectResult; k++ {
+	for k := orderstate.Request; k <= orderstate.Resume; k++ {
 		r.Entries = append(r.Entries, orderstate.OrderInfo{Kind: k, Session: 3, SeqNum: 1 + orderstate.SeqNum(k)/2,
 			First: 7 - orderstate.Epoch(k)%2, Time: 10, Digest: 1})
 	}
@@ -114,7 +114,8 @@ func TestPackedBytes(t *testing.T) {
 		"1e" + "00" + "00" + "000000000001" + // expire
 		"07" + "01" + "00" + "02" + "06" + "00" + "000000000001" + // abort
 		"1f" + "02" + "00" + "00" + "000000000001" + // barrier
-		"07" + "03" + "00" + "03" + "06" + "00" + "000000000001" // effect result
+		"07" + "03" + "00" + "03" + "06" + "00" + "000000000001" + // effect result
+		"1f" + "04" + "00" + "00" + "000000000001" // resume
 	if got := hex.EncodeToString(pack(nil, r)); got != want {
 		t.Errorf("packed\n%s, want\n%s", got, want)
 	}

@@ -23,7 +23,7 @@ var messageDirs = []string{"election/kubernetes", "election/record",
 	"replica/internal/lifecycle",
 	"replica/internal/node", "replica/internal/server", "internal/tables", "internal/method", "internal/slot",
 	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor",
-	"replica/internal/peerauth", "replica/internal/membership",
+	"replica/internal/peerauth", "replica/internal/membership", "replica/internal/waiters",
 	"replica/internal/replies", "replica/internal/timers", "replica/internal/transfer", "replica/internal/verify"}
 
 func TestErrorsAndWarningsAreDocumented(t *testing.T) {

@@ -80,7 +80,7 @@ func (*rowStreams) watch(stream grpc.ServerStream) error {
 		return row.GetValue()
 	}
 	for err == nil {
-		if err = understudy.Wait(ctx, func() bool { return current() != sent.Value }); err == nil {
+		if err = understudy.Wait(ctx, 0, func() bool { return current() != sent.Value }); err == nil {
 			sent.Value = current()
 			err = stream.SendMsg(sent)
 		}
@@ -122,6 +122,16 @@ func (s rowStream) want(want string) rowStream {
 		s.t.Fatalf("received %q, %v; want %q", got, err, want)
 	}
 	return s
+}
+
+// skipTo is like want, but the intermediate state may come first.
+func (s rowStream) skipTo(want, intermediate string) {
+	s.t.Helper()
+	if got, err := testservice.Receive(s); got == intermediate {
+		s.want(want)
+	} else if got != want || err != nil {
+		s.t.Fatalf("received %q, %v; want %q or %q", got, err, intermediate, want)
+	}
 }
 
 func (s rowStream) wantCode(want codes.Code) {
@@ -264,7 +274,7 @@ func TestKeyedStreamsSurvive(t *testing.T) {
 				g.release()
 				wait()
 				a.want("123")
-				watch.want("12").want("123")
+				watch.skipTo("123", "12")
 				g.wantNoMismatch()
 			}, tc.opts...)
 		})

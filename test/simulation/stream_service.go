@@ -187,7 +187,7 @@ func (s *Service) follow(stream grpc.ServerStream) error {
 		local.Value = text(at)
 		ready := func() bool { return int64(s.length(ctx, cell)) > at.A || at.B > 0 }
 		if !ready() {
-			if err := understudy.Wait(ctx, ready); err != nil {
+			if err := understudy.Wait(ctx, 0, ready); err != nil {
 				return err
 			}
 		}
@@ -239,7 +239,7 @@ func (s *Service) watch(stream grpc.ServerStream) error {
 		local.Value = text(at)
 		ready := func() bool { return int64(s.length(ctx, at.Cell)) > at.A } // runs in a turn, so it needs no lock
 		if !ready() {
-			if err := understudy.Wait(ctx, ready); err != nil {
+			if err := understudy.Wait(ctx, 0, ready); err != nil {
 				return err
 			}
 		}

@@ -177,7 +177,8 @@ type AttachRequest struct {
 	CallEpoch uint64 `protobuf:"varint,11,opt,name=call_epoch,json=callEpoch,proto3" json:"call_epoch,omitempty"`
 	// See Header.held_up_to. Set together with call_epoch.
 	HeldUpTo uint64 `protobuf:"varint,12,opt,name=held_up_to,json=heldUpTo,proto3" json:"held_up_to,omitempty"`
-	// The call IDs of cancelled multiplexed calls. The primary may skip any that are not yet ordered.
+	// The call IDs of cancelled multiplexed calls, and of calls that no longer wait; see Header.wait_ms. The primary may
+	// skip any that are not yet ordered.
 	Cancelled []uint64 `protobuf:"varint,13,rep,packed,name=cancelled,proto3" json:"cancelled,omitempty"`
 	// The metadata of the multiplexed calls that have any, in frame order.
 	Metadata []*CallMetadata `protobuf:"bytes,14,rep,name=metadata,proto3" json:"metadata,omitempty"`
@@ -969,7 +970,9 @@ type AttachResponse struct {
 	SlowHandler *string `protobuf:"bytes,16,opt,name=slow_handler,json=slowHandler,proto3,oneof" json:"slow_handler,omitempty"`
 	// A fault that keeps this replica from serving as primary, for error messages. It completes the sentence "The replica
 	// is ...". Empty once there is none.
-	Fault         *string `protobuf:"bytes,17,opt,name=fault,proto3,oneof" json:"fault,omitempty"`
+	Fault *string `protobuf:"bytes,17,opt,name=fault,proto3,oneof" json:"fault,omitempty"`
+	// The IDs of waiting calls that are worth repeating; see Header.wait_ms. An ID can precede the call's reply.
+	Woken         []uint64 `protobuf:"varint,19,rep,packed,name=woken,proto3" json:"woken,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1130,6 +1133,13 @@ func (x *AttachResponse) GetFault() string {
 	return ""
 }
 
+func (x *AttachResponse) GetWoken() []uint64 {
+	if x != nil {
+		return x.Woken
+	}
+	return nil
+}
+
 // Probe asks a client to check the primary for a backup's pre-vote. The client replies with AttachRequest.witness if it
 // has no stream to the primary, if a ping times out, or if the primary's lease has expired. Otherwise it does not reply.
 type Probe struct {
@@ -1268,8 +1278,9 @@ type Reply struct {
 	// An outer interceptor produced this result, so the call may or may not have been executed.
 	FromInterceptor bool `protobuf:"varint,9,opt,name=from_interceptor,json=fromInterceptor,proto3" json:"from_interceptor,omitempty"`
 	// As in Header.
-	Moved         bool `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
-	Retryable     bool `protobuf:"varint,11,opt,name=retryable,proto3" json:"retryable,omitempty"`
+	Moved         bool   `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
+	Retryable     bool   `protobuf:"varint,11,opt,name=retryable,proto3" json:"retryable,omitempty"`
+	WaitMs        uint32 `protobuf:"varint,12,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1379,6 +1390,13 @@ func (x *Reply) GetRetryable() bool {
 		return x.Retryable
 	}
 	return false
+}
+
+func (x *Reply) GetWaitMs() uint32 {
+	if x != nil {
+		return x.WaitMs
+	}
+	return 0
 }
 
 type Welcome struct {
@@ -2136,7 +2154,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
-	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xce\x06\n" +
+	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xe4\x06\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -2158,7 +2176,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05probe\x18\x0e \x01(\v2\x14.understudy.v1.ProbeR\x05probe\x12#\n" +
 	"\rlease_expired\x18\x0f \x01(\bR\fleaseExpired\x12&\n" +
 	"\fslow_handler\x18\x10 \x01(\tH\x01R\vslowHandler\x88\x01\x01\x12\x19\n" +
-	"\x05fault\x18\x11 \x01(\tH\x02R\x05fault\x88\x01\x01B\b\n" +
+	"\x05fault\x18\x11 \x01(\tH\x02R\x05fault\x88\x01\x01\x12\x14\n" +
+	"\x05woken\x18\x13 \x03(\x04R\x05wokenB\b\n" +
 	"\x06_relayB\x0f\n" +
 	"\r_slow_handlerB\b\n" +
 	"\x06_fault\"Y\n" +
@@ -2168,7 +2187,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"h\n" +
 	"\aReplies\x12-\n" +
 	"\x06common\x18\x01 \x01(\v2\x15.understudy.v1.HeaderR\x06common\x12.\n" +
-	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\xa0\x03\n" +
+	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\xb9\x03\n" +
 	"\x05Reply\x12\x17\n" +
 	"\acall_id\x18\x01 \x01(\x04R\x06callId\x12\x1b\n" +
 	"\torder_num\x18\x02 \x01(\x04R\borderNum\x12@\n" +
@@ -2182,7 +2201,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x10from_interceptor\x18\t \x01(\bR\x0ffromInterceptor\x12\x14\n" +
 	"\x05moved\x18\n" +
 	" \x01(\bR\x05moved\x12\x1c\n" +
-	"\tretryable\x18\v \x01(\bR\tretryable\"\xd0\x04\n" +
+	"\tretryable\x18\v \x01(\bR\tretryable\x12\x17\n" +
+	"\await_ms\x18\f \x01(\rR\x06waitMs\"\xd0\x04\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +

@@ -306,7 +306,12 @@ type Header struct {
 	// In the reply to an RPC: the client may multiplex calls of this method for one second from the request's arrival.
 	Granted bool `protobuf:"varint,30,opt,name=granted,proto3" json:"granted,omitempty"`
 	// Reply: order_num is not stable, but has reached the quorum point, so it needs no acknowledgements.
-	HasQuorum     bool `protobuf:"varint,31,opt,name=has_quorum,json=hasQuorum,proto3" json:"has_quorum,omitempty"`
+	HasQuorum bool `protobuf:"varint,31,opt,name=has_quorum,json=hasQuorum,proto3" json:"has_quorum,omitempty"`
+	// Reply: the handler returned RetryOnChange with this timeout, and this seq_num has had no effect. The client accepts
+	// it like any other reply, waits for the call's ID in AttachResponse.woken, and sends the request as a new call.
+	WaitMs uint32 `protobuf:"varint,32,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	// Request of a unary read-only call: its Frame.read_id minus 2^62.
+	ReadNumber    uint64 `protobuf:"varint,33,opt,name=read_number,json=readNumber,proto3" json:"read_number,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -558,6 +563,20 @@ func (x *Header) GetHasQuorum() bool {
 	return false
 }
 
+func (x *Header) GetWaitMs() uint32 {
+	if x != nil {
+		return x.WaitMs
+	}
+	return 0
+}
+
+func (x *Header) GetReadNumber() uint64 {
+	if x != nil {
+		return x.ReadNumber
+	}
+	return 0
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -697,7 +716,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\x8b\b\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xc5\b\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -733,7 +752,10 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\tretryable\x18\x1d \x01(\bR\tretryable\x12\x18\n" +
 	"\agranted\x18\x1e \x01(\bR\agranted\x12\x1d\n" +
 	"\n" +
-	"has_quorum\x18\x1f \x01(\bR\thasQuorum\"\x80\x01\n" +
+	"has_quorum\x18\x1f \x01(\bR\thasQuorum\x12\x17\n" +
+	"\await_ms\x18  \x01(\rR\x06waitMs\x12\x1f\n" +
+	"\vread_number\x18! \x01(\x04R\n" +
+	"readNumber\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +

@@ -2783,7 +2783,13 @@ type StreamState struct {
 	// started. A resumed handler must block in the same operations.
 	Waits []string `protobuf:"bytes,17,rep,name=waits,proto3" json:"waits,omitempty"`
 	// For each goroutine that waits for a condition, its position in the wake-up order.
-	WaitsSince    []uint64 `protobuf:"varint,21,rep,packed,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
+	WaitsSince []uint64 `protobuf:"varint,21,rep,packed,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
+	// For each goroutine, the group's time in microseconds at which its Wait times out.
+	WaitDeadlines []int64 `protobuf:"varint,23,rep,packed,name=wait_deadlines,json=waitDeadlines,proto3" json:"wait_deadlines,omitempty"`
+	// Writes that restore the rows as the conditions have last read them, in the encoding of HandlerResult.writes.
+	Undo []byte `protobuf:"bytes,24,opt,name=undo,proto3" json:"undo,omitempty"`
+	// The number of Resume entries in which the handler has run.
+	Resumes       uint64 `protobuf:"varint,25,opt,name=resumes,proto3" json:"resumes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2970,6 +2976,27 @@ func (x *StreamState) GetWaitsSince() []uint64 {
 		return x.WaitsSince
 	}
 	return nil
+}
+
+func (x *StreamState) GetWaitDeadlines() []int64 {
+	if x != nil {
+		return x.WaitDeadlines
+	}
+	return nil
+}
+
+func (x *StreamState) GetUndo() []byte {
+	if x != nil {
+		return x.Undo
+	}
+	return nil
+}
+
+func (x *StreamState) GetResumes() uint64 {
+	if x != nil {
+		return x.Resumes
+	}
+	return 0
 }
 
 // Output is a message from a streaming handler to its caller.
@@ -3202,7 +3229,9 @@ type LoggedReply struct {
 	// See Header.retryable.
 	Retryable bool `protobuf:"varint,10,opt,name=retryable,proto3" json:"retryable,omitempty"`
 	// A 16-byte hash of the method and the request. Empty if the replica does not check callers.
-	Request       []byte `protobuf:"bytes,11,opt,name=request,proto3" json:"request,omitempty"`
+	Request []byte `protobuf:"bytes,11,opt,name=request,proto3" json:"request,omitempty"`
+	// See Header.wait_ms.
+	WaitMs        uint32 `protobuf:"varint,12,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3312,6 +3341,13 @@ func (x *LoggedReply) GetRequest() []byte {
 		return x.Request
 	}
 	return nil
+}
+
+func (x *LoggedReply) GetWaitMs() uint32 {
+	if x != nil {
+		return x.WaitMs
+	}
+	return 0
 }
 
 var File_understudy_v1_peer_proto protoreflect.FileDescriptor
@@ -3571,7 +3607,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x04slot\x18\t \x01(\rH\x00R\x04slot\x88\x01\x01\x12\x1a\n" +
 	"\bimported\x18\n" +
 	" \x01(\bR\bimportedB\a\n" +
-	"\x05_slot\"\xda\x05\n" +
+	"\x05_slot\"\xaf\x06\n" +
 	"\vStreamState\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x1b\n" +
@@ -3598,7 +3634,10 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x03end\x18\x10 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x03end\x12\x14\n" +
 	"\x05waits\x18\x11 \x03(\tR\x05waits\x12\x1f\n" +
 	"\vwaits_since\x18\x15 \x03(\x04R\n" +
-	"waitsSince\"\xeb\x01\n" +
+	"waitsSince\x12%\n" +
+	"\x0ewait_deadlines\x18\x17 \x03(\x03R\rwaitDeadlines\x12\x12\n" +
+	"\x04undo\x18\x18 \x01(\fR\x04undo\x12\x18\n" +
+	"\aresumes\x18\x19 \x01(\x04R\aresumes\"\xeb\x01\n" +
 	"\x06Output\x124\n" +
 	"\x04type\x18\x01 \x01(\x0e2 .understudy.v1.StreamMessageTypeR\x04type\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x12\x1b\n" +
@@ -3613,7 +3652,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\fR\x05nonce\x12$\n" +
 	"\x0eanswered_up_to\x18\x03 \x01(\x04R\fansweredUpTo\x12\x1b\n" +
-	"\tabsent_us\x18\x04 \x01(\x04R\babsentUs\"\xe9\x02\n" +
+	"\tabsent_us\x18\x04 \x01(\x04R\babsentUs\"\x82\x03\n" +
 	"\vLoggedReply\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12\x1b\n" +
@@ -3626,7 +3665,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05moved\x18\t \x01(\bR\x05moved\x12\x1c\n" +
 	"\tretryable\x18\n" +
 	" \x01(\bR\tretryable\x12\x18\n" +
-	"\arequest\x18\v \x01(\fR\arequest2\xa5\x05\n" +
+	"\arequest\x18\v \x01(\fR\arequest\x12\x17\n" +
+	"\await_ms\x18\f \x01(\rR\x06waitMs2\xa5\x05\n" +
 	"\x04Peer\x12R\n" +
 	"\tReplicate\x12\x1f.understudy.v1.ReplicateRequest\x1a .understudy.v1.ReplicateResponse(\x010\x01\x12J\n" +
 	"\aPrepare\x12\x1d.understudy.v1.PrepareRequest\x1a\x1e.understudy.v1.PrepareResponse0\x01\x12D\n" +

@@ -169,6 +169,7 @@ type Method struct {
 	steps, stepTime atomic.Int64 // see HandlerStats
 
 	speed work.Predictor // of keyed turns on this replica
+	waits atomic.Bool    // a handler has returned RetryOnChange on this replica
 }
 
 // Service returns the implementation that was registered with m.

@@ -30,7 +30,7 @@ type coroutine struct {
 	exiting     atomic.Bool             // the goroutine is exiting or has exited
 	goexit      bool                    // body called runtime.Goexit, which must not reach the turn holder
 	cond        func() bool             // the awaited condition, or nil
-	ignoreAbort bool                    // keep waiting for cond even if the call is aborted
+	wait        *wait                   // the understudy.Wait behind cond; without one, an abort does not end the wait
 	waitSeq     uint64                  // FIFO rank while blocked on a condition or in Send, otherwise 0
 	condPanic   any                     // the value that cond panicked with
 	waitReason  string                  // stored in checkpoints, and compared after a restore
@@ -95,7 +95,7 @@ func (s *scheduler) nextOf(owner coroutineOwner) *coroutine {
 	if c := removeFirst(&s.ready, func(c *coroutine) bool { return c.owner == owner }); c != nil {
 		return c
 	}
-	return removeFirst(&s.waiting, func(c *coroutine) bool { return c.owner == owner && c.ignoreAbort && c.poll() })
+	return removeFirst(&s.waiting, func(c *coroutine) bool { return c.owner == owner && c.wait == nil && c.poll() })
 }
 
 // runBody is the main function of a coroutine's goroutine.
@@ -176,16 +176,16 @@ func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 	}
 }
 
-// await parks c until cond is true. Every later turn evaluates cond at least once.
-func (s *scheduler) await(c *coroutine, cond func() bool, ignoreAbort bool) bool {
+// await parks c until cond is true. Every later turn evaluates cond at least once. w may be nil.
+func (s *scheduler) await(c *coroutine, cond func() bool, w *wait) bool {
 	if !s.park(c, "a condition", func() {
-		c.cond, c.ignoreAbort = cond, ignoreAbort
+		c.cond, c.wait = cond, w
 		s.assignWaitSeq(c)
 		s.waiting = append(s.waiting, c)
 	}) {
 		return false
 	}
-	c.cond, c.waitSeq = nil, 0
+	c.cond, c.wait, c.waitSeq = nil, nil, 0
 	if p := c.condPanic; p != nil { // re-raise in the goroutine that supplied cond
 		c.condPanic = nil
 		if p == any(errGoexit) {
@@ -204,7 +204,7 @@ func (s *scheduler) assignWaitSeq(c *coroutine) {
 
 // poll evaluates c's condition and reports whether c can resume.
 func (c *coroutine) poll() (runnable bool) {
-	if c.done || c.condPanic != nil || !c.ignoreAbort && c.owner.isAborted() {
+	if c.done || c.condPanic != nil || c.wait != nil && c.owner.isAborted() {
 		return true
 	}
 	returned := false

@@ -116,7 +116,7 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 		t = m.NewTurn(&e.Logged)
 	case orderstate.Open:
 		t = m.NewOpenTurn(e.Logged.Nonce)
-	case orderstate.Abort:
+	case orderstate.Abort, orderstate.Resume:
 		t = m.NewAbortTurn(e.Message())
 	default:
 		t = m.NewControlTurn(e.Kind)

@@ -229,34 +229,6 @@ func (h handler) HeaderSent() bool { return h.st.out.isHeaderSent() && !h.st.res
 // ID implements turn.Streaming. It returns the order number of the stream's opening.
 func (h handler) ID() uint64 { return uint64(h.st.openedAt) }
 
-// Wait implements turn.Streaming.
-func (h handler) Wait(cond func() bool) error {
-	c := h.commitCurrent()
-	if c == nil {
-		return errNoTurn
-	}
-	owner := c.owner.(*Stream)
-	// During a restore, cond is not evaluated until all handlers have restarted, unless this one
-	// had passed the Wait before the checkpoint. It must then continue ahead of newer streams.
-	mayPoll := !owner.resume.active || owner.resume.pastCondition && c == owner.coroutines[0]
-	for ; !mayPoll || !cond(); mayPoll = true {
-		if owner.abortErr != nil {
-			return owner.abortErr
-		}
-		if !owner.runtime.await(c, func() bool { return owner.poll(cond) }, false) {
-			return errNoTurn
-		}
-	}
-	return nil
-}
-
-// poll evaluates a condition, and reports whether the handler must resume.
-func (st *Stream) poll(cond func() bool) bool {
-	met := cond()
-	st.commit() // cond may have used a table in an invalid way
-	return met || st.isAborted()
-}
-
 // Go implements turn.Streaming.
 func (h handler) Go(f func()) (wait func()) {
 	st := h.st
@@ -278,7 +250,7 @@ func (h handler) Go(f func()) (wait func()) {
 	st.coroutines = append(st.coroutines, child)
 	return func() {
 		for c := st.runtime.running.Load(); c != nil && !child.done; {
-			if !st.runtime.await(c, func() bool { return child.done }, true) {
+			if !st.runtime.await(c, func() bool { return child.done }, nil) {
 				return
 			}
 		}

@@ -83,12 +83,15 @@ func (t *Turn) runOnce(caller metadata.MD, call handlerCall) {
 	t.runUnary(caller, call)
 }
 
-// markRetryable records in the reply whether the call has failed temporarily. The decision depends
-// only on the log, so all replicas make the same one.
+// markRetryable records in the reply whether the call has failed temporarily, or may wait. The
+// decision depends only on the log, so all replicas make the same one.
 func (t *Turn) markRetryable() {
 	evidence := retry.Executed
 	if t.isRepeatable() {
 		evidence = retry.RolledBack
+	}
+	if t.isMessage || t.effects != nil && !t.method.PrimaryOnly { // a primary-only run decides for itself
+		t.reply.WaitMs = 0
 	}
 	t.reply.Retryable = retry.IsTemporary(codes.Code(t.reply.Status.GetCode()), evidence)
 }
@@ -104,7 +107,7 @@ func (t *Turn) storeReply() {
 	if !t.step.running { // the turn was interrupted, so this is not its reply in the log
 		return
 	}
-	if t.reply.Retryable { // a retry runs the handler again
+	if t.reply.Retryable || t.reply.WaitMs > 0 { // a retry runs the handler again
 		return
 	}
 	if t.idempotent.IsMessage() && !t.hasUsedEffectKeys() {

@@ -9,7 +9,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/replay"
-	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -72,7 +71,7 @@ func (t *Turn) bindInput() {
 	t.input = in
 }
 
-// NewAbortTurn returns the turn for an entry that aborts a stream.
+// NewAbortTurn returns the turn for an entry that aborts or resumes a stream.
 func (m *Machine) NewAbortTurn(id orderstate.MessageID) *Turn {
 	if !m.HasTables() {
 		return m.newTurn(scopeState)
@@ -107,30 +106,20 @@ func (ss *streams) runtimeFor(keys []string) *streamRuntime {
 	if rt == nil {
 		rt = newStreamRuntime(ss.m)
 		rt.key, rt.turns, rt.trackIDs = keys[0], &ss.app.steps, true
-		rt.afterRun = func(c *coroutine) { c.owner.(*Stream).commit() }
+		rt.afterRun = afterKeyedRun
 		ss.byKey[rt.key] = rt
 	}
 	return rt
 }
 
-// keyedRuntimes returns the runtimes of the sorted keys, or all in key order if keys is nil.
-func (ss *streams) keyedRuntimes(keys []string) (found []*streamRuntime) {
+// runtimes returns all runtimes, those of the keys in key order.
+func (ss *streams) runtimes() (all []*streamRuntime) {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	if keys == nil && len(ss.byKey) > 0 {
-		keys = slices.Sorted(maps.Keys(ss.byKey))
+	for _, key := range slices.Sorted(maps.Keys(ss.byKey)) {
+		all = append(all, ss.byKey[key])
 	}
-	for _, key := range keys {
-		if rt := ss.byKey[key]; rt != nil {
-			found = append(found, rt)
-		}
-	}
-	return found
-}
-
-// runtimes returns all runtimes.
-func (ss *streams) runtimes() []*streamRuntime {
-	return append(ss.keyedRuntimes(nil), ss.streamRuntime)
+	return append(all, ss.streamRuntime)
 }
 
 // withRuntime calls f, which may run the handlers of rt as part of t. It removes a key's runtime
@@ -149,25 +138,12 @@ func (t *Turn) withRuntime(rt *streamRuntime, f func()) {
 	f()
 }
 
-// runWaiters resumes, after a unary handler, the streaming handlers whose conditions have become
-// true.
+// runWaiters resumes, after a unary handler of a service without tables, the streaming handlers
+// whose conditions have become true.
 func (t *Turn) runWaiters() {
-	if t.locksState() {
-		t.runWaitersOf(t.m.streams.streamRuntime)
-	} else if t.step.running { // an interrupted turn has committed nothing
-		for _, rt := range t.m.streams.keyedRuntimes(t.keys) {
-			if t.owned == nil || t.owned.Has(slot.Of(rt.key)) {
-				t.runWaitersOf(rt)
-			}
-		}
-	}
-}
-
-func (t *Turn) runWaitersOf(rt *streamRuntime) {
-	if len(rt.waiting) > 0 {
+	if rt := t.m.streams.streamRuntime; len(rt.waiting) > 0 {
 		rt.position.CopyFrom(t.env.Position)
 		t.withRuntime(rt, rt.runHandlers)
-		t.env.CopyFrom(&rt.position) // the next key must not repeat the random numbers
 	}
 }
 

@@ -68,7 +68,14 @@ type leader struct {
 // Lead makes the machine perform side effects until ctx is done, starting with those of the parked
 // turns. The machine must have executed all entries of earlier epochs. Lead does not block.
 func (m *Machine) Lead(ctx context.Context, epoch orderstate.Epoch) {
-	m.lead(&leader{ctx: ctx, epoch: uint64(epoch)})
+	l := &leader{ctx: ctx, epoch: uint64(epoch)}
+	m.lead(l)
+	m.leading.Store(l)
+	for _, st := range m.streams.all() { // the former primary may not have ordered a Resume entry
+		if st.isRunning() {
+			st.runtime.resumeAfter(0)
+		}
+	}
 }
 
 func (m *Machine) lead(l *leader) {

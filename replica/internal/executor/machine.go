@@ -15,20 +15,25 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
 // Machine is the replicated state machine of one incarnation. It is safe for concurrent use.
 // Methods that require "the state lock" must be called between LockState and UnlockState.
 type Machine struct {
-	Digests   *Digests     // constant
-	Checksums *ChecksumLog // constant
+	Digests   *Digests       // constant
+	Checksums *ChecksumLog   // constant
+	Waiters   *waiters.Table // constant
 	Deadlocks nested.Detector
 
 	// The callbacks are set before the first turn. They may be called concurrently.
 	Verify     func(verify.Result) // called before a replayed step ends
 	OnExecuted func()              // called after a step whose end the caller of Run or Replay does not observe
 	Respawn    func()              // starts a goroutine that continues to call Replay
+	// OrderResume locks t, and runs it as a Resume entry if due, which it calls while no step can
+	// run the same handlers, returns a stream. It is called only after Lead.
+	OrderResume func(t *Turn, due DueFunc) error
 
 	app    *App
 	memory *budget.Budget
@@ -51,11 +56,12 @@ type Machine struct {
 	stepped    timeSteps
 
 	visible      visibility
-	shardUpdated atomic.Uint64 // the last entry with a ShardUpdate, or 0
-	turnTime     atomic.Int64  // total execution time in nanoseconds
-	restoreTime  atomic.Int64  // nanoseconds
-	resultBytes  atomic.Int64  // total size of the effect results of the open turns
-	abandoned    atomic.Bool   // see Abandon
+	shardUpdated atomic.Uint64          // the last entry with a ShardUpdate, or 0
+	turnTime     atomic.Int64           // total execution time in nanoseconds
+	restoreTime  atomic.Int64           // nanoseconds
+	resultBytes  atomic.Int64           // total size of the effect results of the open turns
+	leading      atomic.Pointer[leader] // set by Lead
+	abandoned    atomic.Bool            // see Abandon
 }
 
 // New returns a machine that has executed nothing. It charges its buffers to memory.
@@ -63,6 +69,7 @@ func New(app *App, memory *budget.Budget) *Machine {
 	m := &Machine{
 		Digests: new(Digests), Checksums: new(ChecksumLog),
 		Verify: func(verify.Result) {}, OnExecuted: func() {}, Respawn: func() {},
+		OrderResume: func(*Turn, DueFunc) error { return nil }, Waiters: waiters.New(app.tables, memory),
 		app: app, memory: memory, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
 		replies: replies.NewLog(memory), rows: app.tables,
 	}
@@ -154,8 +161,9 @@ func (m *Machine) ReleaseRead(slot int) {
 // Read runs a read-only method between AcquireRead and ReleaseRead, at a time given in Unix
 // microseconds. The handler's context derives from rpc. reply is filled in, but not logged. It
 // depends on the highest step that the handler can see, which may be above Executed. If the method
-// has keys, only the steps that may have written them count.
-func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *replies.Reply) (value any) {
+// has keys, only the steps that may have written them count. The result is nil unless reply
+// asks the call to wait.
+func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *replies.Reply) *waiters.Attempt {
 	keys, err := i.Method.Keys(i.Message)
 	if reply.OrderNum = m.Executed(); err != nil {
 		reply.SetError(err)
@@ -172,18 +180,22 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *rep
 			reply.SetError(err)
 			return nil
 		}
-		tx.WithScope(scopeOf(i.Caller))
+		if tx.WithScope(scopeOf(i.Caller)); i.Method.waits.Load() {
+			tx.Record()
+		}
 	}
 	t := turn.NewRead(i.Method.Name, orderstate.OrderInfo{OrderNum: at, Time: now})
 	if t.Tx = tx; tx == nil || len(i.Caller[wire.ChainKey]) > 0 {
 		t.Group, t.Track = m.group(), m.tracker(nil)
 	}
-	value = m.app.call(WithCaller(t.ReadContext(rpc), i.Caller), t, reply, i)
+	m.app.call(WithCaller(t.ReadContext(rpc), i.Caller), t, reply, i)
 	if tx != nil && tx.Err() != nil {
 		reply.SetError(tx.Err())
+	}
+	if reply.WaitMs == 0 {
 		return nil
 	}
-	return value
+	return new(i.Method.attempt(tx, reply))
 }
 
 // AwaitReply returns the reply to a request that is running or has run. at is its order number, or

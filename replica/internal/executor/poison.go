@@ -21,6 +21,7 @@ const (
 	CallTask    TaskKind = "call"    // a logged request, or a logged message of a streaming call
 	TimerTask   TaskKind = "timer"   // the handler of a timer
 	CleanupTask TaskKind = "cleanup" // the rest of a streaming handler after its call was aborted
+	ResumeTask  TaskKind = "resume"  // a streaming handler that continues in a Resume entry
 )
 
 // Task is user code that a replica runs again after a restart, without a client that retries. A
@@ -29,7 +30,7 @@ type Task struct {
 	Kind   TaskKind
 	Method string
 	// OrderNum is the log position of the request (CallTask), of the entry that set the timer
-	// (TimerTask), or of the message that opened the stream (CleanupTask).
+	// (TimerTask), or of the message that opened the stream (CleanupTask and ResumeTask).
 	OrderNum orderstate.OrderNum
 	Time     int64 // when a call was ordered, in microseconds since 1970
 
@@ -132,6 +133,21 @@ func (t *Turn) skipInput(st *Stream) {
 	}
 }
 
+// admitResume asks the Guard whether a handler may continue in a Resume entry. If not, its call
+// ends without running the handler again.
+func (t *Turn) admitResume(c *coroutine) {
+	st, ok := c.owner.(*Stream)
+	if !ok || t.entry.Kind != orderstate.Resume || st.abortErr != nil || st.resumedAt == t.entry.OrderNum {
+		return
+	}
+	st.resumes, st.resumedAt = st.resumes+1, t.entry.OrderNum
+	if !t.admit(Task{Kind: ResumeTask, Method: st.Method.Name, OrderNum: st.openedAt, details: [2]uint64{st.resumes}}) {
+		st.runtime.position.SkipEffects()
+		st.abort(errSkipped)
+		st.abandon()
+	}
+}
+
 // admitCleanup asks the Guard, once per aborted streaming call, whether the handler may resume to
 // clean up. If not, the call ends without running the handler again.
 func (t *Turn) admitCleanup(c *coroutine) {
@@ -153,6 +169,7 @@ func (st *Stream) abandon() {
 	for _, c := range st.coroutines {
 		c.body, c.done = nil, true
 		c.exiting.Store(true)
+		c.wait.stop()
 	}
 	handler{st}.finish(errSkipped)
 }

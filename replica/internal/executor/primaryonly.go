@@ -39,7 +39,7 @@ func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 		}}
 	logged, err := t.perform(context.Background(), &t.env, effect)
 	if run := finished.Load(); run != nil {
-		t.value = run.value // for the server's interceptors
+		t.value, t.env.Tx = run.value, run.env.Tx // for the server's interceptors, and for Attempt
 		t.waited += time.Since(began) - run.took
 	}
 	if err == nil {
@@ -77,13 +77,14 @@ type primaryRun struct {
 	caller metadata.MD
 	call   handlerCall
 
-	ctx     context.Context
-	env     turn.Turn
-	tx      *tables.Tx // env.Tx, or without tables a transaction for the rows of the library
-	reply   replies.Reply
-	value   any
-	took    time.Duration // the handler's run time
-	spawned sync.WaitGroup
+	ctx       context.Context
+	env       turn.Turn
+	tx        *tables.Tx // env.Tx, or without tables a transaction for the rows of the library
+	reply     replies.Reply
+	value     any
+	took      time.Duration // the handler's run time
+	spawned   sync.WaitGroup
+	performed atomic.Bool // it has started a side effect or nested call
 
 	mu       sync.Mutex // guards the fields below
 	names    effectNames
@@ -115,6 +116,7 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 	r.ctx, r.env.Effects = ctx, r
 	if r.tx = t.m.rows.BeginIn(t.keys, t.owned).WithScope(t.scanScope); app.HasTables() {
 		r.env.Tx = r.tx
+		t.recordReads(r.tx)
 	}
 	done := make(chan struct{})
 	t.m.workers.Go(func() {
@@ -168,6 +170,9 @@ func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 	if r.reply.Status == nil {
 		result.Writes = r.tx.TakeWrites()
 	}
+	if r.performed.Load() {
+		r.reply.WaitMs = 0
+	}
 	result.Reply, err = replies.ToProto(orderstate.MessageID{}, &r.reply)
 	return result, err
 }
@@ -189,6 +194,7 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 	if err := r.t.m.log.AwaitEffect(r.ctx, r.t.entry.OrderNum); err != nil {
 		return res, err
 	}
+	r.performed.Store(true)
 	info := r.info
 	if e.Call == nil {
 		if r.useName(e.Name) > 0 { // the order of the two could differ in a second run

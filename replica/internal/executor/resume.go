@@ -77,9 +77,13 @@ func (st *Stream) state() (*pb.StreamState, error) {
 		Session: uint64(st.ID.Session), Stream: uint64(st.ID.SeqNum), OpenedAt: uint64(st.openedAt),
 		Method: st.Method.Name, Closed: st.in.closed, Header: wire.MetadataToProto(header),
 		Trailer: wire.MetadataToProto(trailer), Caller: wire.MetadataToProto(st.caller), Waits: st.waitReasons(),
+		Undo: st.undo(), Resumes: st.resumes,
 	}
 	for _, c := range st.coroutines {
-		s.WaitsSince = append(s.WaitsSince, c.waitSeq)
+		s.WaitsSince, s.WaitDeadlines = append(s.WaitsSince, c.waitSeq), append(s.WaitDeadlines, 0)
+		if c.wait != nil {
+			s.WaitDeadlines[len(s.WaitDeadlines)-1] = c.wait.deadline
+		}
 	}
 	queue := st.in.queue
 	if !st.Method.ClientStreams { // a resumed handler, and the interceptors of a resumed RPC, receive it again
@@ -159,6 +163,7 @@ func (out *sendQueue) restore(s *pb.StreamState) error {
 // handlers in opening order, and checks that each uses its StreamState to block at the same point
 // as before. The caller must hold the state lock.
 func (ss *streams) restore(states []*pb.StreamState) error {
+	var rewound []func()
 	for _, s := range states {
 		st, err := ss.streamFromProto(s)
 		if err != nil {
@@ -169,12 +174,18 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 			st.abort(errStreamEnded)
 			continue
 		}
+		finish, err := st.rewind(s.GetUndo())
+		if err != nil {
+			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
+		}
+		rewound = append(rewound, finish)
 		st.resume.active, st.resume.pastCondition = true, len(s.GetWaits()) > 0 && s.GetWaits()[0] != "a condition"
 		handler{st}.start()
 	}
 	for _, rt := range ss.runtimes() {
 		rt.runAll() // only now, because a handler's condition may depend on other handlers
 	}
+	callAll(rewound)
 	for _, s := range states {
 		st := ss.get(streamID(s))
 		if s.GetEnded() {
@@ -190,11 +201,13 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 				"keep understudy.StreamState up to date and use it to return to the same point", s.GetMethod(),
 				waits, s.GetWaits())
 		}
-		if len(s.GetWaitsSince()) != len(st.coroutines) {
+		if len(s.GetWaitsSince()) != len(st.coroutines) || len(s.GetWaitDeadlines()) != len(st.coroutines) {
 			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
 		}
 		for i, c := range st.coroutines {
-			c.waitSeq = s.GetWaitsSince()[i]
+			if c.waitSeq = s.GetWaitsSince()[i]; c.wait != nil {
+				c.wait.deadline = cmp.Or(s.GetWaitDeadlines()[i], noDeadline)
+			}
 		}
 	}
 	for _, rt := range ss.runtimes() {
@@ -261,6 +274,6 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 		st.resume.restored = []byte{}
 	}
 	st.resume.restoredType = s.GetLocalType()
-	st.out.acked = s.GetAccepted()
+	st.out.acked, st.resumes = s.GetAccepted(), s.GetResumes()
 	return st, st.out.restore(s)
 }

@@ -184,7 +184,7 @@ func watch(r *chatState, stream grpc.ServerStream) error {
 	ctx, sent := stream.Context(), new(wrapperspb.Int64Value)
 	understudy.StreamState(ctx, sent)
 	for {
-		if err := understudy.Wait(ctx, func() bool { return len(r.lines) > int(sent.Value) }); err != nil {
+		if err := understudy.Wait(ctx, 0, func() bool { return len(r.lines) > int(sent.Value) }); err != nil {
 			return err
 		}
 		if err := send(stream, r.lines[sent.Value]); err != nil {
@@ -228,7 +228,7 @@ func TestRestorePreservesOrderOfWaiters(t *testing.T) {
 			}
 			begun.Value = true
 		}
-		if err := understudy.Wait(ctx, func() bool { return len(r.lines) > 0 }); err != nil {
+		if err := understudy.Wait(ctx, 0, func() bool { return len(r.lines) > 0 }); err != nil {
 			return err
 		}
 		line := r.lines[0]
@@ -272,7 +272,7 @@ func TestNonResumableHandlerFailsJoin(t *testing.T) {
 		"returns": func(*chatState, grpc.ServerStream) error { return nil },
 		"sends":   func(_ *chatState, stream grpc.ServerStream) error { return send(stream, "again") },
 		"waits": func(_ *chatState, stream grpc.ServerStream) error {
-			return understudy.Wait(stream.Context(), func() bool { return false })
+			return understudy.Wait(stream.Context(), 0, func() bool { return false })
 		},
 	} {
 		s := newScript(t, true, local(then))
@@ -328,7 +328,8 @@ func TestRestorePreservesOrderOfBlockedSenders(t *testing.T) {
 		_, _ = fmt.Sscan(state.Value, &counts[0], &counts[1])
 		write := func(writer, late int) error {
 			for {
-				if err := understudy.Wait(ctx, func() bool { return len(r.lines) > counts[writer]+late }); err != nil {
+				err := understudy.Wait(ctx, 0, func() bool { return len(r.lines) > counts[writer]+late })
+				if err != nil {
 					return err
 				}
 				if err := send(stream, fmt.Sprint(writer, ":", counts[writer], half)); err != nil {
@@ -416,9 +417,9 @@ func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 			_, err := receive(stream)
 			return err
 		}
-		err := understudy.Wait(ctx, func() bool { return len(r.lines) > 0 }) // wait for the start signal
+		err := understudy.Wait(ctx, 0, func() bool { return len(r.lines) > 0 }) // wait for the start signal
 		if err == nil {
-			err = understudy.Wait(ctx, func() bool { return len(r.members) == 1 })
+			err = understudy.Wait(ctx, 0, func() bool { return len(r.members) == 1 })
 		}
 		if err != nil {
 			return err
@@ -452,7 +453,7 @@ func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 			r.lines = append(r.lines, "came")
 		}
 		if waited.Value {
-			if err := understudy.Wait(ctx, func() bool { return len(r.lines) > 0 }); err != nil {
+			if err := understudy.Wait(ctx, 0, func() bool { return len(r.lines) > 0 }); err != nil {
 				return err
 			}
 		}

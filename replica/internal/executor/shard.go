@@ -60,6 +60,9 @@ func (m *Machine) finishShardUpdate(s step, u *pb.ShardUpdate) {
 		}
 	}
 	m.idempotent.SetSharded(true)
+	if len(u.GetSlots()) > 0 {
+		m.Waiters.WakeMoved(m.app.owned())
+	}
 	if cleared.Len() > 0 {
 		m.app.tables.DeleteSlots(&cleared)
 		if len(m.idempotent.Export(&cleared)) > 0 {

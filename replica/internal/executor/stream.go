@@ -2,6 +2,9 @@ package executor
 
 import (
 	"context"
+	"math"
+	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -39,6 +42,9 @@ type Stream struct {
 	resume     resumeState
 
 	cleaning bool // Guard.Enter has already decided whether the aborted handler may resume to clean up
+
+	resumes   uint64              // the number of Resume entries in which the handler has run
+	resumedAt orderstate.OrderNum // the last of them on this replica
 }
 
 // resumeState is used to resume a handler from a checkpoint.
@@ -66,6 +72,10 @@ type streamRuntime struct {
 	position turn.Position // of the current turn
 	dirty    []*Stream     // streams with new output or progress
 	draining bool          // the state is being discarded, so side effects are rejected
+
+	alarm    *time.Timer // calls handleAlarm; runs only at the primary
+	polling  atomic.Bool // runHandlers is running, and will notice any change
+	resuming atomic.Bool // handleAlarm is waiting for the turn
 }
 
 func newStreamRuntime(m *Machine) *streamRuntime {
@@ -74,7 +84,12 @@ func newStreamRuntime(m *Machine) *streamRuntime {
 	}}
 	rt.handlers, rt.idle.out = map[*Stream]struct{}{}, &rt.out
 	rt.current, rt.afterLateExit = rt.idle, rt.runHandlers
-	rt.beforeRun = func(c *coroutine) { rt.current.admitCleanup(c) }
+	rt.alarm = time.AfterFunc(math.MaxInt64, rt.handleAlarm)
+	rt.alarm.Stop()
+	rt.beforeRun = func(c *coroutine) {
+		rt.current.admitResume(c)
+		rt.current.admitCleanup(c)
+	}
 	rt.afterRun = func(*coroutine) { rt.current.finishPending() }
 	return rt
 }
@@ -90,8 +105,11 @@ func (rt *streamRuntime) runHandlers() {
 			rt.runHandlers()
 		}
 	}()
+	rt.polling.Store(true)
 	rt.runAll()
 	returned = true
+	rt.polling.Store(false)
+	rt.setAlarm(func() int64 { return rt.m.log.Now() })
 	if rt.isIdle() { // any other turn leaves its tasks when it ends
 		rt.current.leaveTasks()
 	}
@@ -193,9 +211,9 @@ func (st *Stream) abort(cause error) {
 
 // newOutput returns an empty Output attributed to the current entry.
 func (st *Stream) newOutput() Output {
-	pos := &st.runtime.position
-	return Output{OrderNum: max(pos.OrderNum(), st.runtime.current.step.orderNum),
-		OtherSession: pos.Session() != st.ID.Session}
+	pos, t := &st.runtime.position, st.runtime.current
+	return Output{OrderNum: max(pos.OrderNum(), t.step.orderNum),
+		OtherSession: pos.Session() != st.ID.Session || t.entry.Kind == orderstate.Resume}
 }
 
 // flushHeader emits the header, at most once. An empty header is omitted unless force is set.

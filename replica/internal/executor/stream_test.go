@@ -242,7 +242,7 @@ func TestServerStreamReceivesRequestOnOpen(t *testing.T) {
 func TestInputsAreQueuedUntilReceived(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
-		if err := understudy.Wait(stream.Context(), func() bool { return len(r.lines) > 0 }); err != nil {
+		if err := understudy.Wait(stream.Context(), 0, func() bool { return len(r.lines) > 0 }); err != nil {
 			return err
 		}
 		return echo(r, stream)
@@ -288,7 +288,7 @@ func TestDrainStreamsCancelsBlockedHandlers(t *testing.T) {
 			return err
 		},
 		"Wait": func(stream grpc.ServerStream) error {
-			return understudy.Wait(stream.Context(), func() bool { return false })
+			return understudy.Wait(stream.Context(), 0, func() bool { return false })
 		},
 		"Send": func(stream grpc.ServerStream) (err error) {
 			for err == nil {
@@ -343,7 +343,8 @@ func TestWaitersResumeInFIFOOrder(t *testing.T) {
 			}
 			if line == "wait" {
 				want := len(r.lines) + 1
-				if err := understudy.Wait(stream.Context(), func() bool { return len(r.lines) >= want }); err != nil {
+				err := understudy.Wait(stream.Context(), 0, func() bool { return len(r.lines) >= want })
+				if err != nil {
 					return err
 				}
 			}
@@ -366,7 +367,7 @@ func TestGoroutineStartedWithGoCanSendOnStream(t *testing.T) {
 		ctx, queue, done := stream.Context(), []string{}, false
 		wait := understudy.Go(ctx, func(ctx context.Context) {
 			for !done || len(queue) > 0 {
-				if err := understudy.Wait(ctx, func() bool { return done || len(queue) > 0 }); err != nil {
+				if err := understudy.Wait(ctx, 0, func() bool { return done || len(queue) > 0 }); err != nil {
 					return
 				}
 				for ; len(queue) > 0; queue = queue[1:] {
@@ -519,7 +520,7 @@ func TestUnaryCallsWakeWaiters(t *testing.T) {
 		return fmt.Sprint(of.OrderNum(), " ", of.Rand().Uint64())
 	}
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
-		err := understudy.Wait(stream.Context(), func() bool { return len(r.lines) > 0 })
+		err := understudy.Wait(stream.Context(), 0, func() bool { return len(r.lines) > 0 })
 		r.lines = append(r.lines, draw(stream.Context()))
 		return err
 	})
@@ -601,7 +602,7 @@ func TestUnaryHandlerCannotSendOnStream(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
 		r.members[1] = stream
-		return understudy.Wait(stream.Context(), func() bool { return false })
+		return understudy.Wait(stream.Context(), 0, func() bool { return false })
 	})
 	a := s.open(1, "")
 	for _, useGo := range []bool{false, true} {
@@ -652,7 +653,7 @@ func TestGoexitInConditionFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
 		exits := understudy.StreamID(stream.Context()) == 3
-		if err := understudy.Wait(stream.Context(), func() bool {
+		if err := understudy.Wait(stream.Context(), 0, func() bool {
 			if exits && len(r.lines) > 0 {
 				runtime.Goexit()
 			}
@@ -717,7 +718,7 @@ func TestUnmanagedGoroutineAffectsOnlyItsCall(t *testing.T) {
 		},
 		"waits": func(stream grpc.ServerStream) error {
 			lines(stream)
-			return understudy.Wait(stream.Context(), func() bool {
+			return understudy.Wait(stream.Context(), 0, func() bool {
 				time.Sleep(time.Millisecond)
 				return false
 			})

@@ -76,7 +76,7 @@ func (ss *streams) put(st *Stream) {
 func (ss *streams) route(t *Turn) {
 	var st *Stream
 	switch in := t.input; {
-	case t.entry.Kind == orderstate.Abort:
+	case t.entry.Kind == orderstate.Abort, t.entry.Kind == orderstate.Resume:
 		st = ss.get(t.entry.Message())
 	case in == nil:
 	case in.opens():
@@ -108,18 +108,16 @@ func (ss *streams) open(st *Stream, message []byte) {
 
 // applyControl aborts the streams that an Abort or Expire entry affects. It runs no user code.
 func (ss *streams) applyControl(o orderstate.OrderInfo, secret []byte) {
-	if o.Kind != orderstate.Expire && o.Kind != orderstate.Abort {
-		return
-	}
 	ss.position.Reset(o, secret)
-	if o.Kind == orderstate.Abort {
+	switch o.Kind {
+	case orderstate.Abort:
 		if st := ss.get(o.Message()); st != nil {
 			st.abort(abortError(o))
 		}
-		return
-	}
-	for _, st := range ss.removeSession(o.Session) {
-		st.abort(abortError(o))
+	case orderstate.Expire:
+		for _, st := range ss.removeSession(o.Session) {
+			st.abort(abortError(o))
+		}
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -17,6 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
 )
 
 // Turn is the execution of a request, a timer or a control entry. Its owner calls Lock, Enter,
@@ -311,6 +313,17 @@ func (t *Turn) Invoke(rpc context.Context, i *Invocation, reply *replies.Reply) 
 	return t.value
 }
 
+// recordReads makes tx record its reads if the call may wait. Most methods never do, so recording
+// starts only after a method's first RetryOnChange, whose call is retried at once.
+func (t *Turn) recordReads(tx *tables.Tx) {
+	if t.live != nil && t.method.waits.Load() {
+		tx.Record()
+	}
+}
+
+// Attempt describes the run of a handler whose reply asks the call to wait.
+func (t *Turn) Attempt() waiters.Attempt { return t.method.attempt(t.env.Tx, t.reply) }
+
 // RunIsolated is like Run, but returns even if user code calls runtime.Goexit.
 func (t *Turn) RunIsolated() {
 	var running sync.WaitGroup
@@ -407,7 +420,7 @@ func (t *Turn) admitInput() {
 	}
 }
 
-// runControl runs the streaming handlers that a control entry aborts.
+// runControl runs the streaming handlers that a control entry aborts or resumes.
 func (t *Turn) runControl() {
 	t.out.aborted = true
 	switch {
@@ -415,6 +428,8 @@ func (t *Turn) runControl() {
 		t.m.streams.applyControl(t.entry, t.m.secret)
 		t.m.streams.runHandlers()
 		t.out.method = t.m.app.turns.method.Load()
+	case t.stream != nil && t.entry.Kind == orderstate.Resume:
+		t.withRuntime(t.stream.runtime, t.resumeKeyed)
 	case t.stream != nil:
 		t.withRuntime(t.stream.runtime, t.abortKeyed)
 	case t.entry.Kind == orderstate.Expire:

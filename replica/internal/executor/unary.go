@@ -86,7 +86,9 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	if t.scanScope = scopeOf(caller); t.timer.GetGroupScope() {
 		t.scanScope = ownGroup
 	}
-	defer t.runWaiters()
+	if t.locksState() {
+		defer t.runWaiters()
+	}
 	switch {
 	case t.method.PrimaryOnly && app.HasTables():
 		t.runPrimaryOnly(caller, call)
@@ -95,6 +97,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 		app.turns.setExecuting(t.name)
 	default:
 		env.Tx = app.tables.BeginIn(t.keys, t.owned).WithScope(t.scanScope)
+		t.recordReads(env.Tx)
 	}
 	if t.method.PrimaryOnly {
 		t.runOnStorage(caller, call)
@@ -197,7 +200,7 @@ func (u unaryEffects) Spawn(env *turn.Turn, f func()) (wait func()) {
 	isDone := func() bool { return c.done }
 	return func() {
 		if by := s.running.Load(); by != nil {
-			s.await(by, isDone, true)
+			s.await(by, isDone, nil)
 			return
 		}
 		t.runUntil(context.Background(), u, isDone)

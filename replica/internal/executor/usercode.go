@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"runtime/debug"
 	"slices"
 
@@ -15,9 +16,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
 )
 
 // handlerCall invokes a unary handler, for a live request or a replayed one.
@@ -56,10 +59,33 @@ func (a *App) call(ctx context.Context, t *turn.Turn, reply *replies.Reply, w ha
 	}
 	if err != nil {
 		value = nil
-		reply.SetError(err)
+		a.setError(reply, t, err)
 	}
 	returned = true
 	return value
+}
+
+// setError stores the error of a unary handler in reply.
+func (a *App) setError(reply *replies.Reply, t *turn.Turn, err error) {
+	reply.SetError(err)
+	switch retry, ok := errors.AsType[*turn.RetryError](err); {
+	case !ok:
+	case t.Tx == nil || !a.HasTables():
+		reply.SetError(status.Errorf(codes.FailedPrecondition,
+			"understudy: %s returned RetryOnChange, which requires replica.Tables; use a stream and Wait", t.Method()))
+	default:
+		reply.WaitMs = uint32(min((retry.Timeout-1).Milliseconds()+1, math.MaxUint32))
+	}
+}
+
+// attempt describes a run of m's handler whose reply asks the call to wait. tx may be nil.
+func (m *Method) attempt(tx *tables.Tx, reply *replies.Reply) waiters.Attempt {
+	m.waits.Store(true)
+	a := waiters.Attempt{Method: m.Name, ReadOnly: m.ReadOnly, Timeout: reply.Wait()}
+	if tx != nil {
+		a.Keys, a.Reads = tx.Keys(), tx.TakeReads()
+	}
+	return a
 }
 
 // userMetadata returns md without the key that the protocol reserves.

@@ -31,9 +31,9 @@ type Config struct {
 	ServeLocal func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header)
 }
 
-func (c Config) dial() (*grpc.ClientConn, error) {
+func (c Config) dial(draining <-chan struct{}) (*grpc.ClientConn, error) {
 	store := client.ForwardingStore{Store: peerStores{c.Store, c},
-		Local: &client.LocalReplica{Group: c.Group, Name: c.Name, Serve: c.ServeLocal}}
+		Local: &client.LocalReplica{Group: c.Group, Name: c.Name, Serve: c.ServeLocal, Draining: draining}}
 	opts := transport.DialOptions(transport.WithStore(store),
 		transport.WithLevel(understudy.Stable), transport.WithClock(c.Clock))
 	return grpc.NewClient("replicated:///"+c.Service, append(opts,

@@ -36,8 +36,9 @@ type Forwarder struct {
 
 // New returns a Forwarder, which connects when it is first used.
 func New(c Config) *Forwarder {
-	f := &Forwarder{Conns: Conns{clock: c.Clock}, group: c.Group, pool: newPool(c.dial)}
+	f := &Forwarder{Conns: Conns{clock: c.Clock}, group: c.Group}
 	f.draining, f.drain = context.WithCancel(context.Background())
+	f.pool = newPool(func() (*grpc.ClientConn, error) { return c.dial(f.draining.Done()) })
 	return f
 }
 
@@ -152,8 +153,8 @@ func (c *Call) Status(ctx context.Context, err error) error {
 // Draining returns a context that ends when streaming calls must fail with ErrStopping.
 func (f *Forwarder) Draining() context.Context { return f.draining }
 
-// Drain ends the streaming calls, and waits until no call is in progress or ctx ends. It still
-// admits unary calls, because clients may have sent some before they received GOAWAY.
+// Drain ends the streaming and waiting calls, and waits until no call is in progress or ctx ends.
+// It still admits unary calls, because clients may have sent some before GOAWAY.
 func (f *Forwarder) Drain(ctx context.Context) {
 	const pollInterval = 10 * time.Millisecond
 	f.drain()

@@ -120,6 +120,7 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 // handleControl processes the control fields of a client's message: requests for order entries,
 // reports of completed calls, pings, heartbeats and epoch acknowledgements.
 func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
+	cs.waiters.Cancel(req.GetCancelled())
 	if w := req.GetOrderRequest(); w != nil {
 		cs.handleOrderRequest(w)
 	}
@@ -387,6 +388,13 @@ func (cs *ClientStream) Next() *pb.AttachResponse {
 	}
 	out := cs.out.take()
 	cs.out.clearWake() // the additions above are in out; a wakeup for them would split the next batch
+
+	if woken := cs.waiters.TakeWoken(); woken != nil { // after clearWake: they signal without mu
+		if out == nil {
+			out = new(pb.AttachResponse)
+		}
+		out.Woken = woken
+	}
 	if len(later.Replies) > 0 {
 		cs.out.enqueue().Replies = later
 	}

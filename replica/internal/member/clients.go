@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
 )
 
 // clients tracks the client streams and sessions of this replica.
@@ -65,6 +66,7 @@ type ClientStream struct {
 	dropped       bool              // a frame was dropped, so later ones must not be acknowledged
 	partial       int               // bytes buffered for an incomplete frame
 
+	waiters   *waiters.Client // nil until a call waits
 	Grants    Grants
 	relays    bool   // the client was asked to let the primary relay its requests
 	token     uint64 // constant once the stream is bound

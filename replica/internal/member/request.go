@@ -13,6 +13,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
 )
 
 // Request tracks a call or a stream message at the primary, from admission until its reply is
@@ -311,14 +312,15 @@ func (r *Request) EndTurn(t *executor.Turn) {
 	t.Unlock()
 }
 
-// Read executes a read-only method on the committed state.
-func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *replies.Reply) error {
+// Read executes a read-only method on the committed state. It returns the attempt if reply asks
+// the call to wait.
+func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *replies.Reply) (*waiters.Attempt, error) {
 	pr, m := r.primary, r.primary.m
 	slot, err := m.Executor.AcquireRead(ctx, i)
 	if isDeadlock(err) {
-		return err
+		return nil, err
 	} else if err != nil {
-		return status.FromContextError(err).Err()
+		return nil, status.FromContextError(err).Err()
 	}
 	defer m.Executor.ReleaseRead(slot)
 	m.Stats.Reads.Add(1)
@@ -330,10 +332,9 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *repli
 	}
 	m.mu.Unlock()
 	if !serving {
-		return ErrNotPrimary
+		return nil, ErrNotPrimary
 	}
-	m.Executor.Read(ctx, i, now, reply)
-	return nil
+	return m.Executor.Read(ctx, i, now, reply), nil
 }
 
 // Drop abandons the request. If it is not ordered yet, it never will be, and Drop returns true.

@@ -266,6 +266,7 @@ func (cs *ClientStream) Detach() {
 	delete(cl.attached, cs)
 	delete(cl.blocked, cs)
 	cs.closed = true
+	cs.waiters.Close()
 	m.releaseHeld()
 	cl.partial -= cs.partial
 	cs.partial = 0

@@ -22,7 +22,7 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	message := make([]byte, 15<<20) // buffered without a copy
 	method := executor.NewStreaming(name, nil, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true,
 		Handler: func(_ any, stream grpc.ServerStream) error {
-			return understudy.Wait(stream.Context(), func() bool { return false })
+			return understudy.Wait(stream.Context(), 0, func() bool { return false })
 		}}, nil)
 	app.Register(method)
 	t.Cleanup(m.Executor.DrainStreams)

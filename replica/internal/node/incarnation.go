@@ -81,6 +81,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)
 	in.machine.Verify, in.machine.OnExecuted = in.m.Verify, in.m.NotifyExecuted
+	in.machine.OrderResume = in.m.OrderResume
 	in.machine.Respawn = func() { in.spawn(in.executeLoop) }
 	context.AfterFunc(in.ctx, in.machine.Stop)
 	in.machine.SetEffectLog(in.m)

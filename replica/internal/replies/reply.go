@@ -2,6 +2,7 @@ package replies
 
 import (
 	"fmt"
+	"time"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
@@ -20,9 +21,10 @@ type Reply struct {
 	OrderNum        orderstate.OrderNum
 	Payload         []byte // the marshaled response; nil on error
 	Header, Trailer metadata.MD
-	Discarded       bool // the contents were dropped; only OrderNum is valid
-	Moved           bool // no handler ran, because the group does not own the slot of the keys
-	Retryable       bool // the call failed temporarily; see package retry
+	Discarded       bool   // the contents were dropped; only OrderNum is valid
+	Moved           bool   // no handler ran, because the group does not own the slot of the keys
+	Retryable       bool   // the call failed temporarily; see package retry
+	WaitMs          uint32 // see Header.wait_ms
 
 	Status  *spb.Status      // nil on success
 	Request idempotency.Hash // see Answers; zero unless the replica binds replies to requests
@@ -90,8 +92,11 @@ func (r *Reply) SetError(err error) {
 		st = status.New(codes.Unknown, st.Message())
 	}
 	r.Payload, r.Canonical, r.Status = nil, nil, st.Proto()
-	r.Moved = IsMoved(err)
+	r.Moved, r.WaitMs = IsMoved(err), 0
 }
+
+// Wait returns WaitMs as a duration.
+func (r *Reply) Wait() time.Duration { return time.Duration(r.WaitMs) * time.Millisecond }
 
 // SetTrailer sets one key of the trailer.
 func (r *Reply) SetTrailer(key, value string) {
@@ -102,7 +107,7 @@ func (r *Reply) SetTrailer(key, value string) {
 // ToProto encodes r as the reply to request id.
 func ToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 	p := &pb.LoggedReply{Session: uint64(id.Session), SeqNum: uint64(id.SeqNum), OrderNum: uint64(r.OrderNum),
-		Message: r.Payload, Completed: r.Discarded, Moved: r.Moved, Retryable: r.Retryable,
+		Message: r.Payload, Completed: r.Discarded, Moved: r.Moved, Retryable: r.Retryable, WaitMs: r.WaitMs,
 		Header: wire.MetadataToProto(r.Header), Trailer: wire.MetadataToProto(r.Trailer)}
 	if r.Request != (idempotency.Hash{}) {
 		p.Request = r.Request[:]
@@ -120,7 +125,7 @@ func ToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 func FromProto(p *pb.LoggedReply) (*Reply, error) {
 	r := &Reply{OrderNum: orderstate.OrderNum(p.GetOrderNum()), Payload: p.GetMessage(),
 		Header: wire.MetadataFromProto(p.GetHeader()), Trailer: wire.MetadataFromProto(p.GetTrailer()),
-		Discarded: p.GetCompleted(), Moved: p.GetMoved(), Retryable: p.GetRetryable()}
+		Discarded: p.GetCompleted(), Moved: p.GetMoved(), Retryable: p.GetRetryable(), WaitMs: p.GetWaitMs()}
 	copy(r.Request[:], p.GetRequest())
 	if len(p.GetStatus()) > 0 {
 		r.Status = new(spb.Status)

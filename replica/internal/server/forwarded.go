@@ -74,7 +74,8 @@ func (s *Server) interceptForwarded(
 ) (any, error) {
 	if c := callFrom(ctx); c.invocation.Method.ReadOnly { // other handlers see no peer
 		ctx = s.withStockPeer(ctx)
-		if c.intercepted = needsContextValues(ctx, c.invocation.Method); c.intercepted {
+		if needsContextValues(ctx, c.invocation.Method) {
+			c.setFlag(intercepted)
 			next = s.public.withContextValues(info, next)
 		}
 	}

@@ -42,15 +42,21 @@ func (s *Server) withStockPeer(rpc context.Context) context.Context {
 	return peer.NewContext(rpc, s.peers.Decode(strings.Join(metadata.ValueFromIncomingContext(rpc, peerKey), "")))
 }
 
-// routeRead reports whether this replica can run a read that needs context values. If not, it gives
-// r the peer and metadata of ctx, the context before the interceptors, which may remove tokens.
+// routeRead reports whether this replica can run a read that needs context values. If not, it calls
+// interceptAtPrimary.
 func (s *Server) routeRead(ctx context.Context, r *forward.Request) (local bool) {
 	if m := s.member.Load(); m != nil && m.CanReadLocally() && !s.isSharded(ctx) {
 		return true
 	}
+	s.interceptAtPrimary(ctx, r)
+	return false
+}
+
+// interceptAtPrimary makes the primary derive a read's context values. It gives r the peer and
+// metadata of ctx, the context before the interceptors, which may remove tokens.
+func (s *Server) interceptAtPrimary(ctx context.Context, r *forward.Request) {
 	s.describeRead(ctx, r)
 	r.Metadata = withValues(r.Metadata, interceptKey, "true")
-	return false
 }
 
 func needsContextValues(rpc context.Context, m *executor.Method) bool {

@@ -155,7 +155,7 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 			Session: orderstate.Session(f.GetSession()), SeqNum: orderstate.SeqNum(f.GetSeqNum()),
 			Outstanding: orderstate.SeqNum(f.GetOutstanding()), Level: f.GetLevel(), Token: s.stream.Token(),
 			DestEpoch: orderstate.Epoch(req.GetCallEpoch()), HeldUpTo: orderstate.OrderNum(req.GetHeldUpTo()),
-			Relay: f.GetRelay(), After: wire.Distance(f.GetAfter()),
+			Relay: f.GetRelay(), After: wire.Distance(f.GetAfter()), ReadNumber: f.GetReadId() - wire.MinReadID,
 		}
 		if f.GetTimeoutUs() > 0 {
 			c.deadline = now.Add(time.Duration(min(f.GetTimeoutUs(), maxTimeoutUs)) * time.Microsecond)
@@ -382,7 +382,7 @@ func (c *muxCall) reply(value any, err error, inLog bool) {
 	c.finish()
 	h := &c.replyHeader
 	reply := &pb.Reply{CallId: c.id, OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason, Moved: h.Moved,
-		Retryable: h.Retryable,
+		Retryable: h.Retryable, WaitMs: h.WaitMs,
 		FromInterceptor: h.OrderNum == 0 && h.SourceEpoch == 0 &&
 			h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED}
 	if err == nil {

@@ -3,6 +3,7 @@ package server
 import (
 	"bytes"
 	"context"
+	"errors"
 	"maps"
 	"strings"
 
@@ -135,7 +136,10 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	}
 	defer call.End()
 	if local {
-		return c.server.readLocally(ctx, call, c.invocation)
+		if reply, err := c.server.readLocally(ctx, call, c.invocation); !errors.Is(err, errMustWait) {
+			return reply, err
+		}
+		c.server.interceptAtPrimary(c.rpc, &call.Request)
 	}
 	var header, trailer metadata.MD
 	reply := m.NewReply()

@@ -3,6 +3,7 @@ package server
 import (
 	"cmp"
 	"context"
+	"errors"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -23,6 +24,9 @@ func (s *Server) beginLocalRead(ctx context.Context, call *forward.Call) (member
 	return read, read.CatchUp(ctx)
 }
 
+// errMustWait is the result of a local read whose handler has returned understudy.RetryOnChange.
+var errMustWait = errors.New("the call must wait at the primary")
+
 // readLocally runs a stock client's read-only unary call on this replica.
 func (s *Server) readLocally(ctx context.Context, call *forward.Call, i executor.Invocation) (any, error) {
 	read, err := s.beginLocalRead(ctx, call)
@@ -33,6 +37,9 @@ func (s *Server) readLocally(ctx context.Context, call *forward.Call, i executor
 	var reply replies.Reply
 	if err := runRead(ctx, read.Member, &i, &reply); err != nil {
 		return nil, StatusOf(err)
+	}
+	if reply.WaitMs > 0 {
+		return nil, errMustWait
 	}
 	if err := read.AwaitStable(ctx); err != nil {
 		return nil, err

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -191,7 +192,7 @@ func (unorderedStream) ID() uint64 { return 0 }
 func (unorderedStream) StreamState(proto.Message) bool { return false }
 
 // Wait implements turn.Streaming. It always fails.
-func (unorderedStream) Wait(func() bool) error {
+func (unorderedStream) Wait(time.Duration, func() bool) error {
 	return status.Error(codes.FailedPrecondition, "understudy: Wait is not available in a read-only handler")
 }
 

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -18,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
 )
 
 // A unary call takes these steps at the primary:
@@ -41,14 +41,12 @@ type carrier interface {
 
 // call is the state of one attempt of a unary call as it passes through the interceptor chain.
 type call struct {
-	carrier     carrier
-	request     []byte                      // as received
-	header      wire.Header                 // the request's
-	chain       grpc.UnaryServerInterceptor // the server's
-	intercepted bool                        // an interceptor of the user's may look at the response
-	entered     atomic.Bool                 // interceptUnary is running
-	waited      atomic.Uint32               // microseconds for which other calls delayed it
-	metadataSet sync.Once                   // passes the handler's header and trailer to the interceptors
+	carrier carrier
+	request []byte                      // as received
+	header  wire.Header                 // the request's
+	chain   grpc.UnaryServerInterceptor // the server's
+	flags   atomic.Uint32               // one word, to keep the call in its allocation size class
+	waited  atomic.Uint32               // microseconds for which other calls delayed it
 
 	// invocation holds the user's handler and the request as decoded before any interceptor ran.
 	invocation executor.Invocation
@@ -63,6 +61,16 @@ type call struct {
 	raw         wire.Raw // passes bytes through the gRPC codec: first the request, then the reply
 	replyHeader wire.Header
 }
+
+// The bits of call.flags.
+const (
+	intercepted = 1 << iota // an interceptor of the user's may look at the response
+	entered                 // interceptUnary is running
+	metadataSet             // the interceptors have the handler's header and trailer
+)
+
+// setFlag sets a bit of c.flags, and reports whether it was clear.
+func (c *call) setFlag(bit uint32) bool { return c.flags.Or(bit)&bit == 0 }
 
 // result is the outcome of an attempt.
 type result struct {
@@ -87,7 +95,9 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if err != nil {
 		return nil, errHeader(err)
 	}
-	c.invocation.Caller, c.invocation.Message, c.intercepted = caller, message, !s.onlyInterceptor.Load()
+	if c.invocation.Caller, c.invocation.Message = caller, message; !s.onlyInterceptor.Load() {
+		c.setFlag(intercepted)
+	}
 	return c.invocation.Method.Invoke(ctx, message, runChain)
 }
 
@@ -114,10 +124,10 @@ func (s *Server) interceptUnary(
 	if c == nil {
 		return nil, status.Error(codes.Internal, "understudy: the service was not registered through Replica.Registrar")
 	}
-	if c.entered.Swap(true) { // admitting the request again would make it wait for itself
+	if !c.setFlag(entered) { // admitting the request again would make it wait for itself
 		return nil, errInstalledTwice
 	}
-	defer c.entered.Store(false) // an earlier interceptor may retry
+	defer c.flags.And(^uint32(entered)) // an earlier interceptor may retry
 	if err := c.carrier.decode(ctx, c); err != nil {
 		return nil, err
 	}
@@ -181,6 +191,9 @@ func (c *call) repeat(
 	case !logged.Answers(c.invocation.Method.Name, c.request): // the interceptors would judge another call
 		return result{}, errRequestChanged
 	}
+	if logged.WaitMs > 0 { // what the handler has read is no longer known
+		logged = c.wait(logged, waiters.Attempt{})
+	}
 	c.logged.Store(logged)
 	c.served.Store(nil)
 	value, _, err := c.runInterceptors(ctx, req, next)
@@ -241,14 +254,16 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	if !c.served.CompareAndSwap(nil, reply) { // an interceptor invoked the handler twice
 		reply = cmp.Or(c.served.Load(), reply)
 	}
-	c.metadataSet.Do(func() { setMetadata(ctx, reply.Header, reply.Trailer) })
+	if c.setFlag(metadataSet) {
+		setMetadata(ctx, reply.Header, reply.Trailer)
+	}
 	return c.response(reply)
 }
 
 // response returns the message or the error in reply. Interceptors get a copy that they may keep
 // and change, because the handler's own message may be part of the state.
 func (c *call) response(reply *replies.Reply) (any, error) {
-	if c.intercepted || reply.Err() != nil {
+	if c.flags.Load()&intercepted != 0 || reply.Err() != nil {
 		return c.invocation.Method.DecodeReply(reply)
 	}
 	c.raw.Init(reply.Payload)
@@ -289,14 +304,29 @@ func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 		c.logged.Store(reply)
 		c.req.EndTurn(t)
 	}()
-	t.Invoke(ctx, &c.invocation, reply)
+	if t.Invoke(ctx, &c.invocation, reply); reply.WaitMs > 0 {
+		return c.wait(reply, t.Attempt()), nil // before the turn releases its keys
+	}
 	return reply, nil
+}
+
+// wait makes the call a waiter. It returns reply, or an error in its place if the call cannot wait.
+func (c *call) wait(reply *replies.Reply, a waiters.Attempt) *replies.Reply {
+	if err := c.req.Wait(c.header.CallID(), a); err != nil {
+		reply = &replies.Reply{OrderNum: reply.OrderNum}
+		reply.SetError(err)
+	}
+	return reply
 }
 
 // executeRead executes a read-only method between turns.
 func (c *call) executeRead(ctx context.Context) (*replies.Reply, error) {
 	reply := new(replies.Reply)
-	return reply, c.req.Read(ctx, &c.invocation, reply)
+	attempt, err := c.req.Read(ctx, &c.invocation, reply)
+	if attempt != nil {
+		reply = c.wait(reply, *attempt)
+	}
+	return reply, err
 }
 
 // readOrdered runs a read-only handler, and makes its reply depend on the request's log entry.
@@ -323,7 +353,7 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 		err = c.reject(m, err)
 	} else {
 		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err))),
-			Moved: res.reply.Moved, Retryable: res.reply.Retryable}
+			Moved: res.reply.Moved, Retryable: res.reply.Retryable, WaitMs: res.reply.WaitMs}
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
 			res.value, err = nil, c.reject(m, releaseErr)
 		}

@@ -1,0 +1,299 @@
+package tables
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+)
+
+// Reads describes the rows and index entries that a transaction has read, or has found missing.
+type Reads struct {
+	spans []span      // sorted and disjoint once TakeReads has returned
+	view  *view       // nil if the transaction has read the current rows, under its locks
+	owned *slot.Share // the slots of view
+}
+
+// maxSpans is the number of spans from which a Reads widens them instead of adding one.
+const maxSpans = 64
+
+// Record makes tx record its reads until TakeReads.
+func (tx *Tx) Record() {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.reads = new(Reads)
+}
+
+// TakeReads returns what tx has read since Record, or nil if tx is not recording.
+func (tx *Tx) TakeReads() *Reads {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	r := tx.reads
+	if tx.reads = nil; r == nil {
+		return nil
+	}
+	if r.view, r.owned = tx.view, tx.Owned(); r.view != nil {
+		tx.db.mu.Lock()
+		r.view.readers++
+		tx.db.mu.Unlock()
+	}
+	slices.SortFunc(r.spans, func(a, b span) int { return cmp.Compare(a.lo, b.lo) })
+	merged := r.spans[:0]
+	for _, s := range r.spans {
+		if n := len(merged) - 1; n >= 0 && s.lo <= merged[n].hi {
+			merged[n].hi = max(merged[n].hi, s.hi)
+		} else {
+			merged = append(merged, s)
+		}
+	}
+	r.spans = merged
+	return r
+}
+
+// add records a read of s.
+func (r *Reads) add(s span) {
+	if s.lo >= s.hi {
+		return
+	}
+	i := slices.IndexFunc(r.spans, func(t span) bool { return s.lo <= t.hi && t.lo <= s.hi })
+	if i < 0 && len(r.spans) >= maxSpans {
+		i = r.nearest(s.lo)
+	}
+	if i < 0 {
+		r.spans = append(r.spans, s)
+	} else {
+		r.spans[i] = span{min(s.lo, r.spans[i].lo), max(s.hi, r.spans[i].hi)}
+	}
+}
+
+// nearest returns the position of the closest span in the table or index of id, or -1.
+func (r *Reads) nearest(id rowID) int {
+	best, longest := -1, strings.IndexByte(string(id), 0)
+	if longest == 0 {
+		longest = 4 // the number of the index
+	}
+	for i, s := range r.spans {
+		if n := len(commonPrefix(id, s.lo)); n > longest {
+			best, longest = i, n
+		}
+	}
+	return best
+}
+
+func commonPrefix(a, b rowID) rowID {
+	n := 0
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return a[:n]
+}
+
+// Key returns a string that is equal for equal reads. Its length approximates their memory.
+func (r *Reads) Key() string {
+	var b []byte
+	for _, s := range r.spans {
+		b = append(binary.AppendUvarint(b, uint64(len(s.lo))), s.lo...)
+		b = append(binary.AppendUvarint(b, uint64(len(s.hi))), s.hi...)
+	}
+	return string(b)
+}
+
+// IsOutdated reports whether r comes from a read-only transaction that would now read something
+// else. Call it once, and after Watch, so that one of the two notices every write.
+func (s *DB) IsOutdated(r *Reads) bool {
+	if r.view == nil {
+		return false
+	}
+	now, owned := s.pin()
+	defer s.unpin(now)
+	defer s.unpin(r.view)
+	return owned != r.owned || now != r.view && slices.ContainsFunc(r.spans, func(rest span) bool {
+		for {
+			was, is := s.first(r.view, rest, false), s.first(now, rest, false)
+			if differs := was.id != is.id || !bytes.Equal(was.value, is.value); differs || was.id == "" {
+				return differs
+			}
+			rest.lo = was.id + "\x00"
+		}
+	})
+}
+
+// A Watch compares some rows and index entries with the values that they had when it started. It
+// is stale while any of them differs. A Watch is safe for concurrent use.
+type Watch struct {
+	db     *DB
+	spans  []span
+	notify func(changes int)
+
+	// Guarded by DB.mu.
+	differing map[rowID][]byte // the initial values
+	undo      map[rowID][]byte // the former values of the rows that have caused the differences
+	changes   int              // the next argument of notify
+	isDue     bool             // it is in watches.due
+}
+
+// watches finds the Watches of an ID, at a cost that does not depend on the Watches of other keys.
+type watches struct {
+	byPrefix map[rowID][]watchedSpan // by what the IDs of a span have in common
+	lengths  []prefixLength          // of the keys of byPrefix
+	due      []*Watch                // affected by the running Apply
+}
+
+type watchedSpan struct {
+	span
+	watch *Watch
+}
+
+type prefixLength struct{ bytes, spans int }
+
+// Watch starts to watch what r covers. Each Apply that affects the Watch calls notify, without a
+// lock, and passes the number of writes that have set another value than the initial one. notify
+// may still be called while Stop runs. Restore affects no Watch.
+func (s *DB) Watch(r *Reads, notify func(changes int)) *Watch {
+	w := &Watch{db: s, spans: r.spans, notify: notify}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	all := &s.watches
+	if all.byPrefix == nil {
+		all.byPrefix = map[rowID][]watchedSpan{}
+	}
+	for _, span := range w.spans {
+		prefix := commonPrefix(span.lo, span.hi)
+		all.byPrefix[prefix] = append(all.byPrefix[prefix], watchedSpan{span, w})
+		all.count(len(prefix), 1)
+	}
+	return w
+}
+
+// Stop ends w, which may be nil or stopped.
+func (w *Watch) Stop() {
+	if w == nil {
+		return
+	}
+	w.db.mu.Lock()
+	defer w.db.mu.Unlock()
+	all := &w.db.watches
+	for _, span := range w.spans {
+		prefix := commonPrefix(span.lo, span.hi)
+		rest := slices.DeleteFunc(all.byPrefix[prefix], func(s watchedSpan) bool { return s.watch == w })
+		if all.byPrefix[prefix] = rest; len(rest) == 0 {
+			delete(all.byPrefix, prefix)
+		}
+		all.count(len(prefix), -1)
+	}
+	w.spans = nil
+}
+
+func (all *watches) count(bytes, spans int) {
+	i := slices.IndexFunc(all.lengths, func(l prefixLength) bool { return l.bytes == bytes })
+	if i < 0 {
+		all.lengths = append(all.lengths, prefixLength{bytes, spans})
+	} else if all.lengths[i].spans += spans; all.lengths[i].spans == 0 {
+		all.lengths = slices.Delete(all.lengths, i, i+1)
+	}
+}
+
+// observe records that r has replaced the value old, because the row before was written.
+func (all *watches) observe(r record, old []byte, before record) {
+	for _, l := range all.lengths {
+		if l.bytes > len(r.id) {
+			continue
+		}
+		for _, s := range all.byPrefix[r.id[:l.bytes]] {
+			if w := s.watch; s.contains(r.id) && w.observe(r, old, before) && !w.isDue {
+				w.isDue, all.due = true, append(all.due, w)
+			}
+		}
+	}
+}
+
+func (s span) contains(id rowID) bool { return s.lo <= id && id < s.hi }
+
+func isSame(a, b []byte) bool { return (a == nil) == (b == nil) && bytes.Equal(a, b) }
+
+// observe is like watches.observe, and reports whether the value has changed.
+func (w *Watch) observe(r record, old []byte, before record) bool {
+	if isSame(old, r.value) {
+		return false
+	}
+	initial, differed := w.differing[r.id]
+	if differed && isSame(initial, r.value) {
+		if delete(w.differing, r.id); len(w.differing) == 0 {
+			clear(w.undo)
+		}
+		return true
+	}
+	if w.differing == nil {
+		w.differing, w.undo = map[rowID][]byte{}, map[rowID][]byte{}
+	}
+	if !differed {
+		w.differing[r.id] = old
+	}
+	if _, ok := w.undo[before.id]; !ok {
+		w.undo[before.id] = before.value
+	}
+	w.changes++
+	return true
+}
+
+// unlockAndNotify releases s.mu, and notifies the Watches that the writes have affected.
+func (s *DB) unlockAndNotify() {
+	due := s.watches.due
+	changes := make([]int, len(due))
+	for i, w := range due {
+		changes[i], w.changes, w.isDue = w.changes, 0, false
+	}
+	s.watches.due = nil
+	s.mu.Unlock()
+	for i, w := range due {
+		w.notify(changes[i])
+	}
+}
+
+// IsStale reports whether anything differs from its initial value.
+func (w *Watch) IsStale() bool {
+	w.db.mu.Lock()
+	defer w.db.mu.Unlock()
+	return len(w.differing) > 0
+}
+
+// Undo returns writes that restore the initial values. They are empty unless w is stale.
+func (w *Watch) Undo() (undo Writes) {
+	w.db.mu.Lock()
+	defer w.db.mu.Unlock()
+	for _, id := range slices.Sorted(maps.Keys(w.undo)) {
+		undo = record{id, w.undo[id]}.appendTo(undo)
+	}
+	return undo
+}
+
+// Rewind returns a copy of s to which undo is applied. After that, resume makes a new Watch of s
+// behave as if it had been started on the copy.
+func (s *DB) Rewind(undo Writes) (past *DB, resume func(*Watch), err error) {
+	now, _ := s.pin()
+	past = &DB{catalog: s.catalog, live: &view{}}
+	s.mu.Lock()
+	past.live.rows, past.live.entries = now.rows.Copy(), now.entries.Copy()
+	s.mu.Unlock()
+	return past, func(w *Watch) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		for rest := undo; len(rest) > 0; {
+			var before record
+			before, rest, _ = cutRecord(rest) // validated by Apply
+			row := record{before.id, s.get(now, before.id)}
+			observe := func(r record) {
+				if slices.ContainsFunc(w.spans, func(s span) bool { return s.contains(r.id) }) {
+					old, _ := past.live.tree(r.id).Get(r.id)
+					w.observe(r, old, before)
+				}
+			}
+			observe(row)
+			s.catalog.reindex(row, before.value, observe)
+		}
+	}, past.Apply(undo)
+}

@@ -1,0 +1,113 @@
+package tables
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"google.golang.org/protobuf/types/known/typepb"
+)
+
+// randomReader returns a function that makes some reads, and returns what they have found.
+func randomReader(r *rand.Rand, x *Index, key func() string, reads int) func(*Tx) string {
+	var steps []func(*Tx) string
+	for range reads {
+		row, limit := key(), 1+r.IntN(3)
+		q := Query{Table: "t", Key: row[:1], Reverse: r.IntN(2) == 0}
+		switch r.IntN(3) {
+		case 0:
+			steps = append(steps, func(tx *Tx) string {
+				value := new(typepb.Field)
+				return fmt.Sprint(tx.Get("t", row, value), value.GetNumber(), value.GetPacked())
+			})
+			continue
+		case 1:
+			q.Index, q.Equal = x, []any{r.Int32N(3)}
+		default:
+			q.After = []any{row}
+		}
+		steps = append(steps, func(tx *Tx) (found string) {
+			n := 0
+			for key, value := range tx.Rows(q) {
+				if found, n = fmt.Sprint(found, key, value), n+1; n == limit {
+					break
+				}
+			}
+			return found
+		})
+	}
+	return func(tx *Tx) (found string) {
+		for _, step := range steps {
+			found += step(tx) + ";"
+		}
+		return found
+	}
+}
+
+// Repeating the reads is the oracle. Only reads that exceed maxSpans may be stale in vain.
+func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
+	t.Parallel()
+	for seed := range uint64(200) {
+		r, x := rand.New(rand.NewPCG(seed, 0)), &Index{Table: "t", Depth: 1, Fields: []string{"number"}}
+		db, err := indexedDB(new(typepb.Field), x)
+		if err != nil {
+			t.Fatal(err)
+		}
+		keys, reads := 4, 1+r.IntN(3)
+		isExact := seed%100 > 0
+		if !isExact {
+			keys, reads = 1000, 5*maxSpans
+		}
+		key := func() string { return fmt.Sprintf("%c/%d", 'a'+r.IntN(2), r.IntN(keys)) }
+		write := func() {
+			tx := db.Begin(nil)
+			if tx.Delete("t", key()); r.IntN(3) > 0 {
+				tx.Put("t", key(), &typepb.Field{Number: r.Int32N(3), Packed: r.IntN(4) == 0})
+			}
+			if err := db.Apply(tx.TakeWrites()); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for range keys {
+			write()
+		}
+		read := randomReader(r, x, key, reads)
+		record := func(tx *Tx) (string, *Reads) {
+			tx.Record()
+			return read(tx), tx.TakeReads()
+		}
+		initial, recorded := record(db.Begin(nil))
+		if len(recorded.spans) > maxSpans+1 {
+			t.Fatalf("seed %d: %d spans", seed, len(recorded.spans))
+		}
+		notices := 0
+		w := db.Watch(recorded, func(int) { notices++ })
+		for range 20 {
+			previous, snapshot := record(db.BeginRead(nil))
+			before := notices
+			write()
+			now := read(db.Begin(nil))
+			if got := w.IsStale(); now != initial && !got || isExact && now == initial && got {
+				t.Fatalf("seed %d: IsStale = %v after %q became %q", seed, got, initial, now)
+			}
+			if got := db.IsOutdated(snapshot); now != previous && !got || isExact && now == previous && got {
+				t.Fatalf("seed %d: IsOutdated = %v after %q became %q", seed, got, previous, now)
+			}
+			if (previous == initial) != (now == initial) && notices == before {
+				t.Fatalf("seed %d: no notice after %q became %q", seed, previous, now)
+			}
+			past, resume, err := db.Rewind(w.Undo())
+			if got := read(past.Begin(nil)); got != initial || err != nil {
+				t.Fatalf("seed %d: read %q, %v after Rewind; want %q", seed, got, err, initial)
+			}
+			if r.IntN(4) == 0 { // as on a replica that restores a checkpoint
+				w.Stop()
+				w = db.Watch(recorded, func(int) { notices++ })
+				resume(w)
+			}
+		}
+		if w.Stop(); len(db.watches.byPrefix)+len(db.watches.lengths) > 0 {
+			t.Fatalf("seed %d: Stop has left %+v", seed, db.watches)
+		}
+	}
+}

@@ -1,0 +1,226 @@
+package executor
+
+import (
+	"maps"
+	"math"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// This file implements understudy.Wait. A blocked handler continues in a turn that runs the
+// handlers of its runtime. If a timeout passes, or a turn outside the runtime changes what a
+// condition has read, the primary orders a Resume entry to provide such a turn.
+
+// wait is a call of understudy.Wait. Its fields except touched are guarded by the turn.
+type wait struct {
+	st       *Stream
+	cond     func() bool
+	deadline int64 // in Unix microseconds of the group's time
+	met      bool
+
+	// With tables, cond is evaluated only if what it may depend on has changed.
+	dirty   bool          // the stream's variables may have changed
+	watch   *tables.Watch // of the rows that cond has last read; nil before that
+	touched atomic.Bool   // a commit has affected watch
+}
+
+const noDeadline = math.MaxInt64
+
+// Wait implements turn.Streaming.
+func (h handler) Wait(timeout time.Duration, cond func() bool) error {
+	c := h.commitCurrent()
+	if c == nil {
+		return errNoTurn
+	}
+	owner := c.owner.(*Stream)
+	w := &wait{st: owner, cond: cond, deadline: noDeadline, dirty: true}
+	if timeout != 0 {
+		w.deadline = owner.runtime.now() + timeout.Microseconds()
+	}
+	defer w.stop()
+	// During a restore, cond is not evaluated until all handlers have restarted, unless this one
+	// had passed the Wait before the checkpoint. It must then continue ahead of newer streams.
+	if !owner.resume.active || owner.resume.pastCondition && c == owner.coroutines[0] {
+		w.evaluate()
+	}
+	for !w.met {
+		switch {
+		case owner.abortErr != nil:
+			return owner.abortErr
+		case w.deadline <= owner.runtime.now():
+			return turn.ErrTimeout
+		case !owner.runtime.await(c, w.poll, w):
+			return errNoTurn
+		case !w.met && owner.isAborted():
+			w.evaluate()
+		}
+	}
+	return nil
+}
+
+// now returns the time of the current turn, or 0 outside the log.
+func (rt *streamRuntime) now() int64 { return rt.current.entry.Time }
+
+// poll reports whether the handler must resume.
+func (w *wait) poll() bool {
+	rt := w.st.runtime
+	if !rt.isKeyed() || w.dirty || w.touched.Load() && w.watch.IsStale() {
+		w.evaluate()
+	}
+	return w.met || w.st.isAborted() || w.deadline <= rt.now()
+}
+
+func (w *wait) evaluate() {
+	rt, tx := w.st.runtime, w.st.turn.Tx
+	if !rt.isKeyed() {
+		w.met = w.cond()
+		return
+	}
+	w.stop()
+	w.touched.Store(false)
+	tx.Record()
+	w.met, w.dirty = w.cond(), false
+	reads := tx.TakeReads()
+	if w.st.commit(); !w.met && reads != nil { // cond may have used a table in an invalid way
+		w.watch = rt.app.tables.Watch(reads, w.handleCommit)
+	}
+}
+
+func (w *wait) handleCommit(int) {
+	w.touched.Store(true)
+	if rt := w.st.runtime; !rt.polling.Load() {
+		rt.resumeAfter(0)
+	}
+}
+
+// stop does nothing if w is nil.
+func (w *wait) stop() {
+	if w != nil {
+		w.watch.Stop()
+	}
+}
+
+// afterKeyedRun commits the writes of a coroutine that has blocked or returned, and makes the
+// others of its stream evaluate their conditions.
+func afterKeyedRun(c *coroutine) {
+	st := c.owner.(*Stream)
+	st.commit()
+	for _, other := range st.coroutines {
+		if other != c && other.wait != nil {
+			other.wait.dirty = true
+		}
+	}
+}
+
+// undo returns the writes that restore the rows that the stream's conditions have last read. It is
+// empty unless a Resume entry is due.
+func (st *Stream) undo() (undo tables.Writes) {
+	for _, c := range st.coroutines {
+		if c.wait != nil && c.wait.watch != nil && !c.done {
+			undo = append(undo, c.wait.watch.Undo()...)
+		}
+	}
+	return undo
+}
+
+// rewind lets a handler that is being restored see the rows as its conditions last did, because it
+// might otherwise run past its Wait. The caller must call finish once the handler has blocked.
+func (st *Stream) rewind(undo tables.Writes) (finish func(), err error) {
+	if len(undo) == 0 || !st.runtime.isKeyed() {
+		return func() {}, nil
+	}
+	past, resume, err := st.runtime.app.tables.Rewind(undo)
+	current := st.turn.Tx
+	st.turn.Tx = past.Begin(current.Keys())
+	return func() {
+		st.turn.Tx = current
+		for _, c := range st.coroutines {
+			if c.wait != nil && c.wait.watch != nil {
+				resume(c.wait.watch)
+				c.wait.touched.Store(true)
+			}
+		}
+	}, err
+}
+
+// isLeading reports whether this replica is the serving primary.
+func (m *Machine) isLeading() bool {
+	l := m.leading.Load()
+	return l != nil && l.ctx.Err() == nil
+}
+
+// resumeAfter makes the primary check after d whether rt needs a Resume entry.
+func (rt *streamRuntime) resumeAfter(d time.Duration) {
+	if rt.m.isLeading() {
+		rt.alarm.Reset(d)
+	}
+}
+
+// setAlarm schedules the earliest timeout. No condition may be stale.
+func (rt *streamRuntime) setAlarm(now func() int64) {
+	first := int64(noDeadline)
+	for _, c := range rt.waiting {
+		if c.wait != nil {
+			first = min(first, c.wait.deadline)
+		}
+	}
+	if first == noDeadline || !rt.m.isLeading() {
+		rt.alarm.Stop()
+		return
+	}
+	const maxDelay = time.Hour // keeps the duration from overflowing
+	rt.alarm.Reset(time.Duration(min(first-now(), maxDelay.Microseconds())) * time.Microsecond)
+}
+
+// A DueFunc returns a stream that needs a Resume entry with the given time, if there is one.
+type DueFunc func(now int64) (id orderstate.MessageID, ok bool)
+
+// handleAlarm orders and executes a Resume entry if rt needs one.
+func (rt *streamRuntime) handleAlarm() {
+	const retryInterval = 50 * time.Millisecond
+	if !rt.m.isLeading() || !rt.resuming.CompareAndSwap(false, true) {
+		return
+	}
+	t := rt.m.newTurn(scopeState)
+	if rt.isKeyed() {
+		t.scope, t.keys = scopeKeys, []string{rt.key}
+		t.lock.Keys = t.keys
+	}
+	err := rt.m.OrderResume(t, func(now int64) (id orderstate.MessageID, ok bool) {
+		rt.resuming.Store(false)
+		i := slices.IndexFunc(rt.waiting, func(c *coroutine) bool {
+			w := c.wait
+			return w != nil && (w.deadline <= now || w.touched.Load() && w.watch.IsStale())
+		})
+		if i < 0 {
+			rt.setAlarm(func() int64 { return now })
+			return id, false
+		}
+		st := rt.waiting[i].wait.st
+		if rt.isKeyed() {
+			t.method, t.name = st.Method, st.method()
+		}
+		return st.ID, true
+	})
+	if err != nil {
+		rt.resuming.Store(false)
+		rt.resumeAfter(retryInterval)
+	}
+}
+
+// resumeKeyed runs the handlers of the turn's key that can continue.
+func (t *Turn) resumeKeyed() {
+	rt := t.stream.runtime
+	rt.position.Reset(t.entry, t.m.secret)
+	if t.moved != nil { // the streams have outlived the suspension of their slot
+		for _, st := range sortedByOpening(maps.Keys(rt.handlers)) {
+			st.abort(errSlotMoved)
+		}
+	}
+	rt.runHandlers()
+}

@@ -1,0 +1,42 @@
+//go:build mutants
+
+package main
+
+const (
+	waiters  = "replica/internal/waiters/waiters.go"
+	noneLost = "TestRetryOnChangeLosesNoWakeUp/"
+)
+
+func init() { patches = append(patches, waitingPatches...) }
+
+// waitingPatches has the mutants of the rules for calls and streams that wait for a change.
+var waitingPatches = []patch{
+	{"waiting: W1 logged wait: it is not stored under an idempotency key", scenario,
+		"TestRetryOnChangeTakesOneJobPerIdempotencyKey/^0", []edit{
+			{executor + "/idempotency.go", "if t.reply.Retryable || t.reply.WaitMs > 0 {", `if !MUTANT {`},
+			{executor + "/idempotency.go", "if t.idempotent.IsMessage() && ", `}`}}},
+	{"waiting: W1 logged wait: not after a side effect", scenario, "TestRetryOnChangeDoesNotRepeatEffects", []edit{
+		{executor + "/idempotency.go", "if t.isMessage || t.effects != nil", `if MUTANT {} else`}}},
+	{"waiting: W1 logged wait: not after a primary-only side effect", scenario,
+		"TestRetryOnChangeDoesNotRepeatEffects", []edit{
+			{executor + "/primaryonly.go", "if r.performed.Load() {", `if MUTANT {} else`}}},
+	{"waiting: W2 registration: a read is compared afterwards", scenario, noneLost + "a_commit_races", []edit{
+		{"internal/tables/watch.go", "now, owned := s.pin()", `if MUTANT { return false }`}}},
+	{"waiting: W2 registration: newer reads wake the queue", scenario, noneLost + "the_woken_call", []edit{
+		{waiters, "if q := t.queues[key]; q != nil &&", `if MUTANT {} else`}}},
+	{"waiting: W3 wake-up: a timer wakes more", scenario, noneLost + "the_woken_clients", []edit{
+		{waiters, "var timer *time.Timer", `if MUTANT { return }`}}},
+	{"waiting: W3 wake-up: a move wakes", scenario, "TestRetryOnChangeFollowsADrainedSlot", []edit{
+		{waiters, "for key, q := range t.queues {", `if MUTANT { return }`}}},
+	{"waiting: W4 notices: one may precede its reply", scenario, noneLost + "the_notice", []edit{
+		{"internal/client/sleep.go", "if c.MayWait {", `if MUTANT { c.woken = false }`}}},
+	{"waiting: W4 notices: a new stream wakes all", scenario, noneLost + "the_connection", []edit{
+		{"internal/client/sleep.go", "for id := range s.sleepers {", `if MUTANT { return }`}}},
+	{"waiting: W5 ordered resumption: a new primary checks the streams", scenario, "TestWaitSurvives/failover", []edit{
+		{executor + "/leader.go", "for _, st := range m.streams.all() {", `if MUTANT { return }`}}},
+	{"waiting: W5 ordered resumption: a restored handler sees the former rows", scenario, "TestWaitSurvives/join",
+		[]edit{{executor + "/wait.go", "if len(undo) == 0 ||", `if MUTANT { undo = nil }`}}},
+	{"waiting: W5 ordered resumption: checkpoints have the deadlines", scenario, "TestWaitSurvives/cold", []edit{
+		{executor + "/resume.go", "c.wait.deadline = cmp.Or(",
+			`if MUTANT { c.wait.deadline = noDeadline; continue }`}}},
+}

@@ -1,0 +1,80 @@
+package understudy
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+)
+
+// ErrTimeout is returned by [Wait] when its timeout has passed. Its code is DeadlineExceeded.
+var ErrTimeout = turn.ErrTimeout
+
+// RetryOnChange returns an error with which a unary handler waits for a change, as in a long poll.
+// The call is rolled back and releases its keys. The handler runs again when a row that it has
+// read, or a range that it has scanned, has changed. It may also run again for other reasons, such
+// as a failover.
+//
+//	for _, job := range ready.Scan(ctx, req.Queue) {
+//		return lease(ctx, job), nil
+//	}
+//	return nil, understudy.RetryOnChange(status.Error(codes.NotFound, "no job"), 20*time.Second)
+//
+// When timeout has passed since the first attempt, the handler runs a last time, and the caller
+// receives err if it still waits. A nil err stands for [ErrTimeout]. The caller's deadline applies
+// too. If timeout is not positive, RetryOnChange just returns err.
+//
+// Waiting works for read-only and primary-only methods, and for stock clients. Each attempt passes
+// through the server's interceptors, and at most one commits. A call that has waited in vain does
+// not use up its idempotency key. Nested calls, one-way calls, timers and streams never wait, nor
+// does a handler that has started a side effect or nested call: they fail with err at once. In a
+// service without tables, which cannot roll back, the call fails with FailedPrecondition.
+//
+// In a unit test, the result has the status of err, and wraps it.
+func RetryOnChange(err error, timeout time.Duration) error {
+	if err == nil {
+		err = ErrTimeout
+	}
+	if timeout <= 0 {
+		return err
+	}
+	return &turn.RetryError{Err: err, Timeout: timeout}
+}
+
+// Wait blocks an ordered streaming handler until cond returns true. If cond is false, the current
+// turn ends. cond must be fast and change nothing but the handler's variables.
+//
+// Wait returns [ErrTimeout] once [Now] has advanced by timeout, also across a failover. 0 means no
+// timeout. It returns another status error if the call ends first, for example because the client
+// disconnects. It returns FailedPrecondition in a unary or read-only handler, and if ctx has a
+// deadline, which would pass at another moment on each replica.
+//
+// With tables, Wait first commits the handler's writes. cond must depend only on rows and on the
+// variables of its own stream, because it is evaluated again only when one of those has changed.
+// Unless a stream with the same key has made the change, the handler resumes in a later turn, and
+// can miss intermediate states. Events that it must not miss should therefore be rows of their own.
+//
+// Without tables, cond may read any of the service's state. It is evaluated in every turn, and the
+// handler resumes in the turn that makes it true.
+//
+// Outside a turn, as in a unit test, nothing can change. Wait then returns nil if cond is true,
+// and otherwise ErrTimeout at once, or FailedPrecondition if there is no timeout.
+func Wait(ctx context.Context, timeout time.Duration, cond func() bool) error {
+	t := turn.FromContext(ctx)
+	switch _, hasDeadline := ctx.Deadline(); {
+	case t == nil && cond():
+		return nil
+	case t == nil && timeout != 0:
+		return ErrTimeout
+	case t == nil || t.Streaming() == nil:
+		return status.Error(codes.FailedPrecondition,
+			"understudy: Wait: called outside a streaming handler; a unary handler can return RetryOnChange")
+	case hasDeadline && t.Effects != nil:
+		return status.Error(codes.FailedPrecondition,
+			"understudy: Wait: the context has a deadline, which replicas cannot agree on; pass a timeout instead")
+	}
+	return t.Streaming().Wait(timeout, cond)
+}
