@@ -81,6 +81,9 @@ func (p Plan) keyOptions() []replica.Option {
 	if p.ReadPct > 0 {
 		opts = append(opts, replica.WithKey(fullMethod(keyedRead), keysField))
 	}
+	if p.hasWaiters() {
+		opts = append(opts, p.waiterOptions()...)
+	}
 	if p.StreamWorkers > 0 {
 		for _, s := range streamsDesc.Streams {
 			key := streamKeyField

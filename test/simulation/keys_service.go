@@ -35,7 +35,7 @@ var (
 )
 
 func allTables() []understudy.Declaration {
-	all := []understudy.Declaration{changes, lengths, timerJobs, expiring}
+	all := []understudy.Declaration{changes, lengths, timerJobs, expiring, tokens, receipts}
 	for _, p := range pages {
 		all = append(all, p)
 	}

@@ -139,6 +139,8 @@ var Rare = []string{
 	callRolledBack,
 	timerFired,
 	timerRetried,
+	waiterWoken,
+	waitTimedOut,
 	ranOnPrimary,
 	readOutOfOrder,
 	outboxArrived,

@@ -193,6 +193,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	if p.Stock {
 		workers.Go(func() { r.runStock(stop) })
 	}
+	waiters := r.startWaiters(stop)
 	if p.Hostile {
 		r.group.Go(r.runHostile)
 	}
@@ -226,6 +227,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.awaitInSync()
 	}
 	r.makeFinalCalls(healed)
+	waiters.finish()
 	r.awaitInSync()
 	if r.first != nil { // the first group may call this one until it finishes
 		<-r.first.over.reached

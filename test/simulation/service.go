@@ -159,6 +159,9 @@ func Register(p Plan, c Coverage) func(grpc.ServiceRegistrar) replica.Snapshotte
 			r.RegisterService(&desc, s)
 			replica.RegisterTimers(r, jobTimer.Handle(s.fireJob), canceledTimer.Handle(s.fireCanceled))
 		}
+		if p.hasWaiters() {
+			r.RegisterService(p.tokensDesc(), s)
+		}
 		if p.RecordedPct > 0 {
 			r.RegisterService(&storageDesc, s)
 		}

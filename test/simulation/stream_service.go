@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -224,7 +225,13 @@ func (r Request) with(part Request) Request {
 	return part
 }
 
-// watch sends the B entries that follow ledger index A.
+const (
+	watchTimeout = 70 * time.Millisecond
+	waitTimedOut = "a stream's Wait timed out"
+)
+
+// watch sends the B entries that follow ledger index A. Each timeout lengthens the padding, so that
+// the replicas must agree on them.
 func (s *Service) watch(stream grpc.ServerStream) error {
 	ctx, local := stream.Context(), new(wrapperspb.StringValue)
 	var at Request
@@ -238,13 +245,17 @@ func (s *Service) watch(stream grpc.ServerStream) error {
 	for ; err == nil && at.B > 0; at.A, at.B = at.A+1, at.B-1 {
 		local.Value = text(at)
 		ready := func() bool { return int64(s.length(ctx, at.Cell)) > at.A } // runs in a turn, so it needs no lock
-		if !ready() {
-			if err := understudy.Wait(ctx, 0, ready); err != nil {
+		for !ready() {
+			if err := understudy.Wait(ctx, watchTimeout, ready); errors.Is(err, understudy.ErrTimeout) {
+				s.coverage.add(waitTimedOut, 1)
+				at.Pad += "y"
+				local.Value = text(at)
+			} else if err != nil {
 				return err
 			}
 		}
 		out := newOutput(int(at.A)+1, s.entry(ctx, at.Cell, int(at.A)))
-		err = stream.SendMsg(wrapperspb.String(text(out) + padding))
+		err = stream.SendMsg(wrapperspb.String(text(out) + padding + at.Pad))
 	}
 	return err
 }
