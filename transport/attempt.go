@@ -48,8 +48,7 @@ func (r *request) marshal() (err error) {
 	if m == nil || !reflect.TypeOf(r.message).Comparable() {
 		return fmt.Errorf("the request is a %T, not a protobuf message", r.message)
 	}
-	// Marshal nested calls deterministically, so that a retry by another replica is identical.
-	r.Message, err = proto.MarshalOptions{Deterministic: r.SeqNum != 0 || r.canonical}.Marshal(m)
+	r.Message, err = wire.MarshalInput(m) // deterministic, so another replica's retry of a nested call is identical
 	if err == nil && r.canonical {
 		r.Message = wire.Canonical(m, r.Message)
 	}

@@ -380,7 +380,7 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 			others, _ := splitOnFinish(n.opts) // deliver runs the callbacks on every replica
 			opts := append(withoutResultOptions(others), grpc.Header(&o.Header), grpc.Trailer(&o.Trailer))
 			if invoke(ctx, info, &o, m, opts); o.Err == nil {
-				o.Message, o.Err = proto.MarshalOptions{Deterministic: true}.Marshal(m)
+				o.Message, o.Err = wire.MarshalInput(m) // a backup may copy its unknown fields too
 			}
 			return o
 		}}

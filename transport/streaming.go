@@ -447,7 +447,7 @@ func (s *streamingCall) SendMsg(v any) error {
 	if m == nil && v != nil { // as in gRPC, nil is an empty message
 		return s.abort(statusMarshal(errors.New("not a protobuf message")))
 	}
-	message, err := proto.Marshal(m)
+	message, err := wire.MarshalInput(m)
 	switch {
 	case err != nil:
 		return s.abort(statusMarshal(err))

@@ -1,8 +1,12 @@
 package wire
 
 import (
+	"bytes"
+	"cmp"
+	"slices"
 	"sync"
 
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
@@ -12,17 +16,23 @@ const (
 	anyName = "google.protobuf.Any"
 	// maxAnyDepth bounds the work for nested Any values, each of which is decoded separately.
 	maxAnyDepth = 8
+	// maxSortDepth bounds the work for nested messages, each of which may be copied. Most protobuf
+	// libraries cannot decode deeper ones.
+	maxSortDepth = 100
 )
 
 var deterministic = proto.MarshalOptions{AllowPartial: true, Deterministic: true}
 
-// Canonical returns the bytes that represent m in a digest, given its deterministic encoding.
+// Canonical returns the bytes that represent m in a row or a digest, given its deterministic
+// encoding. Releases whose types differ by added or removed fields get the same bytes.
 //
-// Deterministic marshalling treats the value of a google.protobuf.Any as opaque, and anypb.New
-// encodes maps in random order. Canonical re-encodes every such value whose type is linked into the
-// program. It modifies neither argument, and returns encoded itself if m holds no Any.
+// Go encodes oneofs and unknown fields last, so Canonical sorts the fields of encoded by number, in
+// place. Deterministic marshalling also treats the value of a google.protobuf.Any as opaque, and
+// anypb.New encodes maps in random order. Canonical therefore re-encodes every such value whose
+// type is linked into the program. It returns encoded itself if m holds no Any.
 func Canonical(m proto.Message, encoded []byte) []byte {
-	if !mayHoldAny(m.ProtoReflect().Descriptor()) {
+	l := layoutOf(m.ProtoReflect().Descriptor())
+	if l.sort(encoded, maxSortDepth); !l.mayHoldAny {
 		return encoded
 	}
 	found := false
@@ -31,6 +41,111 @@ func Canonical(m proto.Message, encoded []byte) []byte {
 		return encoded
 	}
 	return reencode(m.ProtoReflect().Type(), encoded, maxAnyDepth)
+}
+
+// MarshalInput encodes a handler's input with sorted maps and sorted nested fields. A release that
+// does not know a field cannot sort its contents, and may copy them into a row or a reply.
+func MarshalInput(m proto.Message) ([]byte, error) {
+	if m == nil {
+		return nil, nil
+	}
+	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
+	if l := layoutOf(m.ProtoReflect().Descriptor()); len(l.nested) > 0 {
+		l.sort(b, maxSortDepth)
+	}
+	return b, err
+}
+
+// layout describes where messages nest in the encoding of a message type.
+type layout struct {
+	desc       protoreflect.MessageDescriptor
+	nested     map[protowire.Number]protoreflect.MessageDescriptor
+	extendable bool
+	mayHoldAny bool
+}
+
+var layouts sync.Map // by full name
+
+func layoutOf(d protoreflect.MessageDescriptor) *layout {
+	if l, ok := layouts.Load(d.FullName()); ok && l.(*layout).desc == d { // dynamic types may share a name
+		return l.(*layout)
+	}
+	l := &layout{desc: d, nested: map[protowire.Number]protoreflect.MessageDescriptor{},
+		extendable: d.ExtensionRanges().Len() > 0, mayHoldAny: reachesAny(d, map[protoreflect.FullName]bool{})}
+	for i := range d.Fields().Len() {
+		if f := d.Fields().Get(i); f.Message() != nil {
+			l.nested[f.Number()] = f.Message()
+		}
+	}
+	layouts.Store(d.FullName(), l)
+	return l
+}
+
+// field returns the layout of a field's message, or nil if it is not known to be one.
+func (l *layout) field(n protowire.Number) *layout {
+	d := l.nested[n]
+	if d == nil && l.extendable {
+		if x, err := protoregistry.GlobalTypes.FindExtensionByNumber(l.desc.FullName(), n); err == nil {
+			d = x.TypeDescriptor().Message()
+		}
+	}
+	if d == nil {
+		return nil
+	}
+	return layoutOf(d)
+}
+
+// sort orders the fields of b by number at every depth, and keeps the order of a repeated field. It
+// leaves a malformed message unsorted.
+func (l *layout) sort(b []byte, depth int) {
+	var previous protowire.Number
+	var inner *layout
+	sorted := true
+	for rest := b; len(rest) > 0; {
+		number, kind, size := protowire.ConsumeTag(rest)
+		if size < 0 {
+			return
+		}
+		var content []byte
+		switch rest = rest[size:]; kind {
+		case protowire.BytesType:
+			content, size = protowire.ConsumeBytes(rest)
+		case protowire.StartGroupType:
+			content, size = protowire.ConsumeGroup(number, rest)
+		default:
+			size = protowire.ConsumeFieldValue(number, kind, rest)
+		}
+		if size < 0 {
+			return
+		}
+		if number != previous {
+			inner = l.field(number)
+		}
+		if inner != nil && depth > 0 {
+			inner.sort(content, depth-1)
+		}
+		sorted, previous, rest = sorted && previous <= number, number, rest[size:]
+	}
+	if !sorted {
+		sortFields(b)
+	}
+}
+
+// sortFields sorts the outermost fields of a well-formed message.
+func sortFields(b []byte) {
+	type field struct {
+		number  protowire.Number
+		encoded []byte
+	}
+	fields := make([]field, 0, 16)
+	for rest := bytes.Clone(b); len(rest) > 0; {
+		number, _, size := protowire.ConsumeField(rest)
+		fields, rest = append(fields, field{number, rest[:size]}), rest[size:]
+	}
+	slices.SortStableFunc(fields, func(a, b field) int { return cmp.Compare(a.number, b.number) })
+	for _, f := range fields {
+		b = b[copy(b, f.encoded):]
+	}
 }
 
 // reencode returns the canonical form of an encoded message, or the input if it is malformed.
@@ -50,6 +165,7 @@ func reencode(t protoreflect.MessageType, encoded []byte, depth int) []byte {
 	if err != nil {
 		return encoded
 	}
+	layoutOf(m.Descriptor()).sort(b, maxSortDepth)
 	return b
 }
 
@@ -61,7 +177,7 @@ func visitAny(m protoreflect.Message, visit func(protoreflect.Message)) {
 	}
 	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
-		case f.Message() == nil || !mayHoldAny(f.Message()):
+		case f.Message() == nil || !layoutOf(f.Message()).mayHoldAny:
 		case f.IsMap():
 			for _, entry := range v.Map().Range {
 				visitAny(entry.Message(), visit)
@@ -77,19 +193,7 @@ func visitAny(m protoreflect.Message, visit func(protoreflect.Message)) {
 	})
 }
 
-// anyHolders caches mayHoldAny by the full name of the type.
-var anyHolders sync.Map
-
-// mayHoldAny reports whether a message of this type can be or contain an Any.
-func mayHoldAny(d protoreflect.MessageDescriptor) bool {
-	if known, ok := anyHolders.Load(d.FullName()); ok {
-		return known.(bool)
-	}
-	holds := reachesAny(d, map[protoreflect.FullName]bool{})
-	anyHolders.Store(d.FullName(), holds)
-	return holds
-}
-
+// reachesAny reports whether a message of this type can be or contain an Any.
 func reachesAny(d protoreflect.MessageDescriptor, seen map[protoreflect.FullName]bool) bool {
 	if d.FullName() == anyName || d.ExtensionRanges().Len() > 0 {
 		return true
