@@ -35,8 +35,8 @@ type Table[V proto.Message] struct {
 	name string
 }
 
-// A Declaration is a part of a service's replicated state, such as a [Table] or an [Index]. Pass
-// all of them to replica.Tables.
+// A Declaration is a part of a service's replicated state, such as a [Table], an [Index] or a
+// [Migration]. Pass all of them to replica.Tables.
 type Declaration interface{ sealed }
 
 // sealed has only unexported methods.
@@ -92,7 +92,7 @@ func (t *Table[V]) Put(ctx context.Context, key string, value V, opts ...PutOpti
 	tx := t.tx(ctx)
 	if tx.Put(t.name, key, value); last.set {
 		tx.SetTTL(t.name, key, Now(ctx).Add(last.ttl).UnixMicro())
-	} else if !last.keep {
+	} else if !last.keep && !tx.KeepsTTL {
 		tx.CancelTTL(t.name, key)
 	}
 }

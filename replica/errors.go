@@ -13,7 +13,9 @@ var ErrLastInSync = node.ErrLastInSync
 // MismatchError is returned by [Replica.Serve] if the replica's configuration is incompatible with
 // its group's. Retrying with the same configuration does not help.
 type MismatchError struct {
-	Field string // "protocol", "level", "version", "durability", "mode", or a full method name
+	// Field is "protocol", "level", "version", "durability", "mode", a full method name, or "table"
+	// or "migration" followed by a space and the name.
+	Field string
 	Local string // this replica's value
 	Group string // the group's value
 

@@ -125,6 +125,18 @@ type ShardStatus struct {
 	ReleasedFor time.Duration
 }
 
+// MigrationStatus is the progress of an understudy.Migration, as far as the replica has executed
+// the log.
+type MigrationStatus struct {
+	Name          string
+	Started, Done bool
+	Rows          uint64 // converted so far
+	Table         string // being converted; empty unless the migration is running
+	// Blocked is set only at the primary. It names the replicas for which the start waits, or the
+	// row for which the migration's function fails.
+	Blocked string
+}
+
 // TransferPhase is a step of the state transfer to a joining replica.
 type TransferPhase string
 
@@ -232,6 +244,8 @@ type Status struct {
 	JoinFailure string
 	Passive     *PassiveStatus `json:",omitempty"` // nil unless the replica is passive
 	Shard       *ShardStatus   `json:",omitempty"` // nil unless the service is sharded
+	// Migrations lists those that this release declares, in their order.
+	Migrations []MigrationStatus `json:",omitempty"`
 	// Certificate is nil unless the peer port uses mutual TLS.
 	Certificate *CertificateStatus `json:",omitempty"`
 	// Transfer is nil unless the replica is joining and connected to the primary.
@@ -324,6 +338,9 @@ func (r *Replica) Status() Status {
 	}
 	for _, slow := range st.Slow {
 		s.Slow = append(s.Slow, SlowMember(slow))
+	}
+	for _, m := range st.Migrations {
+		s.Migrations = append(s.Migrations, MigrationStatus(m))
 	}
 	s.Shard = (*ShardStatus)(st.Shard)
 	s.Certificate = (*CertificateStatus)(st.Certificate)

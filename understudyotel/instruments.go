@@ -97,6 +97,12 @@ var replicaMetrics = []metricDef[replica.Status]{
 		scalar(func(s replica.Status) int64 { return int64(s.Timers.Lag) })},
 	{"understudy.replica.timers.dead", gauge, "{timer}", "Timers that have failed and await an operator.",
 		scalar(func(s replica.Status) int64 { return int64(s.Timers.Dead) })},
+	{"understudy.replica.migration.state", gauge, "", "0 until a migration starts, 1 while it runs, 2 when it is done.",
+		perMigration(func(m replica.MigrationStatus) int64 { return boolToInt(m.Started) + boolToInt(m.Done) })},
+	{"understudy.replica.migration.rows", gauge, "{row}", "Rows that a migration has converted.",
+		perMigration(func(m replica.MigrationStatus) int64 { return int64(m.Rows) })},
+	{"understudy.replica.migration.failing", gauge, "", "1 at the primary while a started migration cannot continue.",
+		perMigration(func(m replica.MigrationStatus) int64 { return boolToInt(m.Started && m.Blocked != "") })},
 	{"understudy.replica.outbox.calls", gauge, "{call}", "One-way calls of handlers that wait for other groups.",
 		scalar(func(s replica.Status) int64 { return int64(s.Outbox.Calls) })},
 	{"understudy.replica.outbox.age", durationGauge, "s", "Age of the oldest call in the outbox.",
@@ -124,6 +130,14 @@ func ofShard(read func(replica.ShardStatus) int64) func(replica.Status, func(int
 		}
 		return read(*s.Shard)
 	})
+}
+
+func perMigration(read func(replica.MigrationStatus) int64) func(replica.Status, func(int64, ...attribute.KeyValue)) {
+	return func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
+		for _, m := range s.Migrations {
+			emit(read(m), Migration.String(m.Name))
+		}
+	}
 }
 
 var statsMetrics = []metricDef[replica.Stats]{

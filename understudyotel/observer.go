@@ -32,6 +32,8 @@ const (
 	Use = attribute.Key("understudy.memory.use")
 	// Method is the full name of a gRPC method.
 	Method = attribute.Key("understudy.method")
+	// Migration is the name of an understudy.Migration.
+	Migration = attribute.Key("understudy.migration")
 	// Phase is the phase of a failover: election or takeover.
 	Phase = attribute.Key("understudy.failover.phase")
 	// Reason is why a client discarded a reply: fenced (old epoch) or late (expired lease).

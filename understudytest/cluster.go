@@ -66,7 +66,8 @@ type Cluster struct {
 	net            *simnet.Network
 	store          *memory.Store
 	register       Register
-	stateKind      *replica.Kind // nil if register returns the state
+	stateKind      func(Register) replica.Kind // nil if register returns the state
+	release        *Release                    // of new replicas; may be nil
 	level          understudy.Level
 	server         []grpc.ServerOption
 	replica        []replica.Option
@@ -92,6 +93,8 @@ type node struct {
 	ended chan error // receives the result of Serve
 	dead  bool
 	disk  *fakedisk.Disk // nil without a journal
+
+	release *Release // see Cluster.release
 }
 
 // Option configures [New].
@@ -108,7 +111,7 @@ func Level(l understudy.Level) Option { return func(c *Cluster) { c.level = l } 
 // [Register] function then returns nil.
 func Tables(tables ...understudy.Declaration) Option {
 	kind := replica.Tables(tables...)
-	return func(c *Cluster) { c.stateKind = &kind }
+	return func(c *Cluster) { c.stateKind = func(Register) replica.Kind { return kind } }
 }
 
 // ServerOptions passes opts to each replica's grpc.NewServer, after interceptor.ServerOptions.
@@ -186,7 +189,7 @@ func (c *Cluster) AddShard(name string, n int) *Cluster {
 		register: c.register, stateKind: c.stateKind, level: c.level, server: c.server, each: c.each,
 		replica: append(slices.Clip(c.replica), replica.WithShard(name)), client: c.client, log: c.log,
 		wrapElection: c.wrapElection, clock: c.clock, wall: c.wall, monitors: c.monitors, durability: c.durability,
-		load: c.load}
+		load: c.load, release: c.release}
 	s.startReplicas(n)
 	return s
 }
@@ -240,18 +243,22 @@ func (c *Cluster) Start(i int) {
 	if n.disk != nil {
 		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
-	r, err := replica.New(ctx, "etcd:///"+c.service, c.kind(late), append([]replica.Option{
+	release, releaseOpts := &Release{Register: c.register}, []replica.Option(nil)
+	if n.release != nil {
+		release, releaseOpts = n.release, n.release.options()
+	}
+	r, err := replica.New(ctx, "etcd:///"+c.service, c.kind(release, late), append([]replica.Option{
 		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithStore(store),
 		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // independent of the test machine
 		replica.WithPeerDialer(c.net.Dialer(n.host)), replica.WithClock(c.clock(n.host)), replica.WithLogger(c.log),
-	}, slices.Concat(journalOpts, c.replica, c.each(n.host))...)...)
+	}, slices.Concat(journalOpts, c.replica, releaseOpts, c.each(n.host))...)...)
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	n.r = r
 	s := grpc.NewServer(append(interceptor.ServerOptions(r), c.server...)...)
-	n.state = c.register(r.Registrar(s))
+	n.state = release.Register(r.Registrar(s))
 	late.Snapshotter = n.state
 	ended := make(chan error, 1)
 	n.ended, n.dead = ended, false // only now, because the cleanup must not stop a failed start
@@ -261,10 +268,13 @@ func (c *Cluster) Start(i int) {
 	}()
 }
 
-// kind returns the kind that an option has set, or else state.
-func (c *Cluster) kind(state replica.Snapshotter) replica.Kind {
-	if c.stateKind != nil {
-		return *c.stateKind
+// kind returns the kind that the release or an option has set, or else state.
+func (c *Cluster) kind(r *Release, state replica.Snapshotter) replica.Kind {
+	switch {
+	case r.Tables != nil:
+		return replica.Tables(r.Tables...)
+	case c.stateKind != nil:
+		return c.stateKind(r.Register)
 	}
 	return replica.State(state)
 }
@@ -275,7 +285,7 @@ type lateState struct{ replica.Snapshotter }
 // AddReplica adds a replica without starting it, and returns its index.
 func (c *Cluster) AddReplica() int {
 	i := len(c.nodes)
-	n := &node{host: fmt.Sprintf("replica%d", i), dead: true}
+	n := &node{host: fmt.Sprintf("replica%d", i), dead: true, release: c.release}
 	if c.shard != "" {
 		n.host = c.shard + "-" + n.host
 	}

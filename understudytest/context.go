@@ -15,7 +15,7 @@ import (
 //
 // All uses of the context form one transaction, which may access every key and write 16 MiB. An
 // error from a handler therefore does not roll it back. Use [New] to test rollback and method
-// options. Timers fire only in [FireTimers].
+// options. Timers fire only in [FireTimers]. All migrations are done, as in a new group.
 func Context(t testing.TB, declared ...understudy.Declaration) context.Context {
 	t.Helper()
 	catalog, err := tables.Declare(declared...)
@@ -23,6 +23,9 @@ func Context(t testing.TB, declared ...understudy.Declaration) context.Context {
 		t.Fatal(err)
 	}
 	tx := tables.New(catalog).Begin(nil)
+	for _, m := range catalog.Migrations {
+		tx.PutRow(tables.MigrationRow(m.Name, true))
+	}
 	t.Cleanup(func() {
 		if err := tx.Err(); err != nil {
 			t.Errorf("invalid table operation: %v", err)

@@ -11,16 +11,16 @@ import (
 // nil.
 func LogReplay(maxBytes int) Option {
 	return func(c *Cluster) {
-		kind := replica.LogReplay(func(s grpc.ServiceRegistrar) { c.register(s) }, maxBytes)
-		c.stateKind = &kind
+		c.stateKind = func(register Register) replica.Kind {
+			return replica.LogReplay(func(s grpc.ServiceRegistrar) { register(s) }, maxBytes)
+		}
 	}
 }
 
 // Stateless declares that the service keeps no state; see [replica.Stateless]. The [Register]
 // function then returns nil.
 func Stateless() Option {
-	kind := replica.Stateless()
-	return func(c *Cluster) { c.stateKind = &kind }
+	return func(c *Cluster) { c.stateKind = func(Register) replica.Kind { return replica.Stateless() } }
 }
 
 // Compare checks that all in-sync replicas have the same snapshot or, if calls are given, the same

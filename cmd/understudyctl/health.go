@@ -42,6 +42,11 @@ func (s *groupStatus) assess() {
 		for _, slow := range newest.Slow {
 			s.addProblem(describeSlow(slow))
 		}
+		for _, m := range newest.Migrations {
+			if m.Started && m.Blocked != "" {
+				s.addProblem(fmt.Sprintf("migration %s is failing: %s", m.Name, m.Blocked))
+			}
+		}
 		if newest.Unreachable != "" {
 			s.addProblem(newest.Unreachable)
 		}

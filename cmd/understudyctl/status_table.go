@@ -86,6 +86,15 @@ func (s *groupStatus) notes() (notes []string) {
 			add("%s is joining: %s, %.1f MiB of state received, %d entries to replay", r.Name, t.Phase,
 				float64(t.CheckpointBytes)/(1<<20), t.Backlog)
 		}
+		for _, m := range st.Migrations {
+			switch {
+			case m.Done || st.Role != replica.RolePrimary:
+			case m.Started:
+				add("migration %s has converted %d rows", m.Name, m.Rows)
+			case m.Blocked != "":
+				add("migration %s is %s", m.Name, m.Blocked)
+			}
+		}
 		if st.ThrottledBy != "" {
 			add("%s delays calls so that %s can catch up", r.Name, st.ThrottledBy)
 		}

@@ -1,6 +1,7 @@
 package method
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -113,12 +114,11 @@ func init() {
 func TestProtoAndGoOptionsAreEquivalent(t *testing.T) {
 	d := Declarations{"test.Go": {PrimaryOnly: true}, "/test.Go/Put": {Key: []string{"id"}},
 		"/test.Go/Get": {ReadOnly: true}}
-	for name, want := range map[string]string{"Put": "key id, primary-only", "Get": "no key, read-only"} {
+	for name, want := range map[string]string{"Put": "[id] false true", "Get": "[] true false"} {
 		for _, service := range []string{"/test.Proto/", "/test.Go/"} {
 			o, err := d.Resolve(service+name, nil)
-			m := Manifest{}
-			if m.Add(name, &o); err != nil || describe(m[name]) != want {
-				t.Errorf("%s: got %q, %v; want %q", service+name, describe(m[name]), err, want)
+			if got := fmt.Sprint(o.Key, o.ReadOnly, o.PrimaryOnly); err != nil || got != want || o.OneWay {
+				t.Errorf("%s: got %+v, %v; want key, read-only and primary-only %s", service+name, o, err, want)
 			}
 		}
 	}

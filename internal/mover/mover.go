@@ -186,10 +186,7 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 		}
 	}
 	if !released {
-		if err := m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
-			_, err := admin.ReleaseSlots(ctx, &pb.ReleaseSlotsRequest{Group: b.From, Slots: slots, To: b.To})
-			return err
-		}); err != nil {
+		if err := m.release(ctx, b, slots); err != nil {
 			return fmt.Errorf("release slots: %w", err)
 		}
 	}
@@ -207,6 +204,23 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 		}
 	}
 	return m.drop(ctx, b.From, slots)
+}
+
+// release makes the source stop serving slots, unless the target's schema rules out their rows. It
+// reads that schema anew, because a release may be deployed during a long operation.
+func (m *Mover) release(ctx context.Context, b Move, slots []*pb.Slot) error {
+	var target *pb.GetShardResponse
+	if err := m.call(ctx, b.To, requestTimeout, func(ctx context.Context, admin pb.AdminClient) (err error) {
+		target, err = admin.GetShard(ctx, &pb.GetShardRequest{Group: b.To}, grpc.MaxCallRecvMsgSize(maxChunkSize))
+		return err
+	}); err != nil {
+		return err
+	}
+	return m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
+		_, err := admin.ReleaseSlots(ctx,
+			&pb.ReleaseSlotsRequest{Group: b.From, Slots: slots, To: b.To, ToSchema: target.GetSchema()})
+		return err
+	})
 }
 
 // install makes the target the owner of released slots, and updates the map.

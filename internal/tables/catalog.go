@@ -25,17 +25,18 @@ func (f DeclareFunc) declare(c *Catalog) error { return f(c) }
 
 // A Catalog holds what one release of a service declares. It is constant once the replica serves.
 type Catalog struct {
-	Tables map[string]protoreflect.MessageType // the type of the values, by table name
-	Timers map[string]TimerFunc
+	Tables     map[string]protoreflect.MessageType // the type of the values, by table name
+	Timers     map[string]TimerFunc
+	Migrations []*Migration // in the order in which they run
 
 	declaredIndexes []*Index
 	indexes         map[string][]*index // by table name
 }
 
-// Declare returns the catalog of the given declarations, whose order does not matter.
+// Declare returns the catalog of the given declarations. Only the order of migrations matters.
 func Declare[D Declaration](declared ...D) (*Catalog, error) {
 	c := NewCatalog()
-	return c, cmp.Or(DeclareIn(c, declared...), c.resolveIndexes())
+	return c, cmp.Or(DeclareIn(c, declared...), c.resolveIndexes(), c.checkMigrations())
 }
 
 // DeclareIn adds declarations to c. It does not resolve indexes.

@@ -6,6 +6,7 @@ package tables
 
 import (
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -34,7 +35,7 @@ func (v *view) tree(id rowID) *tree {
 
 // DB is a set of tables. It is safe for concurrent use.
 type DB struct {
-	catalog *Catalog // the tables that transactions may access; rows may belong to others
+	catalog *Catalog // the tables that transactions and Apply may access
 
 	mu      sync.Mutex
 	live    *view
@@ -107,16 +108,41 @@ func (s *DB) write(r record) {
 	s.publish(r, before.value)
 }
 
-// Apply commits w atomically. If w is malformed, it returns an error and changes nothing. It does
-// not retain w.
-func (s *DB) Apply(w Writes) error {
-	records := make([]record, 0, 4)
+// decode appends the records of w.
+func (s *DB) decode(records []record, w Writes) ([]record, error) {
 	for len(w) > 0 {
 		r, rest, err := cutRecord(w)
 		if err != nil {
-			return fmt.Errorf("decode table writes: %w", err)
+			return nil, fmt.Errorf("decode table writes: %w", err)
+		}
+		if table, _ := r.id.split(); s.catalog.Tables[table] == nil {
+			return nil, fmt.Errorf("this release does not declare table %q", table)
 		}
 		records, w = append(records, r), rest
+	}
+	return records, nil
+}
+
+// Check returns the error that Apply would return.
+func (s *DB) Check(w Writes) error {
+	_, err := s.decode(nil, w)
+	return err
+}
+
+// HasRows reports whether a table has rows in any slot. The row of a timer without a key counts
+// for the timer's table.
+func (s *DB) HasRows(table string) bool {
+	timer, isTimer := strings.CutPrefix(table, timerPrefix)
+	return s.first(nil, spanOf(append([]byte(table), 0)), false).id != "" ||
+		isTimer && s.get(nil, newRowID(GroupTimers, timer)) != nil
+}
+
+// Apply commits w atomically. If w is malformed or names an undeclared table, it returns an error
+// and changes nothing. It does not retain w.
+func (s *DB) Apply(w Writes) error {
+	records, err := s.decode(make([]record, 0, 4), w)
+	if err != nil {
+		return err
 	}
 	s.mu.Lock()
 	defer s.unlockAndNotify()

@@ -145,7 +145,7 @@ func TestInvalidOperationFailsTransaction(t *testing.T) {
 	}
 }
 
-// FuzzRestore also checks that rows of unknown tables are kept.
+// FuzzRestore also checks that a tool, which declares no tables, can read all rows.
 func FuzzRestore(f *testing.F) {
 	valid := encode(f, newStore(f, "a", "b/c"))
 	for i := range len(valid) + 1 {

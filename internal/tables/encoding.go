@@ -121,7 +121,7 @@ func encodeRows(w io.Writer, rows *tree) error {
 }
 
 // Restore replaces the rows with those of a checkpoint, or returns an error and changes nothing. It
-// keeps rows of unknown tables, because another version of the service may need them.
+// accepts any table: a replica has checked the schema record before, and a tool declares none.
 func (s *DB) Restore(r io.Reader) error {
 	rows, err := (&decoder{in: bufio.NewReader(r)}).readRows()
 	if err != nil {

@@ -20,8 +20,7 @@ func (s *DB) SetOwned(owned *slot.Share) {
 // Owned returns the argument of the last call to SetOwned, or nil.
 func (s *DB) Owned() *slot.Share { return s.owned.Load() }
 
-// rowsIn iterates over the rows of the given slots in all tables, including unknown ones. rows must
-// not change meanwhile.
+// rowsIn iterates over the rows of the given slots in all tables. rows must not change meanwhile.
 func rowsIn(rows *tree, slots *slot.Set) iter.Seq2[rowID, []byte] {
 	return func(yield func(rowID, []byte) bool) {
 		for table := range tablesOf(rows) {

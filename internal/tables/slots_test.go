@@ -40,10 +40,9 @@ func slotsExceptEvery(n slot.ID) *slot.Set {
 
 func TestExportAndDeleteCoverEveryTable(t *testing.T) {
 	source, moving := filledStore(t, 500, "a", "a\x01", "ab", "\x01"), slotsExceptEvery(2)
-	source.catalog = new(Catalog) // another release may have written them
 	before, rows := source.Sizes(), source.Export(moving)
 	source.DeleteSlots(moving)
-	target := filledStore(t, 0)
+	target := filledStore(t, 0, "a", "a\x01", "ab", "\x01")
 	for row := range rows {
 		if kept, err := Filter(row, moving); err != nil || !slices.Equal(kept, row) || target.Apply(row) != nil {
 			t.Fatalf("exported %q; Filter = %q, %v", row, kept, err)

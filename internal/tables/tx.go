@@ -19,6 +19,9 @@ import (
 // fails the transaction: later reads find nothing, and all writes are dropped. A Tx is safe for
 // concurrent use and needs no cleanup.
 type Tx struct {
+	// KeepsTTL makes understudy.KeepTTL the default of a Put. It is set before the Tx is used.
+	KeepsTTL bool
+
 	db       *DB
 	keys     []string // cover the rows that may be accessed; nil allows all
 	readOnly bool

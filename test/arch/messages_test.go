@@ -20,7 +20,7 @@ const logPage, errorPage = "docs/reference/log-messages.md", "docs/reference/err
 var messageDirs = []string{"election/kubernetes", "election/record",
 	"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
 	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
-	"replica/internal/lifecycle",
+	"replica/internal/lifecycle", "internal/schema",
 	"replica/internal/node", "replica/internal/server", "internal/tables", "internal/method", "internal/slot",
 	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor",
 	"replica/internal/peerauth", "replica/internal/membership", "replica/internal/waiters",

@@ -34,18 +34,15 @@ func (d *deployment) startSlowEffect() {
 	time.Sleep(300 * time.Millisecond)
 }
 
-func TestReleaseKeepsTimerOfMissingMethod(t *testing.T) {
+func TestReleaseWithoutPendingTimerIsRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDeployment(t, 2, disks.Sync)
 		d.schedule()
-		d.restart(release{"2", "drops"}, 1)
-		d.restart(release1, 0)
-		time.Sleep(3 * timerDelay) // the new release is primary and fires only the second timer
-		if s := d.Replica(0).Status(); s.FirstMismatch != nil {
-			t.Errorf("unexpected output mismatch between the releases: %+v", s.FirstMismatch)
-		}
-		d.restart(release1, 1)
-		time.Sleep(time.Second)
+		d.Stop(1)
+		d.start(release{"2", "drops"}, 1)
+		wantOutcome(t, d.AwaitExit(1), "has rows, but this release does not declare it")
+		d.start(release1, 1)
+		time.Sleep(3 * timerDelay)
 		d.wantGuests("Late")
 	})
 }

@@ -38,8 +38,6 @@ type JournalRecord struct {
 	Quarantine *Quarantine `protobuf:"bytes,6,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
 	// Set in a record of its own, after the end of the log.
 	RecoveryResult *RecoveryResult `protobuf:"bytes,7,opt,name=recovery_result,json=recoveryResult,proto3" json:"recovery_result,omitempty"`
-	// The options under which this record's entries and later ones were logged. Set in a writer's first record.
-	Methods []*MethodOptions `protobuf:"bytes,8,rep,name=methods,proto3" json:"methods,omitempty"`
 	// The declared version of the replica that logged this record's entries.
 	Version string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
 	// The replica's stable point when it wrote this record's entries.
@@ -123,13 +121,6 @@ func (x *JournalRecord) GetQuarantine() *Quarantine {
 func (x *JournalRecord) GetRecoveryResult() *RecoveryResult {
 	if x != nil {
 		return x.RecoveryResult
-	}
-	return nil
-}
-
-func (x *JournalRecord) GetMethods() []*MethodOptions {
-	if x != nil {
-		return x.Methods
 	}
 	return nil
 }
@@ -342,7 +333,7 @@ var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\x88\x04\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xd6\x03\n" +
 	"\rJournalRecord\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12@\n" +
@@ -352,11 +343,10 @@ const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
 	"quarantine\x18\x06 \x01(\v2\x19.understudy.v1.QuarantineR\n" +
 	"quarantine\x12F\n" +
-	"\x0frecovery_result\x18\a \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\x126\n" +
-	"\amethods\x18\b \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12\x18\n" +
+	"\x0frecovery_result\x18\a \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\x12\x18\n" +
 	"\aversion\x18\t \x01(\tR\aversion\x12\x16\n" +
 	"\x06stable\x18\n" +
-	" \x01(\x04R\x06stable\"I\n" +
+	" \x01(\x04R\x06stableJ\x04\b\b\x10\t\"I\n" +
 	"\x0eRecoveryResult\x12\x12\n" +
 	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12#\n" +
 	"\reffect_result\x18\x02 \x01(\fR\feffectResult\"\x84\x01\n" +
@@ -394,24 +384,22 @@ var file_understudy_v1_journal_proto_goTypes = []any{
 	(*StoreVersion)(nil),   // 6: understudy.v1.StoreVersion
 	(*LoggedMessage)(nil),  // 7: understudy.v1.LoggedMessage
 	(*Checksums)(nil),      // 8: understudy.v1.Checksums
-	(*MethodOptions)(nil),  // 9: understudy.v1.MethodOptions
 }
 var file_understudy_v1_journal_proto_depIdxs = []int32{
-	4,  // 0: understudy.v1.JournalRecord.starts:type_name -> understudy.v1.Start
-	5,  // 1: understudy.v1.JournalRecord.order:type_name -> understudy.v1.Run
-	6,  // 2: understudy.v1.JournalRecord.store_version:type_name -> understudy.v1.StoreVersion
-	7,  // 3: understudy.v1.JournalRecord.messages:type_name -> understudy.v1.LoggedMessage
-	8,  // 4: understudy.v1.JournalRecord.checksums:type_name -> understudy.v1.Checksums
-	2,  // 5: understudy.v1.JournalRecord.quarantine:type_name -> understudy.v1.Quarantine
-	1,  // 6: understudy.v1.JournalRecord.recovery_result:type_name -> understudy.v1.RecoveryResult
-	9,  // 7: understudy.v1.JournalRecord.methods:type_name -> understudy.v1.MethodOptions
-	3,  // 8: understudy.v1.Quarantine.state:type_name -> understudy.v1.Mismatch
-	3,  // 9: understudy.v1.Quarantine.release:type_name -> understudy.v1.Mismatch
-	10, // [10:10] is the sub-list for method output_type
-	10, // [10:10] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	4, // 0: understudy.v1.JournalRecord.starts:type_name -> understudy.v1.Start
+	5, // 1: understudy.v1.JournalRecord.order:type_name -> understudy.v1.Run
+	6, // 2: understudy.v1.JournalRecord.store_version:type_name -> understudy.v1.StoreVersion
+	7, // 3: understudy.v1.JournalRecord.messages:type_name -> understudy.v1.LoggedMessage
+	8, // 4: understudy.v1.JournalRecord.checksums:type_name -> understudy.v1.Checksums
+	2, // 5: understudy.v1.JournalRecord.quarantine:type_name -> understudy.v1.Quarantine
+	1, // 6: understudy.v1.JournalRecord.recovery_result:type_name -> understudy.v1.RecoveryResult
+	3, // 7: understudy.v1.Quarantine.state:type_name -> understudy.v1.Mismatch
+	3, // 8: understudy.v1.Quarantine.release:type_name -> understudy.v1.Mismatch
+	9, // [9:9] is the sub-list for method output_type
+	9, // [9:9] is the sub-list for method input_type
+	9, // [9:9] is the sub-list for extension type_name
+	9, // [9:9] is the sub-list for extension extendee
+	0, // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_journal_proto_init() }

@@ -331,8 +331,8 @@ type ReplicateHello struct {
 	ChecksumsFrom uint64 `protobuf:"varint,13,opt,name=checksums_from,json=checksumsFrom,proto3" json:"checksums_from,omitempty"`
 	// A random ID that all incarnations of one process share.
 	ProcessId uint64 `protobuf:"fixed64,9,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`
-	// The backup's methods.
-	Methods []*MethodOptions `protobuf:"bytes,14,rep,name=methods,proto3" json:"methods,omitempty"`
+	// What the backup's release declares, without files.
+	Release *Schema `protobuf:"bytes,17,opt,name=release,proto3" json:"release,omitempty"`
 	// The backup's wall clock, in Unix microseconds.
 	Wall int64 `protobuf:"varint,15,opt,name=wall,proto3" json:"wall,omitempty"`
 	// See ReplicateRequest.standing.
@@ -455,9 +455,9 @@ func (x *ReplicateHello) GetProcessId() uint64 {
 	return 0
 }
 
-func (x *ReplicateHello) GetMethods() []*MethodOptions {
+func (x *ReplicateHello) GetRelease() *Schema {
 	if x != nil {
-		return x.Methods
+		return x.Release
 	}
 	return nil
 }
@@ -925,8 +925,8 @@ type ReplicateWelcome struct {
 	// The primary's incarnation. An earlier process may have used the same name and address.
 	Incarnation  uint64        `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	StoreVersion *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
-	// The group's methods. A backup that has different options for one of them stops.
-	Methods       []*MethodOptions `protobuf:"bytes,10,rep,name=methods,proto3" json:"methods,omitempty"`
+	// The group's schema record, without files. A backup whose release conflicts with it stops.
+	Schema        *Schema `protobuf:"bytes,11,opt,name=schema,proto3" json:"schema,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1024,9 +1024,9 @@ func (x *ReplicateWelcome) GetStoreVersion() *StoreVersion {
 	return nil
 }
 
-func (x *ReplicateWelcome) GetMethods() []*MethodOptions {
+func (x *ReplicateWelcome) GetSchema() *Schema {
 	if x != nil {
-		return x.Methods
+		return x.Schema
 	}
 	return nil
 }
@@ -1148,7 +1148,9 @@ type EffectResult struct {
 	// Likewise. The group's time steps forward by this much at the entry.
 	TimeStepUs int64 `protobuf:"varint,20,opt,name=time_step_us,json=timeStepUs,proto3" json:"time_step_us,omitempty"`
 	// Likewise. The entry starts a turn.
-	Wake          *Wake `protobuf:"bytes,21,opt,name=wake,proto3" json:"wake,omitempty"`
+	Wake *Wake `protobuf:"bytes,21,opt,name=wake,proto3" json:"wake,omitempty"`
+	// Likewise.
+	Schema        *SchemaUpdate `protobuf:"bytes,25,opt,name=schema,proto3" json:"schema,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1256,6 +1258,13 @@ func (x *EffectResult) GetTimeStepUs() int64 {
 func (x *EffectResult) GetWake() *Wake {
 	if x != nil {
 		return x.Wake
+	}
+	return nil
+}
+
+func (x *EffectResult) GetSchema() *SchemaUpdate {
+	if x != nil {
+		return x.Schema
 	}
 	return nil
 }
@@ -2457,8 +2466,7 @@ type CheckpointHeader struct {
 	ParkedTurns  []*ParkedTurn `protobuf:"bytes,11,rep,name=parked_turns,json=parkedTurns,proto3" json:"parked_turns,omitempty"`
 	// The encoded EffectResults that those turns have received, in log order for each turn.
 	ParkedResults [][]byte `protobuf:"bytes,12,rep,name=parked_results,json=parkedResults,proto3" json:"parked_results,omitempty"`
-	// The options under which later entries were logged, until a journal record lists others.
-	Methods []*MethodOptions `protobuf:"bytes,18,rep,name=methods,proto3" json:"methods,omitempty"`
+	Schema        *Schema  `protobuf:"bytes,26,opt,name=schema,proto3" json:"schema,omitempty"`
 	// Oldest first.
 	IdempotentCalls []*IdempotentCall `protobuf:"bytes,15,rep,name=idempotent_calls,json=idempotentCalls,proto3" json:"idempotent_calls,omitempty"`
 	// Unset if the service is not sharded.
@@ -2585,9 +2593,9 @@ func (x *CheckpointHeader) GetParkedResults() [][]byte {
 	return nil
 }
 
-func (x *CheckpointHeader) GetMethods() []*MethodOptions {
+func (x *CheckpointHeader) GetSchema() *Schema {
 	if x != nil {
-		return x.Methods
+		return x.Schema
 	}
 	return nil
 }
@@ -3354,7 +3362,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\x1a\x19understudy/v1/timer.proto\"\x84\x06\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\x1a\x19understudy/v1/timer.proto\"\x84\x06\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3383,7 +3391,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x04held\x18\" \x01(\x04R\x04held\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\"\x8a\x04\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\"\x89\x04\n" +
 	"\x0eReplicateHello\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
@@ -3399,10 +3407,10 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0fdigest_mismatch\x18\f \x01(\bR\x0edigestMismatch\x12%\n" +
 	"\x0echecksums_from\x18\r \x01(\x04R\rchecksumsFrom\x12\x1d\n" +
 	"\n" +
-	"process_id\x18\t \x01(\x06R\tprocessId\x126\n" +
-	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12\x12\n" +
+	"process_id\x18\t \x01(\x06R\tprocessId\x12/\n" +
+	"\arelease\x18\x11 \x01(\v2\x15.understudy.v1.SchemaR\arelease\x12\x12\n" +
 	"\x04wall\x18\x0f \x01(\x03R\x04wall\x12\x1a\n" +
-	"\bstanding\x18\x10 \x01(\rR\bstandingJ\x04\b\a\x10\b\"\xd9\a\n" +
+	"\bstanding\x18\x10 \x01(\rR\bstandingJ\x04\b\a\x10\bJ\x04\b\x0e\x10\x0f\"\xd9\a\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -3443,7 +3451,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x12DetachConfirmation\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x13\n" +
-	"\x05up_to\x18\x03 \x01(\x04R\x04upTo\"\xea\x02\n" +
+	"\x05up_to\x18\x03 \x01(\x04R\x04upTo\"\xe7\x02\n" +
 	"\x10ReplicateWelcome\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\fR\x06secret\x12\x14\n" +
@@ -3454,9 +3462,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\bprotocol\x18\x06 \x01(\rR\bprotocol\x12\x14\n" +
 	"\x05build\x18\a \x01(\x06R\x05build\x12 \n" +
 	"\vincarnation\x18\b \x01(\x04R\vincarnation\x12@\n" +
-	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x126\n" +
-	"\amethods\x18\n" +
-	" \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\xe9\x01\n" +
+	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12-\n" +
+	"\x06schema\x18\v \x01(\v2\x15.understudy.v1.SchemaR\x06schemaJ\x04\b\n" +
+	"\x10\v\"\xe9\x01\n" +
 	"\rLoggedMessage\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12 \n" +
@@ -3464,7 +3472,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
 	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
-	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xb4\x03\n" +
+	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xe9\x03\n" +
 	"\fEffectResult\x12\x16\n" +
 	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
@@ -3477,7 +3485,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1a.understudy.v1.ShardUpdateR\x05shard\x12 \n" +
 	"\ftime_step_us\x18\x14 \x01(\x03R\n" +
 	"timeStepUs\x12'\n" +
-	"\x04wake\x18\x15 \x01(\v2\x13.understudy.v1.WakeR\x04wake\"e\n" +
+	"\x04wake\x18\x15 \x01(\v2\x13.understudy.v1.WakeR\x04wake\x123\n" +
+	"\x06schema\x18\x19 \x01(\v2\x1b.understudy.v1.SchemaUpdateR\x06schema\"e\n" +
 	"\vShardUpdate\x12)\n" +
 	"\x05slots\x18\x01 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12+\n" +
 	"\x04data\x18\x02 \x01(\v2\x17.understudy.v1.SlotDataR\x04data\"n\n" +
@@ -3573,7 +3582,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xc8\x06\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xc5\x06\n" +
 	"\x10CheckpointHeader\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -3587,13 +3596,13 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\rstore_version\x18\n" +
 	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12<\n" +
 	"\fparked_turns\x18\v \x03(\v2\x19.understudy.v1.ParkedTurnR\vparkedTurns\x12%\n" +
-	"\x0eparked_results\x18\f \x03(\fR\rparkedResults\x126\n" +
-	"\amethods\x18\x12 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12H\n" +
+	"\x0eparked_results\x18\f \x03(\fR\rparkedResults\x12-\n" +
+	"\x06schema\x18\x1a \x01(\v2\x15.understudy.v1.SchemaR\x06schema\x12H\n" +
 	"\x10idempotent_calls\x18\x0f \x03(\v2\x1d.understudy.v1.IdempotentCallR\x0fidempotentCalls\x12/\n" +
 	"\x05shard\x18\x13 \x01(\v2\x19.understudy.v1.ShardStateR\x05shard\x12\x1d\n" +
 	"\n" +
 	"stepped_us\x18\x14 \x01(\x03R\tsteppedUs\x12H\n" +
-	"\x10expired_sessions\x18\x19 \x03(\v2\x1d.understudy.v1.ExpiredSessionR\x0fexpiredSessionsJ\x04\b\t\x10\n" +
+	"\x10expired_sessions\x18\x19 \x03(\v2\x1d.understudy.v1.ExpiredSessionR\x0fexpiredSessionsJ\x04\b\x12\x10\x13J\x04\b\t\x10\n" +
 	"\"\x8d\x02\n" +
 	"\x0eIdempotentCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1c\n" +
@@ -3726,7 +3735,7 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*LoggedReply)(nil),               // 32: understudy.v1.LoggedReply
 	(*Acknowledgement)(nil),           // 33: understudy.v1.Acknowledgement
 	(*StoreVersion)(nil),              // 34: understudy.v1.StoreVersion
-	(*MethodOptions)(nil),             // 35: understudy.v1.MethodOptions
+	(*Schema)(nil),                    // 35: understudy.v1.Schema
 	(*EpochStart)(nil),                // 36: understudy.v1.EpochStart
 	(*Run)(nil),                       // 37: understudy.v1.Run
 	(*OpenStreams)(nil),               // 38: understudy.v1.OpenStreams
@@ -3734,22 +3743,23 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*MetadataEntry)(nil),             // 40: understudy.v1.MetadataEntry
 	(*CallerUpdate)(nil),              // 41: understudy.v1.CallerUpdate
 	(*Wake)(nil),                      // 42: understudy.v1.Wake
-	(*Slot)(nil),                      // 43: understudy.v1.Slot
-	(*NewEpoch)(nil),                  // 44: understudy.v1.NewEpoch
-	(*Start)(nil),                     // 45: understudy.v1.Start
-	(*ExpiredSession)(nil),            // 46: understudy.v1.ExpiredSession
-	(StreamMessageType)(0),            // 47: understudy.v1.StreamMessageType
-	(*RequestComparisonRequest)(nil),  // 48: understudy.v1.RequestComparisonRequest
-	(*HashStateRequest)(nil),          // 49: understudy.v1.HashStateRequest
-	(*RequestComparisonResponse)(nil), // 50: understudy.v1.RequestComparisonResponse
-	(*HashStateResponse)(nil),         // 51: understudy.v1.HashStateResponse
+	(*SchemaUpdate)(nil),              // 43: understudy.v1.SchemaUpdate
+	(*Slot)(nil),                      // 44: understudy.v1.Slot
+	(*NewEpoch)(nil),                  // 45: understudy.v1.NewEpoch
+	(*Start)(nil),                     // 46: understudy.v1.Start
+	(*ExpiredSession)(nil),            // 47: understudy.v1.ExpiredSession
+	(StreamMessageType)(0),            // 48: understudy.v1.StreamMessageType
+	(*RequestComparisonRequest)(nil),  // 49: understudy.v1.RequestComparisonRequest
+	(*HashStateRequest)(nil),          // 50: understudy.v1.HashStateRequest
+	(*RequestComparisonResponse)(nil), // 51: understudy.v1.RequestComparisonResponse
+	(*HashStateResponse)(nil),         // 52: understudy.v1.HashStateResponse
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
 	33, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
 	34, // 3: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 4: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
+	35, // 4: understudy.v1.ReplicateHello.release:type_name -> understudy.v1.Schema
 	7,  // 5: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
 	36, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
 	37, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
@@ -3760,68 +3770,69 @@ var file_understudy_v1_peer_proto_depIdxs = []int32{
 	39, // 12: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
 	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
 	34, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	35, // 15: understudy.v1.ReplicateWelcome.schema:type_name -> understudy.v1.Schema
 	40, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
 	40, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
 	41, // 18: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
 	10, // 19: understudy.v1.EffectResult.shard:type_name -> understudy.v1.ShardUpdate
 	42, // 20: understudy.v1.EffectResult.wake:type_name -> understudy.v1.Wake
-	43, // 21: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
-	11, // 22: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
-	27, // 23: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	43, // 24: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
-	32, // 25: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	42, // 26: understudy.v1.ParkedTurn.wake:type_name -> understudy.v1.Wake
-	44, // 27: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	34, // 28: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	45, // 29: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	37, // 30: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	34, // 31: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	18, // 32: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	8,  // 33: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	34, // 34: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	34, // 35: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	45, // 36: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
-	31, // 37: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
-	32, // 38: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
-	28, // 39: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
-	41, // 40: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
-	34, // 41: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
-	14, // 42: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
-	35, // 43: understudy.v1.CheckpointHeader.methods:type_name -> understudy.v1.MethodOptions
-	27, // 44: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	12, // 45: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
-	46, // 46: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
-	29, // 47: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	40, // 48: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	40, // 49: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	40, // 50: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	32, // 51: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	47, // 52: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	40, // 53: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	40, // 54: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	40, // 55: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 56: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	15, // 57: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	17, // 58: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	20, // 59: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	22, // 60: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	23, // 61: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	48, // 62: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
-	49, // 63: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
-	3,  // 64: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	16, // 65: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	19, // 66: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	21, // 67: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	25, // 68: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	24, // 69: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	50, // 70: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
-	51, // 71: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
-	64, // [64:72] is the sub-list for method output_type
-	56, // [56:64] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	43, // 21: understudy.v1.EffectResult.schema:type_name -> understudy.v1.SchemaUpdate
+	44, // 22: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
+	11, // 23: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
+	27, // 24: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	44, // 25: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
+	32, // 26: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	42, // 27: understudy.v1.ParkedTurn.wake:type_name -> understudy.v1.Wake
+	45, // 28: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	34, // 29: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	46, // 30: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	37, // 31: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	34, // 32: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	18, // 33: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	8,  // 34: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	34, // 35: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	34, // 36: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	46, // 37: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
+	31, // 38: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
+	32, // 39: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
+	28, // 40: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
+	41, // 41: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
+	34, // 42: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
+	14, // 43: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
+	35, // 44: understudy.v1.CheckpointHeader.schema:type_name -> understudy.v1.Schema
+	27, // 45: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	12, // 46: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
+	47, // 47: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
+	29, // 48: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	40, // 49: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	40, // 50: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	40, // 51: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	32, // 52: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	48, // 53: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	40, // 54: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	40, // 55: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	40, // 56: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 57: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	15, // 58: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	17, // 59: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	20, // 60: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	22, // 61: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	23, // 62: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	49, // 63: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
+	50, // 64: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
+	3,  // 65: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	16, // 66: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	19, // 67: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	21, // 68: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	25, // 69: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	24, // 70: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	51, // 71: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
+	52, // 72: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
+	65, // [65:73] is the sub-list for method output_type
+	57, // [57:65] is the sub-list for method input_type
+	57, // [57:57] is the sub-list for extension type_name
+	57, // [57:57] is the sub-list for extension extendee
+	0,  // [0:57] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -3833,6 +3844,7 @@ func file_understudy_v1_peer_proto_init() {
 	file_understudy_v1_connection_proto_init()
 	file_understudy_v1_header_proto_init()
 	file_understudy_v1_nested_proto_init()
+	file_understudy_v1_schema_proto_init()
 	file_understudy_v1_shard_proto_init()
 	file_understudy_v1_status_proto_init()
 	file_understudy_v1_timer_proto_init()

@@ -228,6 +228,8 @@ type GetShardResponse struct {
 	// calls to other groups. It is lost if the group is shut down.
 	KeylessTimers uint64 `protobuf:"varint,7,opt,name=keyless_timers,json=keylessTimers,proto3" json:"keyless_timers,omitempty"`
 	OutboxCalls   uint64 `protobuf:"varint,8,opt,name=outbox_calls,json=outboxCalls,proto3" json:"outbox_calls,omitempty"`
+	// The schema record, without files and without empty tables that a backup does not declare.
+	Schema        *Schema `protobuf:"bytes,20,opt,name=schema,proto3" json:"schema,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -316,6 +318,13 @@ func (x *GetShardResponse) GetOutboxCalls() uint64 {
 		return x.OutboxCalls
 	}
 	return 0
+}
+
+func (x *GetShardResponse) GetSchema() *Schema {
+	if x != nil {
+		return x.Schema
+	}
+	return nil
 }
 
 type AdoptSlotsRequest struct {
@@ -413,7 +422,9 @@ type ReleaseSlotsRequest struct {
 	// Each generation is that of the move: the one at which the group owns the slot, plus one.
 	Slots []*Slot `protobuf:"bytes,2,rep,name=slots,proto3" json:"slots,omitempty"`
 	// The name of the only group that may install the slots.
-	To            string `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
+	To string `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
+	// That group's GetShardResponse.schema. If set, the call fails unless that group could install them.
+	ToSchema      *Schema `protobuf:"bytes,4,opt,name=to_schema,json=toSchema,proto3" json:"to_schema,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -467,6 +478,13 @@ func (x *ReleaseSlotsRequest) GetTo() string {
 		return x.To
 	}
 	return ""
+}
+
+func (x *ReleaseSlotsRequest) GetToSchema() *Schema {
+	if x != nil {
+		return x.ToSchema
+	}
+	return nil
 }
 
 type ReleaseSlotsResponse struct {
@@ -610,8 +628,10 @@ type SlotChunk struct {
 	// First chunk only.
 	Slots []*Slot `protobuf:"bytes,2,rep,name=slots,proto3" json:"slots,omitempty"`
 	// An encoded SlotData.
-	Data          []byte `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
-	Last          bool   `protobuf:"varint,4,opt,name=last,proto3" json:"last,omitempty"`
+	Data []byte `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
+	Last bool   `protobuf:"varint,4,opt,name=last,proto3" json:"last,omitempty"`
+	// First chunk only: the source's GetShardResponse.schema.
+	Schema        *Schema `protobuf:"bytes,5,opt,name=schema,proto3" json:"schema,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -672,6 +692,13 @@ func (x *SlotChunk) GetLast() bool {
 		return x.Last
 	}
 	return false
+}
+
+func (x *SlotChunk) GetSchema() *Schema {
+	if x != nil {
+		return x.Schema
+	}
+	return nil
 }
 
 type InstallSlotsRequest struct {
@@ -857,7 +884,7 @@ var File_understudy_v1_shard_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_shard_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/shard.proto\x12\runderstudy.v1\"v\n" +
+	"\x19understudy/v1/shard.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/schema.proto\"v\n" +
 	"\x04Slot\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x1e\n" +
 	"\n" +
@@ -867,7 +894,7 @@ const file_understudy_v1_shard_proto_rawDesc = "" +
 	"\x02to\x18\x04 \x01(\tR\x02to\"=\n" +
 	"\x0fGetShardRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
-	"\x05sizes\x18\x02 \x01(\bR\x05sizes\"\xab\x02\n" +
+	"\x05sizes\x18\x02 \x01(\bR\x05sizes\"\xda\x02\n" +
 	"\x10GetShardResponse\x12\x18\n" +
 	"\asharded\x18\x01 \x01(\bR\asharded\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12\x14\n" +
@@ -877,26 +904,29 @@ const file_understudy_v1_shard_proto_rawDesc = "" +
 	"\x11multi_key_methods\x18\x05 \x03(\tR\x0fmultiKeyMethods\x12'\n" +
 	"\x0fkeyless_methods\x18\x06 \x03(\tR\x0ekeylessMethods\x12%\n" +
 	"\x0ekeyless_timers\x18\a \x01(\x04R\rkeylessTimers\x12!\n" +
-	"\foutbox_calls\x18\b \x01(\x04R\voutboxCalls\"T\n" +
+	"\foutbox_calls\x18\b \x01(\x04R\voutboxCalls\x12-\n" +
+	"\x06schema\x18\x14 \x01(\v2\x15.understudy.v1.SchemaR\x06schema\"T\n" +
 	"\x11AdoptSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"\x14\n" +
-	"\x12AdoptSlotsResponse\"f\n" +
+	"\x12AdoptSlotsResponse\"\x9a\x01\n" +
 	"\x13ReleaseSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\tR\x02to\"\x16\n" +
+	"\x02to\x18\x03 \x01(\tR\x02to\x122\n" +
+	"\tto_schema\x18\x04 \x01(\v2\x15.understudy.v1.SchemaR\btoSchema\"\x16\n" +
 	"\x14ReleaseSlotsResponse\"U\n" +
 	"\x12ExportSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"E\n" +
 	"\x13ExportSlotsResponse\x12.\n" +
-	"\x05chunk\x18\x01 \x01(\v2\x18.understudy.v1.SlotChunkR\x05chunk\"t\n" +
+	"\x05chunk\x18\x01 \x01(\v2\x18.understudy.v1.SlotChunkR\x05chunk\"\xa3\x01\n" +
 	"\tSlotChunk\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12\x12\n" +
 	"\x04data\x18\x03 \x01(\fR\x04data\x12\x12\n" +
-	"\x04last\x18\x04 \x01(\bR\x04last\"[\n" +
+	"\x04last\x18\x04 \x01(\bR\x04last\x12-\n" +
+	"\x06schema\x18\x05 \x01(\v2\x15.understudy.v1.SchemaR\x06schema\"[\n" +
 	"\x13InstallSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12.\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x18.understudy.v1.SlotChunkR\x05chunk\"\x16\n" +
@@ -942,22 +972,26 @@ var file_understudy_v1_shard_proto_goTypes = []any{
 	(*InstallSlotsResponse)(nil), // 12: understudy.v1.InstallSlotsResponse
 	(*DropSlotsRequest)(nil),     // 13: understudy.v1.DropSlotsRequest
 	(*DropSlotsResponse)(nil),    // 14: understudy.v1.DropSlotsResponse
+	(*Schema)(nil),               // 15: understudy.v1.Schema
 }
 var file_understudy_v1_shard_proto_depIdxs = []int32{
 	0,  // 0: understudy.v1.Slot.state:type_name -> understudy.v1.SlotState
 	1,  // 1: understudy.v1.GetShardResponse.slots:type_name -> understudy.v1.Slot
-	1,  // 2: understudy.v1.AdoptSlotsRequest.slots:type_name -> understudy.v1.Slot
-	1,  // 3: understudy.v1.ReleaseSlotsRequest.slots:type_name -> understudy.v1.Slot
-	1,  // 4: understudy.v1.ExportSlotsRequest.slots:type_name -> understudy.v1.Slot
-	10, // 5: understudy.v1.ExportSlotsResponse.chunk:type_name -> understudy.v1.SlotChunk
-	1,  // 6: understudy.v1.SlotChunk.slots:type_name -> understudy.v1.Slot
-	10, // 7: understudy.v1.InstallSlotsRequest.chunk:type_name -> understudy.v1.SlotChunk
-	1,  // 8: understudy.v1.DropSlotsRequest.slots:type_name -> understudy.v1.Slot
-	9,  // [9:9] is the sub-list for method output_type
-	9,  // [9:9] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	15, // 2: understudy.v1.GetShardResponse.schema:type_name -> understudy.v1.Schema
+	1,  // 3: understudy.v1.AdoptSlotsRequest.slots:type_name -> understudy.v1.Slot
+	1,  // 4: understudy.v1.ReleaseSlotsRequest.slots:type_name -> understudy.v1.Slot
+	15, // 5: understudy.v1.ReleaseSlotsRequest.to_schema:type_name -> understudy.v1.Schema
+	1,  // 6: understudy.v1.ExportSlotsRequest.slots:type_name -> understudy.v1.Slot
+	10, // 7: understudy.v1.ExportSlotsResponse.chunk:type_name -> understudy.v1.SlotChunk
+	1,  // 8: understudy.v1.SlotChunk.slots:type_name -> understudy.v1.Slot
+	15, // 9: understudy.v1.SlotChunk.schema:type_name -> understudy.v1.Schema
+	10, // 10: understudy.v1.InstallSlotsRequest.chunk:type_name -> understudy.v1.SlotChunk
+	1,  // 11: understudy.v1.DropSlotsRequest.slots:type_name -> understudy.v1.Slot
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_shard_proto_init() }
@@ -965,6 +999,7 @@ func file_understudy_v1_shard_proto_init() {
 	if File_understudy_v1_shard_proto != nil {
 		return
 	}
+	file_understudy_v1_schema_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -68,6 +68,7 @@ type ReplicaStatus struct {
 	Unreachable     string                 `protobuf:"bytes,52,opt,name=unreachable,proto3" json:"unreachable,omitempty"`
 	Risks           []string               `protobuf:"bytes,60,rep,name=risks,proto3" json:"risks,omitempty"`
 	Timers          *TimerStatus           `protobuf:"bytes,80,opt,name=timers,proto3" json:"timers,omitempty"`
+	Migrations      []*MigrationStatus     `protobuf:"bytes,70,rep,name=migrations,proto3" json:"migrations,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -396,6 +397,98 @@ func (x *ReplicaStatus) GetTimers() *TimerStatus {
 	return nil
 }
 
+func (x *ReplicaStatus) GetMigrations() []*MigrationStatus {
+	if x != nil {
+		return x.Migrations
+	}
+	return nil
+}
+
+// See replica.MigrationStatus.
+type MigrationStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Started       bool                   `protobuf:"varint,2,opt,name=started,proto3" json:"started,omitempty"`
+	Done          bool                   `protobuf:"varint,3,opt,name=done,proto3" json:"done,omitempty"`
+	Rows          uint64                 `protobuf:"varint,4,opt,name=rows,proto3" json:"rows,omitempty"`
+	Table         string                 `protobuf:"bytes,5,opt,name=table,proto3" json:"table,omitempty"`
+	Blocked       string                 `protobuf:"bytes,6,opt,name=blocked,proto3" json:"blocked,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MigrationStatus) Reset() {
+	*x = MigrationStatus{}
+	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MigrationStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MigrationStatus) ProtoMessage() {}
+
+func (x *MigrationStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MigrationStatus.ProtoReflect.Descriptor instead.
+func (*MigrationStatus) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *MigrationStatus) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *MigrationStatus) GetStarted() bool {
+	if x != nil {
+		return x.Started
+	}
+	return false
+}
+
+func (x *MigrationStatus) GetDone() bool {
+	if x != nil {
+		return x.Done
+	}
+	return false
+}
+
+func (x *MigrationStatus) GetRows() uint64 {
+	if x != nil {
+		return x.Rows
+	}
+	return 0
+}
+
+func (x *MigrationStatus) GetTable() string {
+	if x != nil {
+		return x.Table
+	}
+	return ""
+}
+
+func (x *MigrationStatus) GetBlocked() string {
+	if x != nil {
+		return x.Blocked
+	}
+	return ""
+}
+
 type CertificateStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NotAfter      *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=not_after,json=notAfter,proto3" json:"not_after,omitempty"`
@@ -406,7 +499,7 @@ type CertificateStatus struct {
 
 func (x *CertificateStatus) Reset() {
 	*x = CertificateStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -418,7 +511,7 @@ func (x *CertificateStatus) String() string {
 func (*CertificateStatus) ProtoMessage() {}
 
 func (x *CertificateStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -431,7 +524,7 @@ func (x *CertificateStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateStatus.ProtoReflect.Descriptor instead.
 func (*CertificateStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{1}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *CertificateStatus) GetNotAfter() *timestamppb.Timestamp {
@@ -460,7 +553,7 @@ type SlowMember struct {
 
 func (x *SlowMember) Reset() {
 	*x = SlowMember{}
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -472,7 +565,7 @@ func (x *SlowMember) String() string {
 func (*SlowMember) ProtoMessage() {}
 
 func (x *SlowMember) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -485,7 +578,7 @@ func (x *SlowMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlowMember.ProtoReflect.Descriptor instead.
 func (*SlowMember) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SlowMember) GetName() string {
@@ -521,7 +614,7 @@ type PassiveStatus struct {
 
 func (x *PassiveStatus) Reset() {
 	*x = PassiveStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -533,7 +626,7 @@ func (x *PassiveStatus) String() string {
 func (*PassiveStatus) ProtoMessage() {}
 
 func (x *PassiveStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -546,7 +639,7 @@ func (x *PassiveStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PassiveStatus.ProtoReflect.Descriptor instead.
 func (*PassiveStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *PassiveStatus) GetBehind() *durationpb.Duration {
@@ -584,7 +677,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +689,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +702,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ShardStatus) GetOwned() int64 {
@@ -660,7 +753,7 @@ type TransferStatus struct {
 
 func (x *TransferStatus) Reset() {
 	*x = TransferStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -672,7 +765,7 @@ func (x *TransferStatus) String() string {
 func (*TransferStatus) ProtoMessage() {}
 
 func (x *TransferStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -685,7 +778,7 @@ func (x *TransferStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferStatus.ProtoReflect.Descriptor instead.
 func (*TransferStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *TransferStatus) GetPhase() string {
@@ -733,7 +826,7 @@ type MemoryStatus struct {
 
 func (x *MemoryStatus) Reset() {
 	*x = MemoryStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -745,7 +838,7 @@ func (x *MemoryStatus) String() string {
 func (*MemoryStatus) ProtoMessage() {}
 
 func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -758,7 +851,7 @@ func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemoryStatus.ProtoReflect.Descriptor instead.
 func (*MemoryStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *MemoryStatus) GetLimit() int64 {
@@ -840,7 +933,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -852,7 +945,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -865,7 +958,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Failover) GetGroup() string {
@@ -977,7 +1070,7 @@ type Warning struct {
 
 func (x *Warning) Reset() {
 	*x = Warning{}
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -989,7 +1082,7 @@ func (x *Warning) String() string {
 func (*Warning) ProtoMessage() {}
 
 func (x *Warning) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1002,7 +1095,7 @@ func (x *Warning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Warning.ProtoReflect.Descriptor instead.
 func (*Warning) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Warning) GetAt() *timestamppb.Timestamp {
@@ -1031,7 +1124,7 @@ type PoisonEntry struct {
 
 func (x *PoisonEntry) Reset() {
 	*x = PoisonEntry{}
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1043,7 +1136,7 @@ func (x *PoisonEntry) String() string {
 func (*PoisonEntry) ProtoMessage() {}
 
 func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1056,7 +1149,7 @@ func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoisonEntry.ProtoReflect.Descriptor instead.
 func (*PoisonEntry) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PoisonEntry) GetId() string {
@@ -1100,7 +1193,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1112,7 +1205,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1125,7 +1218,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Counters) GetTurns() uint64 {
@@ -1217,7 +1310,7 @@ type DigestMismatch struct {
 
 func (x *DigestMismatch) Reset() {
 	*x = DigestMismatch{}
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1229,7 +1322,7 @@ func (x *DigestMismatch) String() string {
 func (*DigestMismatch) ProtoMessage() {}
 
 func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1242,7 +1335,7 @@ func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestMismatch.ProtoReflect.Descriptor instead.
 func (*DigestMismatch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DigestMismatch) GetOrderNum() uint64 {
@@ -1279,7 +1372,7 @@ type BlockedKey struct {
 
 func (x *BlockedKey) Reset() {
 	*x = BlockedKey{}
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1291,7 +1384,7 @@ func (x *BlockedKey) String() string {
 func (*BlockedKey) ProtoMessage() {}
 
 func (x *BlockedKey) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1304,7 +1397,7 @@ func (x *BlockedKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedKey.ProtoReflect.Descriptor instead.
 func (*BlockedKey) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *BlockedKey) GetKey() string {
@@ -1351,7 +1444,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1363,7 +1456,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1376,7 +1469,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Event) GetAt() *timestamppb.Timestamp {
@@ -1439,7 +1532,7 @@ type Timeline struct {
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1451,7 +1544,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1464,7 +1557,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Timeline) GetEvents() []*Event {
@@ -1492,7 +1585,7 @@ type OutboxStatus struct {
 
 func (x *OutboxStatus) Reset() {
 	*x = OutboxStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[15]
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1504,7 +1597,7 @@ func (x *OutboxStatus) String() string {
 func (*OutboxStatus) ProtoMessage() {}
 
 func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[15]
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1517,7 +1610,7 @@ func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutboxStatus.ProtoReflect.Descriptor instead.
 func (*OutboxStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *OutboxStatus) GetCalls() int64 {
@@ -1553,7 +1646,7 @@ type TimerStatus struct {
 
 func (x *TimerStatus) Reset() {
 	*x = TimerStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	mi := &file_understudy_v1_status_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1565,7 +1658,7 @@ func (x *TimerStatus) String() string {
 func (*TimerStatus) ProtoMessage() {}
 
 func (x *TimerStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	mi := &file_understudy_v1_status_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1578,7 +1671,7 @@ func (x *TimerStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimerStatus.ProtoReflect.Descriptor instead.
 func (*TimerStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TimerStatus) GetPending() int64 {
@@ -1606,7 +1699,7 @@ var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa5\r\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe5\r\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1655,7 +1748,17 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\x04slow\x183 \x03(\v2\x19.understudy.v1.SlowMemberR\x04slow\x12 \n" +
 	"\vunreachable\x184 \x01(\tR\vunreachable\x12\x14\n" +
 	"\x05risks\x18< \x03(\tR\x05risks\x122\n" +
-	"\x06timers\x18P \x01(\v2\x1a.understudy.v1.TimerStatusR\x06timers\"h\n" +
+	"\x06timers\x18P \x01(\v2\x1a.understudy.v1.TimerStatusR\x06timers\x12>\n" +
+	"\n" +
+	"migrations\x18F \x03(\v2\x1e.understudy.v1.MigrationStatusR\n" +
+	"migrations\"\x97\x01\n" +
+	"\x0fMigrationStatus\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\astarted\x18\x02 \x01(\bR\astarted\x12\x12\n" +
+	"\x04done\x18\x03 \x01(\bR\x04done\x12\x12\n" +
+	"\x04rows\x18\x04 \x01(\x04R\x04rows\x12\x14\n" +
+	"\x05table\x18\x05 \x01(\tR\x05table\x12\x18\n" +
+	"\ablocked\x18\x06 \x01(\tR\ablocked\"h\n" +
 	"\x11CertificateStatus\x127\n" +
 	"\tnot_after\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\bnotAfter\x12\x1a\n" +
 	"\bexpiring\x18\x02 \x01(\bR\bexpiring\"k\n" +
@@ -1778,68 +1881,70 @@ func file_understudy_v1_status_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_status_proto_rawDescData
 }
 
-var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_understudy_v1_status_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),         // 0: understudy.v1.ReplicaStatus
-	(*CertificateStatus)(nil),     // 1: understudy.v1.CertificateStatus
-	(*SlowMember)(nil),            // 2: understudy.v1.SlowMember
-	(*PassiveStatus)(nil),         // 3: understudy.v1.PassiveStatus
-	(*ShardStatus)(nil),           // 4: understudy.v1.ShardStatus
-	(*TransferStatus)(nil),        // 5: understudy.v1.TransferStatus
-	(*MemoryStatus)(nil),          // 6: understudy.v1.MemoryStatus
-	(*Failover)(nil),              // 7: understudy.v1.Failover
-	(*Warning)(nil),               // 8: understudy.v1.Warning
-	(*PoisonEntry)(nil),           // 9: understudy.v1.PoisonEntry
-	(*Counters)(nil),              // 10: understudy.v1.Counters
-	(*DigestMismatch)(nil),        // 11: understudy.v1.DigestMismatch
-	(*BlockedKey)(nil),            // 12: understudy.v1.BlockedKey
-	(*Event)(nil),                 // 13: understudy.v1.Event
-	(*Timeline)(nil),              // 14: understudy.v1.Timeline
-	(*OutboxStatus)(nil),          // 15: understudy.v1.OutboxStatus
-	(*TimerStatus)(nil),           // 16: understudy.v1.TimerStatus
-	(*durationpb.Duration)(nil),   // 17: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 18: google.protobuf.Timestamp
+	(*MigrationStatus)(nil),       // 1: understudy.v1.MigrationStatus
+	(*CertificateStatus)(nil),     // 2: understudy.v1.CertificateStatus
+	(*SlowMember)(nil),            // 3: understudy.v1.SlowMember
+	(*PassiveStatus)(nil),         // 4: understudy.v1.PassiveStatus
+	(*ShardStatus)(nil),           // 5: understudy.v1.ShardStatus
+	(*TransferStatus)(nil),        // 6: understudy.v1.TransferStatus
+	(*MemoryStatus)(nil),          // 7: understudy.v1.MemoryStatus
+	(*Failover)(nil),              // 8: understudy.v1.Failover
+	(*Warning)(nil),               // 9: understudy.v1.Warning
+	(*PoisonEntry)(nil),           // 10: understudy.v1.PoisonEntry
+	(*Counters)(nil),              // 11: understudy.v1.Counters
+	(*DigestMismatch)(nil),        // 12: understudy.v1.DigestMismatch
+	(*BlockedKey)(nil),            // 13: understudy.v1.BlockedKey
+	(*Event)(nil),                 // 14: understudy.v1.Event
+	(*Timeline)(nil),              // 15: understudy.v1.Timeline
+	(*OutboxStatus)(nil),          // 16: understudy.v1.OutboxStatus
+	(*TimerStatus)(nil),           // 17: understudy.v1.TimerStatus
+	(*durationpb.Duration)(nil),   // 18: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 19: google.protobuf.Timestamp
 }
 var file_understudy_v1_status_proto_depIdxs = []int32{
-	17, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
-	17, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
-	17, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
-	3,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
-	5,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
-	6,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
-	7,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
-	8,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
-	9,  // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
-	10, // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
-	13, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
-	12, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
-	15, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
-	4,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
-	1,  // 14: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
-	2,  // 15: understudy.v1.ReplicaStatus.slow:type_name -> understudy.v1.SlowMember
-	16, // 16: understudy.v1.ReplicaStatus.timers:type_name -> understudy.v1.TimerStatus
-	18, // 17: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
-	17, // 18: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
-	17, // 19: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	17, // 20: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
-	18, // 21: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
-	18, // 22: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
-	18, // 23: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
-	17, // 24: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
-	17, // 25: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
-	18, // 26: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
-	11, // 27: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
-	17, // 28: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
-	18, // 29: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
-	17, // 30: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
-	13, // 31: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
-	17, // 32: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
-	17, // 33: understudy.v1.TimerStatus.lag:type_name -> google.protobuf.Duration
-	34, // [34:34] is the sub-list for method output_type
-	34, // [34:34] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	18, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
+	18, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
+	18, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
+	4,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
+	6,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
+	7,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
+	8,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
+	9,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
+	10, // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
+	11, // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
+	14, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
+	13, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
+	16, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
+	5,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
+	2,  // 14: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
+	3,  // 15: understudy.v1.ReplicaStatus.slow:type_name -> understudy.v1.SlowMember
+	17, // 16: understudy.v1.ReplicaStatus.timers:type_name -> understudy.v1.TimerStatus
+	1,  // 17: understudy.v1.ReplicaStatus.migrations:type_name -> understudy.v1.MigrationStatus
+	19, // 18: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
+	18, // 19: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
+	18, // 20: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
+	18, // 21: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	19, // 22: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
+	19, // 23: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
+	19, // 24: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
+	18, // 25: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
+	18, // 26: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
+	19, // 27: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
+	12, // 28: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
+	18, // 29: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
+	19, // 30: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
+	18, // 31: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
+	14, // 32: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
+	18, // 33: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
+	18, // 34: understudy.v1.TimerStatus.lag:type_name -> google.protobuf.Duration
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_status_proto_init() }
@@ -1853,7 +1958,7 @@ func file_understudy_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_status_proto_rawDesc), len(file_understudy_v1_status_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -7,6 +7,7 @@ import (
 	"iter"
 	"maps"
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
@@ -23,6 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/slots"
@@ -37,6 +39,9 @@ type App struct {
 	// BindReplies makes each logged reply identify its request; see Reply.Answers. It is set before
 	// the first turn.
 	BindReplies bool
+	// Release returns what this release declares, which the caller must not modify. It must not be
+	// called before the last Register.
+	Release func() *pb.Schema
 
 	service          string // see SetService
 	outboxFailures   atomic.Uint64
@@ -47,11 +52,12 @@ type App struct {
 	catalog          *tables.Catalog                    // without tables, it has only timers
 	timers           atomic.Pointer[map[string]*Method] // see timerMethods
 	hasReadOnly      bool
-	sessionsPerEpoch bool         // see UseSessionsPerEpoch
-	tables           *tables.DB   // the state, if the library manages it
-	slots            *slots.Table // belongs to the App, because it describes the rows
-	replayLog        *ReplayLog   // the state, if the service joins by log replay
-	locks            *locks.Table // see the package documentation for the three locks
+	sessionsPerEpoch bool                      // see UseSessionsPerEpoch
+	tables           *tables.DB                // the state, if the library manages it
+	slots            *slots.Table              // belongs to the App, because it describes the rows
+	record           atomic.Pointer[pb.Schema] // the schema record, likewise; nil until the replica has a state
+	replayLog        *ReplayLog                // the state, if the service joins by log replay
+	locks            *locks.Table              // see the package documentation for the three locks
 	turns, steps     sequencer
 	hooks            replay.Hooks // zero outside tests
 }
@@ -70,6 +76,7 @@ func NewApp(state Snapshotter, log *logs.Logger, clock clock.Clock) *App {
 	if a.catalog = tables.NewCatalog(); db != nil {
 		a.catalog = db.Catalog()
 	}
+	a.Release = sync.OnceValue(a.describe)
 	a.slots = slots.New(clock, func(owned *slot.Share) { // turns and reads consult tables.DB.Owned
 		if db != nil {
 			db.SetOwned(owned)

@@ -1,6 +1,9 @@
 package executor
 
-import "github.com/understudy-rpc/understudy/replica/internal/verify"
+import (
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/replica/internal/verify"
+)
 
 // stepOutput accumulates the digest and the checksum of a step.
 type stepOutput struct {
@@ -11,7 +14,11 @@ type stepOutput struct {
 	aborted          bool // the library or an operator ended the call, so an error is expected
 	failed           bool
 	defect           string
+	writes           tables.Writes // the last that were committed
 }
+
+// String names the rows that the step has written last, or returns "".
+func (d *stepOutput) String() string { return tables.DescribeWrites(d.writes) }
 
 // add adds a message, given its CRC, and the status code that accompanies it.
 func (d *stepOutput) add(crc uint32, message []byte, code uint32) {

@@ -40,6 +40,7 @@ func (d *stepOutput) addWrites(writes []byte) {
 	sum := crc32.Checksum(writes, castagnoli)
 	d.addEffect(sum)
 	d.unordered += sum
+	d.writes = writes
 }
 
 // hashStatus extends the CRC sum with the status and metadata of r.

@@ -141,7 +141,8 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 func (m *Machine) prerequisite(e *Entry) orderstate.OrderNum {
 	switch {
 	case m.guard.Isolates(e.Time),
-		e.Kind == orderstate.EffectResult && IsShardUpdate(e.Logged.Body.(*wire.Body).Payload): // instead of a fence
+		e.Kind == orderstate.EffectResult && isSchemaUpdate(e.Logged.Body.(*wire.Body).Payload), // instead of keys
+		e.Kind == orderstate.EffectResult && IsShardUpdate(e.Logged.Body.(*wire.Body).Payload):  // instead of a fence
 		return e.OrderNum - 1
 	}
 	return 0
@@ -162,6 +163,8 @@ func (m *Machine) dispatchResult(ctx context.Context, e *Entry, r loggedResult) 
 	}
 	if u := r.GetShard(); u != nil {
 		m.finishShardUpdate(s, u)
+	} else if u := r.GetSchema(); u != nil {
+		m.finishSchemaUpdate(s, u)
 	}
 	return nil
 }

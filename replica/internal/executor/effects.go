@@ -260,6 +260,8 @@ func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
 	case resumed:
 	case r.GetShard() != nil: // the caller must call finishShardUpdate
 		m.beginShardUpdate(s.orderNum, r.GetShard())
+	case r.GetSchema() != nil: // the caller must call finishSchemaUpdate
+		m.beginSchemaUpdate(s.orderNum, r.GetSchema())
 	default:
 		m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})
 		m.leaveStep(&s)

@@ -37,13 +37,13 @@ type ProtocolState struct {
 	Sessions []orderstate.SessionState
 	Absent   map[orderstate.Session]time.Duration // how long each client has been disconnected, or 0
 	Store    *pb.StoreVersion                     // the newest store version seen; may be nil
-	Methods  []*pb.MethodOptions                  // the options of the replica's methods
+	Schema   *pb.Schema                           // the schema record; set only by ReadHeader
 }
 
 // toProto returns a header that lists each ordered request as a reply without content.
 func (p ProtocolState) toProto() *pb.CheckpointHeader {
 	h := &pb.CheckpointHeader{Executed: uint64(p.Executed), LastTime: p.LastTime, Starts: wire.StartsToProto(p.Starts),
-		StoreVersion: p.Store, Methods: p.Methods}
+		StoreVersion: p.Store}
 	for _, s := range p.Sessions {
 		h.Sessions = append(h.Sessions, &pb.SessionState{
 			Session: uint64(s.Session), Nonce: s.Nonce[:], AnsweredUpTo: uint64(s.AnsweredUpTo),
@@ -64,7 +64,7 @@ func protocolStateFromProto(h *pb.CheckpointHeader) (ProtocolState, error) {
 	protocol := ProtocolState{
 		Executed: orderstate.OrderNum(h.GetExecuted()), LastTime: h.GetLastTime(),
 		Starts: wire.StartsFromProto(h.GetStarts()), Absent: map[orderstate.Session]time.Duration{},
-		Store: h.GetStoreVersion(), Methods: h.GetMethods(),
+		Store: h.GetStoreVersion(), Schema: h.GetSchema(),
 	}
 	index := make(map[orderstate.Session]int, len(h.GetSessions()))
 	for _, p := range h.GetSessions() {

@@ -241,6 +241,9 @@ func (m *Machine) orderResult(ctx context.Context, encoded []byte) (orderstate.O
 			if u := r.GetShard(); u != nil {
 				m.finishShardUpdate(s, u)
 				m.OnExecuted()
+			} else if u := r.GetSchema(); u != nil {
+				m.finishSchemaUpdate(s, u)
+				m.OnExecuted()
 			}
 			return s.orderNum, nil
 		}

@@ -48,7 +48,7 @@ type Machine struct {
 	slots      chan struct{} // a semaphore for MaxOpenTurns
 	streams    *streams
 
-	replicated []replicatedTable // the tables below, and App.slots
+	replicated []replicatedTable // the tables below, App.slots and App.record
 	replies    *replies.Log
 	idempotent *idempotency.Table
 	rows       *tables.DB // App.tables, or else a DB for the rows of the library
@@ -77,7 +77,7 @@ func New(app *App, memory *budget.Budget) *Machine {
 	m.steps.init(m.Digests, m.Checksums)
 	m.caller.ChargeTo(&memory.Parked)
 	m.idempotent = idempotency.NewTable(executionLog{m})
-	m.replicated = []replicatedTable{&m.caller, m.idempotent, &m.stepped, app.slots, m.replies}
+	m.replicated = []replicatedTable{&m.caller, m.idempotent, &m.stepped, app.slots, schemaSection{m}, m.replies}
 	if m.rows == nil {
 		m.rows = tables.New(app.catalog)
 		m.replicated = append(m.replicated, headerRows{m.rows})

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -31,6 +32,8 @@ type ShardLog interface {
 	AbortStreams(ids []orderstate.MessageID) error
 	// RetentionTime returns the current retention time in microseconds.
 	RetentionTime() int64
+	// Schema returns GetShardResponse.schema.
+	Schema() *pb.Schema
 }
 
 // ShardAdmin implements the calls that assign and move slots, which admin.proto documents. The
@@ -163,6 +166,7 @@ func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse,
 	s := m.app.slots.Snapshot()
 	resp := &pb.GetShardResponse{Sharded: s != nil, Slots: s.GetSlots(), HasTables: m.HasTables(),
 		OutboxCalls: uint64(m.Outbox().Calls), KeylessTimers: m.countRows(tables.GroupTimers)}
+	resp.Schema = a.log.Schema()
 	for name, method := range m.app.methods {
 		if !method.IsKeyed() {
 			resp.KeylessMethods = append(resp.KeylessMethods, name)
@@ -222,15 +226,22 @@ func (a *ShardAdmin) checkAdoption(n int) error {
 }
 
 // Release implements Admin.ReleaseSlots.
-func (a *ShardAdmin) Release(ctx context.Context, list []*pb.Slot, to string) error {
+func (a *ShardAdmin) Release(ctx context.Context, list []*pb.Slot, to string, target *pb.Schema) error {
 	if to == a.group {
 		return status.Error(codes.InvalidArgument, "understudy: a group cannot release slots to itself")
 	}
-	return a.update(ctx, list, a.checkRelease, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+	var refusal error
+	check := func() error {
+		if target != nil {
+			refusal = checkMove(codes.FailedPrecondition, a.log.Schema(), target)
+		}
+		return a.checkRelease()
+	}
+	return a.update(ctx, list, check, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
 		isNext := want.GetGeneration() > 0 && have.Generation == want.GetGeneration()-1
 		switch {
 		case have.State == slots.Owned && isNext:
-			return withState(want, slots.Released, to), nil
+			return withState(want, slots.Released, to), refusal
 		case have.State == slots.Released && have.Generation == want.GetGeneration() && have.To == to:
 			return nil, nil
 		}
@@ -249,6 +260,15 @@ func (a *ShardAdmin) checkRelease() error {
 			return status.Errorf(codes.FailedPrecondition, "understudy: timer %q has the empty key and expects the "+
 				"whole service; wait until it has fired, or set it again in a call that names the group", row.Key)
 		}
+	}
+	return nil
+}
+
+// checkMove returns an error with the given code unless rows may move between two groups.
+func checkMove(code codes.Code, source, target *pb.Schema) error {
+	if err := schema.CheckMove(source, target); err != nil {
+		return status.Errorf(code, "understudy: slots cannot move between these schemas: %v; "+
+			"deploy one release to both groups, and wait for its migrations", err)
 	}
 	return nil
 }
@@ -290,6 +310,7 @@ func (a *ShardAdmin) Export(ctx context.Context, list []*pb.Slot, send func(*pb.
 		})
 		if err = cmp.Or(a.checkSharded(), err); err == nil {
 			set, _ := parseSlots(list)
+			w.chunk.Schema = a.log.Schema()
 			write = m.captureSlots(set, a.log.RetentionTime(), &w)
 		}
 		return err
@@ -330,7 +351,7 @@ const maxChunk = tables.MaxValue + wire.ChunkSize
 // chunkWriter divides the data of an export into chunks.
 type chunkWriter struct {
 	send  func(*pb.SlotChunk) error
-	chunk pb.SlotChunk // the index and the slots of the next chunk
+	chunk pb.SlotChunk // the index, the slots and the schema of the next chunk
 	data  pb.SlotData
 	size  int
 	err   error // the first error of send
@@ -347,9 +368,10 @@ func (w *chunkWriter) reserve(size int) {
 func (w *chunkWriter) flush(last bool) {
 	data, err := Marshal(&w.data)
 	if w.err = cmp.Or(w.err, err); w.err == nil {
-		w.err = w.send(&pb.SlotChunk{Index: w.chunk.Index, Slots: w.chunk.Slots, Data: data, Last: last})
+		w.err = w.send(&pb.SlotChunk{Index: w.chunk.Index, Slots: w.chunk.Slots, Schema: w.chunk.Schema, Data: data,
+			Last: last})
 	}
-	w.chunk.Index, w.chunk.Slots, w.size = w.chunk.Index+1, nil, 0
+	w.chunk.Index, w.chunk.Slots, w.chunk.Schema, w.size = w.chunk.Index+1, nil, nil, 0
 	w.data.Reset()
 }
 
@@ -358,7 +380,7 @@ func (w *chunkWriter) flush(last bool) {
 // All entries of one call are ordered in one epoch. A log that has the last, which makes the group
 // the owner, therefore has all the data.
 func (a *ShardAdmin) Install(ctx context.Context, first *pb.SlotChunk, recv func() (*pb.SlotChunk, error)) error {
-	in := &installation{ShardAdmin: a}
+	in := &installation{ShardAdmin: a, source: first.GetSchema()}
 	if err := a.fence(ctx, first.GetSlots(), func() error { return in.begin(ctx, first) }); err != nil {
 		return err
 	}
@@ -393,9 +415,10 @@ func (a *ShardAdmin) Install(ctx context.Context, first *pb.SlotChunk, recv func
 // installation is the state of one call of Install.
 type installation struct {
 	*ShardAdmin
-	slots []*pb.Slot          // those that are not installed yet
-	began orderstate.OrderNum // the entry that made them RECEIVING
-	index uint64              // of the next chunk
+	source *pb.Schema          // the schema record of the rows
+	slots  []*pb.Slot          // those that are not installed yet
+	began  orderstate.OrderNum // the entry that made them RECEIVING
+	index  uint64              // of the next chunk
 }
 
 // begin discards the data of any earlier attempt and stores the first chunk.
@@ -414,10 +437,13 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err err
 		}
 		return withState(want, slots.Receiving, ""), nil
 	})
-	if err = cmp.Or(in.checkSharded(), err); err != nil {
+	if err = cmp.Or(in.checkSharded(), err, in.checkSchema()); err != nil {
 		return err
 	}
 	data, err := in.decode(first)
+	if err == nil && len(in.slots) > 0 { // the rows may have fields that this group has never stored
+		err = in.m.mergeSchema(ctx, schema.Merge(in.source, in.m.app.Release()))
+	}
 	if err == nil && len(in.slots) > 0 {
 		in.began, err = in.order(ctx, &pb.ShardUpdate{Slots: in.slots, Data: data})
 	}
@@ -432,10 +458,21 @@ func (in *installation) proceed(ctx context.Context, u *pb.ShardUpdate) (k order
 				return status.Errorf(codes.Aborted, "understudy: another call has taken over slot %d", s.GetId())
 			}
 		}
-		k, err = in.order(ctx, u)
+		if err = in.checkSchema(); err == nil {
+			k, err = in.order(ctx, u)
+		}
 		return err
 	})
 	return k, err
+}
+
+// checkSchema fails if the group cannot use the rows, also if it has started a migration since
+// begin. The slots must be fenced, which keeps one from starting.
+func (in *installation) checkSchema() error {
+	if len(in.slots) == 0 {
+		return nil
+	}
+	return checkMove(codes.Unavailable, in.source, in.log.Schema())
 }
 
 func errChunk(err error) error {
@@ -456,7 +493,7 @@ func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
 	set, _ := parseSlots(in.slots)
 	rows, rowsErr := tables.Filter(all.GetRows(), set)
 	calls, callsErr := idempotency.FromProto(all.GetIdempotentCalls())
-	if err := cmp.Or(rowsErr, callsErr); err != nil {
+	if err := cmp.Or(rowsErr, callsErr, in.m.app.tables.Check(rows)); err != nil {
 		return nil, errChunk(err)
 	}
 	calls = slices.DeleteFunc(calls, func(r *idempotency.Row) bool { return !r.IsIn(set) })

@@ -25,6 +25,7 @@ func (r *replayer) Execute(turn replay.Turn) replay.Output {
 	rec := turn.(recordedTurn)
 	if r.m.secret == nil {
 		r.m.secret = rec.secret
+		r.m.BootstrapSchema()
 	}
 	first := rec.entry
 	_ = r.m.Step(context.Background(), first) // fails only after Close
@@ -49,6 +50,7 @@ func (r *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	if method, _ := from.NonResumableStreams(); method != "" {
 		return false, nil
 	}
+	from.BootstrapSchema() // in case it has executed nothing
 	snapshot, err := from.Snapshot(ProtocolState{Executed: from.Executed()})
 	if err != nil {
 		return false, err

@@ -88,6 +88,7 @@ func FuzzHistory(f *testing.F) {
 			proto.Merge(whole, part)
 		}
 		again, _, err := machine.ReadHeader(whole)
+		again.Schema, protocol.Schema = nil, nil // compared below
 		if err != nil || fmt.Sprint(again) != fmt.Sprint(protocol) {
 			t.Fatalf("ReadHeader = %+v, %v; want %+v", again, err, protocol)
 		}

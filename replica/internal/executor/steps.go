@@ -53,7 +53,7 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	s := stepSummary{orderNum: t.step.orderNum, ended: t.step.running, digest: out.digest,
 		method: cmp.Or(out.method, t.name)}
 	r := verify.Result{OrderNum: s.orderNum, Method: *s.method, Checksum: out.checksum(parked),
-		Failed: out.failed && !out.aborted, Defect: out.defect}
+		Failed: out.failed && !out.aborted, Defect: out.defect, Rows: out}
 	switch {
 	case r.Defect != "":
 		m.Verify(r)

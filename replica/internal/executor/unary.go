@@ -161,7 +161,7 @@ func (t *Turn) apply(writes tables.Writes) error {
 	if len(writes) > 0 {
 		t.m.visible.mark(t.step.orderNum, t.keys) // first, so that a read that sees the writes depends on the step
 		if err := t.m.rows.Apply(writes); err != nil {
-			t.out.defect = "this replica cannot apply the writes"
+			t.out.defect = "this replica cannot apply the writes: " + err.Error()
 			return status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err)
 		}
 		t.out.addWrites(writes)

@@ -41,8 +41,8 @@ type BackupStream struct {
 	wantsChecksums bool
 	checksummed    orderstate.OrderNum // the stream has carried the checksums up to this entry
 
-	methods  []*pb.MethodOptions // from the backup's hello
-	timeline *pb.Timeline        // the last one sent
+	release  *pb.Schema   // from the backup's hello
+	timeline *pb.Timeline // the last one sent
 }
 
 // AcceptBackup registers a replication stream at the primary. During a takeover, or while a
@@ -116,13 +116,12 @@ func (pr *Primary) addStream(
 	}
 	bs := &BackupStream{Member: other, Primary: pr, peer: p, streamReports: map[orderstate.Session]struct{}{},
 		out:       newSendQueue[pb.ReplicateResponse](&m.Memory.Queues, cancelStream),
-		maxQueued: min(MaxQueueBytes, m.Memory.Limit()/4), sent: pr.state.Stable(), methods: hello.GetMethods()}
+		maxQueued: min(MaxQueueBytes, m.Memory.Limit()/4), sent: pr.state.Stable(), release: hello.GetRelease()}
 	for s := range m.clients.openStreams {
 		bs.streamReports[s] = struct{}{}
 	}
 	w := &pb.ReplicateWelcome{Protocol: m.protocol(), Group: m.group, Secret: m.secret, StoreVersion: m.storeVersion(),
-		Build: m.Build, Methods: pr.methodsFor(bs),
-		Incarnation: m.Self.Incarnation}
+		Build: m.Build, Schema: pr.schemaFor(bs), Incarnation: m.Self.Incarnation}
 	if bs.isJoining() {
 		bs.sent = p.Received()
 		w.RetainedAbove, w.Donor, w.DonorAddr = uint64(bs.sent), m.Self.Name, m.PeerAddr

@@ -262,7 +262,6 @@ func (m *Member) executedProtocolState() executor.ProtocolState {
 	past := executor.ProtocolState{
 		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.storeVersion(),
 		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.clients.absent)),
-		Methods: m.Methods.List(),
 	}
 	now := m.runTime()
 	for s, since := range m.clients.absent {

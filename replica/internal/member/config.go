@@ -15,7 +15,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
-	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -47,9 +46,9 @@ type Config struct {
 	Plan         lifecycle.Plan
 	Executor     *executor.Machine // runs the service in this incarnation
 	Memory       *budget.Budget    // budget of this incarnation, shared with Executor
-	Methods      method.Manifest
-	SpoolDir     string // for temporary files; empty means os.TempDir
-	HasReadOnly  bool   // the service has a read-only method
+	Release      *pb.Schema        // executor.App.Release, without files
+	SpoolDir     string            // for temporary files; empty means os.TempDir
+	HasReadOnly  bool              // the service has a read-only method
 	Standby      Standby
 	Stats        *Stats
 	Quarantine   *Quarantine  // shared by all incarnations

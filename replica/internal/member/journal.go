@@ -58,7 +58,7 @@ func (m *Member) writeRecord(h *orderstate.History) {
 	b.Version, b.Stable, b.Checksums = m.version(), m.role.stable(), m.nextChecksums(w.Checksummed(), b.Last)
 	b.Sync = !w.SurvivesPowerLoss() && hasShardUpdate(h, b.Entries)
 	m.writeBegan = max(m.runTime(), 1)
-	if err := w.Write(h, b, m.seal, m.Methods); err != nil {
+	if err := w.Write(h, b, m.seal); err != nil {
 		w.Close()
 		m.end(err)
 	}

@@ -45,6 +45,7 @@ type Primary struct {
 	serving      bool                   // calls may be ordered
 	served       bool                   // it has started serving in this epoch
 	suspendedAt  orderstate.OrderNum    // the end of the log when suspendSlots returned
+	starting     *pb.Migration          // see announceMigration
 	withheld     bool                   // only the quarantine keeps it from starting
 	steady       *clock.Steady          // provides the timestamps of entries
 	steppedAt    orderstate.OrderNum    // the last entry that stepped the group's time
@@ -328,6 +329,9 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	})
 	if err == nil && !pr.m.time.isKnown && !pr.m.Quarantined() {
 		err = pr.startTime(ctx)
+	}
+	if err == nil && !pr.m.Quarantined() {
+		err = pr.mergeSchema()
 	}
 	if err == nil && pr.Forced {
 		err = pr.suspendSlots(ctx)

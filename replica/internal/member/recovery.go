@@ -9,7 +9,6 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -23,9 +22,6 @@ import (
 // backup executes nothing until it learns where the current epoch starts or is elected itself.
 type Recovery struct {
 	Staleness Staleness // set before Start
-	// Conflict is set if entries after the checkpoint were logged under other method options. They
-	// must not be executed: with other keys, the logged order of results could deadlock.
-	Conflict *method.Conflict
 	// Prefix is nil if the whole log is in memory. Otherwise the caller must run its Feed method.
 	Prefix *Prefix
 
@@ -35,7 +31,7 @@ type Recovery struct {
 	past   executor.ProtocolState
 	view   election.State
 
-	changed *method.Conflict // between the options of the latest record and of this replica
+	schemas schemaLog
 
 	otherVersion *string // a declared version, not this replica's, that logged entries after the checkpoint
 
@@ -67,7 +63,7 @@ func NewRecovery(
 		m.recoverStoreVersion(group, past.Store)
 	}
 	return &Recovery{m: m, group: group, backup: b, past: past, view: view,
-		changed: m.Methods.Compare(past.Methods)}, nil
+		schemas: schemaLog{{at: past.Executed, record: past.Schema}}}, nil
 }
 
 var errJournalGap = errors.New("replica: the peer's journal does not continue the local journal")
@@ -96,7 +92,11 @@ func (rec *Recovery) ReplayRecord(record wal.Record) error {
 	if err := rec.backup.Replay(entries.Starts, order, entries.Messages); err != nil {
 		return err
 	}
-	rec.checkMethods(record.GetMethods(), order)
+	for _, o := range order {
+		if o.OrderNum > rec.past.Executed {
+			rec.schemas.add(o.OrderInfo, rec.backup.History())
+		}
+	}
 	rec.checkVersion(record.GetVersion(), order)
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()

@@ -172,6 +172,16 @@ func (r *Resync) Replaced(k orderstate.OrderNum) {
 	r.bk.m.Quarantine.Use(func(q *verify.Quarantine) { q.Replaced(k) })
 }
 
+// NameRows reports the rows in which the replaced state differed from the primary's.
+func (r *Resync) NameRows(rows string) {
+	m := r.bk.m
+	m.Log.Error("rows differed from the primary's", "mismatch", rows)
+	m.Quarantine.Use(func(q *verify.Quarantine) { q.NameRows(rows) })
+	if d := m.Stats.FirstMismatch.Load(); d != nil {
+		m.Stats.FirstMismatch.Store(d.WithRows(rows))
+	}
+}
+
 // End resumes execution and publishes the result of the attempt. It may be called repeatedly.
 func (r *Resync) End() {
 	r.cancel(nil)

@@ -89,7 +89,7 @@ func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, e
 		Group: m.view.Group.ID, Replica: m.Self.Name, Incarnation: m.Self.Incarnation,
 		Epoch: uint64(m.role.epoch()), Joining: bk == nil || !bk.inSync, Versions: m.Versions,
 		StoreVersion: m.storeVersion(), DigestMismatch: m.Quarantine.Pending(),
-		ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID, Methods: m.Methods.List(),
+		ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID, Release: m.Release,
 		Wall: m.Wall().UnixMicro(), Standing: uint32(m.standing()),
 	}
 	return m.upstream, nil

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,7 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -125,7 +126,7 @@ func (in *incarnation) replicate() error {
 
 // receiveFrom receives a message from the primary and checks its compatibility. Eviction is
 // detected from the trailer, because a proxy could produce any status code.
-func receiveFrom(stream upstream, protocol uint32, methods method.Manifest) (*pb.ReplicateResponse, error) {
+func (in *incarnation) receiveFrom(stream upstream) (*pb.ReplicateResponse, error) {
 	resp, err := stream.Recv()
 	if err != nil {
 		if wire.RejectReasonIn(stream.Trailer().Get(wire.HeaderKey)) == pb.RejectReason_REJECT_REASON_EVICTED {
@@ -133,13 +134,15 @@ func receiveFrom(stream upstream, protocol uint32, methods method.Manifest) (*pb
 		}
 		return nil, err
 	}
-	if w := resp.GetWelcome(); w != nil && !wire.Supports(protocol, w.GetProtocol()) {
-		return nil, mismatchedProtocol(protocol, w.GetProtocol())
+	w := resp.GetWelcome()
+	if w == nil {
+		return resp, nil
 	}
-	if c := methods.Compare(resp.GetWelcome().GetMethods()); c != nil {
-		return nil, mismatchedMethod(c, "the group")
+	if own := in.n.config.Protocol; !wire.Supports(own, w.GetProtocol()) {
+		return nil, mismatchedProtocol(own, w.GetProtocol())
 	}
-	return resp, nil
+	return resp, mismatchedSchema(
+		cmp.Or(schema.CheckMethods(w.GetSchema(), in.m.Release), schema.Check(w.GetSchema(), in.m.Release)))
 }
 
 var errHeartbeatTimeout = errors.New("replica: primary heartbeat timed out")
@@ -166,7 +169,7 @@ func (in *incarnation) watchHeartbeats(ctx context.Context, closeStream context.
 // readPrimary processes the replication stream of a backup that already has the state.
 func (in *incarnation) readPrimary(ctx context.Context, stream upstream, u *member.Upstream) error {
 	for first := true; ; first = false {
-		resp, err := receiveFrom(stream, in.n.config.Protocol, in.m.Methods)
+		resp, err := in.receiveFrom(stream)
 		if err != nil {
 			return err
 		}
@@ -193,7 +196,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 	responses := make(chan *pb.ReplicateResponse)
 	go func() {
 		for {
-			resp, err := receiveFrom(stream, in.n.config.Protocol, in.m.Methods)
+			resp, err := in.receiveFrom(stream)
 			if err != nil {
 				failed <- err
 				return

@@ -57,12 +57,12 @@ func (s *fakeUpstream) Trailer() metadata.MD { return s.trailer }
 func TestEvictionIsDetectedByTrailerNotStatus(t *testing.T) {
 	for _, c := range []codes.Code{codes.Aborted, codes.Unavailable} {
 		err := status.Error(c, errEvicted.Error())
-		if _, got := receiveFrom(&fakeUpstream{err: err}, 1, nil); errors.Is(got, errEvicted) {
+		if _, got := new(incarnation).receiveFrom(&fakeUpstream{err: err}); errors.Is(got, errEvicted) {
 			t.Errorf("%v without a trailer: got %v, want no eviction", c, got)
 		}
 		for _, r := range []pb.RejectReason{pb.RejectReason_REJECT_REASON_EVICTED,
 			pb.RejectReason_REJECT_REASON_NOT_PRIMARY} {
-			_, got := receiveFrom(&fakeUpstream{err: err, trailer: server.RejectTrailer(r)}, 1, nil)
+			_, got := new(incarnation).receiveFrom(&fakeUpstream{err: err, trailer: server.RejectTrailer(r)})
 			if errors.Is(got, errEvicted) != (r == pb.RejectReason_REJECT_REASON_EVICTED) {
 				t.Errorf("%v with trailer %v: got %v, want errEvicted only for EVICTED", c, r, got)
 			}
@@ -73,7 +73,7 @@ func TestEvictionIsDetectedByTrailerNotStatus(t *testing.T) {
 func TestBackupRejectsUnsupportedProtocol(t *testing.T) {
 	stream := &fakeUpstream{ctx: t.Context(), responses: make(chan *pb.ReplicateResponse, 1)}
 	stream.responses <- &pb.ReplicateResponse{Welcome: &pb.ReplicateWelcome{Protocol: 2}}
-	_, err := receiveFrom(stream, 1, nil)
+	_, err := (&incarnation{n: &Node{config: Config{Protocol: 1}}}).receiveFrom(stream)
 	if mismatch := new(MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" ||
 		mismatch.Local != "1" || mismatch.Group != "2" {
 		t.Errorf("got %v, want a MismatchError for protocols 1 and 2", err)

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"strconv"
 
-	"github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
@@ -33,11 +33,12 @@ func mismatchedProtocol(local, group uint32) error {
 			wire.DescribeUnsupported(local, group))}
 }
 
-// mismatchedMethod reports that a method has other options in source than on this replica.
-func mismatchedMethod(c *method.Conflict, source string) error {
-	return &MismatchError{Field: c.Method, Local: c.Local, Group: c.Other, text: fmt.Sprintf(
-		"replica: method options differ: %s has %q on this replica, but %q in %s; keep the old options and add a "+
-			"new method, or stop all replicas gracefully before the change", c.Method, c.Local, c.Other, source)}
+// mismatchedSchema returns the error for a conflict, or nil if c is nil.
+func mismatchedSchema(c *schema.Conflict) error {
+	if c == nil {
+		return nil
+	}
+	return &MismatchError{Field: c.Subject, Local: c.Local, Group: c.Group, text: c.Text}
 }
 
 func (e *MismatchError) Error() string {

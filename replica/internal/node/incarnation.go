@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -50,6 +51,8 @@ type incarnation struct {
 	recovering atomic.Bool   // the journal of WithRecoverFrom is being replayed
 	recordLock chan struct{} // a cancelable mutex; see lockRecord
 
+	migrationBlocked atomic.Pointer[executor.MigrationStatus] // why migrationLoop waits, or nil
+
 	startReason  atomic.Pointer[string] // why lifecycle.Start waits, or nil
 	joinAccepted atomic.Bool            // the primary has sent its welcome to this joiner
 }
@@ -70,7 +73,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		Build: n.config.Build, ProcessID: n.processID,
 		MaxRequest:      n.maxRequest,
 		Metadata:        n.Server.EmbeddedKeys(),
-		Methods:         n.Server.Manifest(),
+		Release:         schema.WithoutFiles(n.app.Release()),
 		CheckCompatible: n.config.checkCompatible,
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,
 		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: wal.NewWriter(n.config.Journal, memory.Limit()),

@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -80,9 +81,17 @@ func (in *incarnation) decodeStaged(
 	s *transfer.Staged,
 ) (c *checkpoint.Checkpoint, past executor.ProtocolState, saved executor.SavedState, err error) {
 	if c, err = s.Checkpoint(); err == nil {
+		err = in.checkSchema(c)
+	}
+	if err == nil {
 		past, saved, err = in.machine.ReadHeader(c.Header)
 	}
 	return c, past, saved, err
+}
+
+// checkSchema returns a MismatchError if this release must not restore c.
+func (in *incarnation) checkSchema(c *checkpoint.Checkpoint) error {
+	return mismatchedSchema(schema.CheckState(c.Header.GetSchema(), in.m.Release))
 }
 
 // restoreNow calls restore as soon as it has the state lock.
@@ -104,8 +113,11 @@ func (in *incarnation) restoreAtEntry(
 ) error {
 	var failure error
 	err := r.AtEntry(ctx, orderstate.OrderNum(h.GetExecuted()), func() {
-		for in.ctx.Err() == nil {
+		for differences := in.machine.WatchRows(); in.ctx.Err() == nil; {
 			if failure = restore(in.ctx); failure == nil {
+				if rows := differences(); rows != "" {
+					r.NameRows(rows)
+				}
 				return
 			}
 			if errors.Is(failure, executor.ErrReplayFailed) { // the old state is intact, and stays quarantined
@@ -157,8 +169,8 @@ func (in *incarnation) installJournal(
 		if err := extend(rec); err != nil {
 			return err
 		}
-		if rec.Conflict != nil {
-			return mismatchedMethod(rec.Conflict, "the journal")
+		if err := mismatchedSchema(rec.Conflict()); err != nil {
+			return err
 		}
 		in.guard.history.cover(rec.LastTime())
 		return nil

@@ -53,6 +53,10 @@ func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRe
 	if err != nil {
 		return took, err
 	}
+	if err := in.checkSchema(c); err != nil { // this backup could never take over, and the donor has the state
+		in.end(err)
+		return took, err
+	}
 	held := staged.Detach()
 	err = in.m.AdoptCheckpoint(ctx, held, orderstate.OrderNum(c.Header.GetExecuted()), orderstate.Epoch(req.GetEpoch()))
 	if err != nil {

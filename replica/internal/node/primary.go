@@ -34,6 +34,7 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 		return err
 	}
 	p.in.spawn(p.blockedClientsLoop)
+	p.in.spawn(p.migrationLoop)
 	if p.primary.Forced {
 		p.in.spawn(p.finishForcedRecovery)
 	}

@@ -14,14 +14,15 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// bootstrapShard makes a new group a shard without slots if its service is sharded. The group that
-// has the service's own name learns that from the store.
-func (in *incarnation) bootstrapShard(view election.State) error {
+// bootstrapState gives a new group its schema record, and makes it a shard without slots if its
+// service is sharded. The group that has the service's own name learns that from the store.
+func (in *incarnation) bootstrapState(view election.State) error {
 	if err := in.machine.LockState(in.ctx); err != nil {
 		return err
 	}
 	defer in.machine.UnlockState()
 	in.machine.BootstrapShard(in.n.config.Service != in.n.group || view.ShardMap.Version != 0)
+	in.machine.BootstrapSchema() // second, because its rows are not data of a slot
 	return nil
 }
 
@@ -75,7 +76,7 @@ func (a *adminServer) ReleaseSlots(ctx context.Context, req *pb.ReleaseSlotsRequ
 		return nil, status.Errorf(codes.InvalidArgument, "understudy: release slots: %v", err)
 	}
 	release := func(ctx context.Context, s *executor.ShardAdmin) error {
-		return s.Release(ctx, req.GetSlots(), req.GetTo())
+		return s.Release(ctx, req.GetSlots(), req.GetTo(), req.GetToSchema())
 	}
 	return new(pb.ReleaseSlotsResponse), a.administerShard(ctx, req.GetGroup(), release)
 }

@@ -32,6 +32,7 @@ type Status struct {
 	Timeline                                *pb.Timeline // read-only; may be nil
 	BlockedKeys                             []locks.Blocked
 	Shard                                   *slots.Status
+	Migrations                              []executor.MigrationStatus
 	Certificate                             *peerauth.CertificateStatus
 }
 
@@ -57,6 +58,7 @@ func (n *Node) Status() Status {
 	s := Status{NotReadyReason: n.notReadyReason(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
 	s.Timeline, s.BlockedKeys = n.timeline.Load(), n.app.BlockedKeys()
 	s.Shard, s.Certificate = n.app.ShardStatus(), n.peerAuth.Certificate()
+	s.Migrations = n.migrations()
 	if f := n.failover.Load(); f != nil {
 		s.LastFailover = *f
 	}

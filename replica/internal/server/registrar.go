@@ -8,7 +8,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -134,15 +133,11 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 			"method", m.Name)
 	}
 	s.app.Register(m)
-	s.manifest.Add(m.Name, &m.Options)
 }
 
 // EmbeddedKeys is like Config.EmbeddedKeys, but includes the keys of streaming methods. It is
 // constant after CloseRegistration.
 func (s *Server) EmbeddedKeys() []string { return s.config.EmbeddedKeys() }
-
-// Manifest returns the options of the registered methods. It is constant after CloseRegistration.
-func (s *Server) Manifest() method.Manifest { return s.manifest }
 
 var errUndeclaredStream = errors.New("a streaming method must be declared read-only or ordered. " +
 	"If it does not change the replicated state, use replica.WithReadOnly or idempotency_level = NO_SIDE_EFFECTS: " +

@@ -72,9 +72,8 @@ type Server struct {
 
 	// Constant after CloseRegistration.
 	services    map[string]bool // the replicated ones
-	manifest    method.Manifest
-	registerErr error // the first registration error
-	connected   bool  // the Connection service is registered
+	registerErr error           // the first registration error
+	connected   bool            // the Connection service is registered
 
 	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
 	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
@@ -92,7 +91,7 @@ type Server struct {
 // streams that are waiting for a member.
 func New(c Config, app *executor.App, log *logs.Logger, stopped <-chan struct{}) *Server {
 	return &Server{config: c, app: app, log: log, stopped: stopped, services: map[string]bool{},
-		manifest: method.Manifest{}, memberChanged: make(chan struct{}), maxHeaderSize: defaultMaxHeaderSize}
+		memberChanged: make(chan struct{}), maxHeaderSize: defaultMaxHeaderSize}
 }
 
 // SetMember directs new calls and sessions to the member of a new incarnation.

@@ -1,6 +1,7 @@
 package verify
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -40,6 +41,8 @@ type Result struct {
 	Checksum uint64
 	Failed   bool   // a handler returned an error
 	Defect   string // if not empty, why the replay cannot match, whatever the checksum
+	// Rows names the rows that the entry has written. It may be nil, and must not be retained.
+	Rows fmt.Stringer
 }
 
 // ChecksumLog holds the checksums that primaries computed for a range of entries.

@@ -3,6 +3,7 @@ package verify
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 )
@@ -48,6 +49,16 @@ func (d *Mismatch) String() string {
 	}
 	return fmt.Sprintf("mismatch at entry %d, method %q: %s", d.First, d.Method, d.Detail)
 }
+
+// WithRows returns a copy of d that names the rows which differ from the primary's.
+func (d Mismatch) WithRows(rows string) *Mismatch {
+	if !strings.Contains(d.Detail, rowsDiffer) {
+		d.Detail += rowsDiffer + rows
+	}
+	return &d
+}
+
+const rowsDiffer = "; the state differed in "
 
 func newMismatch(first, last orderstate.OrderNum, delta Digest) *Mismatch {
 	return &Mismatch{First: first, Last: last, Detail: delta.describe(), Significant: delta.significant()}

@@ -87,6 +87,14 @@ func (q *Quarantine) Replaced(k orderstate.OrderNum) {
 	maps.DeleteFunc(q.pending, func(_ string, p Verdict) bool { return p.UpTo <= k && !q.Stateless })
 }
 
+// NameRows adds the rows that a replacement of the state has changed to the evidence against this
+// build.
+func (q *Quarantine) NameRows(rows string) {
+	if q.release != nil {
+		q.release = q.release.WithRows(rows)
+	}
+}
+
 // AcceptRelease records that the primary runs this replica's build.
 func (q *Quarantine) AcceptRelease() { q.release = nil }
 

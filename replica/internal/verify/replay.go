@@ -111,6 +111,9 @@ func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 	if other {
 		what += fmt.Sprintf(" (accepted by version %q, build %x)", release.Version, release.Build)
 	}
+	if r.Rows != nil && r.Rows.String() != "" {
+		what += fmt.Sprint("; the replay wrote ", r.Rows)
+	}
 	d := &Mismatch{
 		First: r.OrderNum, Last: r.OrderNum, Method: r.Method, Detail: what, Significant: true, Replayed: true,
 	}

@@ -59,7 +59,7 @@ func writeEntries(t *testing.T, w *Writer, n int) {
 		if !w.Flush(h) {
 			t.Fatal("Flush = false without a record in flight")
 		}
-		if err := w.Write(h, w.Next(h), seal, nil); err != nil {
+		if err := w.Write(h, w.Next(h), seal); err != nil {
 			t.Fatal(err)
 		}
 		if w.IsDurable(h.Last()) || w.SetDurable(w.End().Number-1) || !w.SetDurable(w.End().Number) ||

@@ -6,7 +6,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -41,7 +40,6 @@ type Writer struct {
 
 	starts      []orderstate.Start  // the known epoch starts at the last write
 	checksummed orderstate.OrderNum // the journal has the known checksums up to this entry
-	hasMethods  bool                // the journal has this replica's method options
 	quarantine  *pb.Quarantine      // as last written
 }
 
@@ -76,7 +74,7 @@ func (w *Writer) isOpen() bool { return w.Enabled() && !w.closed }
 // StartAt records that the journal already holds all of h, and the checksums up to checksummed.
 func (w *Writer) StartAt(h *orderstate.History, checksummed orderstate.OrderNum) {
 	w.written.Last, w.durable.Last, w.checkpointAt, w.logged = h.Last(), h.Last(), h.CompactedTo(), h.Logged()
-	w.starts, w.checksummed, w.hasMethods = slices.Clone(h.Starts()), checksummed, false
+	w.starts, w.checksummed = slices.Clone(h.Starts()), checksummed
 }
 
 // AddPrefix records that the log starts earlier than the history passed to StartAt: after entry
@@ -142,9 +140,8 @@ func (w *Writer) Next(h *orderstate.History) Batch {
 	return Batch{Entries: entries, Last: h.Last()}
 }
 
-// Write appends b, with the requests and the new epoch starts from h. The first record also lists
-// the replica's method options.
-func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal, methods method.Manifest) error {
+// Write appends b, with the requests and the new epoch starts from h.
+func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal) error {
 	order, err := seal.CloseAll(h, b.Entries)
 	if err != nil {
 		return err
@@ -155,9 +152,6 @@ func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal, methods 
 		starts := slices.DeleteFunc(slices.Clone(h.Starts()), w.hasStart)
 		record.Starts = wire.StartsToProto(starts)
 		w.written.Epoch, w.starts = max(w.written.Epoch, starts[len(starts)-1].Epoch), slices.Clone(h.Starts())
-	}
-	if !w.hasMethods {
-		record.Methods, w.hasMethods = methods.List(), true
 	}
 	w.written.Last = b.Last
 	w.urgent, w.held, w.inFlight = w.HasUnwritten(h), h.Logged(), true

@@ -1,0 +1,155 @@
+package schema
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protodesc"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/descriptorpb"
+	"google.golang.org/protobuf/types/dynamicpb"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Describe returns a release with the given tables, by name.
+func Describe(tables map[string]protoreflect.MessageType) *pb.Schema {
+	s, types := new(pb.Schema), typeSet{}
+	for _, name := range slices.Sorted(maps.Keys(tables)) {
+		d := tables[name].Descriptor()
+		s.Tables = append(s.Tables, &pb.TableSchema{Name: name, Message: string(d.FullName()), Fields: fieldsOf(d)})
+		types.add(d)
+	}
+	s.Files, _ = proto.MarshalOptions{Deterministic: true, AllowPartial: true}.Marshal(types.files()) // all valid
+	return s
+}
+
+// maxFields limits the fields that are described per table. Their number can be exponential in the
+// size of the descriptors.
+const maxFields = 2000
+
+// fieldsOf returns the fields of d and of the messages in it. It follows a recursive type once, and
+// prefers the outermost fields.
+func fieldsOf(d protoreflect.MessageDescriptor) (fields []*pb.FieldSchema) {
+	type nested struct {
+		path, name string
+		types      []protoreflect.MessageDescriptor // from d to this one
+	}
+	for queue := []nested{{types: []protoreflect.MessageDescriptor{d}}}; len(queue) > 0; queue = queue[1:] {
+		in := queue[0]
+		all := in.types[len(in.types)-1].Fields()
+		for i := range min(all.Len(), maxFields-len(fields)) {
+			f := all.Get(i)
+			path, name := fmt.Sprint(in.path, f.Number()), in.name+string(f.Name())
+			fields = append(fields, &pb.FieldSchema{Path: path, Name: name, Type: typeOf(f)})
+			if m := f.Message(); m != nil && !slices.Contains(in.types, m) {
+				queue = append(queue, nested{path + ".", name + ".", append(slices.Clip(in.types), m)})
+			}
+		}
+	}
+	slices.SortFunc(fields, func(a, b *pb.FieldSchema) int { return strings.Compare(a.GetPath(), b.GetPath()) })
+	return fields
+}
+
+// typeOf is stricter than protobuf's rules: a rollback from int64 to int32 would truncate values,
+// and one from bytes to string would make rows unreadable.
+func typeOf(f protoreflect.FieldDescriptor) string {
+	kind := f.Kind()
+	if kind == protoreflect.EnumKind {
+		kind = protoreflect.Int32Kind
+	}
+	switch {
+	case f.IsMap():
+		return "map"
+	case f.IsList():
+		return "repeated " + kind.String()
+	}
+	return kind.String()
+}
+
+// typeSet holds messages and enums by their full names.
+type typeSet map[protoreflect.FullName]protoreflect.Descriptor
+
+// add adds d with the types that contain it, and those that it contains or refers to.
+func (s typeSet) add(d protoreflect.Descriptor) {
+	if _, isFile := d.(protoreflect.FileDescriptor); isFile || d == nil || s[d.FullName()] != nil {
+		return
+	}
+	s[d.FullName()] = d
+	s.add(d.Parent())
+	if m, ok := d.(protoreflect.MessageDescriptor); ok {
+		for i := range m.Fields().Len() {
+			s.add(m.Fields().Get(i).Message())
+			s.add(m.Fields().Get(i).Enum())
+		}
+	}
+}
+
+// files returns the files that define the types, without their other definitions.
+func (s typeSet) files() *descriptorpb.FileDescriptorSet {
+	byPath, set := map[string]protoreflect.FileDescriptor{}, new(descriptorpb.FileDescriptorSet)
+	for _, d := range s {
+		if f := d.ParentFile(); f != nil {
+			byPath[f.Path()] = f
+		}
+	}
+	for _, path := range slices.Sorted(maps.Keys(byPath)) {
+		f := protodesc.ToFileDescriptorProto(byPath[path])
+		isUnused := func(name string) bool { return s[byPath[path].Package().Append(protoreflect.Name(name))] == nil }
+		f.MessageType = slices.DeleteFunc(f.MessageType, func(m *descriptorpb.DescriptorProto) bool {
+			return isUnused(m.GetName())
+		})
+		f.EnumType = slices.DeleteFunc(f.EnumType, func(e *descriptorpb.EnumDescriptorProto) bool {
+			return isUnused(e.GetName())
+		})
+		f.Service, f.Extension, f.SourceCodeInfo = nil, nil, nil
+		set.File = append(set.File, f)
+	}
+	return set
+}
+
+// A Decoder decodes rows by the descriptors in a schema record.
+type Decoder struct {
+	record *pb.Schema
+	types  *dynamicpb.Types
+}
+
+// NewDecoder returns the Decoder for a record.
+func NewDecoder(record *pb.Schema) (*Decoder, error) {
+	set := new(descriptorpb.FileDescriptorSet)
+	if err := proto.Unmarshal(record.GetFiles(), set); err != nil {
+		return nil, fmt.Errorf("decode the stored descriptors: %w", err)
+	}
+	files, err := protodesc.FileOptions{AllowUnresolvable: true}.NewFiles(set)
+	if err != nil {
+		return nil, fmt.Errorf("decode the stored descriptors: %w", err)
+	}
+	return &Decoder{record, dynamicpb.NewTypes(files)}, nil
+}
+
+// Type returns the type of a table's rows.
+func (d *Decoder) Type(table string) (protoreflect.MessageType, error) {
+	t := find(d.record.GetTables(), table)
+	if t == nil {
+		return nil, fmt.Errorf("the schema has no table %q", table)
+	}
+	return d.types.FindMessageByName(protoreflect.FullName(t.GetMessage()))
+}
+
+// JSON converts an encoded row of a table. It omits the fields that the record's release does not
+// know, and fails for an Any whose type is not linked into this program.
+func (d *Decoder) JSON(table string, value []byte) ([]byte, error) {
+	t, err := d.Type(table)
+	if err != nil {
+		return nil, err
+	}
+	m := t.New().Interface()
+	if err := proto.Unmarshal(value, m); err != nil {
+		return nil, err
+	}
+	return protojson.Marshal(m)
+}

@@ -1,0 +1,229 @@
+// Package schema decides whether a release of a service may use a group's state. It has no I/O.
+//
+// A release is what one binary declares: method options, tables and migrations. The schema record
+// is a part of the replicated state. It holds the declarations of the latest primary, the fields
+// that earlier ones have stored, and the migrations that have started. Both have the type
+// pb.Schema, and are never modified once they are shared.
+package schema
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// New returns the record of a new group. It has no rows to convert, so its migrations are done.
+func New(release *pb.Schema) *pb.Schema {
+	record := Merge(nil, release)
+	for _, m := range release.GetMigrations() {
+		record.Migrations = append(record.Migrations, &pb.Migration{Name: m.GetName(), Done: true})
+	}
+	return record
+}
+
+// Merge returns the record after release, which has passed Check, has become the primary.
+func Merge(record, release *pb.Schema) *pb.Schema {
+	merged := &pb.Schema{Methods: release.GetMethods(), Migrations: record.GetMigrations(), Files: release.GetFiles()}
+	for _, t := range release.GetTables() {
+		fields := union(t.GetFields(), find(record.GetTables(), t.GetName()).GetFields(), (*pb.FieldSchema).GetPath)
+		merged.Tables = append(merged.Tables,
+			&pb.TableSchema{Name: t.GetName(), Message: t.GetMessage(), Fields: fields})
+	}
+	return merged
+}
+
+// Extend returns s with the methods, tables and fields that only other has.
+func Extend(s, other *pb.Schema) *pb.Schema {
+	all := Merge(other, s)
+	return &pb.Schema{Migrations: s.GetMigrations(),
+		Methods: union(all.GetMethods(), other.GetMethods(), (*pb.MethodOptions).GetMethod),
+		Tables:  union(all.GetTables(), other.GetTables(), (*pb.TableSchema).GetName)}
+}
+
+// Apply returns the record after an update.
+func Apply(record *pb.Schema, u *pb.SchemaUpdate) *pb.Schema {
+	if u.GetRelease() != nil {
+		record = Merge(record, u.GetRelease())
+	}
+	m := u.GetMigration()
+	if m == nil {
+		return record
+	}
+	all := slices.Clone(record.GetMigrations())
+	if i := slices.Index(all, FindMigration(record, m.GetName())); i >= 0 {
+		all[i] = m
+	} else {
+		all = append(all, m)
+	}
+	return &pb.Schema{Methods: record.GetMethods(), Tables: record.GetTables(), Migrations: all,
+		Files: record.GetFiles()}
+}
+
+// MarkRows returns a copy of record that says which tables have rows.
+func MarkRows(record *pb.Schema, hasRows func(table string) bool) *pb.Schema {
+	marked := &pb.Schema{Methods: record.GetMethods(), Migrations: record.GetMigrations(), Files: record.GetFiles()}
+	for _, t := range record.GetTables() {
+		marked.Tables = append(marked.Tables, &pb.TableSchema{Name: t.GetName(), Message: t.GetMessage(),
+			Fields: t.GetFields(), HasRows: hasRows(t.GetName())})
+	}
+	return marked
+}
+
+// WithoutFiles returns s without the descriptors, which no check needs.
+func WithoutFiles(s *pb.Schema) *pb.Schema {
+	return &pb.Schema{Methods: s.GetMethods(), Tables: s.GetTables(), Migrations: s.GetMigrations()}
+}
+
+// FindMigration returns the migration of s with the given name, or nil.
+func FindMigration(s *pb.Schema, name string) *pb.Migration { return find(s.GetMigrations(), name) }
+
+// HasTable reports whether s has a table with the given name.
+func HasTable(s *pb.Schema, name string) bool { return find(s.GetTables(), name) != nil }
+
+func find[T interface{ GetName() string }](all []T, name string) (found T) {
+	if i := slices.IndexFunc(all, func(v T) bool { return v.GetName() == name }); i >= 0 {
+		return all[i]
+	}
+	return found
+}
+
+// union returns a and the elements of b that have another key, sorted by key.
+func union[T any](a, b []T, key func(T) string) []T {
+	all := slices.Concat(a, b)
+	slices.SortStableFunc(all, func(x, y T) int { return strings.Compare(key(x), key(y)) })
+	return slices.CompactFunc(all, func(x, y T) bool { return key(x) == key(y) })
+}
+
+// A Conflict is the reason why a release may not use a state.
+type Conflict struct {
+	Subject      string // a full method name, or "table" or "migration" and a name
+	Local, Group string // what the release and the record say about it
+	Text         string // the cause and the remedy
+}
+
+func conflict(subject, local, group, format string, args ...any) *Conflict {
+	return &Conflict{subject, local, group, fmt.Sprintf(format, args...)}
+}
+
+// CheckMethods returns a method that has other options in release than in record, or nil. It
+// ignores methods that only one side has, so that an upgrade can add and remove methods.
+func CheckMethods(record, release *pb.Schema) *Conflict {
+	own := map[string]string{}
+	for _, o := range release.GetMethods() {
+		own[o.GetMethod()] = describeOptions(o)
+	}
+	for _, o := range record.GetMethods() {
+		if local, group := own[o.GetMethod()], describeOptions(o); local != "" && local != group {
+			return conflict(o.GetMethod(), local, group, "replica: method options differ: %s has %q in this release, "+
+				"but %q in the group; keep the old options and add a new method, or stop all replicas gracefully "+
+				"before the change", o.GetMethod(), local, group)
+		}
+	}
+	return nil
+}
+
+func describeOptions(o *pb.MethodOptions) string {
+	text := "no key"
+	if len(o.GetKey()) > 0 {
+		text = "key " + strings.Join(o.GetKey(), ",")
+	}
+	if o.GetReadOnly() {
+		text += ", read-only"
+	}
+	if o.GetOneWay() {
+		text += ", one-way"
+	}
+	if o.GetPrimaryOnly() {
+		text += ", primary-only"
+	}
+	return text
+}
+
+// Check returns why release cannot use the data that record describes, or any later data of the
+// group. It returns nil if record has no such evidence.
+func Check(record, release *pb.Schema) *Conflict {
+	for _, m := range record.GetMigrations() {
+		if c := CheckMigration(m, release); c != nil {
+			return c
+		}
+	}
+	for _, t := range record.GetTables() {
+		if c := checkTable(t, find(release.GetTables(), t.GetName())); c != nil {
+			return c
+		}
+	}
+	return nil
+}
+
+// CheckState is like Check for a state that the release is about to restore, whose record is
+// therefore complete.
+func CheckState(record, release *pb.Schema) *Conflict {
+	for _, m := range release.GetMigrations() {
+		if m.GetDone() && !FindMigration(record, m.GetName()).GetDone() {
+			return conflict("migration "+m.GetName(), "finished", "unfinished", "replica: this release requires "+
+				"migration %q, which the group has not finished; first run a release that has its functions",
+				m.GetName())
+		}
+	}
+	return Check(record, release)
+}
+
+// CheckMigration returns a conflict unless release can serve a group that has started m.
+func CheckMigration(m *pb.Migration, release *pb.Schema) *Conflict {
+	own := FindMigration(release, m.GetName())
+	if own == nil {
+		return conflict("migration "+m.GetName(), "undeclared", "started", "replica: the group has started migration "+
+			"%q, which this release lacks; a migration cannot be rolled back, so run a release that declares it",
+			m.GetName())
+	}
+	for _, table := range m.GetTables() {
+		if !slices.Contains(own.GetTables(), table) {
+			return conflict("migration "+m.GetName(), "no function", "running", "replica: migration %q is still "+
+				"converting table %q, but this release has no function for that; keep the function until the "+
+				"migration is done", m.GetName(), table)
+		}
+	}
+	return nil
+}
+
+// CanStart reports whether release declares the migration m exactly as the primary does.
+func CanStart(m *pb.Migration, release *pb.Schema) bool {
+	return proto.Equal(m, FindMigration(release, m.GetName()))
+}
+
+func checkTable(stored, own *pb.TableSchema) *Conflict {
+	subject := "table " + stored.GetName()
+	if own == nil && stored.GetHasRows() {
+		return conflict(subject, "undeclared", "has rows", "replica: table %q has rows, but this release does not "+
+			"declare it; to drop or rename a table or timer, declare it until its rows are gone", stored.GetName())
+	}
+	types := map[string]string{}
+	for _, f := range own.GetFields() {
+		types[f.GetPath()] = f.GetType()
+	}
+	for _, f := range stored.GetFields() {
+		if local := types[f.GetPath()]; local != "" && local != f.GetType() {
+			return conflict(subject, local, f.GetType(), "replica: table %q stores field %s (%s) as %s, but this "+
+				"release declares it as %s; give the new field another number",
+				stored.GetName(), f.GetPath(), f.GetName(), f.GetType(), local)
+		}
+	}
+	return nil
+}
+
+// CheckMove returns an error unless rows may move between the groups with these records.
+func CheckMove(source, target *pb.Schema) error {
+	for _, m := range slices.Concat(source.GetMigrations(), target.GetMigrations()) {
+		if !FindMigration(source, m.GetName()).GetDone() || !FindMigration(target, m.GetName()).GetDone() {
+			return fmt.Errorf("migration %q is not done in both groups", m.GetName())
+		}
+	}
+	if c := Check(source, target); c != nil {
+		return fmt.Errorf("%s: %s in the source, %s in the target", c.Subject, c.Group, c.Local)
+	}
+	return nil
+}

@@ -1,0 +1,91 @@
+package schema
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/descriptorpb"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/structpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+	"google.golang.org/protobuf/types/known/typepb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// releaseOf returns a release with one table, named t.
+func releaseOf(row proto.Message) *pb.Schema {
+	return Describe(map[string]protoreflect.MessageType{"t": row.ProtoReflect().Type()})
+}
+
+func TestCheckComparesFieldsByNumber(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		stored, own proto.Message
+		want        string
+	}{
+		{new(durationpb.Duration), new(timestamppb.Timestamp), ""},
+		{new(durationpb.Duration), new(wrapperspb.Int64Value), ""},
+		{new(structpb.Value), new(wrapperspb.Int32Value), ""}, // an enum, in a recursive type
+		{new(descriptorpb.FileDescriptorSet), new(descriptorpb.FileDescriptorSet), ""},
+		{new(wrapperspb.Int64Value), new(wrapperspb.Int32Value), "field 1 (value) as int64"},
+		{new(wrapperspb.BytesValue), new(wrapperspb.StringValue), "field 1 (value) as bytes"},
+		{new(structpb.Struct), new(structpb.ListValue), "as map, but this release declares it as repeated message"},
+		{new(typepb.Type), new(typepb.Enum), "field 2.1 (fields.kind) as int32"},
+	} {
+		conflict := Check(New(releaseOf(c.stored)), releaseOf(c.own))
+		if (conflict == nil) != (c.want == "") || conflict != nil && !strings.Contains(conflict.Text, c.want) {
+			t.Errorf("%T over %T: got %+v, want %q", c.own, c.stored, conflict, c.want)
+		}
+	}
+}
+
+func TestMergeIsIdempotent(t *testing.T) {
+	t.Parallel()
+	record := New(releaseOf(new(durationpb.Duration)))
+	once := Merge(record, releaseOf(new(wrapperspb.Int64Value)))
+	if twice := Merge(once, releaseOf(new(wrapperspb.Int64Value))); !proto.Equal(once, twice) ||
+		len(once.GetTables()[0].GetFields()) != 2 {
+		t.Errorf("got %v, and then %v; want both fields, and no second change", once.GetTables(), twice.GetTables())
+	}
+}
+
+func TestCheckMoveRequiresEqualFinishedMigrations(t *testing.T) {
+	t.Parallel()
+	records := []*pb.Schema{{}, {Migrations: []*pb.Migration{{Name: "m"}}},
+		{Migrations: []*pb.Migration{{Name: "m", Done: true}}}}
+	for i, source := range records {
+		for k, target := range records {
+			if err := CheckMove(source, target); (err == nil) != (i == k && i != 1) {
+				t.Errorf("CheckMove(%v, %v) = %v", source, target, err)
+			}
+		}
+	}
+	withRows := MarkRows(releaseOf(new(durationpb.Duration)), func(string) bool { return true })
+	if CheckMove(withRows, records[0]) == nil {
+		t.Error("rows may move to a group that lacks their table")
+	}
+}
+
+func TestDecoderNeedsOnlyTheRecord(t *testing.T) {
+	t.Parallel()
+	row := &pb.Event{Kind: "join", At: &timestamppb.Timestamp{Seconds: 60}}
+	d, err := NewDecoder(New(releaseOf(row)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	value, _ := proto.Marshal(row)
+	text, err := d.JSON("t", value)
+	var got map[string]string
+	if err != nil || json.Unmarshal(text, &got) != nil || fmt.Sprint(got) != "map[at:1970-01-01T00:01:00Z kind:join]" {
+		t.Errorf("JSON() = %s, %v", text, err)
+	}
+	if _, err := d.JSON("other", value); err == nil {
+		t.Error("decoded a row of an unknown table")
+	}
+}

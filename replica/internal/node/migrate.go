@@ -1,0 +1,55 @@
+package node
+
+import (
+	"errors"
+	"time"
+
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// maxMigrationRetry caps the pause after a migration's function has failed.
+const maxMigrationRetry = time.Minute
+
+// migrationLoop runs the release's migrations until all are done or the epoch ends.
+func (p *primaryLoop) migrationLoop() {
+	in := p.in
+	defer in.migrationBlocked.Store(nil)
+	for pause := time.Duration(0); !closedWithin(pause, p.primary.Ctx.Done()) && !in.hasJournalFailed(); {
+		next, started := in.machine.NextMigration()
+		if next == nil {
+			return
+		}
+		err := p.primary.Migrate(next, started)
+		if err == nil {
+			in.migrationBlocked.Store(nil)
+			if pause = 0; len(next.GetTables()) == 0 {
+				in.log.Info("finished migration", "migration", next.GetName(), "rows", next.GetRows())
+			} else if !started {
+				in.log.Info("started migration", "migration", next.GetName())
+			}
+			continue
+		}
+		in.migrationBlocked.Store(&executor.MigrationStatus{Name: next.GetName(), Blocked: err.Error()})
+		if !errors.As(err, new(executor.ConvertError)) || p.primary.Ctx.Err() != nil {
+			pause = member.PollInterval
+			continue
+		}
+		pause = min(max(2*pause, time.Second), maxMigrationRetry)
+		in.log.Error("migration failed; retrying", "migration", next.GetName(), "err", err, "retry_in", pause)
+	}
+}
+
+// migrations returns the status of the release's migrations.
+func (n *Node) migrations() []executor.MigrationStatus {
+	all, in := n.app.Migrations(), n.current()
+	if in == nil {
+		return all
+	}
+	for i, blocked := 0, in.migrationBlocked.Load(); blocked != nil && i < len(all); i++ {
+		if all[i].Name == blocked.Name {
+			all[i].Blocked = blocked.Blocked
+		}
+	}
+	return all
+}

@@ -1,0 +1,45 @@
+//go:build mutants
+
+package main
+
+const (
+	checks  = "internal/schema/schema.go"
+	migrate = executor + "/migrate.go"
+
+	compatible   = "TestSchemaCompatibleChangeQuarantinesNobody/remove_unused"
+	incompatible = "TestSchemaIncompatibleReleaseIsRefused"
+	noRollback   = "TestMigrationCannotBeRolledBack"
+	betweenCalls = "TestMigrationStartsBetweenCalls"
+)
+
+func init() { patches = append(patches, schemaPatches...) }
+
+// schemaPatches has the mutants of the canonical encoding, the schema record and migrations.
+var schemaPatches = []patch{
+	{"schema: rows and replies have sorted fields", scenario, compatible, []edit{
+		{"internal/wire/canonical.go", "if !sorted {", `if MUTANT { return }`}}},
+	{"schema: clients sort what a release may not know", scenario, compatible, []edit{
+		{"internal/wire/canonical.go", "if m == nil {", `if MUTANT { return proto.Marshal(m) }`}}},
+	{"schema: the record keeps removed fields", scenario, incompatible + "/reused", []edit{
+		{checks, "merged.Tables = append(", `if MUTANT { fields = t.GetFields() }`}}},
+	{"schema: a checkpoint is checked before it is restored", scenario, incompatible + "/renamed", []edit{
+		{"replica/internal/node/install.go", "return mismatchedSchema(schema.CheckState(",
+			`if MUTANT { return nil }`}}},
+	{"schema: a recovered log is checked", scenario, noRollback, []edit{
+		{member + "/schema.go", "last := &(*l)[len(*l)-1]", `if MUTANT { return }`}}},
+	{"schema: an undeclared table gets no rows", scenario, "TestSchemaNewTable/primary-only", []edit{
+		{"internal/tables/db.go", "if table, _ := r.id.split(); s.catalog.Tables[table]", `if MUTANT {} else`}}},
+	{"schema: a migration waits for all replicas", scenario, "TestMigrationWaitsForOldReplicas/passive", []edit{
+		{member + "/schema.go", "if len(missing) > 0 {", `if MUTANT { missing = nil }`}}},
+	{"schema: an announced migration refuses old joiners", scenario, betweenCalls, []edit{
+		{member + "/schema.go", "pr.starting = next", `if MUTANT { return nil }`}}},
+	{"schema: a migration starts between calls", scenario, betweenCalls, []edit{
+		{migrate, "if len(b.held) == 0 {", `if MUTANT && keys == nil { return true, nil }`}}},
+	{"schema: a batch locks its roots", scenario, "TestMigrationWaitsOnlyForTheKeysOfItsBatch", []edit{
+		{migrate, "if len(b.held) == 0 {", `if MUTANT && keys != nil { r.Keys = []string{"other " + keys[0]} }`}}},
+	{"schema: a batch commits with its cursor", scenario, "TestMigrationCommitsEachRowOnce/failover", []edit{
+		{executor + "/schema.go", "var keys []string", `if MUTANT && len(u.GetKeys()) > 0 && m.steps.leader == nil {
+			return }`}}},
+	{"schema: an installation ends when a migration starts", scenario, "TestMigrationKeepsSlotsFromMoving", []edit{
+		{moves, "if len(in.slots) == 0 {", `if MUTANT && in.began != 0 { return nil }`}}},
+}

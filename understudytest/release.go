@@ -1,0 +1,108 @@
+package understudytest
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// A Release is one version of a service, for tests of upgrades and rollbacks.
+type Release struct {
+	// Version is passed to replica.WithVersion. A release is declared compatible with all others,
+	// so that the test shows whether it is.
+	Version  string
+	Register Register
+	// Tables is passed to replica.Tables. If it is nil, the cluster's options apply.
+	Tables []understudy.Declaration
+	// Options follow those of [ReplicaOptions].
+	Options []replica.Option
+}
+
+// Start is like [New] for a cluster that runs r.
+func (r Release) Start(t testing.TB, n int, opts ...Option) *Cluster {
+	t.Helper()
+	return New(t, n, r.Register, append(slices.Clip(opts), func(c *Cluster) { c.release = &r })...)
+}
+
+// options returns the replica options of r. All releases list the empty version, which makes them
+// compatible with each other.
+func (r *Release) options() []replica.Option {
+	return append([]replica.Option{replica.WithVersion(r.Version), replica.WithCompatibleVersions("")}, r.Options...)
+}
+
+// Deploy upgrades or rolls back the given replicas to r. If none are given, it deploys r on all,
+// the primary last, and replicas and shards that are added later run r too.
+//
+// Deploy first starts those that are stopped, all at once. It then restarts the others gracefully,
+// one at a time, and waits until each is ready. It ends at the first replica that is quarantined,
+// or whose Serve returns an error, such as a [replica.MismatchError], and returns that.
+func (c *Cluster) Deploy(r Release, replicas ...int) error {
+	c.t.Helper()
+	if len(replicas) == 0 {
+		var primary []int
+		for i, n := range c.nodes {
+			if n.isPrimary() {
+				primary = append(primary, i)
+			} else {
+				replicas = append(replicas, i)
+			}
+		}
+		replicas, c.release = append(replicas, primary...), &r
+	}
+	var stopped, running []int
+	for _, i := range replicas {
+		if c.nodes[i].dead {
+			stopped = append(stopped, i)
+		} else {
+			running = append(running, i)
+		}
+	}
+	err := c.launch(r, stopped...)
+	for ; err == nil && len(running) > 0; running = running[1:] {
+		c.Stop(running[0])
+		err = c.launch(r, running[0])
+	}
+	return err
+}
+
+// StartRelease is like [Cluster.Start], but replica i runs r from now on.
+func (c *Cluster) StartRelease(i int, r Release) {
+	c.t.Helper()
+	c.nodes[i].release = &r
+	c.Start(i)
+}
+
+// launch starts stopped replicas with r, and waits until each is ready or has failed.
+func (c *Cluster) launch(r Release, replicas ...int) (err error) {
+	c.t.Helper()
+	for _, i := range replicas {
+		c.StartRelease(i, r)
+	}
+	for _, i := range replicas {
+		n := c.nodes[i]
+		c.await(n.host+" to be ready", func() bool {
+			s := n.r.Status()
+			return s.NotReadyReason == "" || s.Quarantine != "" || len(n.ended) > 0
+		})
+		if reason := n.r.Status().Quarantine; len(n.ended) > 0 {
+			err = errors.Join(err, c.AwaitExit(i))
+		} else if reason != "" {
+			err = errors.Join(err, fmt.Errorf("%s is quarantined: %s", n.host, reason))
+		}
+	}
+	return err
+}
+
+func (n *node) isPrimary() bool { return !n.dead && n.r.Status().Role == replica.RolePrimary }
+
+// Stop stops replica i gracefully, unless it has stopped already.
+func (c *Cluster) Stop(i int) {
+	c.t.Helper()
+	if !c.nodes[i].dead {
+		c.stop(i, false)
+	}
+}
