@@ -57,7 +57,7 @@ type MemoryStatus struct {
 	Streams  int // stream messages not yet consumed by handlers or clients
 	Queues   int // send queues to clients and other replicas
 	Transfer int // data buffered while this replica joins
-	Parked   int // calls that wait for side effects, with their requests and results; and the outbox
+	Parked   int // calls that wait for side effects, with their requests and results
 }
 
 func memoryStatus(b *budget.Budget) MemoryStatus {
@@ -360,11 +360,10 @@ func (r *Replica) Status() Status {
 	return s
 }
 
-// OutboxStatus describes the one-way calls of handlers that wait for other groups.
+// OutboxStatus describes the one-way calls of handlers that wait for other groups. Only the primary
+// reports it.
 type OutboxStatus struct {
 	Calls     int
 	OldestAge time.Duration // by this replica's wall clock; 0 if there are no calls
-	// Failed counts the calls that this process, as the primary, has removed because they failed
-	// finally or have an unknown outcome. It logs each of them.
-	Failed uint64
+	Dead      int           // dead letters: calls that have failed finally or have an unknown outcome
 }

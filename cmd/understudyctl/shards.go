@@ -253,8 +253,8 @@ func newShardsDrain(flags *globalFlags) *cobra.Command {
 		Long: `drain spreads the slots of the given groups over the others. Every group must respond.
 
 Keep a drained group running for as long as the clients' longest timeout: only it can answer a call
-that was sent to it. Timers with the empty key and one-way calls in its outbox do not move.
-drain reports them, and its exit code is then 4; run it again until it is 0.`,
+that was sent to it. Timers with the empty key and the one-way calls of methods without keys do not
+move. drain reports them, and its exit code is then 4; run it again until it is 0.`,
 		Example: `  understudyctl shards drain bank bank.s3 bank.s4`,
 		Args:    usage(cobra.MinimumNArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -169,24 +169,17 @@ func newShardsSave(flags *globalFlags) *cobra.Command {
 		Use:   "save SERVICE DIR",
 		Short: "Save a snapshot of every group",
 		Long: `save runs snapshot save for every group, and writes GROUP.snap into DIR, which must not exist. It fails
-if a slot moves meanwhile, so every slot is in exactly one file. The groups are saved at different
-times. DIR appears only when it is complete.
+if a slot moves meanwhile, so every slot is in exactly one file. DIR appears only when it is complete.
+
+The snapshots form one consistent cut: a one-way call between the groups is either unsent or executed.
+Such calls wait until every group has captured its state, and save fails if a primary changes before.
 
 To restore a group, use snapshot restore and then shards adopt.`,
 		Example: `  understudyctl shards save bank bank-2026-03-01`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return flags.withMover(cmd, args[0], 0, func(ctx context.Context, r *shardsRun) error {
-				return r.save(ctx, filepath.Clean(args[1]), func(name, path string) error {
-					ctx, cancel := context.WithTimeout(ctx, transferTimeout)
-					defer cancel()
-					req := &pb.SaveSnapshotRequest{Group: name, AbortStreams: abortStreams}
-					info, err := r.service.group(name).saveSnapshot(ctx, "", req, path, cmd.ErrOrStderr())
-					if err == nil {
-						fmt.Fprintf(r.out, "saved %s (%s)\n", name, formatBytes(uint64(info.Bytes)))
-					}
-					return err
-				})
+				return r.save(ctx, filepath.Clean(args[1]), abortStreams)
 			})
 		},
 	}
@@ -194,8 +187,9 @@ To restore a group, use snapshot restore and then shards adopt.`,
 	return cmd
 }
 
-// save calls saveGroup for every group, and renames the results to dir if no slot has moved.
-func (r *shardsRun) save(ctx context.Context, dir string, saveGroup func(name, path string) error) error {
+// save writes the snapshots of all groups, and renames their directory to dir if they are
+// consistent.
+func (r *shardsRun) save(ctx context.Context, dir string, abortStreams bool) error {
 	if _, err := os.Lstat(dir); err == nil {
 		return fmt.Errorf("%s already exists", dir)
 	}
@@ -214,20 +208,29 @@ func (r *shardsRun) save(ctx context.Context, dir string, saveGroup func(name, p
 		return err
 	}
 	defer os.RemoveAll(partial)
-	for _, g := range before.Groups {
-		if err := saveGroup(g.Name, filepath.Join(partial, g.Name+".snap")); err != nil {
-			return err
-		}
-	}
-	after, err := r.Survey(ctx, false)
-	if err == nil {
-		err = after.CheckComplete()
-	}
+	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
+	defer cancel()
+	path := func(name string) string { return filepath.Join(partial, name+".snap") }
+	err = r.Save(ctx, before, func(ctx context.Context, name string, captured func()) error {
+		req := &pb.SaveSnapshotRequest{Group: name, AbortStreams: abortStreams}
+		_, err := r.service.group(name).saveSnapshot(ctx, "", req, path(name), onWrite(captured))
+		return err
+	})
 	if err != nil {
 		return err
 	}
-	if !after.HasSameRecords(before) {
-		return fmt.Errorf("slots of %s moved while it was saved; try again when no mover is running", before.Service)
+	for _, g := range before.Groups {
+		if info, err := os.Stat(path(g.Name)); err == nil {
+			fmt.Fprintf(r.out, "saved %s (%s)\n", g.Name, formatBytes(uint64(info.Size())))
+		}
 	}
 	return renameDurably(partial, dir)
+}
+
+// onWrite is an io.Writer that calls itself for each write, and discards the data.
+type onWrite func()
+
+func (f onWrite) Write(p []byte) (int, error) {
+	f()
+	return len(p), nil
 }

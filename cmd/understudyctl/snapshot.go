@@ -50,8 +50,9 @@ It contains the service's data and the group's secret, unencrypted.
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Group = args[0]
 			return flags.withTransfer(cmd, args[0], func(ctx context.Context, g *group) error {
-				info, err := g.saveSnapshot(ctx, from, req, args[1], cmd.ErrOrStderr())
-				if err != nil {
+				bar := newProgressBar(cmd.ErrOrStderr(), "saving", -1)
+				info, err := g.saveSnapshot(ctx, from, req, args[1], bar)
+				if _ = bar.Close(); err != nil {
 					return err
 				}
 				if info.IsShard {
@@ -68,7 +69,8 @@ It contains the service's data and the group's secret, unencrypted.
 	return cmd
 }
 
-// saveSnapshot writes a verified snapshot to path. from is as for snapshotSource.
+// saveSnapshot writes a verified snapshot to path, and a copy to progress.
+// from is as for snapshotSource.
 func (g *group) saveSnapshot(
 	ctx context.Context, from string, req *pb.SaveSnapshotRequest, path string, progress io.Writer,
 ) (info *snapshotInfo, err error) {
@@ -77,9 +79,7 @@ func (g *group) saveSnapshot(
 		return nil, err
 	}
 	err = writeAtomically(path, func(f *os.File) (err error) {
-		bar := newProgressBar(progress, "saving", -1)
-		defer bar.Close()
-		if err = g.download(ctx, source, req, io.MultiWriter(f, bar)); err == nil {
+		if err = g.download(ctx, source, req, io.MultiWriter(f, progress)); err == nil {
 			info, err = readSnapshotInfo(f)
 		}
 		return err

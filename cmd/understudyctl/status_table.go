@@ -95,6 +95,13 @@ func (s *groupStatus) notes() (notes []string) {
 				add("migration %s is %s", m.Name, m.Blocked)
 			}
 		}
+		if st.Timers.Dead+st.Outbox.Dead > 0 {
+			add("%d timers and %d one-way calls have failed; run understudyctl dead-letters list %s", st.Timers.Dead,
+				st.Outbox.Dead, s.Group)
+		}
+		if st.Timers.Lag > time.Minute {
+			add("timers fire up to %v late", st.Timers.Lag.Round(time.Second))
+		}
 		if st.ThrottledBy != "" {
 			add("%s delays calls so that %s can catch up", r.Name, st.ThrottledBy)
 		}

@@ -97,12 +97,21 @@ groups:
         annotations:
           summary: A one-way call of group {{ $labels.understudy_group }} has waited for over 5 minutes.
           runbook: docs/operations/runbooks/outbox.md
-      - alert: UnderstudyOutboxFailure
-        expr: sum by (understudy_group) (increase(understudy_replica_outbox_failures_total[10m])) > 0
+      - alert: UnderstudyDeadLetters
+        expr: >-
+          max by (understudy_group) (understudy_replica_timers_dead) > 0
+          or max by (understudy_group) (understudy_replica_outbox_dead) > 0
         labels: {severity: critical}
         annotations:
-          summary: A one-way call that group {{ $labels.understudy_group }} had committed has failed.
-          runbook: docs/operations/runbooks/outbox.md
+          summary: A timer or a one-way call of group {{ $labels.understudy_group }} has failed and awaits an operator.
+          runbook: docs/operations/runbooks/dead-letters.md
+      - alert: UnderstudyTimersLate
+        expr: max by (understudy_group) (understudy_replica_timers_lag_seconds) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The timers of group {{ $labels.understudy_group }} fire over a minute late.
+          runbook: docs/operations/runbooks/dead-letters.md
       - alert: UnderstudySlotUnavailable
         expr: >-
           max by (understudy_group) (understudy_replica_slots_move_age_seconds) > 10

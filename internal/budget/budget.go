@@ -47,7 +47,7 @@ type Budget struct {
 
 	Waiting  Account // requests that are not ordered yet
 	Log      Account // ordered requests, until they are executed and fully replicated
-	Parked   Account // calls that wait for side effects, with their requests and results; and the outbox
+	Parked   Account // calls that wait for side effects, with their requests and results
 	Replies  Account // replies, until clients acknowledge them
 	Streams  Account // stream messages that handlers have not received or clients have not acknowledged
 	Queues   Account // send queues to clients and peers

@@ -383,8 +383,8 @@ func (m *Mover) callExclusive(ctx context.Context, group string, f func(context.
 		defer cancel()
 		err := m.attempt(limited, group, func(admin pb.AdminClient) error { return f(limited, admin) })
 		if deadline, _ := limited.Deadline(); err != nil && !time.Now().Before(deadline) {
-			err = fmt.Errorf("%w; its primary is unreachable, or has waited %v for the running handlers of the slots",
-				err, timeout)
+			err = fmt.Errorf("%w; its primary is unreachable, or has waited %v for the running handlers of the slots, "+
+				"or for a group to answer their one-way calls", err, timeout)
 			timeout = min(2*timeout, max(m.cfg.RetryTimeout/2, requestTimeout))
 		}
 		return err

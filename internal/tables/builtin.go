@@ -20,6 +20,10 @@ const (
 	TTLTable = Reserved + "ttl"
 	// GroupTimers holds the timers with the empty key, under their names.
 	GroupTimers = groupPrefix + "timers"
+	// Outbox holds the one-way calls of handlers, below the root of the handler's first key.
+	Outbox = Reserved + "outbox"
+	// GroupOutbox holds those of handlers without keys.
+	GroupOutbox = groupPrefix + "outbox"
 )
 
 const (
@@ -32,11 +36,16 @@ const (
 // IsGroupTable reports whether a table's rows belong to no slot, and therefore never move.
 func IsGroupTable(table string) bool { return strings.HasPrefix(table, groupPrefix) }
 
+// IsOutboxTable reports whether a table holds one-way calls.
+func IsOutboxTable(table string) bool { return table == Outbox || table == GroupOutbox }
+
 // NewCatalog returns a catalog that has only the library's tables.
 func NewCatalog() *Catalog {
-	timer := (*pb.Timer)(nil).ProtoReflect().Type()
+	timer, call := (*pb.Timer)(nil).ProtoReflect().Type(), (*pb.OneWayCall)(nil).ProtoReflect().Type()
 	return &Catalog{Timers: map[string]TimerFunc{},
-		Tables: map[string]protoreflect.MessageType{TTLTable: timer, GroupTimers: timer}}
+		Tables: map[string]protoreflect.MessageType{
+			TTLTable: timer, GroupTimers: timer, Outbox: call, GroupOutbox: call,
+		}}
 }
 
 // A Row is a row with its encoded value, which must not be modified.

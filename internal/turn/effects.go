@@ -52,8 +52,6 @@ type EffectInfo struct {
 	Retry  bool    // an earlier primary may already have performed the effect
 	Ticket Ticket  // zero unless the called group must deduplicate the call
 	Track  Tracker // set for a call to another group
-
-	FromOutbox bool // the handler's request comes from an outbox
 }
 
 // EffectResult is the result of an Effect: a message, or an error that is converted to a status.
@@ -64,6 +62,7 @@ type EffectResult struct {
 	SessionEnded    bool // the next call needs a new session
 	NotExecuted     bool // the callee will never execute this call; retry it with a new ticket
 	Moved           bool // the callee does not own the call's slot; implies NotExecuted
+	OneWay          bool // Message is the value of a row of the outbox, which the turn must write
 	NoEffect        bool // a call to another group has changed nothing there, and never will
 	Retryable       bool // the callee has failed temporarily, and has rolled the call back
 }

@@ -127,7 +127,7 @@ var layers = []layer{
 		"it connects to other replicas, whatever this one's role"},
 	{"replica/internal/work", nil, "it only manages goroutines"},
 	{"replica/internal/locks", nil, "scheduling precedes ordering, so it needs no protocol state"},
-	{"replica/internal/nested", []string{"proto", "orderstate", "internal/turn"},
+	{"replica/internal/nested", []string{"proto", "orderstate", "internal/turn", "internal/tables"},
 		"it reaches the log and the connections through interfaces"},
 	{"internal/turn", []string{"proto", "orderstate", "internal/tables"},
 		"handlers and replicas share the turn's context through this package"},

@@ -157,6 +157,7 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 	r.Registrar(s).RegisterService(&echo, service(name))
 	if env.stateful {
 		r.Registrar(s).RegisterService(&counterDesc, env.state)
+		replica.RegisterTimers(r.Registrar(s), addLater.Handle(env.state.fire))
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- r.Serve(context.WithoutCancel(env.t.Context()), s, listen()) }()

@@ -30,6 +30,12 @@ var counterDesc = testservice.Describe("test.Counter",
 	testservice.Unary("Add", func(c *counter, _ context.Context, in *emptypb.Empty) (*emptypb.Empty, error) {
 		c.Add(1)
 		return in, nil
+	}),
+	testservice.Unary("AddLater", func(_ *counter, ctx context.Context, in *emptypb.Empty) (*emptypb.Empty, error) {
+		for _, key := range []string{"a/1", "a/2", "b"} {
+			addLater.Set(ctx, key, understudy.Now(ctx))
+		}
+		return in, nil
 	}))
 
 func (c *counter) Snapshot() (func(io.Writer) error, error) {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -182,33 +181,6 @@ func TestOutboxResendsAlthoughAReplyFilterHidesTheError(t *testing.T) {
 	})
 }
 
-// Each call of a full outbox needs room in that outbox for its callback.
-func TestFullOutboxDrainsAlthoughItsCallsPostCallbacks(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var self *grpc.ClientConn
-		padding := strings.Repeat("x", 1000<<10)
-		post := func(ctx context.Context, key, word string) error {
-			return self.Invoke(ctx, methodPost, &typepb.Type{Name: key, Oneofs: []string{word}, Edition: padding},
-				new(emptypb.Empty))
-		}
-		c := newAppenders(t, "x", func(ctx context.Context, _, word string) error {
-			switch word {
-			case "fill":
-				for post(ctx, "calls", "call") == nil {
-				}
-			case "call":
-				return post(ctx, "callbacks", "b")
-			}
-			return nil
-		})
-		self = c.Dial("self")
-		conn := c.Dial("client")
-		wantRow(t, "fill,", conn, "start", "fill")
-		time.Sleep(5 * time.Second)
-		wantRow(t, strings.Repeat("b,", 16), conn, "callbacks")
-	})
-}
-
 func TestOutboxCountsFinalFailures(t *testing.T) {
 	for place, newReceiver := range receiverFaults {
 		t.Run(place, func(t *testing.T) {
@@ -224,7 +196,7 @@ func TestOutboxCountsFinalFailures(t *testing.T) {
 				wantRow(t, "2,2,3,", toX, "log", "3")
 				time.Sleep(time.Second)
 				wantRow(t, "3,", y.Dial("client"), "log")
-				if o := primaryStatus(x).Outbox; o != (replica.OutboxStatus{Failed: 2}) {
+				if o := primaryStatus(x).Outbox; o != (replica.OutboxStatus{Dead: 2}) {
 					t.Errorf("the outbox is %+v, want two failures", o)
 				}
 			})
@@ -238,7 +210,7 @@ func TestOutboxLearnsOutcomeAfterReceiverRestarts(t *testing.T) {
 	for _, c := range []struct {
 		code   codes.Code
 		want   string
-		failed uint64
+		failed int
 	}{{codes.OK, "1,2,3,", 0}, {codes.Unavailable, "1,2,3,", 0}, {codes.NotFound, "1,3,", 1}} {
 		t.Run(c.code.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -276,7 +248,7 @@ func TestOutboxLearnsOutcomeAfterReceiverRestarts(t *testing.T) {
 				})
 				time.Sleep(30 * time.Second)
 				wantRow(t, c.want, y.Dial("client"), "log")
-				if o := primaryStatus(x).Outbox; o != (replica.OutboxStatus{Failed: c.failed}) {
+				if o := primaryStatus(x).Outbox; o != (replica.OutboxStatus{Dead: c.failed}) {
 					t.Errorf("the outbox is %+v, want %d failures", o, c.failed)
 				}
 			})

@@ -324,9 +324,7 @@ func devices(perTenant int, periodic bool) funcs {
 			if periodic {
 				later.Set(ctx, device, understudy.Now(ctx).Add(time.Hour))
 			}
-			row, _ := rowTable.Get(ctx, slot.Root(device))
-			n, _ := strconv.Atoi(row.GetValue())
-			rowTable.Put(ctx, slot.Root(device), wrapperspb.String(strconv.Itoa(n+1)))
+			addTo(ctx, slot.Root(device), 1)
 			return nil
 		},
 	}

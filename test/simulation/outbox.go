@@ -120,7 +120,7 @@ func (v *verifier) checkOutbox() {
 		case two.Loss.Possible:
 		case at == 0:
 			v.failf("outbox: the one-way call of %+v was never executed", e)
-		case at < latest[cells] && !one.Plan.isSharded(): // the ledger of a sharded service has no order
+		case at < latest[cells]:
 			v.failf("outbox: the one-way call of %+v overtook an earlier one", e)
 		}
 		latest[cells] = at

@@ -205,7 +205,7 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 			}
 			return true
 		})
-	case "outbox call failed":
+	case "outbox call failed and is a dead letter":
 		h.c.recordOutboxFailure(r)
 	case mismatched:
 		h.c.add(mismatched, 1)

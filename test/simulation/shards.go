@@ -284,6 +284,7 @@ func (r *run) dumpShards(i int) (state snapshot) {
 		c := r.groups[slices.IndexFunc(r.groups, func(g *run) bool { return g.cluster.Group() == owner })].cluster
 		rows, s := c.Replica(i).ReadContext(context.Background()), c.State(i).(*Service)
 		state.Cells[cell] = s.readRows(rows, []int{cell})[cell]
+		state.leftovers += countLeftovers(rows, cell)
 		for k := range s.length(rows, cell) {
 			state.byCell[cell] = append(state.byCell[cell], s.entry(rows, cell, k))
 		}

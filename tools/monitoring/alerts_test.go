@@ -23,7 +23,8 @@ func healthy() map[string]string {
 			"handler_time_seconds_total": "0+0.1x120", "handler_steps_total": "0+10x120",
 			"journal_sync_time_seconds_total": "0+0.1x120", "journal_syncs_total": "0+10x120",
 			"slots_move_age_seconds": "0.1x120", "slots_suspended": "0x120",
-			"outbox_age_seconds": "1x120", "outbox_failures_total": "1x120",
+			"outbox_age_seconds": "1x120", "outbox_dead": "0x120", "timers_dead": "0x120",
+			"timers_lag_seconds": "1x120",
 			"journal_size_bytes": "100x120", "journal_free_bytes": "1000x120",
 		} {
 			series["understudy_replica_"+metric+"{"+of+"}"] = values
@@ -63,7 +64,8 @@ func TestAlerts(t *testing.T) {
 		"UnderstudySlowDisk":          {"understudy_replica_journal_sync_time_seconds_total" + a: "0+5x120"},
 		"UnderstudyJournalTooLarge":   {"understudy_replica_journal_size_bytes" + a: "2000x120"},
 		"UnderstudyOutboxStuck":       {"understudy_replica_outbox_age_seconds" + a: "0+10x120"},
-		"UnderstudyOutboxFailure":     {"understudy_replica_outbox_failures_total" + a: "0x90 1x30"},
+		"UnderstudyDeadLetters":       {"understudy_replica_timers_dead" + a: "0x90 1x30"},
+		"UnderstudyTimersLate":        {"understudy_replica_timers_lag_seconds" + a: "100x120"},
 		"UnderstudySlotUnavailable":   {"understudy_replica_slots_move_age_seconds" + a: "0+10x120"},
 		"UnderstudyAuthFailures":      {"understudy_replica_auth_failures_total" + a: "0x90 1x30"},
 

@@ -1406,7 +1406,7 @@ var File_understudy_v1_admin_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/admin.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"%\n" +
+	"\x19understudy/v1/admin.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1funderstudy/v1/dead_letter.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"%\n" +
 	"\rStatusRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\"\x82\x01\n" +
 	"\x0eStatusResponse\x126\n" +
@@ -1489,7 +1489,7 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x17SetEtcdEndpointsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x1a\n" +
-	"\x18SetEtcdEndpointsResponse2\xf7\v\n" +
+	"\x18SetEtcdEndpointsResponse2\xa9\r\n" +
 	"\x05Admin\x12E\n" +
 	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12`\n" +
 	"\x0fSetNeverPrimary\x12%.understudy.v1.SetNeverPrimaryRequest\x1a&.understudy.v1.SetNeverPrimaryResponse\x12E\n" +
@@ -1502,14 +1502,16 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\fSaveSnapshot\x12\".understudy.v1.SaveSnapshotRequest\x1a#.understudy.v1.SaveSnapshotResponse0\x01\x12b\n" +
 	"\x0fRestoreSnapshot\x12%.understudy.v1.RestoreSnapshotRequest\x1a&.understudy.v1.RestoreSnapshotResponse(\x01\x12K\n" +
 	"\bReattach\x12\x1e.understudy.v1.ReattachRequest\x1a\x1f.understudy.v1.ReattachResponse\x12c\n" +
-	"\x10SetEtcdEndpoints\x12&.understudy.v1.SetEtcdEndpointsRequest\x1a'.understudy.v1.SetEtcdEndpointsResponse\x12K\n" +
+	"\x10SetEtcdEndpoints\x12&.understudy.v1.SetEtcdEndpointsRequest\x1a'.understudy.v1.SetEtcdEndpointsResponse\x12V\n" +
+	"\vDeadLetters\x12!.understudy.v1.DeadLettersRequest\x1a\".understudy.v1.DeadLettersResponse0\x01\x12K\n" +
 	"\bGetShard\x12\x1e.understudy.v1.GetShardRequest\x1a\x1f.understudy.v1.GetShardResponse\x12Q\n" +
 	"\n" +
 	"AdoptSlots\x12 .understudy.v1.AdoptSlotsRequest\x1a!.understudy.v1.AdoptSlotsResponse\x12W\n" +
 	"\fReleaseSlots\x12\".understudy.v1.ReleaseSlotsRequest\x1a#.understudy.v1.ReleaseSlotsResponse\x12V\n" +
 	"\vExportSlots\x12!.understudy.v1.ExportSlotsRequest\x1a\".understudy.v1.ExportSlotsResponse0\x01\x12Y\n" +
 	"\fInstallSlots\x12\".understudy.v1.InstallSlotsRequest\x1a#.understudy.v1.InstallSlotsResponse(\x01\x12N\n" +
-	"\tDropSlots\x12\x1f.understudy.v1.DropSlotsRequest\x1a .understudy.v1.DropSlotsResponseBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\tDropSlots\x12\x1f.understudy.v1.DropSlotsRequest\x1a .understudy.v1.DropSlotsResponse\x12X\n" +
+	"\vPauseOutbox\x12!.understudy.v1.PauseOutboxRequest\x1a\".understudy.v1.PauseOutboxResponse(\x010\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_admin_proto_rawDescOnce sync.Once
@@ -1553,19 +1555,23 @@ var file_understudy_v1_admin_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),            // 25: understudy.v1.ReplicaStatus
 	(Level)(0),                       // 26: understudy.v1.Level
 	(*CompareRequest)(nil),           // 27: understudy.v1.CompareRequest
-	(*GetShardRequest)(nil),          // 28: understudy.v1.GetShardRequest
-	(*AdoptSlotsRequest)(nil),        // 29: understudy.v1.AdoptSlotsRequest
-	(*ReleaseSlotsRequest)(nil),      // 30: understudy.v1.ReleaseSlotsRequest
-	(*ExportSlotsRequest)(nil),       // 31: understudy.v1.ExportSlotsRequest
-	(*InstallSlotsRequest)(nil),      // 32: understudy.v1.InstallSlotsRequest
-	(*DropSlotsRequest)(nil),         // 33: understudy.v1.DropSlotsRequest
-	(*CompareResponse)(nil),          // 34: understudy.v1.CompareResponse
-	(*GetShardResponse)(nil),         // 35: understudy.v1.GetShardResponse
-	(*AdoptSlotsResponse)(nil),       // 36: understudy.v1.AdoptSlotsResponse
-	(*ReleaseSlotsResponse)(nil),     // 37: understudy.v1.ReleaseSlotsResponse
-	(*ExportSlotsResponse)(nil),      // 38: understudy.v1.ExportSlotsResponse
-	(*InstallSlotsResponse)(nil),     // 39: understudy.v1.InstallSlotsResponse
-	(*DropSlotsResponse)(nil),        // 40: understudy.v1.DropSlotsResponse
+	(*DeadLettersRequest)(nil),       // 28: understudy.v1.DeadLettersRequest
+	(*GetShardRequest)(nil),          // 29: understudy.v1.GetShardRequest
+	(*AdoptSlotsRequest)(nil),        // 30: understudy.v1.AdoptSlotsRequest
+	(*ReleaseSlotsRequest)(nil),      // 31: understudy.v1.ReleaseSlotsRequest
+	(*ExportSlotsRequest)(nil),       // 32: understudy.v1.ExportSlotsRequest
+	(*InstallSlotsRequest)(nil),      // 33: understudy.v1.InstallSlotsRequest
+	(*DropSlotsRequest)(nil),         // 34: understudy.v1.DropSlotsRequest
+	(*PauseOutboxRequest)(nil),       // 35: understudy.v1.PauseOutboxRequest
+	(*CompareResponse)(nil),          // 36: understudy.v1.CompareResponse
+	(*DeadLettersResponse)(nil),      // 37: understudy.v1.DeadLettersResponse
+	(*GetShardResponse)(nil),         // 38: understudy.v1.GetShardResponse
+	(*AdoptSlotsResponse)(nil),       // 39: understudy.v1.AdoptSlotsResponse
+	(*ReleaseSlotsResponse)(nil),     // 40: understudy.v1.ReleaseSlotsResponse
+	(*ExportSlotsResponse)(nil),      // 41: understudy.v1.ExportSlotsResponse
+	(*InstallSlotsResponse)(nil),     // 42: understudy.v1.InstallSlotsResponse
+	(*DropSlotsResponse)(nil),        // 43: understudy.v1.DropSlotsResponse
+	(*PauseOutboxResponse)(nil),      // 44: understudy.v1.PauseOutboxResponse
 }
 var file_understudy_v1_admin_proto_depIdxs = []int32{
 	25, // 0: understudy.v1.StatusResponse.replica:type_name -> understudy.v1.ReplicaStatus
@@ -1584,32 +1590,36 @@ var file_understudy_v1_admin_proto_depIdxs = []int32{
 	15, // 13: understudy.v1.Admin.RestoreSnapshot:input_type -> understudy.v1.RestoreSnapshotRequest
 	20, // 14: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
 	22, // 15: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
-	28, // 16: understudy.v1.Admin.GetShard:input_type -> understudy.v1.GetShardRequest
-	29, // 17: understudy.v1.Admin.AdoptSlots:input_type -> understudy.v1.AdoptSlotsRequest
-	30, // 18: understudy.v1.Admin.ReleaseSlots:input_type -> understudy.v1.ReleaseSlotsRequest
-	31, // 19: understudy.v1.Admin.ExportSlots:input_type -> understudy.v1.ExportSlotsRequest
-	32, // 20: understudy.v1.Admin.InstallSlots:input_type -> understudy.v1.InstallSlotsRequest
-	33, // 21: understudy.v1.Admin.DropSlots:input_type -> understudy.v1.DropSlotsRequest
-	1,  // 22: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
-	4,  // 23: understudy.v1.Admin.SetNeverPrimary:output_type -> understudy.v1.SetNeverPrimaryResponse
-	6,  // 24: understudy.v1.Admin.Forget:output_type -> understudy.v1.ForgetResponse
-	34, // 25: understudy.v1.Admin.Compare:output_type -> understudy.v1.CompareResponse
-	8,  // 26: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
-	10, // 27: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
-	19, // 28: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
-	12, // 29: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
-	14, // 30: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
-	16, // 31: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
-	21, // 32: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
-	23, // 33: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
-	35, // 34: understudy.v1.Admin.GetShard:output_type -> understudy.v1.GetShardResponse
-	36, // 35: understudy.v1.Admin.AdoptSlots:output_type -> understudy.v1.AdoptSlotsResponse
-	37, // 36: understudy.v1.Admin.ReleaseSlots:output_type -> understudy.v1.ReleaseSlotsResponse
-	38, // 37: understudy.v1.Admin.ExportSlots:output_type -> understudy.v1.ExportSlotsResponse
-	39, // 38: understudy.v1.Admin.InstallSlots:output_type -> understudy.v1.InstallSlotsResponse
-	40, // 39: understudy.v1.Admin.DropSlots:output_type -> understudy.v1.DropSlotsResponse
-	22, // [22:40] is the sub-list for method output_type
-	4,  // [4:22] is the sub-list for method input_type
+	28, // 16: understudy.v1.Admin.DeadLetters:input_type -> understudy.v1.DeadLettersRequest
+	29, // 17: understudy.v1.Admin.GetShard:input_type -> understudy.v1.GetShardRequest
+	30, // 18: understudy.v1.Admin.AdoptSlots:input_type -> understudy.v1.AdoptSlotsRequest
+	31, // 19: understudy.v1.Admin.ReleaseSlots:input_type -> understudy.v1.ReleaseSlotsRequest
+	32, // 20: understudy.v1.Admin.ExportSlots:input_type -> understudy.v1.ExportSlotsRequest
+	33, // 21: understudy.v1.Admin.InstallSlots:input_type -> understudy.v1.InstallSlotsRequest
+	34, // 22: understudy.v1.Admin.DropSlots:input_type -> understudy.v1.DropSlotsRequest
+	35, // 23: understudy.v1.Admin.PauseOutbox:input_type -> understudy.v1.PauseOutboxRequest
+	1,  // 24: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
+	4,  // 25: understudy.v1.Admin.SetNeverPrimary:output_type -> understudy.v1.SetNeverPrimaryResponse
+	6,  // 26: understudy.v1.Admin.Forget:output_type -> understudy.v1.ForgetResponse
+	36, // 27: understudy.v1.Admin.Compare:output_type -> understudy.v1.CompareResponse
+	8,  // 28: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
+	10, // 29: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
+	19, // 30: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
+	12, // 31: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
+	14, // 32: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
+	16, // 33: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
+	21, // 34: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
+	23, // 35: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
+	37, // 36: understudy.v1.Admin.DeadLetters:output_type -> understudy.v1.DeadLettersResponse
+	38, // 37: understudy.v1.Admin.GetShard:output_type -> understudy.v1.GetShardResponse
+	39, // 38: understudy.v1.Admin.AdoptSlots:output_type -> understudy.v1.AdoptSlotsResponse
+	40, // 39: understudy.v1.Admin.ReleaseSlots:output_type -> understudy.v1.ReleaseSlotsResponse
+	41, // 40: understudy.v1.Admin.ExportSlots:output_type -> understudy.v1.ExportSlotsResponse
+	42, // 41: understudy.v1.Admin.InstallSlots:output_type -> understudy.v1.InstallSlotsResponse
+	43, // 42: understudy.v1.Admin.DropSlots:output_type -> understudy.v1.DropSlotsResponse
+	44, // 43: understudy.v1.Admin.PauseOutbox:output_type -> understudy.v1.PauseOutboxResponse
+	24, // [24:44] is the sub-list for method output_type
+	4,  // [4:24] is the sub-list for method input_type
 	4,  // [4:4] is the sub-list for extension type_name
 	4,  // [4:4] is the sub-list for extension extendee
 	0,  // [0:4] is the sub-list for field type_name
@@ -1621,6 +1631,7 @@ func file_understudy_v1_admin_proto_init() {
 		return
 	}
 	file_understudy_v1_compare_proto_init()
+	file_understudy_v1_dead_letter_proto_init()
 	file_understudy_v1_header_proto_init()
 	file_understudy_v1_shard_proto_init()
 	file_understudy_v1_status_proto_init()

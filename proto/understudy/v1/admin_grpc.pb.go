@@ -31,12 +31,14 @@ const (
 	Admin_RestoreSnapshot_FullMethodName  = "/understudy.v1.Admin/RestoreSnapshot"
 	Admin_Reattach_FullMethodName         = "/understudy.v1.Admin/Reattach"
 	Admin_SetEtcdEndpoints_FullMethodName = "/understudy.v1.Admin/SetEtcdEndpoints"
+	Admin_DeadLetters_FullMethodName      = "/understudy.v1.Admin/DeadLetters"
 	Admin_GetShard_FullMethodName         = "/understudy.v1.Admin/GetShard"
 	Admin_AdoptSlots_FullMethodName       = "/understudy.v1.Admin/AdoptSlots"
 	Admin_ReleaseSlots_FullMethodName     = "/understudy.v1.Admin/ReleaseSlots"
 	Admin_ExportSlots_FullMethodName      = "/understudy.v1.Admin/ExportSlots"
 	Admin_InstallSlots_FullMethodName     = "/understudy.v1.Admin/InstallSlots"
 	Admin_DropSlots_FullMethodName        = "/understudy.v1.Admin/DropSlots"
+	Admin_PauseOutbox_FullMethodName      = "/understudy.v1.Admin/PauseOutbox"
 )
 
 // AdminClient is the client API for Admin service.
@@ -72,13 +74,17 @@ type AdminClient interface {
 	Reattach(ctx context.Context, in *ReattachRequest, opts ...grpc.CallOption) (*ReattachResponse, error)
 	// Switches this replica to other etcd endpoints until it restarts.
 	SetEtcdEndpoints(ctx context.Context, in *SetEtcdEndpointsRequest, opts ...grpc.CallOption) (*SetEtcdEndpointsResponse, error)
+	// Streams the dead letters that this primary's group owns, and applies the request's action to
+	// each. The changes are replicated once the stream has ended without an error.
+	DeadLetters(ctx context.Context, in *DeadLettersRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersResponse], error)
 	// Returns the group's records of the slots.
 	GetShard(ctx context.Context, in *GetShardRequest, opts ...grpc.CallOption) (*GetShardResponse, error)
 	// Makes the group the owner of slots, with whatever data it has. The caller must know that no
 	// other group owns them. An unsharded group becomes the first shard by adopting all slots.
 	AdoptSlots(ctx context.Context, in *AdoptSlotsRequest, opts ...grpc.CallOption) (*AdoptSlotsResponse, error)
-	// Waits for the running calls of slots, aborts their streams, and stops serving them. It releases
-	// all or none. ABORTED means that a slot is in another state or generation.
+	// Waits for the running calls of slots and for their one-way calls in flight, aborts their
+	// streams, and stops serving them. It releases all or none.
+	// ABORTED means that a slot is in another state or generation.
 	ReleaseSlots(ctx context.Context, in *ReleaseSlotsRequest, opts ...grpc.CallOption) (*ReleaseSlotsResponse, error)
 	// Streams the rows, timers and idempotency records of released slots, or returns ABORTED.
 	ExportSlots(ctx context.Context, in *ExportSlotsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportSlotsResponse], error)
@@ -87,6 +93,10 @@ type AdminClient interface {
 	InstallSlots(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[InstallSlotsRequest, InstallSlotsResponse], error)
 	// Deletes the data of slots that another group has installed.
 	DropSlots(ctx context.Context, in *DropSlotsRequest, opts ...grpc.CallOption) (*DropSlotsResponse, error)
+	// Holds back the outbox's calls to the group's own service, until the stream ends or for at most
+	// five minutes. Each request gets a response, which proves that no such call has been in flight
+	// since the first response.
+	PauseOutbox(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PauseOutboxRequest, PauseOutboxResponse], error)
 }
 
 type adminClient struct {
@@ -229,6 +239,25 @@ func (c *adminClient) SetEtcdEndpoints(ctx context.Context, in *SetEtcdEndpoints
 	return out, nil
 }
 
+func (c *adminClient) DeadLetters(ctx context.Context, in *DeadLettersRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[2], Admin_DeadLetters_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[DeadLettersRequest, DeadLettersResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_DeadLettersClient = grpc.ServerStreamingClient[DeadLettersResponse]
+
 func (c *adminClient) GetShard(ctx context.Context, in *GetShardRequest, opts ...grpc.CallOption) (*GetShardResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetShardResponse)
@@ -261,7 +290,7 @@ func (c *adminClient) ReleaseSlots(ctx context.Context, in *ReleaseSlotsRequest,
 
 func (c *adminClient) ExportSlots(ctx context.Context, in *ExportSlotsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportSlotsResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[2], Admin_ExportSlots_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[3], Admin_ExportSlots_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -280,7 +309,7 @@ type Admin_ExportSlotsClient = grpc.ServerStreamingClient[ExportSlotsResponse]
 
 func (c *adminClient) InstallSlots(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[InstallSlotsRequest, InstallSlotsResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[3], Admin_InstallSlots_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[4], Admin_InstallSlots_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -300,6 +329,19 @@ func (c *adminClient) DropSlots(ctx context.Context, in *DropSlotsRequest, opts 
 	}
 	return out, nil
 }
+
+func (c *adminClient) PauseOutbox(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PauseOutboxRequest, PauseOutboxResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Admin_ServiceDesc.Streams[5], Admin_PauseOutbox_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[PauseOutboxRequest, PauseOutboxResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_PauseOutboxClient = grpc.BidiStreamingClient[PauseOutboxRequest, PauseOutboxResponse]
 
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
@@ -334,13 +376,17 @@ type AdminServer interface {
 	Reattach(context.Context, *ReattachRequest) (*ReattachResponse, error)
 	// Switches this replica to other etcd endpoints until it restarts.
 	SetEtcdEndpoints(context.Context, *SetEtcdEndpointsRequest) (*SetEtcdEndpointsResponse, error)
+	// Streams the dead letters that this primary's group owns, and applies the request's action to
+	// each. The changes are replicated once the stream has ended without an error.
+	DeadLetters(*DeadLettersRequest, grpc.ServerStreamingServer[DeadLettersResponse]) error
 	// Returns the group's records of the slots.
 	GetShard(context.Context, *GetShardRequest) (*GetShardResponse, error)
 	// Makes the group the owner of slots, with whatever data it has. The caller must know that no
 	// other group owns them. An unsharded group becomes the first shard by adopting all slots.
 	AdoptSlots(context.Context, *AdoptSlotsRequest) (*AdoptSlotsResponse, error)
-	// Waits for the running calls of slots, aborts their streams, and stops serving them. It releases
-	// all or none. ABORTED means that a slot is in another state or generation.
+	// Waits for the running calls of slots and for their one-way calls in flight, aborts their
+	// streams, and stops serving them. It releases all or none.
+	// ABORTED means that a slot is in another state or generation.
 	ReleaseSlots(context.Context, *ReleaseSlotsRequest) (*ReleaseSlotsResponse, error)
 	// Streams the rows, timers and idempotency records of released slots, or returns ABORTED.
 	ExportSlots(*ExportSlotsRequest, grpc.ServerStreamingServer[ExportSlotsResponse]) error
@@ -349,6 +395,10 @@ type AdminServer interface {
 	InstallSlots(grpc.ClientStreamingServer[InstallSlotsRequest, InstallSlotsResponse]) error
 	// Deletes the data of slots that another group has installed.
 	DropSlots(context.Context, *DropSlotsRequest) (*DropSlotsResponse, error)
+	// Holds back the outbox's calls to the group's own service, until the stream ends or for at most
+	// five minutes. Each request gets a response, which proves that no such call has been in flight
+	// since the first response.
+	PauseOutbox(grpc.BidiStreamingServer[PauseOutboxRequest, PauseOutboxResponse]) error
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -395,6 +445,9 @@ func (UnimplementedAdminServer) Reattach(context.Context, *ReattachRequest) (*Re
 func (UnimplementedAdminServer) SetEtcdEndpoints(context.Context, *SetEtcdEndpointsRequest) (*SetEtcdEndpointsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetEtcdEndpoints not implemented")
 }
+func (UnimplementedAdminServer) DeadLetters(*DeadLettersRequest, grpc.ServerStreamingServer[DeadLettersResponse]) error {
+	return status.Error(codes.Unimplemented, "method DeadLetters not implemented")
+}
 func (UnimplementedAdminServer) GetShard(context.Context, *GetShardRequest) (*GetShardResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetShard not implemented")
 }
@@ -412,6 +465,9 @@ func (UnimplementedAdminServer) InstallSlots(grpc.ClientStreamingServer[InstallS
 }
 func (UnimplementedAdminServer) DropSlots(context.Context, *DropSlotsRequest) (*DropSlotsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DropSlots not implemented")
+}
+func (UnimplementedAdminServer) PauseOutbox(grpc.BidiStreamingServer[PauseOutboxRequest, PauseOutboxResponse]) error {
+	return status.Error(codes.Unimplemented, "method PauseOutbox not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -632,6 +688,17 @@ func _Admin_SetEtcdEndpoints_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_DeadLetters_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(DeadLettersRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(AdminServer).DeadLetters(m, &grpc.GenericServerStream[DeadLettersRequest, DeadLettersResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_DeadLettersServer = grpc.ServerStreamingServer[DeadLettersResponse]
+
 func _Admin_GetShard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetShardRequest)
 	if err := dec(in); err != nil {
@@ -722,6 +789,13 @@ func _Admin_DropSlots_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_PauseOutbox_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(AdminServer).PauseOutbox(&grpc.GenericServerStream[PauseOutboxRequest, PauseOutboxResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Admin_PauseOutboxServer = grpc.BidiStreamingServer[PauseOutboxRequest, PauseOutboxResponse]
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -798,6 +872,11 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			ClientStreams: true,
 		},
 		{
+			StreamName:    "DeadLetters",
+			Handler:       _Admin_DeadLetters_Handler,
+			ServerStreams: true,
+		},
+		{
 			StreamName:    "ExportSlots",
 			Handler:       _Admin_ExportSlots_Handler,
 			ServerStreams: true,
@@ -805,6 +884,12 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "InstallSlots",
 			Handler:       _Admin_InstallSlots_Handler,
+			ClientStreams: true,
+		},
+		{
+			StreamName:    "PauseOutbox",
+			Handler:       _Admin_PauseOutbox_Handler,
+			ServerStreams: true,
 			ClientStreams: true,
 		},
 	},

@@ -26,14 +26,10 @@ const (
 type CallerUpdate struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Opened []*GroupSession        `protobuf:"bytes,1,rep,name=opened,proto3" json:"opened,omitempty"`
-	// Appended to the outbox.
-	Posted []*OneWayCall `protobuf:"bytes,2,rep,name=posted,proto3" json:"posted,omitempty"`
 	// Each replaces any earlier ticket of its call.
 	Issued []*Ticket `protobuf:"bytes,3,rep,name=issued,proto3" json:"issued,omitempty"`
-	// Calls that lose their ticket and stay in the outbox, because they were not executed.
-	Requeued []*CallID `protobuf:"bytes,4,rep,name=requeued,proto3" json:"requeued,omitempty"`
-	// Calls that lose their ticket and leave the outbox.
-	Finished []*CallID `protobuf:"bytes,5,rep,name=finished,proto3" json:"finished,omitempty"`
+	// Calls that lose their ticket without a result for a turn.
+	Closed []*CallID `protobuf:"bytes,5,rep,name=closed,proto3" json:"closed,omitempty"`
 	// The nonces of sessions that take no more calls. Such a session is deleted with its last ticket.
 	Retired       [][]byte `protobuf:"bytes,6,rep,name=retired,proto3" json:"retired,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -77,13 +73,6 @@ func (x *CallerUpdate) GetOpened() []*GroupSession {
 	return nil
 }
 
-func (x *CallerUpdate) GetPosted() []*OneWayCall {
-	if x != nil {
-		return x.Posted
-	}
-	return nil
-}
-
 func (x *CallerUpdate) GetIssued() []*Ticket {
 	if x != nil {
 		return x.Issued
@@ -91,16 +80,9 @@ func (x *CallerUpdate) GetIssued() []*Ticket {
 	return nil
 }
 
-func (x *CallerUpdate) GetRequeued() []*CallID {
+func (x *CallerUpdate) GetClosed() []*CallID {
 	if x != nil {
-		return x.Requeued
-	}
-	return nil
-}
-
-func (x *CallerUpdate) GetFinished() []*CallID {
-	if x != nil {
-		return x.Finished
+		return x.Closed
 	}
 	return nil
 }
@@ -118,7 +100,9 @@ type CallID struct {
 	// The order number of the entry that started the turn.
 	Turn uint64 `protobuf:"varint,1,opt,name=turn,proto3" json:"turn,omitempty"`
 	// The position of the effect within its turn, from 1.
-	EffectIndex   uint64 `protobuf:"varint,2,opt,name=effect_index,json=effectIndex,proto3" json:"effect_index,omitempty"`
+	EffectIndex uint64 `protobuf:"varint,2,opt,name=effect_index,json=effectIndex,proto3" json:"effect_index,omitempty"`
+	// Set instead of the others for a call in the outbox: the key of its row.
+	Row           []byte `protobuf:"bytes,3,opt,name=row,proto3" json:"row,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -165,6 +149,13 @@ func (x *CallID) GetEffectIndex() uint64 {
 		return x.EffectIndex
 	}
 	return 0
+}
+
+func (x *CallID) GetRow() []byte {
+	if x != nil {
+		return x.Row
+	}
+	return nil
 }
 
 // GroupSession is a session that a group uses for nested calls to another group.
@@ -335,21 +326,22 @@ func (x *Ticket) GetLowWater() uint64 {
 	return 0
 }
 
-// OneWayCall is an entry of the outbox.
+// OneWayCall is the value of a row of the outbox.
 type OneWayCall struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Call  *CallID                `protobuf:"bytes,1,opt,name=call,proto3" json:"call,omitempty"`
 	// The name of the called group.
 	Target   string           `protobuf:"bytes,2,opt,name=target,proto3" json:"target,omitempty"`
 	Method   string           `protobuf:"bytes,3,opt,name=method,proto3" json:"method,omitempty"`
 	Message  []byte           `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	Metadata []*MetadataEntry `protobuf:"bytes,5,rep,name=metadata,proto3" json:"metadata,omitempty"`
-	// In a checkpoint: the turn has committed, so the call may be sent.
-	Committed bool `protobuf:"varint,6,opt,name=committed,proto3" json:"committed,omitempty"`
 	// If the target is a sharded service and the method has no keys: the group that receives the call.
 	Group string `protobuf:"bytes,7,opt,name=group,proto3" json:"group,omitempty"`
 	// When the handler made the call, in Unix microseconds. It only serves to report the age.
-	PostedAt      int64 `protobuf:"varint,8,opt,name=posted_at,json=postedAt,proto3" json:"posted_at,omitempty"`
+	PostedAt int64 `protobuf:"varint,8,opt,name=posted_at,json=postedAt,proto3" json:"posted_at,omitempty"`
+	// The call is a dead letter: it has failed with this gRPC status code, and is sent again only at
+	// an operator's request.
+	Dead          bool   `protobuf:"varint,9,opt,name=dead,proto3" json:"dead,omitempty"`
+	Code          uint32 `protobuf:"varint,10,opt,name=code,proto3" json:"code,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -384,13 +376,6 @@ func (*OneWayCall) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_nested_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *OneWayCall) GetCall() *CallID {
-	if x != nil {
-		return x.Call
-	}
-	return nil
-}
-
 func (x *OneWayCall) GetTarget() string {
 	if x != nil {
 		return x.Target
@@ -419,13 +404,6 @@ func (x *OneWayCall) GetMetadata() []*MetadataEntry {
 	return nil
 }
 
-func (x *OneWayCall) GetCommitted() bool {
-	if x != nil {
-		return x.Committed
-	}
-	return false
-}
-
 func (x *OneWayCall) GetGroup() string {
 	if x != nil {
 		return x.Group
@@ -436,6 +414,20 @@ func (x *OneWayCall) GetGroup() string {
 func (x *OneWayCall) GetPostedAt() int64 {
 	if x != nil {
 		return x.PostedAt
+	}
+	return 0
+}
+
+func (x *OneWayCall) GetDead() bool {
+	if x != nil {
+		return x.Dead
+	}
+	return false
+}
+
+func (x *OneWayCall) GetCode() uint32 {
+	if x != nil {
+		return x.Code
 	}
 	return 0
 }
@@ -527,17 +519,16 @@ var File_understudy_v1_nested_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/nested.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\xa5\x02\n" +
+	"\x1aunderstudy/v1/nested.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\xc7\x01\n" +
 	"\fCallerUpdate\x123\n" +
-	"\x06opened\x18\x01 \x03(\v2\x1b.understudy.v1.GroupSessionR\x06opened\x121\n" +
-	"\x06posted\x18\x02 \x03(\v2\x19.understudy.v1.OneWayCallR\x06posted\x12-\n" +
-	"\x06issued\x18\x03 \x03(\v2\x15.understudy.v1.TicketR\x06issued\x121\n" +
-	"\brequeued\x18\x04 \x03(\v2\x15.understudy.v1.CallIDR\brequeued\x121\n" +
-	"\bfinished\x18\x05 \x03(\v2\x15.understudy.v1.CallIDR\bfinished\x12\x18\n" +
-	"\aretired\x18\x06 \x03(\fR\aretired\"?\n" +
+	"\x06opened\x18\x01 \x03(\v2\x1b.understudy.v1.GroupSessionR\x06opened\x12-\n" +
+	"\x06issued\x18\x03 \x03(\v2\x15.understudy.v1.TicketR\x06issued\x12-\n" +
+	"\x06closed\x18\x05 \x03(\v2\x15.understudy.v1.CallIDR\x06closed\x12\x18\n" +
+	"\aretired\x18\x06 \x03(\fR\aretiredJ\x04\b\x02\x10\x03J\x04\b\x04\x10\x05\"Q\n" +
 	"\x06CallID\x12\x12\n" +
 	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12!\n" +
-	"\feffect_index\x18\x02 \x01(\x04R\veffectIndex\"\xad\x01\n" +
+	"\feffect_index\x18\x02 \x01(\x04R\veffectIndex\x12\x10\n" +
+	"\x03row\x18\x03 \x01(\fR\x03row\"\xad\x01\n" +
 	"\fGroupSession\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -550,17 +541,18 @@ const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\x04call\x18\x01 \x01(\v2\x15.understudy.v1.CallIDR\x04call\x12\x18\n" +
 	"\asession\x18\x02 \x01(\fR\asession\x12\x17\n" +
 	"\aseq_num\x18\x03 \x01(\x04R\x06seqNum\x12\x1b\n" +
-	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\x8c\x02\n" +
+	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\xf7\x01\n" +
 	"\n" +
-	"OneWayCall\x12)\n" +
-	"\x04call\x18\x01 \x01(\v2\x15.understudy.v1.CallIDR\x04call\x12\x16\n" +
+	"OneWayCall\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\tR\x06target\x12\x16\n" +
 	"\x06method\x18\x03 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x128\n" +
-	"\bmetadata\x18\x05 \x03(\v2\x1c.understudy.v1.MetadataEntryR\bmetadata\x12\x1c\n" +
-	"\tcommitted\x18\x06 \x01(\bR\tcommitted\x12\x14\n" +
+	"\bmetadata\x18\x05 \x03(\v2\x1c.understudy.v1.MetadataEntryR\bmetadata\x12\x14\n" +
 	"\x05group\x18\a \x01(\tR\x05group\x12\x1b\n" +
-	"\tposted_at\x18\b \x01(\x03R\bpostedAt\"\x7f\n" +
+	"\tposted_at\x18\b \x01(\x03R\bpostedAt\x12\x12\n" +
+	"\x04dead\x18\t \x01(\bR\x04dead\x12\x12\n" +
+	"\x04code\x18\n" +
+	" \x01(\rR\x04codeJ\x04\b\x01\x10\x02J\x04\b\x06\x10\a\"\x7f\n" +
 	"\rDeadlockProbe\x12\x12\n" +
 	"\x04call\x18\x01 \x01(\tR\x04call\x12\x16\n" +
 	"\x06origin\x18\x02 \x01(\x06R\x06origin\x12\x14\n" +
@@ -592,18 +584,15 @@ var file_understudy_v1_nested_proto_goTypes = []any{
 }
 var file_understudy_v1_nested_proto_depIdxs = []int32{
 	2, // 0: understudy.v1.CallerUpdate.opened:type_name -> understudy.v1.GroupSession
-	4, // 1: understudy.v1.CallerUpdate.posted:type_name -> understudy.v1.OneWayCall
-	3, // 2: understudy.v1.CallerUpdate.issued:type_name -> understudy.v1.Ticket
-	1, // 3: understudy.v1.CallerUpdate.requeued:type_name -> understudy.v1.CallID
-	1, // 4: understudy.v1.CallerUpdate.finished:type_name -> understudy.v1.CallID
-	1, // 5: understudy.v1.Ticket.call:type_name -> understudy.v1.CallID
-	1, // 6: understudy.v1.OneWayCall.call:type_name -> understudy.v1.CallID
-	6, // 7: understudy.v1.OneWayCall.metadata:type_name -> understudy.v1.MetadataEntry
-	8, // [8:8] is the sub-list for method output_type
-	8, // [8:8] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	3, // 1: understudy.v1.CallerUpdate.issued:type_name -> understudy.v1.Ticket
+	1, // 2: understudy.v1.CallerUpdate.closed:type_name -> understudy.v1.CallID
+	1, // 3: understudy.v1.Ticket.call:type_name -> understudy.v1.CallID
+	6, // 4: understudy.v1.OneWayCall.metadata:type_name -> understudy.v1.MetadataEntry
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_nested_proto_init() }

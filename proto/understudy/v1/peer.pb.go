@@ -1141,7 +1141,11 @@ type EffectResult struct {
 	Turn uint64 `protobuf:"varint,9,opt,name=turn,proto3" json:"turn,omitempty"`
 	// The effect is a call to another group, and has changed nothing there.
 	NoEffect bool `protobuf:"varint,14,opt,name=no_effect,json=noEffect,proto3" json:"no_effect,omitempty"`
-	// If set, the entry names no turn and has no other field.
+	// The effect is a one-way call. `message` is a OneWayCall, which the turn adds to the outbox.
+	OneWay bool `protobuf:"varint,22,opt,name=one_way,json=oneWay,proto3" json:"one_way,omitempty"`
+	// Changes to rows that no turn holds, in the encoding of HandlerResult.writes. The entry names no turn.
+	Writes []byte `protobuf:"bytes,23,opt,name=writes,proto3" json:"writes,omitempty"`
+	// If set, the entry names no turn and has no other field, except that this one may have `writes`.
 	Caller *CallerUpdate `protobuf:"bytes,12,opt,name=caller,proto3" json:"caller,omitempty"`
 	// Likewise.
 	Shard *ShardUpdate `protobuf:"bytes,13,opt,name=shard,proto3" json:"shard,omitempty"`
@@ -1232,6 +1236,20 @@ func (x *EffectResult) GetNoEffect() bool {
 		return x.NoEffect
 	}
 	return false
+}
+
+func (x *EffectResult) GetOneWay() bool {
+	if x != nil {
+		return x.OneWay
+	}
+	return false
+}
+
+func (x *EffectResult) GetWrites() []byte {
+	if x != nil {
+		return x.Writes
+	}
+	return nil
 }
 
 func (x *EffectResult) GetCaller() *CallerUpdate {
@@ -2457,7 +2475,7 @@ type CheckpointHeader struct {
 	Streams  []*StreamState `protobuf:"bytes,6,rep,name=streams,proto3" json:"streams,omitempty"`
 	// The cumulative digest of the output of all turns.
 	Digest uint64 `protobuf:"fixed64,7,opt,name=digest,proto3" json:"digest,omitempty"`
-	// The sessions, tickets and outbox for calls to other groups.
+	// The sessions and tickets for calls to other groups.
 	Caller *CallerUpdate `protobuf:"bytes,8,opt,name=caller,proto3" json:"caller,omitempty"`
 	// For a service without tables: the rows of the library, in the encoding of HandlerResult.writes.
 	Rows [][]byte `protobuf:"bytes,27,rep,name=rows,proto3" json:"rows,omitempty"`
@@ -3472,7 +3490,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
 	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
-	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xe9\x03\n" +
+	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\x9a\x04\n" +
 	"\fEffectResult\x12\x16\n" +
 	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
@@ -3480,7 +3498,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\atrailer\x18\x04 \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12!\n" +
 	"\feffect_index\x18\b \x01(\x04R\veffectIndex\x12\x12\n" +
 	"\x04turn\x18\t \x01(\x04R\x04turn\x12\x1b\n" +
-	"\tno_effect\x18\x0e \x01(\bR\bnoEffect\x123\n" +
+	"\tno_effect\x18\x0e \x01(\bR\bnoEffect\x12\x17\n" +
+	"\aone_way\x18\x16 \x01(\bR\x06oneWay\x12\x16\n" +
+	"\x06writes\x18\x17 \x01(\fR\x06writes\x123\n" +
 	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\x120\n" +
 	"\x05shard\x18\r \x01(\v2\x1a.understudy.v1.ShardUpdateR\x05shard\x12 \n" +
 	"\ftime_step_us\x18\x14 \x01(\x03R\n" +

@@ -225,7 +225,7 @@ type GetShardResponse struct {
 	MultiKeyMethods []string `protobuf:"bytes,5,rep,name=multi_key_methods,json=multiKeyMethods,proto3" json:"multi_key_methods,omitempty"`
 	KeylessMethods  []string `protobuf:"bytes,6,rep,name=keyless_methods,json=keylessMethods,proto3" json:"keyless_methods,omitempty"`
 	// Pending work that belongs to no slot and never moves: timers with the empty key, and one-way
-	// calls to other groups. It is lost if the group is shut down.
+	// calls of handlers without keys, including dead letters. It is lost if the group is shut down.
 	KeylessTimers uint64 `protobuf:"varint,7,opt,name=keyless_timers,json=keylessTimers,proto3" json:"keyless_timers,omitempty"`
 	OutboxCalls   uint64 `protobuf:"varint,8,opt,name=outbox_calls,json=outboxCalls,proto3" json:"outbox_calls,omitempty"`
 	// The schema record, without files and without empty tables that a backup does not declare.
@@ -880,6 +880,87 @@ func (*DropSlotsResponse) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_shard_proto_rawDescGZIP(), []int{13}
 }
 
+type PauseOutboxRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// First message only.
+	Group         string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PauseOutboxRequest) Reset() {
+	*x = PauseOutboxRequest{}
+	mi := &file_understudy_v1_shard_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PauseOutboxRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PauseOutboxRequest) ProtoMessage() {}
+
+func (x *PauseOutboxRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_shard_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PauseOutboxRequest.ProtoReflect.Descriptor instead.
+func (*PauseOutboxRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_shard_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *PauseOutboxRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+type PauseOutboxResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PauseOutboxResponse) Reset() {
+	*x = PauseOutboxResponse{}
+	mi := &file_understudy_v1_shard_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PauseOutboxResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PauseOutboxResponse) ProtoMessage() {}
+
+func (x *PauseOutboxResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_shard_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PauseOutboxResponse.ProtoReflect.Descriptor instead.
+func (*PauseOutboxResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_shard_proto_rawDescGZIP(), []int{15}
+}
+
 var File_understudy_v1_shard_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_shard_proto_rawDesc = "" +
@@ -934,7 +1015,10 @@ const file_understudy_v1_shard_proto_rawDesc = "" +
 	"\x10DropSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"\x13\n" +
-	"\x11DropSlotsResponse*\x8a\x01\n" +
+	"\x11DropSlotsResponse\"*\n" +
+	"\x12PauseOutboxRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\"\x15\n" +
+	"\x13PauseOutboxResponse*\x8a\x01\n" +
 	"\tSlotState\x12\x1a\n" +
 	"\x16SLOT_STATE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10SLOT_STATE_OWNED\x10\x01\x12\x17\n" +
@@ -955,7 +1039,7 @@ func file_understudy_v1_shard_proto_rawDescGZIP() []byte {
 }
 
 var file_understudy_v1_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_understudy_v1_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_understudy_v1_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_understudy_v1_shard_proto_goTypes = []any{
 	(SlotState)(0),               // 0: understudy.v1.SlotState
 	(*Slot)(nil),                 // 1: understudy.v1.Slot
@@ -972,19 +1056,21 @@ var file_understudy_v1_shard_proto_goTypes = []any{
 	(*InstallSlotsResponse)(nil), // 12: understudy.v1.InstallSlotsResponse
 	(*DropSlotsRequest)(nil),     // 13: understudy.v1.DropSlotsRequest
 	(*DropSlotsResponse)(nil),    // 14: understudy.v1.DropSlotsResponse
-	(*Schema)(nil),               // 15: understudy.v1.Schema
+	(*PauseOutboxRequest)(nil),   // 15: understudy.v1.PauseOutboxRequest
+	(*PauseOutboxResponse)(nil),  // 16: understudy.v1.PauseOutboxResponse
+	(*Schema)(nil),               // 17: understudy.v1.Schema
 }
 var file_understudy_v1_shard_proto_depIdxs = []int32{
 	0,  // 0: understudy.v1.Slot.state:type_name -> understudy.v1.SlotState
 	1,  // 1: understudy.v1.GetShardResponse.slots:type_name -> understudy.v1.Slot
-	15, // 2: understudy.v1.GetShardResponse.schema:type_name -> understudy.v1.Schema
+	17, // 2: understudy.v1.GetShardResponse.schema:type_name -> understudy.v1.Schema
 	1,  // 3: understudy.v1.AdoptSlotsRequest.slots:type_name -> understudy.v1.Slot
 	1,  // 4: understudy.v1.ReleaseSlotsRequest.slots:type_name -> understudy.v1.Slot
-	15, // 5: understudy.v1.ReleaseSlotsRequest.to_schema:type_name -> understudy.v1.Schema
+	17, // 5: understudy.v1.ReleaseSlotsRequest.to_schema:type_name -> understudy.v1.Schema
 	1,  // 6: understudy.v1.ExportSlotsRequest.slots:type_name -> understudy.v1.Slot
 	10, // 7: understudy.v1.ExportSlotsResponse.chunk:type_name -> understudy.v1.SlotChunk
 	1,  // 8: understudy.v1.SlotChunk.slots:type_name -> understudy.v1.Slot
-	15, // 9: understudy.v1.SlotChunk.schema:type_name -> understudy.v1.Schema
+	17, // 9: understudy.v1.SlotChunk.schema:type_name -> understudy.v1.Schema
 	10, // 10: understudy.v1.InstallSlotsRequest.chunk:type_name -> understudy.v1.SlotChunk
 	1,  // 11: understudy.v1.DropSlotsRequest.slots:type_name -> understudy.v1.Slot
 	12, // [12:12] is the sub-list for method output_type
@@ -1006,7 +1092,7 @@ func file_understudy_v1_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_shard_proto_rawDesc), len(file_understudy_v1_shard_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   14,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

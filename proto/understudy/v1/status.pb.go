@@ -1578,7 +1578,7 @@ type OutboxStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Calls         int64                  `protobuf:"varint,1,opt,name=calls,proto3" json:"calls,omitempty"`
 	OldestAge     *durationpb.Duration   `protobuf:"bytes,2,opt,name=oldest_age,json=oldestAge,proto3" json:"oldest_age,omitempty"`
-	Failed        uint64                 `protobuf:"varint,3,opt,name=failed,proto3" json:"failed,omitempty"`
+	Dead          int64                  `protobuf:"varint,4,opt,name=dead,proto3" json:"dead,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1627,9 +1627,9 @@ func (x *OutboxStatus) GetOldestAge() *durationpb.Duration {
 	return nil
 }
 
-func (x *OutboxStatus) GetFailed() uint64 {
+func (x *OutboxStatus) GetDead() int64 {
 	if x != nil {
-		return x.Failed
+		return x.Dead
 	}
 	return 0
 }
@@ -1858,12 +1858,12 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\bduration\x18\a \x01(\v2\x19.google.protobuf.DurationR\bduration\"T\n" +
 	"\bTimeline\x12,\n" +
 	"\x06events\x18\x01 \x03(\v2\x14.understudy.v1.EventR\x06events\x12\x1a\n" +
-	"\bexpected\x18\x02 \x03(\tR\bexpected\"v\n" +
+	"\bexpected\x18\x02 \x03(\tR\bexpected\"x\n" +
 	"\fOutboxStatus\x12\x14\n" +
 	"\x05calls\x18\x01 \x01(\x03R\x05calls\x128\n" +
 	"\n" +
-	"oldest_age\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\toldestAge\x12\x16\n" +
-	"\x06failed\x18\x03 \x01(\x04R\x06failed\"h\n" +
+	"oldest_age\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\toldestAge\x12\x12\n" +
+	"\x04dead\x18\x04 \x01(\x03R\x04deadJ\x04\b\x03\x10\x04\"h\n" +
 	"\vTimerStatus\x12\x18\n" +
 	"\apending\x18\x01 \x01(\x03R\apending\x12\x12\n" +
 	"\x04dead\x18\x02 \x01(\x03R\x04dead\x12+\n" +

@@ -44,7 +44,6 @@ type App struct {
 	Release func() *pb.Schema
 
 	service          string // see SetService
-	outboxFailures   atomic.Uint64
 	state            Snapshotter
 	log              *logs.Logger
 	clock            clock.Clock

@@ -98,7 +98,11 @@ func (d *dispatcher) flush() {
 // dispatch begins the step of e. It returns the turn to run, or nil if e is the result of a side
 // effect. It calls beforeWait if it may have to wait for user code.
 func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*Turn, error) {
-	if k := m.prerequisite(e); k > m.Executed() {
+	var r loggedResult
+	if e.Kind == orderstate.EffectResult {
+		r = decodeResult(e.Logged.Body.(*wire.Body).Payload)
+	}
+	if k := m.prerequisite(e, r); k > m.Executed() {
 		beforeWait()
 		if err := m.steps.awaitSteps(k); err != nil {
 			return nil, err
@@ -107,7 +111,6 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 	var t *Turn
 	switch e.Kind {
 	case orderstate.EffectResult:
-		r := decodeResult(e.Logged.Body.(*wire.Body).Payload)
 		if r.GetWake() == nil {
 			return nil, m.dispatchResult(ctx, e, r)
 		}
@@ -138,11 +141,12 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 }
 
 // prerequisite returns the entry up to which all steps must have ended before e starts.
-func (m *Machine) prerequisite(e *Entry) orderstate.OrderNum {
+func (m *Machine) prerequisite(e *Entry, r loggedResult) orderstate.OrderNum {
 	switch {
 	case m.guard.Isolates(e.Time),
-		e.Kind == orderstate.EffectResult && isSchemaUpdate(e.Logged.Body.(*wire.Body).Payload), // instead of keys
-		e.Kind == orderstate.EffectResult && IsShardUpdate(e.Logged.Body.(*wire.Body).Payload):  // instead of a fence
+		r.GetSchema() != nil, // instead of keys
+		r.GetShard() != nil,    // instead of a fence
+		len(r.GetWrites()) > 0: // a slower step would overwrite them
 		return e.OrderNum - 1
 	}
 	return 0

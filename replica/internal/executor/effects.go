@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -99,6 +100,10 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 		return turn.EffectResult{}, errNoTurn
 	}
 	fx.unrepeatable = fx.unrepeatable || !repeatable && !p.result.GetNoEffect()
+	if p.result.GetOneWay() {
+		t.transact(env.Tx, func(tx *tables.Tx) { tx.PutRow(t.outboxRow(p.number, p.result.GetMessage())) })
+		return turn.EffectResult{}, nil
+	}
 	return p.result.value(), p.err
 }
 
@@ -253,6 +258,9 @@ func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
 	if h := m.app.replayLog; h != nil && (len(r.encoded) > 0 || !h.canOmit(s.orderNum)) {
 		h.record(orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.EffectResult}, 0,
 			&wire.Body{Payload: r.encoded}, m.secret)
+	}
+	if w := r.GetWrites(); len(w) > 0 && m.rows.Apply(w) != nil && s.replayed { // the primary has the tables
+		m.Verify(verify.Result{OrderNum: s.orderNum, Defect: "this replica cannot apply the writes"})
 	}
 	m.caller.Apply(r.EffectResult)
 	m.stepped.sum.Add(r.GetTimeStepUs())

@@ -186,7 +186,7 @@ func (a attempt) perform(ctx context.Context) *pb.EffectResult {
 		return resultToProto(a.p.Do(ctx, a.info))
 	}
 	id := nested.CallID{Turn: uint64(a.t.entry.OrderNum), Effect: uint64(a.p.number)}
-	a.info.Track, a.info.FromOutbox = a.t.m.tracker(&a.t.lock), a.t.isMessage
+	a.info.Track = a.t.m.tracker(&a.t.lock)
 	res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, a.info)
 	if err != nil {
 		return nil
@@ -262,7 +262,7 @@ func failedResult(err error) *pb.EffectResult { return resultToProto(turn.Effect
 
 func resultToProto(res turn.EffectResult) *pb.EffectResult {
 	p := &pb.EffectResult{Message: res.Message, Header: wire.MetadataToProto(res.Header),
-		Trailer: wire.MetadataToProto(res.Trailer), NoEffect: res.NoEffect}
+		Trailer: wire.MetadataToProto(res.Trailer), NoEffect: res.NoEffect, OneWay: res.OneWay}
 	if res.Err != nil {
 		var reply replies.Reply
 		reply.SetError(res.Err)

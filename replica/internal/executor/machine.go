@@ -75,7 +75,6 @@ func New(app *App, memory *budget.Budget) *Machine {
 	}
 	m.dispatcher.m, m.streams = m, newStreams(m)
 	m.steps.init(m.Digests, m.Checksums)
-	m.caller.ChargeTo(&memory.Parked)
 	m.idempotent = idempotency.NewTable(executionLog{m})
 	m.replicated = []replicatedTable{&m.caller, m.idempotent, &m.stepped, app.slots, schemaSection{m}, m.replies}
 	if m.rows == nil {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"path"
 	"slices"
 
 	"google.golang.org/grpc/codes"
@@ -36,7 +37,7 @@ type ShardLog interface {
 	Schema() *pb.Schema
 }
 
-// ShardAdmin implements the calls that assign and move slots, which admin.proto documents. The
+// ShardAdmin implements the calls for slots and dead letters, which admin.proto documents. The
 // contexts must end with the primary's epoch.
 //
 // Each call fences its slots, compares their records with the request, and orders the resulting
@@ -165,7 +166,7 @@ func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse,
 	m := a.m
 	s := m.app.slots.Snapshot()
 	resp := &pb.GetShardResponse{Sharded: s != nil, Slots: s.GetSlots(), HasTables: m.HasTables(),
-		OutboxCalls: uint64(m.Outbox().Calls), KeylessTimers: m.countRows(tables.GroupTimers)}
+		OutboxCalls: m.countRows(tables.GroupOutbox), KeylessTimers: m.countRows(tables.GroupTimers)}
 	resp.Schema = a.log.Schema()
 	for name, method := range m.app.methods {
 		if !method.IsKeyed() {
@@ -237,6 +238,19 @@ func (a *ShardAdmin) Release(ctx context.Context, list []*pb.Slot, to string, ta
 		}
 		return a.checkRelease()
 	}
+	set, err := parseSlots(list)
+	if err != nil {
+		return err
+	}
+	// A ticket cannot move. Its call may need a key of these slots, so wait for it before the
+	// fence.
+	resume, err := a.m.sender().Pause(ctx, func(row tables.Row, _ string) bool {
+		return !tables.IsGroupTable(row.Table) && set.Has(slot.Of(row.Key))
+	})
+	if err != nil {
+		return err
+	}
+	defer resume()
 	return a.update(ctx, list, check, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
 		isNext := want.GetGeneration() > 0 && have.Generation == want.GetGeneration()-1
 		switch {
@@ -285,6 +299,23 @@ func (a *ShardAdmin) Drop(ctx context.Context, list []*pb.Slot) error {
 		}
 		return nil, nil
 	})
+}
+
+// PauseOutbox implements Admin.PauseOutbox. It calls respond until that fails.
+func (a *ShardAdmin) PauseOutbox(ctx context.Context, respond func() error) error {
+	resume, err := a.m.sender().Pause(ctx, func(_ tables.Row, target string) bool {
+		return path.Base(target) == a.m.app.service // the store's prefix may precede the name
+	})
+	if err != nil {
+		return err
+	}
+	defer resume()
+	for err == nil {
+		if err = a.awaitDurable(ctx); err == nil { // the lease rules out a successor that delivers
+			err = respond()
+		}
+	}
+	return err
 }
 
 // SuspendSlots makes a new primary that may have lost a move stop serving its slots. It does not

@@ -9,6 +9,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -25,18 +27,18 @@ func (a *App) UseSessionsPerEpoch() { a.sessionsPerEpoch = true }
 type OutboxStatus struct {
 	Calls     int
 	OldestAge time.Duration
-	Failed    uint64
+	Dead      int
 }
 
 // Outbox describes the one-way calls that wait for other groups.
 func (m *Machine) Outbox() OutboxStatus {
-	calls, age := m.caller.Backlog(time.Now())
-	return OutboxStatus{calls, age, m.app.outboxFailures.Load()}
+	calls, dead, age := m.caller.Backlog(time.Now())
+	return OutboxStatus{calls, age, dead}
 }
 
 func (m *Machine) newSender(l *leader) *nested.Sender {
 	return m.caller.Lead(l.ctx, nested.Config{Log: callerLog{m}, Epoch: l.epoch, Last: m.Executed(),
-		Callees: &m.app.Callees, Logger: m.app.log, Clock: m.app.clock, Failures: &m.app.outboxFailures,
+		Callees: &m.app.Callees, Logger: m.app.log, Clock: m.app.clock, Rows: m.rows,
 		NewSessions: m.app.sessionsPerEpoch || l.recovering, TurnsOnly: l.recovering})
 }
 
@@ -68,12 +70,21 @@ func (l callerLog) IsOpen(turn uint64) bool {
 	return l.m.steps.open[orderstate.OrderNum(turn)] != nil || l.m.Abandoned()
 }
 
-// endCalls commits or discards the turn's one-way calls. Only tables are rolled back by an error.
-func (t *Turn) endCalls() {
-	if t.effects != nil {
-		committed := t.effects.interrupted == nil && (t.scope == scopeState || t.reply.Err() == nil)
-		t.m.caller.EndTurn(uint64(t.entry.OrderNum), committed)
+// outboxRow returns the row for a one-way call, which is the given effect of the turn.
+func (t *Turn) outboxRow(effect int, value []byte) tables.Row {
+	p, root := nested.Position{Entry: t.entry, Effect: effect}, ""
+	if t.keys != nil { // the slot cannot move while the turn is open
+		root = slot.Root(t.keys[0])
+		p.Generation = t.m.app.slots.Get(slot.Of(root)).Generation
 	}
+	return p.Row(root, value)
+}
+
+// sender returns the Sender of the latest epoch in which this replica was the primary.
+func (m *Machine) sender() *nested.Sender {
+	m.steps.mu.Lock()
+	defer m.steps.mu.Unlock()
+	return m.steps.leader.sender
 }
 
 // tracker returns the turn.Tracker of a handler that holds lock, which is nil for a read.

@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
@@ -204,9 +205,21 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 		info.ID = r.t.effectKey(e.Name, 0)
 		return e.Do(r.ctx, info), nil
 	}
-	info.ID = turn.EffectID(r.t.m.group(), r.t.entry, env.NextEffect())
-	if err := r.checkCall(e.Call, info); err != nil {
+	number := env.NextEffect()
+	info.ID = turn.EffectID(r.t.m.group(), r.t.entry, number)
+	switch plan, err := r.t.m.sender().Plan(r.ctx, e.Call, info); {
+	case err != nil:
 		return res, err
+	case plan.OneWay != nil:
+		value, err := nested.EncodeCall(plan.OneWay)
+		if err == nil {
+			r.tx.PutRow(r.t.outboxRow(number, value))
+		}
+		return res, err
+	case plan != turn.Plan{}: // a second run could send another request, and get the first run's reply
+		return res, status.Errorf(codes.FailedPrecondition,
+			"understudy: primary-only method %s cannot make a writing call to group %s; "+
+				"use a one-way method, or an understudy.Timer", env.Method(), e.Call.Callee().Name())
 	}
 	info.Track = r.t.m.tracker(&r.t.lock)
 	return e.Do(r.ctx, info), nil
@@ -216,22 +229,6 @@ func (r *primaryRun) useName(name string) (earlier int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.names.use(name)
-}
-
-// checkCall rejects a writing call to another group. A second run of the handler could send another
-// request and get the first run's reply.
-func (r *primaryRun) checkCall(call turn.NestedCall, info turn.EffectInfo) error {
-	st := &r.t.m.steps
-	st.mu.Lock()
-	l := st.leader
-	st.mu.Unlock()
-	plan, err := l.sender.Plan(r.ctx, call, info)
-	if err != nil || plan == (turn.Plan{}) {
-		return err
-	}
-	return status.Errorf(codes.FailedPrecondition,
-		"understudy: primary-only method %s cannot make a writing call to group %s; "+
-			"set an understudy.Timer, whose handler can", r.env.Method(), call.Callee().Name())
 }
 
 // InCoroutine implements turn.Effects. Every goroutine may perform side effects.

@@ -9,7 +9,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Rows returns the DB that holds the timers. With tables, it is the service's state.
+// Rows returns the DB that holds the timers and the outbox. With tables, it is the service's state.
 func (m *Machine) Rows() *tables.DB { return m.rows }
 
 // Catalog returns what the service declares. It may be modified before the first turn.

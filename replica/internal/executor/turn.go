@@ -454,7 +454,6 @@ func (t *Turn) finish() {
 		m.streams.current = m.streams.idle
 		m.visible.mark(t.step.orderNum, nil)
 	}
-	t.endCalls()
 	t.releaseResults()
 	m.steps.finish(t, t.summarize(false))
 	m.leaveStep(&t.step)

@@ -3,7 +3,7 @@
 // Concurrent handlers reach their calls in a different order on each replica, so replicas cannot
 // count seqNums themselves. The primary logs a ticket with the session and the seqNum, and sends
 // the call once the ticket is stable. Its successor resends the call with the same ticket, and the
-// callee deduplicates it. One-way calls wait in a replicated outbox, and get tickets when they
+// callee deduplicates it. One-way calls wait in the outbox, a table, and get tickets when they
 // leave.
 //
 // Caller holds the replicated state, Sender makes the calls of one primary, and Detector finds
@@ -12,22 +12,27 @@ package nested
 
 import (
 	"bytes"
-	"maps"
 	"slices"
 	"sync"
-	"time"
 
-	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// CallID identifies a nested call by its turn's order number and its effect index.
-type CallID struct{ Turn, Effect uint64 }
+// CallID identifies a nested call by its turn's order number and its effect index, and a call in
+// the outbox by the key of its row.
+type CallID struct {
+	Turn, Effect uint64
+	row          string
+}
 
-func idFromProto(p *pb.CallID) CallID { return CallID{p.GetTurn(), p.GetEffectIndex()} }
+func idFromProto(p *pb.CallID) CallID {
+	return CallID{p.GetTurn(), p.GetEffectIndex(), string(p.GetRow())}
+}
 
-func (id CallID) toProto() *pb.CallID { return &pb.CallID{Turn: id.Turn, EffectIndex: id.Effect} }
+func (id CallID) toProto() *pb.CallID {
+	return &pb.CallID{Turn: id.Turn, EffectIndex: id.Effect, Row: []byte(id.row)}
+}
 
 // Caller is a group's replicated state as a client of other groups. The zero value is ready to use,
 // and it is safe for concurrent use.
@@ -35,7 +40,6 @@ type Caller struct {
 	mu       sync.Mutex // guards the fields below, everything reachable from them, and the Sender
 	sessions []*session // oldest first
 	tickets  map[CallID]*ticket
-	outbox   outbox
 	sender   *Sender // the latest one; nil if this replica was never the primary
 }
 
@@ -74,16 +78,13 @@ func (s *session) lowWater() uint64 {
 	return s.open[0].seqNum - 1
 }
 
-// ChargeTo sets the account for the outbox's memory. It must be called before any other method.
-func (c *Caller) ChargeTo(memory *budget.Account) { c.outbox.memory = memory }
-
 // Apply applies an EffectResult entry. It must be called for each of them, in log order.
 func (c *Caller) Apply(r *pb.EffectResult) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if u := r.GetCaller(); u != nil {
 		c.update(u)
-	} else if t := c.tickets[CallID{r.GetTurn(), r.GetEffectIndex()}]; t != nil && !t.session.oneWay {
+	} else if t := c.tickets[CallID{Turn: r.GetTurn(), Effect: r.GetEffectIndex()}]; t != nil {
 		t.session.replyBytes += len(r.GetMessage())
 		c.closeTicket(t.id)
 	}
@@ -97,17 +98,11 @@ func (c *Caller) update(u *pb.CallerUpdate) {
 		copy(s.Nonce[:], p.GetNonce())
 		c.sessions = append(c.sessions, s)
 	}
-	for _, call := range u.GetPosted() {
-		c.outbox.add(call)
-	}
 	for _, p := range u.GetIssued() {
 		c.addTicket(p)
 	}
-	for _, id := range slices.Concat(u.GetRequeued(), u.GetFinished()) {
+	for _, id := range u.GetClosed() {
 		c.closeTicket(idFromProto(id))
-	}
-	for _, id := range u.GetFinished() {
-		c.outbox.remove(idFromProto(id))
 	}
 	for _, nonce := range u.GetRetired() {
 		if s := c.findSession(nonce); s != nil {
@@ -154,19 +149,6 @@ func (c *Caller) dropRetired() {
 	c.sessions = slices.DeleteFunc(c.sessions, func(s *session) bool { return s.retired && len(s.open) == 0 })
 }
 
-// EndTurn releases a turn's one-way calls for delivery, or discards them if it was rolled back.
-func (c *Caller) EndTurn(turn uint64, committed bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, m := range c.outbox.takeUncommitted(turn) {
-		if m.committed = committed; !committed {
-			c.outbox.remove(m.id)
-		} else if c.sender != nil {
-			c.sender.startDelivery(m.call.GetTarget())
-		}
-	}
-}
-
 // RetireSessions makes new calls use new sessions. It is for a group that is being recovered from
 // one journal: entries that the journal lacks may have used the next seqNums.
 func (c *Caller) RetireSessions() {
@@ -176,16 +158,6 @@ func (c *Caller) RetireSessions() {
 		s.retired = true
 	}
 	c.dropRetired()
-}
-
-// Backlog returns the number of calls in the outbox, and the age of the oldest.
-func (c *Caller) Backlog(now time.Time) (calls int, age time.Duration) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, q := range c.outbox.queues {
-		age = max(age, now.Sub(time.UnixMicro(q.messages.Front().Value.(*message).call.GetPostedAt())))
-	}
-	return len(c.outbox.byID), age
 }
 
 // Snapshot returns the state. Replicas that have executed the same entries return equal messages.
@@ -206,11 +178,6 @@ func (c *Caller) Snapshot() *pb.CallerUpdate {
 	if disabled(ruleCheckpoint) {
 		u.Issued = nil
 	}
-	for _, target := range slices.Sorted(maps.Keys(c.outbox.queues)) {
-		for m := range c.outbox.all(target) {
-			u.Posted = append(u.Posted, m.toProto())
-		}
-	}
 	return u
 }
 
@@ -218,8 +185,7 @@ func (c *Caller) Snapshot() *pb.CallerUpdate {
 func (c *Caller) Restore(u *pb.CallerUpdate) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.outbox.memory.Add(-c.outbox.bytes)
-	c.sessions, c.tickets, c.outbox = nil, nil, outbox{memory: c.outbox.memory}
+	c.sessions, c.tickets = nil, nil
 	c.update(u)
 }
 

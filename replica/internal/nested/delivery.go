@@ -2,6 +2,7 @@ package nested
 
 import (
 	"cmp"
+	"container/list"
 	"errors"
 	"log/slog"
 	"math"
@@ -9,8 +10,10 @@ import (
 	"time"
 
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/retry"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -18,6 +21,10 @@ import (
 const (
 	// maxBatch is how many one-way calls to one group are in flight together.
 	maxBatch = 256
+	// A delivery chooses its batches from a window at the front of the queue. The bytes also limit
+	// the entry that stores the dead letters of a batch.
+	maxWindowCalls = 8192
+	maxWindowBytes = 16 << 20
 	// deliveryRetryInterval is the delay after the outbox has found no connection or no session.
 	deliveryRetryInterval = 250 * time.Millisecond
 	// shardPollInterval is how often the outbox looks for calls to other shards while one is busy.
@@ -28,37 +35,21 @@ const (
 
 var (
 	errNoConnection = errors.New("this replica has no open connection to the group; pass one to replica.WithCallees")
+	errOutdated     = errors.New("a call of the batch is paused or has left the outbox")
 	errHidden       = errors.New("the call was not executed, but a server interceptor removed its error")
 )
 
-// post adds a call to the outbox, where it stays until its turn commits and the callee executes it.
-func (s *Sender) post(id CallID, call *pb.OneWayCall, fromOutbox bool) error {
-	call.Call, call.PostedAt = id.toProto(), time.Now().UnixMicro()
-	return s.update(func() error {
-		if err := s.caller.outbox.checkQuota(call, fromOutbox); err != nil {
-			return err
+// startDeliveries runs deliver for each target that lacks it. The caller must hold caller.mu.
+func (s *Sender) startDeliveries() {
+	for target := range s.outbox.queues {
+		if !s.delivering[target] && s.ctx.Err() == nil {
+			s.delivering[target] = true
+			go s.deliver(target)
 		}
-		_, err := s.append(&pb.CallerUpdate{Posted: []*pb.OneWayCall{call}})
-		return err
-	})
-}
-
-// isPosted reports whether an earlier primary has added the call to the outbox.
-func (s *Sender) isPosted(id CallID) bool {
-	s.caller.mu.Lock()
-	defer s.caller.mu.Unlock()
-	return s.caller.outbox.byID[id] != nil
-}
-
-// startDelivery runs deliver unless it is running. The caller must hold caller.mu.
-func (s *Sender) startDelivery(target string) {
-	if !s.delivering[target] && s.ctx.Err() == nil && !s.cfg.TurnsOnly {
-		s.delivering[target] = true
-		go s.deliver(target)
 	}
 }
 
-// A delivery sends the committed calls to one target. It has at most one batch in flight per group.
+// A delivery sends the calls to one target. It has at most one batch in flight per group.
 // Only the goroutine that runs deliver uses it.
 type delivery struct {
 	*Sender
@@ -72,21 +63,20 @@ type delivery struct {
 // A batch is a list of calls to one group that get their tickets together.
 type batch struct {
 	to       turn.Callee
-	calls    []*pb.OneWayCall
+	calls    []*message
 	ticketed bool
 	probe    bool                // the only call has failed before, and later calls would be postponed behind it
 	results  []turn.EffectResult // nil unless they are in the log
 }
 
-// pendingCall is a committed call of the outbox.
+// pendingCall is a call of the outbox that may be sent.
 type pendingCall struct {
-	id       CallID
-	call     *pb.OneWayCall
+	*message
 	ticketed string // the group of its ticket, if it has one
 	failing  bool   // the call has failed temporarily
 }
 
-// deliver sends the committed calls to target, until none is left or the epoch ends.
+// deliver sends the calls to target, until none is left or the epoch ends.
 func (s *Sender) deliver(target string) {
 	d := &delivery{Sender: s, target: target, busy: map[string]bool{}, flying: map[CallID]bool{},
 		routes: map[CallID]turn.Route{}, results: make(chan *batch)}
@@ -119,19 +109,26 @@ func (d *delivery) report(err error) {
 	}
 }
 
-// pendingCalls returns the committed calls, oldest first. If there are none and no batch is in
+// pendingCalls returns the calls of the window, oldest first. If there are none and no batch is in
 // flight, it records that deliver has stopped.
 func (d *delivery) pendingCalls() (pending []pendingCall) {
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
-	for m := range d.caller.outbox.all(d.target) {
-		p := pendingCall{id: m.id, call: m.call, failing: m.backoff > 0}
-		if t := d.caller.tickets[m.id]; t != nil {
+	e, bytes := cmp.Or(d.outbox.queues[d.target], new(list.List)).Front(), 0
+	for ; e != nil && len(pending) < maxWindowCalls; e = e.Next() {
+		m := e.Value.(*message)
+		p := pendingCall{message: m, failing: m.backoff > 0}
+		if t := d.caller.tickets[m.id()]; t != nil {
 			p.ticketed = t.session.target
+		} else if d.outbox.isPaused(m) {
+			continue
+		} else if bytes >= maxWindowBytes {
+			break
 		}
-		if m.committed {
-			pending = append(pending, p)
+		if m.call == nil {
+			m.call = DecodeCall(m.Value)
 		}
+		pending, bytes = append(pending, p), bytes+len(m.Value)
 	}
 	if len(pending) == 0 && len(d.busy) == 0 {
 		delete(d.delivering, d.target)
@@ -155,14 +152,14 @@ func (d *delivery) dispatch(pending []pendingCall) (sharded bool, err error) {
 	var batches []*batch
 	blocked := map[int]bool{} // slots with an earlier call
 	for _, p := range pending {
-		to, waits := callee, d.flying[p.id]
+		to, waits := callee, d.flying[p.id()]
 		if sharded && !blocked[anySlot] {
 			to, waits, err = d.locate(callee, p, blocked)
 		} else if sharded {
 			waits = true
 		}
 		if p.ticketed != "" {
-			to, waits = cmp.Or(callee.Shard(p.ticketed), callee), d.flying[p.id]
+			to, waits = cmp.Or(callee.Shard(p.ticketed), callee), d.flying[p.id()]
 		}
 		if !waits && !d.busy[to.Name()] {
 			batches = addToBatch(batches, to, p)
@@ -178,22 +175,22 @@ func (d *delivery) dispatch(pending []pendingCall) (sharded bool, err error) {
 func (d *delivery) locate(
 	callee turn.Callee, p pendingCall, blocked map[int]bool,
 ) (_ turn.Callee, waits bool, _ error) {
-	way := d.routeOf(callee, p.id, p.call)
+	way := d.routeOf(callee, p.message)
 	to, slot, err := way.Locate(d.ctx)
 	if err != nil { // the slot is unknown, so no later call may pass
 		blocked[anySlot] = true
 		return nil, true, err
 	}
-	waits = d.flying[p.id] || blocked[slot] || !way.IsDue()
+	waits = d.flying[p.id()] || blocked[slot] || !way.IsDue()
 	blocked[slot] = true
 	return to, waits, nil
 }
 
-func (d *delivery) routeOf(callee turn.Callee, id CallID, call *pb.OneWayCall) turn.Route {
-	if d.routes[id] == nil {
-		d.routes[id] = callee.RouteOneWay(call)
+func (d *delivery) routeOf(callee turn.Callee, m *message) turn.Route {
+	if d.routes[m.id()] == nil {
+		d.routes[m.id()] = callee.RouteOneWay(m.call)
 	}
-	return d.routes[id]
+	return d.routes[m.id()]
 }
 
 func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
@@ -203,9 +200,9 @@ func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 	}
 	switch b := batches[i]; {
 	case p.ticketed != "" && !b.ticketed:
-		b.calls, b.ticketed = []*pb.OneWayCall{p.call}, true
+		b.calls, b.ticketed = []*message{p.message}, true
 	case p.ticketed != "", len(b.calls) == 0, !b.ticketed && !b.probe && len(b.calls) < maxBatch:
-		b.calls = append(b.calls, p.call)
+		b.calls = append(b.calls, p.message)
 	}
 	return batches
 }
@@ -213,12 +210,12 @@ func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 // start sends a batch in a new goroutine, which delays its result after a failure.
 func (d *delivery) start(b *batch) {
 	d.busy[b.to.Name()] = true
-	for _, call := range b.calls {
-		d.flying[idFromProto(call.GetCall())] = true
+	for _, m := range b.calls {
+		d.flying[m.id()] = true
 	}
 	go func() {
 		delay, err := d.deliverBatch(b)
-		if err != nil {
+		if err != nil && !errors.Is(err, errOutdated) {
 			d.report(err)
 			delay = deliveryRetryInterval
 		}
@@ -237,21 +234,20 @@ func (d *delivery) start(b *batch) {
 
 func (d *delivery) finish(b *batch) {
 	delete(d.busy, b.to.Name())
-	for i, call := range b.calls {
-		id := idFromProto(call.GetCall())
-		if delete(d.flying, id); b.results != nil && b.results[i].Moved {
-			d.routeOf(b.to, id, call).Redirect(b.results[i])
+	for i, m := range b.calls {
+		if delete(d.flying, m.id()); b.results != nil && b.results[i].Moved {
+			d.routeOf(b.to, m).Redirect(b.results[i])
 		} else {
-			delete(d.routes, id)
+			delete(d.routes, m.id())
 		}
 	}
 }
 
 // deliverBatch sends a batch and logs its results. It returns the delay before the next batch.
 func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
-	ids := make([]CallID, len(b.calls))
-	for i, call := range b.calls {
-		ids[i] = idFromProto(call.GetCall())
+	ids, calls := make([]CallID, len(b.calls)), make([]*pb.OneWayCall, len(b.calls))
+	for i, m := range b.calls {
+		ids[i], calls[i] = m.id(), m.call
 	}
 	g := s.inherit(b.to, ids...)
 	if len(g.tickets) < len(ids) {
@@ -263,7 +259,13 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 	if err := s.awaitStable(s.ctx, g.loggedBy); err != nil {
 		return 0, err
 	}
-	results := g.tickets[0].Channel.Deliver(b.calls, g.tickets, s.resendRejected)
+	resend := func(call *pb.OneWayCall, err error) (time.Duration, bool) {
+		if !retry.IsTemporary(status.Code(err), retry.Rejected) {
+			return 0, false
+		}
+		return s.backOff(b.calls[slices.Index(calls, call)], err)
+	}
+	results := g.tickets[0].Channel.Deliver(calls, g.tickets, resend)
 	if s.ctx.Err() != nil || g.callee.IsClosed() {
 		return 0, errNoConnection
 	}
@@ -273,69 +275,69 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 	return delay, err
 }
 
-// finishBatch removes the calls from the outbox, except those that need a new ticket. Only the
-// first retryable call uses up its backoff, because the callee postpones the later ones behind it.
+// finishBatch closes the tickets of a batch. It deletes the rows of the calls that have succeeded,
+// and makes those that have failed finally dead letters. Only the first retryable call uses up its
+// backoff, because the callee postpones the later ones behind it.
 func (s *Sender) finishBatch(
-	sess turn.Session, batch []*pb.OneWayCall, results []turn.EffectResult,
+	sess turn.Session, batch []*message, results []turn.EffectResult,
 ) (delay time.Duration, err error) {
-	u, ended := new(pb.CallerUpdate), false
+	entry, ended := &pb.EffectResult{Caller: new(pb.CallerUpdate)}, false
 	first := slices.IndexFunc(results, func(res turn.EffectResult) bool { return res.Retryable })
+	var finished []*message
 	for i, res := range results {
-		call, resend := batch[i], res.NotExecuted || res.Retryable
+		m, resend := batch[i], res.NotExecuted || res.Retryable
 		if res.Retryable && res.Err == nil {
 			res.Err = errHidden
 		}
 		if i == first {
-			delay, resend = s.backOff(call, res.Err)
+			delay, resend = s.backOff(m, res.Err)
 		}
-		if ended = ended || res.SessionEnded; resend {
-			u.Requeued = append(u.Requeued, call.GetCall())
-			continue
-		}
-		if u.Finished = append(u.Finished, call.GetCall()); res.Err != nil {
-			s.cfg.Failures.Add(1)
-			s.log.Error("outbox call failed", append(logAttrs(call), "err", res.Err)...)
+		entry.Caller.Closed, ended = append(entry.Caller.Closed, m.id().toProto()), ended || res.SessionEnded
+		if !resend {
+			entry.Writes, finished = append(entry.Writes, s.finalRow(m, res.Err).Writes()...), append(finished, m)
 		}
 	}
-	if ended {
-		return delay, s.retire(sess, u)
-	}
-	return delay, s.commit(u)
+	return delay, s.update(func() error {
+		if ended {
+			s.addRetirement(entry.Caller, sess)
+		}
+		if _, err := s.appendEntry(entry); err != nil {
+			return err
+		}
+		for _, m := range finished {
+			s.outbox.remove(m)
+		}
+		return nil
+	})
 }
 
-// resendRejected implements turn.ResendFunc.
-func (s *Sender) resendRejected(call *pb.OneWayCall, err error) (delay time.Duration, ok bool) {
-	if !retry.IsTemporary(status.Code(err), retry.Rejected) {
-		return 0, false
+// finalRow returns the row of a call that has ended with err.
+func (s *Sender) finalRow(m *message, err error) tables.Row {
+	row := s.readRow(m.Key) // an operator may have dropped its slot
+	if call := DecodeCall(row.Value); err == nil || call == nil {
+		row.Value = nil
+	} else {
+		call.Dead, call.Code = true, uint32(status.Code(err))
+		row.Value, _ = proto.Marshal(call) // it was decoded
+		s.log.Error("outbox call failed and is a dead letter", append(m.logAttrs(), "err", err)...)
 	}
-	return s.backOff(call, err)
+	return row
 }
 
 // backOff returns the delay after a temporary failure, or false if the call has timed out.
-func (s *Sender) backOff(call *pb.OneWayCall, err error) (delay time.Duration, ok bool) {
-	if delay, ok = s.caller.nextDelay(idFromProto(call.GetCall())); ok {
-		s.log.RateLimited(s.cfg.Clock(), slog.LevelWarn, "outbox call failed temporarily; resending",
-			append(logAttrs(call), "err", err)...)
+func (s *Sender) backOff(m *message, err error) (delay time.Duration, ok bool) {
+	s.caller.mu.Lock()
+	if delay, ok = m.backoff.Next(); ok {
+		m.backoff += retry.Backoff(delay)
 	}
-	return delay, ok
-}
-
-func (c *Caller) nextDelay(id CallID) (delay time.Duration, ok bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	e := c.outbox.byID[id]
-	if e == nil { // a later primary has finished the call
-		return deliveryRetryInterval, true
-	}
-	m := e.Value.(*message)
-	if delay, ok = m.backoff.Next(); !ok {
+	if s.caller.mu.Unlock(); !ok {
 		return 0, false
 	}
-	m.backoff += retry.Backoff(delay)
+	s.log.RateLimited(s.cfg.Clock(), slog.LevelWarn, "outbox call failed temporarily; resending",
+		append(m.logAttrs(), "err", err)...)
 	return delay, true
 }
 
-func logAttrs(call *pb.OneWayCall) []any {
-	return []any{"target", call.GetTarget(), "method", call.GetMethod(), "order_num", call.GetCall().GetTurn(),
-		"effect", call.GetCall().GetEffectIndex()}
+func (m *message) logAttrs() []any {
+	return []any{"target", m.target, "method", m.call.GetMethod(), "key", m.Key}
 }

@@ -1,128 +1,262 @@
 package nested
 
 import (
+	"cmp"
 	"container/list"
-	"iter"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/retry"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Limits of the outbox. Sizes include the method and the metadata.
-const (
-	maxOneWayBytes = 1 << 20  // one call
-	maxQueueCalls  = 8192     // calls to one group
-	maxQueueBytes  = 16 << 20 // calls to one group
-	maxOutboxBytes = 64 << 20 // all calls
-)
+// maxOneWayBytes limits an encoded call. It leaves room for the fields of a dead letter.
+const maxOneWayBytes = tables.MaxValue - 64
 
-// outbox holds one-way calls from when a handler makes them until the callee has executed them.
-type outbox struct {
-	queues      map[string]*queue // by target; never empty
-	byID        map[CallID]*list.Element
-	uncommitted map[uint64][]*message // by turn
-	bytes       int
-	memory      *budget.Account // may be nil
-}
-
-// queue holds the calls to one group, in log order.
-type queue struct {
-	messages list.List
-	bytes    int
-}
-
-type message struct {
-	id        CallID
-	call      *pb.OneWayCall // immutable
-	committed bool
-	backoff   retry.Backoff // not replicated; zero unless the call has failed temporarily
-}
-
-func (m *message) toProto() *pb.OneWayCall {
-	c := m.call
-	return &pb.OneWayCall{Call: c.GetCall(), Target: c.GetTarget(), Method: c.GetMethod(), Message: c.GetMessage(),
-		Metadata: c.GetMetadata(), Committed: m.committed, Group: c.GetGroup(), PostedAt: c.GetPostedAt()}
-}
-
-// checkQuota returns an error if call does not fit. Only the primary checks, because the usage
-// depends on how far concurrent turns have run.
-//
-// A handler whose request comes from an outbox has twice the limits. Otherwise full outboxes whose
-// calls post callbacks would wait for each other.
-func (o *outbox) checkQuota(call *pb.OneWayCall, fromOutbox bool) error {
-	size, q, n := proto.Size(call), o.queues[call.GetTarget()], 1
-	if q == nil {
-		q = new(queue)
-	}
-	if fromOutbox {
-		n = 2
-	}
-	switch {
-	case size > maxOneWayBytes:
-		return status.Errorf(codes.ResourceExhausted,
+// EncodeCall returns the value of the row for a call that a handler makes now.
+func EncodeCall(call *pb.OneWayCall) ([]byte, error) {
+	call.PostedAt = time.Now().UnixMicro()
+	if size := proto.Size(call); size > maxOneWayBytes {
+		return nil, status.Errorf(codes.ResourceExhausted,
 			"understudy: call %s: a handler's one-way call has %d bytes (limit %d)",
 			call.GetMethod(), size, maxOneWayBytes)
-	case q.messages.Len() >= n*maxQueueCalls || q.bytes+size > n*maxQueueBytes || o.bytes+size > n*maxOutboxBytes:
-		return status.Errorf(codes.ResourceExhausted,
-			"understudy: call %s: the outbox is full: %d calls wait for group %q, and %d bytes for all groups",
-			call.GetMethod(), q.messages.Len(), call.GetTarget(), o.bytes)
+	}
+	return proto.Marshal(call)
+}
+
+// DecodeCall returns the call in a row's value, or nil if there is none. A malformed value is a
+// dead letter.
+func DecodeCall(value []byte) *pb.OneWayCall {
+	if value == nil {
+		return nil
+	}
+	call := new(pb.OneWayCall)
+	if proto.Unmarshal(value, call) != nil {
+		return &pb.OneWayCall{Dead: true, Code: uint32(codes.DataLoss)}
+	}
+	return call
+}
+
+// A Position orders the calls of a root, in whichever groups they were made.
+type Position struct {
+	Generation uint64 // of the root's slot; it increases with each move
+	Entry      orderstate.OrderInfo
+	Effect     int
+}
+
+// Row returns the row of the call at p. root is empty if the handler has no keys.
+func (p Position) Row(root string, value []byte) tables.Row {
+	// The time follows the log, and also separates the calls of a replaced group from older ones.
+	key := fmt.Sprintf("%016x-%014x-%012x-%05x", p.Generation, p.Entry.Time, p.Entry.OrderNum, p.Effect)
+	if root == "" {
+		return tables.Row{Table: tables.GroupOutbox, Key: key, Value: value}
+	}
+	return tables.Row{Table: tables.Outbox, Key: root + "/" + key, Value: value}
+}
+
+func positionOf(key string) string { return key[strings.IndexByte(key, '/')+1:] }
+
+// readRow returns the committed row with the given key.
+func (s *Sender) readRow(key string) tables.Row {
+	r := tables.Row{Table: tables.GroupOutbox, Key: key}
+	if strings.Contains(key, "/") {
+		r.Table = tables.Outbox
+	}
+	r.Value = s.cfg.Rows.Get(r.Table, key)
+	return r
+}
+
+// outbox is a primary's index of the calls that it has to deliver. A message may be outdated, so
+// the primary compares it with its row before it issues a ticket.
+type outbox struct {
+	queues map[string]*list.List // of *message, by target; never empty
+	byKey  map[string]*list.Element
+	dead   int
+	pauses []*pause
+}
+
+// message is a call in the outbox.
+type message struct {
+	tables.Row
+	target   string
+	postedAt int64
+
+	call    *pb.OneWayCall // nil until the message is near the front of its queue
+	backoff retry.Backoff  // zero unless the call has failed temporarily
+}
+
+func (m *message) id() CallID { return CallID{row: m.Key} }
+
+// newMessage returns nil unless the row has a call to deliver.
+func newMessage(r tables.Row) *message {
+	if call := DecodeCall(r.Value); call != nil && !call.GetDead() {
+		return &message{Row: r, target: call.GetTarget(), postedAt: call.GetPostedAt()}
 	}
 	return nil
 }
 
-func (o *outbox) add(call *pb.OneWayCall) {
-	if o.byID == nil {
-		o.queues, o.byID, o.uncommitted = map[string]*queue{}, map[CallID]*list.Element{}, map[uint64][]*message{}
+func (o *outbox) get(key string) *message {
+	if e := o.byKey[key]; e != nil {
+		return e.Value.(*message)
 	}
-	m := &message{id: idFromProto(call.GetCall()), call: call, committed: call.GetCommitted()}
-	o.remove(m.id)
-	q := o.queues[call.GetTarget()]
-	if q == nil {
-		q = new(queue)
-		o.queues[call.GetTarget()] = q
-	}
-	size := proto.Size(call)
-	o.byID[m.id], q.bytes, o.bytes = q.messages.PushBack(m), q.bytes+size, o.bytes+size
-	o.memory.Add(size)
-	if !m.committed {
-		o.uncommitted[m.id.Turn] = append(o.uncommitted[m.id.Turn], m)
-	}
+	return nil
 }
 
-// remove deletes a call. On a backup this can precede the end of its turn.
-func (o *outbox) remove(id CallID) {
-	e := o.byID[id]
-	if e == nil {
+// add appends m to its queue, in place of any message with its key.
+func (o *outbox) add(m *message) {
+	if o.remove(o.get(m.Key)); o.queues[m.target] == nil {
+		o.queues[m.target] = list.New()
+	}
+	o.byKey[m.Key] = o.queues[m.target].PushBack(m)
+}
+
+// remove does nothing if m is nil or was replaced.
+func (o *outbox) remove(m *message) {
+	if m == nil || o.get(m.Key) != m {
 		return
 	}
-	call := e.Value.(*message).call
-	q, size := o.queues[call.GetTarget()], proto.Size(call)
-	q.bytes, o.bytes = q.bytes-size, o.bytes-size
-	o.memory.Add(-size)
-	delete(o.byID, id)
-	if q.messages.Remove(e); q.messages.Len() == 0 {
-		delete(o.queues, call.GetTarget())
+	q := o.queues[m.target]
+	if q.Remove(o.byKey[m.Key]); q.Len() == 0 {
+		delete(o.queues, m.target)
 	}
+	delete(o.byKey, m.Key)
 }
 
-func (o *outbox) takeUncommitted(turn uint64) []*message {
-	messages := o.uncommitted[turn]
-	delete(o.uncommitted, turn)
-	return messages
-}
-
-// all iterates over the calls to target, oldest first.
-func (o *outbox) all(target string) iter.Seq[*message] {
-	return func(yield func(*message) bool) {
-		if q := o.queues[target]; q != nil {
-			for e := q.messages.Front(); e != nil && yield(e.Value.(*message)); {
-				e = e.Next()
+// inheritMessages queues the calls that have tickets, whether or not the group still owns them. An
+// open ticket would delay the later calls of its session. The caller must hold caller.mu.
+func (s *Sender) inheritMessages() {
+	for _, sess := range s.caller.sessions {
+		for _, t := range sess.open {
+			if m := newMessage(s.readRow(t.id.row)); sess.oneWay && m != nil {
+				s.outbox.add(m)
 			}
 		}
 	}
+}
+
+// follow keeps the outbox current until the epoch ends, and starts the deliveries.
+func (s *Sender) follow(feed *tables.Feed) {
+	defer feed.Close()
+	for {
+		select {
+		case <-feed.Ready():
+		case <-s.ctx.Done():
+			return
+		}
+		changes := slices.Collect(feed.Take())
+		slices.SortStableFunc(changes, func(a, b tables.Change) int {
+			return cmp.Compare(positionOf(a.Key), positionOf(b.Key))
+		})
+		for _, c := range changes {
+			s.applyChange(c)
+		}
+		s.caller.mu.Lock()
+		s.startDeliveries()
+		s.caller.mu.Unlock()
+	}
+}
+
+func (s *Sender) applyChange(c tables.Change) {
+	m, wasDead := newMessage(c.Row), DecodeCall(c.Old).GetDead()
+	s.caller.mu.Lock()
+	defer s.caller.mu.Unlock()
+	if wasDead {
+		s.outbox.dead--
+	}
+	if m == nil && c.Value != nil {
+		s.outbox.dead++
+	}
+	switch {
+	case s.caller.tickets[CallID{row: c.Key}] != nil && s.outbox.get(c.Key) != nil: // finishBatch decides
+	case m != nil:
+		s.outbox.add(m)
+	default:
+		s.outbox.remove(s.outbox.get(c.Key))
+	}
+}
+
+// A pause keeps the matching calls from getting tickets.
+type pause struct {
+	match func(row tables.Row, target string) bool
+}
+
+func (o *outbox) isPaused(m *message) bool {
+	return slices.ContainsFunc(o.pauses, func(p *pause) bool { return p.match(m.Row, m.target) })
+}
+
+// Pause stops the delivery of the matching calls until resume is called, and waits until none of
+// them has a ticket. Each has then either left the outbox or not been executed.
+func (s *Sender) Pause(ctx context.Context, match func(row tables.Row, target string) bool) (resume func(), err error) {
+	p := &pause{match}
+	resume = func() {
+		s.caller.mu.Lock()
+		defer s.caller.mu.Unlock()
+		s.outbox.pauses = slices.DeleteFunc(s.outbox.pauses, func(other *pause) bool { return other == p })
+		s.startDeliveries()
+	}
+	err = s.update(func() error { // no ticket is being issued meanwhile
+		s.outbox.pauses = append(s.outbox.pauses, p)
+		return nil
+	})
+	for err == nil && s.isSending(p) {
+		select {
+		case <-time.After(shardPollInterval):
+		case <-ctx.Done():
+			err = ctx.Err()
+		}
+	}
+	if err != nil {
+		resume()
+		return nil, err
+	}
+	return resume, nil
+}
+
+func (s *Sender) isSending(p *pause) bool {
+	s.caller.mu.Lock()
+	defer s.caller.mu.Unlock()
+	for id := range s.caller.tickets {
+		if m := s.outbox.get(id.row); m != nil && p.match(m.Row, m.target) {
+			return true
+		}
+	}
+	return false
+}
+
+// mayIssue reports whether all calls may get tickets now, and drops the outdated ones. It must be
+// called within update.
+func (s *Sender) mayIssue(ids []CallID) bool {
+	ok := true
+	for _, id := range ids {
+		if m := s.outbox.get(id.row); m != nil && !s.cfg.Rows.IsCurrent(m.Row) {
+			s.outbox.remove(m)
+		}
+		m := s.outbox.get(id.row)
+		ok = ok && (id.row == "" || m != nil && !s.outbox.isPaused(m))
+	}
+	return ok
+}
+
+// Backlog returns the numbers of calls and of dead letters in the outbox, and the age of the oldest
+// call. All are zero unless this replica is the primary.
+func (c *Caller) Backlog(now time.Time) (calls, dead int, age time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.sender
+	if s == nil || s.ctx.Err() != nil {
+		return 0, 0, 0
+	}
+	for _, q := range s.outbox.queues {
+		age = max(age, now.Sub(time.UnixMicro(q.Front().Value.(*message).postedAt)))
+	}
+	return len(s.outbox.byKey), s.outbox.dead, age
 }

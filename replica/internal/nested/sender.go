@@ -2,12 +2,14 @@ package nested
 
 import (
 	"cmp"
+	"container/list"
 	"context"
+	"maps"
 	"slices"
-	"sync/atomic"
 
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -18,7 +20,8 @@ const maxSessionAttempts = 3
 
 // Log is the primary's access to its group's log. Its methods fail only if ctx or the epoch ends.
 type Log interface {
-	// Append orders an entry, and passes it to Caller.Apply before it returns.
+	// Append orders an entry. Before it returns, it commits the entry's writes and passes the entry
+	// to Caller.Apply.
 	Append(ctx context.Context, r *pb.EffectResult) (orderstate.OrderNum, error)
 	// AwaitStable waits until no failover can lose entry k.
 	AwaitStable(ctx context.Context, k orderstate.OrderNum) error
@@ -31,11 +34,10 @@ type Config struct {
 	Log     Log
 	Epoch   uint64
 	Last    orderstate.OrderNum // the last entry that the Caller has applied
+	Rows    *tables.DB          // has the outbox
 	Callees *Callees
 	Logger  *logs.Logger
 	Clock   clock.Clock
-	// Failures counts the calls that leave the outbox with an error.
-	Failures *atomic.Uint64
 	// NewSessions keeps new calls out of the sessions of earlier epochs. It is required if a power
 	// failure can lose stable entries on all replicas. A new call could otherwise reuse the seqNum
 	// of a lost ticket, and receive that call's reply.
@@ -57,6 +59,7 @@ type Sender struct {
 	// These fields are guarded by caller.mu.
 	spare      map[route][]*link // channels whose session is not in the log yet
 	delivering map[string]bool   // the targets for which deliver is running
+	outbox     outbox
 }
 
 // Lead returns the Sender for an epoch that lasts until ctx ends. The replica must have executed
@@ -64,7 +67,8 @@ type Sender struct {
 // so that a takeover in a called group does not wait for the previous primary.
 func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
 	s := &Sender{cfg: cfg, log: cfg.Logger, ctx: ctx, caller: c, updating: make(chan struct{}, 1),
-		spare: map[route][]*link{}, delivering: map[string]bool{}}
+		spare: map[route][]*link{}, delivering: map[string]bool{},
+		outbox: outbox{queues: map[string]*list.List{}, byKey: map[string]*list.Element{}}}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sender = s
@@ -77,10 +81,11 @@ func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
 			s.resume(sess, callee)
 		}
 	}
-	for target := range c.outbox.queues {
-		s.startDelivery(target)
+	if !cfg.TurnsOnly {
+		s.inheritMessages()
+		go s.follow(cfg.Rows.Follow(tables.IsOutboxTable))
 	}
-	if len(c.tickets)+len(c.outbox.byID) > 0 {
+	if len(c.tickets) > 0 {
 		go s.dropOrphans()
 	}
 	return s
@@ -108,10 +113,6 @@ func (s *Sender) call(
 	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
 ) (res turn.EffectResult, err error) {
 	callee := e.Call.Callee()
-	posted := turn.EffectResult{NoEffect: true} // a rollback discards the call
-	if s.isPosted(id) {
-		return posted, nil
-	}
 	if g := s.inherit(callee, id); len(g.tickets) > 0 && !disabled(ruleInherit) {
 		return s.sendTicketed(ctx, id, e, info, g)
 	}
@@ -126,7 +127,8 @@ func (s *Sender) call(
 		return e.Do(ctx, info), nil
 	}
 	if plan.OneWay != nil {
-		return posted, s.post(id, plan.OneWay, info.FromOutbox)
+		value, err := EncodeCall(plan.OneWay)
+		return turn.EffectResult{Message: value, OneWay: err == nil, NoEffect: true}, err // a rollback discards it
 	}
 	return s.sendTicketed(ctx, id, e, info, grant{})
 }
@@ -166,7 +168,7 @@ func (s *Sender) sendTicketed(
 			}
 		}
 		if res, err = s.send(ctx, e, info, g); err == nil && res.SessionEnded {
-			err = s.retire(g.tickets[0].Session, new(pb.CallerUpdate))
+			err = s.retire(g.tickets[0].Session)
 		}
 		if g = (grant{}); err != nil || !res.NotExecuted {
 			break
@@ -218,8 +220,12 @@ func (s *Sender) update(f func() error) error {
 
 // append logs and applies u. It must be called within update, and releases caller.mu meanwhile.
 func (s *Sender) append(u *pb.CallerUpdate) (orderstate.OrderNum, error) {
+	return s.appendEntry(&pb.EffectResult{Caller: u})
+}
+
+func (s *Sender) appendEntry(entry *pb.EffectResult) (orderstate.OrderNum, error) {
 	s.caller.mu.Unlock()
-	k, err := s.cfg.Log.Append(s.ctx, &pb.EffectResult{Caller: u})
+	k, err := s.cfg.Log.Append(s.ctx, entry)
 	s.caller.mu.Lock()
 	if err = cmp.Or(err, s.ctx.Err()); err != nil {
 		return 0, interruptedError{err}
@@ -227,43 +233,26 @@ func (s *Sender) append(u *pb.CallerUpdate) (orderstate.OrderNum, error) {
 	return k, nil
 }
 
-// commit logs and applies an update that does not depend on the current state.
-func (s *Sender) commit(u *pb.CallerUpdate) error {
-	return s.update(func() error {
-		_, err := s.append(u)
+// dropOrphans closes the tickets that nothing waits for: those of a request that an operator has
+// skipped, and those of rows that were dropped with their slot. They would block later ones
+// forever.
+func (s *Sender) dropOrphans() {
+	s.caller.mu.Lock()
+	ids := slices.Collect(maps.Keys(s.caller.tickets))
+	s.caller.mu.Unlock()
+	ids = slices.DeleteFunc(ids, func(id CallID) bool {
+		return id.row == "" && s.cfg.Log.IsOpen(id.Turn) || id.row != "" && s.readRow(id.row).Value != nil
+	})
+	_ = s.update(func() (err error) { // if the epoch has ended, the next primary closes them
+		u := new(pb.CallerUpdate)
+		for _, id := range ids {
+			if s.caller.tickets[id] != nil && s.outbox.get(id.row) == nil { // the call may just have ended
+				u.Closed = append(u.Closed, id.toProto())
+			}
+		}
+		if len(u.Closed) > 0 {
+			_, err = s.append(u)
+		}
 		return err
 	})
-}
-
-// dropOrphans removes the calls that no handler waits for, such as those of a request that an
-// operator has skipped. Their tickets would block later ones forever.
-func (s *Sender) dropOrphans() {
-	ended := slices.DeleteFunc(s.awaited(), func(id CallID) bool { return s.cfg.Log.IsOpen(id.Turn) })
-	u := new(pb.CallerUpdate)
-	for _, id := range s.awaited() { // list them again, because a turn may just have committed
-		if slices.Contains(ended, id) {
-			u.Finished = append(u.Finished, id.toProto())
-		}
-	}
-	if len(u.Finished) > 0 {
-		_ = s.commit(u) // if the epoch has ended, the next primary removes them
-	}
-}
-
-// awaited returns the calls that should belong to an open turn.
-func (s *Sender) awaited() (ids []CallID) {
-	c := s.caller
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for id, t := range c.tickets {
-		if !t.session.oneWay {
-			ids = append(ids, id)
-		}
-	}
-	for id, e := range c.outbox.byID {
-		if !e.Value.(*message).committed {
-			ids = append(ids, id)
-		}
-	}
-	return ids
 }

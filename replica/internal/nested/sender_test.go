@@ -5,7 +5,6 @@ import (
 	"math"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/retry"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -26,6 +26,7 @@ import (
 type fakePrimary struct {
 	t      *testing.T
 	caller Caller
+	rows   *tables.DB
 	sender *Sender
 	ended  []uint64 // turns that are not open
 
@@ -35,21 +36,24 @@ type fakePrimary struct {
 	sessions  byte
 	reserved  []uint64
 	delivered []string
-	failures  atomic.Uint64
 }
 
 func lead(t *testing.T, state *pb.CallerUpdate, ended ...uint64) *fakePrimary {
-	p := &fakePrimary{t: t, stable: math.MaxInt64, sessions: byte(len(state.GetOpened())), ended: ended}
+	p := &fakePrimary{t: t, stable: math.MaxInt64, sessions: byte(len(state.GetOpened())), ended: ended,
+		rows: tables.New(tables.NewCatalog())}
 	callees := new(Callees)
 	callees.Add(p)
 	p.caller.Restore(state)
 	p.sender = p.caller.Lead(t.Context(),
 		Config{Log: p, Epoch: 1, Callees: callees, Logger: logs.New(nil), Clock: clock.Monotonic(),
-			Failures: &p.failures})
+			Rows: p.rows})
 	return p
 }
 
 func (p *fakePrimary) Append(_ context.Context, r *pb.EffectResult) (orderstate.OrderNum, error) {
+	if err := p.rows.Apply(r.GetWrites()); err != nil {
+		return 0, err
+	}
 	p.caller.Apply(r)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -117,11 +121,6 @@ func (p *fakePrimary) Deliver(calls []*pb.OneWayCall, _ []turn.Ticket, resend tu
 	return results
 }
 
-func (p *fakePrimary) queued() int {
-	calls, _ := p.caller.Backlog(time.Now())
-	return calls
-}
-
 type fakeCall struct {
 	callee turn.Callee
 	plan   turn.Plan
@@ -141,7 +140,7 @@ type sentAs struct{ session, seqNum, lowWater uint64 }
 
 // call makes a turn's call and receives the reply, but does not log it.
 func (p *fakePrimary) call(turnNum uint64) (sent sentAs) {
-	_, _ = p.sender.Call(p.t.Context(), CallID{turnNum, 1}, 0, &turn.Effect{
+	_, _ = p.sender.Call(p.t.Context(), CallID{Turn: turnNum, Effect: 1}, 0, &turn.Effect{
 		Call: fakeCall{p, turn.Plan{NeedsTicket: true}},
 		Do: func(_ context.Context, info turn.EffectInfo) (res turn.EffectResult) {
 			sent = sentAs{info.Ticket.Session.Number, info.Ticket.SeqNum, info.Ticket.LowWater}
@@ -161,11 +160,10 @@ func (p *fakePrimary) logResult(turnNum uint64) {
 	p.caller.Apply(&pb.EffectResult{Turn: turnNum, EffectIndex: 1})
 }
 
-func (p *fakePrimary) post(turnNum uint64, method string, size int) error {
-	call := &pb.OneWayCall{Target: p.Name(), Method: method, Message: make([]byte, size)}
-	res, _ := p.sender.Call(p.t.Context(), CallID{turnNum, 1}, 0,
-		&turn.Effect{Call: fakeCall{p, turn.Plan{OneWay: call}}}, turn.EffectInfo{})
-	return res.Err
+// post commits a call. It is a turn's only one, under the root "key".
+func (p *fakePrimary) post(turnNum orderstate.OrderNum, method string) {
+	value, _ := EncodeCall(&pb.OneWayCall{Target: p.Name(), Method: method})
+	_ = p.rows.Apply(Position{Entry: orderstate.OrderInfo{OrderNum: turnNum}}.Row("key", value).Writes())
 }
 
 func TestSuccessorResendsTheSameTickets(t *testing.T) {
@@ -240,24 +238,17 @@ func TestTicketOfSkippedTurnIsDropped(t *testing.T) {
 	})
 }
 
-func TestOutboxDeliversOnlyCommittedCalls(t *testing.T) {
+func TestTicketOfDroppedRowIsClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := lead(t, nil)
-		for k, method := range []string{"open", "rolled back", "committed"} {
-			if err := p.post(uint64(k+1), method, 1); err != nil {
-				t.Fatal(err)
-			}
-		}
-		next := lead(t, p.caller.Snapshot())
-		if err := next.post(1, "open", 1); err != nil || !proto.Equal(next.caller.Snapshot(), p.caller.Snapshot()) {
-			t.Errorf("repeating a call returned %v and left %v", err, next.caller.Snapshot())
-		}
-		next.caller.EndTurn(2, false)
-		next.caller.EndTurn(3, true)
+		p.stable = 1
+		p.post(1, "unsent")
 		synctest.Wait()
-		next.caller.EndTurn(1, true)
-		if synctest.Wait(); !slices.Equal(next.delivered, []string{"committed", "open"}) || next.queued() > 0 {
-			t.Errorf("delivered %q, and %d calls remain", next.delivered, next.queued())
+		next := lead(t, p.caller.Snapshot())
+		synctest.Wait()
+		if before, after := p.caller.Snapshot().GetIssued(), next.caller.Snapshot().GetIssued(); len(before) != 1 ||
+			len(after) != 0 {
+			t.Errorf("the tickets were %v and are %v, want one and none", before, after)
 		}
 	})
 }
@@ -267,15 +258,13 @@ func TestEachOutboxCallIsResentUntilTheTimeout(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			p := lead(t, nil)
 			for k, method := range []string{failing, failing, "valid"} {
-				if err := p.post(uint64(k+1), method, 1); err != nil {
-					t.Fatal(err)
-				}
-				p.caller.EndTurn(uint64(k+1), true)
+				p.post(orderstate.OrderNum(k+1), method)
 				synctest.Wait() // the first call gets a batch of its own
 			}
 			time.Sleep(retry.Timeout - time.Minute)
 			for _, want := range [][2]int{{3, 0}, {2, 1}, {0, 2}} {
-				if got := [2]int{p.queued(), int(p.failures.Load())}; got != want {
+				calls, dead, _ := p.caller.Backlog(time.Now())
+				if got := [2]int{calls, dead}; got != want {
 					t.Errorf("%s: the queued and the failed calls are %v, want %v", failing, got, want)
 				}
 				time.Sleep(retry.Timeout/2 + time.Hour)
@@ -288,15 +277,12 @@ func TestEachOutboxCallIsResentUntilTheTimeout(t *testing.T) {
 	}
 }
 
-func TestOutboxIsBounded(t *testing.T) {
-	for size, want := range map[int]int{0: maxQueueCalls, maxOneWayBytes - 100: 16, maxOneWayBytes: 0} {
-		p := lead(t, nil)
-		var err error
-		for k := uint64(1); err == nil; k++ {
-			err = p.post(k, "m", size)
-		}
-		if got := p.queued(); got != want || status.Code(err) != codes.ResourceExhausted {
-			t.Errorf("accepted %d calls of %d bytes, then %v; want %d", got, size, err, want)
-		}
+func TestLargestCallFitsAsADeadLetter(t *testing.T) {
+	call := &pb.OneWayCall{Message: make([]byte, maxOneWayBytes)}
+	if _, err := EncodeCall(call); status.Code(err) != codes.ResourceExhausted {
+		t.Errorf("EncodeCall returned %v, want ResourceExhausted", err)
+	}
+	if added := proto.Size(&pb.OneWayCall{Dead: true, Code: math.MaxUint32}); maxOneWayBytes+added > tables.MaxValue {
+		t.Errorf("a dead letter needs %d more bytes, which do not fit", added)
 	}
 }

@@ -101,7 +101,7 @@ func (s *Sender) connect(r route, open opener) error {
 		return err
 	}
 	if _, err = open(ch); !ch.HasSession(resumed) {
-		return cmp.Or(s.retire(resumed, new(pb.CallerUpdate)), err)
+		return cmp.Or(s.retire(resumed), err)
 	}
 	return err
 }
@@ -132,16 +132,11 @@ func (s *Sender) withSession(r route, open opener, f func(*session) error) error
 	}
 }
 
-// retire logs u together with the end of a session. The session's channel opens the next one, so
-// that it keeps rejecting calls if the called group was replaced.
-func (s *Sender) retire(ended turn.Session, u *pb.CallerUpdate) error {
+// retire logs the end of a session.
+func (s *Sender) retire(ended turn.Session) error {
 	return s.update(func() error {
-		if sess := s.caller.findSession(ended.Nonce[:]); sess != nil && !sess.retired {
-			spare := *sess.link
-			r := route{spare.callee, sess.oneWay}
-			s.spare[r] = append(s.spare[r], &spare)
-		}
-		u.Retired = [][]byte{ended.Nonce[:]}
+		u := new(pb.CallerUpdate)
+		s.addRetirement(u, ended)
 		_, err := s.append(u)
 		return err
 	})
@@ -149,7 +144,21 @@ func (s *Sender) retire(ended turn.Session, u *pb.CallerUpdate) error {
 
 // The remaining methods require caller.mu.
 
+// addRetirement makes u end a session. The session's channel opens the next one, so that it keeps
+// rejecting calls if the called group was replaced.
+func (s *Sender) addRetirement(u *pb.CallerUpdate, ended turn.Session) {
+	if sess := s.caller.findSession(ended.Nonce[:]); sess != nil && !sess.retired {
+		spare := *sess.link
+		r := route{spare.callee, sess.oneWay}
+		s.spare[r] = append(s.spare[r], &spare)
+	}
+	u.Retired = [][]byte{ended.Nonce[:]}
+}
+
 func (s *Sender) issueIn(sess *session, ids []CallID) (g grant, err error) {
+	if !s.mayIssue(ids) {
+		return g, errOutdated
+	}
 	u := new(pb.CallerUpdate)
 	for i, id := range ids {
 		u.Issued = append(u.Issued, &pb.Ticket{Call: id.toProto(), Session: sess.Nonce[:],

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"errors"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -121,4 +122,46 @@ func (a *adminServer) DropSlots(ctx context.Context, req *pb.DropSlotsRequest) (
 	}
 	drop := func(ctx context.Context, s *executor.ShardAdmin) error { return s.Drop(ctx, req.GetSlots()) }
 	return new(pb.DropSlotsResponse), a.administerShard(ctx, req.GetGroup(), drop)
+}
+
+// maxOutboxPause limits PauseOutbox, in case its caller hangs.
+const maxOutboxPause = 5 * time.Minute
+
+// PauseOutbox implements pb.AdminServer.
+func (a *adminServer) PauseOutbox(
+	stream grpc.BidiStreamingServer[pb.PauseOutboxRequest, pb.PauseOutboxResponse],
+) error {
+	first, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(stream.Context(), maxOutboxPause)
+	defer cancel()
+	return a.administerShard(ctx, first.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
+		return s.PauseOutbox(ctx, func() error {
+			if err := stream.Send(new(pb.PauseOutboxResponse)); err != nil {
+				return err
+			}
+			received := make(chan error, 1)
+			go func() { // ends when the handler returns
+				_, err := stream.Recv()
+				received <- err
+			}()
+			select {
+			case err := <-received:
+				return err
+			case <-ctx.Done():
+				return ctx.Err()
+			}
+		})
+	})
+}
+
+// DeadLetters implements pb.AdminServer.
+func (a *adminServer) DeadLetters(
+	req *pb.DeadLettersRequest, stream grpc.ServerStreamingServer[pb.DeadLettersResponse],
+) error {
+	return a.administerShard(stream.Context(), req.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
+		return s.DeadLetters(ctx, req, stream.Send)
+	})
 }

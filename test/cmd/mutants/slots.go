@@ -51,6 +51,18 @@ var slotPatches = []patch{
 			{"replica/internal/wal/writer.go", "return needed", `if MUTANT { return false }`}}},
 	{"shards: M5 durable move: timers move", scenario, "TestSlotsTimersFireOnceAtTheOwner", []edit{
 		{"internal/tables/slots.go", "if IsGroupTable(table) {", `if MUTANT && IsTimerTable(table) { continue }`}}},
+	{"outbox: a backup deletes a call after the step that posted it", scenario,
+		"TestSlowBackupDoesNotResurrectADeliveredCall", []edit{
+			{executor + "/dispatcher.go", "if k := m.prerequisite(e, r);",
+				`if MUTANT && r.GetCaller() != nil {} else`}}},
+	{"outbox: a move waits for open tickets", scenario, "TestMoveWaitsForOneWayCallsInFlight", []edit{
+		{nested + "/outbox.go", "for id := range s.caller.tickets {", `if MUTANT { return false }`}}},
+	{"outbox: the generation orders the calls", scenario, "TestOutboxKeepsItsOrderAcrossMoves", []edit{
+		{nested + "/outbox.go", "key := fmt.Sprintf(", `if MUTANT { p.Generation, p.Entry.Time = 0, 0 }`}}},
+	{"outbox: a save pauses the delivery", scenario, "TestShardsSaveIsAConsistentCut", []edit{
+		{moves, "return path.Base(target) ==", `if MUTANT { return false }`}}},
+	{"outbox: a save confirms its pauses", scenario, "TestShardsSaveFailsIfAPrimaryChanges", []edit{
+		{"internal/mover/save.go", "if err := m.confirmPause(pauses[i]", `if MUTANT { break }`}}},
 	{"timers: the primary rereads the row under its keys", scenario, "TestTimerIsReplacedCanceledAndRolledBack", []edit{
 		{"internal/tables/builtin.go", "return r.IsIn(s.Owned()) &&", `if MUTANT { return true }`}}},
 	{"timers: no retry after a nested call", scenario, "TestTimerIsNotRetriedAfterANestedCall", []edit{

@@ -1,0 +1,41 @@
+package cli
+
+import (
+	"context"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy"
+)
+
+var addLater = understudy.NewTimer("add")
+
+// fire fails until Add has been called.
+func (c *counter) fire(context.Context, string) error {
+	if c.Load() == 0 {
+		return status.Error(codes.NotFound, "too early")
+	}
+	c.Add(10)
+	return nil
+}
+
+func TestDeadLetterCommands(t *testing.T) {
+	env := newTestEnv(t)
+	env.setEnv()
+	env.stateful = true
+	env.start("a")
+	wantOutput(t, exitOK, `^no dead letters`, "dead-letters", "list", "test")
+	env.invoke("/test.Counter/AddLater", 1)
+	waitForOutput(t, `3 timers and 0 one-way calls have failed`, "status", "test")
+	wantOutput(t, exitOK, `test +understudy.timer.add +b +NotFound .* attempt 1`, "dead-letters", "list", "test")
+	wantOutput(t, exitUsage, `--all`, "dead-letters", "discard", "test")
+	wantOutput(t, exitOK, `^no dead letters`, "dead-letters", "discard", "test", "--table", "understudy.outbox")
+	wantOutput(t, exitOK, `"Key": "b"`, "dead-letters", "discard", "test", "--key", "b", "--output", "json")
+	env.invoke(counterAdd, 1)
+	wantOutput(t, exitOK, `a/\d.*a/\d`, "dead-letters", "retry", "test", "--all")
+	waitForOutput(t, `"Pending": 0,\s+"Dead": 0`, "status", "test", "--output", "json")
+	env.wantCount(21)
+	wantOutput(t, exitNoPrimary, `missing`, "dead-letters", "list", "missing")
+}

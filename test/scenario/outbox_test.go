@@ -1,0 +1,350 @@
+package scenario
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	disks "github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+func postFunc(ctx context.Context, conn *grpc.ClientConn, name string, keys ...string) error {
+	return conn.Invoke(ctx, funcsPost, &rowScript{Name: name, Oneofs: keys}, new(emptypb.Empty))
+}
+
+// addTo adds to the number in a row, and returns the sum.
+func addTo(ctx context.Context, key string, delta int) int {
+	row, _ := rowTable.Get(ctx, key)
+	n, _ := strconv.Atoi(row.GetValue())
+	rowTable.Put(ctx, key, wrapperspb.String(strconv.Itoa(n+delta)))
+	return n + delta
+}
+
+// A numbering is a group that posts consecutive numbers to the same key of a callee, which appends
+// them to a row unless it has an outage.
+type numbering struct {
+	*rowGroup
+	callee *understudytest.Cluster
+	outage outage
+}
+
+// newNumbering starts two replicas. Their function "next and more" calls after once it has posted.
+func newNumbering(t *testing.T, after func(ctx context.Context, process int) error) *numbering {
+	n, started := new(numbering), 0
+	n.callee = newAppenders(t, "callee", func(ctx context.Context, _, _ string) error { return n.outage.check(ctx) })
+	conn := n.callee.Dial("caller")
+	n.rowGroup = newFuncs(t, 2, func() funcs {
+		process := started
+		started++
+		next := func(ctx context.Context, key string) error {
+			return conn.Invoke(ctx, methodPost, &rowScript{Name: key, Oneofs: []string{fmt.Sprint(addTo(ctx, key, 1))}},
+				new(emptypb.Empty))
+		}
+		return funcs{"next": next, "next and more": func(ctx context.Context, key string) error {
+			return cmp.Or(next(ctx, key), after(ctx, process))
+		}}
+	}, eachReplica(replica.WithCallees(conn)))
+	return n
+}
+
+func (n *numbering) wantReceived(key, want string) {
+	n.t.Helper()
+	wantRow(n.t.(*testing.T), want, n.callee.Dial("reader"), key)
+}
+
+func TestOutboxKeepsItsOrderAcrossMoves(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newNumbering(t, nil)
+		for range 50 { // the log of the first owner is ahead of the second's
+			n.want(funcsRun, "a", "", "")
+		}
+		n.InitShards()
+		second := n.AddShard("second", 2)
+		n.outage.start(codes.Unavailable)
+		for i, move := range []func(){
+			func() { second.TakeKeys("a") }, func() { second.Kill(second.Primary()) },
+			func() { n.TakeKeys("a") }, func() { second.TakeKeys("a") }, func() { n.Drain() },
+		} {
+			n.want(funcsRun, "a", "next", strconv.Itoa(i+1))
+			move()
+		}
+		n.Kill(0)
+		n.Kill(1)
+		n.outage.Store(nil)
+		time.Sleep(15 * time.Second)
+		n.wantReceived("a", "1,2,3,4,5,")
+	})
+}
+
+// The callee has executed the call, but its reply does not arrive.
+func TestMoveWaitsForOneWayCallsInFlight(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newNumbering(t, nil)
+		n.InitShards()
+		second := n.AddShard("second", 1)
+		n.want(funcsRun, "a", "next", "1")
+		time.Sleep(time.Second)
+		replies := func(f func(simnet.Link)) {
+			for i := range 3 {
+				f(simnet.Link{From: fmt.Sprint("replica", i), To: "caller"})
+			}
+		}
+		replies(n.callee.Network().Partition)
+		n.want(funcsRun, "a", "next", "2")
+		time.Sleep(10 * time.Millisecond)
+		second.TakeKeys("b")
+		began := time.Now()
+		time.AfterFunc(3*time.Second, func() { replies(n.callee.Network().Heal) })
+		if second.TakeKeys("a"); time.Since(began) < 3*time.Second {
+			t.Error("the slot has moved while its call had a ticket")
+		}
+		n.want(funcsRun, "a", "next", "3")
+		time.Sleep(time.Second)
+		n.wantReceived("a", "1,2,3,")
+	})
+}
+
+func TestSlowBackupDoesNotResurrectADeliveredCall(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newNumbering(t, func(_ context.Context, process int) error {
+			time.Sleep(time.Duration(process) * 200 * time.Millisecond)
+			return nil
+		})
+		n.want(funcsRun, "a", "next and more", "1")
+		time.Sleep(time.Second)
+		shard{n.rowGroup, "test"}.wantEqualReplicas()
+		n.handOver()
+		time.Sleep(time.Second)
+		n.wantReceived("a", "1,")
+	})
+}
+
+func TestPrimaryOnlyHandlerPostsOnlyIfItCommits(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newNumbering(t, func(context.Context, int) error {
+			time.Sleep(2 * time.Second)
+			return nil
+		})
+		_, err := n.call(time.Second, funcsPrimary, "a", "next and more")
+		wantStatus(t, err, codes.DeadlineExceeded)
+		n.outage.start(codes.Unavailable)
+		n.want(funcsPrimary, "a", "next", "1")
+		n.Kill(n.Primary())
+		n.outage.Store(nil)
+		time.Sleep(5 * time.Second)
+		n.wantReceived("a", "1,")
+	})
+}
+
+const (
+	listAction    = pb.DeadLetterAction_DEAD_LETTER_ACTION_UNSPECIFIED
+	retryAction   = pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY
+	discardAction = pb.DeadLetterAction_DEAD_LETTER_ACTION_DISCARD
+)
+
+// deadLetters applies an action to the dead letters below key, and returns them.
+func deadLetters(
+	t *testing.T, c *understudytest.Cluster, action pb.DeadLetterAction, key string,
+) (letters []*pb.DeadLettersResponse) {
+	t.Helper()
+	stream, err := adminOf(t, c, c.Primary()).DeadLetters(t.Context(),
+		&pb.DeadLettersRequest{Group: primaryStatus(c).Group, Action: action, Key: []byte(key)})
+	mustSucceed(t, err)
+	for {
+		letter, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return letters
+		}
+		mustSucceed(t, err)
+		letters = append(letters, letter)
+	}
+}
+
+func TestDeadCallsMoveAndAreRetriedOrDiscarded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var o outage
+		callee := receiverFaults["inner interceptor"](t, &o, understudytest.ClientOptions())
+		conn := callee.Dial("caller")
+		g := newFuncs(t, 1, func() funcs {
+			return funcs{"post": func(ctx context.Context, key string) error {
+				return conn.Invoke(ctx, methodPost, &rowScript{Name: "log", Oneofs: []string{key}}, new(emptypb.Empty))
+			}}
+		}, eachReplica(replica.WithCallees(conn)))
+		o.start(codes.InvalidArgument)
+		for _, key := range []string{"a", "b", "c"} {
+			g.want(funcsRun, key, "post", "")
+		}
+		time.Sleep(time.Second)
+		o.Store(nil)
+		g.InitShards()
+		second := g.addShard("second")
+		second.TakeKeys("a", "b", "c")
+		second.handOver()
+		time.Sleep(time.Second)
+		letters := deadLetters(t, second.Cluster, listAction, "")
+		if len(letters) != 3 || letters[0].GetCode() != uint32(codes.InvalidArgument) ||
+			letters[0].GetMethod() != methodPost || primaryStatus(g.Cluster).Outbox.Dead != 0 {
+			t.Fatalf("the new owner has the dead letters %v, want all three", letters)
+		}
+		deadLetters(t, second.Cluster, retryAction, "a")
+		deadLetters(t, second.Cluster, discardAction, "b")
+		time.Sleep(time.Second)
+		wantRow(t, "a,", callee.Dial("reader"), "log")
+		if got := primaryStatus(second.Cluster).Outbox; got != (replica.OutboxStatus{Dead: 1}) {
+			t.Errorf("the outbox is %+v, want one dead letter", got)
+		}
+		second.wantEqualReplicas()
+	})
+}
+
+func TestDeadTimersAreRetriedOrDiscarded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := newScriptGroup(t, nil, disks.Sync)
+		g.code.Store(wrapperspb.String("reject"))
+		g.run("timer:code,add:a timer:code,add:b")
+		time.Sleep(5 * time.Second)
+		letters := deadLetters(t, g.Cluster, listAction, "")
+		if len(letters) != 2 || letters[0].GetTable() != tables.TimerTable("later") || letters[0].GetAttempts() != 1 {
+			t.Fatalf("the dead letters are %v, want two timers", letters)
+		}
+		g.code.Store(nil)
+		deadLetters(t, g.Cluster, retryAction, "code add:a")
+		deadLetters(t, g.Cluster, discardAction, "code add:b")
+		time.Sleep(time.Second)
+		g.kill(g.Primary())
+		g.wantItems("a")
+		if got := primaryStatus(g.Cluster).Timers; got != (replica.TimerStatus{}) {
+			t.Errorf("timers: %+v, want none", got)
+		}
+	})
+}
+
+// withBank runs test against two shards, in which "a" and "b" pay each other with one-way calls.
+func withBank(t *testing.T, test func(t *testing.T, g *rowGroup, shards []shard, stopLoad func())) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var g *rowGroup
+		g = newFuncs(t, 0, func() funcs {
+			self := g.Dial("self")
+			return funcs{
+				"pay": func(ctx context.Context, key string) error {
+					addTo(ctx, key, -1)
+					return postFunc(ctx, self, "credit", map[string]string{"a": "b", "b": "a"}[key])
+				},
+				"credit": func(ctx context.Context, key string) error { addTo(ctx, key, 1); return nil },
+			}
+		})
+		shards := []shard{g.addShard("a"), g.addShard("b")}
+		g.InitShards()
+		shards[0].TakeKeys("a")
+		shards[1].TakeKeys("b")
+		var stopped atomic.Bool
+		var payers sync.WaitGroup
+		for _, key := range []string{"a", "a", "a", "b"} {
+			payers.Go(func() {
+				for !stopped.Load() {
+					_, _ = g.call(time.Minute, funcsRun, key, "pay")
+					time.Sleep(2 * time.Millisecond)
+				}
+			})
+		}
+		stop := func() { stopped.Store(true); payers.Wait() }
+		defer stop()
+		time.Sleep(50 * time.Millisecond)
+		test(t, g, shards, stop)
+	})
+}
+
+// saveAll saves the shards as understudyctl does. before runs before the snapshot of each.
+func (g *rowGroup) saveAll(shards []shard, before func(i int)) (files [2]bytes.Buffer, err error) {
+	m := g.newMover()
+	l, err := m.Survey(g.t.Context(), false)
+	mustSucceed(g.t, err)
+	err = m.Save(g.t.Context(), l, func(ctx context.Context, name string, _ func()) error {
+		i := slices.IndexFunc(shards, func(s shard) bool { return s.name == name })
+		before(i)
+		stream, err := shards[i].admin().SaveSnapshot(ctx, &pb.SaveSnapshotRequest{Group: name})
+		if err != nil {
+			return err
+		}
+		return archive.ReceiveChunks(&files[i], stream.Recv)
+	})
+	return files, err
+}
+
+func TestShardsSaveIsAConsistentCut(t *testing.T) {
+	withBank(t, func(t *testing.T, g *rowGroup, shards []shard, stopLoad func()) {
+		files, err := g.saveAll(shards, func(i int) { time.Sleep(time.Duration(i) * 50 * time.Millisecond) })
+		mustSucceed(t, err)
+		stopLoad()
+		wantTotal := func() {
+			t.Helper()
+			time.Sleep(time.Second)
+			g.conn = g.Dial("auditor")
+			var balances [2]int
+			for i, key := range []string{"a", "b"} {
+				row, err := g.call(time.Minute, funcsRun, key, "")
+				mustSucceed(t, err)
+				balances[i], _ = strconv.Atoi(row)
+			}
+			if balances[0] >= 0 || balances[0]+balances[1] != 0 {
+				t.Errorf("the balances are %d, want a total of 0", balances)
+			}
+		}
+		wantTotal()
+		for _, s := range shards {
+			s.restartEmpty()
+		}
+		for i, s := range shards {
+			mustSucceed(t, restoreSnapshot(t, s.Cluster, files[i].Bytes()))
+		}
+		for _, s := range shards {
+			s.adoptAll()
+		}
+		for _, key := range []string{"a", "b"} { // the replicas lack WithCallees
+			_, err := g.withConn(g.Dial("payer")).call(time.Minute, funcsRun, key, "pay")
+			mustSucceed(t, err)
+		}
+		time.Sleep(time.Minute)
+		wantTotal()
+	})
+}
+
+func TestShardsSaveFailsIfAPrimaryChanges(t *testing.T) {
+	withBank(t, func(t *testing.T, g *rowGroup, shards []shard, _ func()) {
+		_, err := g.saveAll(shards, func(i int) {
+			if i == 1 {
+				time.Sleep(10 * time.Millisecond)
+				shards[0].handOver()
+			}
+		})
+		wantErrorText(t, err, "a primary has changed")
+	})
+}
