@@ -88,7 +88,7 @@ func (s *groupStatus) notes() (notes []string) {
 		}
 		for _, m := range st.Migrations {
 			switch {
-			case m.Done || st.Role != replica.RolePrimary:
+			case m.Done || r.Name != s.Primary:
 			case m.Started:
 				add("migration %s has converted %d rows", m.Name, m.Rows)
 			case m.Blocked != "":

@@ -6,9 +6,9 @@ import (
 	"strings"
 )
 
-// Watch captures the rows in constant time. The returned function describes how the rows at the
+// Baseline captures the rows in constant time. The returned function describes how the rows at the
 // time of its call differ from them, or returns "" if they are equal.
-func (s *DB) Watch() (differences func() string) {
+func (s *DB) Baseline() (differences func() string) {
 	before := s.pinRows()
 	return func() string {
 		var list rowList

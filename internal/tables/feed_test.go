@@ -10,6 +10,7 @@ import (
 
 func TestFeedReportsTheOwnedRows(t *testing.T) {
 	db := New(NewCatalog())
+	must(t, db.catalog.AddTable("understudy.other", text("").ProtoReflect().Type()))
 	put := func(table, key, value string) {
 		if err := db.Apply(Row{table, key, []byte(value)}.Writes()); err != nil {
 			t.Fatal(err)

@@ -144,7 +144,7 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 func (m *Machine) prerequisite(e *Entry, r loggedResult) orderstate.OrderNum {
 	switch {
 	case m.guard.Isolates(e.Time),
-		r.GetSchema() != nil, // instead of keys
+		r.GetSchema() != nil,   // instead of keys
 		r.GetShard() != nil,    // instead of a fence
 		len(r.GetWrites()) > 0: // a slower step would overwrite them
 		return e.OrderNum - 1

@@ -131,5 +131,5 @@ func (m *Machine) finishSchemaUpdate(s step, u *pb.SchemaUpdate) {
 	m.leaveStep(&s)
 }
 
-// WatchRows calls tables.DB.Watch.
-func (m *Machine) WatchRows() (differences func() string) { return m.rows.Watch() }
+// Baseline calls tables.DB.Baseline.
+func (m *Machine) Baseline() (differences func() string) { return m.rows.Baseline() }

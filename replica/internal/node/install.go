@@ -113,7 +113,7 @@ func (in *incarnation) restoreAtEntry(
 ) error {
 	var failure error
 	err := r.AtEntry(ctx, orderstate.OrderNum(h.GetExecuted()), func() {
-		for differences := in.machine.WatchRows(); in.ctx.Err() == nil; {
+		for differences := in.machine.Baseline(); in.ctx.Err() == nil; {
 			if failure = restore(in.ctx); failure == nil {
 				if rows := differences(); rows != "" {
 					r.NameRows(rows)
