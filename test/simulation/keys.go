@@ -17,6 +17,8 @@ type Keys struct {
 	PrimaryOnlyPct int           // percentage of keyed calls with a primary-only handler
 	EffectPct      int           // percentage of calls with side effects
 	TimerPct       int           // percentage of calls that schedule a timer
+
+	Migrations Migrations `json:",omitzero"`
 }
 
 // Variant selects how a service with tables executes a request. The zero value locks all keys.
@@ -63,6 +65,7 @@ func (p *Plan) useKeys(d rng) {
 	if p.Scope == Backup {
 		return // entries that only the primary has make replies wait for the faulty backup
 	}
+	p.drawMigrations(newRNG(p.Seed, 3906))
 	p.Keys.PrimaryOnlyPct, p.Keys.EffectPct = oneOf(d, 0, 10, 30), oneOf(d, 0, 10, 30)
 	if behind, ahead := p.clockOffsets(); behind == 0 && ahead == 0 { // a jump can delay timers
 		p.Keys.TimerPct = oneOf(d, 0, 10)

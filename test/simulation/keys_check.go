@@ -65,6 +65,7 @@ func (v *verifier) checkTables() {
 func (v *verifier) checkVariant(e Entry) {
 	r := e.Request
 	v.rec.Coverage.add(ranOnPrimary, boolToInt(r.Method == primaryOnly))
+	v.checkFormatMarks(e)
 	if r.Rollback {
 		v.failf("rollback: %+v was committed although its handler failed", e)
 	}

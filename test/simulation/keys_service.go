@@ -35,7 +35,7 @@ var (
 )
 
 func allTables() []understudy.Declaration {
-	all := []understudy.Declaration{changes, lengths, timerJobs, expiring, tokens, receipts}
+	all := []understudy.Declaration{formats, changes, lengths, timerJobs, expiring, tokens, receipts}
 	for _, p := range pages {
 		all = append(all, p)
 	}
@@ -97,7 +97,7 @@ const maxEffectTime = 10 * time.Millisecond
 func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	r, d := e.Request, newRNG(s.process, e.OrderNum)
 	s.shuffle(d)
-	e.Result = s.applyToRows(ctx, r)
+	e.Result, e.Effect = s.applyToRows(ctx, r), s.checkFormats(ctx, r)
 	if r.Timer > 0 {
 		setTimers(ctx, r)
 	}

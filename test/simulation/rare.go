@@ -126,6 +126,7 @@ var Rare = []string{
 	handedOverOnStop,
 	passiveTookOver,
 	upgraded,
+	calledInMigration,
 	rolledBack,
 	recovered,
 	adopted,

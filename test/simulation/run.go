@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
@@ -77,6 +78,9 @@ type run struct {
 	alive    time.Duration // when the group was up again after the last fault
 	leaked   int           // stream handlers still running at the end
 	defect   string        // Upgrade.Defect for replicas that start from now on
+
+	migrations []*understudy.Migration // of the replicas that start from now on
+	oldRelease *replica.Replica        // the process without migrations, or nil
 
 	extra               []replica.Option // for replicas that start from now on
 	instances           instances
@@ -212,6 +216,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.heal()
 	}
 	crashMovers()
+	r.awaitMigrations()
 	r.settleShards()
 	healed := r.elapsed()
 	workers.Wait()
@@ -255,6 +260,7 @@ func (r *run) awaitInSync() {
 // heal ends the faults of both groups.
 func (r *run) heal() {
 	r.nemesis.heal()
+	r.endOldReleases()
 	r.healed.signal()
 	if r.second != nil {
 		<-r.second.healed.reached
@@ -320,7 +326,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	if len(p.Rejections) > 0 {
 		opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(r.rejectOneWay)))
 	}
-	r.cluster = understudytest.New(t, p.Replicas, r.register, opts...)
+	r.startGroup(r, func(n int) *understudytest.Cluster { return understudytest.New(t, n, r.register, opts...) })
 	for i := range p.Replicas {
 		r.copies.track(i, r.cluster.Replica(i))
 	}
@@ -360,6 +366,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 // register creates and registers the service of a starting replica, or of a log replay.
 func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 	state := Register(r.plan, r.coverage)(s).(*Service)
+	state.migrations = r.migrations
 	first := state
 	if r.plan.LogReplay {
 		first = r.instances.add(s, state)

@@ -131,6 +131,8 @@ type Service struct {
 	keys     *Keys         // if set, the state is in tables and Cells keeps the initial values
 	process  uint64        // differs between processes
 
+	migrations []*understudy.Migration // that this process declares
+
 	endOneWay func(context.Context) error // see run.failOneWay
 	closed    atomic.Bool                 // a log replay has discarded this instance
 

@@ -19,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/slot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/understudytest"
 )
 
 // Shards configures a service whose cells move between groups. The groups have the same size and
@@ -39,7 +40,7 @@ const (
 )
 
 // shardEvents lists the events that a long run of sharded plans must cover.
-var shardEvents = []string{slotMoved, moverCrashed, slotsAdopted, streamOutmoved}
+var shardEvents = []string{slotMoved, moverCrashed, slotsAdopted, streamOutmoved, calledInMigration}
 
 // DrawSharded is like Draw, but the service or the one that it calls is always sharded.
 func DrawSharded(seed uint64, live bool) Plan {
@@ -115,7 +116,9 @@ func (r *run) addShards() {
 // startShards starts the further groups, and gives each of them a cell.
 func (r *run) startShards() {
 	for _, g := range r.groups[1:] {
-		g.cluster = r.cluster.AddShard(strings.TrimSuffix(g.prefix, "-"), r.plan.Replicas)
+		r.startGroup(g, func(n int) *understudytest.Cluster {
+			return r.cluster.AddShard(strings.TrimSuffix(g.prefix, "-"), n)
+		})
 	}
 	r.cluster.InitShards()
 	for cell, g := range r.groups[1:] {
