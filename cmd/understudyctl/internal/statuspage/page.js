@@ -127,9 +127,16 @@ function slotSummary({ Owned, Released, Receiving }) {
     Receiving && `${number(Receiving)} arriving`].filter(Boolean).join(', ');
 }
 
+function migrationSummaries({ Replicas, Primary }) {
+  const all = Replicas?.find((r) => r.Name === Primary)?.Status?.Migrations ?? [];
+  return all.filter((m) => !m.Done)
+    .map((m) => `migration ${m.Name}: ${m.Started ? `${number(m.Rows)} rows converted` : 'not started'}`);
+}
+
 function groupView(group) {
   const facts = [`${group.Available} of ${group.Expected} in-sync`, group.Level, `epoch ${group.Epoch}`, group.ID];
   if (group.Shard) facts.unshift(slotSummary(group.Shard));
+  facts.push(...migrationSummaries(group));
   return [
     el('header', {}, el('h1', {}, group.Group), badge(group.Health), group.Development && badge('development'),
       muted(group.ID && facts.join(' · '))),
