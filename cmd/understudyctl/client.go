@@ -235,9 +235,14 @@ func (g *group) callAdmin(r election.Replica, do func(pb.AdminClient) error) err
 	}
 	defer conn.Close()
 	if err = do(pb.NewAdminClient(conn)); err != nil {
-		return fmt.Errorf("%s at %s%s: %s", r.Name, r.PeerAddr, g.plaintextHint(err), status.Convert(err).Message())
+		return g.describeError(r, err)
 	}
 	return nil
+}
+
+// describeError converts the status of an admin call to r.
+func (c cluster) describeError(r election.Replica, err error) error {
+	return fmt.Errorf("%s at %s%s: %s", r.Name, r.PeerAddr, c.plaintextHint(err), status.Convert(err).Message())
 }
 
 // plaintextHint returns advice if err suggests that a TLS server dropped a plaintext connection:

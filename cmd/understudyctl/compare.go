@@ -45,12 +45,17 @@ state. This command requires an operator certificate: see --peers-cert.`,
 	return cmd
 }
 
-func parseReadCalls(calls, headers []string) (parsed []*pb.ReadCall) {
+func parseHeaders(headers []string) metadata.MD {
 	md := metadata.MD{}
 	for _, h := range headers {
 		name, value, _ := strings.Cut(h, "=")
 		md.Append(name, value)
 	}
+	return md
+}
+
+func parseReadCalls(calls, headers []string) (parsed []*pb.ReadCall) {
+	md := parseHeaders(headers)
 	for _, c := range calls {
 		method, request, _ := strings.Cut(c, "=")
 		parsed = append(parsed, &pb.ReadCall{Method: "/" + strings.TrimPrefix(method, "/"),

@@ -14,7 +14,7 @@ import (
 var startEtcd func(ctx context.Context, addr, dir string) (endpoint string, stop func(), err error)
 
 func newDev(flags *globalFlags) *cobra.Command {
-	page := &pageFlags{}
+	page := &pageFlags{browse: true}
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a temporary etcd and the status page",

@@ -2,11 +2,13 @@ package main
 
 import (
 	"context"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"maps"
 	"net"
 	"net/http"
+	"net/url"
 	"slices"
 	"sync"
 	"time"
@@ -14,6 +16,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy/cmd/understudyctl/internal/statuspage"
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 const (
@@ -27,7 +31,9 @@ func newUI(flags *globalFlags) *cobra.Command {
 		Use:   "ui [GROUP...]",
 		Short: "Serve a live, read-only status page",
 		Long: `ui serves a status page for the named groups, or for all groups in etcd, until interrupted. The page
-has no login and shows the names of blocked keys, so it listens on loopback by default.`,
+has no login and shows the names of blocked keys, so it listens on loopback by default.
+
+With --browse and an operator certificate, everyone who can open the page can also read all rows.`,
 		RunE: func(cmd *cobra.Command, args []string) error { return page.serve(cmd, flags, args) },
 	}
 	page.register(cmd)
@@ -38,11 +44,13 @@ has no login and shows the names of blocked keys, so it listens on loopback by d
 type pageFlags struct {
 	listen string
 	hosts  []string
+	browse bool
 }
 
 func (p *pageFlags) register(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&p.listen, "listen", "127.0.0.1:7380", "`host:port` of the status page")
 	cmd.Flags().StringSliceVar(&p.hosts, "allow-host", nil, "DNS `names` of the status page, besides localhost")
+	cmd.Flags().BoolVar(&p.browse, "browse", p.browse, "let the status page show the rows of tables")
 }
 
 // serve serves the page until the command is interrupted. No names means all groups.
@@ -61,8 +69,17 @@ func (p *pageFlags) serve(cmd *cobra.Command, flags *globalFlags, names []string
 	}
 	fmt.Fprintf(cmd.OutOrStdout(), "status page: http://%s\n", lis.Addr())
 	poller := &poller{cluster: c, names: names}
+	browse := func(ctx context.Context, query url.Values) (any, error) {
+		name := query.Get("group")
+		if !p.browse {
+			return nil, errors.New("the page does not show rows; start it with --browse and an operator certificate")
+		} else if election.ValidName(name) != nil || len(names) > 0 && !slices.Contains(names, name) {
+			return nil, fmt.Errorf("the page does not show the group %q", name)
+		}
+		return c.group(name).browse(ctx, query)
+	}
 	server := &http.Server{
-		Handler:           statuspage.Handler(func() any { return poller.poll(cmd.Context()) }, p.hosts),
+		Handler:           statuspage.Handler(func() any { return poller.poll(cmd.Context()) }, browse, p.hosts),
 		ReadHeaderTimeout: 10 * time.Second, WriteTimeout: time.Minute, IdleTimeout: time.Minute,
 	}
 	defer context.AfterFunc(cmd.Context(), func() { _ = server.Close() })()
@@ -70,6 +87,43 @@ func (p *pageFlags) serve(cmd *cobra.Command, flags *globalFlags, names []string
 		return err
 	}
 	return nil
+}
+
+// browsePageSize is the number of rows that the status page shows at a time.
+const browsePageSize = 25
+
+// browse returns the group's tables or, if the query names one, a page of its rows. The first page
+// for a key starts with the row of that key.
+func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
+	s := &liveSource{group: g, alone: true}
+	defer s.close()
+	req := &pb.InspectRequest{Table: query.Get("table"), Key: parseKey(query.Get("key"))}
+	if req.Table == "" {
+		return listTables(ctx, s)
+	}
+	var page struct {
+		Rows []row
+		Next []byte // the value of after for the next page, or nil
+	}
+	after, err := base64.StdEncoding.DecodeString(query.Get("after"))
+	if err != nil {
+		return nil, err
+	}
+	add := func(r row) error {
+		page.Rows, page.Next = append(page.Rows, r), r.key
+		return nil
+	}
+	if req.After = after; len(req.Key) > 0 && len(after) == 0 {
+		own := &pb.InspectRequest{Table: req.Table, Key: req.Key, Exact: true}
+		if _, err := scanRows(ctx, s, own, 1, add); err != nil {
+			return nil, err
+		}
+	}
+	more, err := scanRows(ctx, s, req, browsePageSize, add)
+	if !more {
+		page.Next = nil
+	}
+	return page, err
 }
 
 // overview is the data of the status page.

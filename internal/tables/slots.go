@@ -27,18 +27,39 @@ func rowsIn(rows *tree, slots *slot.Set) iter.Seq2[rowID, []byte] {
 			if IsGroupTable(table) {
 				continue
 			}
-			for id := range slots.All() {
-				first, more := firstRowID(table, id), true
-				rows.Ascend(first, func(row rowID, value []byte) bool {
-					if !strings.HasPrefix(string(row), string(first)) {
-						return false
-					}
-					more = yield(row, value)
-					return more
-				})
-				if !more {
+			for id, value := range tableRows(rows, table, slots, "", "") {
+				if !yield(id, value) {
 					return
 				}
+			}
+		}
+	}
+}
+
+// tableRows iterates over the rows of a table that are in the given slots, are below key and follow
+// the row after, in the order of a scan. Both keys may be empty.
+func tableRows(rows *tree, table string, slots *slot.Set, key, after string) iter.Seq2[rowID, []byte] {
+	return func(yield func(rowID, []byte) bool) {
+		for id := range slots.All() {
+			prefix, more := firstRowID(table, id), true
+			if key != "" && id != slot.Of(key) {
+				continue
+			} else if key != "" {
+				prefix += rowID(key + "/")
+			}
+			from := prefix
+			if after != "" {
+				from = max(from, newRowID(table, after)+"\x00")
+			}
+			rows.Ascend(from, func(row rowID, value []byte) bool {
+				if !strings.HasPrefix(string(row), string(prefix)) {
+					return false
+				}
+				more = yield(row, value)
+				return more
+			})
+			if !more {
+				return
 			}
 		}
 	}
@@ -116,4 +137,33 @@ func Filter(w Writes, slots *slot.Set) (Writes, error) {
 		}
 	}
 	return kept, nil
+}
+
+// A Snapshot is the rows of a DB at one moment, for inspection.
+type Snapshot struct {
+	Owned *slot.Share // nil unless the service is sharded
+	rows  *tree
+}
+
+// Capture returns the current rows in constant time.
+func (s *DB) Capture() Snapshot {
+	v, owned := s.pin()
+	return Snapshot{owned, v.rows}
+}
+
+// Get returns the value of a row, or nil.
+func (s Snapshot) Get(table, key string) []byte {
+	value, _ := s.rows.Get(newRowID(table, key))
+	return value
+}
+
+// Rows is like tableRows, but yields keys.
+func (s Snapshot) Rows(table string, slots *slot.Set, key, after string) iter.Seq2[string, []byte] {
+	return func(yield func(string, []byte) bool) {
+		for id, value := range tableRows(s.rows, table, slots, key, after) {
+			if _, key := id.split(); !yield(key, value) {
+				return
+			}
+		}
+	}
 }

@@ -22,6 +22,7 @@ var messageDirs = []string{"election/kubernetes", "election/record",
 	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
 	"replica/internal/lifecycle", "internal/schema",
 	"replica/internal/node", "replica/internal/server", "internal/tables", "internal/method", "internal/slot",
+	"internal/inspect",
 	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor",
 	"replica/internal/peerauth", "replica/internal/membership", "replica/internal/waiters",
 	"replica/internal/replies", "replica/internal/timers", "replica/internal/transfer", "replica/internal/verify"}

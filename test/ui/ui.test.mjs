@@ -4,7 +4,7 @@ import { execFileSync, spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
-import { join } from 'node:path';
+import { dirname, join } from 'node:path';
 import { createInterface } from 'node:readline';
 import { test } from 'node:test';
 import { chromium } from 'playwright-core';
@@ -33,7 +33,7 @@ test('status page', async (t) => {
   const dev = startDev('127.0.0.1:0');
   const etcd = await dev.nextAddress();
   const serve = (group, name) => start('service', 'serve', `${etcd}/${group}`, name);
-  const page = await browser.newPage({ viewport: { width: 1280, height: 732 }, deviceScaleFactor: 1.5 });
+  const page = await browser.newPage({ viewport: { width: 1280, height: 790 }, deviceScaleFactor: 1.5 });
   const see = (selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
   const awaitSamples = (n) => page.waitForFunction((n) => document.querySelector('polyline')?.points.length >= n, n);
   const faults = [];
@@ -63,6 +63,30 @@ test('status page', async (t) => {
     await see('header', /healthy.*3 of 3/);
   });
 
+  await t.test('browses tables', async () => {
+    await see('.risks', 'without disks');
+    const click = (name) => page.getByRole('button', { name, exact: true }).click();
+    await click('Show tables');
+    await see('#tables tr', /itemsgoogle.protobuf.Field30/);
+    await click('items');
+    await see('#rows tr', /order-0\/0+24.*"article 24".*<b>fragile<\/b>/);
+    assert.equal(await page.locator('#rows tbody tr').count(), 25);
+    await click('Next page');
+    await see('#rows tr', 'article 29');
+    assert.equal(await page.locator('#rows tbody tr').count(), 5);
+    assert.equal(await page.locator('#rows b').count(), 0);
+    assert.ok(await page.locator('#next').isDisabled());
+    if (process.env.SCREENSHOT) {
+      await page.locator('#browser').screenshot({ path: join(dirname(process.env.SCREENSHOT), 'table-browser.png') });
+    }
+    await click('orders');
+    await see('#rows tr', 'order-3');
+    await page.getByLabel('Key', { exact: true }).pressSequentially('order-2', { delay: 200 }); // across an update
+    await page.keyboard.press('Enter');
+    await page.locator('#rows tr', { hasText: 'order-3' }).waitFor({ state: 'detached' });
+    await see('#rows tr', 'order-2"order-2"');
+  });
+
   const markup = '<img src=x onerror=alert(1)>';
   await t.test('escapes names and keys', async () => {
     serve(markup, markup);
@@ -70,12 +94,15 @@ test('status page', async (t) => {
     await page.locator('nav a', { hasText: markup }).click();
     for (const selector of ['h1', 'td strong', 'td code', 'li']) await see(selector, markup);
     assert.equal(await page.locator('img').count(), 0);
+    assert.ok(await page.locator('#table').isHidden(), 'the rows of the previous group are shown');
   });
 
   const ui = start('understudyctl', 'ui', '--etcd', etcd, '--listen', '127.0.0.1:0');
   await t.test('keeps working without etcd', async () => {
     await page.goto(`${await ui.nextAddress()}#orders`);
     await see('h1', 'orders');
+    await page.getByRole('button', { name: 'Show tables' }).click();
+    await see('#browser-error', '--browse');
     dev.kill();
     assert.deepEqual(await once(dev, 'exit'), [0, null]);
     await see('#error', 'Cannot read etcd');

@@ -1034,6 +1034,256 @@ func (x *SnapshotHeader) GetProtocol() uint32 {
 	return 0
 }
 
+// The audit log has all fields that are not messages.
+type InspectRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// Read this replica's own rows, whatever its role. They may be stale or differ from the primary's.
+	Local bool `protobuf:"varint,2,opt,name=local,proto3" json:"local,omitempty"`
+	// If set, only these slots are read, and the call returns UNAVAILABLE unless the group owns them.
+	// Otherwise all rows that the group stores are read, including those of slots that are moving.
+	Slots *SlotSet `protobuf:"bytes,3,opt,name=slots,proto3" json:"slots,omitempty"`
+	// Return the rows of this table. If neither it nor method is set, return the sizes of all tables.
+	Table string `protobuf:"bytes,4,opt,name=table,proto3" json:"table,omitempty"`
+	// Return only the rows below this key or, with exact, only the row with this key.
+	Key   []byte `protobuf:"bytes,5,opt,name=key,proto3" json:"key,omitempty"`
+	Exact bool   `protobuf:"varint,6,opt,name=exact,proto3" json:"exact,omitempty"`
+	// Start after the row with this key. Rows are sorted by slot, and then by key.
+	After []byte `protobuf:"bytes,7,opt,name=after,proto3" json:"after,omitempty"`
+	// The maximum number of rows. The default and the maximum are 1,000. A page also ends after 1 MiB.
+	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Describe the method whose full name is this, or ends with it after a slash or a dot.
+	Method        string `protobuf:"bytes,9,opt,name=method,proto3" json:"method,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InspectRequest) Reset() {
+	*x = InspectRequest{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InspectRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InspectRequest) ProtoMessage() {}
+
+func (x *InspectRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InspectRequest.ProtoReflect.Descriptor instead.
+func (*InspectRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *InspectRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *InspectRequest) GetLocal() bool {
+	if x != nil {
+		return x.Local
+	}
+	return false
+}
+
+func (x *InspectRequest) GetSlots() *SlotSet {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
+func (x *InspectRequest) GetTable() string {
+	if x != nil {
+		return x.Table
+	}
+	return ""
+}
+
+func (x *InspectRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *InspectRequest) GetExact() bool {
+	if x != nil {
+		return x.Exact
+	}
+	return false
+}
+
+func (x *InspectRequest) GetAfter() []byte {
+	if x != nil {
+		return x.After
+	}
+	return nil
+}
+
+func (x *InspectRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *InspectRequest) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+type SlotSet struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 64 words. Slot i is bit i % 64 of word i / 64.
+	Words         []uint64 `protobuf:"fixed64,1,rep,packed,name=words,proto3" json:"words,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SlotSet) Reset() {
+	*x = SlotSet{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SlotSet) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SlotSet) ProtoMessage() {}
+
+func (x *SlotSet) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SlotSet.ProtoReflect.Descriptor instead.
+func (*SlotSet) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *SlotSet) GetWords() []uint64 {
+	if x != nil {
+		return x.Words
+	}
+	return nil
+}
+
+type InspectResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The group's schema record, with which to decode the rows.
+	Schema *Schema `protobuf:"bytes,1,opt,name=schema,proto3" json:"schema,omitempty"`
+	// Parallel to schema.tables.
+	Sizes []*InspectResponse_TableSize `protobuf:"bytes,2,rep,name=sizes,proto3" json:"sizes,omitempty"`
+	Rows  []*InspectResponse_Row       `protobuf:"bytes,3,rep,name=rows,proto3" json:"rows,omitempty"`
+	// More rows follow the last one.
+	More bool `protobuf:"varint,4,opt,name=more,proto3" json:"more,omitempty"`
+	// The method's full name, and an encoded google.protobuf.FileDescriptorSet that defines it.
+	Method        string `protobuf:"bytes,5,opt,name=method,proto3" json:"method,omitempty"`
+	MethodFiles   []byte `protobuf:"bytes,6,opt,name=method_files,json=methodFiles,proto3" json:"method_files,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InspectResponse) Reset() {
+	*x = InspectResponse{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InspectResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InspectResponse) ProtoMessage() {}
+
+func (x *InspectResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InspectResponse.ProtoReflect.Descriptor instead.
+func (*InspectResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *InspectResponse) GetSchema() *Schema {
+	if x != nil {
+		return x.Schema
+	}
+	return nil
+}
+
+func (x *InspectResponse) GetSizes() []*InspectResponse_TableSize {
+	if x != nil {
+		return x.Sizes
+	}
+	return nil
+}
+
+func (x *InspectResponse) GetRows() []*InspectResponse_Row {
+	if x != nil {
+		return x.Rows
+	}
+	return nil
+}
+
+func (x *InspectResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+func (x *InspectResponse) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *InspectResponse) GetMethodFiles() []byte {
+	if x != nil {
+		return x.MethodFiles
+	}
+	return nil
+}
+
 type ReplaceGroupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -1045,7 +1295,7 @@ type ReplaceGroupRequest struct {
 
 func (x *ReplaceGroupRequest) Reset() {
 	*x = ReplaceGroupRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[18]
+	mi := &file_understudy_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1057,7 +1307,7 @@ func (x *ReplaceGroupRequest) String() string {
 func (*ReplaceGroupRequest) ProtoMessage() {}
 
 func (x *ReplaceGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[18]
+	mi := &file_understudy_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1070,7 +1320,7 @@ func (x *ReplaceGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceGroupRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceGroupRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ReplaceGroupRequest) GetGroup() string {
@@ -1097,7 +1347,7 @@ type ReplaceGroupResponse struct {
 
 func (x *ReplaceGroupResponse) Reset() {
 	*x = ReplaceGroupResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[19]
+	mi := &file_understudy_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1109,7 +1359,7 @@ func (x *ReplaceGroupResponse) String() string {
 func (*ReplaceGroupResponse) ProtoMessage() {}
 
 func (x *ReplaceGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[19]
+	mi := &file_understudy_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1122,7 +1372,7 @@ func (x *ReplaceGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceGroupResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceGroupResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ReplaceGroupResponse) GetId() uint64 {
@@ -1143,7 +1393,7 @@ type ReattachRequest struct {
 
 func (x *ReattachRequest) Reset() {
 	*x = ReattachRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[20]
+	mi := &file_understudy_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1155,7 +1405,7 @@ func (x *ReattachRequest) String() string {
 func (*ReattachRequest) ProtoMessage() {}
 
 func (x *ReattachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[20]
+	mi := &file_understudy_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1168,7 +1418,7 @@ func (x *ReattachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReattachRequest.ProtoReflect.Descriptor instead.
 func (*ReattachRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReattachRequest) GetGroup() string {
@@ -1193,7 +1443,7 @@ type ReattachResponse struct {
 
 func (x *ReattachResponse) Reset() {
 	*x = ReattachResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[21]
+	mi := &file_understudy_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1205,7 +1455,7 @@ func (x *ReattachResponse) String() string {
 func (*ReattachResponse) ProtoMessage() {}
 
 func (x *ReattachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[21]
+	mi := &file_understudy_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1218,7 +1468,7 @@ func (x *ReattachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReattachResponse.ProtoReflect.Descriptor instead.
 func (*ReattachResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 type SetEtcdEndpointsRequest struct {
@@ -1232,7 +1482,7 @@ type SetEtcdEndpointsRequest struct {
 
 func (x *SetEtcdEndpointsRequest) Reset() {
 	*x = SetEtcdEndpointsRequest{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[22]
+	mi := &file_understudy_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1244,7 +1494,7 @@ func (x *SetEtcdEndpointsRequest) String() string {
 func (*SetEtcdEndpointsRequest) ProtoMessage() {}
 
 func (x *SetEtcdEndpointsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[22]
+	mi := &file_understudy_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1257,7 +1507,7 @@ func (x *SetEtcdEndpointsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdEndpointsRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdEndpointsRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SetEtcdEndpointsRequest) GetGroup() string {
@@ -1282,7 +1532,7 @@ type SetEtcdEndpointsResponse struct {
 
 func (x *SetEtcdEndpointsResponse) Reset() {
 	*x = SetEtcdEndpointsResponse{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[23]
+	mi := &file_understudy_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1294,7 +1544,7 @@ func (x *SetEtcdEndpointsResponse) String() string {
 func (*SetEtcdEndpointsResponse) ProtoMessage() {}
 
 func (x *SetEtcdEndpointsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[23]
+	mi := &file_understudy_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1307,7 +1557,7 @@ func (x *SetEtcdEndpointsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdEndpointsResponse.ProtoReflect.Descriptor instead.
 func (*SetEtcdEndpointsResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 type GroupRecord_Replica struct {
@@ -1325,7 +1575,7 @@ type GroupRecord_Replica struct {
 
 func (x *GroupRecord_Replica) Reset() {
 	*x = GroupRecord_Replica{}
-	mi := &file_understudy_v1_admin_proto_msgTypes[24]
+	mi := &file_understudy_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1337,7 +1587,7 @@ func (x *GroupRecord_Replica) String() string {
 func (*GroupRecord_Replica) ProtoMessage() {}
 
 func (x *GroupRecord_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_admin_proto_msgTypes[24]
+	mi := &file_understudy_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1402,11 +1652,124 @@ func (x *GroupRecord_Replica) GetInSync() bool {
 	return false
 }
 
+type InspectResponse_Row struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InspectResponse_Row) Reset() {
+	*x = InspectResponse_Row{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InspectResponse_Row) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InspectResponse_Row) ProtoMessage() {}
+
+func (x *InspectResponse_Row) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InspectResponse_Row.ProtoReflect.Descriptor instead.
+func (*InspectResponse_Row) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{20, 0}
+}
+
+func (x *InspectResponse_Row) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *InspectResponse_Row) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+type InspectResponse_TableSize struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Table string                 `protobuf:"bytes,1,opt,name=table,proto3" json:"table,omitempty"`
+	Rows  uint64                 `protobuf:"varint,2,opt,name=rows,proto3" json:"rows,omitempty"`
+	// Of the keys and values.
+	Bytes         uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InspectResponse_TableSize) Reset() {
+	*x = InspectResponse_TableSize{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InspectResponse_TableSize) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InspectResponse_TableSize) ProtoMessage() {}
+
+func (x *InspectResponse_TableSize) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InspectResponse_TableSize.ProtoReflect.Descriptor instead.
+func (*InspectResponse_TableSize) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{20, 1}
+}
+
+func (x *InspectResponse_TableSize) GetTable() string {
+	if x != nil {
+		return x.Table
+	}
+	return ""
+}
+
+func (x *InspectResponse_TableSize) GetRows() uint64 {
+	if x != nil {
+		return x.Rows
+	}
+	return 0
+}
+
+func (x *InspectResponse_TableSize) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 var File_understudy_v1_admin_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/admin.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1funderstudy/v1/dead_letter.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"%\n" +
+	"\x19understudy/v1/admin.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1funderstudy/v1/dead_letter.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"%\n" +
 	"\rStatusRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\"\x82\x01\n" +
 	"\x0eStatusResponse\x126\n" +
@@ -1476,7 +1839,33 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\bsaved_at\x18\x05 \x01(\x03R\asavedAt\x12\x1f\n" +
 	"\bversions\x18\x06 \x01(\tH\x00R\bversions\x88\x01\x01\x12\x1a\n" +
 	"\bprotocol\x18\a \x01(\rR\bprotocolB\v\n" +
-	"\t_versions\"G\n" +
+	"\t_versions\"\xec\x01\n" +
+	"\x0eInspectRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05local\x18\x02 \x01(\bR\x05local\x12,\n" +
+	"\x05slots\x18\x03 \x01(\v2\x16.understudy.v1.SlotSetR\x05slots\x12\x14\n" +
+	"\x05table\x18\x04 \x01(\tR\x05table\x12\x10\n" +
+	"\x03key\x18\x05 \x01(\fR\x03key\x12\x14\n" +
+	"\x05exact\x18\x06 \x01(\bR\x05exact\x12\x14\n" +
+	"\x05after\x18\a \x01(\fR\x05after\x12\x14\n" +
+	"\x05limit\x18\b \x01(\rR\x05limit\x12\x16\n" +
+	"\x06method\x18\t \x01(\tR\x06method\"\x1f\n" +
+	"\aSlotSet\x12\x14\n" +
+	"\x05words\x18\x01 \x03(\x06R\x05words\"\x83\x03\n" +
+	"\x0fInspectResponse\x12-\n" +
+	"\x06schema\x18\x01 \x01(\v2\x15.understudy.v1.SchemaR\x06schema\x12>\n" +
+	"\x05sizes\x18\x02 \x03(\v2(.understudy.v1.InspectResponse.TableSizeR\x05sizes\x126\n" +
+	"\x04rows\x18\x03 \x03(\v2\".understudy.v1.InspectResponse.RowR\x04rows\x12\x12\n" +
+	"\x04more\x18\x04 \x01(\bR\x04more\x12\x16\n" +
+	"\x06method\x18\x05 \x01(\tR\x06method\x12!\n" +
+	"\fmethod_files\x18\x06 \x01(\fR\vmethodFiles\x1a-\n" +
+	"\x03Row\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\x1aK\n" +
+	"\tTableSize\x12\x14\n" +
+	"\x05table\x18\x01 \x01(\tR\x05table\x12\x12\n" +
+	"\x04rows\x18\x02 \x01(\x04R\x04rows\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"G\n" +
 	"\x13ReplaceGroupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1a\n" +
 	"\breplaces\x18\x02 \x01(\x06R\breplaces\"&\n" +
@@ -1489,7 +1878,7 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x17SetEtcdEndpointsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x1a\n" +
-	"\x18SetEtcdEndpointsResponse2\xa9\r\n" +
+	"\x18SetEtcdEndpointsResponse2\xf3\r\n" +
 	"\x05Admin\x12E\n" +
 	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12`\n" +
 	"\x0fSetNeverPrimary\x12%.understudy.v1.SetNeverPrimaryRequest\x1a&.understudy.v1.SetNeverPrimaryResponse\x12E\n" +
@@ -1500,7 +1889,8 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\fReplaceGroup\x12\".understudy.v1.ReplaceGroupRequest\x1a#.understudy.v1.ReplaceGroupResponse\x12W\n" +
 	"\fForceRecover\x12\".understudy.v1.ForceRecoverRequest\x1a#.understudy.v1.ForceRecoverResponse\x12Y\n" +
 	"\fSaveSnapshot\x12\".understudy.v1.SaveSnapshotRequest\x1a#.understudy.v1.SaveSnapshotResponse0\x01\x12b\n" +
-	"\x0fRestoreSnapshot\x12%.understudy.v1.RestoreSnapshotRequest\x1a&.understudy.v1.RestoreSnapshotResponse(\x01\x12K\n" +
+	"\x0fRestoreSnapshot\x12%.understudy.v1.RestoreSnapshotRequest\x1a&.understudy.v1.RestoreSnapshotResponse(\x01\x12H\n" +
+	"\aInspect\x12\x1d.understudy.v1.InspectRequest\x1a\x1e.understudy.v1.InspectResponse\x12K\n" +
 	"\bReattach\x12\x1e.understudy.v1.ReattachRequest\x1a\x1f.understudy.v1.ReattachResponse\x12c\n" +
 	"\x10SetEtcdEndpoints\x12&.understudy.v1.SetEtcdEndpointsRequest\x1a'.understudy.v1.SetEtcdEndpointsResponse\x12V\n" +
 	"\vDeadLetters\x12!.understudy.v1.DeadLettersRequest\x1a\".understudy.v1.DeadLettersResponse0\x01\x12K\n" +
@@ -1525,104 +1915,116 @@ func file_understudy_v1_admin_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_admin_proto_rawDescData
 }
 
-var file_understudy_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_understudy_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_understudy_v1_admin_proto_goTypes = []any{
-	(*StatusRequest)(nil),            // 0: understudy.v1.StatusRequest
-	(*StatusResponse)(nil),           // 1: understudy.v1.StatusResponse
-	(*GroupRecord)(nil),              // 2: understudy.v1.GroupRecord
-	(*SetNeverPrimaryRequest)(nil),   // 3: understudy.v1.SetNeverPrimaryRequest
-	(*SetNeverPrimaryResponse)(nil),  // 4: understudy.v1.SetNeverPrimaryResponse
-	(*ForgetRequest)(nil),            // 5: understudy.v1.ForgetRequest
-	(*ForgetResponse)(nil),           // 6: understudy.v1.ForgetResponse
-	(*HandoverRequest)(nil),          // 7: understudy.v1.HandoverRequest
-	(*HandoverResponse)(nil),         // 8: understudy.v1.HandoverResponse
-	(*PromoteRequest)(nil),           // 9: understudy.v1.PromoteRequest
-	(*PromoteResponse)(nil),          // 10: understudy.v1.PromoteResponse
-	(*ForceRecoverRequest)(nil),      // 11: understudy.v1.ForceRecoverRequest
-	(*ForceRecoverResponse)(nil),     // 12: understudy.v1.ForceRecoverResponse
-	(*SaveSnapshotRequest)(nil),      // 13: understudy.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),     // 14: understudy.v1.SaveSnapshotResponse
-	(*RestoreSnapshotRequest)(nil),   // 15: understudy.v1.RestoreSnapshotRequest
-	(*RestoreSnapshotResponse)(nil),  // 16: understudy.v1.RestoreSnapshotResponse
-	(*SnapshotHeader)(nil),           // 17: understudy.v1.SnapshotHeader
-	(*ReplaceGroupRequest)(nil),      // 18: understudy.v1.ReplaceGroupRequest
-	(*ReplaceGroupResponse)(nil),     // 19: understudy.v1.ReplaceGroupResponse
-	(*ReattachRequest)(nil),          // 20: understudy.v1.ReattachRequest
-	(*ReattachResponse)(nil),         // 21: understudy.v1.ReattachResponse
-	(*SetEtcdEndpointsRequest)(nil),  // 22: understudy.v1.SetEtcdEndpointsRequest
-	(*SetEtcdEndpointsResponse)(nil), // 23: understudy.v1.SetEtcdEndpointsResponse
-	(*GroupRecord_Replica)(nil),      // 24: understudy.v1.GroupRecord.Replica
-	(*ReplicaStatus)(nil),            // 25: understudy.v1.ReplicaStatus
-	(Level)(0),                       // 26: understudy.v1.Level
-	(*CompareRequest)(nil),           // 27: understudy.v1.CompareRequest
-	(*DeadLettersRequest)(nil),       // 28: understudy.v1.DeadLettersRequest
-	(*GetShardRequest)(nil),          // 29: understudy.v1.GetShardRequest
-	(*AdoptSlotsRequest)(nil),        // 30: understudy.v1.AdoptSlotsRequest
-	(*ReleaseSlotsRequest)(nil),      // 31: understudy.v1.ReleaseSlotsRequest
-	(*ExportSlotsRequest)(nil),       // 32: understudy.v1.ExportSlotsRequest
-	(*InstallSlotsRequest)(nil),      // 33: understudy.v1.InstallSlotsRequest
-	(*DropSlotsRequest)(nil),         // 34: understudy.v1.DropSlotsRequest
-	(*PauseOutboxRequest)(nil),       // 35: understudy.v1.PauseOutboxRequest
-	(*CompareResponse)(nil),          // 36: understudy.v1.CompareResponse
-	(*DeadLettersResponse)(nil),      // 37: understudy.v1.DeadLettersResponse
-	(*GetShardResponse)(nil),         // 38: understudy.v1.GetShardResponse
-	(*AdoptSlotsResponse)(nil),       // 39: understudy.v1.AdoptSlotsResponse
-	(*ReleaseSlotsResponse)(nil),     // 40: understudy.v1.ReleaseSlotsResponse
-	(*ExportSlotsResponse)(nil),      // 41: understudy.v1.ExportSlotsResponse
-	(*InstallSlotsResponse)(nil),     // 42: understudy.v1.InstallSlotsResponse
-	(*DropSlotsResponse)(nil),        // 43: understudy.v1.DropSlotsResponse
-	(*PauseOutboxResponse)(nil),      // 44: understudy.v1.PauseOutboxResponse
+	(*StatusRequest)(nil),             // 0: understudy.v1.StatusRequest
+	(*StatusResponse)(nil),            // 1: understudy.v1.StatusResponse
+	(*GroupRecord)(nil),               // 2: understudy.v1.GroupRecord
+	(*SetNeverPrimaryRequest)(nil),    // 3: understudy.v1.SetNeverPrimaryRequest
+	(*SetNeverPrimaryResponse)(nil),   // 4: understudy.v1.SetNeverPrimaryResponse
+	(*ForgetRequest)(nil),             // 5: understudy.v1.ForgetRequest
+	(*ForgetResponse)(nil),            // 6: understudy.v1.ForgetResponse
+	(*HandoverRequest)(nil),           // 7: understudy.v1.HandoverRequest
+	(*HandoverResponse)(nil),          // 8: understudy.v1.HandoverResponse
+	(*PromoteRequest)(nil),            // 9: understudy.v1.PromoteRequest
+	(*PromoteResponse)(nil),           // 10: understudy.v1.PromoteResponse
+	(*ForceRecoverRequest)(nil),       // 11: understudy.v1.ForceRecoverRequest
+	(*ForceRecoverResponse)(nil),      // 12: understudy.v1.ForceRecoverResponse
+	(*SaveSnapshotRequest)(nil),       // 13: understudy.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),      // 14: understudy.v1.SaveSnapshotResponse
+	(*RestoreSnapshotRequest)(nil),    // 15: understudy.v1.RestoreSnapshotRequest
+	(*RestoreSnapshotResponse)(nil),   // 16: understudy.v1.RestoreSnapshotResponse
+	(*SnapshotHeader)(nil),            // 17: understudy.v1.SnapshotHeader
+	(*InspectRequest)(nil),            // 18: understudy.v1.InspectRequest
+	(*SlotSet)(nil),                   // 19: understudy.v1.SlotSet
+	(*InspectResponse)(nil),           // 20: understudy.v1.InspectResponse
+	(*ReplaceGroupRequest)(nil),       // 21: understudy.v1.ReplaceGroupRequest
+	(*ReplaceGroupResponse)(nil),      // 22: understudy.v1.ReplaceGroupResponse
+	(*ReattachRequest)(nil),           // 23: understudy.v1.ReattachRequest
+	(*ReattachResponse)(nil),          // 24: understudy.v1.ReattachResponse
+	(*SetEtcdEndpointsRequest)(nil),   // 25: understudy.v1.SetEtcdEndpointsRequest
+	(*SetEtcdEndpointsResponse)(nil),  // 26: understudy.v1.SetEtcdEndpointsResponse
+	(*GroupRecord_Replica)(nil),       // 27: understudy.v1.GroupRecord.Replica
+	(*InspectResponse_Row)(nil),       // 28: understudy.v1.InspectResponse.Row
+	(*InspectResponse_TableSize)(nil), // 29: understudy.v1.InspectResponse.TableSize
+	(*ReplicaStatus)(nil),             // 30: understudy.v1.ReplicaStatus
+	(Level)(0),                        // 31: understudy.v1.Level
+	(*Schema)(nil),                    // 32: understudy.v1.Schema
+	(*CompareRequest)(nil),            // 33: understudy.v1.CompareRequest
+	(*DeadLettersRequest)(nil),        // 34: understudy.v1.DeadLettersRequest
+	(*GetShardRequest)(nil),           // 35: understudy.v1.GetShardRequest
+	(*AdoptSlotsRequest)(nil),         // 36: understudy.v1.AdoptSlotsRequest
+	(*ReleaseSlotsRequest)(nil),       // 37: understudy.v1.ReleaseSlotsRequest
+	(*ExportSlotsRequest)(nil),        // 38: understudy.v1.ExportSlotsRequest
+	(*InstallSlotsRequest)(nil),       // 39: understudy.v1.InstallSlotsRequest
+	(*DropSlotsRequest)(nil),          // 40: understudy.v1.DropSlotsRequest
+	(*PauseOutboxRequest)(nil),        // 41: understudy.v1.PauseOutboxRequest
+	(*CompareResponse)(nil),           // 42: understudy.v1.CompareResponse
+	(*DeadLettersResponse)(nil),       // 43: understudy.v1.DeadLettersResponse
+	(*GetShardResponse)(nil),          // 44: understudy.v1.GetShardResponse
+	(*AdoptSlotsResponse)(nil),        // 45: understudy.v1.AdoptSlotsResponse
+	(*ReleaseSlotsResponse)(nil),      // 46: understudy.v1.ReleaseSlotsResponse
+	(*ExportSlotsResponse)(nil),       // 47: understudy.v1.ExportSlotsResponse
+	(*InstallSlotsResponse)(nil),      // 48: understudy.v1.InstallSlotsResponse
+	(*DropSlotsResponse)(nil),         // 49: understudy.v1.DropSlotsResponse
+	(*PauseOutboxResponse)(nil),       // 50: understudy.v1.PauseOutboxResponse
 }
 var file_understudy_v1_admin_proto_depIdxs = []int32{
-	25, // 0: understudy.v1.StatusResponse.replica:type_name -> understudy.v1.ReplicaStatus
+	30, // 0: understudy.v1.StatusResponse.replica:type_name -> understudy.v1.ReplicaStatus
 	2,  // 1: understudy.v1.StatusResponse.record:type_name -> understudy.v1.GroupRecord
-	24, // 2: understudy.v1.GroupRecord.replicas:type_name -> understudy.v1.GroupRecord.Replica
-	26, // 3: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
-	0,  // 4: understudy.v1.Admin.Status:input_type -> understudy.v1.StatusRequest
-	3,  // 5: understudy.v1.Admin.SetNeverPrimary:input_type -> understudy.v1.SetNeverPrimaryRequest
-	5,  // 6: understudy.v1.Admin.Forget:input_type -> understudy.v1.ForgetRequest
-	27, // 7: understudy.v1.Admin.Compare:input_type -> understudy.v1.CompareRequest
-	7,  // 8: understudy.v1.Admin.Handover:input_type -> understudy.v1.HandoverRequest
-	9,  // 9: understudy.v1.Admin.Promote:input_type -> understudy.v1.PromoteRequest
-	18, // 10: understudy.v1.Admin.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
-	11, // 11: understudy.v1.Admin.ForceRecover:input_type -> understudy.v1.ForceRecoverRequest
-	13, // 12: understudy.v1.Admin.SaveSnapshot:input_type -> understudy.v1.SaveSnapshotRequest
-	15, // 13: understudy.v1.Admin.RestoreSnapshot:input_type -> understudy.v1.RestoreSnapshotRequest
-	20, // 14: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
-	22, // 15: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
-	28, // 16: understudy.v1.Admin.DeadLetters:input_type -> understudy.v1.DeadLettersRequest
-	29, // 17: understudy.v1.Admin.GetShard:input_type -> understudy.v1.GetShardRequest
-	30, // 18: understudy.v1.Admin.AdoptSlots:input_type -> understudy.v1.AdoptSlotsRequest
-	31, // 19: understudy.v1.Admin.ReleaseSlots:input_type -> understudy.v1.ReleaseSlotsRequest
-	32, // 20: understudy.v1.Admin.ExportSlots:input_type -> understudy.v1.ExportSlotsRequest
-	33, // 21: understudy.v1.Admin.InstallSlots:input_type -> understudy.v1.InstallSlotsRequest
-	34, // 22: understudy.v1.Admin.DropSlots:input_type -> understudy.v1.DropSlotsRequest
-	35, // 23: understudy.v1.Admin.PauseOutbox:input_type -> understudy.v1.PauseOutboxRequest
-	1,  // 24: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
-	4,  // 25: understudy.v1.Admin.SetNeverPrimary:output_type -> understudy.v1.SetNeverPrimaryResponse
-	6,  // 26: understudy.v1.Admin.Forget:output_type -> understudy.v1.ForgetResponse
-	36, // 27: understudy.v1.Admin.Compare:output_type -> understudy.v1.CompareResponse
-	8,  // 28: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
-	10, // 29: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
-	19, // 30: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
-	12, // 31: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
-	14, // 32: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
-	16, // 33: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
-	21, // 34: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
-	23, // 35: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
-	37, // 36: understudy.v1.Admin.DeadLetters:output_type -> understudy.v1.DeadLettersResponse
-	38, // 37: understudy.v1.Admin.GetShard:output_type -> understudy.v1.GetShardResponse
-	39, // 38: understudy.v1.Admin.AdoptSlots:output_type -> understudy.v1.AdoptSlotsResponse
-	40, // 39: understudy.v1.Admin.ReleaseSlots:output_type -> understudy.v1.ReleaseSlotsResponse
-	41, // 40: understudy.v1.Admin.ExportSlots:output_type -> understudy.v1.ExportSlotsResponse
-	42, // 41: understudy.v1.Admin.InstallSlots:output_type -> understudy.v1.InstallSlotsResponse
-	43, // 42: understudy.v1.Admin.DropSlots:output_type -> understudy.v1.DropSlotsResponse
-	44, // 43: understudy.v1.Admin.PauseOutbox:output_type -> understudy.v1.PauseOutboxResponse
-	24, // [24:44] is the sub-list for method output_type
-	4,  // [4:24] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	27, // 2: understudy.v1.GroupRecord.replicas:type_name -> understudy.v1.GroupRecord.Replica
+	31, // 3: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
+	19, // 4: understudy.v1.InspectRequest.slots:type_name -> understudy.v1.SlotSet
+	32, // 5: understudy.v1.InspectResponse.schema:type_name -> understudy.v1.Schema
+	29, // 6: understudy.v1.InspectResponse.sizes:type_name -> understudy.v1.InspectResponse.TableSize
+	28, // 7: understudy.v1.InspectResponse.rows:type_name -> understudy.v1.InspectResponse.Row
+	0,  // 8: understudy.v1.Admin.Status:input_type -> understudy.v1.StatusRequest
+	3,  // 9: understudy.v1.Admin.SetNeverPrimary:input_type -> understudy.v1.SetNeverPrimaryRequest
+	5,  // 10: understudy.v1.Admin.Forget:input_type -> understudy.v1.ForgetRequest
+	33, // 11: understudy.v1.Admin.Compare:input_type -> understudy.v1.CompareRequest
+	7,  // 12: understudy.v1.Admin.Handover:input_type -> understudy.v1.HandoverRequest
+	9,  // 13: understudy.v1.Admin.Promote:input_type -> understudy.v1.PromoteRequest
+	21, // 14: understudy.v1.Admin.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
+	11, // 15: understudy.v1.Admin.ForceRecover:input_type -> understudy.v1.ForceRecoverRequest
+	13, // 16: understudy.v1.Admin.SaveSnapshot:input_type -> understudy.v1.SaveSnapshotRequest
+	15, // 17: understudy.v1.Admin.RestoreSnapshot:input_type -> understudy.v1.RestoreSnapshotRequest
+	18, // 18: understudy.v1.Admin.Inspect:input_type -> understudy.v1.InspectRequest
+	23, // 19: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
+	25, // 20: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
+	34, // 21: understudy.v1.Admin.DeadLetters:input_type -> understudy.v1.DeadLettersRequest
+	35, // 22: understudy.v1.Admin.GetShard:input_type -> understudy.v1.GetShardRequest
+	36, // 23: understudy.v1.Admin.AdoptSlots:input_type -> understudy.v1.AdoptSlotsRequest
+	37, // 24: understudy.v1.Admin.ReleaseSlots:input_type -> understudy.v1.ReleaseSlotsRequest
+	38, // 25: understudy.v1.Admin.ExportSlots:input_type -> understudy.v1.ExportSlotsRequest
+	39, // 26: understudy.v1.Admin.InstallSlots:input_type -> understudy.v1.InstallSlotsRequest
+	40, // 27: understudy.v1.Admin.DropSlots:input_type -> understudy.v1.DropSlotsRequest
+	41, // 28: understudy.v1.Admin.PauseOutbox:input_type -> understudy.v1.PauseOutboxRequest
+	1,  // 29: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
+	4,  // 30: understudy.v1.Admin.SetNeverPrimary:output_type -> understudy.v1.SetNeverPrimaryResponse
+	6,  // 31: understudy.v1.Admin.Forget:output_type -> understudy.v1.ForgetResponse
+	42, // 32: understudy.v1.Admin.Compare:output_type -> understudy.v1.CompareResponse
+	8,  // 33: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
+	10, // 34: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
+	22, // 35: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
+	12, // 36: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
+	14, // 37: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
+	16, // 38: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
+	20, // 39: understudy.v1.Admin.Inspect:output_type -> understudy.v1.InspectResponse
+	24, // 40: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
+	26, // 41: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
+	43, // 42: understudy.v1.Admin.DeadLetters:output_type -> understudy.v1.DeadLettersResponse
+	44, // 43: understudy.v1.Admin.GetShard:output_type -> understudy.v1.GetShardResponse
+	45, // 44: understudy.v1.Admin.AdoptSlots:output_type -> understudy.v1.AdoptSlotsResponse
+	46, // 45: understudy.v1.Admin.ReleaseSlots:output_type -> understudy.v1.ReleaseSlotsResponse
+	47, // 46: understudy.v1.Admin.ExportSlots:output_type -> understudy.v1.ExportSlotsResponse
+	48, // 47: understudy.v1.Admin.InstallSlots:output_type -> understudy.v1.InstallSlotsResponse
+	49, // 48: understudy.v1.Admin.DropSlots:output_type -> understudy.v1.DropSlotsResponse
+	50, // 49: understudy.v1.Admin.PauseOutbox:output_type -> understudy.v1.PauseOutboxResponse
+	29, // [29:50] is the sub-list for method output_type
+	8,  // [8:29] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_admin_proto_init() }
@@ -1633,6 +2035,7 @@ func file_understudy_v1_admin_proto_init() {
 	file_understudy_v1_compare_proto_init()
 	file_understudy_v1_dead_letter_proto_init()
 	file_understudy_v1_header_proto_init()
+	file_understudy_v1_schema_proto_init()
 	file_understudy_v1_shard_proto_init()
 	file_understudy_v1_status_proto_init()
 	file_understudy_v1_admin_proto_msgTypes[17].OneofWrappers = []any{}
@@ -1642,7 +2045,7 @@ func file_understudy_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_admin_proto_rawDesc), len(file_understudy_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   25,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -29,6 +29,7 @@ const (
 	Admin_ForceRecover_FullMethodName     = "/understudy.v1.Admin/ForceRecover"
 	Admin_SaveSnapshot_FullMethodName     = "/understudy.v1.Admin/SaveSnapshot"
 	Admin_RestoreSnapshot_FullMethodName  = "/understudy.v1.Admin/RestoreSnapshot"
+	Admin_Inspect_FullMethodName          = "/understudy.v1.Admin/Inspect"
 	Admin_Reattach_FullMethodName         = "/understudy.v1.Admin/Reattach"
 	Admin_SetEtcdEndpoints_FullMethodName = "/understudy.v1.Admin/SetEtcdEndpoints"
 	Admin_DeadLetters_FullMethodName      = "/understudy.v1.Admin/DeadLetters"
@@ -70,6 +71,9 @@ type AdminClient interface {
 	SaveSnapshot(ctx context.Context, in *SaveSnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SaveSnapshotResponse], error)
 	// Re-creates a group that is down from a snapshot file, and returns when this replica is primary.
 	RestoreSnapshot(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[RestoreSnapshotRequest, RestoreSnapshotResponse], error)
+	// Reads the group's tables, a page of rows, or the description of a method. Like a read-only
+	// call, it requires the serving primary, and returns only what a failover cannot lose.
+	Inspect(ctx context.Context, in *InspectRequest, opts ...grpc.CallOption) (*InspectResponse, error)
 	// Writes the running group's record to an empty or stale etcd.
 	Reattach(ctx context.Context, in *ReattachRequest, opts ...grpc.CallOption) (*ReattachResponse, error)
 	// Switches this replica to other etcd endpoints until it restarts.
@@ -218,6 +222,16 @@ func (c *adminClient) RestoreSnapshot(ctx context.Context, opts ...grpc.CallOpti
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Admin_RestoreSnapshotClient = grpc.ClientStreamingClient[RestoreSnapshotRequest, RestoreSnapshotResponse]
+
+func (c *adminClient) Inspect(ctx context.Context, in *InspectRequest, opts ...grpc.CallOption) (*InspectResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(InspectResponse)
+	err := c.cc.Invoke(ctx, Admin_Inspect_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
 
 func (c *adminClient) Reattach(ctx context.Context, in *ReattachRequest, opts ...grpc.CallOption) (*ReattachResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -372,6 +386,9 @@ type AdminServer interface {
 	SaveSnapshot(*SaveSnapshotRequest, grpc.ServerStreamingServer[SaveSnapshotResponse]) error
 	// Re-creates a group that is down from a snapshot file, and returns when this replica is primary.
 	RestoreSnapshot(grpc.ClientStreamingServer[RestoreSnapshotRequest, RestoreSnapshotResponse]) error
+	// Reads the group's tables, a page of rows, or the description of a method. Like a read-only
+	// call, it requires the serving primary, and returns only what a failover cannot lose.
+	Inspect(context.Context, *InspectRequest) (*InspectResponse, error)
 	// Writes the running group's record to an empty or stale etcd.
 	Reattach(context.Context, *ReattachRequest) (*ReattachResponse, error)
 	// Switches this replica to other etcd endpoints until it restarts.
@@ -438,6 +455,9 @@ func (UnimplementedAdminServer) SaveSnapshot(*SaveSnapshotRequest, grpc.ServerSt
 }
 func (UnimplementedAdminServer) RestoreSnapshot(grpc.ClientStreamingServer[RestoreSnapshotRequest, RestoreSnapshotResponse]) error {
 	return status.Error(codes.Unimplemented, "method RestoreSnapshot not implemented")
+}
+func (UnimplementedAdminServer) Inspect(context.Context, *InspectRequest) (*InspectResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Inspect not implemented")
 }
 func (UnimplementedAdminServer) Reattach(context.Context, *ReattachRequest) (*ReattachResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Reattach not implemented")
@@ -652,6 +672,24 @@ func _Admin_RestoreSnapshot_Handler(srv interface{}, stream grpc.ServerStream) e
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Admin_RestoreSnapshotServer = grpc.ClientStreamingServer[RestoreSnapshotRequest, RestoreSnapshotResponse]
 
+func _Admin_Inspect_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(InspectRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).Inspect(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_Inspect_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).Inspect(ctx, req.(*InspectRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_Reattach_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReattachRequest)
 	if err := dec(in); err != nil {
@@ -834,6 +872,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ForceRecover",
 			Handler:    _Admin_ForceRecover_Handler,
+		},
+		{
+			MethodName: "Inspect",
+			Handler:    _Admin_Inspect_Handler,
 		},
 		{
 			MethodName: "Reattach",

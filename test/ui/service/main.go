@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/types/known/typepb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
@@ -24,10 +25,14 @@ type (
 	order  = wrapperspb.StringValue
 )
 
-var table = understudy.NewTable[*order]("orders")
+var table, items = understudy.NewTable[*order]("orders"), understudy.NewTable[*typepb.Field]("items")
 
 func (orders) place(ctx context.Context, o *order) (*order, error) {
 	table.Put(ctx, o.Value, o)
+	for i := 0; i < 30 && o.Value == "order-0"; i++ { // more than a page
+		item := &typepb.Field{Name: fmt.Sprint("article ", i), Number: int32(i%4 + 1), JsonName: "<b>fragile</b>"}
+		items.Put(ctx, understudy.Key(o.Value, i), item)
+	}
 	return o, nil
 }
 
@@ -64,7 +69,7 @@ func serve(ctx context.Context, group, name string) error {
 	if err != nil {
 		return err
 	}
-	r, err := replica.New(ctx, "etcd://"+group, replica.Tables(table), replica.WithName(name),
+	r, err := replica.New(ctx, "etcd://"+group, replica.Tables(table, items), replica.WithName(name),
 		replica.WithDevelopment(), replica.WithLevel(understudy.Stable),
 		replica.WithKey("/shop.Orders/Place", "value"), replica.WithKey("/shop.Orders/Charge", "value"))
 	if err != nil {

@@ -135,12 +135,14 @@ function migrationSummaries({ Replicas, Primary }) {
 
 function groupView(group) {
   const facts = [`${group.Available} of ${group.Expected} in-sync`, group.Level, `epoch ${group.Epoch}`, group.ID];
+  const risks = primaryOf(group)?.Risks;
   if (group.Shard) facts.unshift(slotSummary(group.Shard));
   facts.push(...migrationSummaries(group));
   return [
     el('header', {}, el('h1', {}, group.Group), badge(group.Health), group.Development && badge('development'),
       muted(group.ID && facts.join(' · '))),
     group.Problems && el('div', { class: `notice ${group.Health}` }, group.Problems.map((p) => el('p', {}, p))),
+    risks && el('div', { class: 'notice degraded risks' }, risks.map((r) => el('p', {}, `Risk: ${r}`))),
     card('Replicas', table(['Name', 'Role', 'State', 'Address', 'Executed', 'Lag', 'Memory', 'Sessions'],
       group.Replicas?.map(replicaRow) ?? [])),
     el('div', { class: 'columns' },
@@ -149,8 +151,74 @@ function groupView(group) {
   ].filter(Boolean);
 }
 
+// The table browser reads only when asked, because the replica logs each access.
+let browser = {}; // { group, table, key, tables, next, request }
+
+// browse fetches tables.json, and passes the result to show unless a later request has begun.
+async function browse(query, show) {
+  const request = (browser.request = new URLSearchParams({ group: browser.group, ...query }));
+  let result, problem = '';
+  try {
+    const response = await fetch(`tables.json?${request}`, { signal: AbortSignal.timeout(30_000) });
+    if (!response.ok) throw new Error(await response.text());
+    result = await response.json();
+  } catch (error) {
+    problem = error.message;
+  }
+  if (browser.request !== request) return;
+  $('#browser-error').replaceChildren(problem);
+  $('#browser-error').hidden = !problem;
+  if (!problem) show(result);
+}
+
+function showTables() {
+  const rows = browser.tables.map((t) => {
+    const button = el('button', { type: 'button', 'aria-current': t.table === browser.table }, t.table);
+    button.onclick = () => loadRows(t.table, '');
+    return [[button, el('small', {}, t.type)], number(t.rows), t.bytes < 1024 ? `${t.bytes} B` : size(t.bytes)];
+  });
+  $('#tables').replaceChildren(rows.length ? table(['Table', 'Rows', 'Size'], rows) : muted('No tables.'));
+}
+
+function rowValue({ value, error, valueBase64 }) {
+  if (error) return [muted(error), el('pre', {}, valueBase64)];
+  const line = JSON.stringify(value, null, 1).replace(/\n */g, ' ');
+  return el('pre', {}, line.length <= 120 ? line : JSON.stringify(value, null, 2));
+}
+
+function loadRows(name, key, after = '') {
+  browse({ table: name, key, after }, (page) => {
+    Object.assign(browser, { table: name, key, next: page.Next });
+    showTables();
+    $('#table').hidden = false;
+    $('#table input').value = key;
+    $('#next').disabled = !page.Next;
+    $('#rows').replaceChildren(page.Rows
+      ? table(['Key', 'Value'], page.Rows.map((r) => [el('code', {}, r.key ?? `base64:${r.keyBase64}`), rowValue(r)]))
+      : muted('No rows.'));
+  });
+}
+
+function resetBrowser(group) {
+  browser = { group };
+  $('#browser').hidden = !group;
+  $('#table').hidden = $('#browser-error').hidden = true;
+  $('#tables').replaceChildren();
+}
+
+$('#list').onclick = () => browse({}, (tables) => {
+  browser.tables = tables;
+  showTables();
+});
+$('#next').onclick = () => loadRows(browser.table, browser.key, browser.next);
+$('#table form').onsubmit = (event) => {
+  event.preventDefault();
+  loadRows(browser.table, $('#table input').value);
+};
+
 function render() {
   const selected = overview.Groups.find((g) => link(g) === location.hash) ?? overview.Groups[0];
+  if (selected?.Group !== browser.group) resetBrowser(selected?.Group);
   document.title = selected ? `${selected.Group}: ${selected.Health} · Understudy` : 'Understudy';
   patch($('nav'), overview.Groups.map((g) =>
     el('a', { href: link(g), class: g.Health, title: g.Health, 'aria-current': g === selected },

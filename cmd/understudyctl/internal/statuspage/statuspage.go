@@ -2,6 +2,7 @@
 package statuspage
 
 import (
+	"context"
 	"embed"
 	"encoding/json"
 	"net"
@@ -18,15 +19,30 @@ var assets embed.FS
 const policy = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; " +
 	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
 
-// Handler serves the page, and the result of status as /status.json. It calls status concurrently.
+// Handler serves the page, the result of status as /status.json, and that of browse as
+// /tables.json. It calls them concurrently.
 //
 // To prevent DNS rebinding, a request must address an IP address, localhost or one of hosts.
-func Handler(status func() any, hosts []string) http.Handler {
+func Handler(status func() any, browse func(context.Context, url.Values) (any, error), hosts []string) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("GET /", http.FileServerFS(assets))
 	mux.HandleFunc("GET /status.json", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
 		_ = json.NewEncoder(w).Encode(status()) // fails only if the browser has disconnected
+	})
+	mux.HandleFunc("GET /tables.json", func(w http.ResponseWriter, r *http.Request) {
+		// Another site cannot read the response, but could add to the operator's audit log.
+		if site := r.Header.Get("Sec-Fetch-Site"); site == "cross-site" || site == "same-site" {
+			http.Error(w, "the request comes from another site", http.StatusForbidden)
+			return
+		}
+		result, err := browse(r.Context(), r.URL.Query())
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusBadGateway)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		_ = json.NewEncoder(w).Encode(result)
 	})
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		host := (&url.URL{Host: r.Host}).Hostname()

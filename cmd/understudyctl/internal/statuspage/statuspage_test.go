@@ -8,18 +8,20 @@ import (
 )
 
 func TestHandlerRejectsWritesAndForeignHosts(t *testing.T) {
-	h := Handler(func() any { return nil }, []string{"ops.example"})
+	h := Handler(func() any { return nil }, nil, []string{"ops.example"})
 	for request, want := range map[string]int{
 		"GET localhost:7380/":               http.StatusOK,
 		"GET [::1]:7380/page.js":            http.StatusOK,
 		"GET OPS.example/status.json":       http.StatusOK,
 		"GET evil.example:7380/status.json": http.StatusForbidden,
 		"GET 127.0.0.1.evil.example/":       http.StatusForbidden,
+		"GET localhost/tables.json":         http.StatusForbidden,
 		"POST 127.0.0.1/status.json":        http.StatusMethodNotAllowed,
 	} {
 		method, target, _ := strings.Cut(request, " ")
-		w := httptest.NewRecorder()
-		if h.ServeHTTP(w, httptest.NewRequest(method, "http://"+target, nil)); w.Code != want {
+		w, r := httptest.NewRecorder(), httptest.NewRequest(method, "http://"+target, nil)
+		r.Header.Set("Sec-Fetch-Site", "cross-site")
+		if h.ServeHTTP(w, r); w.Code != want {
 			t.Errorf("%s: status %d, want %d", request, w.Code, want)
 		}
 	}

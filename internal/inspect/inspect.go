@@ -1,0 +1,127 @@
+// Package inspect answers an operator's questions about the data of a replica or a snapshot file.
+package inspect
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protodesc"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/descriptorpb"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A page ends at MaxRows, or with the row that takes it to maxBytes.
+const (
+	MaxRows  = 1000
+	maxBytes = 1 << 20
+)
+
+var errSlots = status.Error(codes.Unavailable,
+	"understudy: the group does not own the requested slots; see understudyctl shards list")
+
+// Read implements Admin.Inspect for the given rows and schema record. Errors are statuses.
+func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.InspectResponse, error) {
+	resp := &pb.InspectResponse{Schema: record}
+	if req.GetMethod() != "" {
+		return resp, describeMethod(resp, req.GetMethod())
+	}
+	rows, slots := db.Capture(), slot.All()
+	if req.GetSlots() != nil {
+		*slots = slot.Set{}
+		copy(slots[:], req.GetSlots().GetWords())
+		for id := range slots.All() {
+			if rows.Owned != nil && !rows.Owned.Has(id) {
+				return nil, errSlots
+			}
+		}
+	}
+	slotsOf := func(table string) *slot.Set {
+		if tables.IsGroupTable(table) {
+			return slot.All()
+		}
+		return slots
+	}
+	var names []string
+	for _, t := range record.GetTables() {
+		names = append(names, t.GetName())
+	}
+	switch table, key := req.GetTable(), string(req.GetKey()); {
+	case table == "":
+		for _, name := range names {
+			size := &pb.InspectResponse_TableSize{Table: name}
+			for key, value := range rows.Rows(name, slotsOf(name), "", "") {
+				size.Rows, size.Bytes = size.Rows+1, size.Bytes+uint64(len(key)+len(value))
+			}
+			resp.Sizes = append(resp.Sizes, size)
+		}
+	case !slices.Contains(names, table):
+		return nil, status.Errorf(codes.NotFound, "understudy: the group has no table %.200q; it has %s",
+			table, strings.Join(names, ", "))
+	case req.GetExact():
+		if value := rows.Get(table, key); value != nil && slotsOf(table).Has(slot.Of(key)) {
+			resp.Rows = append(resp.Rows, &pb.InspectResponse_Row{Key: req.GetKey(), Value: value})
+		}
+	default:
+		limit, size := int(min(cmp.Or(req.GetLimit(), MaxRows), MaxRows)), 0
+		for key, value := range rows.Rows(table, slotsOf(table), key, string(req.GetAfter())) {
+			if resp.More = len(resp.Rows) == limit || size >= maxBytes; resp.More {
+				break
+			}
+			resp.Rows = append(resp.Rows, &pb.InspectResponse_Row{Key: []byte(key), Value: value})
+			size += len(key) + len(value)
+		}
+	}
+	return resp, nil
+}
+
+// describeMethod adds the method of resp.Schema that name identifies.
+func describeMethod(resp *pb.InspectResponse, name string) error {
+	var all, matches []string
+	for _, m := range resp.GetSchema().GetMethods() {
+		full := m.GetMethod()
+		all = append(all, full)
+		if full == name || strings.HasSuffix(full, "/"+name) || strings.HasSuffix(full, "."+name) {
+			matches = append(matches, full)
+		}
+	}
+	if len(matches) != 1 {
+		return status.Errorf(codes.NotFound, "understudy: %.200q does not identify one of the methods %s",
+			name, strings.Join(all, ", "))
+	}
+	resp.Method = matches[0]
+	d, err := protoregistry.GlobalFiles.FindDescriptorByName(MethodName(resp.Method))
+	if err != nil {
+		return status.Errorf(codes.FailedPrecondition,
+			"understudy: the replica has no protobuf descriptor for the method %s", resp.Method)
+	}
+	set := new(descriptorpb.FileDescriptorSet)
+	addFile(set, d.ParentFile())
+	resp.MethodFiles, err = proto.Marshal(set)
+	return err
+}
+
+// MethodName returns the protobuf name of a method that is given as "/package.Service/Method".
+func MethodName(fullMethod string) protoreflect.FullName {
+	return protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(fullMethod, "/"), "/", "."))
+}
+
+// addFile adds f and the files that it imports, unless set has them.
+func addFile(set *descriptorpb.FileDescriptorSet, f protoreflect.FileDescriptor) {
+	isSame := func(other *descriptorpb.FileDescriptorProto) bool { return other.GetName() == f.Path() }
+	if f.IsPlaceholder() || slices.ContainsFunc(set.File, isSame) {
+		return
+	}
+	set.File = append(set.File, protodesc.ToFileDescriptorProto(f))
+	for i := range f.Imports().Len() {
+		addFile(set, f.Imports().Get(i).FileDescriptor)
+	}
+}

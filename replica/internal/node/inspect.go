@@ -1,0 +1,33 @@
+package node
+
+import (
+	"context"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+)
+
+var errNoRows = status.Error(codes.FailedPrecondition,
+	"understudy: this replica has not loaded the group's rows; it is joining, or is a cold backup")
+
+// Inspect implements pb.AdminServer.
+func (a *adminServer) Inspect(ctx context.Context, req *pb.InspectRequest) (resp *pb.InspectResponse, err error) {
+	if !req.GetLocal() {
+		err = a.administerShard(ctx, req.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
+			resp, err = s.Inspect(ctx, req)
+			return err
+		})
+		return resp, err
+	}
+	m, err := a.member(req.GetGroup())
+	if err != nil {
+		return nil, err
+	}
+	if m.Executor.Executed() == 0 || m.Status().ColdCheckpoint != 0 {
+		return nil, errNoRows
+	}
+	return m.Executor.Inspect(req)
+}
