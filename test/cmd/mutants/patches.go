@@ -110,7 +110,7 @@ var patches = []patch{
 		{executor + "/primaryonly.go", "t.commit(result.GetWrites())",
 			`if MUTANT { t.reply.OrderNum = t.entry.OrderNum }`}}},
 	{"keys: a primary-only handler writes to no group", scenario, "TestKeysPrimaryOnlyCannotWriteToGroup", []edit{
-		{executor + "/primaryonly.go", "st := &r.t.m.steps", `if MUTANT { return nil }`}}},
+		{executor + "/primaryonly.go", "case plan != turn.Plan{}:", `case MUTANT:`}}},
 	{"keys: a primary-only effect waits for its request", scenario, "TestKeysPrimaryOnlyEffectWaitsForRequest", []edit{
 		{executor + "/primaryonly.go", "if err := r.t.m.log.AwaitEffect(", `if MUTANT {} else`}}},
 	{"shards: M4 a call stays with its group", scenario, "TestShardsCallStaysWithItsGroup", []edit{
