@@ -37,6 +37,8 @@ func (v *view) tree(id rowID) *tree {
 type DB struct {
 	catalog *Catalog // the tables that transactions and Apply may access
 
+	usesTTL atomic.Bool // a row may have a TTL; until then, writes need not look for one
+
 	mu      sync.Mutex
 	live    *view
 	watches watches
@@ -97,6 +99,9 @@ func (s *DB) first(v *view, within span, reverse bool) record {
 
 // write changes one row and its index entries. The caller must hold s.mu.
 func (s *DB) write(r record) {
+	if strings.HasPrefix(string(r.id), TTLTable) {
+		s.usesTTL.Store(true)
+	}
 	if s.live.readers > 0 {
 		s.live = &view{rows: s.live.rows.Copy(), entries: s.live.entries.Copy()}
 	}

@@ -137,6 +137,7 @@ func (s *DB) Replace(other *DB) {
 	defer s.mu.Unlock()
 	s.publishAll(ownedBy(s.Owned()), noRow)
 	s.live = other.live
+	s.usesTTL.Store(spanOf([]byte(TTLTable)).first(s.live.rows, false).id != "")
 	s.publishAll(noRow, ownedBy(s.Owned()))
 }
 

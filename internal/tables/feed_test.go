@@ -1,6 +1,7 @@
 package tables
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 	"testing"
@@ -32,5 +33,21 @@ func TestFeedReportsTheOwnedRows(t *testing.T) {
 	}
 	if want := []string{"a:>1", "a:1>2", "a:2>", "g:>4", "a:>3", "g:4>", "a:3>"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestWriteCancelsARestoredTTL(t *testing.T) {
+	source := New(NewCatalog())
+	tx := source.Begin(nil)
+	tx.SetTTL("table", "key", 1)
+	must(t, source.Apply(tx.TakeWrites()))
+	var checkpoint bytes.Buffer
+	must(t, source.Encode(&checkpoint))
+	restored := New(NewCatalog())
+	must(t, restored.Restore(&checkpoint))
+	tx = restored.Begin(nil)
+	tx.CancelTTL("table", "key")
+	if must(t, restored.Apply(tx.TakeWrites())); restored.Len() > 0 {
+		t.Error("the TTL remains")
 	}
 }

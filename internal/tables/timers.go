@@ -103,11 +103,15 @@ func ttlKey(table, key string) string { return key + "/" + url.PathEscape(table)
 
 // SetTTL sets the timer that deletes a row, which the transaction has just written.
 func (tx *Tx) SetTTL(table, key string, dueUs int64) {
+	tx.db.usesTTL.Store(true)
 	tx.PutRow(Row{TTLTable, ttlKey(table, key), EncodeTimer(&pb.Timer{DueUs: dueUs, Keys: [][]byte{[]byte(key)}})})
 }
 
 // CancelTTL undoes SetTTL, if necessary.
 func (tx *Tx) CancelTTL(table, key string) {
+	if !tx.db.usesTTL.Load() {
+		return
+	}
 	if id := newRowID(TTLTable, ttlKey(table, key)); tx.read(id) != nil {
 		tx.buffer(record{id: id})
 	}

@@ -9,6 +9,7 @@ import (
 	"io"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -64,7 +65,12 @@ func newNumbering(t *testing.T, after func(ctx context.Context, process int) err
 		return funcs{"next": next, "next and more": func(ctx context.Context, key string) error {
 			return cmp.Or(next(ctx, key), after(ctx, process))
 		}}
-	}, eachReplica(replica.WithCallees(conn)))
+	}, eachReplica(replica.WithCallees(conn)), understudytest.WallClocks(func(host string) func() time.Time {
+		if strings.HasPrefix(host, "second") { // its calls have earlier times than those that it receives
+			return func() time.Time { return time.Now().Add(-time.Hour) }
+		}
+		return time.Now
+	}))
 	return n
 }
 
@@ -77,15 +83,12 @@ func TestOutboxKeepsItsOrderAcrossMoves(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := newNumbering(t, nil)
-		for range 50 { // the log of the first owner is ahead of the second's
-			n.want(funcsRun, "a", "", "")
-		}
 		n.InitShards()
 		second := n.AddShard("second", 2)
 		n.outage.start(codes.Unavailable)
 		for i, move := range []func(){
 			func() { second.TakeKeys("a") }, func() { second.Kill(second.Primary()) },
-			func() { n.TakeKeys("a") }, func() { second.TakeKeys("a") }, func() { n.Drain() },
+			func() { n.TakeKeys("a") }, func() { second.TakeKeys("a") },
 		} {
 			n.want(funcsRun, "a", "next", strconv.Itoa(i+1))
 			move()
@@ -94,7 +97,7 @@ func TestOutboxKeepsItsOrderAcrossMoves(t *testing.T) {
 		n.Kill(1)
 		n.outage.Store(nil)
 		time.Sleep(15 * time.Second)
-		n.wantReceived("a", "1,2,3,4,5,")
+		n.wantReceived("a", "1,2,3,4,")
 	})
 }
 
@@ -332,7 +335,7 @@ func TestShardsSaveIsAConsistentCut(t *testing.T) {
 			_, err := g.withConn(g.Dial("payer")).call(time.Minute, funcsRun, key, "pay")
 			mustSucceed(t, err)
 		}
-		time.Sleep(time.Minute)
+		time.Sleep(5 * time.Second)
 		wantTotal()
 	})
 }

@@ -316,7 +316,7 @@ func devices(perTenant int, periodic bool) funcs {
 	return funcs{
 		"set": func(ctx context.Context, tenant string) error {
 			for i := range perTenant {
-				later.Set(ctx, understudy.Key(tenant, i), understudy.Now(ctx).Add(time.Minute))
+				later.Set(ctx, understudy.Key(tenant, i), understudy.Now(ctx).Add(15*time.Second))
 			}
 			return nil
 		},
@@ -352,11 +352,14 @@ func TestManyTimersFireOnceAcrossAFailover(t *testing.T) {
 		check := g.setManyTimers()
 		g.wantTimers(*manyTimers, 0)
 		primary := g.Replica(g.Primary())
-		for time.Sleep(55 * time.Second); primary.Status().Timers.Pending > *manyTimers/2; {
+		for time.Sleep(10 * time.Second); primary.Status().Timers.Pending > *manyTimers/2; {
 			time.Sleep(time.Millisecond)
 		}
+		if primary.Status().Timers.Pending == 0 {
+			t.Fatal("all timers have fired before the failover")
+		}
 		g.Kill(g.Primary())
-		time.Sleep(2 * time.Minute)
+		time.Sleep(20 * time.Second)
 		check()
 		g.wantTimers(0, 0)
 	})
@@ -368,10 +371,14 @@ func TestPeriodicTimersSurviveADrain(t *testing.T) {
 	withFuncs(t, 1, devices(devicesPerTenant, true), func(t *testing.T, g *rowGroup) {
 		g.InitShards()
 		second := g.AddShard("s2", 1)
-		g.Balance(second)
+		var half []string
+		for i := range *manyTimers / devicesPerTenant / 2 {
+			half = append(half, fmt.Sprint("tenant", i))
+		}
+		second.TakeKeys(half...)
 		check := g.setManyTimers()
 		second.Drain()
-		time.Sleep(3 * time.Minute)
+		time.Sleep(30 * time.Second)
 		check()
 		g.wantTimers(*manyTimers, 0)
 	})

@@ -327,7 +327,11 @@ func (t *Turn) Attempt() waiters.Attempt { return t.method.attempt(t.env.Tx, t.r
 // RunIsolated is like Run, but returns even if user code calls runtime.Goexit.
 func (t *Turn) RunIsolated() {
 	var running sync.WaitGroup
-	running.Go(t.Run)
+	running.Add(1)
+	t.m.workers.Go(func() {
+		defer running.Done()
+		t.Run()
+	})
 	running.Wait()
 }
 

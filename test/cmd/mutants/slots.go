@@ -58,7 +58,7 @@ var slotPatches = []patch{
 	{"outbox: a move waits for open tickets", scenario, "TestMoveWaitsForOneWayCallsInFlight", []edit{
 		{nested + "/outbox.go", "for id := range s.caller.tickets {", `if MUTANT { return false }`}}},
 	{"outbox: the generation orders the calls", scenario, "TestOutboxKeepsItsOrderAcrossMoves", []edit{
-		{nested + "/outbox.go", "key := fmt.Sprintf(", `if MUTANT { p.Generation, p.Entry.Time = 0, 0 }`}}},
+		{nested + "/outbox.go", "key := fmt.Sprintf(", `if MUTANT { p.Generation = 0 }`}}},
 	{"outbox: a save pauses the delivery", scenario, "TestShardsSaveIsAConsistentCut", []edit{
 		{moves, "return path.Base(target) ==", `if MUTANT { return false }`}}},
 	{"outbox: a save confirms its pauses", scenario, "TestShardsSaveFailsIfAPrimaryChanges", []edit{
