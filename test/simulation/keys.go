@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"hash/crc32"
 	"slices"
 	"strconv"
 	"time"
@@ -157,7 +158,16 @@ func (r Request) cells() []int {
 	}
 }
 
-func keyOf(cell int) string { return strconv.Itoa(cell) }
+// keyOf returns the key that covers the rows of a cell.
+func keyOf(cell int) string { return strconv.Itoa(cell) + "/cell" }
+
+// lockOf returns the key that r locks for a cell. A third of the requests lock the one above it.
+func (r Request) lockOf(cell int) string {
+	if crc32.ChecksumIEEE([]byte(r.ID))%3 == 0 {
+		return strconv.Itoa(cell)
+	}
+	return keyOf(cell)
+}
 
 // timer returns the request that r's timer executes.
 func (r Request) timer() Request {

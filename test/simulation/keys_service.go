@@ -57,7 +57,7 @@ func (r Request) message() *keyedRequest {
 	m := &keyedRequest{Name: text(r)}
 	if r.Method != "" {
 		for _, cell := range r.cells() {
-			m.Oneofs = append(m.Oneofs, keyOf(cell))
+			m.Oneofs = append(m.Oneofs, r.lockOf(cell))
 		}
 	}
 	return m

@@ -13,7 +13,7 @@ import (
 var (
 	// recent has some of the last lengths of a cell's ledger, in rows below the cell's key.
 	recent      = understudy.NewTable[*wrapperspb.Int64Value]("recent")
-	newestFirst = understudy.NewIndex(recent, 1, "-value")
+	newestFirst = understudy.NewIndex(recent, 2, "-value")
 )
 
 // indexedLength returns the length of a cell's ledger according to the index. Reads, the conditions

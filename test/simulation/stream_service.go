@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/turn"
 )
@@ -111,7 +112,7 @@ type chatMember struct {
 
 // streamCell returns the key of a client stream, or 0 without tables.
 func streamCell(ctx context.Context) int {
-	cell, _ := strconv.Atoi(strings.Join(metadata.ValueFromIncomingContext(ctx, cellHeader), ""))
+	cell, _ := strconv.Atoi(slot.Root(strings.Join(metadata.ValueFromIncomingContext(ctx, cellHeader), "")))
 	return cell
 }
 
