@@ -6,7 +6,7 @@
 // # Determinism
 //
 // Every replica executes the same requests in the same order. Each execution is called a turn.
-// Turns run one at a time, unless the state is in a [Table] and the requests have different keys.
+// Turns run one at a time, unless the state is in a [Table] and the requests' keys do not overlap.
 // To keep the replicas identical, a handler may depend only on the service's state,
 // its request and the functions of this package:
 //

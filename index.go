@@ -41,7 +41,8 @@ func (x *Index[V]) Scan(ctx context.Context, key string, opts ...ScanOption) ite
 	return x.table.scan(ctx, tables.Query{Table: x.table.name, Index: x.index, Key: key}, opts)
 }
 
-// A ScanOption restricts or reverses a scan. Of two options of one kind, the later applies.
+// A ScanOption restricts or reverses a scan. Of two options of one kind, the later applies. The
+// zero value has no effect.
 //
 // A scan sorts rows by the fields of its index, if it has one, and then by the whole row key. The
 // values of an option stand for these parts from left to right. A value has the field's Go type or

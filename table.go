@@ -122,7 +122,9 @@ func (t *Table[V]) Scan(ctx context.Context, key string, opts ...ScanOption) ite
 
 func (t *Table[V]) scan(ctx context.Context, q tables.Query, opts []ScanOption) iter.Seq2[string, V] {
 	for _, opt := range opts {
-		opt.apply(&q)
+		if opt.apply != nil {
+			opt.apply(&q)
+		}
 	}
 	return func(yield func(string, V) bool) {
 		for key, m := range t.tx(ctx).Scan(q, t.newValue) {

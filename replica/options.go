@@ -54,8 +54,8 @@ type Kind struct {
 }
 
 // Tables declares a service that keeps all its state in the given tables. The library takes the
-// snapshots, and rolls back the writes and timers of a call that fails or panics. Calls with
-// different keys run concurrently (see [WithKey]); a writing call without a key runs alone.
+// snapshots, and rolls back the writes and timers of a call that fails or panics. Calls whose
+// keys are disjoint run concurrently (see [WithKey]); a writing call without a key runs alone.
 //
 // Pass the tables, their indexes and the timers' handlers, in any order. [New] fails if a
 // declaration is nil, invalid or repeated.

@@ -7,8 +7,10 @@ import (
 	"maps"
 	"math"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -352,6 +354,38 @@ func TestEndedReadsAndScansMakeNoWriteCopyNodes(t *testing.T) {
 	if read.Get("t", "1/x", newText()) || read.Err() == nil {
 		t.Error("an ended transaction reads rows that may be changing")
 	}
+}
+
+func TestReadsSeeOneStateDuringWrites(t *testing.T) {
+	x := &Index{"t", 1, []string{"value"}}
+	s, err := indexedDB(text(""), x)
+	must(t, err)
+	var wg sync.WaitGroup
+	for _, key := range []string{"a", "b"} {
+		wg.Go(func() {
+			for i := range 50 {
+				tx := s.Begin([]string{key})
+				keysOf(tx, Query{Table: "t", Key: key, Index: x})
+				for row := range 70 { // more than a node holds
+					tx.Put("t", Key(key, row), text(fmt.Sprint(i)))
+				}
+				_ = s.Apply(tx.TakeWrites())
+			}
+		})
+		wg.Go(func() {
+			for range 200 {
+				tx, values := s.BeginRead([]string{key}), map[string]int{}
+				for _, value := range tx.Rows(Query{Table: "t", Key: key, Index: x}) {
+					values[string(value)]++
+					runtime.Gosched()
+				}
+				if tx.End(); len(values) > 0 && !slices.Equal(slices.Collect(maps.Values(values)), []int{70}) {
+					t.Errorf("a scan counted the values %v, want one 70 times", values)
+				}
+			}
+		})
+	}
+	wg.Wait()
 }
 
 func TestKey(t *testing.T) {
