@@ -242,6 +242,21 @@ func TestSchemaNewTableCanBeRolledBackUntilItHasRows(t *testing.T) {
 	}
 }
 
+// A passive backup would otherwise notice only when it has been elected.
+func TestSchemaPassiveBackupRefusesCheckpoint(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		shop := shopOf[*shoppb.Account]("1", "accounts")
+		c := withLog(shop, true).Start(t, 3)
+		deployOK(t, c, withLog(shop, false, replica.WithPassive(replica.Cold)), 2)
+		mustSucceed(t, c.Dial("client").Invoke(t.Context(), "/test.Log/Log", wrapperspb.String("x"), new(script)))
+		if time.Sleep(time.Minute); c.Replica(2).Status().Role != replica.RoleStopped {
+			t.Fatal("the backup holds a checkpoint that it cannot use")
+		}
+		wantRefused(t, c.AwaitExit(2), "table log", "has rows")
+	})
+}
+
 // constantOf returns a release whose only method writes two rows and has an empty reply. One of the
 // rows depends on the release.
 func constantOf(version string, constant int64) understudytest.Release {

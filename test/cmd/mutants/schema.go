@@ -22,7 +22,7 @@ var schemaPatches = []patch{
 		{"internal/wire/canonical.go", "if m == nil {", `if MUTANT { return proto.Marshal(m) }`}}},
 	{"schema: the record keeps removed fields", scenario, incompatible + "/reused", []edit{
 		{checks, "merged.Tables = append(", `if MUTANT { fields = t.GetFields() }`}}},
-	{"schema: a checkpoint is checked before it is restored", scenario, incompatible + "/renamed", []edit{
+	{"schema: a checkpoint is checked before it is restored", scenario, "TestSchemaPassiveBackupRefuses", []edit{
 		{"replica/internal/node/install.go", "return mismatchedSchema(schema.CheckState(",
 			`if MUTANT { return nil }`}}},
 	{"schema: a recovered log is checked", scenario, noRollback, []edit{
