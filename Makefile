@@ -244,6 +244,10 @@ bench-quick: ## print ratios to plain gRPC and hashicorp/raft as name=value line
 bench-keys: ## print the cost of tables, keys and primary-only handlers as name=value lines (2 minutes)
 	@go -C bench run . keys $(BENCHFLAGS)
 
+.PHONY: bench-collections
+bench-collections: ## print the cost of waiting calls, timers and indexes as name=value lines (3 minutes, 3 GB)
+	@go -C bench run . collections $(BENCHFLAGS)
+
 .PHONY: bench-stock
 bench-stock: ## print a stock client's CPU per call and failover pause as name=value lines
 	@go -C bench run . stock $(BENCHFLAGS)

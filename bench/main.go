@@ -7,8 +7,8 @@
 // that changes in machine speed cancel out of the ratios.
 //
 // README.md describes the method and the subcommands: defaults, readme, quick, streams, revisions,
-// peers, passive, keys, stock, nested, disks, scale, idle, ycsb, failover, hung, joins, restart,
-// soak and breakdown. To add a system, extend the systems table in system.go.
+// peers, passive, keys, collections, stock, nested, disks, scale, idle, ycsb, failover, hung,
+// joins, restart, soak and breakdown. To add a system, extend the systems table in system.go.
 package main
 
 import (
@@ -59,6 +59,10 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		err = quickMain(args[1:], out, errOut)
 	case "keys":
 		err = keysMain(args[1:], out, errOut)
+	case "collections":
+		err = collectionsMain(args[1:], out, errOut)
+	case "job-replica":
+		err = jobReplicaMain(args[1:], in, out, errOut)
 	case "stock":
 		err = stockMain(args[1:], out, errOut)
 	case "streams":
