@@ -19,7 +19,7 @@ type cluster struct {
 	cfg         Config
 	etcd        string   // host:port[,host:port]
 	name        string   // name of the first group in etcd
-	groups      []group  // Runner.Group, then Runner.Downstream if set
+	groups      []group  // Runner.Group, then Runner.Downstream if set; or the shards
 	journalRoot string   // parent directory of the journals; empty without journals
 	cleanups    []func() // run by stop in reverse order
 }
@@ -48,7 +48,7 @@ func (c *cluster) start(ctx context.Context, r *Runner, name string) error {
 	var supervising sync.WaitGroup
 	c.cleanups = append(c.cleanups, supervising.Wait, cancel)
 	total := cfg.Replicas
-	if r.Downstream != "" {
+	if r.Downstream != "" || r.isSharded() {
 		total *= 2
 	}
 	c.groups = make([]group, total/cfg.Replicas)
@@ -61,11 +61,14 @@ func (c *cluster) start(ctx context.Context, r *Runner, name string) error {
 		m := &member{name: string(rune('a' + i)), onEvent: r.handleEvent, logf: r.logf, restartDelay: restartDelay,
 			program: program}
 		subcommand, group, groupIndex := "replica", name, i/cfg.Replicas
-		if groupIndex > 0 {
+		if groupIndex > 0 && r.Downstream != "" {
 			subcommand, group = r.Downstream, DownstreamName(name, r.Downstream)
 		}
 		m.args = c.args(subcommand, group, "--name", m.name, "--peers", peers, "--level", cfg.Level.String())
-		if cfg.Scenario == upgrade {
+		if r.isSharded() {
+			m.args = append(m.args, "--shard", shardNames[groupIndex])
+		}
+		if cfg.Scenario == upgrade || r.isSharded() {
 			m.args = append(m.args, "--version", "1")
 		}
 		if cfg.Mode == passive || cfg.Mode == mixed && i%2 == 1 {

@@ -50,6 +50,7 @@ type Status struct {
 	Stable     uint64       `json:"stable"`
 	Compared   uint64       `json:"compared"`   // executions compared with the primary's
 	Mismatches uint64       `json:"mismatches"` // comparisons that failed
+	Migrating  bool         `json:"migrating"`  // whether a declared migration is not done
 	PID        int          `json:"pid"`
 }
 

@@ -41,6 +41,7 @@ type ReplicaConfig struct {
 	Passive     bool
 	Version     string
 	Compatible  string // a service version that may run in the same group; optional
+	Shard       string // empty if the service is not sharded; the example declares the flag
 }
 
 // DefaultEtcd is the default address of a local etcd.
@@ -121,6 +122,9 @@ func (c *ReplicaConfig) Options() []replica.Option {
 	options := []replica.Option{replica.WithName(c.Name), replica.WithLevel(c.Level), replica.WithVersion(c.Version)}
 	if c.Compatible != "" {
 		options = append(options, replica.WithCompatibleVersions(c.Compatible))
+	}
+	if c.Shard != "" {
+		options = append(options, replica.WithShard(c.Shard))
 	}
 	if c.Passive {
 		options = append(options, replica.WithPassive(replica.Warm))

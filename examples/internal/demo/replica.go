@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -71,6 +72,7 @@ func (r *Replica) Status() Status {
 		s.Role, s.Primary, s.Epoch, s.InSync = now.Role, now.Primary, now.Epoch, now.InSync
 		s.Executed, s.Stable = now.Executed, now.Stable
 		s.Compared, s.Mismatches = now.Compared, now.Mismatches
+		s.Migrating = slices.ContainsFunc(now.Migrations, func(m replica.MigrationStatus) bool { return !m.Done })
 	}
 	return s
 }

@@ -26,6 +26,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
@@ -37,6 +38,9 @@ type Runner struct {
 	// the subcommand that starts that service's replicas, with the flags of ReplicaConfig.
 	// DownstreamName returns its group name.
 	Downstream string
+	// MovedKeys, if set, runs the service on two shards, whose replicas get the flag --shard. The
+	// demo then moves these keys and upgrades the service, for longer than Duration if necessary.
+	MovedKeys  []string
 	Workload   string   // description for the heading, such as "16 callers"
 	ClientArgs []string // extra arguments for the client process
 	// ReplicaArgs, if not nil, returns extra arguments for replica i of the first group.
@@ -169,7 +173,10 @@ func (r *Runner) start(ctx context.Context) error {
 		return err
 	}
 	r.cluster.cleanups = append(r.cluster.cleanups, func() { r.client.Shutdown(time.Second) })
-	return r.cluster.await(ctx, r.interrupt)
+	if err := r.cluster.await(ctx, r.interrupt); err != nil || !r.isSharded() {
+		return err
+	}
+	return r.cluster.withMover(func(m *mover.Mover) error { return m.Init(ctx) })
 }
 
 // Serve runs the replicas without load or kills until Ctrl-C, and returns the exit code. Once they
@@ -219,7 +226,11 @@ func (r *Runner) handleEvent(e event) {
 // runLoad runs the load and the failure scenario until the duration elapses or the run is
 // interrupted.
 func (r *Runner) runLoad(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, r.Duration)
+	limit, sharded := r.Duration, r.isSharded() && !r.NoKill
+	if sharded {
+		limit += overrunTimeout / 2
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	r.began = time.Now()
 	r.last.At = r.began
@@ -230,16 +241,21 @@ func (r *Runner) runLoad(ctx context.Context) error {
 	defer working.Wait()
 	defer cancel()
 	working.Go(func() { r.showProgress(ctx) })
-	if r.Scenario == upgrade && !r.NoKill {
+	if r.Scenario == upgrade && !r.NoKill || sharded {
 		r.notUpgraded = r.Replicas * len(r.cluster.groups)
+	}
+	elapsed, ended := ctx.Done(), make(chan error, 1)
+	if sharded {
+		elapsed = nil
+		working.Go(func() { ended <- r.runShards(ctx) })
 	}
 	for i, g := range r.cluster.groups {
 		switch {
-		case r.NoKill:
+		case r.NoKill, sharded:
 		case r.Scenario == handover:
 			working.Go(func() { r.handOver(ctx, g) })
 		case r.Scenario == upgrade:
-			working.Go(func() { r.rollingUpgrade(ctx, g) })
+			working.Go(func() { r.rollingUpgrade(ctx, g, minCompared) })
 		case r.Scenario == powerCut:
 			working.Go(func() { r.cutPower(ctx, g) })
 		default:
@@ -247,7 +263,9 @@ func (r *Runner) runLoad(ctx context.Context) error {
 		}
 	}
 	select {
-	case <-ctx.Done():
+	case <-elapsed:
+	case err := <-ended:
+		return err
 	case <-r.interrupt.Done():
 		r.logf("stopping; press Ctrl-C again to abort")
 	case <-r.client.Done:
@@ -290,7 +308,7 @@ func (r *Runner) showProgress(ctx context.Context) {
 func (r *Runner) killPrimaries(ctx context.Context, g group, period time.Duration) {
 	// Stop early enough for the last killed replica to restart during the run.
 	last := r.began.Add(r.Duration - restartDelay)
-	for due := r.began.Add(period); !due.After(last); due = due.Add(period) {
+	for due := time.Now().Add(period); !due.After(last); due = due.Add(period) {
 		select {
 		case <-ctx.Done():
 			return
@@ -371,7 +389,7 @@ func (r *Runner) report(ctx context.Context, problems ...error) (ok bool) {
 		fmt.Fprintln(r.out, problem)
 	}
 	former := "killed"
-	if r.Scenario == handover || r.Scenario == upgrade {
+	if r.Scenario == handover || r.Scenario == upgrade || r.isSharded() {
 		former = "from"
 	}
 	printTable(r.out, r.began, former, table)

@@ -34,6 +34,8 @@ func (r *Runner) describeScenario() string {
 	switch {
 	case r.NoKill:
 		return "no failures are injected"
+	case r.isSharded():
+		return "two shards are killed, resharded and upgraded"
 	case r.Scenario == handover:
 		return fmt.Sprintf("the primary hands over %d times", handovers)
 	case r.Scenario == upgrade:
@@ -92,10 +94,11 @@ func (r *Runner) cutPower(ctx context.Context, g group) {
 }
 
 // rollingUpgrade restarts the group's replicas with version 2 one at a time, the primary last.
-func (r *Runner) rollingUpgrade(ctx context.Context, g group) {
+// Before each restart, every backup must have compared the given number of executions.
+func (r *Runner) rollingUpgrade(ctx context.Context, g group, compared uint64) {
 	old := slices.Clone(g)
 	for len(old) > 0 {
-		v, err := g.await(ctx, view.checkCompared)
+		v, err := g.await(ctx, func(v view) error { return v.checkCompared(compared) })
 		if err != nil {
 			return
 		}
@@ -113,14 +116,14 @@ func (r *Runner) rollingUpgrade(ctx context.Context, g group) {
 	}
 }
 
-// checkCompared returns nil if all replicas are in-sync and each backup has compared at least
-// minCompared executions with the primary's, without a mismatch.
-func (v view) checkCompared() error {
+// checkCompared returns nil if all replicas are in-sync and each backup has compared at least n
+// executions with the primary's, without a mismatch.
+func (v view) checkCompared(n uint64) error {
 	if err := v.checkInSync(); err != nil {
 		return err
 	}
 	for _, r := range v {
-		if s := r.status; s.Role == replica.RoleBackup && (s.Compared < minCompared || s.Mismatches > 0) {
+		if s := r.status; s.Role == replica.RoleBackup && (s.Compared < n || s.Mismatches > 0) {
 			return fmt.Errorf("%s compared %d executions with the primary's and found %d mismatches",
 				r.name, s.Compared, s.Mismatches)
 		}

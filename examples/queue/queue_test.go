@@ -1,0 +1,212 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"go.uber.org/goleak"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	pb "github.com/understudy-rpc/understudy/examples/queue/queuepb"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// The demo re-executes the test binary to start its child processes.
+func TestMain(m *testing.M) {
+	if len(os.Args) > 1 && (os.Args[1] == "replica" || os.Args[1] == "client") {
+		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
+	}
+	goleak.VerifyTestMain(m,
+		goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
+}
+
+// Runs the demo with real processes, until its kills, moves and upgrade are complete.
+func TestDemo(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts etcd and seven processes")
+	}
+	var out strings.Builder
+	cfg := demo.Config{Duration: time.Second, KillEvery: 500 * time.Millisecond, Replicas: 3, Level: understudy.Stable}
+	ok, err := newDemo(cfg).Run(t.Context(), t.Context(), &out)
+	if !ok || err != nil || !strings.Contains(out.String(), " failed=0 lost=0 duplicated=0 ") {
+		t.Errorf("Run() = %v, %v; want true, nil and no errors in the result line", ok, err)
+	}
+	t.Log(out.String())
+}
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+func wantCode(t *testing.T, err error, want codes.Code) {
+	t.Helper()
+	if status.Code(err) != want {
+		t.Errorf("got %v, want %v", err, want)
+	}
+}
+
+var dequeue = &pb.DequeueRequest{Queue: "q", Lease: durationpb.New(time.Second), Wait: durationpb.New(time.Minute)}
+
+func ack(j *pb.Job) *pb.AckRequest {
+	return &pb.AckRequest{Queue: j.Queue, Id: j.Id, Attempt: j.Attempt}
+}
+
+func TestJobsAreLeasedByPriorityAndThenByAge(t *testing.T) {
+	ctx, s := understudytest.Context(t, release1...), server{}
+	for _, priority := range []int32{0, 5, -1, 5} {
+		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Priority: priority}))
+	}
+	must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "other", Priority: 9}))
+	for _, want := range []uint64{2, 4, 1, 3} {
+		if j := must(s.Dequeue(ctx, dequeue)); j.Id != want {
+			t.Errorf("Dequeue() = %v, want job %d", j, want)
+		}
+	}
+	_, err := s.Dequeue(ctx, dequeue)
+	wantCode(t, err, codes.NotFound)
+	_, err = s.Dequeue(ctx, &pb.DequeueRequest{Queue: "other"})
+	wantCode(t, err, codes.InvalidArgument)
+}
+
+func TestLeasesAndFinishedJobsExpire(t *testing.T) {
+	ctx, s := understudytest.Context(t, release1...), server{}
+	must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
+	stale := must(s.Dequeue(ctx, dequeue))
+	must(0, understudytest.FireTimers(ctx, time.Second))
+	current := must(s.Dequeue(ctx, dequeue))
+	_, err := s.Ack(ctx, ack(stale))
+	wantCode(t, err, codes.FailedPrecondition)
+	must(s.Ack(ctx, ack(current)))
+	if page := must(s.List(ctx, &pb.ListRequest{Queue: "q"})); len(page.Jobs) != 1 {
+		t.Errorf("List() = %v, want the finished job", page)
+	}
+	must(0, understudytest.FireTimers(ctx, keepFinished))
+	if page := must(s.List(ctx, &pb.ListRequest{Queue: "q"})); len(page.Jobs) != 0 {
+		t.Errorf("List() = %v, want no job", page)
+	}
+}
+
+func TestListPagesThroughOneOwnersJobs(t *testing.T) {
+	ctx, s := understudytest.Context(t, release1...), server{}
+	for i := range 2*pageSize + 2 {
+		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Owner: owners[i%2]}))
+	}
+	page := must(s.List(ctx, &pb.ListRequest{Queue: "q", Owner: owners[1]}))
+	last := must(s.List(ctx, &pb.ListRequest{Queue: "q", Owner: owners[1], PageToken: page.NextPageToken}))
+	if len(page.Jobs) != pageSize || len(last.Jobs) != 1 || last.Jobs[0].Id != 2*pageSize+2 ||
+		last.NextPageToken != "" {
+		t.Errorf("got %d jobs and then %v, want a full page and then the last job", len(page.Jobs), last)
+	}
+}
+
+func newRelease(version string, s pb.QueueServer, tables []understudy.Declaration) understudytest.Release {
+	return understudytest.Release{Version: version, Tables: tables, Options: methodOptions,
+		Register: func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			pb.RegisterQueueServer(r, s)
+			return nil
+		}}
+}
+
+// A watch spans the upgrade. A job from release 1 then fails after maxAttempts further leases.
+func TestUpgradeLimitsAttempts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v1 := newRelease("1", server{}, release1)
+		c := v1.Start(t, 3)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		q := pb.NewQueueClient(c.Dial("client"))
+		watch := must(q.Watch(ctx, &pb.WatchRequest{Queue: "q"}))
+		must(q.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
+		must(q.Dequeue(ctx, dequeue))
+		must(0, c.Deploy(newRelease("2", server2{}, release2)))
+		time.Sleep(10 * time.Second)
+		for range maxAttempts {
+			must(q.Dequeue(ctx, dequeue)) // waits until the previous lease has expired
+		}
+		_, err := q.Dequeue(ctx, dequeue)
+		wantCode(t, err, codes.NotFound)
+
+		var states []string
+		for range 2*(1+maxAttempts) + 1 {
+			states = append(states, must(watch.Recv()).State.String())
+		}
+		want := strings.Repeat("READY LEASED ", 1+maxAttempts) + "FAILED"
+		if got := strings.Join(states, " "); got != want {
+			t.Errorf("events: %s, want %s", got, want)
+		}
+		if c.Deploy(v1, (c.Primary()+1)%3) == nil {
+			t.Error("the group accepted release 1 after the migration")
+		}
+	})
+}
+
+// The producer's machine fails together with the primary. Its successor repeats the last call.
+func TestAcknowledgedJobsSurviveAndAreNotRepeated(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRelease("1", server{}, release1).Start(t, 3,
+			understudytest.ReplicaOptions(replica.WithPrincipal(replica.Anonymous)))
+		enqueue := func(q pb.QueueClient, key int) {
+			ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", fmt.Sprint(key))
+			if j := must(q.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"})); j.Id != uint64(key) {
+				t.Errorf("Enqueue() = %v, want job %d", j, key)
+			}
+		}
+		producer, primary := pb.NewQueueClient(c.Dial("producer")), c.Primary()
+		for key := range 10 {
+			enqueue(producer, key+1)
+		}
+		for i := range 3 {
+			c.Network().Partition(simnet.Link{From: "producer", To: fmt.Sprint("replica", i)})
+		}
+		c.Kill(primary)
+		successor := pb.NewQueueClient(c.Dial("successor"))
+		enqueue(successor, 11)
+		enqueue(successor, 10)
+	})
+}
+
+func TestCheckerFindsLostAndDuplicatedWork(t *testing.T) {
+	for name, tc := range map[string]struct {
+		spoil            func(*checker, *pb.Job, map[string]queueState)
+		lost, duplicated bool
+	}{
+		"nothing":     {spoil: func(*checker, *pb.Job, map[string]queueState) {}},
+		"two workers": {func(c *checker, j *pb.Job, _ map[string]queueState) { c.leased(j) }, false, true},
+		"two acks":    {func(c *checker, j *pb.Job, _ map[string]queueState) { c.acknowledged(j) }, false, true},
+		"no queue":    {func(_ *checker, j *pb.Job, s map[string]queueState) { delete(s, j.Queue) }, true, false},
+		"unfinished": {func(c *checker, j *pb.Job, s map[string]queueState) {
+			c.enqueued(&pb.Job{Queue: j.Queue, Id: 2})
+			s[j.Queue] = queueState{LastJob: 2, LastEvent: 3}
+		}, true, false},
+	} {
+		c, j := newChecker(), &pb.Job{Queue: busyQueues[0], Id: 1}
+		c.enqueued(j)
+		c.leased(j)
+		c.acknowledged(j)
+		for state := pb.State_READY; state <= pb.State_DONE; state++ {
+			c.watched(j.Queue, &pb.Event{Number: uint64(state), Job: j.Id, State: state})
+		}
+		stored := map[string]queueState{j.Queue: {LastJob: 1, LastEvent: 3}}
+		tc.spoil(c, j, stored)
+		v := verify(c.observations(), map[string]replicaState{"a": {Queues: stored}}, "a")
+		if v.Lost > 0 != tc.lost || v.Duplicated > 0 != tc.duplicated {
+			t.Errorf("%s: got %+v, want lost %v and duplicated %v", name, v, tc.lost, tc.duplicated)
+		}
+	}
+}

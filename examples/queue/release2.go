@@ -1,0 +1,48 @@
+package main
+
+import (
+	"context"
+
+	"github.com/understudy-rpc/understudy"
+	pb "github.com/understudy-rpc/understudy/examples/queue/queuepb"
+)
+
+// Release 1 retries a job for ever. Release 2 gives up after maxAttempts leases.
+const maxAttempts = 5
+
+var (
+	limitAttempts = understudy.NewMigration("limit-attempts")
+
+	release2 = []understudy.Declaration{counters, jobs, events, byState, byOwner, leaseEnd.Handle(requeueOrFail),
+		jobs.Migrate(limitAttempts, limit)}
+)
+
+// server2 is the second release. It behaves like the first until every replica runs it, which
+// starts the migration.
+type server2 struct{ server }
+
+func (s server2) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
+	j, err := s.server.Enqueue(ctx, req)
+	if err == nil && limitAttempts.Started(ctx) {
+		err = limit(ctx, understudy.Key(j.Queue, j.Id), j)
+	}
+	return j, err
+}
+
+// limit gives a job maxAttempts further leases, unless it has a limit already.
+func limit(ctx context.Context, key string, j *pb.Job) error {
+	if j.MaxAttempts == 0 {
+		j.MaxAttempts = j.Attempt + maxAttempts
+		jobs.Put(ctx, key, j, understudy.KeepTTL())
+	}
+	return nil
+}
+
+// requeueOrFail handles the end of a lease.
+func requeueOrFail(ctx context.Context, key string) error {
+	if j, _ := jobs.Get(ctx, key); j.MaxAttempts > 0 && j.Attempt >= j.MaxAttempts {
+		enter(ctx, j, pb.State_FAILED, understudy.TTL(keepFinished))
+		return nil
+	}
+	return requeue(ctx, key)
+}
