@@ -424,3 +424,20 @@ func BenchmarkIndexRestore(b *testing.B) {
 		})
 	}
 }
+
+// BenchmarkIndexWrite replaces rows with values that move their entries.
+func BenchmarkIndexWrite(b *testing.B) {
+	for _, indexes := range [][]*Index{nil, {{"t", 1, []string{"-number"}}}} {
+		b.Run(fmt.Sprint("indexes=", len(indexes)), func(b *testing.B) {
+			s, err := indexedDB(new(typepb.Field), indexes...)
+			must(b, err)
+			row := &typepb.Field{Name: strings.Repeat("x", 100)}
+			for i := 0; b.Loop(); i++ {
+				tx := s.Begin(nil)
+				row.Number = rand.Int32N(1000)
+				tx.Put("t", Key(fmt.Sprint("q", i%64), i/64%256), row)
+				_ = s.Apply(tx.TakeWrites())
+			}
+		})
+	}
+}
