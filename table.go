@@ -47,7 +47,8 @@ type declaration = tables.DeclareFunc
 
 // NewTable declares a table. V must be a pointer to a generated message type. The name identifies
 // the rows in checkpoints, so it must stay the same across versions of the service. NewTable panics
-// if the name is empty, exceeds 128 bytes, contains a zero byte or starts with "understudy.".
+// if the name is empty, exceeds 128 bytes, is not UTF-8, contains a zero byte or starts with
+// "understudy.".
 func NewTable[V proto.Message](name string) *Table[V] {
 	if err := tables.CheckTable(name); err != nil {
 		panic("understudy: NewTable: " + err.Error())

@@ -41,12 +41,13 @@ func fieldsOf(d protoreflect.MessageDescriptor) (fields []*pb.FieldSchema) {
 	}
 	for queue := []nested{{types: []protoreflect.MessageDescriptor{d}}}; len(queue) > 0; queue = queue[1:] {
 		in := queue[0]
-		all := in.types[len(in.types)-1].Fields()
+		last := len(in.types) - 1
+		all, repeats := in.types[last].Fields(), slices.Contains(in.types[:last], in.types[last])
 		for i := range min(all.Len(), maxFields-len(fields)) {
 			f := all.Get(i)
 			path, name := fmt.Sprint(in.path, f.Number()), in.name+string(f.Name())
 			fields = append(fields, &pb.FieldSchema{Path: path, Name: name, Type: typeOf(f)})
-			if m := f.Message(); m != nil && !slices.Contains(in.types, m) {
+			if m := f.Message(); m != nil && !repeats {
 				queue = append(queue, nested{path + ".", name + ".", append(slices.Clip(in.types), m)})
 			}
 		}
@@ -107,9 +108,22 @@ func (s typeSet) files() *descriptorpb.FileDescriptorSet {
 			return isUnused(e.GetName())
 		})
 		f.Service, f.Extension, f.SourceCodeInfo = nil, nil, nil
+		f.Dependency, f.PublicDependency, f.WeakDependency = appendImports(nil, byPath[path], false), nil, nil
 		set.File = append(set.File, f)
 	}
 	return set
+}
+
+// appendImports appends the paths of the files whose types f may use. That includes the public
+// imports of its imports, because the set omits a file that only forwards to another.
+func appendImports(paths []string, f protoreflect.FileDescriptor, onlyPublic bool) []string {
+	for i := range f.Imports().Len() {
+		if imported := f.Imports().Get(i); (imported.IsPublic || !onlyPublic) &&
+			!slices.Contains(paths, imported.Path()) {
+			paths = appendImports(append(paths, imported.Path()), imported, true)
+		}
+	}
+	return paths
 }
 
 // A Decoder decodes rows by the descriptors in a schema record.

@@ -6,9 +6,12 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protodesc"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/descriptorpb"
+	"google.golang.org/protobuf/types/dynamicpb"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/structpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -87,5 +90,51 @@ func TestDecoderNeedsOnlyTheRecord(t *testing.T) {
 	}
 	if _, err := d.JSON("other", value); err == nil {
 		t.Error("decoded a row of an unknown table")
+	}
+}
+
+// rowIn returns the message Row of the given files, which are in the text format.
+func rowIn(t *testing.T, text string) proto.Message {
+	t.Helper()
+	set := new(descriptorpb.FileDescriptorSet)
+	if err := prototext.Unmarshal([]byte(text), set); err != nil {
+		t.Fatal(err)
+	}
+	files, err := protodesc.NewFiles(set)
+	if err != nil {
+		t.Fatal(err)
+	}
+	row, err := dynamicpb.NewTypes(files).FindMessageByName("Row")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return row.New().Interface()
+}
+
+func TestCheckFollowsARecursiveField(t *testing.T) {
+	t.Parallel()
+	const files = `file { name: "row"
+		message_type { name: "Other" field { name: "text" number: 1 type: TYPE_STRING } }
+		message_type { name: "Row" field { name: "id" number: 1 type: TYPE_INT64 }
+			field { name: "next" number: 2 type: TYPE_MESSAGE type_name: %q } } }`
+	list, other := releaseOf(rowIn(t, fmt.Sprintf(files, ".Row"))), releaseOf(rowIn(t, fmt.Sprintf(files, ".Other")))
+	if Check(New(list), other) == nil || Check(New(other), list) == nil {
+		t.Error("field 2.1 may change between int64 and string")
+	}
+}
+
+func TestDecoderFollowsPublicImports(t *testing.T) {
+	t.Parallel()
+	d, err := NewDecoder(releaseOf(rowIn(t, `
+		file { name: "new" message_type { name: "Moved" field { name: "n" number: 1 type: TYPE_INT32 } } }
+		file { name: "old" dependency: "new" public_dependency: 0 }
+		file { name: "row" dependency: "old"
+			message_type { name: "Row" field { name: "m" number: 1 type: TYPE_MESSAGE type_name: ".Moved" } } }`)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	text, err := d.JSON("t", []byte{1<<3 | 2, 2, 1 << 3, 7})
+	if got := strings.ReplaceAll(string(text), " ", ""); err != nil || got != `{"m":{"n":7}}` {
+		t.Errorf("JSON() = %s, %v", text, err)
 	}
 }

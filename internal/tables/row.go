@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
@@ -22,9 +23,10 @@ const MaxSegments = 64
 // CheckTable returns an error if name is not a valid table name.
 func CheckTable(name string) error {
 	if name == "" || len(name) > MaxTable && !IsReserved(name) || len(name) > maxReservedTable ||
-		strings.IndexByte(name, 0) >= 0 {
+		strings.IndexByte(name, 0) >= 0 || !utf8.ValidString(name) {
 		// The copy lets callers keep name on the stack.
-		return fmt.Errorf("table name %q must have 1 to %d bytes, none of them zero", strings.Clone(name), MaxTable)
+		return fmt.Errorf("table name %q must have 1 to %d bytes of UTF-8, none of them zero",
+			strings.Clone(name), MaxTable)
 	}
 	return nil
 }
