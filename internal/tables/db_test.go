@@ -179,3 +179,21 @@ func FuzzApply(f *testing.F) {
 		must(t, s.Restore(bytes.NewReader(encode(t, s))))
 	})
 }
+
+func TestDeletingAMissingRowIsNoWrite(t *testing.T) {
+	tx := newStore(t, "a").Begin(nil)
+	tx.Put("t", "b", text("b"))
+	for _, key := range []string{"a", "b", "c"} {
+		tx.Delete("t", key)
+	}
+	if got, want := DescribeWrites(tx.TakeWrites()), `table "t" row "a"`; got != want {
+		t.Errorf("wrote %s, want %s", got, want)
+	}
+}
+
+// The schema record has the names as protobuf strings.
+func TestTableNameMustBeUTF8(t *testing.T) {
+	if CheckTable("\xff") == nil {
+		t.Error("the name is accepted")
+	}
+}

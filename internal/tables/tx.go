@@ -223,8 +223,11 @@ func (tx *Tx) buffer(r record) {
 	}
 }
 
-// TakeWrites removes and returns the buffered writes, for [DB.Apply]. It returns nil if there
-// are none or the transaction has failed. The transaction remains usable.
+// TakeWrites removes and returns the buffered writes, for [DB.Apply]. The result is empty if the
+// transaction has failed. The transaction remains usable.
+//
+// It omits the deletion of a row that does not exist. A release that has dropped an empty table or
+// timer therefore has the same writes as one that still deletes from it.
 func (tx *Tx) TakeWrites() Writes {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
@@ -233,7 +236,9 @@ func (tx *Tx) TakeWrites() Writes {
 	}
 	w := make(Writes, 0, tx.size)
 	for id, value := range tx.writes.all {
-		w = record{id, value}.appendTo(w)
+		if value != nil || tx.db.get(nil, id) != nil {
+			w = record{id, value}.appendTo(w)
+		}
 	}
 	tx.writes, tx.entries, tx.size = writeSet{}, nil, 0
 	tx.commits++

@@ -40,6 +40,8 @@ var schemaPatches = []patch{
 	{"schema: a batch commits with its cursor", scenario, "TestMigrationCommitsEachRowOnce/failover", []edit{
 		{executor + "/schema.go", "var keys []string", `if MUTANT && len(u.GetKeys()) > 0 && m.steps.leader == nil {
 			return }`}}},
+	{"schema: deleting a missing row is no write", scenario, "TestMigrationLetsTheNextRelease", []edit{
+		{"internal/tables/tx.go", "tx.db.get(nil, id) != nil {", `MUTANT ||`}}},
 	{"schema: an installation ends when a migration starts", scenario, "TestMigrationKeepsSlotsFromMoving", []edit{
 		{moves, "if len(in.slots) == 0 {", `if MUTANT && in.began != 0 { return nil }`}}},
 }
