@@ -46,9 +46,9 @@ func NewMigration(name string) *Migration {
 // committed exactly once. f may also receive rows that were written after the start.
 //
 // Only the primary runs f, and it logs the writes, so f need not be deterministic. It must have no
-// side effects, because it runs again if its batch of up to 256 rows does not commit. If f fails or
-// panics, the batch is rolled back and retried until it succeeds, for example under a corrected
-// release. replica.Status reports the error.
+// side effects, because it runs again if its batch of up to 256 rows does not commit. If f fails,
+// panics or takes 10 s for a row, the batch is rolled back and retried until it succeeds, for
+// example under a corrected release. replica.Status reports the error.
 func (t *Table[V]) Migrate(m *Migration, f func(ctx context.Context, key string, value V) error) Declaration {
 	return declaration(func(c *tables.Catalog) error {
 		if m == nil || f == nil {

@@ -132,8 +132,8 @@ type MigrationStatus struct {
 	Started, Done bool
 	Rows          uint64 // converted so far
 	Table         string // being converted; empty unless the migration is running
-	// Blocked is set only at the primary. It names the replicas for which the start waits, or the
-	// row for which the migration's function fails.
+	// Blocked is set only at the primary. It names the replicas or the call for which the migration
+	// waits, or the row for which its function fails.
 	Blocked string
 }
 

@@ -1,11 +1,11 @@
 package executor
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/slot"
@@ -26,7 +26,12 @@ import (
 const (
 	maxBatchRows  = 256
 	maxBatchBytes = 256 << 10
+	// A batch begins no row after convertInterval, and fails if a row takes convertTimeout.
+	convertInterval = 100 * time.Millisecond
+	convertTimeout  = 10 * time.Second
 )
+
+var errConvertTimeout = fmt.Errorf("the function has not returned within %v", convertTimeout)
 
 // NextMigration returns the running migration, or else the first of this release that has not
 // started. It returns nil if all are done.
@@ -46,10 +51,15 @@ func (m *Machine) NextMigration() (next *pb.Migration, started bool) {
 }
 
 // Migrate orders the next step of a result of NextMigration, and returns its entry. ctx must end
-// with the primary's epoch. Calls must not overlap.
+// with the primary's epoch. The calls of one epoch must follow Lead, and not overlap.
 func (m *Machine) Migrate(ctx context.Context, next *pb.Migration, started bool) (orderstate.OrderNum, error) {
-	b := &batch{m: m, update: &pb.SchemaUpdate{Migration: &pb.Migration{Name: next.GetName(),
-		Tables: next.GetTables(), After: next.GetAfter(), Rows: next.GetRows(), Done: len(next.GetTables()) == 0}}}
+	l := m.leading.Load()
+	if err := ctx.Err(); err != nil { // l may belong to a later epoch
+		return 0, err
+	}
+	progress := &pb.Migration{Name: next.GetName(), Tables: next.GetTables(), After: next.GetAfter(),
+		Rows: next.GetRows(), Done: len(next.GetTables()) == 0}
+	b := &batch{m: m, backoff: &l.migration, update: &pb.SchemaUpdate{Migration: progress}}
 	defer b.unlock()
 	var err error
 	if started && len(next.GetTables()) > 0 {
@@ -69,16 +79,19 @@ type ConvertError struct{ error }
 
 // batch is a step of a migration that has not been ordered yet.
 type batch struct {
-	m      *Machine
-	update *pb.SchemaUpdate
-	held   []*locks.Request
+	m       *Machine
+	backoff *locks.Backoff
+	update  *pb.SchemaUpdate
+	held    []*locks.Request
+	began   time.Duration // when it acquired its first keys
 }
 
 // lock acquires keys, or all keys if they are nil. It waits only if the batch holds none yet.
 func (b *batch) lock(ctx context.Context, keys []string) (ok bool, err error) {
 	r := &locks.Request{Method: "migration " + b.update.GetMigration().GetName(), Keys: keys}
 	if len(b.held) == 0 {
-		err = b.m.app.locks.Acquire(ctx, r)
+		err = b.backoff.Acquire(ctx, b.m.app.locks, r)
+		b.began = b.m.app.clock()
 	}
 	if ok = err == nil && (len(b.held) == 0 || b.m.app.locks.TryAcquire(r)); ok {
 		b.held = append(b.held, r)
@@ -90,6 +103,12 @@ func (b *batch) unlock() {
 	for _, r := range b.held {
 		b.m.app.locks.Release(r)
 	}
+}
+
+// isFull reports whether the batch must end, given the size of the writes that it has yet to take.
+func (b *batch) isFull(buffered int) bool {
+	return len(b.update.GetWrites())+buffered >= maxBatchBytes ||
+		len(b.held) > 0 && b.m.app.clock()-b.began >= convertInterval
 }
 
 // convertRows converts the rows that follow the cursor, until the batch is full or a root is busy.
@@ -116,7 +135,7 @@ func (b *batch) convertRows(ctx context.Context) error {
 	if len(keys) == 0 {
 		progress.Tables, progress.After = progress.GetTables()[1:], nil
 	}
-	for len(keys) > 0 && len(b.update.GetWrites()) < maxBatchBytes {
+	for len(keys) > 0 && !b.isFull(0) {
 		root := slot.Root(keys[0])
 		locked := []string{root}
 		if root == "" { // no key covers such a row
@@ -129,13 +148,12 @@ func (b *batch) convertRows(ctx context.Context) error {
 		env := turn.New(b.held[0].Method, orderstate.OrderInfo{Time: b.m.log.Now()}, []byte(rand.Text()))
 		env.Tx = app.tables.Begin(locked)
 		env.Tx.KeepsTTL = true
-		for ; len(keys) > 0 && slot.Root(keys[0]) == root && env.Tx.Size() < maxBatchBytes; keys = keys[1:] {
+		for more := true; more; more = len(keys) > 0 && slot.Root(keys[0]) == root && !b.isFull(env.Tx.Size()) {
 			key := keys[0]
-			err := app.RunIsolated(ctx, env.Method(), func() error { return convert(env.ReadContext(ctx), key) })
-			if err = cmp.Or(env.Tx.Err(), err); err != nil {
+			if err := b.convertRow(ctx, env, convert, key); err != nil {
 				return ConvertError{fmt.Errorf("table %q row %.100q: %w", table, key, err)}
 			}
-			progress.After, progress.Rows = []byte(key), progress.GetRows()+1
+			keys, progress.After, progress.Rows = keys[1:], []byte(key), progress.GetRows()+1
 		}
 		b.update.Writes = append(b.update.Writes, env.Tx.TakeWrites()...)
 		if locked != nil {
@@ -143,6 +161,16 @@ func (b *batch) convertRows(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// convertRow runs the user's function. After a timeout it leaves it running with a failed Tx.
+func (b *batch) convertRow(
+	ctx context.Context, env *turn.Turn, convert func(context.Context, string) error, key string,
+) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, convertTimeout, errConvertTimeout)
+	defer cancel()
+	env.Tx.Fail(b.m.app.RunIsolated(ctx, env.Method(), func() error { return convert(env.ReadContext(ctx), key) }))
+	return env.Tx.Err()
 }
 
 // MigrationStatus converts to replica.MigrationStatus, which documents the fields.

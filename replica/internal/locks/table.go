@@ -190,14 +190,17 @@ func (t *Table) Blocked() []Blocked {
 func (t *Table) Blockers(r *Request) []*Request {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	var holders []*Request
+	return t.s.blockers(r)
+}
+
+func (s *scheduler) blockers(r *Request) (holders []*Request) {
 	seen := map[*Request]bool{r: true, nil: true}
-	for pending := t.s.predecessors(r); len(pending) > 0; pending = pending[1:] {
+	for pending := s.predecessors(r); len(pending) > 0; pending = pending[1:] {
 		if p := pending[0]; !seen[p] {
 			if seen[p] = true; p.state == holding {
 				holders = append(holders, p)
 			}
-			pending = append(pending, t.s.predecessors(p)...)
+			pending = append(pending, s.predecessors(p)...)
 		}
 	}
 	return holders
