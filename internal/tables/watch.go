@@ -297,3 +297,7 @@ func (s *DB) Rewind(undo Writes) (past *DB, resume func(*Watch), err error) {
 		}
 	}, past.Apply(undo)
 }
+
+// Use makes tx and its open scans read db, which is the receiver or the result of a Rewind. Nothing
+// may use tx meanwhile.
+func (tx *Tx) Use(db *DB) { tx.db = db }

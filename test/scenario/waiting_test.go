@@ -109,6 +109,9 @@ func (s *jobService) watch(stream grpc.ServerStream) error {
 		ctx, cancel = context.WithTimeout(ctx, time.Second)
 		defer cancel()
 	}
+	if in.GetTypeUrl() == "taken" {
+		return sendWhenTaken(stream, in.GetName(), last)
+	}
 	next := func() string {
 		s.conditions.Add(1)
 		if in.GetTypeUrl() != "no tables" {
@@ -130,6 +133,22 @@ func (s *jobService) watch(stream grpc.ServerStream) error {
 			return err
 		}
 	}
+}
+
+// sendWhenTaken sends the key of each job once the job is gone. It waits inside a scan.
+func sendWhenTaken(stream grpc.ServerStream, queue string, last *script) error {
+	ctx := stream.Context()
+	for key := range jobTable.Scan(ctx, queue, understudy.After(last.GetValue())) {
+		isGone := func() bool { _, found := jobTable.Get(ctx, key); return !found }
+		if err := understudy.Wait(ctx, 0, isGone); err != nil {
+			return err
+		}
+		if err := stream.SendMsg(&script{Value: key}); err != nil {
+			return err
+		}
+		last.Value = key
+	}
+	return nil
 }
 
 type jobGroup struct {
@@ -636,4 +655,31 @@ func TestWaitSurvives(t *testing.T) {
 			}, tc.opt)
 		})
 	}
+}
+
+// The restored handler starts its scan in the rows that its condition has last seen.
+func TestRestoredScanContinuesInTheCurrentRows(t *testing.T) {
+	withJobs(t, 2, func(t *testing.T, g *jobGroup) {
+		take := func(key string) { g.want(g.waiting(g.conn, jobsDo, key, "take"), "a", promptly) }
+		g.put("q/1", "a")
+		g.put("q/2", "a")
+		taken := g.watching("q", "taken", 0)
+		time.Sleep(time.Second)
+		held := g.waiting(g.conn, jobsDo, "q/held", "hold")
+		take("q/1")
+		g.Kill(0)
+		g.Primary()
+		g.Start(0)
+		g.AwaitInSync(2)
+		mustSucceed(t, g.Replica(1).Handover(t.Context(), ""))
+		g.release()
+		g.want(held, "", time.Second)
+		g.want(taken, "q/1/a", time.Second)
+		g.put("q/3", "a")
+		for _, key := range []string{"q/2", "q/3"} {
+			take(key)
+			g.want(taken, key+"/a", time.Second)
+		}
+		g.wantEqualReplicas()
+	})
 }

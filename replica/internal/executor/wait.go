@@ -134,11 +134,11 @@ func (st *Stream) rewind(undo tables.Writes) (finish func(), err error) {
 	if len(undo) == 0 || !st.runtime.isKeyed() {
 		return func() {}, nil
 	}
-	past, resume, err := st.runtime.app.tables.Rewind(undo)
-	current := st.turn.Tx
-	st.turn.Tx = past.Begin(current.Keys())
+	current := st.runtime.app.tables
+	past, resume, err := current.Rewind(undo)
+	st.turn.Tx.Use(past) // not a new transaction, which the handler would keep if it blocked in a scan
 	return func() {
-		st.turn.Tx = current
+		st.turn.Tx.Use(current)
 		for _, c := range st.coroutines {
 			if c.wait != nil && c.wait.watch != nil {
 				resume(c.wait.watch)

@@ -36,6 +36,9 @@ var waitingPatches = []patch{
 		{executor + "/leader.go", "for _, st := range m.streams.all() {", `if MUTANT { return }`}}},
 	{"waiting: W5 ordered resumption: a restored handler sees the former rows", scenario, "TestWaitSurvives/join",
 		[]edit{{executor + "/wait.go", "if len(undo) == 0 ||", `if MUTANT { undo = nil }`}}},
+	{"waiting: W5 ordered resumption: a restored handler leaves the former rows", scenario,
+		"TestRestoredScanContinuesInTheCurrentRows", []edit{
+			{executor + "/wait.go", "st.turn.Tx.Use(current)", `if MUTANT { current = past }`}}},
 	{"waiting: W5 ordered resumption: checkpoints have the deadlines", scenario, "TestWaitSurvives/cold", []edit{
 		{executor + "/resume.go", "c.wait.deadline = cmp.Or(",
 			`if MUTANT { c.wait.deadline = noDeadline; continue }`}}},
