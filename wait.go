@@ -30,8 +30,8 @@ var ErrTimeout = turn.ErrTimeout
 // Waiting works for read-only and primary-only methods, and for stock clients. Each attempt passes
 // through the server's interceptors, and at most one commits. A call that has waited in vain does
 // not use up its idempotency key. Nested calls, one-way calls, timers and streams never wait, nor
-// does a handler that has started a side effect or nested call: they fail with err at once. In a
-// service without tables, which cannot roll back, the call fails with FailedPrecondition.
+// does a writing handler that has started a side effect or nested call: they fail with err at once.
+// In a service without tables, which cannot roll back, the call fails with FailedPrecondition.
 //
 // In a unit test, the result has the status of err, and wraps it.
 func RetryOnChange(err error, timeout time.Duration) error {
