@@ -58,7 +58,8 @@ func (t *Timer) Handle(f func(ctx context.Context, key string) error) Declaratio
 // or for a group that is unavailable. Timers that hold the same keys fire in the order of their
 // times, and then of their names and keys.
 func (t *Timer) Set(ctx context.Context, key string, at time.Time) {
-	row := &pb.Timer{DueUs: at.UnixMicro()}
+	const maxSeconds = 1 << 42 // about 140,000 years; UnixMicro would overflow soon after
+	row := &pb.Timer{DueUs: min(max(at.Unix(), -maxSeconds), maxSeconds)*1e6 + int64(at.Nanosecond()/1e3)}
 	if current := turn.FromContext(ctx); current != nil {
 		row.SetBy, row.Id = uint64(current.OrderNum()), current.ID()
 	}

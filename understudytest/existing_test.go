@@ -211,6 +211,27 @@ func TestRecordedWritesSurviveErrorsAndPanics(t *testing.T) {
 	}
 }
 
+func TestTimerOfAFailedHandlerStaysWithItsRecordedWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := startNotes(t, func(ctx context.Context, n *notes, text string) (string, error) {
+			if text == "fired" {
+				return appendNote(ctx, n, text)
+			}
+			noteTimer.Set(ctx, "fired", understudy.Now(ctx))
+			noteTimer.Set(ctx, "never", time.Unix(1<<62, 0)) // UnixMicro overflows
+			return "", errors.Join(n.record(ctx, text), errors.New("failed"))
+		}, primaryOnlyNotes)
+		if _, err := g.call(addNote, "written,"); err == nil {
+			t.Error("the call has succeeded")
+		}
+		time.Sleep(time.Second)
+		g.wantEverywhere("written,fired")
+		if got := g.Replica(g.Primary()).Status().Timers; got != (replica.TimerStatus{Pending: 1}) {
+			t.Errorf("timers: %+v, want the distant one", got)
+		}
+	})
+}
+
 func TestUnreplicatedWritesAreNeverReadAndAreUndone(t *testing.T) {
 	t.Run("memory", func(t *testing.T) { testUnreplicatedWrites(t) })
 	t.Run("journal", func(t *testing.T) { testUnreplicatedWrites(t, understudytest.Journals(journal.Sync)) })

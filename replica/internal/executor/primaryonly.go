@@ -165,11 +165,11 @@ func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	result = new(pb.HandlerResult)
+	if r.t.keepsWrites(&r.reply) {
+		result.Writes = r.tx.TakeWrites()
+	}
 	if err := cmp.Or(r.panicked, txError(r.tx, r.names, len(r.names) > 0 && !r.t.hasStableKeys())); err != nil {
 		return result, err
-	}
-	if r.reply.Status == nil {
-		result.Writes = r.tx.TakeWrites()
 	}
 	if r.performed.Load() {
 		r.reply.WaitMs = 0

@@ -99,7 +99,7 @@ func (r *storageRun) execute(ctx context.Context, info turn.EffectInfo) {
 			"understudy: the writes of %s were made, but with its reply they exceed %d bytes", *r.t.name, quota)
 	}
 	if err != nil {
-		result.Reply, result.Writes, r.value = &pb.LoggedReply{Status: failedResult(err).GetStatus()}, nil, nil
+		result.Reply, r.value = &pb.LoggedReply{Status: failedResult(err).GetStatus()}, nil
 		r.result, _ = Marshal(result) // contains no strings
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // Invocation is a unary call as it leaves the server's interceptor chain.
@@ -146,12 +147,15 @@ func (t *Turn) fail(err error) {
 	}
 }
 
-// commit applies the turn's writes, or drops them if the call has failed.
+// keepsWrites reports whether a handler with the given reply commits. Only tables roll back.
+func (t *Turn) keepsWrites(reply *replies.Reply) bool { return reply.Status == nil || !t.m.HasTables() }
+
+// commit applies the turn's writes, unless they are rolled back.
 func (t *Turn) commit(writes tables.Writes) {
 	if t.effects != nil {
 		t.fail(t.effects.interrupted) // even if the handler ignored the error
 	}
-	if t.reply.Status == nil && t.step.running {
+	if t.keepsWrites(t.reply) && t.step.running {
 		t.fail(t.apply(writes))
 	}
 }
