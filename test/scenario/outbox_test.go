@@ -101,6 +101,36 @@ func TestOutboxKeepsItsOrderAcrossMoves(t *testing.T) {
 	})
 }
 
+func TestOutboxOfAnEmptyRootMoves(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newNumbering(t, nil)
+		n.InitShards()
+		second := n.AddShard("second", 1)
+		n.outage.start(codes.Unavailable)
+		n.want(funcsRun, "/a", "next", "1")
+		second.TakeKeys("/a")
+		if time.Sleep(time.Second); primaryStatus(second).Outbox.Calls != 1 {
+			t.Error("the call has not moved with its key")
+		}
+	})
+}
+
+func TestPrimaryOnlyHandlerPostsWithoutWithCallees(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		conn := newAppenders(t, "callee", func(context.Context, string, string) error { return nil }).Dial("caller")
+		g := newFuncs(t, 1, func() funcs {
+			return funcs{"post": func(ctx context.Context, key string) error {
+				return conn.Invoke(ctx, methodPost, &rowScript{Name: "log", Oneofs: []string{key}}, new(emptypb.Empty))
+			}}
+		})
+		g.want(funcsPrimary, "a", "post", "")
+		time.Sleep(time.Second)
+		wantRow(t, "a,", conn, "log")
+	})
+}
+
 // The callee has executed the call, but its reply does not arrive.
 func TestMoveWaitsForOneWayCallsInFlight(t *testing.T) {
 	t.Parallel()

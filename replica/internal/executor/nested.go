@@ -72,12 +72,11 @@ func (l callerLog) IsOpen(turn uint64) bool {
 
 // outboxRow returns the row for a one-way call, which is the given effect of the turn.
 func (t *Turn) outboxRow(effect int, value []byte) tables.Row {
-	p, root := nested.Position{Entry: t.entry, Effect: effect}, ""
+	p := nested.Position{Entry: t.entry, Effect: effect}
 	if t.keys != nil { // the slot cannot move while the turn is open
-		root = slot.Root(t.keys[0])
-		p.Generation = t.m.app.slots.Get(slot.Of(root)).Generation
+		p.Generation = t.m.app.slots.Get(slot.Of(t.keys[0])).Generation
 	}
-	return p.Row(root, value)
+	return p.Row(t.keys, value)
 }
 
 // sender returns the Sender of the latest epoch in which this replica was the primary.

@@ -205,6 +205,7 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 		info.ID = r.t.effectKey(e.Name, 0)
 		return e.Do(r.ctx, info), nil
 	}
+	r.t.m.app.Callees.Add(e.Call.Callee())
 	number := env.NextEffect()
 	info.ID = turn.EffectID(r.t.m.group(), r.t.entry, number)
 	switch plan, err := r.t.m.sender().Plan(r.ctx, e.Call, info); {

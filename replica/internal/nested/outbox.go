@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/retry"
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -53,14 +54,14 @@ type Position struct {
 	Effect     int
 }
 
-// Row returns the row of the call at p. root is empty if the handler has no keys.
-func (p Position) Row(root string, value []byte) tables.Row {
+// Row returns the row of the call at p, made by a handler with the given keys.
+func (p Position) Row(keys []string, value []byte) tables.Row {
 	// The time follows the log, and also separates the calls of a replaced group from older ones.
 	key := fmt.Sprintf("%016x-%014x-%012x-%05x", p.Generation, p.Entry.Time, p.Entry.OrderNum, p.Effect)
-	if root == "" {
+	if len(keys) == 0 {
 		return tables.Row{Table: tables.GroupOutbox, Key: key, Value: value}
 	}
-	return tables.Row{Table: tables.Outbox, Key: root + "/" + key, Value: value}
+	return tables.Row{Table: tables.Outbox, Key: slot.Root(keys[0]) + "/" + key, Value: value}
 }
 
 func positionOf(key string) string { return key[strings.IndexByte(key, '/')+1:] }

@@ -163,7 +163,7 @@ func (p *fakePrimary) logResult(turnNum uint64) {
 // post commits a call. It is a turn's only one, under the root "key".
 func (p *fakePrimary) post(turnNum orderstate.OrderNum, method string) {
 	value, _ := EncodeCall(&pb.OneWayCall{Target: p.Name(), Method: method})
-	_ = p.rows.Apply(Position{Entry: orderstate.OrderInfo{OrderNum: turnNum}}.Row("key", value).Writes())
+	_ = p.rows.Apply(Position{Entry: orderstate.OrderInfo{OrderNum: turnNum}}.Row([]string{"key"}, value).Writes())
 }
 
 func TestSuccessorResendsTheSameTickets(t *testing.T) {
