@@ -103,7 +103,7 @@ simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k
 		$(if $(SEED),-test.run '^TestSeed$$' -seed $(SEED),-test.run '^TestSimulate$$' -seeds $(SEEDS)) $(SIMULATEFLAGS)
 
 .PHONY: test-timers
-test-timers: ## fire a million timers across a failover, and again after a drain (1 minute, 4 GB)
+test-timers: ## fire a million timers across a failover, and again after a drain (minutes)
 	go -C test test -count=1 -parallel 1 -run 'TestManyTimers|TestPeriodicTimers' ./scenario -timers 1000000
 
 .PHONY: test-runbooks
