@@ -112,7 +112,7 @@ func TestSkipSurvivesUpgrade(t *testing.T) {
 		t.Run(kind, func(t *testing.T) {
 			forEachMode(t, func(g *scriptGroup, upgrade func()) {
 				g.begin(steps)
-				g.skipPoison(kind, scriptRun)
+				g.skipPoison(kind, map[string]string{"call": scriptRun, "timer": laterMethod}[kind])
 				g.supervise("both replicas", g.isReady)
 				upgrade()
 				g.checkDurable("a")
