@@ -76,7 +76,10 @@ func newDeadLetterAction(flags *globalFlags, name, summary string, action pb.Dea
 
 // eachGroup calls f for each group in the service's shard map, or for g itself if it has none.
 func (g *group) eachGroup(ctx context.Context, f func(*group) error) error {
-	view, _ := g.readOnce(ctx) // f reports a failure
+	view, err := g.readOnce(ctx)
+	if err != nil {
+		return err
+	}
 	if view.ShardMap.IsZero() {
 		return f(g)
 	}
