@@ -76,3 +76,23 @@ func TestMigrationAbandonsAFunctionThatHangs(t *testing.T) {
 		g.want("Add", "key1", 200)
 	})
 }
+
+func TestMigrationFunctionNeverRunsOnTheLastCopy(t *testing.T) {
+	withWallets(t, func(t *testing.T, g *wallets) {
+		entered, died := make(chan struct{}, 100), make(chan struct{})
+		defer close(died)
+		deployOK(t, g.Cluster, g.v(2, func(string) error {
+			entered <- struct{}{}
+			<-died
+			return nil
+		}))
+		for range 2 {
+			<-entered
+			g.Kill(g.Primary()) // as a stack overflow in the function would
+		}
+		time.Sleep(time.Minute)
+		if len(entered) > 0 {
+			t.Error("the last replica ran the function that had killed the others")
+		}
+	})
+}
