@@ -52,7 +52,7 @@ func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 		switch {
 		case owner.abortErr != nil:
 			return owner.abortErr
-		case w.deadline <= owner.runtime.now():
+		case w.hasTimedOut():
 			return turn.ErrTimeout
 		case !owner.runtime.await(c, w.poll, w):
 			return errNoTurn
@@ -72,7 +72,11 @@ func (w *wait) poll() bool {
 	if !rt.isKeyed() || w.dirty || w.touched.Load() && w.watch.IsStale() {
 		w.evaluate()
 	}
-	return w.met || w.st.isAborted() || w.deadline <= rt.now()
+	return w.met || w.st.isAborted() || w.hasTimedOut()
+}
+
+func (w *wait) hasTimedOut() bool {
+	return w.deadline != noDeadline && w.deadline <= w.st.runtime.now()
 }
 
 func (w *wait) evaluate() {
