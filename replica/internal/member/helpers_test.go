@@ -43,10 +43,14 @@ func newTestMember(t testing.TB, name string, c clock.Clock) (*Member, *executor
 	log, budget := logs.New(nil), budget.New(memory)
 	app := executor.NewApp(stateless{}, log, c)
 	ctx, end := context.WithCancelCause(t.Context())
-	t.Cleanup(func() { end(errTestDone) })
+	machine := executor.New(app, budget)
+	t.Cleanup(func() {
+		end(errTestDone)
+		machine.Stop()
+	})
 	return New(ctx, end, Config{
 		Self: election.Member{Name: name, Incarnation: 1}, Clock: c, Wall: time.Now, Log: log,
-		Store: storeguard.New(nil), Executor: executor.New(app, budget), Memory: budget, Stats: new(Stats),
+		Store: storeguard.New(nil), Executor: machine, Memory: budget, Stats: new(Stats),
 	}), app
 }
 
