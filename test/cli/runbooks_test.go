@@ -31,6 +31,7 @@ var incidents = map[string]func(*incident){
 	`^understudyctl promote`:         (*incident).promote,
 	`^understudyctl set-min-in-sync`: (*incident).serveAlone,
 	`^understudyctl skip`:            (*incident).skip,
+	`^understudyctl dead-letters`:    (*incident).deadLetters,
 	`^understudyctl reattach`:        (*incident).reattach,
 	`^understudyctl replace-group`:   (*incident).replace,
 	`force-recover.*--without`:       (*incident).loseDisk,
@@ -227,6 +228,14 @@ func (in *incident) skip() {
 	in.boot("a")()
 	in.run(`skip call-`)
 	in.awaitStatus(`skipped entries: call-`)
+}
+
+func (in *incident) deadLetters() {
+	in.start("a")
+	in.invoke("/test.Counter/AddLater", 1)
+	in.awaitStatus(`3 timers and 0 one-way calls have failed`)
+	in.command = strings.NewReplacer("bank", "test", "payment-due", "add", "alice", "b").Replace(in.command)
+	in.run(`understudy.timer.add +b +NotFound`)
 }
 
 func (in *incident) reattach() {
