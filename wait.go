@@ -28,7 +28,7 @@ var ErrTimeout = turn.ErrTimeout
 // too. If timeout is not positive, RetryOnChange just returns err.
 //
 // Waiting works for read-only and primary-only methods, and for stock clients. Each attempt passes
-// through the server's interceptors, and at most one commits. A call that has waited in vain does
+// through the server's interceptors, and at most one commits. A call whose wait has timed out does
 // not use up its idempotency key. Nested calls, one-way calls, timers and streams never wait, nor
 // does a writing handler that has started a side effect or nested call: they fail with err at once.
 // In a service without tables, which cannot roll back, the call fails with FailedPrecondition.

@@ -7,7 +7,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/examples/queue/queuepb"
 )
 
-// Release 1 retries a job for ever. Release 2 gives up after maxAttempts leases.
+// Release 1 retries a job indefinitely. Release 2 gives up after maxAttempts leases.
 const maxAttempts = 5
 
 var (

@@ -207,7 +207,7 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 }
 
 // release makes the source stop serving slots, unless the target's schema rules out their rows. It
-// reads that schema anew, because a release may be deployed during a long operation.
+// reads that schema again, because a release may be deployed during a long operation.
 func (m *Mover) release(ctx context.Context, b Move, slots []*pb.Slot) error {
 	var target *pb.GetShardResponse
 	if err := m.call(ctx, b.To, requestTimeout, func(ctx context.Context, admin pb.AdminClient) (err error) {

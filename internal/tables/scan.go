@@ -53,7 +53,7 @@ func (s span) first(t *tree, reverse bool) (r record) {
 	return r
 }
 
-// A cursor is a scan in progress. It seeks each row anew, so that it needs no copy of the committed
+// A cursor is a scan in progress. It seeks once per row, so that it needs no copy of the committed
 // rows, which would make the next write copy nodes of the tree.
 type cursor struct {
 	span    // what remains

@@ -44,7 +44,7 @@ func randomReader(r *rand.Rand, x *Index, key func() string, reads int) func(*Tx
 	}
 }
 
-// Repeating the reads is the oracle. Only reads that exceed maxSpans may be stale in vain.
+// The test repeats the reads to compare. Only reads that exceed maxSpans may give a false positive.
 func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(200) {

@@ -6,15 +6,15 @@ import (
 	"time"
 )
 
-// minPatience is how long the first attempt of a Backoff waits.
-const minPatience = 250 * time.Millisecond
+// minLockTimeout is how long the first attempt of a Backoff waits.
+const minLockTimeout = 250 * time.Millisecond
 
 // A Backoff acquires keys for background work, which no client waits for. A waiter blocks all later
 // calls for its keys, so it must not wait for a holder that may be stuck. The zero value is ready
 // for use by one goroutine.
 type Backoff struct {
-	patience time.Duration       // of the last attempt, if it has failed
-	slow     map[string]*Request // the holders that outlasted it, by one of their keys
+	timeout time.Duration       // of the last attempt, if it has failed
+	slow    map[string]*Request // the holders that outlasted it, by one of their keys
 }
 
 // Acquire is like Table.Acquire, but fails if it has to wait for long. It then fails at once until
@@ -26,14 +26,14 @@ func (b *Backoff) Acquire(ctx context.Context, t *Table, r *Request) error {
 	}
 	granted := make(chan struct{})
 	if !t.AcquireFunc(r, func() { close(granted) }) {
-		b.patience = max(2*b.patience, minPatience)
+		b.timeout = max(2*b.timeout, minLockTimeout)
 		select {
 		case <-granted:
-		case <-time.After(b.patience):
+		case <-time.After(b.timeout):
 		case <-ctx.Done():
 		}
 		if b.withdraw(t, r) {
-			return fmt.Errorf("waiting for its keys for more than %v", b.patience)
+			return fmt.Errorf("waiting for its keys for more than %v", b.timeout)
 		}
 	}
 	*b = Backoff{}
