@@ -58,6 +58,60 @@ func TestDuplicateDoesNotDisplaceUnregisteredLonePrimary(t *testing.T) {
 	}, understudytest.ReplicaOptions(replica.WithName("replica0")))
 }
 
+// A duplicate that cannot reach the holder of its name registers once that registration expires.
+// The holder is in sync, so it takes the name back. Only the duplicate exits.
+func TestInSyncReplicaReclaimsItsName(t *testing.T) {
+	for _, tt := range []struct {
+		name             string
+		replicas, holder int
+	}{{"only replica", 1, 0}, {"primary", 3, 0}, {"backup", 3, 1}} {
+		t.Run(tt.name, func(t *testing.T) {
+			runDrill(t, tt.replicas, func(t *testing.T, d drill) {
+				holder := d.before.InSync[tt.holder]
+				d.Link(tt.holder).Partition()
+				time.Sleep(3 * time.Second)
+				duplicate := election.Replica{Member: election.Member{Name: holder.Name, Incarnation: 1},
+					Addr: "duplicate:1", PeerAddr: "duplicate:2"}
+				reg, err := d.Store().Client(d.Group()).Register(t.Context(), duplicate, election.Member{})
+				if err != nil {
+					t.Fatal(err)
+				}
+				defer reg.Close(t.Context())
+				d.Link(tt.holder).Heal()
+				d.wantUndisturbed(time.Second)
+				if r, _ := d.View().Replica(holder.Name); r.Member != holder {
+					t.Errorf("%v holds the name, want %v", r.Member, holder)
+				}
+			})
+		})
+	}
+}
+
+// A replica that is not in sync gives up its name, and waits while the new holder may be alive.
+func TestEvictedReplicaWaitsForItsName(t *testing.T) {
+	runDrill(t, 3, func(t *testing.T, d drill) {
+		defer d.finish()
+		d.Network().Partition(simnet.Link{From: "replica1", To: "replica0"})
+		d.AwaitInSync(2)
+		duplicate := election.Replica{Member: election.Member{Name: "replica1", Incarnation: 1},
+			Addr: "duplicate:1", PeerAddr: "duplicate:2"}
+		d.Link(1).Partition()
+		time.Sleep(3 * time.Second)
+		reg, err := d.Store().Client(d.Group()).Register(t.Context(), duplicate, election.Member{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		d.Link(1).Heal()
+		time.Sleep(5 * time.Second)
+		if err := reg.Err(); err != nil {
+			t.Errorf("the duplicate has lost the name: %v", err)
+		}
+		_ = reg.Close(t.Context())
+		healLink(d.Cluster, "replica0", "replica1")
+		d.AwaitInSync(3)
+	})
+}
+
 // A rollout that waits for readiness cannot get past its first replica.
 func TestRolloutStallsDuringStoreOutage(t *testing.T) {
 	for first := range 2 {

@@ -111,6 +111,13 @@ func RecoveryIsSuperseded(view record.State, self record.Replica) bool {
 	})
 }
 
+// MayReclaimName reports whether self, whose name holder has registered, may displace holder. The
+// name belongs to the in-sync incarnation, or else to the one that has recovered its journal. At
+// most one of two processes may displace the other, so they do not take turns.
+func MayReclaimName(view record.State, self, holder record.Replica) bool {
+	return view.IsInSync(self.Member) || view.Eligible(self) && !view.Eligible(holder)
+}
+
 // ToPoll returns the registrations whose responses Next needs.
 func (s Start) ToPoll() []record.Replica {
 	if s.mayReplace() {

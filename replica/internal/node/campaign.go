@@ -41,7 +41,7 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 	}()
 	c := &campaign{in: in, ctx: ctx, began: in.n.clock(), hung: errors.Is(cause, errHeartbeatTimeout),
 		result: electionResult{suspected: time.Now(), reason: in.describeLoss(cause)}}
-	c.Self, c.Epoch, c.View = in.reg.Replica(), uint64(epoch), in.m.View()
+	c.Self, c.Epoch, c.View = in.registration().Replica(), uint64(epoch), in.m.View()
 	for first := true; ; first = false {
 		if err := in.m.UpdateCandidate(&c.Candidate); err != nil {
 			return nil, err
@@ -196,7 +196,7 @@ func (c *campaign) elect() (*electionResult, error) {
 	if !keep {
 		c.result.Dismissed = view.Primary
 	}
-	switch _, err := in.n.store.Elect(c.ctx, in.reg, view.Epoch, keep); {
+	switch _, err := in.n.store.Elect(c.ctx, in.registration(), view.Epoch, keep); {
 	case err != nil && uint64(in.m.Status().Epoch) > view.Epoch: // another replica has won
 	case err == nil || election.IsUnknown(err):
 		return in.electionOutcome(orderstate.Epoch(c.Epoch), c.result)
@@ -287,25 +287,21 @@ func (in *incarnation) mustRetainPrimary(view election.State, responsive []strin
 // withdrawal is how a backup that reaches only etcd confirms that it knows no later epoch than that
 // of view. The backup keeps its state and stays in the in-sync set.
 func (in *incarnation) withdraw(view election.State) error {
-	self := in.reg.Replica()
+	reg := in.registration()
 	if _, ok := in.m.Registered(view.Primary); !ok || in.n.store.Check(view) != nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
-	_ = in.reg.Close(ctx) // ignore a failure to deregister: the next call of withdraw tries again
+	_ = reg.Close(ctx) // ignore a failure to deregister: the next call of withdraw tries again
 	cancel()
+	if !errors.Is(reg.Err(), election.ErrClosed) { // the name was taken first; see setRegistration
+		return nil
+	}
 	ctx, cancel = context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 	in.m.AwaitPrimaryChange(ctx, view)
 	cancel()
-	for in.m.View().Eligible(self) {
-		reg, err := in.n.store.Register(in.ctx, self, election.Member{})
-		if err == nil {
-			in.setRegistration(reg)
-			return nil
-		}
-		if err := in.pause(member.PollInterval); err != nil {
-			return err
-		}
+	if !in.m.View().Eligible(reg.Replica()) {
+		return errEvicted
 	}
-	return errEvicted
+	return in.reregister(reg.Replica())
 }

@@ -41,7 +41,7 @@ type incarnation struct {
 	staleJournal  atomic.Bool // the journal was rejected because of its watermark
 	acceptedStale atomic.Bool // an operator accepted it, although it is a copy or below its watermark
 
-	reg           election.Registration
+	reg           atomic.Pointer[election.Registration]
 	recovery      *member.Recovery // set if the journal of in-sync incarnation recoveredFrom was restored
 	recoveredFrom uint64
 	peers         *peer.Pool
@@ -95,11 +95,7 @@ func (in *incarnation) close() {
 	in.end(errStopped)
 	in.m.Close()
 	in.peers.Close()
-	if in.reg != nil {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(in.ctx), member.PollInterval)
-		_ = in.reg.Close(ctx) // best effort: the lease expires by itself
-		cancel()
-	}
+	in.deregister()
 	in.spawn(in.machine.DrainStreams) // the next incarnation uses the same service state
 	in.awaitGoroutines()
 }

@@ -117,79 +117,6 @@ func (in *incarnation) executeLoop() {
 	}
 }
 
-// register publishes this incarnation in the store. It displaces an unexpired registration of the
-// same name only if that process has provably stopped.
-func (in *incarnation) register(view election.State) error {
-	if err := in.checkLonePrimary(view); err != nil {
-		return err
-	}
-	me := election.Replica{Member: in.self, Addr: in.n.addr, PeerAddr: in.n.peerAddr, Host: hostID(),
-		Passive: in.n.config.Standby != member.SemiActive, RecoveredFrom: in.recoveredFrom,
-		Versions: in.n.config.Versions.String(), Durability: durabilityOf(in.n.config.Journal),
-		Protocol: in.n.config.Protocol}
-	var displaces election.Member
-	var waiting error
-	for {
-		reg, err := in.n.store.Register(in.ctx, me, displaces)
-		var taken *election.NameTakenError
-		switch {
-		case err == nil:
-			in.setRegistration(reg)
-			return nil
-		case !errors.As(err, &taken):
-			return err
-		}
-		holder := in.identify(taken.Holder)
-		switch probeErr := holder.Inconclusive(); {
-		case holder.IsAlive():
-			return err
-		case probeErr != nil: // retry until the probe is conclusive or the registration expires
-			if waiting == nil || waiting.Error() != probeErr.Error() {
-				in.log.Warn(
-					"replica name is held by a process that may be alive; waiting for its registration to expire",
-					"holder", taken.Holder.Member.String(), "err", probeErr,
-				)
-			}
-			waiting = probeErr
-			if err := in.pauseBeforeRetry(0, nil); err != nil {
-				return err
-			}
-			continue
-		}
-		in.log.Info("replacing the registration of a stopped predecessor", "predecessor",
-			taken.Holder.Member.String())
-		displaces = taken.Holder.Member
-	}
-}
-
-// checkLonePrimary returns an error if the only in-sync replica has this name and is serving with
-// an expired registration. It would exit with the only copy of the state on losing its name.
-func (in *incarnation) checkLonePrimary(view election.State) error {
-	for _, r := range view.Unregistered {
-		if r.Name != in.self.Name || !isOnlyInSync(view, r.Member) {
-			continue
-		}
-		if in.identify(r).IsAlive() {
-			return &election.NameTakenError{Holder: r}
-		}
-	}
-	return nil
-}
-
-// setRegistration records reg, and ends the incarnation if another process takes its name.
-func (in *incarnation) setRegistration(reg election.Registration) {
-	in.reg = reg
-	in.spawn(func() {
-		select {
-		case <-reg.Lost():
-			if err := reg.Err(); !errors.Is(err, election.ErrClosed) {
-				in.end(err)
-			}
-		case <-in.ctx.Done():
-		}
-	})
-}
-
 // bootstrap creates the group and serves as its first primary. old is the ID of the group to
 // replace, or 0. It returns nil if this replica should continue as a backup, because another one
 // created the group first or after a handover.
@@ -210,7 +137,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 			group.Protocol = p // existing clients support this version
 		}
 	}
-	epoch, err := in.n.store.Create(in.ctx, group, in.reg)
+	epoch, err := in.n.store.Create(in.ctx, group, in.registration())
 	for unknown := false; election.IsUnknown(err) || unknown && errors.Is(err, election.ErrExists); {
 		unknown = true
 		view, readErr := in.n.store.Read(in.ctx)
@@ -223,7 +150,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 			if err := in.pause(member.PollInterval); err != nil {
 				return err
 			}
-			epoch, err = in.n.store.Create(in.ctx, group, in.reg)
+			epoch, err = in.n.store.Create(in.ctx, group, in.registration())
 		default:
 			return nil
 		}
