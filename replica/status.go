@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -93,6 +94,15 @@ type Counters struct {
 	Mismatches   uint64 // failed comparisons, which indicate a nondeterministic handler
 	// FirstMismatch describes the first failed comparison, or is nil.
 	FirstMismatch *DigestMismatch `json:",omitempty"`
+	Rejections    Rejections
+}
+
+// Rejections counts the calls that a replica has failed with ResourceExhausted to protect the
+// group, by reason. None of them had an effect. See docs/guides/overload.md.
+type Rejections struct {
+	Overload uint64 // the call would have waited too long
+	Share    uint64 // its principal already held its share of a resource
+	Quota    uint64 // it would have grown the state above the quota
 }
 
 // DigestMismatch describes a turn whose output on this replica differed from the primary's.
@@ -194,6 +204,7 @@ type BlockedKey struct {
 	Holder  string // the full name of the holder's method
 	Waiters int
 	Waited  time.Duration // the longest wait so far
+	Shed    uint64        // calls rejected for overload since the key last had no waiters
 }
 
 const maxBlockedKeys = 20
@@ -326,7 +337,9 @@ func (r *Replica) Status() Status {
 			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Rejected: counts.Rejected.Load(),
 			AuthFailures: counts.AuthFailures.Load(), Dropped: counts.Dropped.Load(), Relayed: counts.Relayed.Load(),
 			Multiplexed: counts.Multiplexed.Load(),
-			Compared:    counts.Compared.Load(), Mismatches: counts.Mismatches.Load(), Reads: counts.Reads.Load(),
+			Rejections: Rejections{counts.Rejections[admission.Overload].Load(),
+				counts.Rejections[admission.Share].Load(), counts.Rejections[admission.Quota].Load()},
+			Compared: counts.Compared.Load(), Mismatches: counts.Mismatches.Load(), Reads: counts.Reads.Load(),
 		},
 	}
 	for _, e := range st.Timeline.GetEvents() {

@@ -24,7 +24,7 @@ func (c *serviceConn) retryOnChange(ctx context.Context, r *request, multiplex b
 	for began := time.Now(); r.Sleeper != nil; {
 		r.stats.end(r.muxReply, nil, err)
 		sleeper, deadline := r.Sleeper, began.Add(r.Sleeper.Timeout)
-		r.muxReply, r.Sleeper, r.MaybeExecuted = nil, nil, false
+		r.muxReply, r.Sleeper, r.MaybeExecuted, r.Woken = nil, nil, false, true
 		sleeper.Sleep(ctx, deadline, draining)
 		select {
 		case <-ctx.Done():

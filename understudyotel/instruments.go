@@ -115,6 +115,12 @@ var replicaMetrics = []metricDef[replica.Status]{
 		scalar(func(s replica.Status) int64 { return int64(s.Duplicates) })},
 	{"understudy.replica.rejected", counter, "{call}", "Rejected calls and session messages.",
 		scalar(func(s replica.Status) int64 { return int64(s.Rejected) })},
+	{"understudy.replica.rejections", counter, "{call}", "Calls rejected to protect the group, by cause.",
+		func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
+			emit(int64(s.Rejections.Overload), Cause.String("overload"))
+			emit(int64(s.Rejections.Share), Cause.String("share"))
+			emit(int64(s.Rejections.Quota), Cause.String("quota"))
+		}},
 	{"understudy.replica.auth_failures", counter, "{message}", "Ordering information with an invalid MAC.",
 		scalar(func(s replica.Status) int64 { return int64(s.AuthFailures) })},
 	{"understudy.replica.dropped", counter, "{message}", "Session messages dropped for lack of memory.",

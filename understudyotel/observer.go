@@ -30,6 +30,8 @@ const (
 	Role = attribute.Key("understudy.replica.role")
 	// Use is a memory category of replica.MemoryStatus.
 	Use = attribute.Key("understudy.memory.use")
+	// Cause is a field of replica.Rejections: overload, share or quota.
+	Cause = attribute.Key("understudy.rejection.cause")
 	// Method is the full name of a gRPC method.
 	Method = attribute.Key("understudy.method")
 	// Migration is the name of an understudy.Migration.

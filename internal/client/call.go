@@ -44,6 +44,9 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 		case verdictRetryOrdered:
 			mayRead = false
 		default:
+			if v == verdictRejected && c.awaitPushback(ctx) {
+				continue
+			}
 			if !r.survivesRecovery(err) {
 				r.Retryable = v == verdictAccept && c.reply.isRetryable() // even if an interceptor hid the error
 				r.NoEffect = r.Retryable || v == verdictRejected || v == verdictCanceled && !c.maybeExecuted
@@ -196,7 +199,8 @@ func (c *call) prepareMux(l *Link) {
 	if c.isReadOnly() {
 		l.sender.reads = append(l.sender.reads, c)
 	} else {
-		c.retained.frame.TimeoutUs, c.retained.frame.After = c.timeoutUs(), c.predecessor()
+		f := c.retained.frame
+		f.TimeoutUs, f.After, f.NoShed = c.timeoutUs(), c.predecessor(), c.forbidsShedding()
 	}
 	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l, blocked: true}
 	c.wake = make(chan struct{}, 1)
@@ -224,7 +228,7 @@ func (c *call) prepareRPC(p *prepared) {
 	p.header = wire.Header{
 		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(c.seqNum), DestEpoch: c.attempt.epoch,
 		Outstanding: orderstate.SeqNum(c.outstanding), Level: c.level, Token: s.token,
-		After: wire.Distance(c.predecessor()),
+		After: wire.Distance(c.predecessor()), NoShed: c.forbidsShedding(),
 	}
 	if cl.callerEpoch == 0 { // nested calls omit HeldUpTo: the calling group's next primary may hold fewer entries
 		held := s.order.HeldUpTo()
@@ -441,6 +445,7 @@ func (c *call) apply(v verdict) verdict {
 // accept delivers the pending reply, or the pending output of a streaming call.
 func (c *call) accept() {
 	c.session.client.keepalive.recordAnswer()
+	c.session.client.budget.recordSuccess()
 	if h := c.reply.header; h != nil && h.WaitMs > 0 && c.stream == nil && c.reply.err != nil {
 		c.beginSleep(time.Duration(h.WaitMs) * time.Millisecond)
 	}

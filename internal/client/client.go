@@ -52,6 +52,7 @@ type Client struct {
 	closedGracefully map[election.Member]bool // replicas that ended their stream without crashing
 	loss             error                    // DataLoss error to return from the next call
 	keepalive        keepalive
+	budget           retryBudget
 	ticks            ticks
 	oneWay           oneWayQueue
 
@@ -155,6 +156,7 @@ type Request struct {
 	FanOut   bool // never ask the primary to relay the request
 	MayMove  bool // fail with ErrPinned instead of waiting for a slow call
 	MayWait  bool // Call may set Sleeper
+	Woken    bool // the call repeats one that has slept
 	Nested   bool // a replicated handler's call that uses this process's session, not its group's
 
 	Mux      MuxReceiver         // nil unless UseGrant has allowed multiplexing
@@ -224,6 +226,7 @@ type call struct {
 
 	attempt       attemptState
 	maybeExecuted bool          // some attempt may have been executed
+	pushback      time.Duration // 0 unless the primary has rejected the call with one
 	verdict       verdict       // action to take after the last attempt
 	crashes       []crash       // primaries that disconnected during an attempt
 	reply         reply         // result of the last attempt

@@ -37,8 +37,11 @@ func (l *Link) handleReplies(s *session, r *pb.Replies) {
 // handleReply classifies the reply to a multiplexed call and wakes its caller.
 func (l *Link) handleReply(c *call, h *wire.Header, r *pb.Reply, sent time.Duration) {
 	if r.GetFetchByRpc() {
+		before := c.maybeExecuted
 		c.attempt.fetch = true
-		c.session.withdrawMux(c)
+		if c.session.withdrawMux(c); r.GetRetryable() {
+			c.maybeExecuted = before
+		}
 		return
 	}
 	c.attempt.link = nil

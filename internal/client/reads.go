@@ -55,7 +55,7 @@ func (l *Link) takeReads(msgs []*pb.AttachRequest) (_ []*pb.AttachRequest, all b
 	frames, n := make([]pb.Frame, len(queue)), 0
 	for size := 0; n < len(queue) && size < wire.ChunkSize; n++ {
 		c, f := queue[n], &frames[n]
-		f.Group, f.Session, f.ReadId = s.client.group.id, s.number, c.readID
+		f.Group, f.Session, f.ReadId, f.NoShed = s.client.group.id, s.number, c.readID, c.forbidsShedding()
 		f.Method, f.Message, f.Level, f.TimeoutUs = c.Method, c.Message, c.level, c.timeoutUs()
 		size += addMuxCall(msgs[0], f, c.Metadata)
 	}

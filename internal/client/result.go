@@ -1,6 +1,8 @@
 package client
 
 import (
+	"time"
+
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -47,6 +49,12 @@ func (c *call) classify(result *AttemptResult) verdict {
 			return verdictRetry
 		}
 		c.maybeExecuted = false
+		return verdictRejected
+	case h.RejectReason == pb.RejectReason_REJECT_REASON_PUSHBACK:
+		if maybeExecutedBefore && !c.isReadOnly() || c.OneWay != nil {
+			return verdictRetry
+		}
+		c.maybeExecuted, c.pushback = false, time.Duration(h.WaitMs)*time.Millisecond
 		return verdictRejected
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_REPEAT_DENIED:
 		if c.reply.failed = true; c.Resend != nil { // the outbox decides how long to retry

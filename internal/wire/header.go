@@ -22,6 +22,8 @@ import (
 const (
 	// HeaderKey is the key of the Header in request metadata and in reply trailers.
 	HeaderKey = "understudy-bin"
+	// PushbackKey is the trailer in which gRPC clients expect a pushback, in milliseconds.
+	PushbackKey = "grpc-retry-pushback-ms"
 	// MaxHeader limits an outgoing header, in bytes before base64 (the header limit rule). Entries
 	// that do not fit are sent on the session stream.
 	MaxHeader = 2 << 10
@@ -63,7 +65,7 @@ type Header struct {
 	Code                  uint8  // a codes.Code
 	Relay, Moved          bool
 	Retryable, Granted    bool
-	HasQuorum             bool
+	HasQuorum, NoShed     bool
 	WaitMs                uint32
 	ReadNumber            uint64
 	Token                 uint64
@@ -120,6 +122,7 @@ const (
 	fieldHasQuorum
 	fieldWaitMs
 	fieldReadNumber
+	fieldNoShed
 )
 
 const (
@@ -173,6 +176,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 	b = appendNumber(b, fieldRetryable, protowire.EncodeBool(h.Retryable))
 	b = appendNumber(b, fieldGranted, protowire.EncodeBool(h.Granted))
 	b = appendNumber(b, fieldHasQuorum, protowire.EncodeBool(h.HasQuorum))
+	b = appendNumber(b, fieldNoShed, protowire.EncodeBool(h.NoShed))
 	b = appendNumber(b, fieldWaitMs, uint64(h.WaitMs))
 	b = appendNumber(b, fieldReadNumber, h.ReadNumber)
 	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
@@ -316,6 +320,8 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.Granted = protowire.DecodeBool(v)
 	case fieldHasQuorum:
 		h.HasQuorum = protowire.DecodeBool(v)
+	case fieldNoShed:
+		h.NoShed = protowire.DecodeBool(v)
 	case fieldWaitMs:
 		h.WaitMs = uint32(v)
 	case fieldReadNumber:

@@ -749,7 +749,9 @@ type Frame struct {
 	After uint64 `protobuf:"varint,11,opt,name=after,proto3" json:"after,omitempty"`
 	// Identifies a multiplexed read-only call, which has no seq_num and goes only to the primary. It
 	// is at least 2^62, so that it differs from every seq_num.
-	ReadId        uint64 `protobuf:"varint,12,opt,name=read_id,json=readId,proto3" json:"read_id,omitempty"`
+	ReadId uint64 `protobuf:"varint,12,opt,name=read_id,json=readId,proto3" json:"read_id,omitempty"`
+	// As in Header, for a multiplexed call.
+	NoShed        bool `protobuf:"varint,13,opt,name=no_shed,json=noShed,proto3" json:"no_shed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -866,6 +868,13 @@ func (x *Frame) GetReadId() uint64 {
 		return x.ReadId
 	}
 	return 0
+}
+
+func (x *Frame) GetNoShed() bool {
+	if x != nil {
+		return x.NoShed
+	}
+	return false
 }
 
 // OrderRequest asks the primary for the entries that a reply depends on, or for the stable point.
@@ -1273,7 +1282,7 @@ type Reply struct {
 	Header  []*MetadataEntry `protobuf:"bytes,6,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,7,rep,name=trailer,proto3" json:"trailer,omitempty"`
 	// The client must repeat the call as a separate RPC, because its response or metadata does not
-	// suit this stream.
+	// suit this stream. If retryable is set too, the primary has not served the call.
 	FetchByRpc bool `protobuf:"varint,8,opt,name=fetch_by_rpc,json=fetchByRpc,proto3" json:"fetch_by_rpc,omitempty"`
 	// An outer interceptor produced this result, so the call may or may not have been executed.
 	FromInterceptor bool `protobuf:"varint,9,opt,name=from_interceptor,json=fromInterceptor,proto3" json:"from_interceptor,omitempty"`
@@ -2134,7 +2143,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x03mac\x18\x04 \x01(\fR\x03mac\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x05 \x01(\x03R\n" +
-	"generation\"\xdd\x02\n" +
+	"generation\"\xf6\x02\n" +
 	"\x05Frame\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x17\n" +
@@ -2149,7 +2158,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05relay\x18\n" +
 	" \x01(\bR\x05relay\x12\x14\n" +
 	"\x05after\x18\v \x01(\x04R\x05after\x12\x17\n" +
-	"\aread_id\x18\f \x01(\x04R\x06readId\"Z\n" +
+	"\aread_id\x18\f \x01(\x04R\x06readId\x12\x17\n" +
+	"\ano_shed\x18\r \x01(\bR\x06noShed\"Z\n" +
 	"\fOrderRequest\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +

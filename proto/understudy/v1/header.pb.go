@@ -178,6 +178,8 @@ const (
 	RejectReason_REJECT_REASON_UNDER_REPLICATED RejectReason = 7
 	// An earlier attempt was executed, but a server interceptor rejected this one.
 	RejectReason_REJECT_REASON_REPEAT_DENIED RejectReason = 8
+	// The primary lacks the time or the space for this attempt, and has not ordered it. See Header.wait_ms.
+	RejectReason_REJECT_REASON_PUSHBACK RejectReason = 9
 )
 
 // Enum value maps for RejectReason.
@@ -192,6 +194,7 @@ var (
 		6: "REJECT_REASON_PROTOCOL",
 		7: "REJECT_REASON_UNDER_REPLICATED",
 		8: "REJECT_REASON_REPEAT_DENIED",
+		9: "REJECT_REASON_PUSHBACK",
 	}
 	RejectReason_value = map[string]int32{
 		"REJECT_REASON_UNSPECIFIED":      0,
@@ -203,6 +206,7 @@ var (
 		"REJECT_REASON_PROTOCOL":         6,
 		"REJECT_REASON_UNDER_REPLICATED": 7,
 		"REJECT_REASON_REPEAT_DENIED":    8,
+		"REJECT_REASON_PUSHBACK":         9,
 	}
 )
 
@@ -309,9 +313,13 @@ type Header struct {
 	HasQuorum bool `protobuf:"varint,31,opt,name=has_quorum,json=hasQuorum,proto3" json:"has_quorum,omitempty"`
 	// Reply: the handler returned RetryOnChange with this timeout, and this seq_num has had no effect. The client accepts
 	// it like any other reply, waits for the call's ID in AttachResponse.woken, and sends the request as a new call.
+	// With REJECT_REASON_PUSHBACK: how long the client should wait before it retries.
 	WaitMs uint32 `protobuf:"varint,32,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// Request of a unary read-only call: its Frame.read_id minus 2^62.
-	ReadNumber    uint64 `protobuf:"varint,33,opt,name=read_number,json=readNumber,proto3" json:"read_number,omitempty"`
+	ReadNumber uint64 `protobuf:"varint,33,opt,name=read_number,json=readNumber,proto3" json:"read_number,omitempty"`
+	// Request: the primary must not shed this attempt. An earlier one may have been ordered, or the call is one-way and has
+	// no caller to return the error to, or it has used up a wake-up that another waiting call could have had.
+	NoShed        bool `protobuf:"varint,34,opt,name=no_shed,json=noShed,proto3" json:"no_shed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -577,6 +585,13 @@ func (x *Header) GetReadNumber() uint64 {
 	return 0
 }
 
+func (x *Header) GetNoShed() bool {
+	if x != nil {
+		return x.NoShed
+	}
+	return false
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -716,7 +731,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xc5\b\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xde\b\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -755,7 +770,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"has_quorum\x18\x1f \x01(\bR\thasQuorum\x12\x17\n" +
 	"\await_ms\x18  \x01(\rR\x06waitMs\x12\x1f\n" +
 	"\vread_number\x18! \x01(\x04R\n" +
-	"readNumber\"\x80\x01\n" +
+	"readNumber\x12\x17\n" +
+	"\ano_shed\x18\" \x01(\bR\x06noShed\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +
@@ -780,7 +796,7 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x11LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEVEL_REFLECTED\x10\x01\x12\x10\n" +
 	"\fLEVEL_DIRECT\x10\x02\x12\x10\n" +
-	"\fLEVEL_STABLE\x10\x03*\xa8\x02\n" +
+	"\fLEVEL_STABLE\x10\x03*\xc4\x02\n" +
 	"\fRejectReason\x12\x1d\n" +
 	"\x19REJECT_REASON_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19REJECT_REASON_NOT_PRIMARY\x10\x01\x12!\n" +
@@ -790,7 +806,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x15REJECT_REASON_EVICTED\x10\x05\x12\x1a\n" +
 	"\x16REJECT_REASON_PROTOCOL\x10\x06\x12\"\n" +
 	"\x1eREJECT_REASON_UNDER_REPLICATED\x10\a\x12\x1f\n" +
-	"\x1bREJECT_REASON_REPEAT_DENIED\x10\bBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x1bREJECT_REASON_REPEAT_DENIED\x10\b\x12\x1a\n" +
+	"\x16REJECT_REASON_PUSHBACK\x10\tBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_header_proto_rawDescOnce sync.Once

@@ -1187,6 +1187,7 @@ type Counters struct {
 	Mismatches    uint64                 `protobuf:"varint,9,opt,name=mismatches,proto3" json:"mismatches,omitempty"`
 	FirstMismatch *DigestMismatch        `protobuf:"bytes,10,opt,name=first_mismatch,json=firstMismatch,proto3" json:"first_mismatch,omitempty"`
 	Multiplexed   uint64                 `protobuf:"varint,20,opt,name=multiplexed,proto3" json:"multiplexed,omitempty"`
+	Rejections    *Rejections            `protobuf:"bytes,65,opt,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1298,6 +1299,74 @@ func (x *Counters) GetMultiplexed() uint64 {
 	return 0
 }
 
+func (x *Counters) GetRejections() *Rejections {
+	if x != nil {
+		return x.Rejections
+	}
+	return nil
+}
+
+// See replica.Rejections.
+type Rejections struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Overload      uint64                 `protobuf:"varint,1,opt,name=overload,proto3" json:"overload,omitempty"`
+	Share         uint64                 `protobuf:"varint,2,opt,name=share,proto3" json:"share,omitempty"`
+	Quota         uint64                 `protobuf:"varint,3,opt,name=quota,proto3" json:"quota,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Rejections) Reset() {
+	*x = Rejections{}
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rejections) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rejections) ProtoMessage() {}
+
+func (x *Rejections) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rejections.ProtoReflect.Descriptor instead.
+func (*Rejections) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *Rejections) GetOverload() uint64 {
+	if x != nil {
+		return x.Overload
+	}
+	return 0
+}
+
+func (x *Rejections) GetShare() uint64 {
+	if x != nil {
+		return x.Share
+	}
+	return 0
+}
+
+func (x *Rejections) GetQuota() uint64 {
+	if x != nil {
+		return x.Quota
+	}
+	return 0
+}
+
 // See replica.DigestMismatch.
 type DigestMismatch struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1310,7 +1379,7 @@ type DigestMismatch struct {
 
 func (x *DigestMismatch) Reset() {
 	*x = DigestMismatch{}
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1322,7 +1391,7 @@ func (x *DigestMismatch) String() string {
 func (*DigestMismatch) ProtoMessage() {}
 
 func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1335,7 +1404,7 @@ func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestMismatch.ProtoReflect.Descriptor instead.
 func (*DigestMismatch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DigestMismatch) GetOrderNum() uint64 {
@@ -1366,13 +1435,14 @@ type BlockedKey struct {
 	Holder        string                 `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"`
 	Waiters       int64                  `protobuf:"varint,3,opt,name=waiters,proto3" json:"waiters,omitempty"`
 	Waited        *durationpb.Duration   `protobuf:"bytes,4,opt,name=waited,proto3" json:"waited,omitempty"`
+	Shed          uint64                 `protobuf:"varint,5,opt,name=shed,proto3" json:"shed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BlockedKey) Reset() {
 	*x = BlockedKey{}
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1384,7 +1454,7 @@ func (x *BlockedKey) String() string {
 func (*BlockedKey) ProtoMessage() {}
 
 func (x *BlockedKey) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1397,7 +1467,7 @@ func (x *BlockedKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedKey.ProtoReflect.Descriptor instead.
 func (*BlockedKey) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BlockedKey) GetKey() string {
@@ -1428,6 +1498,13 @@ func (x *BlockedKey) GetWaited() *durationpb.Duration {
 	return nil
 }
 
+func (x *BlockedKey) GetShed() uint64 {
+	if x != nil {
+		return x.Shed
+	}
+	return 0
+}
+
 // See replica.Event.
 type Event struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1444,7 +1521,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1456,7 +1533,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1469,7 +1546,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Event) GetAt() *timestamppb.Timestamp {
@@ -1532,7 +1609,7 @@ type Timeline struct {
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_understudy_v1_status_proto_msgTypes[15]
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1544,7 +1621,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[15]
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1557,7 +1634,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Timeline) GetEvents() []*Event {
@@ -1585,7 +1662,7 @@ type OutboxStatus struct {
 
 func (x *OutboxStatus) Reset() {
 	*x = OutboxStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	mi := &file_understudy_v1_status_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1597,7 +1674,7 @@ func (x *OutboxStatus) String() string {
 func (*OutboxStatus) ProtoMessage() {}
 
 func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	mi := &file_understudy_v1_status_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1610,7 +1687,7 @@ func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutboxStatus.ProtoReflect.Descriptor instead.
 func (*OutboxStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *OutboxStatus) GetCalls() int64 {
@@ -1646,7 +1723,7 @@ type TimerStatus struct {
 
 func (x *TimerStatus) Reset() {
 	*x = TimerStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[17]
+	mi := &file_understudy_v1_status_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1735,7 @@ func (x *TimerStatus) String() string {
 func (*TimerStatus) ProtoMessage() {}
 
 func (x *TimerStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[17]
+	mi := &file_understudy_v1_status_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1748,7 @@ func (x *TimerStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimerStatus.ProtoReflect.Descriptor instead.
 func (*TimerStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *TimerStatus) GetPending() int64 {
@@ -1820,7 +1897,7 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\vPoisonEntry\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06method\x18\x02 \x01(\tR\x06method\x12\x18\n" +
-	"\acrashes\x18\x03 \x01(\x03R\acrashes\"\xef\x02\n" +
+	"\acrashes\x18\x03 \x01(\x03R\acrashes\"\xaa\x03\n" +
 	"\bCounters\x12\x14\n" +
 	"\x05turns\x18\x01 \x01(\x04R\x05turns\x12\x14\n" +
 	"\x05reads\x18\x02 \x01(\x04R\x05reads\x12\x1e\n" +
@@ -1837,17 +1914,26 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"mismatches\x12D\n" +
 	"\x0efirst_mismatch\x18\n" +
 	" \x01(\v2\x1d.understudy.v1.DigestMismatchR\rfirstMismatch\x12 \n" +
-	"\vmultiplexed\x18\x14 \x01(\x04R\vmultiplexed\"]\n" +
+	"\vmultiplexed\x18\x14 \x01(\x04R\vmultiplexed\x129\n" +
+	"\n" +
+	"rejections\x18A \x01(\v2\x19.understudy.v1.RejectionsR\n" +
+	"rejections\"T\n" +
+	"\n" +
+	"Rejections\x12\x1a\n" +
+	"\boverload\x18\x01 \x01(\x04R\boverload\x12\x14\n" +
+	"\x05share\x18\x02 \x01(\x04R\x05share\x12\x14\n" +
+	"\x05quota\x18\x03 \x01(\x04R\x05quota\"]\n" +
 	"\x0eDigestMismatch\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x16\n" +
 	"\x06method\x18\x02 \x01(\tR\x06method\x12\x16\n" +
-	"\x06detail\x18\x03 \x01(\tR\x06detail\"\x83\x01\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\"\x97\x01\n" +
 	"\n" +
 	"BlockedKey\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
 	"\x06holder\x18\x02 \x01(\tR\x06holder\x12\x18\n" +
 	"\awaiters\x18\x03 \x01(\x03R\awaiters\x121\n" +
-	"\x06waited\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06waited\"\xda\x01\n" +
+	"\x06waited\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06waited\x12\x12\n" +
+	"\x04shed\x18\x05 \x01(\x04R\x04shed\"\xda\x01\n" +
 	"\x05Event\x12*\n" +
 	"\x02at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n" +
@@ -1881,7 +1967,7 @@ func file_understudy_v1_status_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_status_proto_rawDescData
 }
 
-var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_understudy_v1_status_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),         // 0: understudy.v1.ReplicaStatus
 	(*MigrationStatus)(nil),       // 1: understudy.v1.MigrationStatus
@@ -1895,19 +1981,20 @@ var file_understudy_v1_status_proto_goTypes = []any{
 	(*Warning)(nil),               // 9: understudy.v1.Warning
 	(*PoisonEntry)(nil),           // 10: understudy.v1.PoisonEntry
 	(*Counters)(nil),              // 11: understudy.v1.Counters
-	(*DigestMismatch)(nil),        // 12: understudy.v1.DigestMismatch
-	(*BlockedKey)(nil),            // 13: understudy.v1.BlockedKey
-	(*Event)(nil),                 // 14: understudy.v1.Event
-	(*Timeline)(nil),              // 15: understudy.v1.Timeline
-	(*OutboxStatus)(nil),          // 16: understudy.v1.OutboxStatus
-	(*TimerStatus)(nil),           // 17: understudy.v1.TimerStatus
-	(*durationpb.Duration)(nil),   // 18: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 19: google.protobuf.Timestamp
+	(*Rejections)(nil),            // 12: understudy.v1.Rejections
+	(*DigestMismatch)(nil),        // 13: understudy.v1.DigestMismatch
+	(*BlockedKey)(nil),            // 14: understudy.v1.BlockedKey
+	(*Event)(nil),                 // 15: understudy.v1.Event
+	(*Timeline)(nil),              // 16: understudy.v1.Timeline
+	(*OutboxStatus)(nil),          // 17: understudy.v1.OutboxStatus
+	(*TimerStatus)(nil),           // 18: understudy.v1.TimerStatus
+	(*durationpb.Duration)(nil),   // 19: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 20: google.protobuf.Timestamp
 }
 var file_understudy_v1_status_proto_depIdxs = []int32{
-	18, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
-	18, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
-	18, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
+	19, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
+	19, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
+	19, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
 	4,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
 	6,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
 	7,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
@@ -1915,36 +2002,37 @@ var file_understudy_v1_status_proto_depIdxs = []int32{
 	9,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
 	10, // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
 	11, // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
-	14, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
-	13, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
-	16, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
+	15, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
+	14, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
+	17, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
 	5,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
 	2,  // 14: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
 	3,  // 15: understudy.v1.ReplicaStatus.slow:type_name -> understudy.v1.SlowMember
-	17, // 16: understudy.v1.ReplicaStatus.timers:type_name -> understudy.v1.TimerStatus
+	18, // 16: understudy.v1.ReplicaStatus.timers:type_name -> understudy.v1.TimerStatus
 	1,  // 17: understudy.v1.ReplicaStatus.migrations:type_name -> understudy.v1.MigrationStatus
-	19, // 18: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
-	18, // 19: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
-	18, // 20: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	18, // 21: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
-	19, // 22: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
-	19, // 23: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
-	19, // 24: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
-	18, // 25: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
-	18, // 26: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
-	19, // 27: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
-	12, // 28: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
-	18, // 29: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
-	19, // 30: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
-	18, // 31: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
-	14, // 32: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
-	18, // 33: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
-	18, // 34: understudy.v1.TimerStatus.lag:type_name -> google.protobuf.Duration
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	20, // 18: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
+	19, // 19: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
+	19, // 20: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
+	19, // 21: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	20, // 22: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
+	20, // 23: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
+	20, // 24: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
+	19, // 25: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
+	19, // 26: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
+	20, // 27: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
+	13, // 28: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
+	12, // 29: understudy.v1.Counters.rejections:type_name -> understudy.v1.Rejections
+	19, // 30: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
+	20, // 31: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
+	19, // 32: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
+	15, // 33: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
+	19, // 34: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
+	19, // 35: understudy.v1.TimerStatus.lag:type_name -> google.protobuf.Duration
+	36, // [36:36] is the sub-list for method output_type
+	36, // [36:36] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_status_proto_init() }
@@ -1958,7 +2046,7 @@ func file_understudy_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_status_proto_rawDesc), len(file_understudy_v1_status_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -147,6 +147,7 @@ type Blocked struct {
 	Holder  string        // the holder's method
 	Waiters int           // at, above and below the key
 	Waited  time.Duration // the longest wait so far
+	Shed    uint64        // since the key last had no waiters
 }
 
 // Blocked returns the held keys that have waiters, starting with the longest wait.

@@ -19,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
@@ -82,6 +83,7 @@ type Stats struct {
 
 	Multiplexed   atomic.Uint64
 	Evictions     atomic.Uint64
+	Rejections    [admission.Reasons]atomic.Uint64
 	FirstMismatch atomic.Pointer[verify.Mismatch] // nil if there was none
 }
 

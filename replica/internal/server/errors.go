@@ -12,6 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -43,6 +44,20 @@ func EndStream(stream grpc.ServerStream, err error) error {
 		stream.SetTrailer(RejectTrailer(r.Reason))
 	}
 	return StatusOf(err)
+}
+
+// pushBack returns err. If that is an *admission.Error, pushBack counts it, and passes its pushback
+// to setTrailer. m may be nil.
+func pushBack(m *member.Member, err error, setTrailer func(metadata.MD)) error {
+	e, ok := errors.AsType[*admission.Error](err)
+	if !ok {
+		return err
+	}
+	if m != nil {
+		m.Stats.Rejections[e.Reason].Add(1)
+	}
+	setTrailer(metadata.Pairs(wire.PushbackKey, fmt.Sprint(e.Pushback.Milliseconds())))
+	return e.GRPCStatus().Err()
 }
 
 // RejectTrailer returns a trailer that carries the reason for a rejection.

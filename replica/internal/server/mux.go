@@ -156,6 +156,7 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 			Outstanding: orderstate.SeqNum(f.GetOutstanding()), Level: f.GetLevel(), Token: s.stream.Token(),
 			DestEpoch: orderstate.Epoch(req.GetCallEpoch()), HeldUpTo: orderstate.OrderNum(req.GetHeldUpTo()),
 			Relay: f.GetRelay(), After: wire.Distance(f.GetAfter()), ReadNumber: f.GetReadId() - wire.MinReadID,
+			NoShed: f.GetNoShed(),
 		}
 		if f.GetTimeoutUs() > 0 {
 			c.deadline = now.Add(time.Duration(min(f.GetTimeoutUs(), maxTimeoutUs)) * time.Microsecond)
@@ -192,7 +193,8 @@ func (s *muxServer) register(c *muxCall) (bool, error) {
 
 // requireRPC makes the client send a call, which has not been served, as an RPC of its own.
 func (s *muxServer) requireRPC(c *muxCall) {
-	s.stream.Reply(s.ctx, member.MuxReply{Request: &c.req, Reply: &pb.Reply{CallId: c.id, FetchByRpc: true}})
+	reply := &pb.Reply{CallId: c.id, FetchByRpc: true, Retryable: true}
+	s.stream.Reply(s.ctx, member.MuxReply{Request: &c.req, Reply: reply})
 }
 
 // muxCall is a multiplexed call. It is also its own context and grpc.ServerTransportStream.

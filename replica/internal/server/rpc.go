@@ -81,7 +81,8 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 
 func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 	if s.isStock(ctx) {
-		return s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.chain)
+		value, err := s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.chain)
+		return value, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 	}
 	c.request = c.raw.Bytes
 	return s.serveUnary(context.WithValue(ctx, callKey{}, c), c)

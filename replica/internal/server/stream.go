@@ -40,9 +40,11 @@ func (s *Server) interceptStream(
 		if !s.isStock(ss.Context()) {
 			return s.handleStream(srv, ss, m, handler)
 		}
-		if err := s.admitStock(ss.Context()); err != nil {
-			return err
+		err := s.admitStock(ss.Context())
+		if err == nil {
+			err = handler(srv, ss)
 		}
+		return pushBack(s.member.Load(), err, ss.SetTrailer)
 	}
 	return handler(srv, ss)
 }
@@ -171,6 +173,7 @@ func (c *serverStream) finish(err error) error {
 		err = member.ErrNotPrimary
 	}
 	h := wire.Header{}
+	err = pushBack(c.m, err, c.ServerStream.SetTrailer)
 	if refused := new(member.RejectedError); errors.As(err, &refused) {
 		h.RejectReason = refused.Reason
 		err = refused.GRPCStatus().Err()

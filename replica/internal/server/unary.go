@@ -14,6 +14,8 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
@@ -350,12 +352,12 @@ func (c *call) readOrdered(ctx context.Context) (*replies.Reply, error) {
 // respond releases the reply (FIG. 8) or rejects the attempt, and sets the protocol's trailer.
 func (c *call) respond(ctx context.Context, m *member.Member, res result, err error) (any, error) {
 	if res.reply == nil {
-		err = c.reject(m, err)
+		err = c.reject(ctx, m, err)
 	} else {
 		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err))),
 			Moved: res.reply.Moved, Retryable: res.reply.Retryable, WaitMs: res.reply.WaitMs}
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
-			res.value, err = nil, c.reject(m, releaseErr)
+			res.value, err = nil, c.reject(ctx, m, releaseErr)
 		}
 	}
 	if err := grpc.SetTrailer(ctx, c.carrier.encode(c)); err != nil {
@@ -365,8 +367,13 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 }
 
 // reject puts the reason and the current epoch into the reply header, and returns the call's error.
-func (c *call) reject(m *member.Member, err error) error {
+func (c *call) reject(ctx context.Context, m *member.Member, err error) error {
 	c.replyHeader = wire.Header{}
+	if e, ok := errors.AsType[*admission.Error](err); ok {
+		c.replyHeader.RejectReason = pb.RejectReason_REJECT_REASON_PUSHBACK
+		c.replyHeader.WaitMs = uint32(e.Pushback.Milliseconds())
+		err = pushBack(m, e, func(md metadata.MD) { setMetadata(ctx, nil, md) })
+	}
 	if m != nil {
 		c.replyHeader.SourceEpoch = m.Reject(&c.req)
 	}

@@ -103,10 +103,19 @@ function replicaRow(replica) {
 function blockedCard(group) {
   const primary = primaryOf(group);
   const rows = primary?.BlockedKeys?.map((k) =>
-    [k.Key ? el('code', {}, k.Key) : muted('all keys'), k.Holder, number(k.Waiters), duration(k.Waited)]);
+    [k.Key ? el('code', {}, k.Key) : muted('all keys'), k.Holder, number(k.Waiters), duration(k.Waited),
+      number(k.Shed)]);
   return card('Blocked keys', rows
-    ? table(['Key', 'Held by', 'Waiting', 'Longest'], rows)
+    ? table(['Key', 'Held by', 'Waiting', 'Longest', 'Shed'], rows)
     : muted(primary ? 'No call is waiting for a key.' : 'The primary does not respond.'));
+}
+
+function rejectionsCard(group) {
+  const rows = group.Replicas?.filter((r) => Object.values(r.Status?.Rejections ?? {}).some(Boolean))
+    .map(({ Name, Status: { Rejections: n } }) => [Name, number(n.Overload), number(n.Share), number(n.Quota)]);
+  return card('Rejected calls', rows?.length
+    ? table(['Replica', 'Overload', 'Share', 'Quota'], rows)
+    : muted('No call has been rejected to protect the group.'));
 }
 
 function timelineItem(event) {
@@ -146,7 +155,7 @@ function groupView(group) {
     card('Replicas', table(['Name', 'Role', 'State', 'Address', 'Executed', 'Lag', 'Memory', 'Sessions'],
       group.Replicas?.map(replicaRow) ?? [])),
     el('div', { class: 'columns' },
-      el('div', { class: 'stack' }, rateCard(group), blockedCard(group)),
+      el('div', { class: 'stack' }, rateCard(group), blockedCard(group), rejectionsCard(group)),
       card('Timeline', el('ol', { class: 'timeline' }, group.Events?.map(timelineItem).reverse()))),
   ].filter(Boolean);
 }

@@ -1,0 +1,64 @@
+package client
+
+import (
+	"context"
+	"time"
+)
+
+// A Client can retry maxRetryBurst rejected calls at once, and one more for every retryCost calls
+// that succeed. Its retries therefore add at most a tenth to the load that a group has accepted.
+const (
+	maxRetryBurst = 10
+	retryCost     = 10
+)
+
+// retryBudget limits the retries of calls that a primary has rejected with a pushback. Retries
+// after a failure are exempt, because those calls may have been executed. The zero value is full.
+type retryBudget struct{ spent int }
+
+func (b *retryBudget) recordSuccess() { b.spent = max(b.spent-1, 0) }
+
+// take reports whether a retry is allowed, and charges it if so.
+func (b *retryBudget) take() bool {
+	if b.spent+retryCost > maxRetryBurst*retryCost {
+		return false
+	}
+	b.spent += retryCost
+	return true
+}
+
+// awaitPushback waits as long as the primary has asked after rejecting c, and reports whether to
+// send the request again as a new call.
+//
+// A forwarded call returns the pushback to its stock client, which has its own retry policy. The
+// seqNum of a call with a ticket cannot change, and its handler holds keys while it waits.
+func (c *call) awaitPushback(ctx context.Context) bool {
+	cl := c.session.client
+	if c.pushback == 0 || cl.forwarding || c.SeqNum != 0 || c.Nested {
+		return false
+	}
+	backoff := Backoff{Base: c.pushback, Max: c.pushback, seed: jitterSeed(c.session.nonce, c.id())}
+	delay := backoff.Next() * 5 / 4 // the jitter must not shorten it
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < 3*delay {
+		return false // the retry needs time to wait in the queue too
+	}
+	cl.mu.Lock()
+	allowed := cl.budget.take()
+	cl.mu.Unlock()
+	if !allowed {
+		return false
+	}
+	select {
+	case <-time.After(delay):
+		cl.Counts.Retries.Add(1)
+		return true
+	case <-ctx.Done():
+	case <-cl.ctx.Done():
+	}
+	return false
+}
+
+// forbidsShedding returns the value of Header.no_shed for the call's next attempt.
+func (c *call) forbidsShedding() bool {
+	return c.maybeExecuted && !c.isReadOnly() || c.OneWay != nil || c.Woken
+}
