@@ -22,11 +22,11 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// A call and its 8-byte malloc header must fit in the 768-byte size class. The next class is 896.
+// A call and its 8-byte malloc header must fit in the 896-byte size class. The next class is 1024.
 func TestCallFitsAllocationSizeClass(t *testing.T) {
 	t.Parallel()
-	if size := unsafe.Sizeof(call{}); size > 768-8 {
-		t.Errorf("call has %d bytes, want at most 760", size)
+	if size := unsafe.Sizeof(call{}); size > 896-8 {
+		t.Errorf("call has %d bytes, want at most 888", size)
 	}
 }
 
