@@ -58,6 +58,17 @@ func ExampleTable_Scan() {
 	// ada/00000000000000000011
 }
 
+// A key option can join fields as Key does. The call then holds only that part of the collection.
+func ExampleKey() {
+	call, stop := serveTable(func(ctx context.Context, user string) error {
+		visits.Put(ctx, understudy.Key(user, 0), wrapperspb.Int64(1))
+		return nil
+	}, replica.WithKey(testpb.TestService_Ping_FullMethodName, "value/sleep_time_ms"))
+	defer stop()
+	fmt.Println(status.Code(call("ada")), status.Code(call("ada/other")))
+	// Output: OK InvalidArgument
+}
+
 var mostVisited = understudy.NewIndex(visits, 1, "-value")
 
 // An index sorts the rows below a key by their fields.

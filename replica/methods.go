@@ -14,8 +14,9 @@ import (
 //
 // fullMethod has the form "/package.Service/Method". A field is a string, which is the key, or
 // bytes or an integer, which [understudy.Key] formats. It may be repeated or nested, as in
-// "items.sku". For a client-streaming method, name one metadata entry instead. A call fails with
-// InvalidArgument unless it has 1 to 64 valid keys.
+// "items.sku". Slashes join fields that are not repeated into one key: "seller/id" stands for
+// understudy.Key(seller, id). For a client-streaming method, name one metadata entry instead. A
+// call fails with InvalidArgument unless it has 1 to 64 valid keys.
 //
 // As for all method options, Serve returns an error if the method is not registered, the option
 // does not suit it, or the group's primary has different options for it.

@@ -29,6 +29,13 @@ func SplitKey(option string) []string { return strings.Split(strings.ReplaceAll(
 // fieldPath leads from a request through nested messages to a key field. Any field may be repeated.
 type fieldPath []protoreflect.FieldDescriptor
 
+func (p fieldPath) isRepeated() bool {
+	return slices.ContainsFunc(p, protoreflect.FieldDescriptor.IsList)
+}
+
+// keyFields is one element of a key option: a field, or several that are joined as in "seller/id".
+type keyFields []fieldPath
+
 func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.StreamDesc) error {
 	switch {
 	case !o.IsKeyed():
@@ -47,17 +54,16 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 		o.request = dynamicpb.NewMessageType(desc.Input())
 	}
 	for _, name := range o.Key {
-		path, err := parsePath(o.request.Descriptor(), name)
+		fields, err := parseFields(o.request.Descriptor(), name)
 		if err != nil {
 			return err
 		}
-		if stream != nil && !o.ReadOnly &&
-			(len(o.Key) > 1 || slices.ContainsFunc(path, protoreflect.FieldDescriptor.IsList)) {
-			return errors.New("an ordered stream must have exactly one key")
-		}
-		o.paths = append(o.paths, path)
+		o.fields = append(o.fields, fields)
 	}
-	if f := o.paths[0][0]; len(o.paths) == 1 && f.Kind() == protoreflect.StringKind && !f.IsList() &&
+	if stream != nil && !o.ReadOnly && o.IsMultiKey() {
+		return errors.New("an ordered stream must have exactly one key")
+	}
+	if f := o.fields[0][0][0]; !o.IsMultiKey() && len(o.fields[0]) == 1 && f.Kind() == protoreflect.StringKind &&
 		f.ContainingOneof() == nil {
 		o.plain = f.Number()
 	}
@@ -66,7 +72,22 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 
 // IsMultiKey reports whether a call can have several keys.
 func (o *Options) IsMultiKey() bool {
-	return len(o.paths) > 1 || len(o.paths) == 1 && slices.ContainsFunc(o.paths[0], protoreflect.FieldDescriptor.IsList)
+	return len(o.fields) > 1 || len(o.fields) == 1 && o.fields[0][0].isRepeated()
+}
+
+func parseFields(request protoreflect.MessageDescriptor, joined string) (keyFields, error) {
+	var fields keyFields
+	for dotted := range strings.SplitSeq(joined, "/") {
+		path, err := parsePath(request, dotted)
+		if err != nil {
+			return nil, err
+		}
+		if dotted != joined && path.isRepeated() {
+			return nil, fmt.Errorf("field %q is repeated, so it cannot be a segment of the key %q", dotted, joined)
+		}
+		fields = append(fields, path)
+	}
+	return fields, nil
 }
 
 func parsePath(request protoreflect.MessageDescriptor, dotted string) (fieldPath, error) {
@@ -109,8 +130,8 @@ func (o *Options) Keys(request []byte) ([]string, error) {
 		return nil, invalidKey(fmt.Errorf("the request is not a valid %s", m.Descriptor().FullName()), o.Key...)
 	}
 	var keys keySet
-	for i, path := range o.paths {
-		if err := keys.collect(protoreflect.ValueOfMessage(m), path); err != nil {
+	for i, fields := range o.fields {
+		if err := keys.addFields(protoreflect.ValueOfMessage(m), fields); err != nil {
 			return nil, invalidKey(err, o.Key[i])
 		}
 	}
@@ -160,6 +181,22 @@ func invalidKey(err error, fields ...string) error {
 
 // keySet is a sorted set of valid keys.
 type keySet []string
+
+// addFields adds the keys that fields select in request.
+func (s *keySet) addFields(request protoreflect.Value, fields keyFields) error {
+	if len(fields) == 1 {
+		return s.collect(request, fields[0])
+	}
+	parts := make([]any, len(fields))
+	for i, path := range fields {
+		v := request
+		for _, field := range path {
+			v = v.Message().Get(field)
+		}
+		parts[i] = v.Interface()
+	}
+	return s.add(tables.Key(parts...))
+}
 
 // collect adds the keys that path selects in v.
 func (s *keySet) collect(v protoreflect.Value, path fieldPath) error {

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/reflect/protodesc"
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/descriptorpb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -34,6 +35,9 @@ func TestKeys(t *testing.T) {
 		{"hello.nonce", `hello {nonce: "n"}`, "6e"},
 		{"frames.method", `frames {method: "b"} frames {method: "a"}`, "a b"},
 		{"frames.method", `frames {method: "b"} frames {}`, ""},
+		{"hello.nonce/tick", `hello {nonce: "n"} tick: 7`, tables.Key("6e", 7)},
+		{"hello.nonce / tick, tick", `hello {nonce: "n"} tick: 7`, tables.Key(7) + " " + tables.Key("6e", 7)},
+		{"hello.nonce/tick", "tick: 7", ""},
 		{"frames.method", "", ""},
 		{"hello.nonce", "", ""},
 		{"hello.nonce", `hello {nonce: "` + strings.Repeat("n", 1025) + `"}`, ""},
@@ -51,6 +55,21 @@ func TestKeys(t *testing.T) {
 		}
 		if _, err := o.Keys(append(b, 0xff)); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("malformed request: got %v, want InvalidArgument", err)
+		}
+	}
+}
+
+func TestJoinedFieldsAreOneKeyWithOneSegmentEach(t *testing.T) {
+	const put = "/test.Proto/Put"
+	o, err := Declarations{put: {Key: SplitKey("id/id")}}.Resolve(put, nil)
+	if err != nil || o.IsMultiKey() {
+		t.Fatalf("Resolve() = %+v, %v; want a method with one key", o, err)
+	}
+	for id, want := range map[string]string{"a": "a/a", "a/b": "", "": ""} { // empty for InvalidArgument
+		request, _ := proto.Marshal(wrapperspb.String(id))
+		got, err := o.Keys(request)
+		if strings.Join(got, " ") != want || (want == "") != (status.Code(err) == codes.InvalidArgument) {
+			t.Errorf("keys of %q = %q, %v; want %q", id, got, err, want)
 		}
 	}
 }
@@ -78,6 +97,8 @@ func TestResolveRejectsInvalidOptions(t *testing.T) {
 		{Options{Key: SplitKey("")}, nil, "has no field"},
 		{Options{Key: SplitKey("tick.x")}, nil, "has no field"},
 		{Options{Key: SplitKey("hello")}, nil, "is not a string"},
+		{Options{Key: SplitKey("tick/")}, nil, "has no field"},
+		{Options{Key: SplitKey("tick/frames.method")}, nil, "is repeated"},
 		{Options{Key: SplitKey("cancelled")}, stream, "exactly one key"},
 		{Options{OneWay: true}, nil, "one_way"},
 		{Options{PrimaryOnly: true}, stream, "primary_only"},

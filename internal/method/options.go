@@ -25,7 +25,7 @@ type Options struct {
 	Key []string
 
 	request protoreflect.MessageType // set by Resolve if Key names fields
-	paths   []fieldPath              // parallel to Key
+	fields  []keyFields              // parallel to Key
 	plain   protoreflect.FieldNumber // of the only key field if scanKey can read it, otherwise 0
 }
 
