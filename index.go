@@ -58,7 +58,8 @@ func Equal(values ...any) ScanOption {
 // After selects the rows that sort after the given values, for which no row has to exist.
 //
 // To paginate, pass the remaining fields and the key of the previous page's last row. An empty row
-// key includes all rows with those fields, so an empty page token selects the first page.
+// key includes all rows with those fields, so an empty page token selects the first page. Any other
+// row key must be a whole key at or below the scanned one, or the call fails with InvalidArgument.
 func After(values ...any) ScanOption {
 	return ScanOption{func(q *tables.Query) { q.After = values }}
 }

@@ -133,6 +133,7 @@ func TestReadRowsAndCall(t *testing.T) {
 		want(exitOK, `^{"key":"k1/0+3".*4.*\nmore rows follow; pass --after "k1/0+4"`,
 			"scan "+source+" items k1 --after k1/#2 --limit 2")
 		want(exitOK, `^[^\n]*\n$`, "scan "+source+" items k1 --after k1/#18 --limit 1")
+		want(exitFailed, `is not below "k1"`, "scan "+source+" items k1 --after #18")
 		first := keys("scan " + source + " items --limit 30")
 		got := append(first, keys("scan "+source+" items --limit 0 --after "+first[29])...)
 		if all == nil {

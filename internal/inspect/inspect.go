@@ -71,6 +71,9 @@ func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.Inspect
 			resp.Rows = append(resp.Rows, &pb.InspectResponse_Row{Key: req.GetKey(), Value: value})
 		}
 	default:
+		if err := tables.CheckBound(key, string(req.GetAfter())); err != nil {
+			return nil, status.Errorf(codes.InvalidArgument, "understudy: invalid scan of table %q: %v", table, err)
+		}
 		limit, size := int(min(cmp.Or(req.GetLimit(), MaxRows), MaxRows)), 0
 		for key, value := range rows.Rows(table, slotsOf(table), key, string(req.GetAfter())) {
 			if resp.More = len(resp.Rows) == limit || size >= maxBytes; resp.More {

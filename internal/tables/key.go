@@ -68,6 +68,15 @@ func CheckKey(key string) error {
 	return nil
 }
 
+// CheckBound returns an error unless the row key bound can limit a scan below key. Any other bound
+// would select all rows or none, so a caller that paginates with it might never finish.
+func CheckBound(key, bound string) error {
+	if key == "" || bound == "" || bound == key || strings.HasPrefix(bound, key+"/") {
+		return nil
+	}
+	return fmt.Errorf("the row key %.200q is not below %.200q; pass a whole key, as the scan yields it", bound, key)
+}
+
 // segments returns the number of segments in key. The empty key has none.
 func segments(key string) int {
 	if key == "" {

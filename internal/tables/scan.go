@@ -162,7 +162,7 @@ func (c *cursor) narrow(q Query) error {
 		if i > 0 {
 			values = slices.Concat(q.Equal, values)
 		}
-		s, isOpen, err := c.match(values, q.Key == "" && c.index == nil)
+		s, isOpen, err := c.match(values, q.Key)
 		switch {
 		case err != nil:
 			return err
@@ -183,8 +183,8 @@ func (c *cursor) narrow(q Query) error {
 }
 
 // match returns the IDs whose sort key starts with the given values. It ignores an empty row key,
-// and reports that as isOpen. bySlot is set if the slot precedes the row key.
-func (c *cursor) match(values []any, bySlot bool) (s span, isOpen bool, _ error) {
+// and reports that as isOpen. scanned is the key of the query.
+func (c *cursor) match(values []any, scanned string) (s span, isOpen bool, _ error) {
 	var columns []column
 	if c.index != nil {
 		columns = c.index.columns
@@ -201,12 +201,15 @@ func (c *cursor) match(values []any, bySlot bool) (s span, isOpen bool, _ error)
 	if len(values) <= len(columns) {
 		return spanOf(id), false, nil
 	}
-	switch key, ok := values[len(columns)].(string); {
+	key, ok := values[len(columns)].(string)
+	switch err := CheckBound(scanned, key); {
 	case !ok:
 		return s, false, fmt.Errorf("the row key has type %T, want string", values[len(columns)])
+	case err != nil:
+		return s, false, err
 	case key == "":
 		return spanOf(id), true, nil
-	case bySlot:
+	case scanned == "" && c.index == nil: // the slot precedes the row key
 		s.lo = newRowID(string(id[:len(id)-1]), key)
 	default:
 		s.lo = rowID(id) + rowID(key)

@@ -123,6 +123,9 @@ func TestScansMatchModel(t *testing.T) {
 		}
 		parts := func(from int) []any {
 			key := newKey()
+			for CheckBound(q.Key, key) != nil {
+				key = newKey()
+			}
 			all := model{key: newRow()}.sortKey(q, key)[from:]
 			return all[:random.IntN(len(all)+1)*random.IntN(2)]
 		}
@@ -292,6 +295,8 @@ func TestInvalidScanFailsTransaction(t *testing.T) {
 		"of type typepb.Syntax":   {invalid, Query{Key: "a", Index: x, Equal: []any{typepb.Syntax_SYNTAX_PROTO3}}},
 		"of type <nil>":           {invalid, Query{Key: "a", Index: x, After: []any{nil}}},
 		"row key has type int":    {invalid, Query{Key: "a", After: []any{1}}},
+		`"1" is not below "a"`:    {invalid, Query{Key: "a", After: []any{"1"}}},
+		`"ab/1" is not below "a"`: {invalid, Query{Key: "a", Index: x, Before: []any{1, "ab/1"}}},
 		"3 values for 1 index fi": {invalid, Query{Key: "a", Index: x, Equal: []any{1}, Before: []any{"k", "k"}}},
 	} {
 		tx := s.Begin([]string{"a"})
