@@ -22,10 +22,13 @@ import (
 // the clocks catch up. With a single replica, its clock is the majority.
 //
 // In a read-only method, Now returns the group's time without recording it, so it may decrease
-// across a failover. Outside a turn, as in a unit test, it returns time.Now().
+// across a failover. Outside a turn it returns time.Now(), or the clock of understudytest.Context.
 func Now(ctx context.Context) time.Time {
 	if t := turn.FromContext(ctx); t != nil {
 		return t.Now()
+	}
+	if nowUs := turn.ClockFromContext(ctx); nowUs != nil {
+		return time.UnixMicro(nowUs.Load()).UTC()
 	}
 	return time.Now()
 }

@@ -2,6 +2,8 @@ package understudytest_test
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -12,26 +14,57 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-func TestFireTimersRunsDueTimersOnce(t *testing.T) {
+func TestFireTimersRunsEachTimerAtItsTime(t *testing.T) {
 	rows, tick := understudy.NewTable[*wrapperspb.StringValue]("a/b"), understudy.NewTimer("tick")
 	var fired []string
+	var start time.Time
 	ctx := understudytest.Context(t, rows, tick.Handle(func(ctx context.Context, key string) error {
-		fired = append(fired, key)
-		tick.Set(ctx, key, understudy.Now(ctx))
+		fired = append(fired, fmt.Sprint(key, "@", understudy.Now(ctx).Sub(start).Minutes()))
 		tick.Cancel(ctx, "canceled")
+		if key == "repeated" {
+			tick.Set(ctx, key, understudy.Now(ctx).Add(29*time.Minute))
+			rows.Put(ctx, "short", wrapperspb.String(""), understudy.TTL(0))
+		}
 		return nil
 	}))
-	for key, minutes := range map[string]time.Duration{"b": 1, "": 2, "a": 3, "canceled": 4, "late": 90} {
-		tick.Set(ctx, key, understudy.Now(ctx).Add(minutes*time.Minute))
+	start = understudy.Now(ctx)
+	for key, minutes := range map[string]time.Duration{"past": -1, "repeated": 2, "": 3, "a": 40, "b": 40,
+		"canceled": 4, "late": 61} {
+		tick.Set(ctx, key, start.Add(minutes*time.Minute))
 	}
-	rows.Put(ctx, "short", wrapperspb.String(""), understudy.TTL(time.Minute))
 	rows.Put(ctx, "long", wrapperspb.String(""), understudy.TTL(2*time.Hour))
-	if err := understudytest.FireTimers(ctx, time.Hour); err != nil || !slices.Equal(fired, []string{"b", "", "a"}) {
-		t.Errorf("FireTimers returned %v and fired %q", err, fired)
+	want := []string{"past@0", "repeated@2", "@3", "repeated@31", "a@40", "b@40", "repeated@60"}
+	if err := understudytest.FireTimers(ctx, time.Hour); err != nil || !slices.Equal(fired, want) {
+		t.Errorf("FireTimers returned %v and fired %q, want %q", err, fired, want)
 	}
 	for key, want := range map[string]bool{"short": false, "long": true} {
 		if _, found := rows.Get(ctx, key); found != want {
 			t.Errorf("row %q exists: %v, want %v", key, found, want)
+		}
+	}
+	fired = nil
+	err := understudytest.FireTimers(ctx, 2*time.Minute)
+	if elapsed := understudy.Now(ctx).Sub(start); err != nil || !slices.Equal(fired, []string{"late@61"}) ||
+		elapsed != 62*time.Minute {
+		t.Errorf("the second FireTimers returned %v, fired %q and ended after %v", err, fired, elapsed)
+	}
+}
+
+func TestFireTimersStopsAtAnErrorOrAnEndlessChain(t *testing.T) {
+	failure := errors.New("failure")
+	for _, result := range []error{failure, nil} {
+		tick, runs := understudy.NewTimer("tick"), 0
+		ctx := understudytest.Context(t, tick.Handle(func(ctx context.Context, key string) error {
+			runs++
+			tick.Set(ctx, key, understudy.Now(ctx))
+			return result
+		}))
+		due := understudy.Now(ctx).Add(time.Minute)
+		tick.Set(ctx, "a", due)
+		err := understudytest.FireTimers(ctx, time.Hour)
+		if err == nil || errors.Is(err, failure) != (runs == 1) || !understudy.Now(ctx).Equal(due) {
+			t.Errorf("FireTimers returned %v after %d runs at %v, want an error at %v",
+				err, runs, understudy.Now(ctx), due)
 		}
 	}
 }

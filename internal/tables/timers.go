@@ -2,7 +2,6 @@ package tables
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"net/url"
@@ -133,15 +132,29 @@ func (tx *Tx) TakeTimer(table, key string) {
 	}
 }
 
-// FireTimers implements understudytest.FireTimers for a transaction on all keys of an empty DB.
-func (tx *Tx) FireTimers(ctx context.Context, untilUs int64) error {
+// NextTimers returns the earliest of the timers that the transaction has set, and their common
+// time. Like FireTimers, it serves the transaction of understudytest.Context.
+func (tx *Tx) NextTimers() (next []Row, dueUs int64) {
 	tx.mu.Lock()
-	due := slices.Collect(rowsOf(tx.writes.clone(), IsTimerTable))
+	writes := tx.writes.clone()
 	tx.mu.Unlock()
-	dueUs := func(r Row) int64 { return DecodeTimer(r.Value).GetDueUs() }
-	slices.SortStableFunc(due, func(a, b Row) int { return cmp.Or(cmp.Compare(dueUs(a), dueUs(b)), CompareRows(a, b)) })
-	for _, r := range due {
-		if r.Value == nil || dueUs(r) > untilUs || !bytes.Equal(tx.read(newRowID(r.Table, r.Key)), r.Value) {
+	for r := range rowsOf(writes, IsTimerTable) {
+		switch t := DecodeTimer(r.Value); {
+		case t == nil:
+		case next == nil || t.GetDueUs() < dueUs:
+			next, dueUs = []Row{r}, t.GetDueUs()
+		case t.GetDueUs() == dueUs:
+			next = append(next, r)
+		}
+	}
+	slices.SortFunc(next, CompareRows)
+	return next, dueUs
+}
+
+// FireTimers fires the given timers, except those that have been replaced or canceled meanwhile.
+func (tx *Tx) FireTimers(ctx context.Context, timers []Row) error {
+	for _, r := range timers {
+		if !bytes.Equal(tx.read(newRowID(r.Table, r.Key)), r.Value) {
 			continue
 		}
 		tx.TakeTimer(r.Table, r.Key)
