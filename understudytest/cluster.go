@@ -76,7 +76,8 @@ type Cluster struct {
 	log            *slog.Logger
 	wrapElection   func(host string, e election.Election) election.Election
 	nodes          []*node
-	addrs          sync.Map // each replica's latest client address, by host
+	shards         []*Cluster // from AddShard
+	addrs          sync.Map   // each replica's latest client address, by host
 	clock          func(host string) func() time.Duration
 	wall           func(host string) func() time.Time
 	load           fakeload.Func
@@ -190,6 +191,7 @@ func (c *Cluster) AddShard(name string, n int) *Cluster {
 		replica: append(slices.Clip(c.replica), replica.WithShard(name)), client: c.client, log: c.log,
 		wrapElection: c.wrapElection, clock: c.clock, wall: c.wall, monitors: c.monitors, durability: c.durability,
 		load: c.load, release: c.release}
+	c.shards = append(c.shards, s)
 	s.startReplicas(n)
 	return s
 }

@@ -35,13 +35,15 @@ func (r *Release) options() []replica.Option {
 }
 
 // Deploy upgrades or rolls back the given replicas to r. If none are given, it deploys r on all,
-// the primary last, and replicas and shards that are added later run r too.
+// the primary last, and then on each shard that [Cluster.AddShard] has added to c. Replicas and
+// shards that are added later run r too.
 //
 // Deploy first starts those that are stopped, all at once. It then restarts the others gracefully,
 // one at a time, and waits until each is ready. It ends at the first replica that is quarantined,
 // or whose Serve returns an error, such as a [replica.MismatchError], and returns that.
 func (c *Cluster) Deploy(r Release, replicas ...int) error {
 	c.t.Helper()
+	var shards []*Cluster
 	if len(replicas) == 0 {
 		var primary []int
 		for i, n := range c.nodes {
@@ -51,7 +53,7 @@ func (c *Cluster) Deploy(r Release, replicas ...int) error {
 				replicas = append(replicas, i)
 			}
 		}
-		replicas, c.release = append(replicas, primary...), &r
+		replicas, shards, c.release = append(replicas, primary...), c.shards, &r
 	}
 	var stopped, running []int
 	for _, i := range replicas {
@@ -65,6 +67,9 @@ func (c *Cluster) Deploy(r Release, replicas ...int) error {
 	for ; err == nil && len(running) > 0; running = running[1:] {
 		c.Stop(running[0])
 		err = c.launch(r, running[0])
+	}
+	for ; err == nil && len(shards) > 0; shards = shards[1:] {
+		err = shards[0].Deploy(r)
 	}
 	return err
 }

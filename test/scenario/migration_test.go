@@ -377,7 +377,7 @@ func TestMigrationKeepsSlotsFromMoving(t *testing.T) {
 		moving := slotsOf("shared", 2)
 		mustSucceed(t, a.releaseTo(b, moving))
 		oldRows := a.export(moving)
-		deployOK(t, a.Cluster, g.v(2, nil))
+		deployOK(t, a.Cluster, g.v(2, nil), 1, 2, 0)
 		awaitMigration(t, a.Cluster, 1, isDone)
 		_, err := a.admin().ReleaseSlots(t.Context(), &pb.ReleaseSlotsRequest{Group: a.name, Slots: slotsOf("key3", 2),
 			To: b.name, ToSchema: b.get().GetSchema()})
