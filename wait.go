@@ -61,15 +61,15 @@ func RetryOnChange(err error, timeout time.Duration) error {
 // handler resumes in the turn that makes it true.
 //
 // Outside a turn, as in a unit test, nothing can change. Wait then returns nil if cond is true,
-// and otherwise ErrTimeout at once, or FailedPrecondition if there is no timeout.
+// and otherwise ErrTimeout at once, even if timeout is 0.
 func Wait(ctx context.Context, timeout time.Duration, cond func() bool) error {
 	t := turn.FromContext(ctx)
 	switch _, hasDeadline := ctx.Deadline(); {
 	case t == nil && cond():
 		return nil
-	case t == nil && timeout != 0:
+	case t == nil:
 		return ErrTimeout
-	case t == nil || t.Streaming() == nil:
+	case t.Streaming() == nil:
 		return status.Error(codes.FailedPrecondition,
 			"understudy: Wait: called outside a streaming handler; a unary handler can return RetryOnChange")
 	case hasDeadline && t.Effects != nil:

@@ -25,7 +25,7 @@ func TestNothingWaitsOutsideATurn(t *testing.T) {
 		timeout time.Duration
 		cond    bool
 		want    codes.Code
-	}{{0, true, codes.OK}, {time.Hour, false, codes.DeadlineExceeded}, {0, false, codes.FailedPrecondition}} {
+	}{{0, true, codes.OK}, {time.Hour, false, codes.DeadlineExceeded}, {0, false, codes.DeadlineExceeded}} {
 		err := understudy.Wait(t.Context(), tc.timeout, func() bool { return tc.cond })
 		if status.Code(err) != tc.want {
 			t.Errorf("Wait(%v, %v) = %v, want %v", tc.timeout, tc.cond, err, tc.want)
