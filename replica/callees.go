@@ -8,11 +8,10 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
-// WithCallees gives the replica the connections on which its handlers call other groups. Use it if
-// handlers make one-way calls. Those wait in a replicated outbox, and a new primary needs a
-// connection to deliver them. By default a replica finds a connection only when a handler uses it,
-// so it keeps calls from a checkpoint, another shard or a former primary's primary-only handler
-// until then.
+// WithCallees gives the replica the connections on which its handlers call other groups. It is
+// required for each group to which they make one-way calls, which otherwise fail with
+// FailedPrecondition. Those calls wait in a replicated outbox, and any primary must be able to
+// deliver them before a handler has run.
 //
 // Each connection must have interceptor.DialOptions, or New returns an error. Interceptors that
 // precede Understudy's see one canceled call, which is not sent. The replica does not close conns.

@@ -52,6 +52,8 @@ type EffectInfo struct {
 	Retry  bool    // an earlier primary may already have performed the effect
 	Ticket Ticket  // zero unless the called group must deduplicate the call
 	Track  Tracker // set for a call to another group
+	// Inherited reports that a lost group may have made the call, with a ticket that this one lacks.
+	Inherited bool
 }
 
 // EffectResult is the result of an Effect: a message, or an error that is converted to a status.

@@ -111,7 +111,7 @@ func newInterpreters(t *testing.T, multiplex bool, calleeOpts ...replica.Option)
 		if multiplex {
 			load = fakeload.Busy
 		}
-		return newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		return newReflected(t, 0, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&interpreterDesc, register())
 			return nil
 		}, understudytest.Name(name), understudytest.Logger(verbose.With("group", name)),
@@ -122,7 +122,7 @@ func newInterpreters(t *testing.T, multiplex bool, calleeOpts ...replica.Option)
 	}
 	var toX [2]*grpc.ClientConn
 	y = start("y", func() *interpreter { return &interpreter{func() [2]*grpc.ClientConn { return toX }} },
-		func(string) []replica.Option { return calleeOpts })
+		func(string) []replica.Option { return append(slices.Clip(calleeOpts), replica.WithCallees(toX[0])) })
 	var toY [][2]*grpc.ClientConn
 	dial := func(i int) [2]*grpc.ClientConn {
 		if host := fmt.Sprint("x", i); i == len(toY) {
@@ -140,6 +140,12 @@ func newInterpreters(t *testing.T, multiplex bool, calleeOpts ...replica.Option)
 		return []replica.Option{replica.WithCallees(dial(configured - 1)[0])}
 	})
 	toX[0] = x.Dial("y")
+	for _, c := range []*understudytest.Cluster{y, x} {
+		for i := range 2 {
+			c.Start(c.AddReplica())
+			c.AwaitInSync(i + 1)
+		}
+	}
 	return x, y
 }
 

@@ -163,13 +163,16 @@ func (f *oneWayForwarder) add(ctx context.Context, name string) (int64, error) {
 func TestHandlersSendOneWayMessagesOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		back := newReflected(t, 3, registerLedger, understudytest.Logger(verbose))
-		started := 0
-		front := newReflected(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			n := &oneWayForwarder{&ledger{}, back.Dial(fmt.Sprintf("front%d", started))}
+		started := -1
+		callee, conn := withCallee(func() *grpc.ClientConn {
 			started++
+			return back.Dial(fmt.Sprint("front", started))
+		})
+		front := newReflected(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			n := &oneWayForwarder{&ledger{}, conn()}
 			r.RegisterService(&counterDesc, n)
 			return n
-		}, understudytest.Logger(verbose))
+		}, understudytest.Logger(verbose), callee)
 		l := startLoad(t, front, 2, 200*time.Microsecond)
 		time.Sleep(10 * time.Millisecond)
 		front.Kill(0)

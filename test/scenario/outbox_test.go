@@ -34,6 +34,18 @@ func postFunc(ctx context.Context, conn *grpc.ClientConn, name string, keys ...s
 	return conn.Invoke(ctx, funcsPost, &rowScript{Name: name, Oneofs: keys}, new(emptypb.Empty))
 }
 
+// withCallee gives each replica a connection from dial. current returns that of the replica that
+// is starting.
+func withCallee(dial func() *grpc.ClientConn) (_ understudytest.Option, current func() *grpc.ClientConn) {
+	var conn *grpc.ClientConn
+	return understudytest.EachReplica(func(string) []replica.Option {
+		if conn = dial(); conn == nil {
+			return nil
+		}
+		return []replica.Option{replica.WithCallees(conn)}
+	}), func() *grpc.ClientConn { return conn }
+}
+
 // addTo adds to the number in a row, and returns the sum.
 func addTo(ctx context.Context, key string, delta int) int {
 	row, _ := rowTable.Get(ctx, key)
@@ -116,19 +128,83 @@ func TestOutboxOfAnEmptyRootMoves(t *testing.T) {
 	})
 }
 
-func TestPrimaryOnlyHandlerPostsWithoutWithCallees(t *testing.T) {
+// Another replica might have no connection on which to deliver the call.
+func TestOneWayCallRequiresWithCallees(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		conn := newAppenders(t, "callee", func(context.Context, string, string) error { return nil }).Dial("caller")
-		g := newFuncs(t, 1, func() funcs {
+		conn := newAppenders(t, "callee", succeed).Dial("caller")
+		g := newFuncs(t, 2, func() funcs {
 			return funcs{"post": func(ctx context.Context, key string) error {
 				return conn.Invoke(ctx, methodPost, &rowScript{Name: "log", Oneofs: []string{key}}, new(emptypb.Empty))
 			}}
 		})
-		g.want(funcsPrimary, "a", "post", "")
+		for _, method := range []string{funcsRun, funcsPrimary} {
+			_, err := g.call(time.Minute, method, "a", "post")
+			wantErrorText(t, err, "replica.WithCallees")
+		}
 		time.Sleep(time.Second)
-		wantRow(t, "a,", conn, "log")
+		wantRow(t, "", conn, "log")
 	})
+}
+
+// The old group delivers a call and fires two timers after the moment that the new group starts
+// from.
+func TestNewGroupDoesNotRepeatTheCallsOfItsRows(t *testing.T) {
+	t.Parallel()
+	// Each function captures the state, and returns a function that starts a group from it.
+	for name, capture := range map[string]func(*testing.T, shard) func(){
+		"restore": func(_ *testing.T, s shard) func() { return s.save() },
+		"replace": func(t *testing.T, s shard) func() {
+			s.Link(1).Partition() // so that it cannot take over
+			s.Network().Partition(simnet.Link{From: "replica0", To: "replica1"})
+			return func() {
+				s.Kill(0)
+				s.Link(1).Heal()
+				time.Sleep(10 * time.Second)
+				_, err := adminOf(t, s.Cluster, 1).ReplaceGroup(t.Context(),
+					&pb.ReplaceGroupRequest{Group: s.name, Replaces: s.View().Group.ID})
+				mustSucceed(t, err)
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var o outage
+				callee := newAppenders(t, "callee", func(context.Context, string, string) error { return o.err() })
+				conn := callee.Dial("caller")
+				send := func(ctx context.Context, key string) error {
+					if key == "call" {
+						return conn.Invoke(ctx, methodRun, parseScript(key+" x"), new(script))
+					}
+					return conn.Invoke(ctx, methodPost, parseScript(key+" x"), new(emptypb.Empty))
+				}
+				g := newFuncs(t, 2, func() funcs {
+					return funcs{"send": send, "fire": send, "soon": setIn(10 * time.Second), "late": setIn(time.Hour)}
+				}, eachReplica(replica.WithCallees(conn), replica.WithMinInSync(1)))
+				o.start(codes.Unavailable)
+				for key, f := range map[string]string{"queued": "send", "post": "soon", "call": "soon", "z": "late"} {
+					g.want(funcsRun, key, f, "")
+				}
+				time.Sleep(time.Second)
+				restart := capture(t, shard{g, "test"})
+				o.Store(nil)
+				time.Sleep(20 * time.Second)
+				restart()
+				time.Sleep(time.Minute)
+				wantEach := func(want string) {
+					t.Helper()
+					for _, key := range []string{"queued", "post", "call"} {
+						wantRow(t, want, callee.Dial("reader"), key)
+					}
+				}
+				wantEach("x,")
+				g.wantTimers(1, 1)
+				deadLetters(t, g.Cluster, retryAction, "")
+				time.Sleep(time.Second)
+				wantEach("x,x,")
+			})
+		})
+	}
 }
 
 // The callee has executed the call, but its reply does not arrive.
@@ -284,8 +360,9 @@ func withBank(t *testing.T, test func(t *testing.T, g *rowGroup, shards []shard,
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var g *rowGroup
+		callee, dial := withCallee(func() *grpc.ClientConn { return g.Dial("self") })
 		g = newFuncs(t, 0, func() funcs {
-			self := g.Dial("self")
+			self := dial()
 			return funcs{
 				"pay": func(ctx context.Context, key string) error {
 					addTo(ctx, key, -1)
@@ -293,7 +370,7 @@ func withBank(t *testing.T, test func(t *testing.T, g *rowGroup, shards []shard,
 				},
 				"credit": func(ctx context.Context, key string) error { addTo(ctx, key, 1); return nil },
 			}
-		})
+		}, callee)
 		shards := []shard{g.addShard("a"), g.addShard("b")}
 		g.InitShards()
 		shards[0].TakeKeys("a")
@@ -360,10 +437,6 @@ func TestShardsSaveIsAConsistentCut(t *testing.T) {
 		}
 		for _, s := range shards {
 			s.adoptAll()
-		}
-		for _, key := range []string{"a", "b"} { // the replicas lack WithCallees
-			_, err := g.withConn(g.Dial("payer")).call(time.Minute, funcsRun, key, "pay")
-			mustSucceed(t, err)
 		}
 		time.Sleep(5 * time.Second)
 		wantTotal()

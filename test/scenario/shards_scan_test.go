@@ -98,8 +98,9 @@ func withScans(t *testing.T, test func(t *testing.T, g scanGroup)) {
 			return next(srv, streamWithValue{s})
 		}
 		start := func(dial func() *grpc.ClientConn, name string) *understudytest.Cluster {
+			callee, conn := withCallee(dial)
 			return newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-				s := &scanner{dial()}
+				s := &scanner{conn()}
 				r.RegisterService(&scanDesc, s)
 				replica.RegisterTimers(r, later.Handle(func(ctx context.Context, _ string) error {
 					_, err := s.write(ctx, new(script))
@@ -107,7 +108,7 @@ func withScans(t *testing.T, test func(t *testing.T, g scanGroup)) {
 				}))
 				return nil
 			}, understudytest.Name(name), understudytest.Tables(rowTable), understudytest.Logger(verbose), withDisks,
-				understudytest.ServerOptions(grpc.ChainStreamInterceptor(addValue)),
+				understudytest.ServerOptions(grpc.ChainStreamInterceptor(addValue)), callee,
 				understudytest.ReplicaOptions(replica.WithKey(scanService+"Put", "value"),
 					replica.WithPrimaryOnly(scanService+"Primary"), replica.WithStockClients(replica.Anonymous)))
 		}

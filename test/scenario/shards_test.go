@@ -268,13 +268,13 @@ var relayDesc = testservice.Describe("test.Relay",
 
 // newRelay starts a group whose replica N calls g from the host frontN.
 func (g *rowGroup) newRelay() *rowGroup {
-	started := 0
+	started := -1
+	callee, conn := withCallee(func() *grpc.ClientConn { started++; return g.Dial(fmt.Sprint("front", started)) })
 	front := &rowGroup{t: g.t}
 	front.Cluster = newReflected(g.t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-		r.RegisterService(&relayDesc, &relay{g.Dial(fmt.Sprint("front", started))})
-		started++
+		r.RegisterService(&relayDesc, &relay{conn()})
 		return nil
-	}, understudytest.Name("front"), understudytest.Tables(rowTable), understudytest.Logger(verbose),
+	}, understudytest.Name("front"), understudytest.Tables(rowTable), understudytest.Logger(verbose), callee,
 		understudytest.ReplicaOptions(replica.WithKey(relayRun, "oneofs"), replica.WithKey(relayPost, "oneofs")))
 	front.conn = front.Dial("client")
 	return front
@@ -356,11 +356,12 @@ func TestShardsCallTheirOwnServiceOnlyOneWay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g := &rowGroup{t: t}
+		callee, self := withCallee(func() *grpc.ClientConn { return g.Dial("self") })
 		g.Cluster = newReflected(t, 0, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&rowsDesc, &rowService{group: g})
-			r.RegisterService(&relayDesc, &relay{g.Dial("self")})
+			r.RegisterService(&relayDesc, &relay{self()})
 			return nil
-		}, understudytest.Tables(rowTable), understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"),
+		}, callee, understudytest.Tables(rowTable), understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"),
 			replica.WithKey(rowsGet, "oneofs"), replica.WithKey(rowsPost, "oneofs"),
 			replica.WithKey(relayRun, "name"), replica.WithKey(relayPost, "name")))
 		a, b := g.AddShard("a", 1), g.AddShard("b", 1)

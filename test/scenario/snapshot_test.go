@@ -138,7 +138,7 @@ func TestSnapshotRestoreWithNestedCalls(t *testing.T) {
 }
 
 // The original group completes the snapshot's calls before it fails. The restored group repeats
-// only the one that had not been sent, whether or not the callee still has the sessions.
+// none, whether or not the callee still has the sessions.
 func TestSnapshotRestoreWithCallsInFlight(t *testing.T) {
 	for _, outage := range []time.Duration{3 * time.Second, 40 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
@@ -167,7 +167,10 @@ func TestSnapshotRestoreWithCallsInFlight(t *testing.T) {
 			time.Sleep(3 * time.Second)
 			toY := y.Dial("client")
 			wantRow(t, "once,", toY, "row")
-			wantRow(t, "sent,queued,queued,", toY, "log")
+			wantRow(t, "sent,queued,", toY, "log")
+			if got := primaryStatus(x).Outbox; got.Dead == 0 {
+				t.Errorf("the outbox is %+v, want a dead letter for the call without a ticket", got)
+			}
 		})
 	}
 }

@@ -404,7 +404,7 @@ func TestTemporaryErrorIsStoredOnlyIfRerunIsUnsafe(t *testing.T) {
 				return err
 			}
 			return own.check(ctx)
-		})
+		}, eachReplica(replica.WithCallees(toY)))
 		conn := x.DialStock("client", []int{1})
 		for word, want := range map[string]codes.Code{
 			"callee rolls back": codes.OK, "one-way call": codes.OK,

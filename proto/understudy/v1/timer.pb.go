@@ -38,7 +38,9 @@ type Timer struct {
 	Attempts uint32 `protobuf:"varint,6,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	Code     uint32 `protobuf:"varint,7,opt,name=code,proto3" json:"code,omitempty"`
 	// The timer is a dead letter: it fires again only at an operator's request.
-	Dead          bool `protobuf:"varint,8,opt,name=dead,proto3" json:"dead,omitempty"`
+	Dead bool `protobuf:"varint,8,opt,name=dead,proto3" json:"dead,omitempty"`
+	// The group has inherited the timer from one that may have fired it.
+	MaybeFired    bool `protobuf:"varint,9,opt,name=maybe_fired,json=maybeFired,proto3" json:"maybe_fired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -129,6 +131,13 @@ func (x *Timer) GetDead() bool {
 	return false
 }
 
+func (x *Timer) GetMaybeFired() bool {
+	if x != nil {
+		return x.MaybeFired
+	}
+	return false
+}
+
 // Wake starts the turn in which a timer fires.
 type Wake struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -196,7 +205,7 @@ var File_understudy_v1_timer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_timer_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\"\xbe\x01\n" +
+	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\"\xdf\x01\n" +
 	"\x05Timer\x12\x15\n" +
 	"\x06due_us\x18\x01 \x01(\x03R\x05dueUs\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\x12\x15\n" +
@@ -206,7 +215,9 @@ const file_understudy_v1_timer_proto_rawDesc = "" +
 	"groupScope\x12\x1a\n" +
 	"\battempts\x18\x06 \x01(\rR\battempts\x12\x12\n" +
 	"\x04code\x18\a \x01(\rR\x04code\x12\x12\n" +
-	"\x04dead\x18\b \x01(\bR\x04dead\"B\n" +
+	"\x04dead\x18\b \x01(\bR\x04dead\x12\x1f\n" +
+	"\vmaybe_fired\x18\t \x01(\bR\n" +
+	"maybeFired\"B\n" +
 	"\x04Wake\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x12\x14\n" +
 	"\x05table\x18\x02 \x01(\tR\x05table\x12\x10\n" +

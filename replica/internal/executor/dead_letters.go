@@ -76,6 +76,7 @@ func (a *ShardAdmin) resolve(ctx context.Context, row tables.Row, retry bool) (_
 	default:
 		timer := tables.DecodeTimer(row.Value)
 		timer.Dead, timer.Code, timer.Attempts, timer.DueUs = false, 0, 0, a.m.log.Now()
+		timer.MaybeFired = false
 		next.Value = tables.EncodeTimer(timer)
 	}
 	if err == nil {

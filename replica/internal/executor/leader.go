@@ -104,7 +104,8 @@ func (t *Turn) startEffects(l *leader) {
 			continue
 		}
 		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, task: t.currentTask()}
-		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch
+		a.info.Inherited = t.timer.GetMaybeFired()
+		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.Inherited
 		ctx, cancel := context.WithCancel(l.ctx)
 		p.leader, p.cancel = l, cancel
 		t.m.workers.Go(func() { a.run(ctx) })

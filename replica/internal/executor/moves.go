@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"path"
 	"slices"
 
 	"google.golang.org/grpc/codes"
@@ -303,9 +302,7 @@ func (a *ShardAdmin) Drop(ctx context.Context, list []*pb.Slot) error {
 
 // PauseOutbox implements Admin.PauseOutbox. It calls respond until that fails.
 func (a *ShardAdmin) PauseOutbox(ctx context.Context, respond func() error) error {
-	resume, err := a.m.sender().Pause(ctx, func(_ tables.Row, target string) bool {
-		return path.Base(target) == a.m.app.service // the store's prefix may precede the name
-	})
+	resume, err := a.m.sender().Pause(ctx, func(_ tables.Row, target string) bool { return a.m.app.isOwnService(target) })
 	if err != nil {
 		return err
 	}

@@ -3,8 +3,12 @@ package executor
 import (
 	"context"
 
+	"google.golang.org/grpc/codes"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
@@ -75,6 +79,29 @@ func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
 	m.Checksums.Use(func(l *verify.ChecksumLog) { l.Reset(protocol.Executed) })
 	m.Digests.reset(protocol.Executed, 0)
 	return nil
+}
+
+// BootstrapRows keeps a new group from repeating the calls that the previous owner of its rows may
+// have made before now, in Unix microseconds. The caller must hold the state lock.
+//
+// A call in the outbox becomes a dead letter unless it has a ticket, by which the callee can
+// deduplicate it. A restored group keeps the calls to its own service, whose state is restored too.
+// Overdue timers still fire, because their writes are lost and their side effects keep their keys.
+func (m *Machine) BootstrapRows(now int64, restored bool) {
+	for row := range m.rows.All(tables.IsOutboxTable) {
+		call := nested.DecodeCall(row.Value)
+		if !call.GetDead() && !m.caller.HasTicket(row) && !(restored && m.app.isOwnService(call.GetTarget())) {
+			row.Value = nested.EncodeDead(call, codes.Unknown)
+			_ = m.rows.Apply(row.Writes()) // the table is declared
+		}
+	}
+	for row := range m.rows.All(func(t string) bool { return tables.IsTimerTable(t) && t != tables.TTLTable }) {
+		if timer := tables.DecodeTimer(row.Value); timer.GetDueUs() <= max(now, m.origin.LastTime) {
+			timer.MaybeFired = true
+			row.Value = tables.EncodeTimer(timer)
+			_ = m.rows.Apply(row.Writes())
+		}
+	}
 }
 
 // Origin returns the protocol state with which this machine bootstraps a group. It is zero unless

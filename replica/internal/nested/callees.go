@@ -17,6 +17,8 @@ import (
 // Callees is the set of a replica's connections to other groups. The zero value is empty, and it is
 // safe for concurrent use.
 type Callees struct {
+	declared []string // the names of the groups of replica.WithCallees
+
 	mu  sync.Mutex
 	all []turn.Callee // oldest first
 }
@@ -31,6 +33,23 @@ func CalleeOf(conn grpc.ClientConnInterface) (turn.Callee, error) {
 		return nil, fmt.Errorf("not an open connection with interceptor.DialOptions: %w", err)
 	}
 	return found, nil
+}
+
+// Declare adds a connection that the replica has before any handler runs. It must not be called
+// concurrently with other methods.
+func (cs *Callees) Declare(c turn.Callee) {
+	cs.declared = append(cs.declared, c.Name())
+	cs.Add(c)
+}
+
+// checkDeclared fails unless c's group was declared. A replica that receives a one-way call with a
+// checkpoint, a slot or a logged write would otherwise have no connection on which to deliver it.
+func (cs *Callees) checkDeclared(c turn.Callee) error {
+	if slices.Contains(cs.declared, c.Name()) {
+		return nil
+	}
+	return status.Errorf(codes.FailedPrecondition,
+		"understudy: a handler's one-way call needs replica.WithCallees with a connection to group %q", c.Name())
 }
 
 // Add adds a connection, unless it is already in the set.

@@ -5,14 +5,13 @@ import (
 	"container/list"
 	"errors"
 	"log/slog"
-	"math"
 	"slices"
 	"time"
 
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/retry"
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -21,16 +20,16 @@ import (
 const (
 	// maxBatch is how many one-way calls to one group are in flight together.
 	maxBatch = 256
-	// A delivery chooses its batches from a window at the front of the queue. The bytes also limit
-	// the entry that stores the dead letters of a batch.
-	maxWindowCalls = 8192
-	maxWindowBytes = 16 << 20
+	// maxBatchBytes limits a batch, and thus the entry that stores its dead letters. It also limits
+	// the calls that a window adds to those that have a route.
+	maxBatchBytes = 16 << 20
+	// A delivery chooses its batches from a window at the front of the queue. The window has room
+	// for the first call of every slot.
+	maxWindowCalls = 2 * slot.Count
 	// deliveryRetryInterval is the delay after the outbox has found no connection or no session.
 	deliveryRetryInterval = 250 * time.Millisecond
 	// shardPollInterval is how often the outbox looks for calls to other shards while one is busy.
 	shardPollInterval = 10 * time.Millisecond
-	// anySlot stands for all slots.
-	anySlot = math.MaxInt
 )
 
 var (
@@ -64,6 +63,7 @@ type delivery struct {
 type batch struct {
 	to       turn.Callee
 	calls    []*message
+	bytes    int
 	ticketed bool
 	probe    bool                // the only call has failed before, and later calls would be postponed behind it
 	results  []turn.EffectResult // nil unless they are in the log
@@ -115,20 +115,23 @@ func (d *delivery) pendingCalls() (pending []pendingCall) {
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
 	e, bytes := cmp.Or(d.outbox.queues[d.target], new(list.List)).Front(), 0
-	for ; e != nil && len(pending) < maxWindowCalls; e = e.Next() {
+	for n := 0; e != nil && n < maxWindowCalls; e = e.Next() {
 		m := e.Value.(*message)
 		p := pendingCall{message: m, failing: m.backoff > 0}
 		if t := d.caller.tickets[m.id()]; t != nil {
 			p.ticketed = t.session.target
 		} else if d.outbox.isPaused(m) {
 			continue
-		} else if bytes >= maxWindowBytes {
-			break
+		}
+		if n++; p.ticketed == "" && bytes >= maxBatchBytes {
+			continue
 		}
 		if m.call == nil {
 			m.call = DecodeCall(m.Value)
 		}
-		pending, bytes = append(pending, p), bytes+len(m.Value)
+		if pending = append(pending, p); d.routes[m.id()] == nil {
+			bytes += len(m.Value)
+		}
 	}
 	if len(pending) == 0 && len(d.busy) == 0 {
 		delete(d.delivering, d.target)
@@ -150,12 +153,12 @@ func (d *delivery) dispatch(pending []pendingCall) (sharded bool, err error) {
 		return false, err
 	}
 	var batches []*batch
-	blocked := map[int]bool{} // slots with an earlier call
+	last := map[lane]*message{}
 	for _, p := range pending {
 		to, waits := callee, d.flying[p.id()]
-		if sharded && !blocked[anySlot] {
-			to, waits, err = d.locate(callee, p, blocked)
-		} else if sharded {
+		if sharded && err == nil {
+			to, waits, err = d.locate(callee, p, last)
+		} else if sharded { // the slot of an earlier call is unknown, so no later one may pass
 			waits = true
 		}
 		if p.ticketed != "" {
@@ -171,19 +174,37 @@ func (d *delivery) dispatch(pending []pendingCall) (sharded bool, err error) {
 	return sharded, err
 }
 
-// locate returns the shard for a call, or that the call has to wait.
+// A lane identifies the calls to a sharded service that are sent one at a time: those of a slot, or
+// those without a slot that name one group.
+type lane struct {
+	slot  int
+	group string
+}
+
+// locate returns the shard for a call, or that the call has to wait. last has the latest call of
+// each lane that remains in the queue.
 func (d *delivery) locate(
-	callee turn.Callee, p pendingCall, blocked map[int]bool,
+	callee turn.Callee, p pendingCall, last map[lane]*message,
 ) (_ turn.Callee, waits bool, _ error) {
 	way := d.routeOf(callee, p.message)
-	to, slot, err := way.Locate(d.ctx)
-	if err != nil { // the slot is unknown, so no later call may pass
-		blocked[anySlot] = true
+	to, id, err := way.Locate(d.ctx)
+	if err != nil {
 		return nil, true, err
 	}
-	waits = d.flying[p.id()] || blocked[slot] || !way.IsDue()
-	blocked[slot] = true
-	return to, waits, nil
+	l := lane{slot: id}
+	if id < 0 {
+		l.group = p.call.GetGroup()
+	}
+	ahead, flying := last[l], d.flying[p.id()]
+	d.caller.mu.Lock()
+	defer d.caller.mu.Unlock()
+	isFinal := id >= 0 || l.group != "" // otherwise a shard may yet report the slot
+	if ahead != nil && isFinal && !flying && p.ticketed == "" && d.outbox.putBehind(ahead, p.message) {
+		delete(d.routes, p.id())
+	} else {
+		last[l] = p.message
+	}
+	return to, flying || ahead != nil || !way.IsDue(), nil
 }
 
 func (d *delivery) routeOf(callee turn.Callee, m *message) turn.Route {
@@ -201,8 +222,9 @@ func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 	switch b := batches[i]; {
 	case p.ticketed != "" && !b.ticketed:
 		b.calls, b.ticketed = []*message{p.message}, true
-	case p.ticketed != "", len(b.calls) == 0, !b.ticketed && !b.probe && len(b.calls) < maxBatch:
-		b.calls = append(b.calls, p.message)
+	case p.ticketed != "", len(b.calls) == 0,
+		!b.ticketed && !b.probe && len(b.calls) < maxBatch && b.bytes < maxBatchBytes:
+		b.calls, b.bytes = append(b.calls, p.message), b.bytes+len(p.Value)
 	}
 	return batches
 }
@@ -317,8 +339,7 @@ func (s *Sender) finalRow(m *message, err error) tables.Row {
 	if call := DecodeCall(row.Value); err == nil || call == nil {
 		row.Value = nil
 	} else {
-		call.Dead, call.Code = true, uint32(status.Code(err))
-		row.Value, _ = proto.Marshal(call) // it was decoded
+		row.Value = EncodeDead(call, status.Code(err))
 		s.log.Error("outbox call failed and is a dead letter", append(m.logAttrs(), "err", err)...)
 	}
 	return row

@@ -34,6 +34,13 @@ func EncodeCall(call *pb.OneWayCall) ([]byte, error) {
 	return proto.Marshal(call)
 }
 
+// EncodeDead makes a call that was encoded before a dead letter, and returns the value of its row.
+func EncodeDead(call *pb.OneWayCall, code codes.Code) []byte {
+	call.Dead, call.Code = true, uint32(code)
+	value, _ := proto.Marshal(call)
+	return value
+}
+
 // DecodeCall returns the call in a row's value, or nil if there is none. A malformed value is a
 // dead letter.
 func DecodeCall(value []byte) *pb.OneWayCall {
@@ -79,7 +86,7 @@ func (s *Sender) readRow(key string) tables.Row {
 // outbox is a primary's index of the calls that it has to deliver. A message may be outdated, so
 // the primary compares it with its row before it issues a ticket.
 type outbox struct {
-	queues map[string]*list.List // of *message, by target; never empty
+	queues map[string]*list.List // of *message, by target; never empty, and without followers
 	byKey  map[string]*list.Element
 	dead   int
 	pauses []*pause
@@ -93,6 +100,11 @@ type message struct {
 
 	call    *pb.OneWayCall // nil until the message is near the front of its queue
 	backoff retry.Backoff  // zero unless the call has failed temporarily
+
+	in *list.List // has the message: a queue, or the followers of another message
+	// followers are later calls that cannot be sent before this one. They wait outside the queue,
+	// so that those for a failed shard do not fill the window. It may be nil.
+	followers *list.List
 }
 
 func (m *message) id() CallID { return CallID{row: m.Key} }
@@ -117,7 +129,8 @@ func (o *outbox) add(m *message) {
 	if o.remove(o.get(m.Key)); o.queues[m.target] == nil {
 		o.queues[m.target] = list.New()
 	}
-	o.byKey[m.Key] = o.queues[m.target].PushBack(m)
+	m.in = o.queues[m.target]
+	o.byKey[m.Key] = m.in.PushBack(m)
 }
 
 // remove does nothing if m is nil or was replaced.
@@ -125,11 +138,31 @@ func (o *outbox) remove(m *message) {
 	if m == nil || o.get(m.Key) != m {
 		return
 	}
-	q := o.queues[m.target]
-	if q.Remove(o.byKey[m.Key]); q.Len() == 0 {
+	if m.hasFollowers() { // the first takes its place
+		next := m.followers.Remove(m.followers.Front()).(*message)
+		next.in, next.followers = m.in, m.followers
+		o.byKey[next.Key] = m.in.InsertAfter(next, o.byKey[m.Key])
+	}
+	if m.in.Remove(o.byKey[m.Key]); o.queues[m.target].Len() == 0 {
 		delete(o.queues, m.target)
 	}
 	delete(o.byKey, m.Key)
+}
+
+func (m *message) hasFollowers() bool { return m.followers != nil && m.followers.Len() > 0 }
+
+// putBehind makes m the last follower of ahead. It returns false if m has followers itself, or if
+// either message has left the outbox.
+func (o *outbox) putBehind(ahead, m *message) bool {
+	if m.hasFollowers() || o.get(m.Key) != m || o.get(ahead.Key) != ahead {
+		return false
+	}
+	if m.in.Remove(o.byKey[m.Key]); ahead.followers == nil {
+		ahead.followers = list.New()
+	}
+	m.in, m.call = ahead.followers, nil
+	o.byKey[m.Key] = m.in.PushBack(m)
+	return true
 }
 
 // inheritMessages queues the calls that have tickets, whether or not the group still owns them. An
@@ -247,6 +280,13 @@ func (s *Sender) mayIssue(ids []CallID) bool {
 	return ok
 }
 
+// HasTicket reports whether the call in a row of the outbox has a ticket.
+func (c *Caller) HasTicket(row tables.Row) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.tickets[CallID{row: row.Key}] != nil
+}
+
 // Backlog returns the numbers of calls and of dead letters in the outbox, and the age of the oldest
 // call. All are zero unless this replica is the primary.
 func (c *Caller) Backlog(now time.Time) (calls, dead int, age time.Duration) {
@@ -257,7 +297,9 @@ func (c *Caller) Backlog(now time.Time) (calls, dead int, age time.Duration) {
 		return 0, 0, 0
 	}
 	for _, q := range s.outbox.queues {
-		age = max(age, now.Sub(time.UnixMicro(q.Front().Value.(*message).postedAt)))
+		for e, i := q.Front(), 0; e != nil && i < maxWindowCalls; e, i = e.Next(), i+1 { // followers advance
+			age = max(age, now.Sub(time.UnixMicro(e.Value.(*message).postedAt)))
+		}
 	}
 	return len(s.outbox.byKey), s.outbox.dead, age
 }

@@ -7,6 +7,9 @@ import (
 	"maps"
 	"slices"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/tables"
@@ -17,6 +20,9 @@ import (
 
 // maxSessionAttempts limits a call's tickets, in case the called group keeps expiring sessions.
 const maxSessionAttempts = 3
+
+var errInherited = status.Error(codes.Unknown,
+	"understudy: nested call not sent: the group that this one replaces may have made it")
 
 // Log is the primary's access to its group's log. Its methods fail only if ctx or the epoch ends.
 type Log interface {
@@ -128,7 +134,13 @@ func (s *Sender) call(
 	}
 	if plan.OneWay != nil {
 		value, err := EncodeCall(plan.OneWay)
+		if err == nil && info.Inherited {
+			value = EncodeDead(plan.OneWay, codes.Unknown)
+		}
 		return turn.EffectResult{Message: value, OneWay: err == nil, NoEffect: true}, err // a rollback discards it
+	}
+	if info.Inherited {
+		return turn.EffectResult{Err: errInherited}, nil
 	}
 	return s.sendTicketed(ctx, id, e, info, grant{})
 }
@@ -139,14 +151,16 @@ func (s *Sender) Plan(ctx context.Context, call turn.NestedCall, info turn.Effec
 	if err != nil || plan == (turn.Plan{}) {
 		return plan, err
 	}
-	if err := s.cfg.Callees.checkUnique(call.Callee()); err != nil || !plan.Tentative {
-		return plan, err
+	if err = s.cfg.Callees.checkUnique(call.Callee()); err == nil && plan.Tentative {
+		open := func(ch turn.Channel) (turn.Session, error) { return call.Open(ctx, ch) }
+		if err = s.connect(route{callee: call.Callee()}, open); err == nil {
+			plan, err = call.Plan(ctx, info)
+		}
 	}
-	open := func(ch turn.Channel) (turn.Session, error) { return call.Open(ctx, ch) }
-	if err := s.connect(route{callee: call.Callee()}, open); err != nil {
-		return plan, err
+	if err == nil && plan.OneWay != nil {
+		err = s.cfg.Callees.checkDeclared(call.Callee())
 	}
-	return call.Plan(ctx, info)
+	return plan, err
 }
 
 // sendTicketed sends a call with the ticket in g, or with a new one if g is empty. It repeats the

@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 	"slices"
+	"strconv"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -42,7 +43,7 @@ func lead(t *testing.T, state *pb.CallerUpdate, ended ...uint64) *fakePrimary {
 	p := &fakePrimary{t: t, stable: math.MaxInt64, sessions: byte(len(state.GetOpened())), ended: ended,
 		rows: tables.New(tables.NewCatalog())}
 	callees := new(Callees)
-	callees.Add(p)
+	callees.Declare(p)
 	p.caller.Restore(state)
 	p.sender = p.caller.Lead(t.Context(),
 		Config{Log: p, Epoch: 1, Callees: callees, Logger: logs.New(nil), Clock: clock.Monotonic(),
@@ -284,5 +285,63 @@ func TestLargestCallFitsAsADeadLetter(t *testing.T) {
 	}
 	if added := proto.Size(&pb.OneWayCall{Dead: true, Code: math.MaxUint32}); maxOneWayBytes+added > tables.MaxValue {
 		t.Errorf("a dead letter needs %d more bytes, which do not fit", added)
+	}
+}
+
+// fakeShards is a sharded service whose shard "dead" never responds. A call's method is its slot,
+// and that shard has all slots except 0.
+type fakeShards struct {
+	*fakePrimary
+	name string
+	slot int
+}
+
+func (s fakeShards) Name() string                        { return s.name }
+func (s fakeShards) Shard(name string) turn.Callee       { return fakeShards{s.fakePrimary, name, 0} }
+func (fakeShards) Connect(context.Context) (bool, error) { return true, nil }
+func (fakeShards) Redirect(turn.EffectResult)            {}
+func (fakeShards) IsDue() bool                           { return true }
+
+func (s fakeShards) RouteOneWay(call *pb.OneWayCall) turn.Route {
+	s.slot, _ = strconv.Atoi(call.GetMethod())
+	return s
+}
+
+func (s fakeShards) Locate(context.Context) (turn.Callee, int, error) {
+	return s.Shard(map[bool]string{true: "live", false: "dead"}[s.slot == 0]), s.slot, nil
+}
+
+func (s fakeShards) NewChannel(context.Context, uint64, turn.Session) turn.Channel { return s }
+
+func (s fakeShards) Open(ctx context.Context) (turn.Session, error) {
+	if s.name == "dead" {
+		<-ctx.Done()
+	}
+	return s.fakePrimary.Open(ctx)
+}
+
+func TestDeadShardDoesNotDelayOthers(t *testing.T) {
+	for _, tc := range []struct{ calls, slots, bytes int }{{maxWindowCalls + 1, 2, 0}, {20, 20, maxOneWayBytes - 100}} {
+		synctest.Test(t, func(t *testing.T) {
+			p := lead(t, nil)
+			p.sender.cfg.Callees.all[0] = fakeShards{fakePrimary: p}
+			for k := range tc.calls {
+				value, _ := EncodeCall(&pb.OneWayCall{Target: p.Name(), Method: strconv.Itoa(1 + k%tc.slots),
+					Message: make([]byte, tc.bytes)})
+				_ = p.rows.Apply(Position{Effect: k}.Row([]string{"key"}, value).Writes())
+			}
+			want := []string{"0", "00", "000"}
+			for k, method := range want {
+				p.post(orderstate.OrderNum(k+1), method)
+			}
+			time.Sleep(time.Second)
+			if calls, _, age := p.caller.Backlog(time.Now()); calls != tc.calls || age != time.Second {
+				t.Errorf("%+v: the outbox has %d calls of age %v", tc, calls, age)
+			}
+			if p.mu.Lock(); !slices.Equal(p.delivered, want) {
+				t.Errorf("%+v: delivered %q, want %q", tc, p.delivered, want)
+			}
+			p.mu.Unlock()
+		})
 	}
 }

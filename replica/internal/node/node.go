@@ -106,7 +106,7 @@ func New(ctx context.Context, c Config) *Node {
 	n.app.SetService(c.Service)
 	n.app.SetScheduling(c.Scheduling)
 	for _, callee := range c.Callees {
-		n.app.Callees.Add(callee)
+		n.app.Callees.Declare(callee)
 	}
 	if n.hasJournal() { // even a synced one may inherit sessions from before the group's durability rose
 		n.app.UseSessionsPerEpoch()
