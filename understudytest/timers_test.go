@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -66,5 +67,39 @@ func TestFireTimersStopsAtAnErrorOrAnEndlessChain(t *testing.T) {
 			t.Errorf("FireTimers returned %v after %d runs at %v, want an error at %v",
 				err, runs, understudy.Now(ctx), due)
 		}
+	}
+}
+
+// recorder records the errors of a test, and runs its cleanup on request.
+type recorder struct {
+	testing.TB
+	errors  string
+	cleanup func()
+}
+
+func (r *recorder) Errorf(format string, args ...any) { r.errors += fmt.Sprintf(format, args...) }
+func (r *recorder) Cleanup(f func())                  { r.cleanup = f }
+
+func TestWithKeysLimitsCallsAndTheirTimers(t *testing.T) {
+	rows, tick := understudy.NewTable[*wrapperspb.StringValue]("rows"), understudy.NewTimer("tick")
+	r := &recorder{TB: t}
+	ctx := understudytest.Context(r, rows, tick.Handle(func(ctx context.Context, _ string) error {
+		rows.Get(ctx, "timer")
+		return nil
+	}))
+	rows.Put(ctx, "a/1", wrapperspb.String("x"))
+	call := understudytest.WithKeys(ctx, "a")
+	row, _ := rows.Get(call, "a/1")
+	rows.Put(call, "a/2", row)
+	tick.Set(call, "a", understudy.Now(ctx))
+	if row, _ = rows.Get(ctx, "a/2"); row.Value != "x" {
+		t.Errorf("the copy is %v", row)
+	}
+	rows.Get(call, "b")
+	if err := understudytest.FireTimers(ctx, time.Hour); err == nil {
+		t.Error("the timer has read outside its keys")
+	}
+	if r.cleanup(); !strings.Contains(r.errors, `key "b" is not covered`) {
+		t.Errorf("the test has the errors %q", r.errors)
 	}
 }

@@ -145,6 +145,8 @@ func parseKey(text string) []byte {
 			continue
 		} else if n, err := strconv.ParseInt(rest, 10, 64); err == nil {
 			segments[i] = tables.Key(n)
+		} else if n, err := strconv.ParseUint(rest, 10, 64); err == nil {
+			segments[i] = tables.Key(n)
 		} else if strings.HasPrefix(rest, "#") {
 			segments[i] = rest
 		}

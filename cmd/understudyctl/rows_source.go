@@ -230,5 +230,17 @@ func loadRows(r *io.SectionReader) (*tables.DB, *pb.CheckpointHeader, error) {
 		}
 	}
 	db := tables.New(catalog)
-	return db, c.Header, db.Restore(c.State())
+	if err = db.Restore(c.State()); errors.Is(err, tables.ErrOtherFormat) { // the header has the library's rows
+		err = db.Apply(slices.Concat(c.Header.GetRows()...))
+	}
+	if shard := c.Header.GetShard(); shard != nil {
+		owned := new(slot.Share)
+		for _, s := range shard.GetSlots() {
+			if s.GetState() == pb.SlotState_SLOT_STATE_OWNED {
+				owned.Add(slot.ID(s.GetId() % slot.Count))
+			}
+		}
+		db.SetOwned(owned)
+	}
+	return db, c.Header, err
 }

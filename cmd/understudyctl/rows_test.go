@@ -4,10 +4,17 @@ package main
 
 import (
 	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
+	"encoding/pem"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -17,6 +24,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/typepb"
@@ -32,7 +41,7 @@ import (
 // An item's Name is its key.
 type item = typepb.Field
 
-var items = understudy.NewTable[*item]("items")
+var items, reminder = understudy.NewTable[*item]("items"), understudy.NewTimer("reminder")
 
 // addItems puts Number rows below the key.
 func addItems(_ any, ctx context.Context, in *item) (*item, error) {
@@ -61,6 +70,10 @@ var shopDesc = testservice.Describe("test.Shop", testservice.Unary("Add", addIte
 		items.Put(ctx, in.GetName()+"/\xff", in)
 		return new(emptypb.Empty), nil
 	}).OneWay(),
+	testservice.Unary("Remind", func(_ any, ctx context.Context, in *item) (*item, error) {
+		reminder.Set(ctx, in.GetName(), understudy.Now(ctx).Add(time.Hour))
+		return new(item), nil
+	}),
 	testservice.Unary("Count", func(_ any, ctx context.Context, in *item) (*item, error) {
 		for range items.Scan(ctx, "") {
 			in.Number++
@@ -87,11 +100,18 @@ func startShop(t *testing.T, etcd string, opts ...replica.Option) {
 	for _, method := range []string{"Add", "Post", "List"} {
 		opts = append(opts, replica.WithKey("/test.Shop/"+method, "name"))
 	}
-	r, err := replica.New(t.Context(), "etcd://"+etcd+"/shop", replica.Tables(items), append(opts,
+	serveShop(t, etcd, replica.Tables(items), opts)
+}
+
+func serveShop(t *testing.T, etcd string, kind replica.Kind, opts []replica.Option, server ...grpc.ServerOption) {
+	r, err := replica.New(t.Context(), "etcd://"+etcd+"/shop", kind, append(opts,
 		replica.WithName("r"), replica.WithDevelopment(), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
 	must(t, err)
-	s := grpc.NewServer(interceptor.ServerOptions(r)...)
+	s := grpc.NewServer(append(interceptor.ServerOptions(r), server...)...)
 	r.Registrar(s).RegisterService(&shopDesc, struct{}{})
+	if server != nil {
+		replica.RegisterTimers(r.Registrar(s), reminder.Handle(func(context.Context, string) error { return nil }))
+	}
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
 	go func() { _ = r.Serve(context.Background(), s, lis) }()
@@ -163,11 +183,17 @@ func TestReadRowsAndCall(t *testing.T) {
 	wantRows("shop")
 	want(exitOK, "", "shards save shop "+filepath.Join(dir, "shards"))
 	wantRows("--snapshot " + filepath.Join(dir, "shards"))
+	want(exitFailed, "belongs to another shard", "get --snapshot "+dir+"/shards/shop.snap items k1/#7")
 
 	t.Log("slots move during a scan")
 	g, err := (&globalFlags{etcd: []string{etcd}, prefix: election.DefaultPrefix, timeout: time.Minute}).open("shop")
 	must(t, err)
 	defer g.close()
+	var visited []string
+	must(t, g.eachGroup(t.Context(), func(g *group) error { visited = append(visited, g.name); return nil }))
+	if want(exitOK, "^no dead letters", "dead-letters list shop"); !slices.Equal(visited, []string{"shop", "shop.s2"}) {
+		t.Errorf("dead-letters reads the groups %q, want both shards", visited)
+	}
 	live := &liveSource{group: g}
 	defer live.close()
 	var got []string
@@ -196,4 +222,59 @@ func TestReadRowsAndCall(t *testing.T) {
 	want(exitFailed, regexp.QuoteMeta(`"dd" does not identify one of the methods /test.Shop/Add,`), "call shop dd")
 	want(exitUsage, `unknown field "nam"`, `call shop Add {"nam":"k1"}`)
 	want(exitUsage, "got 2 JSON values", `call shop Add {}{}`)
+}
+
+// ownState is the state of a service without tables.
+type ownState struct{}
+
+func (ownState) Snapshot() (func(io.Writer) error, error) {
+	return func(io.Writer) error { return nil }, nil
+}
+func (ownState) Restore(io.Reader) error { return nil }
+
+// selfSigned returns a server's configuration for mutual TLS, and a file with the certificate and
+// the key that both sides use.
+func selfSigned(t *testing.T) (_ *tls.Config, path string) {
+	public, private, _ := ed25519.GenerateKey(nil)
+	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour), DNSNames: []string{"shop"},
+		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	must(t, err)
+	key, _ := x509.MarshalPKCS8PrivateKey(private)
+	file := append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...)
+	path = filepath.Join(t.TempDir(), "tls.pem")
+	must(t, os.WriteFile(path, file, 0o600))
+	config := &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}},
+		ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: x509.NewCertPool()}
+	config.ClientCAs.AppendCertsFromPEM(file)
+	return config, path
+}
+
+func TestCallWithTLSAndReadTimersWithoutTables(t *testing.T) {
+	t.Parallel()
+	etcd, stop, err := startEtcd(t.Context(), "127.0.0.1:0", t.TempDir())
+	must(t, err)
+	t.Cleanup(stop)
+	want := func(code int, pattern, line string) {
+		t.Helper()
+		wantOutput(t, code, pattern, append([]string{"--etcd", etcd, "--timeout", "1m"}, strings.Fields(line)...)...)
+	}
+	config, path := selfSigned(t)
+	authenticate := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		if !slices.Equal(metadata.ValueFromIncomingContext(ctx, "user"), []string{"ada", "b=c"}) {
+			return nil, status.Error(codes.Unauthenticated, "unknown user")
+		}
+		return next(ctx, req)
+	}
+	serveShop(t, etcd, replica.State(ownState{}), nil, grpc.Creds(credentials.NewTLS(config)),
+		grpc.ChainUnaryInterceptor(authenticate))
+	call := `call shop Remind {"name":"18446744073709551615"} --client-ca ` + path + " --client-cert " + path
+	want(exitUsage, "load client certificates", call)
+	call += " --client-key " + path
+	want(exitFailed, "Unauthenticated: unknown user", call)
+	want(exitOK, `^{}\n$`, call+" --header user=ada --header User=b=c")
+	file := filepath.Join(t.TempDir(), "file")
+	want(exitOK, "", "snapshot save shop "+file)
+	want(exitOK, `"dueUs"`, "get --snapshot "+file+" understudy.timer.reminder #18446744073709551615")
 }

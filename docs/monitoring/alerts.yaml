@@ -112,6 +112,13 @@ groups:
         annotations:
           summary: The timers of group {{ $labels.understudy_group }} fire over a minute late.
           runbook: docs/operations/runbooks/dead-letters.md
+      - alert: UnderstudyMigrationFailing
+        expr: max by (understudy_group) (understudy_replica_migration_failing) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A migration of group {{ $labels.understudy_group }} has not progressed for 5 minutes.
+          runbook: docs/guides/migrations.md
       - alert: UnderstudySlotUnavailable
         expr: >-
           max by (understudy_group) (understudy_replica_slots_move_age_seconds) > 10

@@ -85,7 +85,7 @@ func TestJobsAreLeasedByPriorityAndThenByAge(t *testing.T) {
 }
 
 func TestLeasesAndFinishedJobsExpire(t *testing.T) {
-	ctx, s := understudytest.Context(t, release1...), server{}
+	ctx, s := understudytest.WithKeys(understudytest.Context(t, release1...), "q"), server{}
 	must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
 	stale := must(s.Dequeue(ctx, dequeue))
 	must(0, understudytest.FireTimers(ctx, time.Second))

@@ -47,6 +47,9 @@ func fieldsOf(d protoreflect.MessageDescriptor) (fields []*pb.FieldSchema) {
 			f := all.Get(i)
 			path, name := fmt.Sprint(in.path, f.Number()), in.name+string(f.Name())
 			fields = append(fields, &pb.FieldSchema{Path: path, Name: name, Type: typeOf(f)})
+			if o := f.ContainingOneof(); o != nil && !o.IsSynthetic() {
+				fields[len(fields)-1].Oneof = string(o.FullName())
+			}
 			if m := f.Message(); m != nil && !repeats {
 				queue = append(queue, nested{path + ".", name + ".", append(slices.Clip(in.types), m)})
 			}

@@ -73,6 +73,24 @@ func MarkRows(record *pb.Schema, hasRows func(table string) bool) *pb.Schema {
 	return marked
 }
 
+// UnknownMembers returns the stored members of oneofs that release lacks, by table. Each is the
+// oneof's full name, a dot and the field number.
+func UnknownMembers(record, release *pb.Schema) map[string][]string {
+	members := map[string][]string{}
+	for _, t := range record.GetTables() {
+		own := find(release.GetTables(), t.GetName()).GetFields()
+		for _, f := range t.GetFields() {
+			path := f.GetPath()
+			isSame := func(other *pb.FieldSchema) bool { return other.GetPath() == path }
+			if f.GetOneof() != "" && !slices.ContainsFunc(own, isSame) {
+				number := path[strings.LastIndex(path, ".")+1:]
+				members[t.GetName()] = append(members[t.GetName()], f.GetOneof()+"."+number)
+			}
+		}
+	}
+	return members
+}
+
 // WithoutFiles returns s without the descriptors, which no check needs.
 func WithoutFiles(s *pb.Schema) *pb.Schema {
 	return &pb.Schema{Methods: s.GetMethods(), Tables: s.GetTables(), Migrations: s.GetMigrations()}

@@ -1,8 +1,10 @@
 package tables
 
 import (
+	"bufio"
 	"bytes"
 	"fmt"
+	"io"
 	"strings"
 )
 
@@ -11,25 +13,47 @@ import (
 func (s *DB) Baseline() (differences func() string) {
 	before := s.pinRows()
 	return func() string {
-		var list rowList
-		a, b := before.Iter(), s.pinRows().Iter()
-		for hasA, hasB := a.First(), b.First(); hasA || hasB; {
-			switch {
-			case !hasB || hasA && a.Key() < b.Key():
-				list.add(a.Key())
-				hasA = a.Next()
-			case !hasA || b.Key() < a.Key():
-				list.add(b.Key())
-				hasB = b.Next()
-			default:
-				if !bytes.Equal(a.Value(), b.Value()) {
-					list.add(a.Key())
-				}
-				hasA, hasB = a.Next(), b.Next()
+		return differencesOf(before, func(add func(record)) {
+			for id, value := range s.pinRows().Scan {
+				add(record{id, value})
 			}
-		}
-		return list.String()
+		})
 	}
+}
+
+// Encode writes a checkpoint of the rows.
+func (s Snapshot) Encode(w io.Writer) error { return encodeRows(w, s.rows) }
+
+// Differences describes how the rows of a checkpoint differ from s, or returns "" if they are
+// equal. It does not hold them in memory.
+func (s Snapshot) Differences(checkpoint io.Reader) (text string, err error) {
+	text = differencesOf(s.rows, func(add func(record)) {
+		err = (&decoder{in: bufio.NewReader(checkpoint)}).readRows(add)
+	})
+	return text, err
+}
+
+// differencesOf compares rows with those that others passes to add in ascending order.
+func differencesOf(rows *tree, others func(add func(record))) string {
+	var list rowList
+	own := rows.Iter()
+	more := own.First()
+	others(func(r record) {
+		for ; more && own.Key() < r.id; more = own.Next() {
+			list.add(own.Key())
+		}
+		found := more && own.Key() == r.id
+		if !found || !bytes.Equal(own.Value(), r.value) {
+			list.add(r.id)
+		}
+		if found {
+			more = own.Next()
+		}
+	})
+	for ; more; more = own.Next() {
+		list.add(own.Key())
+	}
+	return list.String()
 }
 
 // DescribeWrites names the rows that w changes.

@@ -39,6 +39,8 @@ type DB struct {
 
 	usesTTL atomic.Bool // a row may have a TTL; until then, writes need not look for one
 
+	unknownMembers atomic.Pointer[map[string][]string] // see SetUnknownMembers
+
 	mu      sync.Mutex
 	live    *view
 	watches watches

@@ -123,7 +123,8 @@ func encodeRows(w io.Writer, rows *tree) error {
 // Restore replaces the rows with those of a checkpoint, or returns an error and changes nothing. It
 // accepts any table: a replica has checked the schema record before, and a tool declares none.
 func (s *DB) Restore(r io.Reader) error {
-	rows, err := (&decoder{in: bufio.NewReader(r)}).readRows()
+	rows := new(tree)
+	err := (&decoder{in: bufio.NewReader(r)}).readRows(func(r record) { rows.Load(r.id, r.value) })
 	if err != nil {
 		return fmt.Errorf("decode tables: %w", err)
 	}
@@ -147,29 +148,32 @@ type decoder struct {
 	buf []byte
 }
 
-func (d *decoder) readRows() (*tree, error) {
+// ErrOtherFormat is the error for a checkpoint that Encode has not written.
+var ErrOtherFormat = errors.New("the snapshot was not written by a service with tables")
+
+// readRows passes the rows to add, in ascending order.
+func (d *decoder) readRows(add func(record)) error {
 	if err := d.fill(len(magic) + 8); err != nil && !errors.Is(err, io.ErrUnexpectedEOF) {
-		return nil, err
+		return err
 	} else if err != nil || !bytes.HasPrefix(d.buf, []byte(magic)) {
-		return nil, errors.New("the snapshot was not written by a service with tables")
+		return ErrOtherFormat
 	}
-	rows := new(tree)
 	var previous rowID
 	for i := range binary.BigEndian.Uint64(d.buf[len(magic):]) {
 		r, err := d.readRecord()
 		if err != nil {
-			return nil, fmt.Errorf("row %d: %w", i, err)
+			return fmt.Errorf("row %d: %w", i, err)
 		}
 		if r.value == nil || r.id <= previous {
-			return nil, fmt.Errorf("row %d is deleted or out of order", i)
+			return fmt.Errorf("row %d is deleted or out of order", i)
 		}
-		rows.Load(r.id, r.value)
+		add(r)
 		previous = r.id
 	}
 	if _, err := d.in.ReadByte(); !errors.Is(err, io.EOF) {
-		return nil, cmp.Or(err, errors.New("data follows the last row"))
+		return cmp.Or(err, errors.New("data follows the last row"))
 	}
-	return rows, nil
+	return nil
 }
 
 func (d *decoder) readRecord() (record, error) {

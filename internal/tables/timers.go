@@ -1,11 +1,9 @@
 package tables
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"net/url"
-	"slices"
 	"strings"
 
 	"google.golang.org/grpc/codes"
@@ -130,39 +128,4 @@ func (tx *Tx) TakeTimer(table, key string) {
 	if tx.PutRow(Row{Table: table, Key: key}); table == TTLTable {
 		tx.expire(key)
 	}
-}
-
-// NextTimers returns the earliest of the timers that the transaction has set, and their common
-// time. Like FireTimers, it serves the transaction of understudytest.Context.
-func (tx *Tx) NextTimers() (next []Row, dueUs int64) {
-	tx.mu.Lock()
-	writes := tx.writes.clone()
-	tx.mu.Unlock()
-	for r := range rowsOf(writes, IsTimerTable) {
-		switch t := DecodeTimer(r.Value); {
-		case t == nil:
-		case next == nil || t.GetDueUs() < dueUs:
-			next, dueUs = []Row{r}, t.GetDueUs()
-		case t.GetDueUs() == dueUs:
-			next = append(next, r)
-		}
-	}
-	slices.SortFunc(next, CompareRows)
-	return next, dueUs
-}
-
-// FireTimers fires the given timers, except those that have been replaced or canceled meanwhile.
-func (tx *Tx) FireTimers(ctx context.Context, timers []Row) error {
-	for _, r := range timers {
-		if !bytes.Equal(tx.read(newRowID(r.Table, r.Key)), r.Value) {
-			continue
-		}
-		tx.TakeTimer(r.Table, r.Key)
-		if name, key := TimerOf(r.Table, r.Key); name != "" {
-			if err := tx.db.catalog.Timers[name](ctx, key); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
 }

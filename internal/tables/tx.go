@@ -21,6 +21,8 @@ import (
 type Tx struct {
 	// KeepsTTL makes understudy.KeepTTL the default of a Put. It is set before the Tx is used.
 	KeepsTTL bool
+	// OnFail, if it is set before the Tx is used, receives the first error passed to Fail.
+	OnFail func(error)
 
 	db       *DB
 	keys     []string // cover the rows that may be accessed; nil allows all
@@ -108,9 +110,12 @@ func (tx *Tx) Err() error {
 // Fail records err unless the transaction has already failed.
 func (tx *Tx) Fail(err error) {
 	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	if tx.err == nil {
+	first := tx.err == nil && err != nil
+	if first {
 		tx.err = err
+	}
+	if tx.mu.Unlock(); first && tx.OnFail != nil {
+		tx.OnFail(err)
 	}
 }
 
@@ -182,6 +187,9 @@ func (tx *Tx) unmarshal(table, key string, value []byte, m proto.Message) bool {
 
 // Put sets a row to a copy of m.
 func (tx *Tx) Put(table, key string, m proto.Message) {
+	if m != nil {
+		tx.db.dropReplacedMembers(table, m.ProtoReflect())
+	}
 	value, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	switch {
 	case err != nil || !m.ProtoReflect().IsValid():

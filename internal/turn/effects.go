@@ -52,7 +52,7 @@ type EffectInfo struct {
 	Retry  bool    // an earlier primary may already have performed the effect
 	Ticket Ticket  // zero unless the called group must deduplicate the call
 	Track  Tracker // set for a call to another group
-	// Inherited reports that a lost group may have made the call, with a ticket that this one lacks.
+	// Inherited reports that a lost group may have made the call, with a ticket that is lost too.
 	Inherited bool
 }
 

@@ -96,3 +96,37 @@ func TestMigrationFunctionNeverRunsOnTheLastCopy(t *testing.T) {
 		}
 	})
 }
+
+func TestMigrationThatKillsTheProcessIsACrashLoop(t *testing.T) {
+	withWallets(t, func(t *testing.T, g *wallets) {
+		entered, died := make(chan struct{}, 100), make(chan struct{})
+		defer close(died)
+		deployOK(t, g.Cluster, g.v(2, func(string) error {
+			entered <- struct{}{}
+			<-died
+			return nil
+		}))
+		for crashes := 0; g.Replica(g.Primary()).Status().Poison.ID == ""; {
+			select {
+			case <-entered:
+				if crashes++; crashes > 6 {
+					t.Fatal("no replica has reported the crash loop")
+				}
+				i := g.Primary()
+				g.Crash(i)
+				g.Kill(i)
+				g.Start(i)
+			case <-time.After(100 * time.Millisecond):
+			}
+		}
+		poison := g.Replica(g.Primary()).Status().Poison
+		if poison.Method != "migration to-cents" {
+			t.Errorf("the primary reports %+v", poison)
+		}
+		mustSucceed(t, g.Store().Client("test").Skip(t.Context(), poison.ID, true))
+		awaitMigration(t, g.Cluster, 0, func(m replica.MigrationStatus) bool {
+			return strings.Contains(m.Blocked, "skipped")
+		})
+		g.want("Add", "key1", 200)
+	}, withDisks)
+}

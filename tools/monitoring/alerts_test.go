@@ -66,6 +66,7 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyOutboxStuck":       {"understudy_replica_outbox_age_seconds" + a: "0+10x120"},
 		"UnderstudyDeadLetters":       {"understudy_replica_timers_dead" + a: "0x90 1x30"},
 		"UnderstudyTimersLate":        {"understudy_replica_timers_lag_seconds" + a: "100x120"},
+		"UnderstudyMigrationFailing":  {"understudy_replica_migration_failing" + a: "1x120"},
 		"UnderstudySlotUnavailable":   {"understudy_replica_slots_move_age_seconds" + a: "0+10x120"},
 		"UnderstudyAuthFailures":      {"understudy_replica_auth_failures_total" + a: "0x90 1x30"},
 

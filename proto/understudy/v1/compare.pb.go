@@ -301,7 +301,7 @@ type HashStateRequest struct {
 	Time int64 `protobuf:"varint,5,opt,name=time,proto3" json:"time,omitempty"`
 	// Set if the backup has requested the comparison: the primary's sum of the digests up to order_num. The backup
 	// continues from it, so that it does not report the same mismatch again.
-	Digest        *uint64 `protobuf:"fixed64,6,opt,name=digest,proto3,oneof" json:"digest,omitempty"`
+	Digest        *uint64 `protobuf:"fixed64,6,opt,name=digest,proto3,oneof" json:"digest,omitempty"` // An optional third message is empty, and asks for the rows of that snapshot.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -383,7 +383,9 @@ type HashStateResponse struct {
 	// First message: the backup has executed no entry after this one.
 	PausedAt uint64 `protobuf:"varint,1,opt,name=paused_at,json=pausedAt,proto3" json:"paused_at,omitempty"`
 	// Second message: one SHA-256 hash per call, or that of the snapshot.
-	Sums          [][]byte `protobuf:"bytes,2,rep,name=sums,proto3" json:"sums,omitempty"`
+	Sums [][]byte `protobuf:"bytes,2,rep,name=sums,proto3" json:"sums,omitempty"`
+	// Further messages: the rows, in the format of a checkpoint.
+	Chunk         []byte `protobuf:"bytes,3,opt,name=chunk,proto3" json:"chunk,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -428,6 +430,13 @@ func (x *HashStateResponse) GetPausedAt() uint64 {
 func (x *HashStateResponse) GetSums() [][]byte {
 	if x != nil {
 		return x.Sums
+	}
+	return nil
+}
+
+func (x *HashStateResponse) GetChunk() []byte {
+	if x != nil {
+		return x.Chunk
 	}
 	return nil
 }
@@ -583,10 +592,11 @@ const file_understudy_v1_compare_proto_rawDesc = "" +
 	"\x05calls\x18\x04 \x03(\v2\x17.understudy.v1.ReadCallR\x05calls\x12\x12\n" +
 	"\x04time\x18\x05 \x01(\x03R\x04time\x12\x1b\n" +
 	"\x06digest\x18\x06 \x01(\x06H\x00R\x06digest\x88\x01\x01B\t\n" +
-	"\a_digest\"D\n" +
+	"\a_digest\"Z\n" +
 	"\x11HashStateResponse\x12\x1b\n" +
 	"\tpaused_at\x18\x01 \x01(\x04R\bpausedAt\x12\x12\n" +
-	"\x04sums\x18\x02 \x03(\fR\x04sums\"\x82\x01\n" +
+	"\x04sums\x18\x02 \x03(\fR\x04sums\x12\x14\n" +
+	"\x05chunk\x18\x03 \x01(\fR\x05chunk\"\x82\x01\n" +
 	"\x18RequestComparisonRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x18\n" +

@@ -175,7 +175,9 @@ type FieldSchema struct {
 	// The names of those fields, such as "address.city".
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// Such as "repeated int64". Fields are compatible if their types are equal.
-	Type          string `protobuf:"bytes,3,opt,name=type,proto3" json:"type,omitempty"`
+	Type string `protobuf:"bytes,3,opt,name=type,proto3" json:"type,omitempty"`
+	// The full name of the oneof that it is a member of, if any.
+	Oneof         string `protobuf:"bytes,4,opt,name=oneof,proto3" json:"oneof,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -227,6 +229,13 @@ func (x *FieldSchema) GetName() string {
 func (x *FieldSchema) GetType() string {
 	if x != nil {
 		return x.Type
+	}
+	return ""
+}
+
+func (x *FieldSchema) GetOneof() string {
+	if x != nil {
+		return x.Oneof
 	}
 	return ""
 }
@@ -400,11 +409,12 @@ const file_understudy_v1_schema_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x122\n" +
 	"\x06fields\x18\x03 \x03(\v2\x1a.understudy.v1.FieldSchemaR\x06fields\x12\x19\n" +
-	"\bhas_rows\x18\x04 \x01(\bR\ahasRows\"I\n" +
+	"\bhas_rows\x18\x04 \x01(\bR\ahasRows\"_\n" +
 	"\vFieldSchema\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
-	"\x04type\x18\x03 \x01(\tR\x04type\"u\n" +
+	"\x04type\x18\x03 \x01(\tR\x04type\x12\x14\n" +
+	"\x05oneof\x18\x04 \x01(\tR\x05oneof\"u\n" +
 	"\tMigration\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04done\x18\x02 \x01(\bR\x04done\x12\x16\n" +

@@ -180,6 +180,7 @@ func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 func (s *scheduler) await(c *coroutine, cond func() bool, w *wait) bool {
 	if !s.park(c, "a condition", func() {
 		c.cond, c.wait = cond, w
+		w.start()
 		s.assignWaitSeq(c)
 		s.waiting = append(s.waiting, c)
 	}) {

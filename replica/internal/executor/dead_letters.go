@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 
 	"google.golang.org/grpc/codes"
@@ -14,6 +15,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
+// deadLetterPage is how many dead letters become durable together.
+const deadLetterPage = 256
+
 // DeadLetters implements Admin.DeadLetters.
 func (a *ShardAdmin) DeadLetters(
 	ctx context.Context, req *pb.DeadLettersRequest, send func(*pb.DeadLettersResponse) error,
@@ -26,6 +30,14 @@ func (a *ShardAdmin) DeadLetters(
 			(req.GetTable() == "" || req.GetTable() == table)
 	}
 	var last orderstate.OrderNum
+	var page []*pb.DeadLettersResponse
+	flush := func() error { // reports nothing that a failover can undo
+		err := a.log.AwaitDurable(ctx, max(last, a.m.Visible()))
+		for ; err == nil && len(page) > 0; page = page[1:] {
+			err = send(page[0])
+		}
+		return err
+	}
 	for row := range a.m.rows.All(match) {
 		if !slot.Covers(string(req.GetKey()), row.Key) || !row.IsIn(a.m.rows.Owned()) {
 			continue
@@ -34,19 +46,22 @@ func (a *ShardAdmin) DeadLetters(
 		if letter != nil && req.GetAction() != pb.DeadLetterAction_DEAD_LETTER_ACTION_UNSPECIFIED {
 			k, err := a.resolve(ctx, row, req.GetAction() == pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY)
 			if err != nil {
-				return err
+				return cmp.Or(flush(), err)
 			}
 			if last = max(last, k); k == 0 {
 				continue
 			}
 		}
 		if letter != nil {
-			if err := send(letter); err != nil {
+			page = append(page, letter)
+		}
+		if len(page) == deadLetterPage {
+			if err := flush(); err != nil {
 				return err
 			}
 		}
 	}
-	return a.log.AwaitDurable(ctx, last)
+	return flush()
 }
 
 // describeDeadLetter returns nil unless row is a dead letter.

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/schema"
@@ -73,6 +74,16 @@ func (m *Machine) Migrate(ctx context.Context, next *pb.Migration, started bool)
 	}
 	return m.orderSchemaUpdate(ctx, b.update)
 }
+
+// MigrationTask returns the task of a result of NextMigration.
+func (m *Machine) MigrationTask(next *pb.Migration) Task {
+	name := crc32.Checksum([]byte(next.GetName()), castagnoli)
+	return Task{Kind: MigrationTask, Method: "migration " + next.GetName(), secret: m.secret,
+		details: [2]uint64{uint64(name)<<32 | uint64(len(next.GetTables())), next.GetRows()}}
+}
+
+// ErrMigrationSkipped is the error of a batch that an operator has skipped.
+var ErrMigrationSkipped = ConvertError{errors.New("an operator has skipped the batch; see understudyctl skip --undo")}
 
 // A ConvertError reports that the function of a migration has failed.
 type ConvertError struct{ error }

@@ -217,12 +217,20 @@ func (a *ShardAdmin) checkAdoption(n int) error {
 	for row := range a.m.rows.All(tables.IsTimerTable) {
 		if keys := toStrings(tables.DecodeTimer(row.Value).GetKeys()); keys != nil {
 			if _, err := slot.OfKeys(keys); err != nil {
-				return status.Errorf(codes.FailedPrecondition, "%s; wait until the timer %q in %s has fired",
-					status.Convert(err).Message(), row.Key, row.Table)
+				return status.Errorf(codes.FailedPrecondition, "%s; %s",
+					status.Convert(err).Message(), timerRemedy(row))
 			}
 		}
 	}
 	return nil
+}
+
+// timerRemedy tells an operator how to get rid of a timer.
+func timerRemedy(row tables.Row) string {
+	if tables.DecodeTimer(row.Value).GetDead() {
+		return fmt.Sprintf("retry or discard the timer %q in %s with understudyctl dead-letters", row.Key, row.Table)
+	}
+	return fmt.Sprintf("wait until the timer %q in %s has fired", row.Key, row.Table)
 }
 
 // Release implements Admin.ReleaseSlots.
@@ -271,7 +279,7 @@ func (a *ShardAdmin) checkRelease() error {
 	for row := range a.m.rows.All(func(table string) bool { return table == tables.GroupTimers }) {
 		if !tables.DecodeTimer(row.Value).GetGroupScope() {
 			return status.Errorf(codes.FailedPrecondition, "understudy: timer %q has the empty key and expects the "+
-				"whole service; wait until it has fired, or set it again in a call that names the group", row.Key)
+				"whole service; set it again in a call that names the group, or %s", row.Key, timerRemedy(row))
 		}
 	}
 	return nil
@@ -302,7 +310,9 @@ func (a *ShardAdmin) Drop(ctx context.Context, list []*pb.Slot) error {
 
 // PauseOutbox implements Admin.PauseOutbox. It calls respond until that fails.
 func (a *ShardAdmin) PauseOutbox(ctx context.Context, respond func() error) error {
-	resume, err := a.m.sender().Pause(ctx, func(_ tables.Row, target string) bool { return a.m.app.isOwnService(target) })
+	resume, err := a.m.sender().Pause(ctx, func(_ tables.Row, target string) bool {
+		return a.m.app.isOwnService(target)
+	})
 	if err != nil {
 		return err
 	}

@@ -22,6 +22,8 @@ const (
 	TimerTask   TaskKind = "timer"   // the handler of a timer
 	CleanupTask TaskKind = "cleanup" // the rest of a streaming handler after its call was aborted
 	ResumeTask  TaskKind = "resume"  // a streaming handler that continues in a Resume entry
+	// MigrationTask is the batch of a migration that follows its cursor. It has no order number.
+	MigrationTask TaskKind = "migration"
 )
 
 // Task is user code that a replica runs again after a restart, without a client that retries. A

@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -67,6 +69,8 @@ type Sample struct {
 	Digest   uint64 // the sum of the digests up to Executed
 	CallErr  error  // of the first call that failed; the hashes include the status codes
 
+	Rows *tables.Snapshot // nil unless the sample is a snapshot
+
 	sums        [][]byte
 	fingerprint *fingerprint
 }
@@ -76,6 +80,7 @@ type Sample struct {
 func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample, err error) {
 	_, sums := m.Digests.Newest(false, nil)
 	if s.Executed, s.Digest = m.Executed(), sums[0]; len(p) == 0 {
+		s.Rows = new(m.rows.Capture())
 		s.fingerprint, err = m.fingerprint()
 		return s, err
 	}
@@ -123,6 +128,9 @@ func (c *readCall) invoke(app *App, out *hashingStream) error {
 	out.Tx = app.BeginRead(nil)
 	return app.RunIsolated(context.Background(), c.method.Name, func() error {
 		response, err := c.run(out.ctx)
+		if out.Tx != nil {
+			err = cmp.Or(out.Tx.Err(), err)
+		}
 		if err != nil {
 			return err
 		}

@@ -27,7 +27,7 @@ func (s schemaSection) Save(h *pb.CheckpointHeader) (finish func(), err error) {
 
 // Load implements replicatedTable.
 func (s schemaSection) Load(h *pb.CheckpointHeader) (apply func(), err error) {
-	return func() { s.m.app.record.Store(schema.MarkRows(h.GetSchema(), func(string) bool { return false })) }, nil
+	return func() { s.m.setRecord(schema.MarkRows(h.GetSchema(), func(string) bool { return false })) }, nil
 }
 
 // Hash implements replicatedTable.
@@ -36,6 +36,13 @@ func (s schemaSection) Hash() func(io.Writer) {
 	return func(w io.Writer) {
 		b, _ := Marshal(record) // it came from encoded entries
 		_, _ = w.Write(b)
+	}
+}
+
+func (m *Machine) setRecord(record *pb.Schema) {
+	m.app.record.Store(record)
+	if m.HasTables() {
+		m.rows.SetUnknownMembers(schema.UnknownMembers(record, m.app.Release()))
 	}
 }
 
@@ -63,10 +70,10 @@ func (a *App) describe() *pb.Schema {
 // keeps that one's fields and migrations. The caller must hold the state lock.
 func (m *Machine) BootstrapSchema() {
 	if record := m.app.record.Load(); record != nil {
-		m.app.record.Store(schema.Merge(record, m.app.Release()))
+		m.setRecord(schema.Merge(record, m.app.Release()))
 		return
 	}
-	m.app.record.Store(schema.New(m.app.Release()))
+	m.setRecord(schema.New(m.app.Release()))
 	for _, declared := range m.app.catalog.Migrations {
 		_ = m.rows.Apply(tables.MigrationRow(declared.Name, true).Writes()) // the table is declared
 	}
@@ -111,7 +118,7 @@ func (m *Machine) beginSchemaUpdate(k orderstate.OrderNum, u *pb.SchemaUpdate) {
 	if u.GetMigration() != nil {
 		m.visible.mark(k, keys) // first, so that a read that observes the change depends on the entry
 	}
-	m.app.record.Store(schema.Apply(m.app.record.Load(), u))
+	m.setRecord(schema.Apply(m.app.record.Load(), u))
 }
 
 // finishSchemaUpdate applies the writes of a migration, which no turn can access, and ends step s.

@@ -723,6 +723,13 @@ func TestUnmanagedGoroutineAffectsOnlyItsCall(t *testing.T) {
 				return false
 			})
 		},
+		"waits with a timeout": func(stream grpc.ServerStream) error {
+			lines(stream)
+			return understudy.Wait(stream.Context(), time.Hour, func() bool {
+				time.Sleep(time.Millisecond)
+				return false
+			})
+		},
 		"returns": func(stream grpc.ServerStream) error {
 			lines(stream)
 			time.Sleep(time.Millisecond)

@@ -20,8 +20,10 @@ import (
 type wait struct {
 	st       *Stream
 	cond     func() bool
-	deadline int64 // in Unix microseconds of the group's time
+	timeout  time.Duration // 0 once it has become the deadline
+	deadline int64         // in Unix microseconds of the group's time
 	met      bool
+	timedOut bool
 
 	// With tables, cond is evaluated only if what it may depend on has changed.
 	dirty   bool          // the stream's variables may have changed
@@ -38,10 +40,7 @@ func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 		return errNoTurn
 	}
 	owner := c.owner.(*Stream)
-	w := &wait{st: owner, cond: cond, deadline: noDeadline, dirty: true}
-	if timeout != 0 {
-		w.deadline = owner.runtime.now() + timeout.Microseconds()
-	}
+	w := &wait{st: owner, cond: cond, timeout: timeout, deadline: noDeadline, timedOut: timeout < 0, dirty: true}
 	defer w.stop()
 	// During a restore, cond is not evaluated until all handlers have restarted, unless this one
 	// had passed the Wait before the checkpoint. It must then continue ahead of newer streams.
@@ -52,7 +51,7 @@ func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 		switch {
 		case owner.abortErr != nil:
 			return owner.abortErr
-		case w.hasTimedOut():
+		case w.timedOut:
 			return turn.ErrTimeout
 		case !owner.runtime.await(c, w.poll, w):
 			return errNoTurn
@@ -72,11 +71,16 @@ func (w *wait) poll() bool {
 	if !rt.isKeyed() || w.dirty || w.touched.Load() && w.watch.IsStale() {
 		w.evaluate()
 	}
-	return w.met || w.st.isAborted() || w.hasTimedOut()
+	w.timedOut = w.deadline != noDeadline && w.deadline <= rt.now()
+	return w.met || w.st.isAborted() || w.timedOut
 }
 
-func (w *wait) hasTimedOut() bool {
-	return w.deadline != noDeadline && w.deadline <= w.st.runtime.now()
+// start sets the deadline when the handler parks. Before that, an unmanaged goroutine may have
+// ended the turn, whose time must then not be read. It does nothing if w is nil.
+func (w *wait) start() {
+	if w != nil && w.timeout != 0 {
+		w.deadline, w.timeout = w.st.runtime.now()+w.timeout.Microseconds(), 0
+	}
 }
 
 func (w *wait) evaluate() {

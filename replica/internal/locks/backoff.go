@@ -25,7 +25,7 @@ func (b *Backoff) Acquire(ctx context.Context, t *Table, r *Request) error {
 		return err
 	}
 	granted := make(chan struct{})
-	if !t.AcquireFunc(r, func() { close(granted) }) {
+	if r.withdraws = true; !t.AcquireFunc(r, func() { close(granted) }) {
 		b.timeout = max(2*b.timeout, minLockTimeout)
 		select {
 		case <-granted:

@@ -33,3 +33,19 @@ func TestBackoffSucceedsAlthoughSlowCallsOverlap(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 	})
 }
+
+// A Backoff withdraws, so a call that waits only for it is not part of a deadlock.
+func TestBackoffIsNoBlocker(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		table, holder, callback := New(Config{}), &Request{Keys: []string{"a"}}, &Request{Keys: []string{"b"}}
+		_ = table.Acquire(t.Context(), holder)
+		go func() { _ = new(Backoff).Acquire(t.Context(), table, new(Request)) }()
+		synctest.Wait()
+		if table.AcquireFunc(callback, func() {}) || len(table.Blockers(callback)) > 0 {
+			t.Error("the call must wait for the Backoff, but not for the holder")
+		}
+		time.Sleep(time.Second)
+		checkHolders(t, table, holder, callback)
+	})
+}

@@ -27,6 +27,7 @@ type Request struct {
 	rank      time.Duration // arrival plus penalty; lower ranks go first
 	number    uint64        // breaks ties in order of arrival
 	hasPermit bool          // counted in its method's limit
+	withdraws bool          // it belongs to a Backoff, and stops waiting after a timeout
 	granted   func()
 }
 

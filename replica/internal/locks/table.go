@@ -200,6 +200,8 @@ func (s *scheduler) blockers(r *Request) (holders []*Request) {
 		if p := pending[0]; !seen[p] {
 			if seen[p] = true; p.state == holding {
 				holders = append(holders, p)
+			} else if p.withdraws { // r does not have to outlast what p waits for
+				continue
 			}
 			pending = append(pending, s.predecessors(p)...)
 		}

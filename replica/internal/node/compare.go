@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io"
 	"sync"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
@@ -130,7 +132,11 @@ func (in *incarnation) compare(
 	}
 	resp := &pb.CompareResponse{OrderNum: req.OrderNum}
 	for _, b := range backups {
-		resp.Backups = append(resp.Backups, b.result(c.reads, sums))
+		result := b.result(c.reads, sums)
+		if len(result.Differences) > 0 && sample.Rows != nil && !c.requested {
+			result.Differences[0] += b.describeRows(sample)
+		}
+		resp.Backups = append(resp.Backups, result)
 	}
 	return resp, nil
 }
@@ -196,6 +202,18 @@ func (b *comparedBackup) result(reads executor.ReadCalls, want [][]byte) *pb.Com
 	return result
 }
 
+// describeRows names the backup's rows that differ from own, if it sends them and any does.
+func (b *comparedBackup) describeRows(own executor.Sample) string {
+	r, w := io.Pipe()
+	defer r.Close()
+	_ = b.stream.Send(new(pb.HashStateRequest)) // Recv returns the cause of a failure
+	go func() { _ = w.CloseWithError(archive.ReceiveChunks(w, b.stream.Recv)) }()
+	if text, err := own.Rows.Differences(r); err == nil && text != "" {
+		return " (" + text + ")"
+	}
+	return ""
+}
+
 // HashState implements pb.PeerServer.
 func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 	req, err := stream.Recv()
@@ -229,22 +247,29 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 	if err != nil {
 		return err
 	}
-	sums, err := p.hashAt(ctx, m, pause, req)
+	sums, sample, err := p.hashAt(ctx, m, pause, req)
 	if pause.End(); err != nil { // before the response, which may make this backup replace its state
 		return err
 	}
-	return stream.Send(&pb.HashStateResponse{Sums: sums})
+	if err := stream.Send(&pb.HashStateResponse{Sums: sums}); err != nil || sample.Rows == nil || req.Digest != nil {
+		return err
+	}
+	if _, err := stream.Recv(); err != nil { // the primary needs no rows
+		return nil
+	}
+	return sample.Rows.Encode(archive.ChunkWriter(func(chunk []byte) error {
+		return stream.Send(&pb.HashStateResponse{Chunk: chunk})
+	}))
 }
 
 // hashAt samples the state of a paused backup at the requested entry, and resumes execution.
 func (p *peerServer) hashAt(
 	ctx context.Context, m *member.Member, pause *member.Resync, req *pb.HashStateRequest,
-) ([][]byte, error) {
+) (sums [][]byte, sample executor.Sample, _ error) {
 	reads, err := p.n.app.NewReadCalls(req.GetCalls())
 	if err != nil {
-		return nil, err
+		return nil, executor.Sample{}, err
 	}
-	var sample executor.Sample
 	var sampleErr error
 	atEntry, requested := pause.Inspect, req.Digest != nil
 	if requested {
@@ -256,17 +281,16 @@ func (p *peerServer) hashAt(
 		}
 	})
 	if err != nil {
-		return nil, err
+		return nil, executor.Sample{}, err
 	}
-	var sums [][]byte
 	if sampleErr == nil {
 		sums, sampleErr = sample.Sums(progressWriter(ctx.Err))
 	}
 	if sampleErr != nil && requested && ctx.Err() == nil { // without a hash it differs, and is replaced
 		m.Log.Info("cannot hash the state for a comparison", "err", sampleErr)
-		return nil, nil
+		return nil, executor.Sample{}, nil
 	}
-	return sums, sampleErr
+	return sums, sample, sampleErr
 }
 
 // progressWriter discards its input and calls the function for each write.

@@ -15,13 +15,30 @@ const maxMigrationRetry = time.Minute
 func (p *primaryLoop) migrationLoop() {
 	in := p.in
 	defer in.migrationBlocked.Store(nil)
+	// A batch remains the guard's task while it is blocked, which would otherwise reset its count
+	// of crashes.
+	var task string
+	leave := func() {
+		if task != "" {
+			in.guard.Leave(task)
+		}
+		task = ""
+	}
+	defer leave()
 	for pause := time.Duration(0); !closedWithin(pause, p.primary.Ctx.Done()) && !in.hasJournalFailed(); {
 		next, started := in.machine.NextMigration()
 		if next == nil {
 			return
 		}
-		err := p.primary.Migrate(next, started)
+		run, err := true, error(executor.ErrMigrationSkipped)
+		if started && task == "" {
+			task, run = in.guard.Enter(in.machine.MigrationTask(next))
+		}
+		if run {
+			err = p.primary.Migrate(next, started)
+		}
 		if err == nil {
+			leave()
 			in.migrationBlocked.Store(nil)
 			if pause = 0; len(next.GetTables()) == 0 {
 				in.log.Info("finished migration", "migration", next.GetName(), "rows", next.GetRows())
@@ -35,6 +52,7 @@ func (p *primaryLoop) migrationLoop() {
 			pause = member.PollInterval
 			continue
 		}
+		leave()
 		pause = min(max(2*pause, time.Second), maxMigrationRetry)
 		in.log.Error("migration failed; retrying", "migration", next.GetName(), "err", err, "retry_in", pause)
 	}

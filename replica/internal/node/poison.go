@@ -3,6 +3,7 @@ package node
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -200,6 +201,10 @@ func (g *poisonGuard) delay(t executor.Task, e PoisonEntry) error {
 }
 
 func (g *poisonGuard) remedy(e PoisonEntry) string {
+	if strings.HasPrefix(e.ID, string(executor.MigrationTask)) {
+		return fmt.Sprintf("deploy a corrected function; to pause the migration until then, "+
+			"run: understudyctl skip %s %s --force", g.in.n.group, e.ID)
+	}
 	return fmt.Sprintf("to keep all data, restart with a fixed handler or more memory; to drop only this entry, "+
 		"run: understudyctl skip %s %s", g.in.n.group, e.ID)
 }

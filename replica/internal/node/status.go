@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"sync"
 	"time"
 
@@ -100,6 +101,11 @@ func (n *Node) Ready(ctx context.Context) error {
 			return fmt.Errorf("replica: %s is not ready: %s: %w", n.config.Name, notReady, context.Cause(ctx))
 		}
 	}
+}
+
+// ReportInvalidRead logs the failure of a read outside a handler.
+func (n *Node) ReportInvalidRead(err error) {
+	n.log.RateLimited(n.clock(), slog.LevelError, "invalid table operation in a ReadContext", "err", err)
 }
 
 // notReadyReason returns why the replica is not ready, or "" if it is.
