@@ -24,7 +24,7 @@ func healthy() map[string]string {
 			"journal_sync_time_seconds_total": "0+0.1x120", "journal_syncs_total": "0+10x120",
 			"slots_move_age_seconds": "0.1x120", "slots_suspended": "0x120",
 			"outbox_age_seconds": "1x120", "outbox_dead": "0x120", "timers_dead": "0x120",
-			"timers_lag_seconds": "1x120",
+			"timers_lag_seconds": "1x120", "migration_failing": "0x120",
 			"journal_size_bytes": "100x120", "journal_free_bytes": "1000x120",
 		} {
 			series["understudy_replica_"+metric+"{"+of+"}"] = values

@@ -19,6 +19,9 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
+// perMigration has a series for each migration, and the greeter declares none.
+const perMigration = "understudy_replica_migration_failing"
+
 // Every alert and dashboard query must parse, and must select series that the greeter demo exports
 // while its primaries are killed.
 func TestGreeterExportsQueriedMetrics(t *testing.T) {
@@ -31,7 +34,7 @@ func TestGreeterExportsQueriedMetrics(t *testing.T) {
 			return
 		}
 		parser.Inspect(expr, func(n parser.Node, _ []parser.Node) error {
-			if s, ok := n.(*parser.VectorSelector); ok {
+			if s, ok := n.(*parser.VectorSelector); ok && s.Name != perMigration {
 				missing[where+": "+s.String()] = s.LabelMatchers
 			}
 			return nil

@@ -127,5 +127,5 @@ var patches = []patch{
 	{"shards: M4 one-way calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfOneWay", []edit{
 		{"internal/client/shards.go", "if o.previous != nil {", `if MUTANT {} else`}}},
 	{"shards: M4 outbox calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfTheOutbox", []edit{
-		{"replica/internal/nested/delivery.go", "blocked[slot] = true", `if MUTANT { return to, waits, nil }`}}},
+		{"replica/internal/nested/delivery.go", "ahead, flying := last[l]", `if MUTANT { clear(last) }`}}},
 }
