@@ -131,6 +131,10 @@ test-shards bench-shards:
 	go -C test test -c -o "$$dir/shards.test" ./shards && \
 	cd test/shards && "$$dir/shards.test" -test.run '$(SHARDS_TESTS)' -understudyctl "$$dir/understudyctl"
 
+.PHONY: test-quota
+test-quota: ## fill the tables of replicas that are limited to LIMIT (128) MiB, and kill some (2 minutes); needs Linux
+	go -C test test -count=1 -v ./quota -limit $(or $(LIMIT),128)
+
 .PHONY: drills
 drills: ## run the availability drills with real processes; DRILLS="freeze reset" selects drills
 	@cd test/drills && go test -count=1 -timeout 30m -parallel 4 -drills "$(or $(DRILLS),all)"

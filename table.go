@@ -25,7 +25,8 @@ import (
 //     value is nil, cannot be marshalled or exceeds 1 MiB; or if a [ScanOption] does not fit.
 //   - FailedPrecondition if the method has a key option that does not cover the key, a read-only
 //     method writes, or the table or index is not registered with the replica.
-//   - ResourceExhausted if the call's writes exceed 16 MiB.
+//   - ResourceExhausted if the call's writes exceed 16 MiB, or grow a state that has reached
+//     replica.WithStateQuota.
 //   - Internal if a stored value is not a valid V.
 //
 // The methods panic unless ctx derives from the context of a handler in a service with tables, from

@@ -33,6 +33,7 @@ type Primary struct {
 	// effects lists the unstable session openings, side-effect results and forwarded requests. A
 	// reply waits until those that precede it are stable; see History.holdsReplies.
 	effects []OrderNum
+	quota   uint8 // see SetQuota
 }
 
 // acknowledgement is a backup's progress in this epoch. started is set once it has acknowledged the
@@ -152,6 +153,9 @@ func (p *Primary) OrderWithTimeout(m Message, now int64, timeoutMs uint32) (o Or
 	return o, Fresh, changes
 }
 
+// SetQuota sets the Quota of the entries that are ordered from now on.
+func (p *Primary) SetQuota(quota uint8) { p.quota = quota }
+
 // Open orders the opening of a session. If n already has an open session, the verdict is Duplicate
 // and o has only its OrderNum, Session and Kind set.
 func (p *Primary) Open(n Nonce, digest uint64, body any, now int64) (o OrderInfo, v Verdict, changes Changes) {
@@ -216,7 +220,7 @@ func (p *Primary) OrderBarrier(now int64) (o OrderInfo, v Verdict, changes Chang
 // pendingSourceOrder, and requests a push to the backups if too many entries are unsent.
 func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	o.OrderNum = p.Last() + 1
-	o.First = p.epoch
+	o.First, o.Quota = p.epoch, p.quota
 	o.Time = max(now, p.h.lastTime)
 	p.h.append(Ordered{o, p.epoch})
 	if p.h.holdsReplies(o) {

@@ -72,6 +72,9 @@ type OrderInfo struct {
 	SeqNum   SeqNum
 	Session  Session // the patent's connection C; 0 for the group itself
 	Kind     Kind
+	// Quota is the primary's decision on how the entry may grow the state. It is opaque to this
+	// package; 0 imposes no limit.
+	Quota uint8
 	// TimeoutMs is the time from Time to the caller's deadline, or 0 if it is not recorded.
 	TimeoutMs uint32
 	// First is the epoch that first ordered the entry. It seeds Rand, so later epochs preserve it.

@@ -65,6 +65,7 @@ func ExampleNew() {
 		replica.WithMinInSync(2),
 
 		replica.WithMemoryLimit(64<<20),
+		replica.WithStateQuota(256<<20),
 		replica.WithSpoolDir(os.TempDir()),
 		replica.WithoutMultiplexing(), // a proxy enforces a quota on calls
 		replica.WithUnreplicated("example.Debug"),
@@ -75,6 +76,9 @@ func ExampleNew() {
 	}
 	defer r.Stop(ctx)
 
+	if err := r.SetStateQuota(512 << 20); err != nil { // also possible while the replica serves
+		log.Fatal(err)
+	}
 	memory := r.Status().Memory
 	fmt.Printf("%d of %d MiB used\n", memory.Used()>>20, memory.Limit>>20)
 	// Output: 0 of 64 MiB used

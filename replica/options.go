@@ -103,10 +103,11 @@ type Option func(*config)
 
 type config struct {
 	node.Config
-	shard   string
-	errs    []error              // from invalid options
-	replace string               // the argument of WithReplaceGroup, parsed into Replaces
-	etcd    *locator.Credentials // nil for plaintext without a user
+	shard      string
+	stateQuota int
+	errs       []error              // from invalid options
+	replace    string               // the argument of WithReplaceGroup, parsed into Replaces
+	etcd       *locator.Credentials // nil for plaintext without a user
 }
 
 // check records an error for New to return unless ok is true.
@@ -289,7 +290,7 @@ func WithNeverPrimary() Option { return func(c *config) { c.NeverPrimary = true 
 func WithoutBootstrap() Option { return func(c *config) { c.NoBootstrap = true } }
 
 // WithMemoryLimit limits the bytes used for replication: requests that are not yet executed and
-// fully replicated, undelivered replies, timers and send queues. The minimum is 16 MiB.
+// fully replicated, undelivered replies and send queues. The minimum is 16 MiB.
 // [Status.Memory] reports the usage.
 //
 // Near the limit, joining replicas are dropped first, then lagging backups are evicted. At the

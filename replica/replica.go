@@ -12,6 +12,7 @@ import (
 	"runtime/debug"
 	"strconv"
 	"sync"
+	"sync/atomic"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"google.golang.org/grpc"
@@ -34,8 +35,9 @@ import (
 // [Replica.Registrar], then call [Replica.Serve]. After registration its methods are safe for
 // concurrent use.
 type Replica struct {
-	config config
-	node   *node.Node
+	config     config
+	node       *node.Node
+	stateQuota atomic.Int64 // 0 selects the default
 }
 
 // New creates a replica of the group named by target, which has the form
@@ -74,6 +76,8 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	if err := c.complete(target); err != nil {
 		return nil, err
 	}
+	r.stateQuota.Store(int64(c.stateQuota))
+	c.StateQuota = func() int { return r.currentStateQuota(kind.tables != nil) }
 	c.State, c.Status = state, func() any { return r.Status() }
 	_, c.Stateless = kind.state.(stateless)
 	r.node = node.New(ctx, c.Config)

@@ -224,6 +224,7 @@ type Status struct {
 	Retained []string `json:",omitempty"`
 	Outbox   OutboxStatus
 	Timers   TimerStatus
+	State    StateStatus // zero before Serve
 
 	Sessions int    // open client sessions
 	Ordered  uint64 // the last order number up to which the log is complete
@@ -330,9 +331,9 @@ func (r *Replica) Status() Status {
 		Quarantine: st.Quarantine, JoinFailure: st.JoinFailure, ThrottledBy: st.ThrottledBy,
 		Unreachable: st.Unreachable, LastFailover: Failover(st.LastFailover), Poison: PoisonEntry(st.Poison),
 		Degraded: st.Degraded, UnsafeToRestart: st.Degraded != "", StoreReadAge: st.StoreReadAge,
-		FailureTimeout: r.node.Timeouts().Failure(),
-		Expected:       slices.Clone(st.Timeline.GetExpected()),
-		MinInSync:      st.MinInSync, Risks: st.Risks, Ineligible: st.Standing.Obstacles().String(),
+		FailureTimeout: r.node.Timeouts().Failure(), State: StateStatus(st.State),
+		Expected:  slices.Clone(st.Timeline.GetExpected()),
+		MinInSync: st.MinInSync, Risks: st.Risks, Ineligible: st.Standing.Obstacles().String(),
 		Counters: Counters{
 			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Rejected: counts.Rejected.Load(),
 			AuthFailures: counts.AuthFailures.Load(), Dropped: counts.Dropped.Load(), Relayed: counts.Relayed.Load(),

@@ -38,6 +38,9 @@ func (s *groupStatus) assess() {
 	} else {
 		s.Events, s.Expected = newest.Events, len(newest.Expected)
 		s.addMissing(newest.Expected)
+		if state := newest.State; state.Enforced && state.Bytes >= state.Quota {
+			s.addProblem("the state has reached its quota, so calls that grow it fail; delete rows, or add memory")
+		}
 		s.assessSlots(newest.Shard)
 		for _, slow := range newest.Slow {
 			s.addProblem(describeSlow(slow))

@@ -19,6 +19,7 @@ const columns = `Columns:
             because the replicas are queried at slightly different times
   MEMORY    memory used for replication, and its limit
   SESSIONS  the number of client sessions
+  STATE     the size of the state, and the group's state quota; without tables, the live heap of the process
   VERSION   the service version, if set
 
 JSON output includes all fields of replica.Status; see the package documentation.`
@@ -33,7 +34,7 @@ func (s *groupStatus) table(w *strings.Builder) {
 		fmt.Fprintf(w, ", %d slots", s.Shard.Owned)
 	}
 	fmt.Fprintf(w, ", epoch %d\n%s: %d of %d replicas in-sync\n\n", s.Epoch, s.Health, s.Available, s.Expected)
-	rows := [][]string{{"REPLICA", "ROLE", "IN-SYNC", "READY", "EXECUTED", "LAG", "MEMORY", "SESSIONS"}}
+	rows := [][]string{{"REPLICA", "ROLE", "IN-SYNC", "READY", "EXECUTED", "LAG", "MEMORY", "SESSIONS", "STATE"}}
 	for _, r := range s.Replicas {
 		rows = append(rows, r.row(s.Primary))
 	}
@@ -148,7 +149,7 @@ func (r *replicaStatus) row(primary string) []string {
 		default:
 			role = "backup"
 		}
-		return []string{r.Name, role, inSync, "-", "-", "-", "-", "-"}
+		return []string{r.Name, role, inSync, "-", "-", "-", "-", "-", "-"}
 	}
 	lag := strconv.FormatUint(r.Behind, 10)
 	if st.Lag > 0 {
@@ -159,6 +160,7 @@ func (r *replicaStatus) row(primary string) []string {
 		r.Name, string(st.Role), inSync, yes(r.Ready),
 		strconv.FormatUint(st.Executed, 10), lag,
 		fmt.Sprintf("%.1f/%d MiB", float64(st.Memory.Used())/mib, st.Memory.Limit/mib), strconv.Itoa(st.Sessions),
+		fmt.Sprintf("%.1f/%.0f MiB", float64(st.State.Bytes)/mib, float64(st.State.Quota)/mib),
 	}
 }
 

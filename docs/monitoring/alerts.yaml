@@ -77,6 +77,23 @@ groups:
             Replica {{ $labels.understudy_replica_name }} of group {{ $labels.understudy_group }} uses
             {{ $value | humanizePercentage }} of its memory limit. Backups may be evicted and calls throttled.
           runbook: docs/operations/runbooks/replica-lagging.md
+      - alert: UnderstudyStateNearQuota
+        expr: >-
+          max by (understudy_group) (understudy_replica_state_size_bytes / understudy_replica_state_quota_bytes) >= 0.8 < 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The state of group {{ $labels.understudy_group }} uses {{ $value | humanizePercentage }} of its quota.
+          runbook: docs/operations/runbooks/state-quota.md
+      - alert: UnderstudyStateQuotaExceeded
+        expr: >-
+          max by (understudy_group) (understudy_replica_state_size_bytes / understudy_replica_state_quota_bytes) >= 1
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            The state of group {{ $labels.understudy_group }} has reached its quota. Calls that grow its tables fail;
+            a service without tables may run out of memory.
+          runbook: docs/operations/runbooks/state-quota.md
       - alert: UnderstudyAuthFailures
         expr: increase(understudy_replica_auth_failures_total[10m]) > 0
         labels: {severity: warning}

@@ -54,6 +54,40 @@ func (g *Group) Size(slots ...int) (bytes uint64) {
 	return bytes
 }
 
+// footprint returns the bytes of the state quota that g uses for the slots, if the survey requested
+// sizes.
+func (g *Group) footprint(slots []int) (bytes uint64) {
+	for _, id := range slots {
+		if all := g.Info.GetFootprints(); id < len(all) {
+			bytes += all[id]
+		}
+	}
+	return bytes
+}
+
+// checkRoom returns an error if one of the moves, performed in order, would take its target above
+// its state quota.
+func (l *Layout) checkRoom(moves []Move) error {
+	gained := map[string]int64{}
+	for _, move := range moves {
+		bytes := int64(l.Group(move.From).footprint(move.Slots))
+		gained[move.From] -= bytes
+		gained[move.To] += bytes
+		if err := checkFits(move.To, l.Group(move.To).Info, uint64(max(gained[move.To], 0))); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func checkFits(group string, info *pb.GetShardResponse, bytes uint64) error {
+	if info == nil || info.FreeBytes == nil || bytes <= info.GetFreeBytes() {
+		return nil
+	}
+	return fmt.Errorf("the slots need %d bytes, but %s has only %d left of its state quota; "+
+		"give its replicas more memory, or add a group", bytes, group, info.GetFreeBytes())
+}
+
 // Survey reads the map, and then its groups, the additional ones, and any other to which the last
 // known move of a slot leads. It fails if the map cannot be read or an additional group does not
 // respond. sizes requests the sizes of the slots, which takes time in proportion to the rows.

@@ -140,7 +140,9 @@ func (l *Layout) nextMoves(plan Planner) (moves []Move, interrupted bool, err er
 	if moves = l.Interrupted(); len(moves) > 0 || plan == nil {
 		return moves, len(moves) > 0, nil
 	}
-	moves, err = plan(l)
+	if moves, err = plan(l); err == nil {
+		err = l.checkRoom(moves)
+	}
 	return moves, false, err
 }
 
@@ -186,7 +188,7 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 		}
 	}
 	if !released {
-		if err := m.release(ctx, b, slots); err != nil {
+		if err := m.release(ctx, b, slots, from.footprint(b.Slots)); err != nil {
 			return fmt.Errorf("release slots: %w", err)
 		}
 	}
@@ -206,14 +208,17 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 	return m.drop(ctx, b.From, slots)
 }
 
-// release makes the source stop serving slots, unless the target's schema rules out their rows. It
-// reads that schema again, because a release may be deployed during a long operation.
-func (m *Mover) release(ctx context.Context, b Move, slots []*pb.Slot) error {
+// release makes the source stop serving slots, unless the target's schema or its state quota rules
+// out their rows. It reads both again, because they may change during a long operation.
+func (m *Mover) release(ctx context.Context, b Move, slots []*pb.Slot, footprint uint64) error {
 	var target *pb.GetShardResponse
 	if err := m.call(ctx, b.To, requestTimeout, func(ctx context.Context, admin pb.AdminClient) (err error) {
 		target, err = admin.GetShard(ctx, &pb.GetShardRequest{Group: b.To}, grpc.MaxCallRecvMsgSize(maxChunkSize))
 		return err
 	}); err != nil {
+		return err
+	}
+	if err := checkFits(b.To, target, footprint); err != nil {
 		return err
 	}
 	return m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {

@@ -40,6 +40,7 @@ type DB struct {
 	usesTTL atomic.Bool // a row may have a TTL; until then, writes need not look for one
 
 	unknownMembers atomic.Pointer[map[string][]string] // see SetUnknownMembers
+	footprint      atomic.Int64                        // see Footprint; changed under mu
 
 	mu      sync.Mutex
 	live    *view
@@ -99,8 +100,9 @@ func (s *DB) first(v *view, within span, reverse bool) record {
 	return within.first(v.tree(within.lo), reverse)
 }
 
-// write changes one row and its index entries. The caller must hold s.mu.
-func (s *DB) write(r record) {
+// write changes one row and its index entries, and returns the change of the footprint. The caller
+// must hold s.mu.
+func (s *DB) write(r record) (growth int) {
 	if strings.HasPrefix(string(r.id), TTLTable) {
 		s.usesTTL.Store(true)
 	}
@@ -109,10 +111,16 @@ func (s *DB) write(r record) {
 	}
 	before := record{r.id, r.applyTo(s.live.rows)}
 	s.watches.observe(r, before.value, before)
+	growth = footprint(r.id, r.value) - footprint(r.id, before.value)
 	s.catalog.reindex(r, before.value, func(entry record) {
-		s.watches.observe(entry, entry.applyTo(s.live.entries), before)
+		old := entry.applyTo(s.live.entries)
+		growth += footprint(entry.id, entry.value) - footprint(entry.id, old)
+		s.watches.observe(entry, old, before)
 	})
-	s.publish(r, before.value)
+	if s.publish(r, before.value); growth != 0 {
+		s.footprint.Add(int64(growth))
+	}
+	return growth
 }
 
 // decode appends the records of w.
@@ -147,14 +155,20 @@ func (s *DB) HasRows(table string) bool {
 // Apply commits w atomically. If w is malformed or names an undeclared table, it returns an error
 // and changes nothing. It does not retain w.
 func (s *DB) Apply(w Writes) error {
+	_, err := s.Commit(w)
+	return err
+}
+
+// Commit is like Apply, and also returns the change of the Footprint.
+func (s *DB) Commit(w Writes) (growth int, err error) {
 	records, err := s.decode(make([]record, 0, 4), w)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	s.mu.Lock()
 	defer s.unlockAndNotify()
 	for _, r := range records {
-		s.write(r)
+		growth += s.write(r)
 	}
-	return nil
+	return growth, nil
 }

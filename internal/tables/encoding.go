@@ -123,12 +123,20 @@ func encodeRows(w io.Writer, rows *tree) error {
 // Restore replaces the rows with those of a checkpoint, or returns an error and changes nothing. It
 // accepts any table: a replica has checked the schema record before, and a tool declares none.
 func (s *DB) Restore(r io.Reader) error {
-	rows := new(tree)
-	err := (&decoder{in: bufio.NewReader(r)}).readRows(func(r record) { rows.Load(r.id, r.value) })
-	if err != nil {
+	restored, size := New(s.catalog), 0
+	rows := restored.live.rows
+	if err := (&decoder{in: bufio.NewReader(r)}).readRows(func(r record) {
+		rows.Load(r.id, r.value)
+		size += footprint(r.id, r.value)
+	}); err != nil {
 		return fmt.Errorf("decode tables: %w", err)
 	}
-	s.Replace(&DB{live: &view{rows: rows, entries: s.catalog.buildEntries(rows)}})
+	restored.live.entries = s.catalog.buildEntries(rows)
+	for id, value := range restored.live.entries.Scan {
+		size += footprint(id, value)
+	}
+	restored.footprint.Store(int64(size))
+	s.Replace(restored)
 	return nil
 }
 
@@ -138,6 +146,7 @@ func (s *DB) Replace(other *DB) {
 	defer s.mu.Unlock()
 	s.publishAll(ownedBy(s.Owned()), noRow)
 	s.live = other.live
+	s.footprint.Store(other.footprint.Load())
 	s.usesTTL.Store(spanOf([]byte(TTLTable)).first(s.live.rows, false).id != "")
 	s.publishAll(noRow, ownedBy(s.Owned()))
 }

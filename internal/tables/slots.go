@@ -108,13 +108,20 @@ func (s *DB) DeleteSlots(slots *slot.Set) {
 
 // Sizes returns the bytes of keys and values in each slot.
 func (s *DB) Sizes() []uint64 {
-	sizes := make([]uint64, slot.Count)
+	return s.sumBySlot(func(r record) int { return len(r.row().Key) + len(r.value) })
+}
+
+// Footprints returns each slot's part of the Footprint.
+func (s *DB) Footprints() []uint64 { return s.sumBySlot(s.catalog.footprint) }
+
+func (s *DB) sumBySlot(size func(record) int) []uint64 {
+	sums := make([]uint64, slot.Count)
 	for id, value := range s.pinRows().Scan {
-		if table, key := id.split(); !IsGroupTable(table) {
-			sizes[id.slot()] += uint64(len(key) + len(value))
+		if !IsGroupTable(string(id)) {
+			sums[id.slot()] += uint64(size(record{id, value}))
 		}
 	}
-	return sizes
+	return sums
 }
 
 // Len returns the number of rows in all tables and slots.

@@ -22,8 +22,9 @@ const (
 	MaxRun = 1 << 16
 	// minEntry is the minimum size of a packed entry: flags, time, digest.
 	minEntry = 2 + digestSize
-	// maxEntry is the maximum size: flags, sub-kind, session, seqNum, epoch, time, timeout, digest.
-	maxEntry = 2 + 4*binary.MaxVarintLen64 + binary.MaxVarintLen32 + digestSize
+	// maxEntry is the maximum size: flags, sub-kind, session, seqNum, epoch, time, timeout, quota
+	// and digest.
+	maxEntry = 3 + 4*binary.MaxVarintLen64 + binary.MaxVarintLen32 + digestSize
 )
 
 // MaxEntries returns an upper bound on the order entries that Seal.Close fits in the given size.
@@ -140,13 +141,14 @@ func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 
 // A packed entry consists of:
 //
-//	flags     the kind (2 bits), flagKnown, flagNext, flagFirst and flagTimeout
+//	flags     the kind (2 bits), flagKnown, flagNext, flagFirst, flagTimeout and flagQuota
 //	sub-kind  control entries only: 1 abort, 2 barrier, 3 effect result, 4 resume
 //	session   an index into the run's session table if flagKnown, else a session to add to it
 //	seqNum    omitted if flagNext: it follows the session's previous one
 //	First     omitted if flagFirst: it equals the run's epoch
 //	Time      microseconds since the previous entry
 //	TimeoutMs only if flagTimeout
+//	Quota     1 byte, only if flagQuota
 //	Digest    6 bytes
 //
 // All numbers are varints. The session table is a ring of tableSize slots.
@@ -158,6 +160,7 @@ const (
 	flagNext    = 1 << 3
 	flagFirst   = 1 << 4
 	flagTimeout = 1 << 5
+	flagQuota   = 1 << 6
 	tableSize   = 32
 )
 
@@ -203,6 +206,9 @@ func pack(b []byte, r orderstate.Run) []byte {
 		if o.TimeoutMs != 0 {
 			flags |= flagTimeout
 		}
+		if o.Quota != 0 {
+			flags |= flagQuota
+		}
 		b = append(b, flags)
 		if o.Kind.IsControl() {
 			b = append(b, byte(o.Kind-orderstate.Abort)+1)
@@ -221,6 +227,9 @@ func pack(b []byte, r orderstate.Run) []byte {
 		b = binary.AppendVarint(b, o.Time-time)
 		if flags&flagTimeout != 0 {
 			b = binary.AppendUvarint(b, uint64(o.TimeoutMs))
+		}
+		if flags&flagQuota != 0 {
+			b = append(b, o.Quota)
 		}
 		b = append(b, byte(o.Digest>>40), byte(o.Digest>>32), byte(o.Digest>>24), byte(o.Digest>>16), byte(o.Digest>>8),
 			byte(o.Digest))
@@ -271,6 +280,9 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 		o.Time = time + rd.varint()
 		if flags&flagTimeout != 0 {
 			o.TimeoutMs = uint32(rd.uvarint())
+		}
+		if flags&flagQuota != 0 {
+			o.Quota = rd.byte()
 		}
 		for range digestSize {
 			o.Digest = o.Digest<<8 | uint64(rd.byte())

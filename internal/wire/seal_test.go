@@ -54,7 +54,7 @@ func TestSealRoundTrip(t *testing.T) {
 		return orderstate.OrderInfo{Kind: orderstate.Open, Session: s, First: 7, Time: 5, Digest: 1}
 	}
 	most := orderstate.OrderInfo{Kind: orderstate.EffectResult, Session: math.MaxUint64, SeqNum: math.MaxUint64,
-		First: math.MaxUint64, Time: math.MaxInt64, TimeoutMs: math.MaxUint32, Digest: digestMax}
+		First: math.MaxUint64, Time: math.MaxInt64, Quota: math.MaxUint8, TimeoutMs: math.MaxUint32, Digest: digestMax}
 	least := orderstate.OrderInfo{Time: math.MinInt64}
 	for name, r := range map[string]orderstate.Run{
 		"nothing":                run(7, 1),
@@ -449,7 +449,7 @@ func TestMinAndMaxEntries(t *testing.T) {
 	}
 	largest := func(i int) orderstate.OrderInfo { // distinct sessions and maximal time deltas
 		return orderstate.OrderInfo{Session: math.MaxUint64 - orderstate.Session(i), SeqNum: math.MaxUint64,
-			First: math.MaxUint64, Time: math.MaxInt64 * int64(i%2*2-1), TimeoutMs: math.MaxUint32}
+			First: math.MaxUint64, Time: math.MaxInt64 * int64(i%2*2-1), Quota: 1, TimeoutMs: math.MaxUint32}
 	}
 	if n := MinEntries(limit); n < limit/60 || size(n, largest) > limit {
 		t.Errorf("MinEntries = %d is too low, or its %d bytes exceed the limit", n, size(n, largest))

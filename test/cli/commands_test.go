@@ -117,11 +117,11 @@ func TestGroupLifecycle(t *testing.T) {
 	}
 	env.call(5)
 
-	const ready = ` +(primary|backup) +yes +yes +[67] +0 +0.0/\d+ MiB +[01]\n`
+	const ready = ` +(primary|backup) +yes +yes +[67] +0 +0.0/\d+ MiB +[01] +[\d.]+/\d+ MiB\n`
 	waitForOutput(t, `^group test \([0-9a-f]+\), level Stable, epoch \d+
 healthy: 3 of 3 replicas in-sync
 
-REPLICA +ROLE +IN-SYNC +READY +EXECUTED +LAG +MEMORY +SESSIONS
+REPLICA +ROLE +IN-SYNC +READY +EXECUTED +LAG +MEMORY +SESSIONS +STATE
 a`+ready+`b`+ready+`c`+ready, "status", "test")
 	_, out, _ := ctl("status", "test", "--output", "json")
 	var now statusOutput

@@ -82,6 +82,10 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 			row, _ := rowTable.Get(ctx, key)
 			rowTable.Put(ctx, key, wrapperspb.String(row.GetValue()+arg))
 		}
+	case "delete":
+		for _, key := range keys {
+			rowTable.Delete(ctx, key)
+		}
 	case "random":
 		return s.execute(ctx, fmt.Sprint("add:", rand.Uint64()), keys)
 	case "undeclared":

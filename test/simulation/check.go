@@ -55,6 +55,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 	v.checkLedger()
 	kept := v.checkCalls()
 	v.checkStreams()
+	v.checkRefusals()
 	if rec.Plan.Keys != nil {
 		v.checkTables()
 		v.checkConflictOrder(slices.Concat(kept, v.outputs))
@@ -426,6 +427,9 @@ func (v *verifier) checkLiveness() {
 		}
 		if p.MinInSync > 1 && c.Outcome == Rejected && !c.Final {
 			continue // the group is still below MinInSync
+		}
+		if p.hasQuota() && c.Code == codes.ResourceExhausted && !c.Final && c.Began < v.rec.QuotaLifted {
+			continue
 		}
 		excused := c.Code == codes.DataLoss || c.Code == codes.Canceled || v.isPoison(c)
 		if must && c.Outcome != Accepted && !excused {

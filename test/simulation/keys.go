@@ -18,6 +18,7 @@ type Keys struct {
 	PrimaryOnlyPct int           // percentage of keyed calls with a primary-only handler
 	EffectPct      int           // percentage of calls with side effects
 	TimerPct       int           // percentage of calls that schedule a timer
+	QuotaStep      int           `json:",omitempty"` // bytes by which a small state quota rises; 0 for none
 
 	Migrations Migrations `json:",omitzero"`
 }

@@ -104,6 +104,7 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	for i := range r.Effects {
 		took := d.between(0, maxEffectTime)
 		result, err := understudy.SideEffect(ctx, fmt.Sprint("effect ", i), func(context.Context) ([]byte, error) {
+			s.coverage.recordEffect(r.ID)
 			time.Sleep(took)
 			return fmt.Append(nil, r.ID, " took ", took), nil
 		})

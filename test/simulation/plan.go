@@ -231,6 +231,7 @@ func Draw(seed uint64, live bool) Plan {
 	p.drawRejections(newRNG(seed, 3600))
 	p.drawStateModes()
 	p.drawOperations()
+	p.drawQuota()
 	return p
 }
 

@@ -28,6 +28,7 @@ type counts struct {
 	detached []detachment
 
 	outboxFailures []string
+	effects        map[string]bool // the requests that have started a side effect
 }
 
 // detachment is a logged event about a detached session. It is counted only if the session's client
@@ -39,7 +40,7 @@ type detachment struct {
 }
 
 func newCoverage() Coverage {
-	c := &counts{n: map[string]int{}, ended: map[uint64]time.Time{}}
+	c := &counts{n: map[string]int{}, ended: map[uint64]time.Time{}, effects: map[string]bool{}}
 	return Coverage{c, headers{counts: c}}
 }
 
@@ -140,6 +141,8 @@ var Rare = []string{
 	callRolledBack,
 	timerFired,
 	timerRetried,
+	quotaRefused,
+	quotaResumed,
 	waiterWoken,
 	waitTimedOut,
 	ranOnPrimary,

@@ -39,6 +39,7 @@ type Record struct {
 	Faults         int
 	StalePeriods   []stalePeriod // when the store was stale
 	Alive          time.Duration // when the group was up again after the last fault
+	QuotaLifted    time.Duration // when a small state quota had ended
 	Disaster       span          // when the plan's Disaster was in progress
 	Discarded      span          // a restore may have discarded the writes of the calls that overlap it
 	Disconnects    []disconnect
@@ -76,6 +77,7 @@ type run struct {
 	disks    []*fakedisk.Disk
 	hasDisk  int           // a bit for each replica that raiseDurability has given one
 	alive    time.Duration // when the group was up again after the last fault
+	lifted   time.Duration // see Record.QuotaLifted
 	leaked   int           // stream handlers still running at the end
 	defect   string        // Upgrade.Defect for replicas that start from now on
 
@@ -86,6 +88,7 @@ type run struct {
 	instances           instances
 	coldStates          map[int]snapshot // the final states of cold backups, by replica index
 	visiting            atomic.Bool      // see visitColdBackups
+	quotaLifted         atomic.Bool      // see liftQuotas
 	disaster, discarded span             // see Record
 
 	groups []*run        // this run, followed by those of the service's further shards
@@ -198,6 +201,9 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		workers.Go(func() { r.runStock(stop) })
 	}
 	waiters := r.startWaiters(stop)
+	if p.hasQuota() {
+		r.group.Go(r.raiseQuotas)
+	}
 	if p.Hostile {
 		r.group.Go(r.runHostile)
 	}
@@ -216,6 +222,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.heal()
 	}
 	crashMovers()
+	r.liftQuotas()
 	r.awaitMigrations()
 	r.settleShards()
 	healed := r.elapsed()
@@ -387,6 +394,7 @@ func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 // replicaOptions returns the options for a replica that starts on host now.
 func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	r.processes++
+	opts = append(opts, r.quotaOption(host))
 	if r.nested = r.dialSecond(); r.nested != nil {
 		opts = append(opts, replica.WithCallees(r.nested.conn))
 	}
@@ -577,6 +585,7 @@ func (r *run) record(failures *failureRecorder) Record {
 	})
 	rec.Calls, rec.Streams, rec.Gone, rec.Failovers, rec.Trace = r.calls, r.streams, r.left, r.failovers, r.events
 	rec.Virtual, rec.Coverage, rec.LeakedHandlers, rec.Alive = r.elapsed(), r.coverage, r.leaked, r.alive
+	rec.QuotaLifted = r.lifted
 	rec.Moves, rec.Disconnects = maps.Clone(r.moves), r.disconnects
 	return rec
 }

@@ -56,7 +56,7 @@ func (s StreamCall) Code() codes.Code { return status.Code(s.Err) }
 // isOverrun reports whether other handlers overflowed this call's flow control window. That happens
 // if the caller reads slowly or in a burst, such as after a takeover.
 func (s StreamCall) isOverrun() bool {
-	return s.Code() == codes.ResourceExhausted && len(s.Received) > 0
+	return s.Code() == codes.ResourceExhausted && len(s.Received) > 0 && !isQuotaError(s.Err)
 }
 
 // activeStream is a StreamCall in progress.
@@ -260,6 +260,8 @@ func (s *activeStream) finish() {
 		case c.Code == codes.Aborted && s.r.plan.Shards != nil:
 			c.Outcome, c.Overrun = Unknown, true
 			s.r.coverage.add(streamOutmoved, 1)
+		case isQuotaError(s.Err): // the stream keeps its earlier commits
+			c.Outcome = Unknown
 		// A joining replica aborts the streams that it cannot resume.
 		case s.isOverrun(), c.Code == codes.Aborted && (s.Method == "Upload" || s.r.plan.LogReplay):
 			c.Outcome, c.Overrun = Unknown, true

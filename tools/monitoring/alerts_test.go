@@ -25,6 +25,7 @@ func healthy() map[string]string {
 			"slots_move_age_seconds": "0.1x120", "slots_suspended": "0x120",
 			"outbox_age_seconds": "1x120", "outbox_dead": "0x120", "timers_dead": "0x120",
 			"timers_lag_seconds": "1x120", "migration_failing": "0x120",
+			"state_size_bytes": "100x120", "state_quota_bytes": "1000x120",
 			"journal_size_bytes": "100x120", "journal_free_bytes": "1000x120",
 		} {
 			series["understudy_replica_"+metric+"{"+of+"}"] = values
@@ -71,6 +72,8 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyAuthFailures":      {"understudy_replica_auth_failures_total" + a: "0x90 1x30"},
 
 		"UnderstudyCertificateExpiring": {"understudy_replica_certificate_expiring" + a: "1x120"},
+		"UnderstudyStateNearQuota":      {"understudy_replica_state_size_bytes" + a: "850x120"},
+		"UnderstudyStateQuotaExceeded":  {"understudy_replica_state_size_bytes" + a: "1000x120"},
 	}
 	rules := alerts(t)
 	for _, r := range rules {

@@ -68,7 +68,9 @@ type ReplicateRequest struct {
 	// The number of the backup's clients that report the primary as unreachable.
 	BlockedClients uint32 `protobuf:"varint,33,opt,name=blocked_clients,json=blockedClients,proto3" json:"blocked_clients,omitempty"`
 	// With `acknowledgement`: the last entry that the backup holds in memory, whether or not it is on disk.
-	Held          uint64 `protobuf:"varint,34,opt,name=held,proto3" json:"held,omitempty"`
+	Held uint64 `protobuf:"varint,34,opt,name=held,proto3" json:"held,omitempty"`
+	// The backup's state quota in bytes, if it has changed since the hello or the last report.
+	StateQuota    uint64 `protobuf:"varint,60,opt,name=state_quota,json=stateQuota,proto3" json:"state_quota,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -257,6 +259,13 @@ func (x *ReplicateRequest) GetHeld() uint64 {
 	return 0
 }
 
+func (x *ReplicateRequest) GetStateQuota() uint64 {
+	if x != nil {
+		return x.StateQuota
+	}
+	return 0
+}
+
 type DetachRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
@@ -336,7 +345,9 @@ type ReplicateHello struct {
 	// The backup's wall clock, in Unix microseconds.
 	Wall int64 `protobuf:"varint,15,opt,name=wall,proto3" json:"wall,omitempty"`
 	// See ReplicateRequest.standing.
-	Standing      uint32 `protobuf:"varint,16,opt,name=standing,proto3" json:"standing,omitempty"`
+	Standing uint32 `protobuf:"varint,16,opt,name=standing,proto3" json:"standing,omitempty"`
+	// The backup's state quota in bytes; 0 if it has none.
+	StateQuota    uint64 `protobuf:"varint,60,opt,name=state_quota,json=stateQuota,proto3" json:"state_quota,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -472,6 +483,13 @@ func (x *ReplicateHello) GetWall() int64 {
 func (x *ReplicateHello) GetStanding() uint32 {
 	if x != nil {
 		return x.Standing
+	}
+	return 0
+}
+
+func (x *ReplicateHello) GetStateQuota() uint64 {
+	if x != nil {
+		return x.StateQuota
 	}
 	return 0
 }
@@ -1530,8 +1548,10 @@ type ParkedTurn struct {
 	// `time` minus the sum of the steps before the entry.
 	RetentionTime int64 `protobuf:"varint,14,opt,name=retention_time,json=retentionTime,proto3" json:"retention_time,omitempty"`
 	// The timeout in the log entry.
-	TimeoutMs     uint32 `protobuf:"varint,15,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	Wake          *Wake  `protobuf:"bytes,16,opt,name=wake,proto3" json:"wake,omitempty"`
+	TimeoutMs uint32 `protobuf:"varint,15,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	Wake      *Wake  `protobuf:"bytes,16,opt,name=wake,proto3" json:"wake,omitempty"`
+	// The flags of the state quota in the log entry.
+	Quota         uint32 `protobuf:"varint,17,opt,name=quota,proto3" json:"quota,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1669,6 +1689,13 @@ func (x *ParkedTurn) GetWake() *Wake {
 		return x.Wake
 	}
 	return nil
+}
+
+func (x *ParkedTurn) GetQuota() uint32 {
+	if x != nil {
+		return x.Quota
+	}
+	return 0
 }
 
 type PrepareRequest struct {
@@ -3380,7 +3407,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\x1a\x19understudy/v1/timer.proto\"\x84\x06\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\x1a\x19understudy/v1/timer.proto\"\xa5\x06\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3406,10 +3433,12 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x04wall\x18\x1f \x01(\x03R\x04wall\x12&\n" +
 	"\x0fdisk_latency_ns\x18  \x01(\x03R\rdiskLatencyNs\x12'\n" +
 	"\x0fblocked_clients\x18! \x01(\rR\x0eblockedClients\x12\x12\n" +
-	"\x04held\x18\" \x01(\x04R\x04held\"A\n" +
+	"\x04held\x18\" \x01(\x04R\x04held\x12\x1f\n" +
+	"\vstate_quota\x18< \x01(\x04R\n" +
+	"stateQuota\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\"\x89\x04\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\"\xaa\x04\n" +
 	"\x0eReplicateHello\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
@@ -3428,7 +3457,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"process_id\x18\t \x01(\x06R\tprocessId\x12/\n" +
 	"\arelease\x18\x11 \x01(\v2\x15.understudy.v1.SchemaR\arelease\x12\x12\n" +
 	"\x04wall\x18\x0f \x01(\x03R\x04wall\x12\x1a\n" +
-	"\bstanding\x18\x10 \x01(\rR\bstandingJ\x04\b\a\x10\bJ\x04\b\x0e\x10\x0f\"\xd9\a\n" +
+	"\bstanding\x18\x10 \x01(\rR\bstanding\x12\x1f\n" +
+	"\vstate_quota\x18< \x01(\x04R\n" +
+	"stateQuotaJ\x04\b\a\x10\bJ\x04\b\x0e\x10\x0f\"\xd9\a\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -3519,7 +3550,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\rHandlerResult\x120\n" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\fR\x06writes\x12'\n" +
-	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWritesJ\x04\b\x03\x10\x04\"\xd5\x03\n" +
+	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWritesJ\x04\b\x03\x10\x04\"\xeb\x03\n" +
 	"\n" +
 	"ParkedTurn\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
@@ -3540,7 +3571,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0eretention_time\x18\x0e \x01(\x03R\rretentionTime\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x0f \x01(\rR\ttimeoutMs\x12'\n" +
-	"\x04wake\x18\x10 \x01(\v2\x13.understudy.v1.WakeR\x04wakeJ\x04\b\t\x10\n" +
+	"\x04wake\x18\x10 \x01(\v2\x13.understudy.v1.WakeR\x04wake\x12\x14\n" +
+	"\x05quota\x18\x11 \x01(\rR\x05quotaJ\x04\b\t\x10\n" +
 	"\"\x9e\x01\n" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +

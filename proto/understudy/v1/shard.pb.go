@@ -229,7 +229,11 @@ type GetShardResponse struct {
 	KeylessTimers uint64 `protobuf:"varint,7,opt,name=keyless_timers,json=keylessTimers,proto3" json:"keyless_timers,omitempty"`
 	OutboxCalls   uint64 `protobuf:"varint,8,opt,name=outbox_calls,json=outboxCalls,proto3" json:"outbox_calls,omitempty"`
 	// The schema record, without files and without empty tables that a backup does not declare.
-	Schema        *Schema `protobuf:"bytes,20,opt,name=schema,proto3" json:"schema,omitempty"`
+	Schema *Schema `protobuf:"bytes,20,opt,name=schema,proto3" json:"schema,omitempty"`
+	// With `sizes`, 4,096 values: the bytes of the state quota that each slot's rows use.
+	Footprints []uint64 `protobuf:"varint,60,rep,packed,name=footprints,proto3" json:"footprints,omitempty"`
+	// The bytes that remain of the state quota.
+	FreeBytes     *uint64 `protobuf:"varint,61,opt,name=free_bytes,json=freeBytes,proto3,oneof" json:"free_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -325,6 +329,20 @@ func (x *GetShardResponse) GetSchema() *Schema {
 		return x.Schema
 	}
 	return nil
+}
+
+func (x *GetShardResponse) GetFootprints() []uint64 {
+	if x != nil {
+		return x.Footprints
+	}
+	return nil
+}
+
+func (x *GetShardResponse) GetFreeBytes() uint64 {
+	if x != nil && x.FreeBytes != nil {
+		return *x.FreeBytes
+	}
+	return 0
 }
 
 type AdoptSlotsRequest struct {
@@ -975,7 +993,7 @@ const file_understudy_v1_shard_proto_rawDesc = "" +
 	"\x02to\x18\x04 \x01(\tR\x02to\"=\n" +
 	"\x0fGetShardRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
-	"\x05sizes\x18\x02 \x01(\bR\x05sizes\"\xda\x02\n" +
+	"\x05sizes\x18\x02 \x01(\bR\x05sizes\"\xad\x03\n" +
 	"\x10GetShardResponse\x12\x18\n" +
 	"\asharded\x18\x01 \x01(\bR\asharded\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12\x14\n" +
@@ -986,7 +1004,13 @@ const file_understudy_v1_shard_proto_rawDesc = "" +
 	"\x0fkeyless_methods\x18\x06 \x03(\tR\x0ekeylessMethods\x12%\n" +
 	"\x0ekeyless_timers\x18\a \x01(\x04R\rkeylessTimers\x12!\n" +
 	"\foutbox_calls\x18\b \x01(\x04R\voutboxCalls\x12-\n" +
-	"\x06schema\x18\x14 \x01(\v2\x15.understudy.v1.SchemaR\x06schema\"T\n" +
+	"\x06schema\x18\x14 \x01(\v2\x15.understudy.v1.SchemaR\x06schema\x12\x1e\n" +
+	"\n" +
+	"footprints\x18< \x03(\x04R\n" +
+	"footprints\x12\"\n" +
+	"\n" +
+	"free_bytes\x18= \x01(\x04H\x00R\tfreeBytes\x88\x01\x01B\r\n" +
+	"\v_free_bytes\"T\n" +
 	"\x11AdoptSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"\x14\n" +
@@ -1086,6 +1110,7 @@ func file_understudy_v1_shard_proto_init() {
 		return
 	}
 	file_understudy_v1_schema_proto_init()
+	file_understudy_v1_shard_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

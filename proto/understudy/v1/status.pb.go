@@ -67,6 +67,7 @@ type ReplicaStatus struct {
 	Slow            []*SlowMember          `protobuf:"bytes,51,rep,name=slow,proto3" json:"slow,omitempty"`
 	Unreachable     string                 `protobuf:"bytes,52,opt,name=unreachable,proto3" json:"unreachable,omitempty"`
 	Risks           []string               `protobuf:"bytes,60,rep,name=risks,proto3" json:"risks,omitempty"`
+	State           *StateStatus           `protobuf:"bytes,61,opt,name=state,proto3" json:"state,omitempty"`
 	Timers          *TimerStatus           `protobuf:"bytes,80,opt,name=timers,proto3" json:"timers,omitempty"`
 	Migrations      []*MigrationStatus     `protobuf:"bytes,70,rep,name=migrations,proto3" json:"migrations,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -390,6 +391,13 @@ func (x *ReplicaStatus) GetRisks() []string {
 	return nil
 }
 
+func (x *ReplicaStatus) GetState() *StateStatus {
+	if x != nil {
+		return x.State
+	}
+	return nil
+}
+
 func (x *ReplicaStatus) GetTimers() *TimerStatus {
 	if x != nil {
 		return x.Timers
@@ -402,6 +410,67 @@ func (x *ReplicaStatus) GetMigrations() []*MigrationStatus {
 		return x.Migrations
 	}
 	return nil
+}
+
+// See replica.StateStatus.
+type StateStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Bytes         int64                  `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Quota         int64                  `protobuf:"varint,2,opt,name=quota,proto3" json:"quota,omitempty"`
+	Enforced      bool                   `protobuf:"varint,3,opt,name=enforced,proto3" json:"enforced,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StateStatus) Reset() {
+	*x = StateStatus{}
+	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StateStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StateStatus) ProtoMessage() {}
+
+func (x *StateStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StateStatus.ProtoReflect.Descriptor instead.
+func (*StateStatus) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *StateStatus) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *StateStatus) GetQuota() int64 {
+	if x != nil {
+		return x.Quota
+	}
+	return 0
+}
+
+func (x *StateStatus) GetEnforced() bool {
+	if x != nil {
+		return x.Enforced
+	}
+	return false
 }
 
 // See replica.MigrationStatus.
@@ -419,7 +488,7 @@ type MigrationStatus struct {
 
 func (x *MigrationStatus) Reset() {
 	*x = MigrationStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -431,7 +500,7 @@ func (x *MigrationStatus) String() string {
 func (*MigrationStatus) ProtoMessage() {}
 
 func (x *MigrationStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[1]
+	mi := &file_understudy_v1_status_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -444,7 +513,7 @@ func (x *MigrationStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrationStatus.ProtoReflect.Descriptor instead.
 func (*MigrationStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{1}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *MigrationStatus) GetName() string {
@@ -499,7 +568,7 @@ type CertificateStatus struct {
 
 func (x *CertificateStatus) Reset() {
 	*x = CertificateStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -511,7 +580,7 @@ func (x *CertificateStatus) String() string {
 func (*CertificateStatus) ProtoMessage() {}
 
 func (x *CertificateStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[2]
+	mi := &file_understudy_v1_status_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -524,7 +593,7 @@ func (x *CertificateStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateStatus.ProtoReflect.Descriptor instead.
 func (*CertificateStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *CertificateStatus) GetNotAfter() *timestamppb.Timestamp {
@@ -553,7 +622,7 @@ type SlowMember struct {
 
 func (x *SlowMember) Reset() {
 	*x = SlowMember{}
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -565,7 +634,7 @@ func (x *SlowMember) String() string {
 func (*SlowMember) ProtoMessage() {}
 
 func (x *SlowMember) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[3]
+	mi := &file_understudy_v1_status_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -578,7 +647,7 @@ func (x *SlowMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlowMember.ProtoReflect.Descriptor instead.
 func (*SlowMember) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SlowMember) GetName() string {
@@ -614,7 +683,7 @@ type PassiveStatus struct {
 
 func (x *PassiveStatus) Reset() {
 	*x = PassiveStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -626,7 +695,7 @@ func (x *PassiveStatus) String() string {
 func (*PassiveStatus) ProtoMessage() {}
 
 func (x *PassiveStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[4]
+	mi := &file_understudy_v1_status_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -639,7 +708,7 @@ func (x *PassiveStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PassiveStatus.ProtoReflect.Descriptor instead.
 func (*PassiveStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PassiveStatus) GetBehind() *durationpb.Duration {
@@ -677,7 +746,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -689,7 +758,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[5]
+	mi := &file_understudy_v1_status_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -702,7 +771,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ShardStatus) GetOwned() int64 {
@@ -753,7 +822,7 @@ type TransferStatus struct {
 
 func (x *TransferStatus) Reset() {
 	*x = TransferStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -765,7 +834,7 @@ func (x *TransferStatus) String() string {
 func (*TransferStatus) ProtoMessage() {}
 
 func (x *TransferStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[6]
+	mi := &file_understudy_v1_status_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -778,7 +847,7 @@ func (x *TransferStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferStatus.ProtoReflect.Descriptor instead.
 func (*TransferStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *TransferStatus) GetPhase() string {
@@ -826,7 +895,7 @@ type MemoryStatus struct {
 
 func (x *MemoryStatus) Reset() {
 	*x = MemoryStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +907,7 @@ func (x *MemoryStatus) String() string {
 func (*MemoryStatus) ProtoMessage() {}
 
 func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[7]
+	mi := &file_understudy_v1_status_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +920,7 @@ func (x *MemoryStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemoryStatus.ProtoReflect.Descriptor instead.
 func (*MemoryStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *MemoryStatus) GetLimit() int64 {
@@ -933,7 +1002,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -945,7 +1014,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[8]
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -958,7 +1027,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Failover) GetGroup() string {
@@ -1070,7 +1139,7 @@ type Warning struct {
 
 func (x *Warning) Reset() {
 	*x = Warning{}
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1082,7 +1151,7 @@ func (x *Warning) String() string {
 func (*Warning) ProtoMessage() {}
 
 func (x *Warning) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1095,7 +1164,7 @@ func (x *Warning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Warning.ProtoReflect.Descriptor instead.
 func (*Warning) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Warning) GetAt() *timestamppb.Timestamp {
@@ -1124,7 +1193,7 @@ type PoisonEntry struct {
 
 func (x *PoisonEntry) Reset() {
 	*x = PoisonEntry{}
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1136,7 +1205,7 @@ func (x *PoisonEntry) String() string {
 func (*PoisonEntry) ProtoMessage() {}
 
 func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1149,7 +1218,7 @@ func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoisonEntry.ProtoReflect.Descriptor instead.
 func (*PoisonEntry) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PoisonEntry) GetId() string {
@@ -1194,7 +1263,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1206,7 +1275,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1219,7 +1288,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Counters) GetTurns() uint64 {
@@ -1318,7 +1387,7 @@ type Rejections struct {
 
 func (x *Rejections) Reset() {
 	*x = Rejections{}
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1330,7 +1399,7 @@ func (x *Rejections) String() string {
 func (*Rejections) ProtoMessage() {}
 
 func (x *Rejections) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1343,7 +1412,7 @@ func (x *Rejections) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rejections.ProtoReflect.Descriptor instead.
 func (*Rejections) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Rejections) GetOverload() uint64 {
@@ -1379,7 +1448,7 @@ type DigestMismatch struct {
 
 func (x *DigestMismatch) Reset() {
 	*x = DigestMismatch{}
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1391,7 +1460,7 @@ func (x *DigestMismatch) String() string {
 func (*DigestMismatch) ProtoMessage() {}
 
 func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1404,7 +1473,7 @@ func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestMismatch.ProtoReflect.Descriptor instead.
 func (*DigestMismatch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DigestMismatch) GetOrderNum() uint64 {
@@ -1442,7 +1511,7 @@ type BlockedKey struct {
 
 func (x *BlockedKey) Reset() {
 	*x = BlockedKey{}
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1454,7 +1523,7 @@ func (x *BlockedKey) String() string {
 func (*BlockedKey) ProtoMessage() {}
 
 func (x *BlockedKey) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1467,7 +1536,7 @@ func (x *BlockedKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedKey.ProtoReflect.Descriptor instead.
 func (*BlockedKey) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BlockedKey) GetKey() string {
@@ -1521,7 +1590,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_understudy_v1_status_proto_msgTypes[15]
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1533,7 +1602,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[15]
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1546,7 +1615,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Event) GetAt() *timestamppb.Timestamp {
@@ -1600,16 +1669,18 @@ func (x *Event) GetDuration() *durationpb.Duration {
 
 // A group's latest membership changes, oldest first, and the names of its expected replicas.
 type Timeline struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Events        []*Event               `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
-	Expected      []string               `protobuf:"bytes,2,rep,name=expected,proto3" json:"expected,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Events   []*Event               `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
+	Expected []string               `protobuf:"bytes,2,rep,name=expected,proto3" json:"expected,omitempty"`
+	// The last known state quota of each expected replica, in bytes; 0 if it is unknown.
+	StateQuotas   map[string]uint64 `protobuf:"bytes,3,rep,name=state_quotas,json=stateQuotas,proto3" json:"state_quotas,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	mi := &file_understudy_v1_status_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1621,7 +1692,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	mi := &file_understudy_v1_status_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1634,7 +1705,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Timeline) GetEvents() []*Event {
@@ -1651,6 +1722,13 @@ func (x *Timeline) GetExpected() []string {
 	return nil
 }
 
+func (x *Timeline) GetStateQuotas() map[string]uint64 {
+	if x != nil {
+		return x.StateQuotas
+	}
+	return nil
+}
+
 type OutboxStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Calls         int64                  `protobuf:"varint,1,opt,name=calls,proto3" json:"calls,omitempty"`
@@ -1662,7 +1740,7 @@ type OutboxStatus struct {
 
 func (x *OutboxStatus) Reset() {
 	*x = OutboxStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[17]
+	mi := &file_understudy_v1_status_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1674,7 +1752,7 @@ func (x *OutboxStatus) String() string {
 func (*OutboxStatus) ProtoMessage() {}
 
 func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[17]
+	mi := &file_understudy_v1_status_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1687,7 +1765,7 @@ func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutboxStatus.ProtoReflect.Descriptor instead.
 func (*OutboxStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *OutboxStatus) GetCalls() int64 {
@@ -1723,7 +1801,7 @@ type TimerStatus struct {
 
 func (x *TimerStatus) Reset() {
 	*x = TimerStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[18]
+	mi := &file_understudy_v1_status_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1735,7 +1813,7 @@ func (x *TimerStatus) String() string {
 func (*TimerStatus) ProtoMessage() {}
 
 func (x *TimerStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[18]
+	mi := &file_understudy_v1_status_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1748,7 +1826,7 @@ func (x *TimerStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimerStatus.ProtoReflect.Descriptor instead.
 func (*TimerStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *TimerStatus) GetPending() int64 {
@@ -1776,7 +1854,7 @@ var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe5\r\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x97\x0e\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1824,11 +1902,16 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\vcertificate\x182 \x01(\v2 .understudy.v1.CertificateStatusR\vcertificate\x12-\n" +
 	"\x04slow\x183 \x03(\v2\x19.understudy.v1.SlowMemberR\x04slow\x12 \n" +
 	"\vunreachable\x184 \x01(\tR\vunreachable\x12\x14\n" +
-	"\x05risks\x18< \x03(\tR\x05risks\x122\n" +
+	"\x05risks\x18< \x03(\tR\x05risks\x120\n" +
+	"\x05state\x18= \x01(\v2\x1a.understudy.v1.StateStatusR\x05state\x122\n" +
 	"\x06timers\x18P \x01(\v2\x1a.understudy.v1.TimerStatusR\x06timers\x12>\n" +
 	"\n" +
 	"migrations\x18F \x03(\v2\x1e.understudy.v1.MigrationStatusR\n" +
-	"migrations\"\x97\x01\n" +
+	"migrations\"U\n" +
+	"\vStateStatus\x12\x14\n" +
+	"\x05bytes\x18\x01 \x01(\x03R\x05bytes\x12\x14\n" +
+	"\x05quota\x18\x02 \x01(\x03R\x05quota\x12\x1a\n" +
+	"\benforced\x18\x03 \x01(\bR\benforced\"\x97\x01\n" +
 	"\x0fMigrationStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\astarted\x18\x02 \x01(\bR\astarted\x12\x12\n" +
@@ -1941,10 +2024,14 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\areplica\x18\x04 \x01(\tR\areplica\x12\x12\n" +
 	"\x04from\x18\x05 \x01(\tR\x04from\x12\x16\n" +
 	"\x06reason\x18\x06 \x01(\tR\x06reason\x125\n" +
-	"\bduration\x18\a \x01(\v2\x19.google.protobuf.DurationR\bduration\"T\n" +
+	"\bduration\x18\a \x01(\v2\x19.google.protobuf.DurationR\bduration\"\xe1\x01\n" +
 	"\bTimeline\x12,\n" +
 	"\x06events\x18\x01 \x03(\v2\x14.understudy.v1.EventR\x06events\x12\x1a\n" +
-	"\bexpected\x18\x02 \x03(\tR\bexpected\"x\n" +
+	"\bexpected\x18\x02 \x03(\tR\bexpected\x12K\n" +
+	"\fstate_quotas\x18\x03 \x03(\v2(.understudy.v1.Timeline.StateQuotasEntryR\vstateQuotas\x1a>\n" +
+	"\x10StateQuotasEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"x\n" +
 	"\fOutboxStatus\x12\x14\n" +
 	"\x05calls\x18\x01 \x01(\x03R\x05calls\x128\n" +
 	"\n" +
@@ -1967,72 +2054,76 @@ func file_understudy_v1_status_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_status_proto_rawDescData
 }
 
-var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_understudy_v1_status_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),         // 0: understudy.v1.ReplicaStatus
-	(*MigrationStatus)(nil),       // 1: understudy.v1.MigrationStatus
-	(*CertificateStatus)(nil),     // 2: understudy.v1.CertificateStatus
-	(*SlowMember)(nil),            // 3: understudy.v1.SlowMember
-	(*PassiveStatus)(nil),         // 4: understudy.v1.PassiveStatus
-	(*ShardStatus)(nil),           // 5: understudy.v1.ShardStatus
-	(*TransferStatus)(nil),        // 6: understudy.v1.TransferStatus
-	(*MemoryStatus)(nil),          // 7: understudy.v1.MemoryStatus
-	(*Failover)(nil),              // 8: understudy.v1.Failover
-	(*Warning)(nil),               // 9: understudy.v1.Warning
-	(*PoisonEntry)(nil),           // 10: understudy.v1.PoisonEntry
-	(*Counters)(nil),              // 11: understudy.v1.Counters
-	(*Rejections)(nil),            // 12: understudy.v1.Rejections
-	(*DigestMismatch)(nil),        // 13: understudy.v1.DigestMismatch
-	(*BlockedKey)(nil),            // 14: understudy.v1.BlockedKey
-	(*Event)(nil),                 // 15: understudy.v1.Event
-	(*Timeline)(nil),              // 16: understudy.v1.Timeline
-	(*OutboxStatus)(nil),          // 17: understudy.v1.OutboxStatus
-	(*TimerStatus)(nil),           // 18: understudy.v1.TimerStatus
-	(*durationpb.Duration)(nil),   // 19: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 20: google.protobuf.Timestamp
+	(*StateStatus)(nil),           // 1: understudy.v1.StateStatus
+	(*MigrationStatus)(nil),       // 2: understudy.v1.MigrationStatus
+	(*CertificateStatus)(nil),     // 3: understudy.v1.CertificateStatus
+	(*SlowMember)(nil),            // 4: understudy.v1.SlowMember
+	(*PassiveStatus)(nil),         // 5: understudy.v1.PassiveStatus
+	(*ShardStatus)(nil),           // 6: understudy.v1.ShardStatus
+	(*TransferStatus)(nil),        // 7: understudy.v1.TransferStatus
+	(*MemoryStatus)(nil),          // 8: understudy.v1.MemoryStatus
+	(*Failover)(nil),              // 9: understudy.v1.Failover
+	(*Warning)(nil),               // 10: understudy.v1.Warning
+	(*PoisonEntry)(nil),           // 11: understudy.v1.PoisonEntry
+	(*Counters)(nil),              // 12: understudy.v1.Counters
+	(*Rejections)(nil),            // 13: understudy.v1.Rejections
+	(*DigestMismatch)(nil),        // 14: understudy.v1.DigestMismatch
+	(*BlockedKey)(nil),            // 15: understudy.v1.BlockedKey
+	(*Event)(nil),                 // 16: understudy.v1.Event
+	(*Timeline)(nil),              // 17: understudy.v1.Timeline
+	(*OutboxStatus)(nil),          // 18: understudy.v1.OutboxStatus
+	(*TimerStatus)(nil),           // 19: understudy.v1.TimerStatus
+	nil,                           // 20: understudy.v1.Timeline.StateQuotasEntry
+	(*durationpb.Duration)(nil),   // 21: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 22: google.protobuf.Timestamp
 }
 var file_understudy_v1_status_proto_depIdxs = []int32{
-	19, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
-	19, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
-	19, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
-	4,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
-	6,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
-	7,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
-	8,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
-	9,  // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
-	10, // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
-	11, // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
-	15, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
-	14, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
-	17, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
-	5,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
-	2,  // 14: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
-	3,  // 15: understudy.v1.ReplicaStatus.slow:type_name -> understudy.v1.SlowMember
-	18, // 16: understudy.v1.ReplicaStatus.timers:type_name -> understudy.v1.TimerStatus
-	1,  // 17: understudy.v1.ReplicaStatus.migrations:type_name -> understudy.v1.MigrationStatus
-	20, // 18: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
-	19, // 19: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
-	19, // 20: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	19, // 21: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
-	20, // 22: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
-	20, // 23: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
-	20, // 24: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
-	19, // 25: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
-	19, // 26: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
-	20, // 27: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
-	13, // 28: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
-	12, // 29: understudy.v1.Counters.rejections:type_name -> understudy.v1.Rejections
-	19, // 30: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
-	20, // 31: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
-	19, // 32: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
-	15, // 33: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
-	19, // 34: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
-	19, // 35: understudy.v1.TimerStatus.lag:type_name -> google.protobuf.Duration
-	36, // [36:36] is the sub-list for method output_type
-	36, // [36:36] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	21, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
+	21, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
+	21, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
+	5,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
+	7,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
+	8,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
+	9,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
+	10, // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
+	11, // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
+	12, // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
+	16, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
+	15, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
+	18, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
+	6,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
+	3,  // 14: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
+	4,  // 15: understudy.v1.ReplicaStatus.slow:type_name -> understudy.v1.SlowMember
+	1,  // 16: understudy.v1.ReplicaStatus.state:type_name -> understudy.v1.StateStatus
+	19, // 17: understudy.v1.ReplicaStatus.timers:type_name -> understudy.v1.TimerStatus
+	2,  // 18: understudy.v1.ReplicaStatus.migrations:type_name -> understudy.v1.MigrationStatus
+	22, // 19: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
+	21, // 20: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
+	21, // 21: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
+	21, // 22: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	22, // 23: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
+	22, // 24: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
+	22, // 25: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
+	21, // 26: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
+	21, // 27: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
+	22, // 28: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
+	14, // 29: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
+	13, // 30: understudy.v1.Counters.rejections:type_name -> understudy.v1.Rejections
+	21, // 31: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
+	22, // 32: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
+	21, // 33: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
+	16, // 34: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
+	20, // 35: understudy.v1.Timeline.state_quotas:type_name -> understudy.v1.Timeline.StateQuotasEntry
+	21, // 36: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
+	21, // 37: understudy.v1.TimerStatus.lag:type_name -> google.protobuf.Duration
+	38, // [38:38] is the sub-list for method output_type
+	38, // [38:38] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_status_proto_init() }
@@ -2046,7 +2137,7 @@ func file_understudy_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_status_proto_rawDesc), len(file_understudy_v1_status_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

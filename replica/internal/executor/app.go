@@ -27,6 +27,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
 	"github.com/understudy-rpc/understudy/replica/internal/slots"
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
@@ -174,8 +175,9 @@ type Method struct {
 
 	steps, stepTime atomic.Int64 // see HandlerStats
 
-	speed work.Predictor // of keyed turns on this replica
-	waits atomic.Bool    // a handler has returned RetryOnChange on this replica
+	growth quota.History
+	speed  work.Predictor // of keyed turns on this replica
+	waits  atomic.Bool    // a handler has returned RetryOnChange on this replica
 }
 
 // Service returns the implementation that was registered with m.

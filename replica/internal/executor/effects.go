@@ -80,6 +80,7 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 	fx, s := t.useEffects(), t.scheduler.Load()
 	fx.requests = 31*fx.requests + e.Digest + 1
 	t.out.addEffect(e.Digest)
+	t.growth.effects++
 	repeatable := false
 	if e.Call == nil && env.Streaming() == nil { // a stream's handler never runs a second time
 		earlier := fx.names.use(e.Name)
@@ -101,6 +102,7 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 	}
 	fx.unrepeatable = fx.unrepeatable || !repeatable && !p.result.GetNoEffect()
 	if p.result.GetOneWay() {
+		t.growth.effects-- // it is only a row, which a refusal discards
 		t.transact(env.Tx, func(tx *tables.Tx) { tx.PutRow(t.outboxRow(p.number, p.result.GetMessage())) })
 		return turn.EffectResult{}, nil
 	}

@@ -169,6 +169,8 @@ func (h handler) SendMsg(v any) error {
 		case owner.resume.active && owner != st:
 			owner.resume.deviated = true
 			return errStreamEnded
+		case owner.refused: // the message may announce the dropped writes
+			return errStateQuota
 		case !owner.resume.active && st.canSend(message):
 			st.flushHeader(false)
 			o := st.newOutput()

@@ -188,6 +188,7 @@ func (st *Stream) commit() {
 	if !st.runtime.isKeyed() {
 		return
 	}
+	st.enforceQuota()
 	t, writes := st.runtime.current, st.turn.Tx.TakeWrites()
 	err := st.turn.Tx.Err()
 	switch {

@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"math"
 	"sync/atomic"
 	"time"
 
@@ -31,6 +32,7 @@ type Machine struct {
 	Verify     func(verify.Result) // called before a replayed step ends
 	OnExecuted func()              // called after a step whose end the caller of Run or Replay does not observe
 	Respawn    func()              // starts a goroutine that continues to call Replay
+	OnRefused  func()              // called when the state quota has refused a call that this replica ordered
 	// OrderResume locks t, and runs it as a Resume entry if due, which it calls while no step can
 	// run the same handlers, returns a stream. It is called only after Lead.
 	OrderResume func(t *Turn, due DueFunc) error
@@ -55,6 +57,9 @@ type Machine struct {
 	caller     nested.Caller
 	stepped    timeSteps
 
+	stateQuota     atomic.Int64 // see SetStateQuota
+	expectedGrowth atomic.Int64 // of the state, from the open turns
+
 	visible      visibility
 	shardUpdated atomic.Uint64          // the last entry with a ShardUpdate, or 0
 	turnTime     atomic.Int64           // total execution time in nanoseconds
@@ -68,11 +73,12 @@ type Machine struct {
 func New(app *App, memory *budget.Budget) *Machine {
 	m := &Machine{
 		Digests: new(Digests), Checksums: new(ChecksumLog),
-		Verify: func(verify.Result) {}, OnExecuted: func() {}, Respawn: func() {},
+		Verify: func(verify.Result) {}, OnExecuted: func() {}, Respawn: func() {}, OnRefused: func() {},
 		OrderResume: func(*Turn, DueFunc) error { return nil }, Waiters: waiters.New(app.tables, memory),
 		app: app, memory: memory, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
 		replies: replies.NewLog(memory), rows: app.tables,
 	}
+	m.SetStateQuota(math.MaxInt)
 	m.dispatcher.m, m.streams = m, newStreams(m)
 	m.steps.init(m.Digests, m.Checksums)
 	m.idempotent = idempotency.NewTable(executionLog{m})

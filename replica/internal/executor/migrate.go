@@ -32,7 +32,10 @@ const (
 	convertTimeout  = 10 * time.Second
 )
 
-var errConvertTimeout = fmt.Errorf("the function has not returned within %v", convertTimeout)
+var (
+	errConvertTimeout = fmt.Errorf("the function has not returned within %v", convertTimeout)
+	errMigrationQuota = errors.New("the next rows would grow a state that has reached its quota")
+)
 
 // NextMigration returns the running migration, or else the first of this release that has not
 // started. It returns nil if all are done.
@@ -85,7 +88,7 @@ func (m *Machine) MigrationTask(next *pb.Migration) Task {
 // ErrMigrationSkipped is the error of a batch that an operator has skipped.
 var ErrMigrationSkipped = ConvertError{errors.New("an operator has skipped the batch; see understudyctl skip --undo")}
 
-// A ConvertError reports that the function of a migration has failed.
+// A ConvertError reports that a migration cannot convert its next rows.
 type ConvertError struct{ error }
 
 // batch is a step of a migration that has not been ordered yet.
@@ -146,6 +149,7 @@ func (b *batch) convertRows(ctx context.Context) error {
 	if len(keys) == 0 {
 		progress.Tables, progress.After = progress.GetTables()[1:], nil
 	}
+	growth, state := 0, b.m.State()
 	for len(keys) > 0 && !b.isFull(0) {
 		root := slot.Root(keys[0])
 		locked := []string{root}
@@ -165,6 +169,9 @@ func (b *batch) convertRows(ctx context.Context) error {
 				return ConvertError{fmt.Errorf("table %q row %.100q: %w", table, key, err)}
 			}
 			keys, progress.After, progress.Rows = keys[1:], []byte(key), progress.GetRows()+1
+		}
+		if growth += env.Tx.Delta().Growth; growth > 0 && state.Bytes >= state.Quota {
+			return ConvertError{errMigrationQuota}
 		}
 		b.update.Writes = append(b.update.Writes, env.Tx.TakeWrites()...)
 		if locked != nil {

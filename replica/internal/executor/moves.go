@@ -177,8 +177,10 @@ func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse,
 	slices.Sort(resp.KeylessMethods)
 	slices.Sort(resp.MultiKeyMethods)
 	if sizes && m.HasTables() {
-		resp.Sizes = m.app.tables.Sizes()
+		resp.Sizes, resp.Footprints = m.app.tables.Sizes(), m.app.tables.Footprints()
 	}
+	state := m.State()
+	resp.FreeBytes = new(uint64(max(state.Quota-state.Bytes, 0)))
 	return resp, a.awaitDurable(ctx)
 }
 

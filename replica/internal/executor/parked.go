@@ -27,7 +27,8 @@ func (m *Machine) saveParked(h *pb.CheckpointHeader) error {
 		o := t.entry
 		p := &pb.ParkedTurn{OrderNum: uint64(o.OrderNum), FirstEpoch: uint64(o.First), Session: uint64(o.Session),
 			SeqNum: uint64(o.SeqNum), Time: o.Time, Digest: o.Digest, Wake: t.wake, TimeoutMs: o.TimeoutMs,
-			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests, RetentionTime: t.retentionTime}
+			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests, RetentionTime: t.retentionTime,
+			Quota: uint32(o.Quota)}
 		if t.body != nil {
 			p.Method, p.Request = t.body.Method, t.body.Payload
 		}
@@ -67,7 +68,7 @@ func (m *Machine) restoreParked(turns []*pb.ParkedTurn, results [][]byte) error 
 func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 	o := orderstate.OrderInfo{OrderNum: orderstate.OrderNum(p.GetOrderNum()), Time: p.GetTime(), Digest: p.GetDigest(),
 		First: orderstate.Epoch(p.GetFirstEpoch()), Session: orderstate.Session(p.GetSession()),
-		SeqNum: orderstate.SeqNum(p.GetSeqNum()), TimeoutMs: p.GetTimeoutMs()}
+		SeqNum: orderstate.SeqNum(p.GetSeqNum()), TimeoutMs: p.GetTimeoutMs(), Quota: uint8(p.GetQuota())}
 	if p.GetWake() != nil {
 		t, o.Kind = m.NewTimerTurn(p.GetWake()), orderstate.EffectResult
 	} else {

@@ -19,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
@@ -42,6 +43,7 @@ func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 	if run := finished.Load(); run != nil {
 		t.value, t.env.Tx = run.value, run.env.Tx // for the server's interceptors, and for Attempt
 		t.waited += time.Since(began) - run.took
+		run.reportGrowth(&t.growth)
 	}
 	if err == nil {
 		err = t.applyHandlerResult(logged, false)
@@ -87,9 +89,11 @@ type primaryRun struct {
 	spawned   sync.WaitGroup
 	performed atomic.Bool // it has started a side effect or nested call
 
-	mu       sync.Mutex // guards the fields below
-	names    effectNames
-	panicked error // in a function passed to understudy.Go
+	mu         sync.Mutex // guards the fields below
+	names      effectNames
+	panicked   error // in a function passed to understudy.Go
+	hasEffects bool  // like performed, but without one-way calls
+	refused    bool  // by the state quota
 }
 
 // execute runs the handler and returns the encoded HandlerResult. At the deadline it abandons the
@@ -166,6 +170,7 @@ func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 	defer r.mu.Unlock()
 	result = new(pb.HandlerResult)
 	if r.t.keepsWrites(&r.reply) {
+		r.enforceQuota(quota.Flags.AllowsCommit)
 		result.Writes = r.tx.TakeWrites()
 	}
 	if err := cmp.Or(r.panicked, txError(r.tx, r.names, len(r.names) > 0 && !r.t.hasStableKeys())); err != nil {
@@ -198,6 +203,9 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 	r.performed.Store(true)
 	info := r.info
 	if e.Call == nil {
+		if err := r.admitEffect(); err != nil {
+			return res, err
+		}
 		if r.useName(e.Name) > 0 { // the order of the two could differ in a second run
 			return res, status.Errorf(codes.FailedPrecondition, "understudy: primary-only method %s has two side "+
 				"effects named %.100q; name each differently, or use transport.CallName", env.Method(), e.Name)
@@ -221,6 +229,9 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 		return res, status.Errorf(codes.FailedPrecondition,
 			"understudy: primary-only method %s cannot make a writing call to group %s; "+
 				"use a one-way method, or an understudy.Timer", env.Method(), e.Call.Callee().Name())
+	}
+	if err := r.admitEffect(); err != nil {
+		return res, err
 	}
 	info.Track = r.t.m.tracker(&r.t.lock)
 	return e.Do(r.ctx, info), nil

@@ -38,7 +38,7 @@ func (m *Machine) RetentionTime(now int64) int64 { return now - m.stepped.sum.Lo
 
 // retentionEntry returns the position of the turn's call for the idempotency table, as of entry k.
 func (t *Turn) retentionEntry(k orderstate.OrderNum) orderstate.OrderInfo {
-	return orderstate.OrderInfo{OrderNum: k, Time: t.retentionTime}
+	return orderstate.OrderInfo{OrderNum: k, Time: t.retentionTime, Quota: t.entry.Quota}
 }
 
 // timeSteps is the replicated sum of the logged steps of the group's time, in microseconds.

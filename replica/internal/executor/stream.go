@@ -36,6 +36,7 @@ type Stream struct {
 	request    []queued // the single request of a server-streaming call, retained for checkpoints
 	out        sendQueue
 	dirty      bool         // the Sender must be woken at the end of the turn
+	refused    bool         // the state quota has dropped writes of the handler
 	abortErr   error        // a status error, set once the call is aborted or has ended
 	coroutines []*coroutine // may include finished ones
 	writers    []*coroutine // blocked in Send

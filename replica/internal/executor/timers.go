@@ -122,7 +122,11 @@ func (t *Turn) recordFailure(row tables.Row) {
 	// Without tables, a handler may have set its timer again before it failed.
 	if current := tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key)); current == nil ||
 		current.GetId() == t.timer.GetId() {
-		timers.Fail(t.timer, t.reply.Code(), t.entry.Time, t.isRepeatable() && !t.skipped && t.moved == nil)
+		if t.growth.refused {
+			timers.Postpone(t.timer, t.entry.Time)
+		} else {
+			timers.Fail(t.timer, t.reply.Code(), t.entry.Time, t.isRepeatable() && !t.skipped && t.moved == nil)
+		}
 		row.Value = tables.EncodeTimer(t.timer)
 		err = errors.Join(err, t.apply(row.Writes()))
 	}

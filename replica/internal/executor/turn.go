@@ -70,6 +70,7 @@ type Turn struct {
 	ownOut  stepOutput    // storage for out, unless the turn uses that of the streams
 	effects *turnEffects  // nil until the turn starts a side effect
 	parking parking
+	growth  turnGrowth
 	source  *envSource // nil unless the service uses an Env
 
 	scheduler atomic.Pointer[scheduler] // nil in a keyed turn without coroutines
@@ -288,6 +289,7 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 		t.m.replies.Expire(o.Session, t.m.steps.openCalls(o.Session))
 	}
 	t.m.streams.route(t)
+	t.beginGrowth()
 }
 
 // Unlock releases whatever the turn holds.
@@ -459,6 +461,7 @@ func (t *Turn) finish() {
 		m.visible.mark(t.step.orderNum, nil)
 	}
 	t.releaseResults()
+	t.endGrowth()
 	m.steps.finish(t, t.summarize(false))
 	m.leaveStep(&t.step)
 	if t.entry.Kind == orderstate.Barrier && m.app.steps.acquire(context.Background()) == nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
@@ -118,6 +119,9 @@ func (t *Turn) endHandler() {
 	t.env.End()
 	t.reply.OrderNum = t.step.orderNum // the reply also depends on the effect results
 	if tx := t.env.Tx; tx != nil {
+		if t.reply.Status == nil {
+			t.enforceQuota(quota.Flags.AllowsCommit)
+		}
 		if fx := t.effects; fx != nil {
 			t.fail(txError(tx, fx.names, fx.unrepeatable))
 		} else {
@@ -164,10 +168,12 @@ func (t *Turn) commit(writes tables.Writes) {
 func (t *Turn) apply(writes tables.Writes) error {
 	if len(writes) > 0 {
 		t.m.visible.mark(t.step.orderNum, t.keys) // first, so that a read that sees the writes depends on the step
-		if err := t.m.rows.Apply(writes); err != nil {
+		growth, err := t.m.rows.Commit(writes)
+		if err != nil {
 			t.out.defect = "this replica cannot apply the writes: " + err.Error()
 			return status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err)
 		}
+		t.growth.actual += growth
 		t.out.addWrites(writes)
 	}
 	return nil
@@ -181,6 +187,7 @@ func (unaryEffects) isAborted() bool   { return false }
 
 // Perform implements turn.Effects.
 func (u unaryEffects) Perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (turn.EffectResult, error) {
+	u.t.enforceQuota(quota.Flags.AllowsEffect)
 	if env.Tx != nil && env.Tx.Err() != nil { // the call will be rolled back
 		return turn.EffectResult{}, env.Tx.Err()
 	}

@@ -101,4 +101,5 @@ func (t *Table) DeleteSlots(slots *slot.Set) {
 		t.rows[i] = nil
 	}
 	t.rows = slices.DeleteFunc(t.rows, func(r *Row) bool { return r == nil })
+	t.size.Store(int64(t.bytes))
 }

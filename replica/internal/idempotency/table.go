@@ -18,22 +18,25 @@ import (
 	"cmp"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
 // These limits are part of the protocol: replicas with different values would diverge.
 const (
-	minRetention = 2 * time.Minute
-	maxRetention = 24 * time.Hour
-	maxBytes     = 64 << 20
-	maxRows      = 100_000 // unless more are younger than minRetention
-	maxReply     = 64 << 10
-	rowOverhead  = 160 // bytes charged for a row in addition to its reply
+	minRetention  = 2 * time.Minute
+	maxRetention  = 24 * time.Hour
+	maxBytes      = 64 << 20
+	maxRows       = 100_000 // unless more are younger than minRetention
+	maxReply      = 64 << 10
+	trimmedPerRow = 16  // see quota.TrimRecords
+	rowOverhead   = 160 // bytes charged for a row in addition to its reply
 )
 
 // A Row records an executed call. It is immutable.
@@ -44,6 +47,7 @@ type Row struct {
 
 	orderNum orderstate.OrderNum // the entry that completed the call
 	time     int64               // of the request, in microseconds of retention time
+	trims    bool                // see quota.TrimRecords; it matters only until the row is settled
 	imported bool                // from another group; it uses no quota, so that a move cannot block new calls
 }
 
@@ -63,6 +67,7 @@ type Table struct {
 	log     Log
 	limit   int // bytes
 	maxRows int
+	size    atomic.Int64 // a copy of bytes
 
 	mu      sync.Mutex // guards the fields below
 	sharded bool
@@ -102,6 +107,9 @@ func (t *Table) Admit(c *Call, now int64) error {
 			"of %d; retry later", minRetention, own, t.youngBytes, t.limit)
 }
 
+// Size estimates the heap bytes of the rows. It may omit those of the latest calls.
+func (t *Table) Size() int { return int(t.size.Load()) }
+
 // Get returns the row with c's key as of entry o, or nil.
 func (t *Table) Get(c *Call, o orderstate.OrderInfo) *Row {
 	r := t.find(c)
@@ -125,7 +133,8 @@ func (t *Table) find(c *Call) *Row {
 // Put stores the reply of c. o has the time of the request and the number of the entry that
 // completed it, which must not count as executed yet.
 func (t *Table) Put(c *Call, o orderstate.OrderInfo, reply []byte) {
-	r := &Row{Call: *c, Reply: reply, orderNum: o.OrderNum, time: o.Time}
+	r := &Row{Call: *c, Reply: reply, orderNum: o.OrderNum, time: o.Time,
+		trims: quota.Flags(o.Quota)&quota.TrimRecords != 0}
 	if len(reply) > maxReply {
 		r.Reply, r.Dropped = nil, true
 	}
@@ -166,13 +175,17 @@ func (t *Table) charge(r *Row, sign int) {
 func (t *Table) settle() {
 	executed := t.log.Executed()
 	for t.settled < len(t.rows) && t.rows[t.settled].orderNum <= executed {
-		now := t.rows[t.settled].time
+		now, trims := t.rows[t.settled].time, t.rows[t.settled].trims
 		t.bytes += t.rows[t.settled].size()
 		t.settled++
 		for t.rows[0].isOlder(maxRetention, now) || t.settled > t.maxRows && t.rows[0].isOlder(minRetention, now) {
 			t.evictOldest()
 		}
+		for n := 0; trims && n < trimmedPerRow && t.rows[0].isOlder(minRetention, now); n++ {
+			t.evictOldest()
+		}
 		t.dropReplies(now)
+		t.size.Store(int64(t.bytes))
 	}
 }
 
@@ -238,4 +251,5 @@ func (t *Table) Restore(rows []*Row) {
 	for _, r := range rows {
 		t.bytes += r.size()
 	}
+	t.size.Store(int64(t.bytes))
 }

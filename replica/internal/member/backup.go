@@ -240,6 +240,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		LogFull: bk.isFull(), NeedsBarrier: bk.m.blockedSnapshots > 0, NeedsDigests: bk.live.NeedsHistory(),
 		Standing: uint32(bk.m.standing()), Resyncing: bk.m.Quarantine.Pending() || bk.resync.paused(),
 		Wall:       bk.m.Wall().UnixMicro(),
+		StateQuota: u.takeStateQuota(),
 		Paused:     bk.m.isPaused() || executed < prefixEnd,
 		WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.checkpointing || bk.m.standby.holdsPause(),
 	}

@@ -41,8 +41,9 @@ type BackupStream struct {
 	wantsChecksums bool
 	checksummed    orderstate.OrderNum // the stream has carried the checksums up to this entry
 
-	release  *pb.Schema   // from the backup's hello
-	timeline *pb.Timeline // the last one sent
+	release    *pb.Schema   // from the backup's hello
+	timeline   *pb.Timeline // the last one sent
+	stateQuota uint64       // the backup's own
 }
 
 // AcceptBackup registers a replication stream at the primary. During a takeover, or while a
@@ -135,7 +136,8 @@ func (pr *Primary) addStream(
 	}
 	out := bs.out.enqueue()
 	out.Welcome, out.EpochStart = w, pr.start
-	b.streams = append(b.streams, bs)
+	b.streams, bs.stateQuota = append(b.streams, bs), hello.GetStateQuota()
+	m.updateStateQuota()
 	bs.relayed = m.clients.relayedMessages(pr.state.PendingSourceOrder()) // the old stream may have lost them
 	b.catchUp(bs)
 	m.notify(changes{state: true}) // a joiner ends the steady state
@@ -159,6 +161,10 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 	bs.wantsDigests, bs.askedDigests = req.GetNeedsDigests(), req.GetNeedsDigests()
 	if req.GetBlockedClients() > 0 {
 		signal(pr.blocked.reported)
+	}
+	if req.GetStateQuota() > 0 {
+		bs.stateQuota = req.GetStateQuota()
+		m.updateStateQuota()
 	}
 	m.recordWall(p, req.GetWall())
 	b.updateAttached(bs, req)
@@ -264,6 +270,7 @@ func (bs *BackupStream) FinishAdd(err error) (settled bool) {
 		pr.Backups.streamOf(p).enqueue(0).InSync = true
 		pr.Backups.apply(pr.Backups.tracker.FinishAdd(p))
 		m.Timeline.expect(pr.Backups.availableNames())
+		m.updateStateQuota()
 		m.recordEvent(&pb.Event{Kind: EventJoin, Replica: p.Member.Name})
 		signal(pr.Backups.Departures) // failed members that were kept for MinInSync may be evicted now
 		m.Log.Info("added joiner to the in-sync set", "joiner", p.Member.String())

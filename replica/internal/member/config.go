@@ -97,6 +97,7 @@ type common struct {
 	activeProtocol atomic.Uint32
 	failureTimeout atomic.Int64 // the group's, in nanoseconds; 0 until it is known
 
+	ownQuota       int      // see SetStateQuota; 0 means none; guarded by the member's mu
 	minInSync      int      // the group's floor, or 0 until it is known; guarded by the member's mu
 	journalsMayLag bool     // see election.Group; guarded by the member's mu
 	run            runClock // guarded by the member's mu

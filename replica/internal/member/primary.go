@@ -243,6 +243,7 @@ func (pr *Primary) orderTurn(t *executor.Turn, order orderFunc) (ordered bool, e
 	if pr.isOver() || !pr.serving {
 		return false, ErrNotPrimary
 	}
+	pr.state.SetQuota(t.DecideQuota())
 	o, push := order(pr.now())
 	if ordered = o.OrderNum != 0; ordered {
 		t.Begin(o)

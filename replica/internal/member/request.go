@@ -273,6 +273,7 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 		pr.finishArrival(r.MessageID)
 		return PostponedError{reply}
 	}
+	pr.state.SetQuota(t.DecideQuota())
 	o, v, ch := pr.state.OrderWithTimeout(r.Message, now, timeoutMs)
 	push := ch.Push || r.stable
 	switch v {

@@ -30,9 +30,9 @@ const (
 	maxTimelineBytes = 256 << 10
 )
 
-// Timeline holds the group's latest events and its expected replicas. Only operators use it; the
-// protocol never does. The primary changes it under the member's lock and sends each version to the
-// backups, so a successor continues it. The zero value is empty.
+// Timeline holds the group's latest events and its expected replicas. Operators and the state quota
+// use it; the protocol never does. The primary changes it under the member's lock and sends each
+// version to the backups, so a successor continues it. The zero value is empty.
 type Timeline struct {
 	current atomic.Pointer[pb.Timeline] // immutable
 }
@@ -54,7 +54,8 @@ func (t *Timeline) add(e *pb.Event) {
 	e.Reason = strings.ToValidUTF8(e.Reason[:min(len(e.Reason), maxReasonBytes)], "")
 	old := t.Load()
 	events := append(slices.Clone(old.GetEvents()), e)
-	t.current.Store(&pb.Timeline{Events: events[max(0, len(events)-maxEvents):], Expected: old.GetExpected()})
+	t.current.Store(&pb.Timeline{Events: events[max(0, len(events)-maxEvents):], Expected: old.GetExpected(),
+		StateQuotas: old.GetStateQuotas()})
 }
 
 // expect adds the present replicas to the expected ones. Each new name takes the place of an absent
@@ -76,7 +77,9 @@ func (t *Timeline) expect(present []string) {
 
 func (t *Timeline) setExpected(names []string) {
 	slices.Sort(names)
-	t.current.Store(&pb.Timeline{Events: t.Load().GetEvents(), Expected: slices.Compact(names)})
+	old := t.Load()
+	t.current.Store(
+		&pb.Timeline{Events: old.GetEvents(), Expected: slices.Compact(names), StateQuotas: old.GetStateQuotas()})
 }
 
 func (m *Member) recordEvent(e *pb.Event) {
@@ -108,6 +111,7 @@ func (pr *Primary) RecordStart(e *pb.Event, suspected time.Time) {
 		e.Duration = durationpb.New(time.Since(suspected))
 	}
 	m.Timeline.setExpected(append(pr.Backups.availableNames(), m.Timeline.Load().GetExpected()...))
+	m.updateStateQuota()
 	m.recordEvent(e)
 }
 
@@ -124,6 +128,7 @@ func (m *Member) Forget(name string) error {
 		return fmt.Errorf("replica: cannot forget %.128q: it is unknown or still in-sync", name)
 	}
 	m.Timeline.setExpected(slices.Concat(names[:i], names[i+1:]))
+	m.updateStateQuota()
 	return nil
 }
 

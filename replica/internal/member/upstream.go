@@ -29,6 +29,7 @@ type Upstream struct {
 	connected  bool          // a message has arrived on this stream
 	serving    bool          // the primary has sent digests, so it has started serving
 	incoming   messageAssembler
+	sentQuota  int           // see takeStateQuota
 	turnTime   time.Duration // the primary's cumulative execution time
 	stamp      time.Duration // the primary's newest stamp
 	stampedAt  time.Duration // when that arrived
@@ -90,7 +91,7 @@ func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, e
 		Epoch: uint64(m.role.epoch()), Joining: bk == nil || !bk.inSync, Versions: m.Versions,
 		StoreVersion: m.storeVersion(), DigestMismatch: m.Quarantine.Pending(),
 		ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID, Release: m.Release,
-		Wall: m.Wall().UnixMicro(), Standing: uint32(m.standing()),
+		Wall: m.Wall().UnixMicro(), Standing: uint32(m.standing()), StateQuota: m.upstream.takeStateQuota(),
 	}
 	return m.upstream, nil
 }
@@ -139,7 +140,10 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 
 // Receive processes a message from the primary. A joiner spools it until it has caught up.
 func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
-	u.m.Timeline.adopt(resp.GetTimeline())
+	if resp.GetTimeline() != nil {
+		u.m.Timeline.adopt(resp.GetTimeline())
+		u.m.updateStateQuota()
+	}
 	u.m.receiveTime(resp)
 	if u.backup != nil && !u.backup.catchingUp {
 		return u.backup.handleResponse(u, resp)

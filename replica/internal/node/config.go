@@ -51,8 +51,9 @@ type Config struct {
 	NoBootstrap    bool
 	NeverPrimary   bool
 	Development    bool
-	MinInSync      int // for a new group; 0 means the default
-	MemoryLimit    int // bytes
+	MinInSync      int        // for a new group; 0 means the default
+	MemoryLimit    int        // bytes
+	StateQuota     func() int // bytes; nil means none
 	PeerListener   net.Listener
 	PeerAuth       peerauth.Config
 	Log            *logs.Logger

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/peer"
@@ -81,9 +82,11 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		Standby: n.config.Standby, Quarantine: &n.quarantine, NoSnapshot: !n.config.hasSnapshot(),
 		Timeline: &n.timeline, NeverPrimary: &n.neverPrimary, AssumedLoad: n.assumedLoad,
 	})
+	in.m.SetStateQuota(n.config.stateQuota())
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)
 	in.machine.Verify, in.machine.OnExecuted = in.m.Verify, in.m.NotifyExecuted
+	in.machine.OnRefused = func() { n.stats.Rejections[admission.Quota].Add(1) }
 	in.machine.OrderResume = in.m.OrderResume
 	in.machine.Respawn = func() { in.spawn(in.executeLoop) }
 	context.AfterFunc(in.ctx, in.machine.Stop)

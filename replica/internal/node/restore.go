@@ -150,6 +150,9 @@ func (n *Node) restoreArchive(ctx context.Context, file *io.SectionReader, old u
 	if err := n.config.checkArchive(a.Header); err != nil {
 		return err
 	}
+	if err := n.checkArchiveFits(a); err != nil {
+		return err
+	}
 	if !n.current().m.Standing().MayDefineState() {
 		return errors.New("replica: restore snapshot: this replica may not become primary; stop it and try again")
 	}

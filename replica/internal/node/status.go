@@ -28,6 +28,7 @@ type Status struct {
 	FetchedBytes                            int64
 	Stats                                   *member.Stats
 	Memory                                  *budget.Budget
+	State                                   executor.StateStatus
 	LastFailover                            Failover
 	Poison                                  PoisonEntry
 	Timeline                                *pb.Timeline // read-only; may be nil
@@ -68,7 +69,7 @@ func (n *Node) Status() Status {
 		s.Standing = membership.NeverPrimary.If(n.config.NeverPrimary)
 	} else {
 		s.Status, s.Executed, s.Memory = in.m.Status(), in.machine.Executed(), in.memory
-		s.FetchedBytes = in.stager.Fetched.Load()
+		s.FetchedBytes, s.State = in.stager.Fetched.Load(), in.machine.State()
 		s.Ordered = max(s.Ordered, s.Executed) // Executed was read later
 		if e := in.guard.delayed.Load(); e != nil {
 			s.Poison = *e

@@ -20,7 +20,7 @@ type slowHandler struct {
 }
 
 // watchdog reports slow handlers in the log and to clients, and fails readiness while one is stuck.
-// It also reports the replica's faults to clients.
+// It also reports the replica's faults to clients, and watches the size of the state.
 func (in *incarnation) watchdog() {
 	if methods := in.n.app.KeylessWrites(); len(methods) > 0 {
 		in.log.Info("methods without a key wait for all other calls and block them", "methods", methods)
@@ -29,7 +29,9 @@ func (in *incarnation) watchdog() {
 	var previous slowHandler
 	var blocked time.Duration // counted in ticks, so that a pause of the process does not add to it
 	var faults membership.Standing
+	state := quotaWatch{in: in}
 	for in.awaitTick(slowTurnThreshold) == nil {
+		state.tick()
 		faults = in.m.AnnounceFault(faults)
 		slow := in.logSlowHandlers(pollTurn)
 		if slow.method != "" || previous.method != "" {

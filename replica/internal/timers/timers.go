@@ -17,6 +17,7 @@ const (
 	minDelay    = time.Second
 	maxDelay    = time.Hour
 	maxAttempts = 20
+	quotaDelay  = 10 * time.Second
 )
 
 // Fail updates a timer whose handler has failed at nowUs. It keeps only the status code, because
@@ -28,6 +29,9 @@ func Fail(t *pb.Timer, code uint32, nowUs int64, mayRetry bool) {
 		t.DueUs += delay.Microseconds()
 	}
 }
+
+// Postpone updates a timer that the state quota has refused at nowUs. That uses no attempt.
+func Postpone(t *pb.Timer, nowUs int64) { t.DueUs = nowUs + quotaDelay.Microseconds() }
 
 // An Item is the row of a pending timer.
 type Item struct {

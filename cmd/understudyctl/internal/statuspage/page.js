@@ -97,7 +97,8 @@ function replicaRow(replica) {
   const used = Object.values(uses).reduce((sum, n) => sum + n);
   return [name, badge(status.Role), replicaState(replica), replica.Addr, number(status.Executed),
     [number(replica.Behind), status.Lag && muted(` ${duration(status.Lag)}`)],
-    [size(used), muted(` ${number((100 * used) / limit)}%`)], number(status.Sessions)];
+    [size(used), muted(` ${number((100 * used) / limit)}%`)], number(status.Sessions),
+    [size(status.State.Bytes), muted(` of ${size(status.State.Quota)}`)]];
 }
 
 function blockedCard(group) {
@@ -152,7 +153,7 @@ function groupView(group) {
       muted(group.ID && facts.join(' · '))),
     group.Problems && el('div', { class: `notice ${group.Health}` }, group.Problems.map((p) => el('p', {}, p))),
     risks && el('div', { class: 'notice degraded risks' }, risks.map((r) => el('p', {}, `Risk: ${r}`))),
-    card('Replicas', table(['Name', 'Role', 'State', 'Address', 'Executed', 'Lag', 'Memory', 'Sessions'],
+    card('Replicas', table(['Name', 'Role', 'State', 'Address', 'Executed', 'Lag', 'Memory', 'Sessions', 'Data'],
       group.Replicas?.map(replicaRow) ?? [])),
     el('div', { class: 'columns' },
       el('div', { class: 'stack' }, rateCard(group), blockedCard(group), rejectionsCard(group)),

@@ -1,0 +1,74 @@
+package tables
+
+import (
+	"bufio"
+	"fmt"
+	"io"
+	"strings"
+)
+
+// The estimated heap bytes of a row apart from its ID and value. They determine which calls the
+// state quota refuses, so all replicas need the same values.
+const (
+	rowOverhead    = 112 // its item in a B-tree whose nodes are partly empty
+	timerOverhead  = 160 // its item in the primary's queue of timers
+	outboxOverhead = 320 // its item in the primary's queue of one-way calls
+)
+
+// footprint estimates the heap bytes of a row or an index entry, or returns 0 if value is nil. The
+// extra eighth covers the allocator's size classes.
+func footprint(id rowID, value []byte) int {
+	if value == nil {
+		return 0
+	}
+	n, overhead := len(id)+len(value), rowOverhead
+	if id[0] == 0 { // an entry shares the value of its row
+		n = len(id)
+	} else if strings.HasPrefix(string(id), Reserved) {
+		if table, _ := id.split(); IsTimerTable(table) {
+			overhead += timerOverhead
+		} else if IsOutboxTable(table) {
+			overhead += outboxOverhead
+		}
+	}
+	return overhead + n + n/8
+}
+
+// footprint estimates the heap bytes of an existing row and its index entries.
+func (c *Catalog) footprint(r record) int {
+	size := footprint(r.id, r.value)
+	c.reindex(r, nil, func(entry record) { size += footprint(entry.id, entry.value) })
+	return size
+}
+
+// Footprint estimates the heap bytes of all rows and index entries.
+func (s *DB) Footprint() int { return int(s.footprint.Load()) }
+
+// Measure returns the Footprint that a DB would have after restoring a checkpoint, in constant
+// memory.
+func (c *Catalog) Measure(checkpoint io.Reader) (size int, err error) {
+	d := &decoder{in: bufio.NewReader(checkpoint)}
+	if err := d.readRows(func(r record) { size += c.footprint(r) }); err != nil {
+		return 0, fmt.Errorf("decode tables: %w", err)
+	}
+	return size, nil
+}
+
+// A Delta is the net effect of a transaction's writes. It omits indexes, so it is the same on
+// every replica.
+type Delta struct {
+	Growth  int  // of the rows' footprint; negative if they shrink
+	Deletes bool // a row of the service is deleted, and not only a timer
+}
+
+// Delta returns the effect of the buffered writes.
+func (tx *Tx) Delta() (d Delta) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	for id, value := range tx.writes.all {
+		old := tx.db.get(nil, id)
+		d.Growth += footprint(id, value) - footprint(id, old)
+		d.Deletes = d.Deletes || value == nil && old != nil && !IsReserved(string(id))
+	}
+	return d
+}

@@ -1,0 +1,156 @@
+package executor
+
+import (
+	"io"
+	"runtime/metrics"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
+)
+
+// This file applies the state quota; see package quota. Only tables can roll back, so a service
+// with its own state is never refused.
+
+// errStateQuota has no figures, because every replica must produce the same reply.
+var errStateQuota = status.Error(codes.ResourceExhausted,
+	"understudy: state quota exceeded: the call could grow the state; delete rows, or give the replicas more memory")
+
+// SetStateQuota sets the group's quota in bytes.
+func (m *Machine) SetStateQuota(bytes int) { m.stateQuota.Store(int64(bytes)) }
+
+// StateQuota returns the argument of SetStateQuota. Initially there is no limit.
+func (m *Machine) StateQuota() int { return int(m.stateQuota.Load()) }
+
+// StateStatus converts to replica.StateStatus, which documents the fields.
+type StateStatus struct {
+	Bytes, Quota int
+	Enforced     bool
+}
+
+// State returns the size of the state and its quota.
+func (m *Machine) State() StateStatus {
+	if m.HasTables() {
+		return StateStatus{m.rows.Footprint() + m.idempotent.Size(), m.StateQuota(), true}
+	}
+	heap := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
+	metrics.Read(heap)
+	return StateStatus{int(heap[0].Value.Uint64()), m.StateQuota(), false}
+}
+
+// MeasureState returns the size that the tables would have after restoring the service's part of a
+// checkpoint, or 0 if the service has its own state.
+func (a *App) MeasureState(state io.Reader) (int, error) {
+	if !a.HasTables() {
+		return 0, nil
+	}
+	return a.catalog.Measure(state)
+}
+
+// DecideQuota returns the value of OrderInfo.Quota for a turn that the primary is about to order.
+func (t *Turn) DecideQuota() uint8 {
+	if t.scope != scopeKeys {
+		return 0
+	}
+	m, records := t.m, t.m.idempotent.Size()
+	u := quota.Usage{Quota: m.StateQuota(), Size: m.rows.Footprint() + records, Records: records,
+		Expected: int(m.expectedGrowth.Load())}
+	if t.method == nil { // a Resume entry, whose stream is not known yet
+		return uint8(u.Decide(nil))
+	}
+	return uint8(u.Decide(&t.method.growth))
+}
+
+// turnGrowth is a turn's part in the accounting of the state's size.
+type turnGrowth struct {
+	expected int  // its part of Machine.expectedGrowth
+	actual   int  // of its commits so far
+	effects  int  // the side effects and nested calls that it has started, except one-way calls
+	refused  bool // by the quota
+}
+
+// beginGrowth counts the turn's expected growth until endGrowth, so that calls in progress do not
+// all rely on the same free space. Backups do so too, because they may take over.
+func (t *Turn) beginGrowth() {
+	if t.scope != scopeKeys || t.method == nil {
+		return
+	}
+	request := 0
+	if t.body != nil {
+		request = len(t.body.Payload)
+	}
+	if t.growth.expected = t.method.growth.Expect(request); t.growth.expected > 0 {
+		t.m.expectedGrowth.Add(int64(t.growth.expected))
+	}
+}
+
+func (t *Turn) endGrowth() {
+	if t.growth.expected > 0 {
+		t.m.expectedGrowth.Add(-int64(t.growth.expected))
+	}
+	switch {
+	case t.growth.refused && !t.fromLog:
+		t.m.OnRefused()
+	case !t.growth.refused && t.scope == scopeKeys && t.method != nil:
+		t.method.growth.Observe(t.growth.actual, t.growth.effects > 0)
+	}
+}
+
+// A quotaRule is quota.Flags.AllowsCommit or quota.Flags.AllowsEffect.
+type quotaRule func(quota.Flags, tables.Delta) bool
+
+// violates reports whether the turn's entry refuses the buffered writes of tx, which may be nil.
+func (t *Turn) violates(allows quotaRule, tx *tables.Tx) bool {
+	f := quota.Flags(t.entry.Quota)
+	return f&quota.Exceeded != 0 && tx != nil && tx.Err() == nil && !allows(f, tx.Delta())
+}
+
+// enforceQuota fails the transaction of a unary handler that violates the rule, unless the handler
+// has started a side effect.
+func (t *Turn) enforceQuota(allows quotaRule) {
+	if t.growth.effects == 0 && t.violates(allows, t.env.Tx) {
+		t.growth.refused = true
+		t.env.Tx.Fail(errStateQuota)
+	}
+}
+
+// enforceQuota is like Turn.enforceQuota. It spares a second run, because the first may have had
+// side effects. The caller must hold r.mu.
+func (r *primaryRun) enforceQuota(allows quotaRule) {
+	if !r.hasEffects && !r.info.Retry && r.t.violates(allows, r.env.Tx) {
+		r.refused = true
+		r.env.Tx.Fail(errStateQuota)
+	}
+}
+
+// admitEffect returns an error if the quota refuses the handler's first side effect.
+func (r *primaryRun) admitEffect() error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.enforceQuota(quota.Flags.AllowsEffect); r.refused {
+		return errStateQuota
+	}
+	r.hasEffects = true
+	return nil
+}
+
+// reportGrowth copies what a finished run knows to its turn.
+func (r *primaryRun) reportGrowth(g *turnGrowth) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if g.refused, g.effects = r.refused, 0; r.hasEffects {
+		g.effects = 1
+	}
+}
+
+// enforceQuota drops a streaming handler's buffered writes and aborts the call, if the quota
+// refuses them. The transaction stays usable, so that the handler can clean up.
+func (st *Stream) enforceQuota() {
+	if t := st.runtime.current; t.violates(quota.Flags.AllowsCommit, st.turn.Tx) {
+		t.growth.refused, st.refused = true, true
+		st.rollback()
+		st.abort(errStateQuota)
+	}
+}

@@ -1,0 +1,66 @@
+package node
+
+import (
+	"fmt"
+
+	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
+)
+
+// quotaReadTicks is the number of the watchdog's ticks between reads of the process's memory limit.
+const quotaReadTicks = 10
+
+// quotaWatch follows the replica's quota, and logs when the state approaches it.
+type quotaWatch struct {
+	in           *incarnation
+	ticks        int
+	warned, full bool // since the state was last well below the quota
+}
+
+func (w *quotaWatch) tick() {
+	if w.ticks++; w.ticks%quotaReadTicks == 0 {
+		w.in.n.RefreshStateQuota()
+	}
+	switch s := w.in.machine.State(); {
+	case !quota.IsNearlyFull(s.Bytes+s.Bytes/16, s.Quota):
+		w.warned, w.full = false, false
+	case s.Enforced && s.Bytes >= s.Quota && !w.full:
+		w.warned, w.full = true, true
+		w.in.log.Error("state has reached its memory quota; refusing calls that grow it", "bytes", s.Bytes,
+			"quota", s.Quota)
+	case quota.IsNearlyFull(s.Bytes, s.Quota) && !w.warned:
+		w.warned = true
+		w.in.log.Warn("state is approaching its memory quota", "bytes", s.Bytes, "quota", s.Quota,
+			"enforced", s.Enforced)
+	}
+}
+
+// RefreshStateQuota applies the current result of Config.StateQuota.
+func (n *Node) RefreshStateQuota() {
+	if in := n.current(); in != nil {
+		in.m.SetStateQuota(n.config.stateQuota())
+	}
+}
+
+// stateQuota returns the replica's current quota in bytes, or 0 if it has none.
+func (c *Config) stateQuota() int {
+	if c.StateQuota == nil {
+		return 0
+	}
+	return c.StateQuota()
+}
+
+// checkArchiveFits returns an error if the tables in a snapshot file do not fit this replica.
+func (n *Node) checkArchiveFits(a *archive.Archive) error {
+	c, err := checkpoint.Open(a.Checkpoint, a.Checkpoint.Size())
+	if err != nil {
+		return err
+	}
+	size, err := n.app.MeasureState(c.State())
+	if limit := n.config.stateQuota(); err == nil && limit > 0 && !quota.MayRestore(size, limit) {
+		return fmt.Errorf("replica: restore snapshot: its state needs %d bytes, but this replica's state quota is %d; "+
+			"give the replicas more memory", size, limit)
+	}
+	return err
+}

@@ -1,0 +1,117 @@
+package simulation
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// The ledgers only grow. So that a group crosses its state quota many times, an operator keeps
+// raising a small one, to a different value at each replica, and lifts it when the faults end.
+
+const (
+	quotaRefused = "the state quota refused a call"
+	quotaResumed = "a write succeeded after the state quota had refused one"
+
+	liftedQuota = 1 << 30
+)
+
+// drawQuota gives a quarter of the services with tables a small quota. It skips the plans in which
+// every call must succeed.
+func (p *Plan) drawQuota() {
+	if d := newRNG(p.Seed, 4010); p.Keys != nil && !p.Hostile && !p.OutageOnly && d.percent(25) {
+		p.Keys.QuotaStep = oneOf(d, 4<<10, 8<<10, 24<<10)
+	}
+}
+
+func (p Plan) hasQuota() bool { return p.Keys != nil && p.Keys.QuotaStep > 0 }
+
+// quota returns the state quota of replica i at this time.
+func (r *run) quota(i int) int {
+	if !r.plan.hasQuota() || r.quotaLifted.Load() {
+		return liftedQuota
+	}
+	steps := 3 + int(r.elapsed()/quotaInterval)
+	return r.plan.Keys.QuotaStep*steps + 1000*i
+}
+
+const quotaInterval = 250 * time.Millisecond
+
+func (r *run) quotaOption(host string) replica.Option {
+	return replica.WithStateQuota(r.quota(hostIndex(host)))
+}
+
+func (r *run) setQuotas() {
+	for _, g := range r.groups {
+		g.copies.mu.Lock()
+		for i := range r.plan.Replicas {
+			if p, ok := g.copies.processes[i]; ok {
+				_ = p.SetStateQuota(r.quota(i)) // it is positive
+			}
+		}
+		g.copies.mu.Unlock()
+	}
+}
+
+// raiseQuotas runs the operator until liftQuotas is called.
+func (r *run) raiseQuotas() {
+	for !r.quotaLifted.Load() && r.ctx.Err() == nil {
+		r.setQuotas()
+		time.Sleep(quotaInterval)
+	}
+}
+
+// liftQuotas waits until no group is limited any longer.
+func (r *run) liftQuotas() {
+	if !r.plan.hasQuota() {
+		return
+	}
+	r.quotaLifted.Store(true)
+	r.retry("lift the state quota", func(context.Context) error {
+		r.setQuotas()
+		for _, g := range r.groups {
+			if g.cluster.Replica(g.cluster.Primary()).Status().State.Quota < liftedQuota {
+				return errors.New("the primary has not heard from every replica")
+			}
+		}
+		return nil
+	})
+	r.lifted = r.elapsed()
+}
+
+func isQuotaError(err error) bool {
+	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "state quota exceeded")
+}
+
+func (c *counts) recordEffect(id string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.effects[id] = true
+}
+
+// checkRefusals checks that refused calls had no side effects. checkCalls and checkTables verify
+// that they changed no rows, and checkSecondGroup that they made no nested call.
+func (v *verifier) checkRefusals() {
+	refused := false
+	for _, c := range v.rec.Calls {
+		if refused && c.Outcome == Accepted && !c.Request.Read && c.Ended < v.rec.Plan.HealAt {
+			v.rec.Coverage.add(quotaResumed, 1)
+		}
+		if !isQuotaError(c.Err) {
+			continue
+		}
+		v.rec.Coverage.add(quotaRefused, 1)
+		switch refused = true; {
+		case !v.rec.Plan.hasQuota() || c.Request.Read:
+			v.failf("state quota: %v was refused without a reason", c)
+		case c.Outcome == Rejected && v.rec.Coverage.effects[c.Request.ID]:
+			v.failf("state quota: %v was refused after a side effect", c)
+		}
+	}
+}
