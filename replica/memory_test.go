@@ -39,17 +39,14 @@ func TestDefaultStateQuota(t *testing.T) {
 	t.Parallel()
 	const mib = 1 << 20
 	for name, tt := range map[string]struct {
-		runtime                      int64
-		available, replication, want int
-		tables                       bool
+		process, replication, want int
+		tables                     bool
 	}{
-		"GOMEMLIMIT":                     {460 * mib, 512 * mib, 100 * mib, 90 * mib, true},
-		"only a container":               {math.MaxInt64, 500 * mib, 100 * mib, 75 * mib, true},
-		"GOMEMLIMIT above the container": {600 * mib, 500 * mib, 100 * mib, 75 * mib, true},
-		"a large limit for replication":  {400 * mib, 512 * mib, 1000 * mib, 50 * mib, true},
-		"a state of its own":             {460 * mib, 512 * mib, 100 * mib, 230 * mib, false},
+		"tables":                        {460 * mib, 100 * mib, 90 * mib, true},
+		"a large limit for replication": {400 * mib, 1000 * mib, 50 * mib, true},
+		"a state of its own":            {460 * mib, 100 * mib, 230 * mib, false},
 	} {
-		if got := defaultStateQuota(usableMemory(tt.runtime, tt.available), tt.replication, tt.tables); got != tt.want {
+		if got := defaultStateQuota(tt.process, tt.replication, tt.tables); got != tt.want {
 			t.Errorf("%s: quota = %d, want %d", name, got, tt.want)
 		}
 	}

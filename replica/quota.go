@@ -3,10 +3,8 @@ package replica
 import (
 	"errors"
 	"fmt"
-	"math"
-	"runtime/debug"
 
-	"github.com/KimMachineGun/automemlimit/memlimit"
+	"github.com/understudy-rpc/understudy/internal/procmem"
 )
 
 // WithStateQuota limits the replicated state to an estimated heap size in bytes, which must be
@@ -50,7 +48,7 @@ func (r *Replica) currentStateQuota(hasTables bool) int {
 	if bytes := r.stateQuota.Load(); bytes > 0 {
 		return int(bytes)
 	}
-	return defaultStateQuota(processMemoryLimit(), r.config.MemoryLimit, hasTables)
+	return defaultStateQuota(procmem.Limit(), r.config.MemoryLimit, hasTables)
 }
 
 // StateStatus compares the replicated state with its quota. See [WithStateQuota].
@@ -59,26 +57,6 @@ type StateStatus struct {
 	Quota int // the group's, in bytes
 	// Enforced is false for a service without [Tables]. Bytes is then the live heap of the process.
 	Enforced bool
-}
-
-// processMemoryLimit returns the bytes that the Go runtime of this process may use.
-func processMemoryLimit() int {
-	available := uint64(math.MaxInt)
-	for _, read := range []memlimit.Provider{memlimit.FromCgroup, memlimit.FromSystem} {
-		if limit, err := read(); err == nil { // an error means that the limit is absent or unknown
-			available = min(available, limit)
-		}
-	}
-	return usableMemory(debug.SetMemoryLimit(-1), int(available))
-}
-
-// usableMemory returns the runtime's limit if it is effective. Otherwise it leaves a margin,
-// because the garbage collector does not know how much is available.
-func usableMemory(runtime int64, available int) int {
-	if runtime <= int64(available) {
-		return int(runtime)
-	}
-	return available / 5 * 4
 }
 
 // minDefaultStateQuota keeps a group writable if the memory for replication leaves almost nothing.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/understudy-rpc/understudy/internal/procmem"
 	"github.com/understudy-rpc/understudy/journal"
 )
 
@@ -35,12 +36,15 @@ func parseRecordKey(key []byte) (uint64, error) {
 	return binary.BigEndian.Uint64(key[1:]), nil
 }
 
-const memTableSize = 16 << 20
+// memTableSize is the size of a memtable and of a write-ahead file. Pebble keeps up to five
+// memtables. With cgo they are outside the Go heap, so they must fit in the tenth of a container
+// that GOMEMLIMIT usually leaves.
+var memTableSize = sync.OnceValue(func() int { return min(max(procmem.Limit()/64, 1<<20), 16<<20) })
 
 func (d directory) options(f *failure, durability journal.Durability) *pebble.Options {
 	opts := &pebble.Options{
 		FS: d.fs, Logger: f, MaxOpenFiles: 100, CacheSize: 1 << 20,
-		MemTableSize: memTableSize, MemTableStopWritesThreshold: 4,
+		MemTableSize: uint64(memTableSize()), MemTableStopWritesThreshold: 4,
 		// This Pebble format records sync offsets, which distinguish a torn write from corruption.
 		FormatMajorVersion: pebble.FormatWALSyncChunks,
 		EventListener: &pebble.EventListener{

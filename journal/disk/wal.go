@@ -54,7 +54,7 @@ func (w *walFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	}
 	w.parkOnError(err)
 	if f.Fd() != vfs.InvalidFd {
-		_ = os.Truncate(name, memTableSize) // so that a sync does not have to update the file size
+		_ = os.Truncate(name, int64(memTableSize())) // so that a sync does not have to update the file size
 	}
 	return w.track(f), nil
 }

@@ -32,7 +32,7 @@ func TestWALRotationErrorFailsJournalNotProcess(t *testing.T) {
 				must(t, err)
 				must(t, j.Reset(testOwner, 1, nil))
 				fails.Store(true)
-				for range 2 * memTableSize >> 20 {
+				for range 2 * memTableSize() >> 20 {
 					n := j.Append(make([]byte, 1<<20))
 					j.RequestSync()
 					if _, err = j.WaitDurable(t.Context(), n-1); err != nil {
