@@ -95,6 +95,8 @@ const (
 	ReplicaJoins
 	// SlotMoves means that the call's key is leaving the group.
 	SlotMoves
+	// OverShare means that the caller holds too much memory.
+	OverShare
 )
 
 // Message returns the ID of the entry's message.

@@ -612,7 +612,7 @@ func TestBlockedStreamsEndWhenPrimaryIsDeposed(t *testing.T) {
 	})
 }
 
-// Each session has a limit on streaming calls and on their RPCs, including idle RPCs.
+// Each session has a limit on the RPCs of its streaming calls, including idle RPCs.
 func TestStreamsPerSessionAreLimited(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -635,7 +635,6 @@ func TestStreamsPerSessionAreLimited(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		const rpcs = "the session has too many streaming RPCs" // retried by the client
-		const calls = "too many streaming calls: the session has 2000"
 		fill("too many idle RPCs", rpcs, func() *hostileCall {
 			s.seqNum++
 			return s.startRPC(talk, s.header(s.seqNum))
@@ -645,9 +644,7 @@ func TestStreamsPerSessionAreLimited(t *testing.T) {
 			c.sendInput(0, wire.Input{Type: typeOpen, Number: 1}, "sleep")
 			return c
 		})
-		fill("too many open calls", calls, func() *hostileCall { return s.openCall(talk, "") })
-		s.openCall(talk, "").wantEnd("too many abandoned calls", codes.ResourceExhausted, calls)
-		s.checkServing()
+		fill("too many open calls", rpcs, func() *hostileCall { return s.openCall(talk, "") })
 	})
 }
 

@@ -398,10 +398,10 @@ func testUnreadSessionStream(t *testing.T, closes bool) {
 				})))
 		st := s.attachOwn(0)
 		s.obtainGrant()
-		for q := range uint64(1500) {
+		for q := range uint64(3000) {
 			f := s.frame(2+q, "")
 			sendAttach(t, st, &pb.AttachRequest{CallEpoch: s.epoch, Frames: []*pb.Frame{f}})
-			time.Sleep(500 * time.Microsecond)
+			time.Sleep(250 * time.Microsecond)
 			if closes && q == 300 {
 				if err := st.CloseSend(); err != nil {
 					t.Error(err)

@@ -289,12 +289,14 @@ func WithNeverPrimary() Option { return func(c *config) { c.NeverPrimary = true 
 // [WithRecoverFrom] override this option.
 func WithoutBootstrap() Option { return func(c *config) { c.NoBootstrap = true } }
 
-// WithMemoryLimit limits the bytes used for replication: requests that are not yet executed and
-// fully replicated, undelivered replies and send queues. The minimum is 16 MiB.
-// [Status.Memory] reports the usage.
+// WithMemoryLimit limits the bytes used for replication: the log, and the calls, streams, replies
+// and sessions of callers. The minimum is 16 MiB. [Status.Memory] reports the usage.
 //
-// Near the limit, joining replicas are dropped first, then lagging backups are evicted. At the
-// limit calls wait, by default for 3 s, and then fail with ResourceExhausted without being
+// Each principal, or connection of an anonymous caller, gets a share of the limit, at most 57 %.
+// Beyond it, its calls fail with ResourceExhausted. See docs/operations/sizing.md.
+//
+// As the log fills, joining replicas are dropped first, then lagging backups are evicted. When it
+// is full, calls wait, by default for 3 s, and then fail with ResourceExhausted without being
 // executed. A request larger than half of the limit may fail in the same way.
 //
 // The default is a quarter of GOMEMLIMIT or of the cgroup limit, whichever is lower, and at most

@@ -58,7 +58,7 @@ func TestUnacknowledgedRepliesAreLimitedByQuota(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnvWith(t, registerLarge)
 		s.method = large
-		const quota = 8 << 20
+		const quota = 18 << 20 // a quarter of the share
 		var err error
 		calls := uint64(0)
 		for ; err == nil && calls < 100; calls++ {
@@ -66,7 +66,7 @@ func TestUnacknowledgedRepliesAreLimitedByQuota(t *testing.T) {
 			h.Outstanding, h.HeldUpTo = calls+1, 1<<62
 			_, err = s.callRaw(0, []byte{0x08, 0x80, 0x80, 0x40}, header(t, h)) // 1 MiB
 		}
-		wantStatus(t, "over quota", err, codes.ResourceExhausted, "bytes of unacknowledged replies", "sixteenth",
+		wantStatus(t, "over quota", err, codes.ResourceExhausted, "bytes of unacknowledged replies",
 			"make fewer concurrent calls")
 		wantReplyBytes(t, "over quota", s.c, quota, quota+2<<20)
 		s.checkServing()

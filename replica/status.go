@@ -52,26 +52,37 @@ type Failover struct {
 // MemoryStatus breaks down the memory that counts against [WithMemoryLimit], in bytes.
 type MemoryStatus struct {
 	Limit    int
-	Waiting  int // requests not yet ordered by the primary
+	Waiting  int // calls in progress, and copies of requests not yet ordered by the primary
 	Log      int // ordered requests not yet executed and held by all in-sync replicas
 	Replies  int // replies not yet acknowledged by clients
-	Streams  int // stream messages not yet consumed by handlers or clients
+	Streams  int // open streams, and their messages not yet consumed by handlers or clients
 	Queues   int // send queues to clients and other replicas
 	Transfer int // data buffered while this replica joins
 	Parked   int // calls that wait for side effects, with their requests and results
+	Sessions int // open sessions
 }
+
+// UserStatus is the part of [MemoryStatus] that one user holds. A user is a verified principal or,
+// in place of an anonymous caller, what carries its calls. See docs/operations/sizing.md.
+type UserStatus struct {
+	Kind  string // "principal", "session", "connection" or "host"
+	Name  string // the principal, the session's number or the network address
+	Bytes int
+}
+
+const maxUsers = 10
 
 func memoryStatus(b *budget.Budget) MemoryStatus {
 	return MemoryStatus{
-		Limit: b.Limit(), Waiting: b.Waiting.Bytes(), Log: b.Log.Bytes(), Replies: b.Replies.Bytes(),
+		Limit: b.Limit(), Waiting: b.Calls.Bytes() + b.Waiting.Bytes(), Log: b.Log.Bytes(),
 		Streams: b.Streams.Bytes(), Queues: b.Queues.Bytes(), Transfer: b.Transfer.Bytes(),
-		Parked: b.Parked.Bytes(),
+		Replies: b.Replies.Bytes(), Parked: b.Parked.Bytes(), Sessions: b.Sessions.Bytes(),
 	}
 }
 
 // Used returns the total number of bytes in use.
 func (m MemoryStatus) Used() int {
-	return m.Waiting + m.Log + m.Replies + m.Streams + m.Queues + m.Transfer + m.Parked
+	return m.Waiting + m.Log + m.Replies + m.Streams + m.Queues + m.Transfer + m.Parked + m.Sessions
 }
 
 // Warning is a message logged at level Warn or above. See docs/reference/log-messages.md.
@@ -285,9 +296,10 @@ type Status struct {
 	Expected []string
 	// Events holds the group's last 64 events, oldest first. The primary copies Events and Expected
 	// to its backups, so they survive a failover, but not a restart of all replicas.
-	Events      []Event      `json:",omitempty"`
-	BlockedKeys []BlockedKey `json:",omitempty"` // at most 20, longest wait first
-	MinInSync   int          // the group's, or 0 until the replica has read it; see [WithMinInSync]
+	Events        []Event      `json:",omitempty"`
+	BlockedKeys   []BlockedKey `json:",omitempty"` // at most 20, longest wait first
+	HeaviestUsers []UserStatus `json:",omitempty"` // at most 10, largest first
+	MinInSync     int          // the group's, or 0 until the replica has read it; see [WithMinInSync]
 	// Risks says whether the group runs with one copy, or without disks, and can therefore lose
 	// acknowledged writes even at Stable. Only the primary reports them.
 	Risks []string `json:",omitempty"`
@@ -349,6 +361,9 @@ func (r *Replica) Status() Status {
 	}
 	for _, k := range st.BlockedKeys[:min(len(st.BlockedKeys), maxBlockedKeys)] {
 		s.BlockedKeys = append(s.BlockedKeys, BlockedKey(k))
+	}
+	for _, u := range st.Users[:min(len(st.Users), maxUsers)] {
+		s.HeaviestUsers = append(s.HeaviestUsers, UserStatus{u.User.Kind.String(), u.User.Name, u.Bytes})
 	}
 	for _, slow := range st.Slow {
 		s.Slow = append(s.Slow, SlowMember(slow))

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"time"
 
-	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
 	"github.com/understudy-rpc/understudy/replica"
@@ -82,6 +81,7 @@ var replicaMetrics = []metricDef[replica.Status]{
 			emit(int64(m.Queues), Use.String("queues"))
 			emit(int64(m.Transfer), Use.String("transfer"))
 			emit(int64(m.Parked), Use.String("parked"))
+			emit(int64(m.Sessions), Use.String("sessions"))
 		}},
 	{"understudy.replica.memory.limit", upDownCounter, "By", "Limit on the memory used for replication.",
 		scalar(func(s replica.Status) int64 { return int64(s.Memory.Limit) })},

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/stats"
 )
 
@@ -203,4 +204,28 @@ func (p *Prober) warn(name, effect string) {
 func IsWrapped(stream grpc.ServerStream) bool {
 	t := reflect.TypeOf(stream)
 	return t.Kind() != reflect.Pointer || t.Elem().PkgPath() != reflect.TypeFor[grpc.Server]().PkgPath()
+}
+
+// IncomingMetadata is like metadata.FromIncomingContext, but the result is a read-only original.
+func IncomingMetadata(ctx context.Context) metadata.MD {
+	md, _ := ctx.Value(incomingKey).(metadata.MD)
+	return md
+}
+
+// incomingKey is the unexported context key of the incoming metadata.
+var incomingKey = func() any {
+	spy := &keySpy{Context: context.Background()}
+	metadata.FromIncomingContext(spy)
+	return spy.key
+}()
+
+// keySpy is a context that records the last key that was looked up.
+type keySpy struct {
+	context.Context
+	key any
+}
+
+func (s *keySpy) Value(key any) any {
+	s.key = key
+	return nil
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
@@ -125,13 +126,15 @@ func (s *DB) IsOutdated(r *Reads) bool {
 // A Watch compares some rows and index entries with the values that they had when it started. It
 // is stale while any of them differs. A Watch is safe for concurrent use.
 type Watch struct {
-	db     *DB
-	spans  []span
-	notify func(changes int)
+	db      *DB
+	spans   []span
+	notify  func(changes int)
+	account *budget.Account // charged with bytes; may be nil
 
 	// Guarded by DB.mu.
 	differing map[rowID][]byte // the initial values
 	undo      map[rowID][]byte // the former values of the rows that have caused the differences
+	bytes     int              // of differing and undo
 	changes   int              // the next argument of notify
 	isDue     bool             // it is in watches.due
 }
@@ -152,9 +155,10 @@ type prefixLength struct{ bytes, spans int }
 
 // Watch starts to watch what r covers. Each Apply that affects the Watch calls notify, without a
 // lock, and passes the number of writes that have set another value than the initial one. notify
-// may still be called while Stop runs. Restore affects no Watch.
-func (s *DB) Watch(r *Reads, notify func(changes int)) *Watch {
-	w := &Watch{db: s, spans: r.spans, notify: notify}
+// may still be called while Stop runs. Restore affects no Watch. The former values that the Watch
+// retains are charged to account until Stop.
+func (s *DB) Watch(r *Reads, account *budget.Account, notify func(changes int)) *Watch {
+	w := &Watch{db: s, spans: r.spans, notify: notify, account: account}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	all := &s.watches
@@ -186,6 +190,18 @@ func (w *Watch) Stop() {
 		all.count(len(prefix), -1)
 	}
 	w.spans = nil
+	w.charge(-w.bytes)
+}
+
+func (w *Watch) charge(bytes int) {
+	w.bytes += bytes
+	w.account.Add(bytes)
+}
+
+// retainedSize returns the memory that an entry of Watch.differing or Watch.undo keeps in use.
+func retainedSize(id rowID, value []byte) int {
+	const entryOverhead = 64
+	return entryOverhead + len(id) + len(value)
 }
 
 func (all *watches) count(bytes, spans int) {
@@ -222,8 +238,10 @@ func (w *Watch) observe(r record, old []byte, before record) bool {
 	}
 	initial, differed := w.differing[r.id]
 	if differed && isSame(initial, r.value) {
+		w.charge(-retainedSize(r.id, initial))
 		if delete(w.differing, r.id); len(w.differing) == 0 {
 			clear(w.undo)
+			w.charge(-w.bytes)
 		}
 		return true
 	}
@@ -232,9 +250,11 @@ func (w *Watch) observe(r record, old []byte, before record) bool {
 	}
 	if !differed {
 		w.differing[r.id] = old
+		w.charge(retainedSize(r.id, old))
 	}
 	if _, ok := w.undo[before.id]; !ok {
 		w.undo[before.id] = before.value
+		w.charge(retainedSize(before.id, before.value))
 	}
 	w.changes++
 	return true

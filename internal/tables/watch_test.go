@@ -81,7 +81,7 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 			t.Fatalf("seed %d: %d spans", seed, len(recorded.spans))
 		}
 		notices := 0
-		w := db.Watch(recorded, func(int) { notices++ })
+		w := db.Watch(recorded, nil, func(int) { notices++ })
 		for range 20 {
 			previous, snapshot := record(db.BeginRead(nil))
 			before := notices
@@ -102,7 +102,7 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 			}
 			if r.IntN(4) == 0 { // as on a replica that restores a checkpoint
 				w.Stop()
-				w = db.Watch(recorded, func(int) { notices++ })
+				w = db.Watch(recorded, nil, func(int) { notices++ })
 				resume(w)
 			}
 		}

@@ -24,3 +24,11 @@ const GroupKey = "understudy-group"
 // ReadIndexMethod is a read-only method that only forwarding sessions can call. Its response is an
 // Acknowledgement of a stable entry that was ordered after the call began.
 const ReadIndexMethod = "/understudy.v1.Forwarding/ReadIndex"
+
+// Principal returns the principal in a request's embedded metadata, or "" if it has none.
+func Principal(caller map[string][]string) string {
+	if p := caller[PrincipalKey]; len(p) > 0 {
+		return p[0]
+	}
+	return ""
+}

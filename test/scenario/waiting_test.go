@@ -501,7 +501,7 @@ func TestRetryOnChangeHasAMemoryLimit(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		greedy, rejected := g.Dial("greedy"), 0
 		var calls []pendingCall
-		for i := range 300 {
+		for i := range 2400 {
 			calls = append(calls, g.call(ctx, greedy, jobsDo, fmt.Sprintf("%01000d", i), "take", 3600))
 		}
 		time.Sleep(time.Second)

@@ -68,6 +68,7 @@ type ReplicaStatus struct {
 	Unreachable     string                 `protobuf:"bytes,52,opt,name=unreachable,proto3" json:"unreachable,omitempty"`
 	Risks           []string               `protobuf:"bytes,60,rep,name=risks,proto3" json:"risks,omitempty"`
 	State           *StateStatus           `protobuf:"bytes,61,opt,name=state,proto3" json:"state,omitempty"`
+	HeaviestUsers   []*UserStatus          `protobuf:"bytes,75,rep,name=heaviest_users,json=heaviestUsers,proto3" json:"heaviest_users,omitempty"`
 	Timers          *TimerStatus           `protobuf:"bytes,80,opt,name=timers,proto3" json:"timers,omitempty"`
 	Migrations      []*MigrationStatus     `protobuf:"bytes,70,rep,name=migrations,proto3" json:"migrations,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -394,6 +395,13 @@ func (x *ReplicaStatus) GetRisks() []string {
 func (x *ReplicaStatus) GetState() *StateStatus {
 	if x != nil {
 		return x.State
+	}
+	return nil
+}
+
+func (x *ReplicaStatus) GetHeaviestUsers() []*UserStatus {
+	if x != nil {
+		return x.HeaviestUsers
 	}
 	return nil
 }
@@ -889,6 +897,7 @@ type MemoryStatus struct {
 	Queues        int64                  `protobuf:"varint,6,opt,name=queues,proto3" json:"queues,omitempty"`
 	Transfer      int64                  `protobuf:"varint,7,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	Parked        int64                  `protobuf:"varint,8,opt,name=parked,proto3" json:"parked,omitempty"`
+	Sessions      int64                  `protobuf:"varint,70,opt,name=sessions,proto3" json:"sessions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -979,6 +988,74 @@ func (x *MemoryStatus) GetParked() int64 {
 	return 0
 }
 
+func (x *MemoryStatus) GetSessions() int64 {
+	if x != nil {
+		return x.Sessions
+	}
+	return 0
+}
+
+// See replica.UserStatus.
+type UserStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Bytes         int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UserStatus) Reset() {
+	*x = UserStatus{}
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UserStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UserStatus) ProtoMessage() {}
+
+func (x *UserStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UserStatus.ProtoReflect.Descriptor instead.
+func (*UserStatus) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *UserStatus) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *UserStatus) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *UserStatus) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 // See replica.Failover.
 type Failover struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -1002,7 +1079,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1014,7 +1091,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[9]
+	mi := &file_understudy_v1_status_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1027,7 +1104,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Failover) GetGroup() string {
@@ -1139,7 +1216,7 @@ type Warning struct {
 
 func (x *Warning) Reset() {
 	*x = Warning{}
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1151,7 +1228,7 @@ func (x *Warning) String() string {
 func (*Warning) ProtoMessage() {}
 
 func (x *Warning) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[10]
+	mi := &file_understudy_v1_status_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1164,7 +1241,7 @@ func (x *Warning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Warning.ProtoReflect.Descriptor instead.
 func (*Warning) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Warning) GetAt() *timestamppb.Timestamp {
@@ -1193,7 +1270,7 @@ type PoisonEntry struct {
 
 func (x *PoisonEntry) Reset() {
 	*x = PoisonEntry{}
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1205,7 +1282,7 @@ func (x *PoisonEntry) String() string {
 func (*PoisonEntry) ProtoMessage() {}
 
 func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[11]
+	mi := &file_understudy_v1_status_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1218,7 +1295,7 @@ func (x *PoisonEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoisonEntry.ProtoReflect.Descriptor instead.
 func (*PoisonEntry) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PoisonEntry) GetId() string {
@@ -1263,7 +1340,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1275,7 +1352,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[12]
+	mi := &file_understudy_v1_status_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1288,7 +1365,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Counters) GetTurns() uint64 {
@@ -1387,7 +1464,7 @@ type Rejections struct {
 
 func (x *Rejections) Reset() {
 	*x = Rejections{}
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1399,7 +1476,7 @@ func (x *Rejections) String() string {
 func (*Rejections) ProtoMessage() {}
 
 func (x *Rejections) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[13]
+	mi := &file_understudy_v1_status_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1412,7 +1489,7 @@ func (x *Rejections) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rejections.ProtoReflect.Descriptor instead.
 func (*Rejections) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Rejections) GetOverload() uint64 {
@@ -1448,7 +1525,7 @@ type DigestMismatch struct {
 
 func (x *DigestMismatch) Reset() {
 	*x = DigestMismatch{}
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1460,7 +1537,7 @@ func (x *DigestMismatch) String() string {
 func (*DigestMismatch) ProtoMessage() {}
 
 func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[14]
+	mi := &file_understudy_v1_status_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1473,7 +1550,7 @@ func (x *DigestMismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestMismatch.ProtoReflect.Descriptor instead.
 func (*DigestMismatch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DigestMismatch) GetOrderNum() uint64 {
@@ -1511,7 +1588,7 @@ type BlockedKey struct {
 
 func (x *BlockedKey) Reset() {
 	*x = BlockedKey{}
-	mi := &file_understudy_v1_status_proto_msgTypes[15]
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1523,7 +1600,7 @@ func (x *BlockedKey) String() string {
 func (*BlockedKey) ProtoMessage() {}
 
 func (x *BlockedKey) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[15]
+	mi := &file_understudy_v1_status_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1536,7 +1613,7 @@ func (x *BlockedKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedKey.ProtoReflect.Descriptor instead.
 func (*BlockedKey) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BlockedKey) GetKey() string {
@@ -1590,7 +1667,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	mi := &file_understudy_v1_status_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1602,7 +1679,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[16]
+	mi := &file_understudy_v1_status_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1615,7 +1692,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Event) GetAt() *timestamppb.Timestamp {
@@ -1680,7 +1757,7 @@ type Timeline struct {
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_understudy_v1_status_proto_msgTypes[17]
+	mi := &file_understudy_v1_status_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1769,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[17]
+	mi := &file_understudy_v1_status_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1782,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Timeline) GetEvents() []*Event {
@@ -1740,7 +1817,7 @@ type OutboxStatus struct {
 
 func (x *OutboxStatus) Reset() {
 	*x = OutboxStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[18]
+	mi := &file_understudy_v1_status_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1752,7 +1829,7 @@ func (x *OutboxStatus) String() string {
 func (*OutboxStatus) ProtoMessage() {}
 
 func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[18]
+	mi := &file_understudy_v1_status_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1765,7 +1842,7 @@ func (x *OutboxStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutboxStatus.ProtoReflect.Descriptor instead.
 func (*OutboxStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *OutboxStatus) GetCalls() int64 {
@@ -1801,7 +1878,7 @@ type TimerStatus struct {
 
 func (x *TimerStatus) Reset() {
 	*x = TimerStatus{}
-	mi := &file_understudy_v1_status_proto_msgTypes[19]
+	mi := &file_understudy_v1_status_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1813,7 +1890,7 @@ func (x *TimerStatus) String() string {
 func (*TimerStatus) ProtoMessage() {}
 
 func (x *TimerStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_status_proto_msgTypes[19]
+	mi := &file_understudy_v1_status_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1826,7 +1903,7 @@ func (x *TimerStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimerStatus.ProtoReflect.Descriptor instead.
 func (*TimerStatus) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_status_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_status_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *TimerStatus) GetPending() int64 {
@@ -1854,7 +1931,7 @@ var File_understudy_v1_status_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x97\x0e\n" +
+	"\x1aunderstudy/v1/status.proto\x12\runderstudy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xd9\x0e\n" +
 	"\rReplicaStatus\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x12\n" +
@@ -1903,7 +1980,8 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\x04slow\x183 \x03(\v2\x19.understudy.v1.SlowMemberR\x04slow\x12 \n" +
 	"\vunreachable\x184 \x01(\tR\vunreachable\x12\x14\n" +
 	"\x05risks\x18< \x03(\tR\x05risks\x120\n" +
-	"\x05state\x18= \x01(\v2\x1a.understudy.v1.StateStatusR\x05state\x122\n" +
+	"\x05state\x18= \x01(\v2\x1a.understudy.v1.StateStatusR\x05state\x12@\n" +
+	"\x0eheaviest_users\x18K \x03(\v2\x19.understudy.v1.UserStatusR\rheaviestUsers\x122\n" +
 	"\x06timers\x18P \x01(\v2\x1a.understudy.v1.TimerStatusR\x06timers\x12>\n" +
 	"\n" +
 	"migrations\x18F \x03(\v2\x1e.understudy.v1.MigrationStatusR\n" +
@@ -1945,7 +2023,7 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\x10checkpoint_bytes\x18\x02 \x01(\x03R\x0fcheckpointBytes\x12\x1f\n" +
 	"\vspool_bytes\x18\x03 \x01(\x03R\n" +
 	"spoolBytes\x12\x18\n" +
-	"\abacklog\x18\x04 \x01(\x04R\abacklog\"\xd6\x01\n" +
+	"\abacklog\x18\x04 \x01(\x04R\abacklog\"\xf2\x01\n" +
 	"\fMemoryStatus\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\x03R\x05limit\x12\x18\n" +
 	"\awaiting\x18\x02 \x01(\x03R\awaiting\x12\x10\n" +
@@ -1954,8 +2032,14 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"\astreams\x18\x05 \x01(\x03R\astreams\x12\x16\n" +
 	"\x06queues\x18\x06 \x01(\x03R\x06queues\x12\x1a\n" +
 	"\btransfer\x18\a \x01(\x03R\btransfer\x12\x16\n" +
-	"\x06parked\x18\b \x01(\x03R\x06parkedJ\x04\b\t\x10\n" +
-	"\"\xbb\x04\n" +
+	"\x06parked\x18\b \x01(\x03R\x06parked\x12\x1a\n" +
+	"\bsessions\x18F \x01(\x03R\bsessionsJ\x04\b\t\x10\n" +
+	"\"J\n" +
+	"\n" +
+	"UserStatus\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\"\xbb\x04\n" +
 	"\bFailover\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
@@ -2054,7 +2138,7 @@ func file_understudy_v1_status_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_status_proto_rawDescData
 }
 
-var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_understudy_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_understudy_v1_status_proto_goTypes = []any{
 	(*ReplicaStatus)(nil),         // 0: understudy.v1.ReplicaStatus
 	(*StateStatus)(nil),           // 1: understudy.v1.StateStatus
@@ -2065,65 +2149,67 @@ var file_understudy_v1_status_proto_goTypes = []any{
 	(*ShardStatus)(nil),           // 6: understudy.v1.ShardStatus
 	(*TransferStatus)(nil),        // 7: understudy.v1.TransferStatus
 	(*MemoryStatus)(nil),          // 8: understudy.v1.MemoryStatus
-	(*Failover)(nil),              // 9: understudy.v1.Failover
-	(*Warning)(nil),               // 10: understudy.v1.Warning
-	(*PoisonEntry)(nil),           // 11: understudy.v1.PoisonEntry
-	(*Counters)(nil),              // 12: understudy.v1.Counters
-	(*Rejections)(nil),            // 13: understudy.v1.Rejections
-	(*DigestMismatch)(nil),        // 14: understudy.v1.DigestMismatch
-	(*BlockedKey)(nil),            // 15: understudy.v1.BlockedKey
-	(*Event)(nil),                 // 16: understudy.v1.Event
-	(*Timeline)(nil),              // 17: understudy.v1.Timeline
-	(*OutboxStatus)(nil),          // 18: understudy.v1.OutboxStatus
-	(*TimerStatus)(nil),           // 19: understudy.v1.TimerStatus
-	nil,                           // 20: understudy.v1.Timeline.StateQuotasEntry
-	(*durationpb.Duration)(nil),   // 21: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 22: google.protobuf.Timestamp
+	(*UserStatus)(nil),            // 9: understudy.v1.UserStatus
+	(*Failover)(nil),              // 10: understudy.v1.Failover
+	(*Warning)(nil),               // 11: understudy.v1.Warning
+	(*PoisonEntry)(nil),           // 12: understudy.v1.PoisonEntry
+	(*Counters)(nil),              // 13: understudy.v1.Counters
+	(*Rejections)(nil),            // 14: understudy.v1.Rejections
+	(*DigestMismatch)(nil),        // 15: understudy.v1.DigestMismatch
+	(*BlockedKey)(nil),            // 16: understudy.v1.BlockedKey
+	(*Event)(nil),                 // 17: understudy.v1.Event
+	(*Timeline)(nil),              // 18: understudy.v1.Timeline
+	(*OutboxStatus)(nil),          // 19: understudy.v1.OutboxStatus
+	(*TimerStatus)(nil),           // 20: understudy.v1.TimerStatus
+	nil,                           // 21: understudy.v1.Timeline.StateQuotasEntry
+	(*durationpb.Duration)(nil),   // 22: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 23: google.protobuf.Timestamp
 }
 var file_understudy_v1_status_proto_depIdxs = []int32{
-	21, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
-	21, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
-	21, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
+	22, // 0: understudy.v1.ReplicaStatus.lag:type_name -> google.protobuf.Duration
+	22, // 1: understudy.v1.ReplicaStatus.store_read_age:type_name -> google.protobuf.Duration
+	22, // 2: understudy.v1.ReplicaStatus.failure_timeout:type_name -> google.protobuf.Duration
 	5,  // 3: understudy.v1.ReplicaStatus.passive:type_name -> understudy.v1.PassiveStatus
 	7,  // 4: understudy.v1.ReplicaStatus.transfer:type_name -> understudy.v1.TransferStatus
 	8,  // 5: understudy.v1.ReplicaStatus.memory:type_name -> understudy.v1.MemoryStatus
-	9,  // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
-	10, // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
-	11, // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
-	12, // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
-	16, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
-	15, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
-	18, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
+	10, // 6: understudy.v1.ReplicaStatus.last_failover:type_name -> understudy.v1.Failover
+	11, // 7: understudy.v1.ReplicaStatus.last_warning:type_name -> understudy.v1.Warning
+	12, // 8: understudy.v1.ReplicaStatus.poison:type_name -> understudy.v1.PoisonEntry
+	13, // 9: understudy.v1.ReplicaStatus.counters:type_name -> understudy.v1.Counters
+	17, // 10: understudy.v1.ReplicaStatus.events:type_name -> understudy.v1.Event
+	16, // 11: understudy.v1.ReplicaStatus.blocked_keys:type_name -> understudy.v1.BlockedKey
+	19, // 12: understudy.v1.ReplicaStatus.outbox:type_name -> understudy.v1.OutboxStatus
 	6,  // 13: understudy.v1.ReplicaStatus.shard:type_name -> understudy.v1.ShardStatus
 	3,  // 14: understudy.v1.ReplicaStatus.certificate:type_name -> understudy.v1.CertificateStatus
 	4,  // 15: understudy.v1.ReplicaStatus.slow:type_name -> understudy.v1.SlowMember
 	1,  // 16: understudy.v1.ReplicaStatus.state:type_name -> understudy.v1.StateStatus
-	19, // 17: understudy.v1.ReplicaStatus.timers:type_name -> understudy.v1.TimerStatus
-	2,  // 18: understudy.v1.ReplicaStatus.migrations:type_name -> understudy.v1.MigrationStatus
-	22, // 19: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
-	21, // 20: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
-	21, // 21: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	21, // 22: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
-	22, // 23: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
-	22, // 24: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
-	22, // 25: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
-	21, // 26: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
-	21, // 27: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
-	22, // 28: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
-	14, // 29: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
-	13, // 30: understudy.v1.Counters.rejections:type_name -> understudy.v1.Rejections
-	21, // 31: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
-	22, // 32: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
-	21, // 33: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
-	16, // 34: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
-	20, // 35: understudy.v1.Timeline.state_quotas:type_name -> understudy.v1.Timeline.StateQuotasEntry
-	21, // 36: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
-	21, // 37: understudy.v1.TimerStatus.lag:type_name -> google.protobuf.Duration
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	9,  // 17: understudy.v1.ReplicaStatus.heaviest_users:type_name -> understudy.v1.UserStatus
+	20, // 18: understudy.v1.ReplicaStatus.timers:type_name -> understudy.v1.TimerStatus
+	2,  // 19: understudy.v1.ReplicaStatus.migrations:type_name -> understudy.v1.MigrationStatus
+	23, // 20: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
+	22, // 21: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
+	22, // 22: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
+	22, // 23: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	23, // 24: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
+	23, // 25: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
+	23, // 26: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp
+	22, // 27: understudy.v1.Failover.restore:type_name -> google.protobuf.Duration
+	22, // 28: understudy.v1.Failover.replay:type_name -> google.protobuf.Duration
+	23, // 29: understudy.v1.Warning.at:type_name -> google.protobuf.Timestamp
+	15, // 30: understudy.v1.Counters.first_mismatch:type_name -> understudy.v1.DigestMismatch
+	14, // 31: understudy.v1.Counters.rejections:type_name -> understudy.v1.Rejections
+	22, // 32: understudy.v1.BlockedKey.waited:type_name -> google.protobuf.Duration
+	23, // 33: understudy.v1.Event.at:type_name -> google.protobuf.Timestamp
+	22, // 34: understudy.v1.Event.duration:type_name -> google.protobuf.Duration
+	17, // 35: understudy.v1.Timeline.events:type_name -> understudy.v1.Event
+	21, // 36: understudy.v1.Timeline.state_quotas:type_name -> understudy.v1.Timeline.StateQuotasEntry
+	22, // 37: understudy.v1.OutboxStatus.oldest_age:type_name -> google.protobuf.Duration
+	22, // 38: understudy.v1.TimerStatus.lag:type_name -> google.protobuf.Duration
+	39, // [39:39] is the sub-list for method output_type
+	39, // [39:39] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_status_proto_init() }
@@ -2137,7 +2223,7 @@ func file_understudy_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_status_proto_rawDesc), len(file_understudy_v1_status_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
@@ -23,14 +24,15 @@ import (
 // turnEffects holds the side effects of a turn. It does not change while the turn is parked, except
 // that stepTable.mu then guards pendingEffect.leader and pendingEffect.cancel.
 type turnEffects struct {
-	wake        chan wakeup      // capacity 1
-	pending     []*pendingEffect // awaiting a result, in start order
-	requests    uint32           // digest of all effects started
-	results     [][]byte         // received so far; kept only if the turn can be part of a checkpoint
-	resultBytes int              // total size of the results
-	charged     int              // bytes charged to the memory budget
-	restored    []loggedResult   // results from a checkpoint that the handler has yet to receive
-	interrupted error            // the handler continued without a result
+	wake        chan wakeup        // capacity 1
+	pending     []*pendingEffect   // awaiting a result, in start order
+	requests    uint32             // digest of all effects started
+	results     [][]byte           // received so far; kept only if the turn can be part of a checkpoint
+	resultBytes int                // total size of the results
+	charged     int                // bytes charged to the memory budget
+	account     *admission.Account // nil until the turn parks
+	restored    []loggedResult     // results from a checkpoint that the handler has yet to receive
+	interrupted error              // the handler continued without a result
 	names       effectNames
 	// unrepeatable is set if a new call with the same request could repeat one of the effects.
 	unrepeatable bool
@@ -169,7 +171,7 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 func (t *Turn) park(ctx context.Context) wakeup {
 	m, fx := t.m, t.effects
 	if t.reply != nil && t.body != nil && fx.charged == 0 { // the first time
-		m.replies.Put(t.entry.Message(), t.answeredUpTo, replies.Placeholder(t.entry.OrderNum))
+		m.replies.Put(t.entry.Message(), t.principal, t.answeredUpTo, replies.Placeholder(t.entry.OrderNum))
 	}
 	t.chargeResults()
 	method, aborted := t.out.method, t.out.aborted
@@ -236,20 +238,23 @@ func (t *Turn) complete(p *pendingEffect, err error) {
 // parkedOverhead is the memory charged for a parked turn in addition to its messages.
 const parkedOverhead = 8 << 10
 
-// chargeResults charges the memory budget with the request and the results that a parked turn
+// chargeResults charges the caller with the request and the results that a parked turn
 // retains after the log has dropped them.
 func (t *Turn) chargeResults() {
 	size := parkedOverhead + t.effects.resultBytes
 	if t.body != nil {
 		size += len(t.body.Payload)
 	}
-	t.m.memory.Parked.Add(size - t.effects.charged)
+	t.effects.account = t.m.Ledger.AccountOf(t.principal, uint64(t.entry.Session), t.effects.account)
+	t.effects.account.Parked.Add(size - t.effects.charged)
 	t.effects.charged = size
 }
 
 func (t *Turn) releaseResults() {
 	if fx := t.effects; fx != nil {
-		t.m.memory.Parked.Add(-fx.charged)
+		if fx.account != nil {
+			fx.account.Parked.Add(-fx.charged)
+		}
 		t.m.resultBytes.Add(-int64(fx.resultBytes))
 	}
 }

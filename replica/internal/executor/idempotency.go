@@ -40,6 +40,7 @@ func (t *Turn) bindIdempotencyKey() {
 		return
 	}
 	caller, request, _ := wire.SplitMetadata(t.body.Payload) // the primary rejects malformed requests
+	t.principal = wire.Principal(caller)
 	t.idempotent = idempotency.NewCall(t.method.Name, caller, request)
 	if id := caller[wire.MessageKey]; len(id) > 0 && !t.method.IsStreaming() {
 		if t.isMessage = true; t.idempotent == nil {

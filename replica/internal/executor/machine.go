@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
@@ -23,9 +24,10 @@ import (
 // Machine is the replicated state machine of one incarnation. It is safe for concurrent use.
 // Methods that require "the state lock" must be called between LockState and UnlockState.
 type Machine struct {
-	Digests   *Digests       // constant
-	Checksums *ChecksumLog   // constant
-	Waiters   *waiters.Table // constant
+	Digests   *Digests          // constant
+	Checksums *ChecksumLog      // constant
+	Waiters   *waiters.Table    // constant
+	Ledger    *admission.Ledger // constant
 	Deadlocks nested.Detector
 
 	// The callbacks are set before the first turn. They may be called concurrently.
@@ -38,7 +40,6 @@ type Machine struct {
 	OrderResume func(t *Turn, due DueFunc) error
 
 	app    *App
-	memory *budget.Budget
 	secret []byte    // the group secret; set before the first turn
 	log    EffectLog // may be nil if Lead is never called
 	guard  Guard
@@ -71,12 +72,13 @@ type Machine struct {
 
 // New returns a machine that has executed nothing. It charges its buffers to memory.
 func New(app *App, memory *budget.Budget) *Machine {
+	ledger := admission.NewLedger(memory)
 	m := &Machine{
 		Digests: new(Digests), Checksums: new(ChecksumLog),
 		Verify: func(verify.Result) {}, OnExecuted: func() {}, Respawn: func() {}, OnRefused: func() {},
-		OrderResume: func(*Turn, DueFunc) error { return nil }, Waiters: waiters.New(app.tables, memory),
-		app: app, memory: memory, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
-		replies: replies.NewLog(memory), rows: app.tables,
+		OrderResume: func(*Turn, DueFunc) error { return nil }, Waiters: waiters.New(app.tables),
+		app: app, Ledger: ledger, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
+		replies: replies.NewLog(ledger), rows: app.tables,
 	}
 	m.SetStateQuota(math.MaxInt)
 	m.dispatcher.m, m.streams = m, newStreams(m)
@@ -215,14 +217,20 @@ func (m *Machine) DiscardReplies(s orderstate.Session, upTo orderstate.SeqNum, a
 	m.replies.Discard(s, upTo, above)
 }
 
-// OverQuota reports whether a session's retained replies exceed budget.ReplyQuota.
-func (m *Machine) OverQuota(s orderstate.Session) bool { return m.replies.OverQuota(s) }
-
-// AwaitQuota waits until a session is within its quota or the machine is closed. If ctx is done
-// first, it returns the session's usage in bytes and false.
-func (m *Machine) AwaitQuota(ctx context.Context, s orderstate.Session) (used int, within bool) {
-	return m.replies.AwaitQuota(ctx, s)
+// OverQuota reports whether a user's call in session s must wait for the client to acknowledge
+// earlier replies.
+func (m *Machine) OverQuota(s orderstate.Session, a *admission.Account) bool {
+	return m.replies.OverQuota(s, a)
 }
+
+// AwaitQuota waits until OverQuota is false or the machine is closed. It returns false if ctx is
+// done first.
+func (m *Machine) AwaitQuota(ctx context.Context, s orderstate.Session, a *admission.Account) bool {
+	return m.replies.AwaitQuota(ctx, s, a)
+}
+
+// ReplyBytes returns the size of the replies that are stored for a session.
+func (m *Machine) ReplyBytes(s orderstate.Session) int { return m.replies.Bytes(s) }
 
 // OrderNoop makes the primary order an entry that takes no lock and changes nothing.
 func (m *Machine) OrderNoop(ctx context.Context) error {

@@ -356,7 +356,7 @@ func TestSnapshotIsRestored(t *testing.T) {
 		t.Errorf("replies = %v, %+v, %+v, %v; want nil, a tombstone, a reply, nil",
 			loggedReply(restored, 1), loggedReply(restored, 2), loggedReply(restored, 3), loggedReply(restored, 4))
 	}
-	want := restored.memory.Replies.Bytes()
+	want := restored.Ledger.Memory.Replies.Bytes()
 	if want != loggedReply(restored, 2).Size()+loggedReply(restored, 3).Size() {
 		t.Errorf("reply account = %d bytes, want the size of the restored replies", want)
 	}
@@ -400,9 +400,9 @@ func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		large := make([]byte, 16<<20)
-		m := newMachine(&lineStore{handle: func(context.Context, string) (any, error) {
+		m := newMachineWithBudget(&lineStore{handle: func(context.Context, string) (any, error) {
 			return wrapperspb.Bytes(large), nil
-		}})
+		}}, budget.New(64<<20))
 		id := orderstate.MessageID{Session: 1, SeqNum: 1}
 		awaitReply := func() (got <-chan *replies.Reply) {
 			c := make(chan *replies.Reply, 1)
@@ -416,15 +416,13 @@ func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 		if r := <-got; r == nil || len(r.Payload) < len(large) {
 			t.Errorf("AwaitReply = %+v, want the large reply", r)
 		}
-		if !m.OverQuota(1) || m.OverQuota(2) {
+		user := m.Ledger.AccountOf("", 1, nil)
+		if !m.OverQuota(1, user) || m.OverQuota(2, m.Ledger.AccountOf("", 2, nil)) {
 			t.Error("want only session 1 over its quota")
 		}
 		awaitQuota := func(ctx context.Context) <-chan bool {
 			c := make(chan bool, 1)
-			go func() {
-				_, within := m.AwaitQuota(ctx, 1)
-				c <- within
-			}()
+			go func() { c <- m.AwaitQuota(ctx, 1, user) }()
 			synctest.Wait()
 			return c
 		}
@@ -433,7 +431,7 @@ func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 		if cancel(); <-one {
 			t.Error("canceled AwaitQuota = true, want false")
 		}
-		if m.DiscardReplies(1, 1, nil); !<-other || m.OverQuota(1) {
+		if m.DiscardReplies(1, 1, nil); !<-other || m.OverQuota(1, user) {
 			t.Error("session is still over its quota after DiscardReplies")
 		}
 

@@ -142,6 +142,12 @@ func (out *sendQueue) setAccount(a *budget.Account) {
 	a.Add(out.size)
 }
 
+func (out *sendQueue) queuedBytes() int {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	return out.size
+}
+
 func (out *sendQueue) hasEnded() bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()

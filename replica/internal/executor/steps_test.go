@@ -161,8 +161,8 @@ func TestLateReplyOfAbandonedCallIsNotRetained(t *testing.T) {
 		next.Logged.AnsweredUpTo = 1
 		dispatchAll(m, request(t, 1, "park"), next)
 		dispatchAll(m, result(4, 2, 1, ""))
-		if want := loggedReply(m, 2).Size(); m.Executed() != 4 || m.memory.Used() != want {
-			t.Errorf("Executed = %d with %d bytes in use, want 4 and %d", m.Executed(), m.memory.Used(), want)
+		if want := loggedReply(m, 2).Size(); m.Executed() != 4 || m.Ledger.Memory.Used() != want {
+			t.Errorf("Executed = %d with %d bytes in use, want 4 and %d", m.Executed(), m.Ledger.Memory.Used(), want)
 		}
 	})
 }

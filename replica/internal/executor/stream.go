@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // Stream is a replicated streaming call. Every replica runs its handler and has the same stream
@@ -31,6 +32,10 @@ type Stream struct {
 	turn     *turn.Turn
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
+
+	account *admission.Account // of the caller; constant
+	charge  admission.Charge   // for all but the queues; guarded by streams.mu
+	release func()             // ends the registration for eviction
 
 	in         inbox
 	request    []queued // the single request of a server-streaming call, retained for checkpoints

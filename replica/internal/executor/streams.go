@@ -11,8 +11,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // streams holds a machine's streaming calls. Client messages and aborts reach them only through the
@@ -21,25 +22,18 @@ type streams struct {
 	*streamRuntime // unused with tables
 
 	mu        sync.Mutex // guards the fields below
-	calls     map[orderstate.Session]*sessionStreams
-	n         int
+	calls     map[orderstate.Session]sessionStreams
+	evicted   []orderstate.MessageID    // see TakeEvicted
 	byKey     map[string]*streamRuntime // the keys with running handlers
-	account   *budget.Account           // the parent of the per-session accounts
 	onBarrier map[*func()]struct{}      // callbacks for the next checkpoint barrier
 }
 
-// sessionStreams holds the streams of one session.
-type sessionStreams struct {
-	open    map[orderstate.SeqNum]*Stream // by the sequence number of the opening message
-	account budget.Account
-}
-
-// Load is a number of streams and the bytes buffered for them.
-type Load struct{ Calls, Bytes int }
+// sessionStreams holds the streams of one session, by the sequence number of the opening message.
+type sessionStreams map[orderstate.SeqNum]*Stream
 
 func newStreams(m *Machine) *streams {
-	return &streams{streamRuntime: newStreamRuntime(m), account: &m.memory.Streams,
-		calls:     map[orderstate.Session]*sessionStreams{},
+	return &streams{streamRuntime: newStreamRuntime(m),
+		calls:     map[orderstate.Session]sessionStreams{},
 		byKey:     map[string]*streamRuntime{},
 		onBarrier: map[*func()]struct{}{}}
 }
@@ -50,25 +44,51 @@ func (m *Machine) Stream(id orderstate.MessageID) *Stream { return m.streams.get
 func (ss *streams) get(id orderstate.MessageID) *Stream {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	if calls := ss.calls[id.Session]; calls != nil {
-		return calls.open[id.SeqNum]
-	}
-	return nil
+	return ss.calls[id.Session][id.SeqNum]
 }
 
+// put adds a stream, and charges it to its caller until discharge.
 func (ss *streams) put(st *Stream) {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	calls := ss.calls[st.ID.Session]
-	if calls == nil {
-		calls = &sessionStreams{open: map[orderstate.SeqNum]*Stream{}, account: budget.SubAccount(ss.account)}
-		ss.calls[st.ID.Session] = calls
+	if ss.calls[st.ID.Session] == nil {
+		ss.calls[st.ID.Session] = sessionStreams{}
 	}
-	calls.open[st.ID.SeqNum] = st
-	ss.n++
-	st.in.account = &calls.account
-	calls.account.Add(st.in.size)
-	st.out.setAccount(&calls.account)
+	ss.calls[st.ID.Session][st.ID.SeqNum] = st
+	st.account = ss.m.Ledger.AccountOf(wire.Principal(st.caller), uint64(st.ID.Session), nil)
+	size, account := admission.Overhead+admission.MetadataSize(st.caller)+len(st.Request()), &st.account.Streams
+	st.charge.Set(account, size)
+	st.in.account = account
+	account.Add(st.in.size)
+	st.out.setAccount(account)
+	st.release = st.account.Hold(func() int { return ss.evict(st, size) })
+}
+
+// discharge undoes the charges of put. The caller must hold streams.mu.
+func (st *Stream) discharge() {
+	st.release()
+	st.charge.Release()
+	st.out.setAccount(nil)
+}
+
+// evict makes the primary abort a running stream, and returns how many bytes that will free.
+func (ss *streams) evict(st *Stream, size int) int {
+	if !ss.m.isLeading() || !st.isRunning() {
+		return 0
+	}
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	ss.evicted = append(ss.evicted, st.ID)
+	return size + st.out.queuedBytes()
+}
+
+// TakeEvicted returns the streams that the primary must abort because their callers hold too much
+// memory.
+func (m *Machine) TakeEvicted() (calls []orderstate.MessageID) {
+	m.streams.mu.Lock()
+	defer m.streams.mu.Unlock()
+	calls, m.streams.evicted = m.streams.evicted, nil
+	return calls
 }
 
 // route queues the turn's message on its stream, or opens a stream, and sets t.stream. It runs in
@@ -126,15 +146,11 @@ func (ss *streams) removeSession(s orderstate.Session) []*Stream {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	calls := ss.calls[s]
-	if calls == nil {
-		return nil
-	}
 	delete(ss.calls, s)
-	ss.n -= len(calls.open)
-	for _, st := range calls.open {
-		st.out.setAccount(nil)
+	for _, st := range calls {
+		st.discharge()
 	}
-	return sortedByOpening(maps.Values(calls.open))
+	return sortedByOpening(maps.Values(calls))
 }
 
 func sortedByOpening(calls iter.Seq[*Stream]) []*Stream {
@@ -147,7 +163,7 @@ func (ss *streams) all() []*Stream {
 	defer ss.mu.Unlock()
 	return sortedByOpening(func(yield func(*Stream) bool) {
 		for _, calls := range ss.calls {
-			for _, st := range calls.open {
+			for _, st := range calls {
 				if !yield(st) {
 					return
 				}
@@ -166,22 +182,18 @@ func (m *Machine) PruneStreams(
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	calls := ss.calls[s]
-	if calls == nil {
-		return nil
-	}
-	for q, st := range calls.open {
+	for q, st := range calls {
 		_, isOpen := slices.BinarySearch(open, uint64(q))
 		switch {
 		case q > upTo || isOpen:
 		case st.out.hasEnded():
-			delete(calls.open, q)
-			ss.n--
-			st.out.setAccount(nil)
+			delete(calls, q)
+			st.discharge()
 		default:
 			running = append(running, q)
 		}
 	}
-	if len(calls.open) == 0 {
+	if len(calls) == 0 {
 		delete(ss.calls, s)
 	}
 	slices.Sort(running)
@@ -193,26 +205,13 @@ func (m *Machine) RunningStreams(s orderstate.Session) (running []orderstate.Seq
 	ss := m.streams
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	if calls := ss.calls[s]; calls != nil {
-		for q, st := range calls.open {
-			if !st.out.hasEnded() {
-				running = append(running, q)
-			}
+	for q, st := range ss.calls[s] {
+		if !st.out.hasEnded() {
+			running = append(running, q)
 		}
 	}
 	slices.Sort(running)
 	return running
-}
-
-// StreamLoad returns the load of session s and of all sessions.
-func (m *Machine) StreamLoad(s orderstate.Session) (own, all Load) {
-	ss := m.streams
-	ss.mu.Lock()
-	defer ss.mu.Unlock()
-	if calls := ss.calls[s]; calls != nil {
-		own = Load{len(calls.open), calls.account.Bytes()}
-	}
-	return own, Load{ss.n, ss.account.Bytes()}
 }
 
 // DrainStreams aborts all streaming handlers and waits for them to return, so that they cannot
@@ -247,21 +246,27 @@ func (rt *streamRuntime) drain() {
 
 // reset removes all streams. Their handlers must have returned.
 func (ss *streams) reset() {
-	for _, st := range ss.all() {
-		st.out.setAccount(nil)
-	}
+	all := ss.all()
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
+	for _, st := range all {
+		st.discharge()
+	}
 	clear(ss.calls)
 	clear(ss.byKey)
-	ss.n = 0
 }
+
+// ErrEvicted ends a stream or a session whose memory other users need.
+var ErrEvicted = status.Error(codes.ResourceExhausted, "understudy: evicted: the caller holds more than its share "+
+	"of memory; open fewer streams and connections, read their messages, or raise replica.WithMemoryLimit")
 
 // abortError returns the status of a stream that control entry o aborts.
 func abortError(o orderstate.OrderInfo) error {
 	switch {
 	case o.Kind == orderstate.Expire:
 		return status.Error(codes.Canceled, "understudy: client session has ended")
+	case o.Digest == uint64(orderstate.OverShare):
+		return ErrEvicted
 	case o.Digest == uint64(orderstate.SlotMoves):
 		return errSlotMoved
 	case o.Digest == uint64(orderstate.ReplicaJoins):

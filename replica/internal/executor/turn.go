@@ -42,6 +42,7 @@ type Turn struct {
 	scanScope  slot.Scope        // what a scan must cover; set by runUnary
 	moved      error             // set by Begin if the keys are in none of them
 	idempotent *idempotency.Call // nil unless the request has an idempotency key or a message ID
+	principal  string            // of the caller; empty if it is anonymous
 	isMessage  bool              // the request comes from an outbox
 	nonce      orderstate.Nonce  // of the session that the entry opens
 	input      *streamInput      // nil unless the entry is a valid stream message
@@ -454,7 +455,7 @@ func (t *Turn) finish() {
 		if m.app.BindReplies && t.reply != nil && !t.reply.Discarded {
 			t.reply.Request = idempotency.Fingerprint(t.body.Method, t.body.Payload)
 		}
-		m.replies.Put(t.entry.Message(), t.answeredUpTo, t.reply)
+		m.replies.Put(t.entry.Message(), t.principal, t.answeredUpTo, t.reply)
 	}
 	if t.scope == scopeState {
 		m.streams.current = m.streams.idle

@@ -95,7 +95,7 @@ func (w *wait) evaluate() {
 	w.met, w.dirty = w.cond(), false
 	reads := tx.TakeReads()
 	if w.st.commit(); !w.met && reads != nil { // cond may have used a table in an invalid way
-		w.watch = rt.app.tables.Watch(reads, w.handleCommit)
+		w.watch = rt.app.tables.Watch(reads, &w.st.account.Streams, w.handleCommit)
 	}
 }
 

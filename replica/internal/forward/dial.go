@@ -31,6 +31,9 @@ type Config struct {
 	ServeLocal func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header)
 }
 
+// connWindow is the flow control window of a connection to a peer, in bytes.
+const connWindow = 16 << 20
+
 func (c Config) dial(draining <-chan struct{}) (*grpc.ClientConn, error) {
 	store := client.ForwardingStore{Store: peerStores{c.Store, c},
 		Local: &client.LocalReplica{Group: c.Group, Name: c.Name, Serve: c.ServeLocal, Draining: draining}}
@@ -38,6 +41,8 @@ func (c Config) dial(draining <-chan struct{}) (*grpc.ClientConn, error) {
 		transport.WithLevel(understudy.Stable), transport.WithClock(c.Clock))
 	return grpc.NewClient("replicated:///"+c.Service, append(opts,
 		grpc.WithTransportCredentials(peerCreds{c.Creds}), grpc.WithContextDialer(c.dialPeer),
+		// gRPC's default grows the window of a stream, and so what an unread one holds, to 16 MiB.
+		grpc.WithStaticStreamWindowSize(wire.Window), grpc.WithStaticConnWindowSize(connWindow),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))...)
 }
 

@@ -38,7 +38,7 @@ type Forwarder struct {
 func New(c Config) *Forwarder {
 	f := &Forwarder{Conns: Conns{clock: c.Clock}, group: c.Group}
 	f.draining, f.drain = context.WithCancel(context.Background())
-	f.pool = newPool(func() (*grpc.ClientConn, error) { return c.dial(f.draining.Done()) })
+	f.pool = &pool{dial: func() (*grpc.ClientConn, error) { return c.dial(f.draining.Done()) }}
 	return f
 }
 
@@ -48,7 +48,7 @@ type Request struct {
 	Group     string // for a method without keys; may be empty
 	Principal string
 	Caller    metadata.MD // embedded in the request, for the handler
-	Metadata  metadata.MD // of the forwarded RPC, for a read-only handler
+	Metadata  metadata.MD // of the forwarded RPC
 	Retryable bool        // the call is read-only or has an idempotency key
 	Streaming bool        // the call opens a stream to the primary
 	Size      int         // of a unary request, in bytes
@@ -74,7 +74,7 @@ type Call struct {
 	prefix []byte // the encoding of Caller
 }
 
-// Begin admits a call, unless the replica or the principal has too many in progress.
+// Begin assigns a call to a session.
 func (f *Forwarder) Begin(r Request) (c *Call, err error) {
 	c = &Call{Request: r, f: f}
 	if len(r.Caller) > 0 {
@@ -82,14 +82,14 @@ func (f *Forwarder) Begin(r Request) (c *Call, err error) {
 			return nil, err
 		}
 	}
-	if c.conn, err = f.pool.acquire(r.Principal, r.owner()); err != nil {
+	if c.conn, err = f.pool.acquire(r.owner()); err != nil {
 		return nil, err
 	}
 	return c, nil
 }
 
-// End releases the call's share of the limits.
-func (c *Call) End() { c.f.pool.release(c.conn, c.Principal) }
+// End releases the call's session.
+func (c *Call) End() { c.f.pool.release(c.conn) }
 
 // Invoke forwards a unary call and returns the status for the stock client.
 func (c *Call) Invoke(ctx context.Context, request, reply any, opts ...grpc.CallOption) error {

@@ -11,24 +11,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/client"
 )
 
-func TestPoolLimits(t *testing.T) {
-	p := newPool(func() (*grpc.ClientConn, error) { return nil, nil })
-	fill := func(principal string) (n int) {
-		for ; ; n++ {
-			if _, err := p.acquire(principal, ""); status.Code(err) == codes.ResourceExhausted {
-				return n
-			}
-		}
-	}
-	if got, want := [...]int{fill("ada"), fill("bob"), fill("")}, [...]int{1000, 1000, 6000}; got != want {
-		t.Errorf("admitted %v calls, want %v", got, want)
-	}
-	p.release(p.conns[0], "ada")
-	if n := fill("ada"); n != 1 || len(p.conns) != 16 {
-		t.Errorf("admitted %d more calls on %d sessions, want 1 on 16", n, len(p.conns))
-	}
-}
-
 func TestUnknownOutcomeIsRetryableOnlyWithAKey(t *testing.T) {
 	for _, tt := range []struct {
 		err                 error
@@ -51,8 +33,8 @@ func TestUnknownOutcomeIsRetryableOnlyWithAKey(t *testing.T) {
 	}
 }
 
-func TestPrincipalsDoNotShareMemoryQuotas(t *testing.T) {
-	f := &Forwarder{pool: newPool(func() (*grpc.ClientConn, error) { return nil, nil })}
+func TestPrincipalsDoNotShareRetryBuffers(t *testing.T) {
+	f := &Forwarder{pool: &pool{dial: func() (*grpc.ClientConn, error) { return nil, nil }}}
 	begin := func(r Request) *Call {
 		c, err := f.Begin(r)
 		if err != nil {
@@ -66,7 +48,7 @@ func TestPrincipalsDoNotShareMemoryQuotas(t *testing.T) {
 	}
 	large.End()
 	if begin(Request{Principal: "ada", Streaming: true}).conn != stream.conn {
-		t.Error("a principal received a second quota")
+		t.Error("a principal received a second session")
 	}
 	if begin(Request{Principal: "eve", Streaming: true}).conn != large.conn {
 		t.Error("an idle session was not reused")

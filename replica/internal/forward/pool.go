@@ -5,19 +5,14 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
-// Limits on calls in progress, unary and streaming together.
-const (
-	maxSessionCalls   = 500 // below a session's limits on unary calls and on streams
-	maxCalls          = 8000
-	maxPrincipalCalls = 1000 // does not apply to the anonymous principal
-)
+// maxSessionCalls limits a session's calls in progress, unary and streaming together. It is below
+// the client's limit on streams.
+const maxSessionCalls = 500
 
-// The primary's memory quotas apply to sessions. So that a principal cannot use up those of others,
-// its streams and large requests get a dedicated session.
+// A session has one retry buffer. So that a principal cannot fill that of others, its streams and
+// large requests get a dedicated session.
 const (
 	maxDedicated     = 32      // sessions; further principals share the least busy one
 	maxSharedRequest = 4 << 10 // bytes
@@ -38,28 +33,18 @@ type pool struct {
 	dial    func() (*grpc.ClientConn, error) // does not block
 	closing sync.WaitGroup
 
-	mu          sync.Mutex // guards the fields below
-	conns       []*conn
-	calls       int
-	byPrincipal map[string]int
-	closed      bool
+	mu     sync.Mutex // guards the fields below
+	conns  []*conn
+	calls  int
+	closed bool
 }
 
-func newPool(dial func() (*grpc.ClientConn, error)) *pool {
-	return &pool{dial: dial, byPrincipal: map[string]int{}}
-}
-
-// acquire charges a call to principal and returns a connection of the given owner.
-func (p *pool) acquire(principal, owner string) (*conn, error) {
+// acquire returns a connection of the given owner for a call.
+func (p *pool) acquire(owner string) (*conn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	switch own := p.byPrincipal[principal]; {
-	case p.closed:
+	if p.closed {
 		return nil, ErrStopping
-	case p.calls >= maxCalls || principal != "" && own >= maxPrincipalCalls:
-		return nil, status.Errorf(codes.ResourceExhausted,
-			"understudy: too many calls of stock clients: the principal has %d and the replica %d; "+
-				"the limits are %d and %d", own, p.calls, maxPrincipalCalls, maxCalls)
 	}
 	c := p.find(owner)
 	if c == nil {
@@ -74,7 +59,6 @@ func (p *pool) acquire(principal, owner string) (*conn, error) {
 		c.owner = owner
 	}
 	p.calls++
-	p.byPrincipal[principal]++
 	return c, nil
 }
 
@@ -102,16 +86,13 @@ func (p *pool) find(owner string) *conn {
 }
 
 // release undoes acquire.
-func (p *pool) release(c *conn, principal string) {
+func (p *pool) release(c *conn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if c.calls--; c.calls == 0 && c.retired {
 		p.remove(c)
 	}
 	p.calls--
-	if p.byPrincipal[principal]--; p.byPrincipal[principal] == 0 {
-		delete(p.byPrincipal, principal)
-	}
 }
 
 func (p *pool) isBusy() bool {

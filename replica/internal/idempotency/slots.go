@@ -1,8 +1,6 @@
 package idempotency
 
 import (
-	"slices"
-
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
@@ -83,23 +81,6 @@ func (t *Table) DeleteSlots(slots *slot.Set) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.settle()
-	settled, aged, trimmed := t.settled, t.aged, t.trimmed
-	for i, r := range t.rows[:settled] { // later entries add no rows to the slots
-		if !r.IsIn(slots) {
-			continue
-		}
-		delete(t.byID, t.keyOf(&r.Call))
-		t.settled, t.bytes = t.settled-1, t.bytes-r.size()
-		if i < trimmed {
-			t.trimmed--
-		}
-		if i < aged {
-			t.aged--
-		} else {
-			t.charge(r, -1)
-		}
-		t.rows[i] = nil
-	}
-	t.rows = slices.DeleteFunc(t.rows, func(r *Row) bool { return r == nil })
+	t.deleteSettled(func(r *Row) bool { return r.IsIn(slots) }) // later entries add no rows to the slots
 	t.size.Store(int64(t.bytes))
 }

@@ -9,34 +9,35 @@
 //   - Only the primary checks the quota, before it orders a call.
 //
 // Replies can differ between releases, so their sizes never decide whether a key is known. Rows are
-// evicted by age and number. The limit on bytes only drops the replies of old rows.
+// evicted by age and number, from the largest principals first.
+// The limit on bytes only drops the replies of old rows.
 //
 // All times are the executor's retention time, which no step of a wall clock can advance.
 package idempotency
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
 // These limits are part of the protocol: replicas with different values would diverge.
 const (
-	minRetention  = 2 * time.Minute
-	maxRetention  = 24 * time.Hour
-	maxBytes      = 64 << 20
-	maxRows       = 100_000 // unless more are younger than minRetention
-	maxReply      = 64 << 10
-	trimmedPerRow = 16  // see quota.TrimRecords
-	rowOverhead   = 160 // bytes charged for a row in addition to its reply
+	minRetention    = 2 * time.Minute
+	maxRetention    = 24 * time.Hour
+	maxBytes        = 64 << 20
+	maxRows         = 100_000 // unless more are younger than minRetention
+	evictionBatches = 16      // rows beyond maxRows are evicted after each such part of it
+	maxReply        = 64 << 10
+	rowOverhead     = 160 // bytes charged for a row in addition to its reply
+	trimmedPerRow   = 16  // see quota.TrimRecords
 )
 
 // A Row records an executed call. It is immutable.
@@ -88,9 +89,9 @@ func NewTable(log Log) *Table {
 	return &Table{log: log, limit: maxBytes, maxRows: maxRows, byID: map[rowKey]*Row{}, young: map[uint64]int{}}
 }
 
-// Admit returns ResourceExhausted if c has a new key and the table is full of rows that must be
-// kept. A principal may use as much as remains free, and the anonymous principal everything. now is
-// the retention time in microseconds. The calls in progress may exceed the limit.
+// Admit returns an *admission.Error if c has a new key and the rows that must be kept fill its
+// principal's share. Anonymous callers together may fill the table. now is the retention time in
+// microseconds. The calls in progress may exceed the limit.
 func (t *Table) Admit(c *Call, now int64) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -98,13 +99,14 @@ func (t *Table) Admit(c *Call, now int64) error {
 	for t.aged < t.settled && t.rows[t.aged].isOlder(minRetention, now) {
 		t.age()
 	}
-	own, free := t.young[c.principal], t.limit-t.youngBytes
-	if t.byID[t.keyOf(c)] != nil || free > 0 && (c.principal == anonymous || own < free) {
+	own := t.young[c.principal]
+	u := admission.Usage{Capacity: t.limit, Own: own, Others: t.youngBytes - own, Users: len(t.young)}
+	if t.byID[t.keyOf(c)] != nil || u.Fits(rowOverhead) || c.principal == anonymous && t.youngBytes < u.Capacity {
 		return nil
 	}
-	return status.Errorf(codes.ResourceExhausted,
-		"understudy: idempotency key quota exceeded: in the last %v the principal stored %d bytes and the group %d "+
-			"of %d; retry later", minRetention, own, t.youngBytes, t.limit)
+	return admission.Reject(admission.Share, time.Second,
+		"idempotency key quota exceeded: in the last %v the principal stored %d bytes and the group %d of %d; "+
+			"retry later", minRetention, own, t.youngBytes, u.Capacity)
 }
 
 // Size estimates the heap bytes of the rows. It may omit those of the latest calls.
@@ -178,15 +180,65 @@ func (t *Table) settle() {
 		now, trims := t.rows[t.settled].time, t.rows[t.settled].trims
 		t.bytes += t.rows[t.settled].size()
 		t.settled++
-		for t.rows[0].isOlder(maxRetention, now) || t.settled > t.maxRows && t.rows[0].isOlder(minRetention, now) {
+		for t.rows[0].isOlder(maxRetention, now) {
 			t.evictOldest()
 		}
 		for n := 0; trims && n < trimmedPerRow && t.rows[0].isOlder(minRetention, now); n++ {
 			t.evictOldest()
 		}
+		if t.settled > t.maxRows && t.settled%max(t.maxRows/evictionBatches, 1) == 0 {
+			t.evictFromLargest(now)
+		}
 		t.dropReplies(now)
 		t.size.Store(int64(t.bytes))
 	}
+}
+
+// evictFromLargest reduces the principals with the most rows to a common level, at which all
+// together have maxRows. It evicts their oldest rows, but none that must be kept.
+func (t *Table) evictFromLargest(now int64) {
+	counts := map[uint64]int{}
+	for _, r := range t.rows[:t.settled] {
+		counts[r.principal]++
+	}
+	level, left := 0, t.maxRows
+	for i, n := range slices.Sorted(maps.Values(counts)) {
+		if level = left / (len(counts) - i); n > level {
+			break
+		}
+		left -= n
+	}
+	t.deleteSettled(func(r *Row) bool {
+		evict := r.isOlder(minRetention, now) && counts[r.principal] > level
+		if evict {
+			counts[r.principal]--
+		}
+		return evict
+	})
+}
+
+// deleteSettled removes the settled rows that match. It asks about the oldest first.
+func (t *Table) deleteSettled(match func(*Row) bool) {
+	settled, aged, trimmed := t.settled, t.aged, t.trimmed
+	for i, r := range t.rows[:settled] {
+		if !match(r) {
+			continue
+		}
+		if t.byID[t.keyOf(&r.Call)] == r { // otherwise the key expired and was used again
+			delete(t.byID, t.keyOf(&r.Call))
+		}
+		t.settled, t.bytes = t.settled-1, t.bytes-r.size()
+		if i < trimmed {
+			t.trimmed--
+		}
+		if i < aged {
+			t.aged--
+		} else {
+			t.charge(r, -1)
+		}
+		t.rows[i] = nil
+	}
+	t.rows = slices.DeleteFunc(t.rows, func(r *Row) bool { return r == nil })
 }
 
 // dropReplies discards the oldest replies until the table fits its limit or the rest must be kept.

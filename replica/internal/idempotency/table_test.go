@@ -76,7 +76,7 @@ func TestConcurrentAndRestoredReplicasAgree(t *testing.T) {
 		if now += time.Duration(random.IntN(40)) * time.Second; random.IntN(50) == 0 {
 			now += maxRetention - minRetention
 		}
-		c := callOf(random.IntN(30))
+		c := callOf(random.IntN(15), strconv.Itoa(random.IntN(6)/5))
 		_ = serial.Admit(c, now.Microseconds()) // only the primary checks the quota
 		if want, got := serial.execute(c, now), concurrent.begin(c, now); got != want {
 			t.Fatalf("call %d: duplicate = %v, want %v", i, got, want)
@@ -121,7 +121,7 @@ func TestQuota(t *testing.T) {
 		}
 		return n
 	}
-	if got, want := [...]int{fill("ada"), fill("bob"), fill()}, [...]int{8, 4, 4}; got != want {
+	if got, want := [...]int{fill("ada"), fill("bob"), fill()}, [...]int{10, 3, 3}; got != want {
 		t.Errorf("admitted %v calls, want %v", got, want)
 	}
 	if err := r.Admit(callOf(0, "ada"), 0); err != nil {
@@ -129,6 +129,27 @@ func TestQuota(t *testing.T) {
 	}
 	if err := r.Admit(callOf(99, "ada"), minRetention.Microseconds()+1); err != nil || len(r.young) > 0 {
 		t.Errorf("after the minimum retention: %v, with the usage %v", err, r.young)
+	}
+}
+
+func TestNewcomerFindsRoomInAFullTable(t *testing.T) {
+	r := newReplica(1000)
+	for n := 0; r.Admit(callOf(n), 0) == nil; n++ {
+		r.execute(callOf(n), 0)
+	}
+	if err := r.Admit(callOf(0, "ada"), 0); err != nil || len(r.Rows()) != 1000 {
+		t.Errorf("after %d anonymous calls: %v; want 1000 and no error", len(r.Rows()), err)
+	}
+}
+
+func TestLargestPrincipalLosesItsKeysFirst(t *testing.T) {
+	r := newReplica(32)
+	r.execute(callOf(0, "ada"), 0)
+	for n := range 200 {
+		r.execute(callOf(n, "noisy"), time.Duration(n)*time.Minute)
+	}
+	if n := len(r.Rows()); n > 34 || !r.execute(callOf(0, "ada"), 200*time.Minute) {
+		t.Errorf("the table has %d rows; want about 32, including ada's", n)
 	}
 }
 

@@ -273,7 +273,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	defer bk.m.mu.Unlock()
 	u.recordRecv()
 	if resp.TurnTimeUs != nil { // set only in the last part of a split message
-		bk.primaryClients = int(min(resp.GetClients(), maxSessions))
+		bk.primaryClients = int(min(resp.GetClients(), maxReportedClients))
 		u.mayPause, u.lag.head = resp.GetMayPause(), max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
 		u.receiveStamp(resp)
 	}

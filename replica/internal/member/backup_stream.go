@@ -193,7 +193,7 @@ func (bs *BackupStream) decodeReport(req *pb.ReplicateRequest) membership.Report
 		CatchingUp: req.GetCatchingUp(), Received: orderstate.OrderNum(req.GetReceived()),
 		ReceivedBytes: req.GetReceivedBytes(), Sent: bs.sent, DiskLatency: time.Duration(req.GetDiskLatencyNs()),
 	}
-	r.BlockedClients = int(min(req.GetBlockedClients(), maxSessions))
+	r.BlockedClients = int(min(req.GetBlockedClients(), maxReportedClients))
 	if r.Restored && !r.CatchingUp {
 		r.Received = orderstate.OrderNum(req.GetAcknowledgement().GetOrderNum())
 	}

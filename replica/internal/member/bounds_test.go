@@ -39,7 +39,7 @@ func (cs *ClientStream) logTestFrame(q orderstate.SeqNum, size int) bool {
 		Digest: uint64(q), Size: size})
 }
 
-// A session's unordered frames are limited to an eighth of a backup's memory and to 8,192 requests.
+// A session's unordered frames are limited to its share of a backup's memory and to 8,192 requests.
 // The backup drops and counts the excess, without affecting other sessions.
 func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 	t.Parallel()
@@ -66,7 +66,7 @@ func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 	check("duplicate frame", hostile, maxOutstanding, maxOutstanding, 0)
 
 	bytes.logTestFrame(1, memory/8)
-	bytes.logTestFrame(2, 1)
+	bytes.logTestFrame(2, memory/16)
 	bytes.logTestFrame(3, 0)
 	check("byte quota", bytes, 2, memory/8, 1)
 	large.logTestFrame(1, wire.MaxMessage)
@@ -139,7 +139,7 @@ func TestDroppedFramesAreNotAcknowledged(t *testing.T) {
 	}
 	send(1, 10)
 	m.mu.Lock()
-	cs.logTestFrame(100, memory/8-100)
+	cs.logTestFrame(100, m.clients.ownAccount(1).BacklogLimit()-800)
 	m.mu.Unlock()
 	send(2, 1000)
 	send(3, 10)
@@ -210,7 +210,7 @@ func TestPartialFramesAreBounded(t *testing.T) {
 }
 
 // The stream of a client or backup that is not reading is closed when its send queue is full. All
-// client queues together may use half of the memory.
+// client queues together stay within the memory limit.
 func TestSendQueuesAreBounded(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -223,16 +223,17 @@ func TestSendQueuesAreBounded(t *testing.T) {
 	m.mu.Unlock()
 	for n, cs := range streams {
 		ctx, cancelStream := context.WithCancelCause(t.Context())
-		cs.out = newSendQueue[pb.AttachResponse](queued, cancelStream)
+		cs.out = newSendQueue[pb.AttachResponse](&m.clients.ownAccount(cs.session).Queues, cancelStream)
 		before := queued.Bytes()
-		for i := 0; ctx.Err() == nil && i <= memory/16/len(run.Sealed); i++ {
+		limit := cs.backlogLimit() / len(run.Sealed) * len(run.Sealed)
+		for i := 0; ctx.Err() == nil && i <= memory/4/len(run.Sealed); i++ {
 			cs.addRun(run)
 		}
-		if n == 0 && queued.Bytes() != memory/16 {
-			t.Errorf("client stream was closed after %d bytes, want %d", queued.Bytes(), memory/16)
+		if n == 0 && queued.Bytes() != limit {
+			t.Errorf("client stream was closed after %d bytes, want %d", queued.Bytes(), limit)
 		}
-		if queued.Bytes()-before != cs.out.size || queued.Bytes() > memory/2 {
-			t.Errorf("total queued = %d, want %d + %d and at most half of the memory",
+		if queued.Bytes()-before != cs.out.size || queued.Bytes() > memory {
+			t.Errorf("total queued = %d, want %d + %d and at most the limit",
 				queued.Bytes(), before, cs.out.size)
 		}
 		wantCode(t, context.Cause(ctx), codes.ResourceExhausted)

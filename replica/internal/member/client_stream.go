@@ -326,6 +326,9 @@ func (m *Member) SendPeriodicUpdates(part, parts orderstate.Session) {
 	if pr := m.primary(); pr != nil {
 		pr.updateMode()
 	}
+	if part == 0 {
+		m.reclaim()
+	}
 	for s, cs := range m.clients.bySession {
 		if s%parts == part {
 			cs.sendPeriodicUpdate()

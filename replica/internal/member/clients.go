@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/waiters"
 )
 
@@ -29,7 +30,6 @@ type clients struct {
 
 	openStreams    map[orderstate.Session]*pb.OpenStreams // as each client last reported
 	streamRPCCount uint64                                 // total number of admitted streaming RPCs
-	rpcs           rpcUsage                               // pending RPCs of all sessions
 	known          map[orderstate.Session]*sessionInfo    // the open sessions
 	waiters        map[orderstate.Nonce]*sessionWaiters   // streams whose session is not open yet
 	openings       chan struct{}                          // semaphore that limits concurrent session opens
@@ -52,6 +52,10 @@ type ClientStream struct {
 	nonce       orderstate.Nonce
 	callerEpoch uint64 // the client's own epoch if it is a replicated group, otherwise 0
 	protocol    uint32 // the newest protocol version that the client supports
+
+	host   admission.User   // of the client
+	bytes  int              // the memory that the stream itself uses
+	charge admission.Charge // of bytes to host, until the session takes it over
 
 	expired orderstate.Nonce   // of the client's previous session; zero if it named none
 	session orderstate.Session // 0 for a new session, until the stream is bound
@@ -112,7 +116,7 @@ func (cs *ClientStream) reserve(size, extra int) bool {
 	if cs.closed {
 		return false
 	}
-	share := cs.m.Memory.ReplyQuota()
+	share := cs.backlogLimit()
 	if cs.out.size+size > share+extra {
 		cs.out.cancel(status.Errorf(codes.ResourceExhausted,
 			"understudy: client is not reading: %d bytes are queued, and the quota is %d", cs.out.size, share))
@@ -169,13 +173,19 @@ func (cl *clients) notifyOpened(n orderstate.Nonce) {
 	}
 }
 
-// rpcUsage is the number and total size of pending RPCs.
-type rpcUsage struct{ n, bytes int }
-
 // sessionInfo is the local, unreplicated state of an open session.
 type sessionInfo struct {
 	token uint64 // authenticates the session's requests
-	rpcs  rpcUsage
+
+	forwarding bool               // its calls come from an entry replica, which has verified their principals
+	own        *admission.Account // pays for the anonymous and the unverified calls
+	verified   *admission.Account // of the principal that was last verified in the session, or nil
+	payer      *admission.Account // pays for the session itself; nil until a stream opens or attaches it
+	charge     admission.Charge   // of bytes to payer
+	bytes      int
+	releases   []func()      // end the registrations for eviction
+	evictAt    time.Duration // see clients.evict; on the run clock
+
 	// streamRPCs lists the RPCs of the session's streaming calls, oldest first.
 	streamRPCs  []*streamRPC
 	callerEpoch uint64 // highest ClientStream.callerEpoch seen
@@ -184,12 +194,7 @@ type sessionInfo struct {
 }
 
 // streamRPC is an RPC that carries a streaming call.
-type streamRPC struct{ cancel context.CancelFunc }
-
-func (r *rpcUsage) add(n, bytes int) {
-	r.n += n
-	r.bytes += bytes
-}
+type streamRPC struct{ cancel context.CancelCauseFunc }
 
 // acknowledge sends the client the end of this backup's log. Calls at Stable wait for it.
 func (cs *ClientStream) acknowledge(b *orderstate.Backup) {

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
@@ -47,10 +48,6 @@ var (
 	// the old connection is dead. The server cancels the oldest RPCs, and the client retries.
 	errTooManyStreamRPCs = &RejectedError{pb.RejectReason_REJECT_REASON_NOT_PRIMARY, codes.ResourceExhausted,
 		"understudy: the session has too many streaming RPCs: disconnected ones are still open"}
-	// errSessionBusy makes the client retry. A client stays below the quota by its own count, but
-	// the calls that it has abandoned count here until their goroutines have finished.
-	errSessionBusy = &RejectedError{pb.RejectReason_REJECT_REASON_NOT_PRIMARY, codes.ResourceExhausted,
-		"understudy: the session has too many pending calls"}
 	errUnknownSession = &RejectedError{pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION, codes.FailedPrecondition,
 		"understudy: the session is unknown: it was never opened, or it expired"}
 	errRetryOrdered = &RejectedError{pb.RejectReason_REJECT_REASON_RETRY_ORDERED, codes.Unavailable,
@@ -102,10 +99,10 @@ func errLogFull(log int, memory *budget.Budget) error {
 		memory.Limit())
 }
 
-// errQuota rejects a request that exceeds its session's quota.
+// errQuota rejects a request whose user has too much in the log, or in replies.
 func errQuota(format string, args ...any) error {
-	return status.Errorf(codes.ResourceExhausted, "understudy: "+format+"; make fewer concurrent calls or smaller ones",
-		args...)
+	return admission.Reject(admission.Share, admission.SharePushback,
+		format+"; make fewer concurrent calls or smaller ones", args...)
 }
 
 // verdictError returns the error for a request that cannot be ordered because it is not new.

@@ -28,12 +28,11 @@ const (
 	maxUnackedBytes       = 1 << 20 // with a larger log, a backup acknowledges every entry immediately
 	maxLog                = 1 << 18 // entries of the log
 	// maxOutstanding limits both a session's unordered requests and its unacknowledged replies.
-	maxOutstanding = 1 << 13
-	maxSessions    = 10_000   // per group; also limits the streams that wait for a session
-	maxStreams     = 10_000   // streaming calls of a group
-	maxOpenings    = 256      // sessions being opened concurrently
-	MaxQueueBytes  = 64 << 20 // send queue of one backup, capped at a quarter of the memory limit
-	FetchBatch     = 1024     // requests per fetch
+	maxOutstanding     = 1 << 13
+	maxReportedClients = 1 << 20  // clamps a count that a peer reports
+	maxOpenings        = 256      // sessions being opened concurrently
+	MaxQueueBytes      = 64 << 20 // send queue of one backup, capped at a quarter of the memory limit
+	FetchBatch         = 1024     // requests per fetch
 	// A passive backup fetches a new checkpoint when its log reaches either of these sizes.
 	checkpointTurns = 1 << 14
 	checkpointBytes = 64 << 20

@@ -284,7 +284,9 @@ func (g *scriptedGroup) order(pr *Primary, s orderstate.Session) error {
 	}
 	turn := pr.m.Executor.NewOpenTurn(orderstate.Nonce{}) // runs no handler
 	defer turn.Unlock()
-	err := errors.Join(turn.Enter(g.t.Context()), (&Request{Message: m, primary: pr}).order(turn, 0))
+	r := &Request{Message: m, primary: pr}
+	r.account.Store(pr.m.clients.ownAccount(s))
+	err := errors.Join(turn.Enter(g.t.Context()), r.order(turn, 0))
 	if err == nil {
 		turn.Run()
 		pr.m.finishTurn()

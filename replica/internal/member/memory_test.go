@@ -167,8 +167,8 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	m.mu.Unlock()
 	wantUsage := func(when string, waiting, log int) {
 		t.Helper()
-		if m.Memory.Waiting.Bytes() != waiting || m.Memory.Log.Bytes() != log {
-			t.Errorf("%s %d bytes waiting and %d in the log, want %d and %d", when, m.Memory.Waiting.Bytes(),
+		if m.Memory.Calls.Bytes() != waiting || m.Memory.Log.Bytes() != log {
+			t.Errorf("%s %d bytes waiting and %d in the log, want %d and %d", when, m.Memory.Calls.Bytes(),
 				m.Memory.Log.Bytes(), waiting, log)
 		}
 	}
@@ -199,7 +199,7 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 }
 
 func (r *Request) admit(m *Member, h *wire.Header, bytes int) (before orderstate.OrderNum, err error) {
-	return m.Admit(context.Background(), r, h, bytes)
+	return m.Admit(context.Background(), r, h, "", bytes)
 }
 
 // Unacknowledged replies cannot shrink the log's budget below its minimum, which joiners rely on.

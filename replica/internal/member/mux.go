@@ -105,7 +105,7 @@ func (cs *ClientStream) tryReply(ctx context.Context, r MuxReply) bool {
 		decision = r.output().release(muxReply)
 	}
 	if errors.Is(decision, errPending) {
-		cs.m.clients.chargeQuota(r.Request)
+		r.Request.acquire()
 		return false
 	}
 	cs.finishCall(ctx, r, decision)
@@ -114,7 +114,7 @@ func (cs *ClientStream) tryReply(ctx context.Context, r MuxReply) bool {
 
 // finishCall queues the reply, or a rejection if decision is not nil.
 func (cs *ClientStream) finishCall(ctx context.Context, r MuxReply, decision error) {
-	cs.m.clients.releaseQuota(r.Request)
+	r.Request.release()
 	if cs.closed || ctx.Err() != nil { // send nothing after a cancellation, which may have caused the reply's error
 		return
 	}
@@ -129,7 +129,7 @@ func (cs *ClientStream) finishCall(ctx context.Context, r MuxReply, decision err
 
 func (cs *ClientStream) queueReply(reply *pb.Reply, fetchable bool) {
 	size := sizeOfReply(reply)
-	if fetchable && cs.out.size+size > cs.m.Memory.ReplyQuota() {
+	if fetchable && cs.out.size+size > cs.backlogLimit() {
 		reply, size = &pb.Reply{CallId: reply.CallId, FetchByRpc: true}, queuedOverhead // the queue is full
 	}
 	if !cs.reserve(size, muxQueueReserve) {
@@ -184,8 +184,11 @@ func (cs *ClientStream) deferPush() bool {
 // queuedOverhead is the memory usage of a queued reply, in bytes, excluding its content.
 const queuedOverhead = 200
 
+// MaxMultiplexed limits the multiplexed calls in progress on one stream. Further calls use RPCs.
+const MaxMultiplexed = 1000
+
 // muxQueueReserve is extra queue capacity for one empty reply per pending call.
-const muxQueueReserve = MaxRPCsPerSession * queuedOverhead
+const muxQueueReserve = MaxMultiplexed * queuedOverhead
 
 func sizeOfReply(r *pb.Reply) int {
 	size := queuedOverhead + len(r.Message) + len(r.Status)

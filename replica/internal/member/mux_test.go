@@ -9,7 +9,7 @@ import (
 // The stream of a client that never reads its replies is eventually closed, however small they are.
 func TestUnreadRepliesAreBounded(t *testing.T) {
 	t.Parallel()
-	large := make([]byte, memory/8)
+	large := make([]byte, memory/4)
 	metadata := []*pb.MetadataEntry{{Key: "key", Values: [][]byte{make([]byte, 1<<10)}}}
 	for name, queue := range map[string]func(*ClientStream){
 		"empty reply": func(cs *ClientStream) { cs.queueReply(new(pb.Reply), true) },
@@ -26,12 +26,12 @@ func TestUnreadRepliesAreBounded(t *testing.T) {
 			m.mu.Lock()
 			defer m.mu.Unlock()
 			n := 0
-			for capacity := m.Memory.ReplyQuota() / 100; !closed && n <= capacity; n++ {
+			for capacity := cs.backlogLimit() / 100; !closed && n <= capacity; n++ {
 				queue(cs)
 				cs.dropQueuedRuns() // as an order request does
 			}
-			if !closed || n < MaxRPCsPerSession {
-				t.Errorf("closed = %v after %d replies, want true after at least MaxRPCsPerSession", closed, n)
+			if !closed || n < MaxMultiplexed {
+				t.Errorf("closed = %v after %d replies, want true after at least MaxMultiplexed", closed, n)
 			}
 			if kept := m.Memory.Queues.Bytes(); kept < 100*n {
 				t.Errorf("accounted %d bytes for %d replies, want at least 100 each", kept, n)

@@ -44,6 +44,7 @@ func orderMore(m *Member, s orderstate.Session, first orderstate.SeqNum, n int) 
 func replyHeader(t testing.TB, m *Member, cs *ClientStream, k orderstate.OrderNum) *wire.Header {
 	t.Helper()
 	r := &Request{primary: m.primary()}
+	r.account.Store(m.clients.ownAccount(0))
 	r.MessageID = orderstate.MessageID{Session: cs.session, SeqNum: orderstate.SeqNum(k - 1)}
 	h := &wire.Header{OrderNum: k}
 	if err := r.Reply(context.Background(), 0, h, RPC{}); err != nil {

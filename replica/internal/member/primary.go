@@ -1,10 +1,8 @@
 package member
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -14,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/lease"
 	"github.com/understudy-rpc/understudy/replica/internal/load"
@@ -56,8 +55,8 @@ type Primary struct {
 
 	// arriving holds the admitted, unexecuted requests. The channel is nil unless a retry waits.
 	arriving      map[orderstate.MessageID]chan struct{}
-	stableWaiters map[*ClientStream]struct{} // clients waiting for the stable point to advance
-	slotWaiters   int                        // new sessions blocked by maxSessions
+	stableWaiters map[*ClientStream]struct{}  // clients waiting for the stable point to advance
+	evicted       map[orderstate.Session]bool // the sessions that must expire at once
 
 	caughtUp     CatchUp             // complete once it is serving
 	stalledAt    orderstate.OrderNum // the last executed entry when the stall timer (stalledSince) was reset
@@ -86,8 +85,8 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers m
 			Protocol: m.protocol(), FailureTimeoutNs: int64(m.Timeouts().Failure()),
 		},
 		arriving: map[orderstate.MessageID]chan struct{}{}, stableWaiters: map[*ClientStream]struct{}{},
-		successors: map[orderstate.MessageID]chan struct{}{},
-		caughtUp:   CatchUp{Turns: m.prefix.remaining() + tail.Len(), Replay: -m.Executor.TurnTime()},
+		successors: map[orderstate.MessageID]chan struct{}{}, evicted: map[orderstate.Session]bool{},
+		caughtUp: CatchUp{Turns: m.prefix.remaining() + tail.Len(), Replay: -m.Executor.TurnTime()},
 	}
 	pr.load = loadState{meter: load.NewMeter(m.Clock()), batch: map[orderstate.Session]struct{}{}}
 	pr.blocked.reported = make(chan struct{}, 1)
@@ -180,12 +179,12 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 }
 
 // checkReplyQuota returns an error if the session has too many unacknowledged replies.
-func (pr *Primary) checkReplyQuota(m orderstate.Message) error {
+func (pr *Primary) checkReplyQuota(m orderstate.Message, a *admission.Account) error {
 	usage := pr.state.History().Usage(m.Session)
 	// A client that limits its window of seqNums never exceeds this limit, in any arrival order.
 	tooMany := usage.Outstanding > maxOutstanding ||
 		usage.Outstanding == maxOutstanding && m.AnsweredUpTo <= usage.AnsweredUpTo
-	tooLarge := pr.m.Executor.OverQuota(m.Session)
+	tooLarge := pr.m.Executor.OverQuota(m.Session, a)
 	switch {
 	case !tooMany && !tooLarge:
 		return nil
@@ -198,7 +197,7 @@ func (pr *Primary) checkReplyQuota(m orderstate.Message) error {
 		)
 	}
 	pr.m.Executor.DiscardReplies(m.Session, m.AnsweredUpTo, nil) // free the replies that this request acknowledges
-	if pr.m.Executor.OverQuota(m.Session) {
+	if pr.m.Executor.OverQuota(m.Session, a) {
 		return errReplyQuota
 	}
 	return nil
@@ -250,6 +249,7 @@ func (pr *Primary) orderTurn(t *executor.Turn, order orderFunc) (ordered bool, e
 	}
 	if ordered && o.Kind == orderstate.Expire {
 		m.forgetSession(o.Session)
+		delete(pr.evicted, o.Session)
 	}
 	m.notify(changes{Changes: orderstate.Changes{Push: push}})
 	return ordered, nil
@@ -423,31 +423,20 @@ func (pr *Primary) SendNullIfIdle() (again bool) {
 }
 
 // TakeExpiredSessions returns the sessions that have been disconnected for too long; the caller
-// must pass them to Expire. The timeout is shorter while new sessions are blocked by maxSessions.
+// must pass them to Expire.
 func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	if !pr.serving {
 		return nil
 	}
-	now, limit := pr.m.runTime(), pr.m.Timeouts().Session()
-	if pr.slotWaiters > 0 {
-		limit = pr.m.Timeouts().ClientAck()
-	}
+	now := pr.m.runTime()
 	var over []orderstate.Session
 	for s, since := range pr.m.clients.absent {
-		if now-since > limit && pr.mayExpire(s) { // otherwise the Reaper first aborts its streams
+		if pr.isOverdue(s, now-since) && pr.mayExpire(s) { // otherwise the Reaper first aborts its streams
 			over = append(over, s)
+			delete(pr.m.clients.absent, s)
 		}
-	}
-	if pr.slotWaiters > 0 { // expire only as many as needed, oldest first
-		slices.SortFunc(over, func(a, b orderstate.Session) int {
-			return cmp.Compare(pr.m.clients.absent[a], pr.m.clients.absent[b])
-		})
-		over = over[:min(len(over), pr.slotWaiters)]
-	}
-	for _, s := range over {
-		delete(pr.m.clients.absent, s)
 	}
 	return over
 }

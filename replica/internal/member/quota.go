@@ -5,7 +5,15 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
+
+// fitsFrame reports whether a session whose unordered frames have own bytes may add size more. The
+// session is the user, because only the primary verifies principals.
+func (m *Member) fitsFrame(own, size int) bool {
+	return admission.Usage{Capacity: m.Memory.CallerLimit(), Own: own, Others: m.Memory.CallerBytes() - own,
+		Users: m.role.history().OpenSessions()}.FitsBacklog(size)
+}
 
 // accountPartial charges an incomplete frame to the session's quota, or drops it if it is too
 // large.
@@ -24,7 +32,7 @@ func (cs *ClientStream) accountPartial(frames *wire.Assembler) {
 	m.clients.updateBudget()
 	t := m.takeover() // frames resent for a takeover may use the whole log budget
 	asked := t != nil && t.resending[cs.session] && m.clients.partial+held <= m.Memory.LogLimit()
-	if !asked && !m.Memory.FitsRequest(m.role.history().Usage(cs.session).WaitingBytes, held) {
+	if !asked && !m.fitsFrame(m.role.history().Usage(cs.session).WaitingBytes, held) {
 		cs.recordDrop(held)
 		frames.Drop()
 		return
@@ -47,7 +55,7 @@ func (cs *ClientStream) logFrame(msg orderstate.Message) bool {
 	usage, more := h.Usage(msg.Session), msg.Size-old.Size
 	withinQuota := again || usage.Waiting < maxOutstanding
 	if more > 0 {
-		withinQuota = withinQuota && m.Memory.FitsRequest(usage.WaitingBytes+cs.partial-old.Size, more)
+		withinQuota = withinQuota && m.fitsFrame(usage.WaitingBytes+cs.partial-old.Size, more)
 	}
 	if !withinQuota && !bk.state.IsAnnounced(msg) {
 		cs.recordDrop(msg.Size)

@@ -18,7 +18,7 @@ func TestUnacknowledgedRepliesAreBounded(t *testing.T) {
 	m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
 	order := func(q, mark orderstate.SeqNum) error {
 		asked := orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q}, AnsweredUpTo: mark}
-		if err := m.primary().checkReplyQuota(asked); err != nil {
+		if err := m.primary().checkReplyQuota(asked, m.clients.ownAccount(1)); err != nil {
 			return err
 		}
 		m.primary().state.Order(asked, m.primary().now())

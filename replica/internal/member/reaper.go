@@ -2,6 +2,7 @@ package member
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -22,8 +23,9 @@ type StreamReaper struct {
 // StreamAborts lists abandoned streaming calls. If Join is set, all non-resumable calls must also
 // be aborted, so that a replica can join.
 type StreamAborts struct {
-	Calls []orderstate.MessageID
-	Join  bool
+	Calls   []orderstate.MessageID
+	Evicted []orderstate.MessageID // their callers hold too much memory
+	Join    bool
 }
 
 // Due returns the calls to abort now.
@@ -37,10 +39,14 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		return due
 	}
 	r.lastCheck = now
+	isAborting := func(id orderstate.MessageID) bool {
+		_, waiting := r.aborting.Load(id)
+		return waiting
+	}
+	due.Evicted = slices.DeleteFunc(m.Executor.TakeEvicted(), isAborting)
 	add := func(s orderstate.Session, calls []orderstate.SeqNum) {
 		for _, q := range calls {
-			id := orderstate.MessageID{Session: s, SeqNum: q}
-			if _, waiting := r.aborting.Load(id); !waiting {
+			if id := (orderstate.MessageID{Session: s, SeqNum: q}); !isAborting(id) {
 				due.Calls = append(due.Calls, id)
 			}
 		}
@@ -73,7 +79,7 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 }
 
 // IsEmpty reports whether there is nothing to abort.
-func (d StreamAborts) IsEmpty() bool { return len(d.Calls) == 0 && !d.Join }
+func (d StreamAborts) IsEmpty() bool { return len(d.Calls)+len(d.Evicted) == 0 && !d.Join }
 
 // Abort orders the aborts, followed by a checkpoint barrier if due.Join. Each handler finishes its
 // cleanup before the next abort is ordered, because a backup executes the entries in that order.
@@ -82,13 +88,17 @@ func (r *StreamReaper) Abort(due StreamAborts, spawn func(func())) {
 	pr := r.pr
 	if pr.m.Executor.HasTables() && !due.Join {
 		for _, id := range due.Calls {
-			spawn(func() { r.abortKeyed(pr.Ctx, id) })
+			spawn(func() { r.abortKeyed(pr.Ctx, id, orderstate.CallerGone) })
+		}
+		for _, id := range due.Evicted {
+			spawn(func() { r.abortKeyed(pr.Ctx, id, orderstate.OverShare) })
 		}
 		return
 	}
 	all := pr.m.Executor.NewControlTurn(orderstate.Barrier) // keeps new streams from opening before the barrier
 	defer all.Unlock()
-	if all.Lock(pr.Ctx, pr.Ctx) != nil || r.abortEach(due.Calls, orderstate.CallerGone) != nil || !due.Join {
+	if all.Lock(pr.Ctx, pr.Ctx) != nil || r.abortEach(due.Calls, orderstate.CallerGone) != nil ||
+		r.abortEach(due.Evicted, orderstate.OverShare) != nil || !due.Join {
 		return
 	}
 	method, calls := pr.m.Executor.NonResumableStreams()
@@ -114,13 +124,13 @@ func (r *StreamReaper) abortEach(calls []orderstate.MessageID, cause orderstate.
 }
 
 // abortKeyed waits for a call's key and aborts the call.
-func (r *StreamReaper) abortKeyed(ctx context.Context, id orderstate.MessageID) {
+func (r *StreamReaper) abortKeyed(ctx context.Context, id orderstate.MessageID, cause orderstate.Cause) {
 	r.aborting.Store(id, nil)
 	defer r.aborting.Delete(id)
 	t := r.pr.m.Executor.NewAbortTurn(id)
 	defer t.Unlock()
 	if t.Lock(ctx, r.pr.Ctx) == nil {
-		_ = r.runAbort(t, id, orderstate.CallerGone) // after a failure the call becomes due again
+		_ = r.runAbort(t, id, cause) // after a failure the call becomes due again
 	}
 }
 

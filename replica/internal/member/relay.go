@@ -38,7 +38,7 @@ func (cl *clients) relayedMessages(order []orderstate.Ordered) (ids []orderstate
 // relay queues a request that only the primary received, for the next SendNull to forward. mayDelay
 // schedules a delayed SendNull. Backups that the client cannot reach were already sent the request.
 func (b *Backups) relay(r *Request, mayDelay bool) {
-	if !r.info.shouldRelay(r.SeqNum) {
+	if !b.m.clients.known[r.Session].shouldRelay(r.SeqNum) {
 		return
 	}
 	b.m.Stats.Relayed.Add(1)

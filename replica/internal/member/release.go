@@ -92,7 +92,7 @@ func (o pendingOutput) isReplicated() bool {
 }
 
 // awaitRelease blocks until the output may be sent to the client (nil) or must be rejected (an
-// error). During the wait, req counts against its session's quota. It is nil for a stream output.
+// error). During the wait, req counts against its user's share. It is nil for a stream output.
 func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *Request) (decision error) {
 	decided := func() bool {
 		decision = o.release(kind)
@@ -102,7 +102,7 @@ func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *
 		return decision
 	}
 	if req != nil {
-		o.m.clients.chargeQuota(req)
+		req.acquire()
 	}
 	if o.m.awaitCopies(ctx, decided, func() bool { return req == nil || !o.isReplicated() }) != nil {
 		return WaitError(ctx)
@@ -126,7 +126,7 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
 	err := r.output(h.OrderNum).awaitRelease(ctx, rpcReply, r)
-	m.clients.releaseQuota(r)
+	r.release()
 	if err != nil {
 		m.mu.Unlock()
 		return err

@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -11,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/waiters"
@@ -24,11 +26,11 @@ type Request struct {
 	orderstate.Message
 
 	received  time.Duration
-	primary   *Primary     // set by Admit
-	info      *sessionInfo // nil if the session is unknown
-	bytes     uint32       // size charged to the session's quota
-	charged   bool         // currently counts against the quota
-	stable    bool         // at level Stable
+	primary   *Primary                          // set by Admit
+	account   atomic.Pointer[admission.Account] // of the user; set by Admit, and by Verified
+	bytes     uint32
+	charged   bool // bytes are charged to account
+	stable    bool // at level Stable
 	stage     requestStage
 	MidStream bool // belongs to an open stream, so it waits for MinInSync instead of failing
 }
@@ -41,11 +43,12 @@ const (
 	requestDropped                     // abandoned by the caller; will never be ordered
 )
 
-// Admit waits until the primary is serving and has capacity for a request of the given size. h must
+// Admit waits until the primary is serving and has capacity for a call that holds bytes. h must
 // have passed wire.CheckRequest, and is rejected unless it names this primary's epoch. Admit
 // returns the order number of a duplicate request, whose reply is logged, or 0 for a new request.
+// claimed is the principal that the request names, or "".
 func (m *Member) Admit(
-	ctx context.Context, r *Request, h *wire.Header, bytes int,
+	ctx context.Context, r *Request, h *wire.Header, claimed string, bytes int,
 ) (before orderstate.OrderNum, err error) {
 	received := time.Duration(0)
 	if !r.MidStream { // stream outputs measure the lease from the client's heartbeats instead
@@ -56,16 +59,17 @@ func (m *Member) Admit(
 	if id, answeredUpTo := h.Request(); r.MessageID != id { // avoid a write that races with a running handler
 		r.MessageID, r.AnsweredUpTo = id, answeredUpTo
 	}
+	r.release() // an interceptor may repeat the call
 	r.received, r.bytes = received, uint32(bytes)
 	r.stable = h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable
-	pr, err := r.enter(ctx, m, h)
+	pr, err := r.enter(ctx, m, h, claimed)
 	if err != nil {
 		return 0, err
 	}
 	if h.After != 0 {
 		previous := orderstate.MessageID{Session: h.Session, SeqNum: h.SeqNum - orderstate.SeqNum(h.After)}
 		if err := pr.awaitPredecessor(ctx, previous); err != nil {
-			m.clients.releaseQuota(r)
+			r.release()
 			return 0, err
 		}
 	}
@@ -74,7 +78,7 @@ func (m *Member) Admit(
 		err = verdictError(v)
 	}
 	if err != nil {
-		m.clients.releaseQuota(r)
+		r.release()
 		return 0, err
 	}
 	if r.primary != pr { // avoid a write that races with a running handler
@@ -86,9 +90,9 @@ func (m *Member) Admit(
 	return before, nil
 }
 
-// enter checks the request's epoch and token, charges it to the session's quota, waits until the
+// enter checks the request's epoch and token, charges it to its user, waits until the
 // primary is serving, and applies the order entries that the client reflects (FIG. 9).
-func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Primary, error) {
+func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header, claimed string) (*Primary, error) {
 	if m.primary() == nil && m.takeover() == nil || h.DestEpoch != m.role.epoch() {
 		return nil, ErrNotPrimary
 	}
@@ -96,8 +100,9 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Primar
 		return nil, err
 	}
 	pr := m.servingPrimary()
-	m.clients.known[h.Session].setRelay(r.SeqNum, h.Relay)
-	if err := m.clients.acquireQuota(r, h.Session); err != nil {
+	info := m.clients.known[h.Session]
+	info.setRelay(r.SeqNum, h.Relay)
+	if err := m.clients.admit(r, info, claimed); err != nil {
 		if r.SeqNum != 0 && (pr == nil || pr.isKnown(r)) {
 			return nil, ErrNotPrimary // it may have been executed, so make the client retry
 		}
@@ -108,7 +113,7 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Primar
 			return m.servingPrimary() != nil || m.primary() == nil && m.takeover() == nil
 		})
 		if pr = m.servingPrimary(); err != nil || pr == nil || h.DestEpoch != pr.state.Epoch() {
-			m.clients.releaseQuota(r)
+			r.release()
 			return nil, WaitError(ctx)
 		}
 	}
@@ -190,6 +195,9 @@ func (r *Request) Admitted() bool { return r.primary != nil }
 // and call EndTurn, even if ctx ends, because the backups execute it too.
 func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
 	t := r.primary.m.Executor.NewTurn(&r.Message)
+	if err := r.chargeKeys(t.Keys()); err != nil {
+		return nil, err
+	}
 	var waiting context.Context
 	for {
 		err := r.lock(ctx, t)
@@ -237,19 +245,15 @@ func isDeadlock(err error) bool {
 // awaitReplyQuota waits until the client has acknowledged enough replies or waiting ends. It does
 // not check that this replica is still the primary; order does.
 func (r *Request) awaitReplyQuota(ctx, waiting context.Context) error {
-	own, within := r.primary.m.Executor.AwaitQuota(waiting, r.Session)
 	switch {
-	case within:
+	case r.primary.m.Executor.AwaitQuota(waiting, r.Session, r.account.Load()):
 		return nil
 	case ctx.Err() != nil:
 		return status.FromContextError(ctx.Err()).Err()
 	default:
-		memory := r.primary.m.Memory
-		return errQuota(
-			"reply quota exceeded: the session has %d bytes of unacknowledged replies; its quota is "+
-				"currently %d of %d bytes (at most a sixteenth of replica.WithMemoryLimit)",
-			own, memory.ReplyQuota(), memory.Limit(),
-		)
+		a := r.account.Load()
+		return errQuota("reply quota exceeded: the %v has %d bytes of unacknowledged replies, and may have %d",
+			a.User.Kind, a.Replies.Bytes(), a.BacklogLimit())
 	}
 }
 
@@ -265,7 +269,7 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 	if err := t.Check(now); err != nil && r.stage == requestPending {
 		return err
 	}
-	if err := pr.checkReplyQuota(r.Message); err != nil {
+	if err := pr.checkReplyQuota(r.Message, r.account.Load()); err != nil {
 		return err
 	}
 	if reply := t.Postponed(r.MessageID); reply != nil && pr.state.Classify(r.MessageID, 0) == orderstate.Fresh {
@@ -281,7 +285,7 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 		r.stage = requestOrdered
 		t.Begin(o)
 		if !pr.m.Executor.HasTables() { // with tables a session can have many open turns, which outlast the log
-			pr.m.clients.releaseQuota(r) // now charged to the log
+			r.release() // now charged to the log
 		}
 		if ch.Push { // always set if the session is detached at a backup
 			pr.Backups.sendToDetached(r.MessageID)
@@ -306,7 +310,7 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 func (r *Request) EndTurn(t *executor.Turn) {
 	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
-	m.clients.releaseQuota(r)
+	r.release()
 	m.finishTurn()
 	pr.finishArrival(r.MessageID)
 	m.mu.Unlock()
@@ -343,7 +347,7 @@ func (r *Request) Drop() (dropped bool) {
 	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.clients.releaseQuota(r)
+	r.release()
 	if r.stage == requestPending {
 		r.stage = requestDropped
 		pr.finishArrival(r.MessageID)
@@ -366,70 +370,16 @@ func (m *Member) Reject(r *Request) orderstate.Epoch {
 	m.Stats.Rejected.Add(1)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.clients.releaseQuota(r)
+	r.release()
 	return m.role.epoch()
-}
-
-// Limits on pending requests, including those whose reply has not been released yet.
-const (
-	maxRPCs           = 10_000
-	MaxRPCsPerSession = 1_000 // includes multiplexed calls
-)
-
-// acquireQuota charges a request to session n, or returns an error if it exceeds a limit.
-func (cl *clients) acquireQuota(r *Request, n orderstate.Session) error {
-	size := int(r.bytes)
-	info := cl.known[n]
-	var own rpcUsage
-	if info != nil {
-		own = info.rpcs
-	}
-	if own.n >= MaxRPCsPerSession {
-		return errSessionBusy
-	}
-	if cl.rpcs.n >= maxRPCs || size > 0 && !cl.m.Memory.FitsRequest(own.bytes, size) {
-		return errQuota("request quota exceeded: the session has %d pending RPCs (%d bytes) and the replica %d; "+
-			"a session may have %d, within an eighth of replica.WithMemoryLimit (%d of %d bytes used)",
-			own.n, own.bytes, cl.rpcs.n, MaxRPCsPerSession, cl.m.Memory.Used(), cl.m.Memory.Limit())
-	}
-	r.info = info
-	cl.chargeQuota(r)
-	return nil
-}
-
-// chargeQuota charges a request without checking the limits. It is idempotent.
-func (cl *clients) chargeQuota(r *Request) {
-	if r.charged {
-		return
-	}
-	r.charged = true
-	cl.rpcs.add(1, int(r.bytes))
-	if r.info != nil {
-		r.info.rpcs.add(1, int(r.bytes))
-	}
-	cl.updateBudget()
-}
-
-// releaseQuota undoes chargeQuota. It is idempotent.
-func (cl *clients) releaseQuota(r *Request) {
-	if !r.charged {
-		return
-	}
-	r.charged = false
-	cl.rpcs.add(-1, -int(r.bytes))
-	if r.info != nil {
-		r.info.rpcs.add(-1, -int(r.bytes))
-	}
-	cl.updateBudget()
 }
 
 // updateBudget publishes the memory usage of requests. It must follow every change of that usage,
 // before the budget is next consulted.
 func (cl *clients) updateBudget() {
-	memory, waiting := cl.m.Memory, cl.rpcs.bytes+cl.partial
+	memory, waiting := cl.m.Memory, cl.partial
 	if h := cl.m.role.history(); h != nil {
 		memory.Log.Set(h.Logged())
-		memory.SetSessions(h.OpenSessions())
 		waiting += h.Bytes() - h.Logged()
 	}
 	memory.Waiting.Set(waiting)

@@ -1,6 +1,8 @@
 package member
 
 import (
+	"cmp"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
@@ -23,11 +25,7 @@ func TestOrderedCallOverQuotaIsRetried(t *testing.T) {
 	}
 	pr.state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: o.Session, SeqNum: 1}}, pr.now())
 	token := m.clients.token(o.Session, orderstate.Nonce{1})
-	for range MaxRPCsPerSession {
-		if err := m.clients.acquireQuota(new(Request), o.Session); err != nil {
-			t.Fatal(err)
-		}
-	}
+	m.clients.known[o.Session].own.Calls.Add(memory)
 	m.mu.Unlock()
 	admit := func(q orderstate.SeqNum) error {
 		_, err := new(Request).admit(m, &wire.Header{Session: o.Session, SeqNum: q, Outstanding: 1, DestEpoch: 1,
@@ -39,7 +37,7 @@ func TestOrderedCallOverQuotaIsRetried(t *testing.T) {
 	}
 	wantCode(t, admit(2), codes.ResourceExhausted)
 	h := wire.Header{Session: o.Session, SeqNum: 1, Outstanding: 1, DestEpoch: 1, Token: token}
-	if _, err := m.AdmitStream(t.Context(), &h); err != ErrNotPrimary {
+	if _, err := m.AdmitStream(t.Context(), &h, 1); err != ErrNotPrimary {
 		t.Errorf("resumed streaming call: got %v, want ErrNotPrimary", err)
 	}
 	m.mu.Lock()
@@ -56,58 +54,77 @@ func TestOrderedCallOverQuotaIsRetried(t *testing.T) {
 	}
 }
 
-// The test also checks that requests with a forged token do not use up the session's quota.
-func TestPendingRPCsHaveGlobalAndSessionLimits(t *testing.T) {
-	t.Parallel()
+// newShareTest returns a primary with sessions 1 to n, and a function that admits a read with a
+// claimed principal and a size.
+func newShareTest(t *testing.T, n byte) (*Member, func(orderstate.Session, string, int) (*Request, error)) {
 	m := newTestPrimary(t)
-	m.mu.Lock()
-	defer m.mu.Unlock()
 	m.seal = wire.NewSeal(make([]byte, secretSize))
-	for n := range byte(20) {
-		m.primary().state.Open(orderstate.Nonce{n}, 1, nil, m.primary().now())
+	m.primary().state.Release("backup")
+	for i := range n {
+		m.primary().state.Open(orderstate.Nonce{1, i}, 1, nil, m.primary().now())
 	}
-	enter := func(s orderstate.Session, bytes int) (*Request, error) {
-		r := &Request{bytes: uint32(bytes)}
+	return m, func(s orderstate.Session, claim string, bytes int) (*Request, error) {
+		r := new(Request)
 		nonce, _ := m.primary().state.History().Nonce(s)
-		_, err := r.enter(t.Context(), m,
-			&wire.Header{Session: s, SeqNum: 1, DestEpoch: 1, Token: m.clients.token(s, nonce)})
+		h := wire.Header{Session: s, DestEpoch: 1, Token: m.clients.token(s, nonce)}
+		_, err := m.Admit(t.Context(), r, &h, claim, bytes)
 		return r, err
 	}
-	forged := wire.Header{Session: 1, SeqNum: 1, DestEpoch: 1, Token: 1}
-	for range 2 * MaxRPCsPerSession {
-		_, err := new(Request).enter(t.Context(), m, &forged)
-		wantCode(t, err, codes.PermissionDenied)
-	}
-	var first *Request
-	for n := range MaxRPCsPerSession {
-		c, err := enter(1, 1)
-		if err != nil {
-			t.Fatalf("request %d: %v", n, err)
-		}
-		first = c
-	}
-	_, err := enter(1, 1)
-	wantCode(t, err, codes.ResourceExhausted)
-	m.clients.releaseQuota(first)
-	m.clients.releaseQuota(first)
-	if _, err := enter(1, 1); err != nil {
-		t.Errorf("request after releasing quota: %v", err)
-	}
-	if _, err := enter(2, wire.MaxMessage); err != nil {
-		t.Errorf("request of the maximum size: %v", err)
-	}
-	_, err = enter(2, 1)
-	wantCode(t, err, codes.ResourceExhausted)
-	if _, err := enter(3, 1<<20); err != nil {
-		t.Errorf("request of another session: %v", err)
-	}
-	for s := orderstate.Session(4); m.clients.rpcs.n < maxRPCs; s++ {
-		for range min(MaxRPCsPerSession, maxRPCs-m.clients.rpcs.n) {
-			if _, err := enter(s, 0); err != nil {
-				t.Fatal(err)
+}
+
+func TestSessionsOfAPrincipalHaveOneShare(t *testing.T) {
+	t.Parallel()
+	m, admit := newShareTest(t, 10)
+	fill := func(s orderstate.Session, principal string) (calls int) {
+		for ; ; calls++ {
+			r, err := admit(s, principal, 1<<20)
+			if err == nil {
+				if err = r.Verified(principal, true); err != nil {
+					m.Reject(r)
+				}
+			}
+			if err != nil {
+				wantCode(t, err, codes.ResourceExhausted)
+				return calls
 			}
 		}
 	}
-	_, err = enter(20, 0)
-	wantCode(t, err, codes.ResourceExhausted)
+	first := fill(1, "noisy")
+	for s := range orderstate.Session(8) {
+		if n := fill(s+2, "noisy"); n > 0 || first < memory>>20/2 {
+			t.Errorf("the first session had %d calls admitted, and another %d; want many and 0", first, n)
+		}
+	}
+	if fill(10, "ada") == 0 {
+		t.Error("another principal found no room")
+	}
+}
+
+func TestUnverifiedCallsDoNotUseAnothersShare(t *testing.T) {
+	t.Parallel()
+	m, admit := newShareTest(t, 2)
+	ada, err := admit(1, "ada", 1)
+	if err = cmp.Or(err, ada.Verified("ada", true)); err != nil {
+		t.Fatal(err)
+	}
+	_, err = new(Request).admit(m, &wire.Header{Session: 1, DestEpoch: 1, Token: 1}, 1<<20)
+	wantCode(t, err, codes.PermissionDenied)
+	for err = nil; err == nil; {
+		_, err = admit(2, "ada", 1<<20)
+	}
+	if _, err := admit(1, "ada", 1<<20); err != nil || ada.account.Load().Bytes() != 1+1<<20 {
+		t.Errorf("ada holds %d bytes, and her call got %v; want only her own", ada.account.Load().Bytes(), err)
+	}
+}
+
+func TestLockNodesAreCharged(t *testing.T) {
+	t.Parallel()
+	_, admit := newShareTest(t, 1)
+	r, err := admit(1, "", 1)
+	if err = cmp.Or(err, r.chargeKeys([]string{strings.Repeat("a/", 63)})); err != nil {
+		t.Fatal(err)
+	}
+	if n := r.account.Load().Bytes(); n != 1+64*lockNodeBytes {
+		t.Errorf("the call holds %d bytes, want those of 64 nodes", n)
+	}
 }

@@ -26,6 +26,13 @@ func (o *sendQueue[M]) addSize(bytes int) {
 	o.account.Add(bytes)
 }
 
+// setAccount moves the current and future usage to a.
+func (o *sendQueue[M]) setAccount(a *budget.Account) {
+	o.account.Add(-o.size)
+	o.account = a
+	a.Add(o.size)
+}
+
 // drop discards the pending message.
 func (o *sendQueue[M]) drop() {
 	o.addSize(-o.size)

@@ -11,10 +11,15 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// NewClientStream returns the state for a session stream whose first message was hello.
-func (m *Member) NewClientStream(hello *pb.Hello, cancelStream context.CancelCauseFunc) (*ClientStream, error) {
+// NewClientStream returns the state for a session stream whose first message was hello. The
+// stream comes from host, and holds the given bytes.
+func (m *Member) NewClientStream(
+	hello *pb.Hello, host admission.User, bytes int, cancelStream context.CancelCauseFunc,
+) (*ClientStream, error) {
 	if g := hello.GetGroup(); g != 0 && g != m.group {
 		return nil, status.Errorf(codes.FailedPrecondition,
 			"understudy: client is attached to group %x, but this replica belongs to group %x", g, m.group)
@@ -24,8 +29,8 @@ func (m *Member) NewClientStream(hello *pb.Hello, cancelStream context.CancelCau
 	copy(expired[:], hello.GetExpiredNonce())
 	return &ClientStream{
 		m: m, nonce: orderstate.Nonce(hello.GetNonce()), callerEpoch: hello.GetSourceEpoch(),
-		protocol: hello.GetProtocol(),
-		session:  orderstate.Session(hello.GetSession()), expired: expired,
+		protocol: hello.GetProtocol(), host: host, bytes: bytes,
+		session: orderstate.Session(hello.GetSession()), expired: expired,
 		out:                newSendQueue[pb.AttachResponse](&m.Memory.Queues, cancelStream),
 		knownEpoch:         orderstate.Epoch(hello.GetKnownEpoch()),
 		unreachablePrimary: hello.GetUnreachablePrimary(),
@@ -43,9 +48,8 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 	if m.suspicion != nil && cs.unreachablePrimary != 0 {
 		signal(m.suspicion.confirmed)
 	}
-	if n := len(cl.attached) - len(cl.bySession); n > maxSessions && !cl.hasSession(cs.nonce) {
-		return status.Errorf(codes.ResourceExhausted,
-			"understudy: %d streams are waiting for a session, and the limit is %d; retry later", n, maxSessions)
+	if err := cs.admit(); err != nil {
+		return err
 	}
 	opening, began := false, m.Clock()
 	defer func() {
@@ -86,19 +90,14 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			if err := pr.Backups.checkOpen(); err != nil {
 				return err
 			}
-			if err := cl.awaitSessionSlot(ctx, pr); err != nil {
-				return err
-			}
 			m.mu.Unlock()
 			t := m.Executor.NewOpenTurn(cs.nonce)
 			err := pr.controlTurn(ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
-				if pr.state.History().OpenSessions() >= maxSessions {
-					return orderstate.OrderInfo{}, false
-				}
 				o, v, _ := pr.state.Open(cs.nonce, m.seal.DigestOpening(cs.nonce), nil, at)
 				if v != orderstate.Fresh {
 					return orderstate.OrderInfo{}, false
 				}
+				cl.chargeSession(o.Session, cs)
 				cl.notifyOpened(cs.nonce)
 				cl.absent[o.Session] = m.runTime() // expires if the client has already disconnected
 				pr.Backups.sendControl(o)
@@ -121,26 +120,6 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			return err
 		}
 	}
-}
-
-// awaitSessionSlot waits until the group is below maxSessions, and fails on timeout. Meanwhile
-// TakeExpiredSessions expires the sessions that have been disconnected longest.
-func (cl *clients) awaitSessionSlot(ctx context.Context, pr *Primary) error {
-	hasSlot := func() bool { return pr.isOver() || pr.state.History().OpenSessions() < maxSessions }
-	if hasSlot() {
-		return nil
-	}
-	pr.slotWaiters++
-	waiting, cancel := context.WithTimeout(ctx, cl.m.Timeouts().Reconcile())
-	defer cancel()
-	err := cl.m.awaitProgress(waiting, hasSlot)
-	pr.slotWaiters--
-	if err != nil && ctx.Err() == nil && waiting.Err() != nil {
-		return status.Errorf(codes.ResourceExhausted,
-			"understudy: the group has reached its limit of %d sessions (one per ClientConn); close or "+
-				"reuse connections", maxSessions)
-	}
-	return err
 }
 
 // welcome confirms the session to the client. The primary first waits until every in-sync backup
@@ -167,6 +146,9 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 	if !cl.m.role.history().Known(cs.session) {
 		return errSessionLost("understudy: session %d expired before it was established", cs.session)
 	}
+	if pr := cl.m.primary(); pr != nil && pr.evicted[cs.session] {
+		return executor.ErrEvicted
+	}
 	token := cl.token(cs.session, cs.nonce)
 	if err := cl.known[cs.session].fenceCaller(cs); err != nil {
 		return err
@@ -179,6 +161,7 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 		}
 	}
 	cl.bySession[cs.session] = cs
+	cl.chargeSession(cs.session, cs)
 	if cs.nonce.IsForwarding() {
 		cl.forwarding[cs.session] = struct{}{}
 	}
@@ -215,7 +198,7 @@ func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
 		Incarnation: cl.m.Self.Incarnation,
 		Level:       pb.Level(cl.m.level() + 1),
 		Token:       token, Metadata: cl.m.Metadata, MaxRequest: uint64(cl.m.MaxRequest),
-		MaxWaiting: uint64(cl.m.Memory.RequestQuota()), Methods: cl.m.Release.GetMethods(),
+		MaxWaiting: uint64(cl.m.Memory.Limit() / 8), Methods: cl.m.Release.GetMethods(),
 		Primary: newEpochToProto(cl.m.role.epoch(), cl.m.knownPrimary, cl.m.fence),
 	}
 	switch role := cl.m.role.(type) {
@@ -229,13 +212,16 @@ func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
 }
 
 // token returns the token that authenticates an open session's requests. It is cached.
-func (cl *clients) token(s orderstate.Session, n orderstate.Nonce) uint64 {
+func (cl *clients) token(s orderstate.Session, n orderstate.Nonce) uint64 { return cl.info(s, n).token }
+
+// info returns the local state of an open session, and creates it if necessary.
+func (cl *clients) info(s orderstate.Session, n orderstate.Nonce) *sessionInfo {
 	info := cl.known[s]
 	if info == nil {
-		info = &sessionInfo{token: cl.m.seal.Token(s, n)}
+		info = &sessionInfo{token: cl.m.seal.Token(s, n), forwarding: n.IsForwarding(), own: cl.ownAccount(s)}
 		cl.known[s] = info
 	}
-	return info.token
+	return info
 }
 
 // checkToken verifies that a request comes from the session's owner, because session numbers are
@@ -266,6 +252,7 @@ func (cs *ClientStream) Detach() {
 	delete(cl.attached, cs)
 	delete(cl.blocked, cs)
 	cs.closed = true
+	cs.charge.Release()
 	cs.waiters.Close()
 	m.releaseHeld()
 	cl.partial -= cs.partial
@@ -304,7 +291,7 @@ func (cs *ClientStream) CloseSession(ctx context.Context) {
 		return
 	}
 	for _, id := range m.Executor.KeyedStreams(cs.session) {
-		pr.Reaper.abortKeyed(ctx, id)
+		pr.Reaper.abortKeyed(ctx, id, orderstate.CallerGone)
 	}
 	var last orderstate.OrderNum
 	t := m.Executor.NewControlTurn(orderstate.Expire)

@@ -1,6 +1,8 @@
 package member
 
 import (
+	"context"
+	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -10,78 +12,93 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
-// newFullPrimary returns a primary without backups that has maxSessions connected sessions.
-func newFullPrimary(t *testing.T) *Member {
-	t.Helper()
+// sessionTest is a primary without backups, whose sessions are large so that few fill its memory.
+type sessionTest struct {
+	*Member
+	t      *testing.T
+	nonces byte
+}
+
+func newSessionTest(t *testing.T) *sessionTest {
 	m := newTestPrimary(t)
-	m.mu.Lock()
-	defer m.mu.Unlock()
 	m.seal = wire.NewSeal(make([]byte, secretSize))
 	m.primary().state.Release("backup")
-	for n := range maxSessions {
-		o, _, _ := m.primary().state.Open(orderstate.Nonce{byte(n), byte(n >> 8), 1}, 1, nil, m.primary().now())
-		m.executeControl(o)
-		m.clients.bySession[o.Session] = &ClientStream{m: m, session: o.Session, bound: true}
-		m.clients.attached[m.clients.bySession[o.Session]] = struct{}{}
-	}
-	return m
+	return &sessionTest{Member: m, t: t}
 }
 
-func openSession(t *testing.T, m *Member, n byte) error {
-	t.Helper()
-	cs := &ClientStream{m: m, nonce: orderstate.Nonce{n, n, 2}, out: newSendQueue[pb.AttachResponse](nil, nil)}
-	return cs.Attach(t.Context())
+func (m *sessionTest) open(host string) (*ClientStream, error) {
+	m.nonces++
+	ctx, cancel := context.WithCancelCause(m.t.Context())
+	cs, _ := m.NewClientStream(&pb.Hello{Nonce: append([]byte{1, m.nonces}, make([]byte, 14)...)},
+		admission.User{Name: host}, memory/256, cancel)
+	context.AfterFunc(ctx, cs.Detach)
+	return cs, cs.Attach(ctx)
 }
 
-// With 10,000 connected sessions, a new one waits and is then rejected. The others stay open.
-func TestSessionOverLimitIsRejected(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		m := newFullPrimary(t)
-		began := time.Now()
-		wantCode(t, openSession(t, m, 1), codes.ResourceExhausted)
-		if waited := time.Since(began); waited != defaults.Reconcile() {
-			t.Errorf("rejected after %v, want the reconcile timeout", waited)
+// fill opens sessions from host until one is rejected.
+func (m *sessionTest) fill(host string) (all []*ClientStream) {
+	for {
+		cs, err := m.open(host)
+		if err != nil {
+			wantCode(m.t, err, codes.ResourceExhausted)
+			cs.Detach()
+			return all
 		}
-		if n := m.primary().state.History().OpenSessions(); n != maxSessions {
-			t.Errorf("got %d sessions, want maxSessions", n)
+		all = append(all, cs)
+	}
+}
+
+func (m *sessionTest) tick() {
+	time.Sleep(200 * time.Millisecond)
+	m.SendPeriodicUpdates(0, 1)
+	synctest.Wait()
+	for _, s := range m.primary().TakeExpiredSessions() {
+		m.primary().Expire(s)
+	}
+}
+
+func TestSessionsOfTheLargestHostAreEvicted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newSessionTest(t)
+		largest := m.fill("noisy")
+		second := m.fill("second")
+		for i := range 3 {
+			m.fill(fmt.Sprint("other", i))
+		}
+		before := len(m.fill("ada"))
+		for range 10 {
+			m.fill("ada")
+			m.tick()
+		}
+		known := func(cs *ClientStream) bool { return m.role.history().Known(cs.session) }
+		if !known(largest[0]) || known(largest[len(largest)-1]) || !known(second[len(second)-1]) {
+			t.Error("want only the newest sessions of the largest host to have expired")
+		}
+		if n := m.Executor.Ledger.Account(admission.User{Name: "ada"}).Bytes() / (memory / 256); n <= before+1 {
+			t.Errorf("the newcomer had %d sessions, and has %d after the eviction", before, n)
 		}
 	})
 }
 
-// Exactly one session expires early for each new session.
-func TestLongestDisconnectedSessionExpiresAtLimit(t *testing.T) {
+// A disconnected session is still charged, but expires early if its host has many.
+func TestReconnectingGainsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newFullPrimary(t)
-		for _, s := range []orderstate.Session{7, 3, 5} {
-			time.Sleep(time.Second)
-			m.clients.bySession[s].Detach()
+		m := newSessionTest(t)
+		ada, _ := m.open("ada")
+		for _, cs := range append(m.fill("noisy"), ada) {
+			cs.Detach()
 		}
-		time.Sleep(2 * time.Second)
-		expire := func() {
-			for _, s := range m.primary().TakeExpiredSessions() {
-				m.primary().Expire(s)
-			}
+		if n := len(m.fill("noisy")); n > 0 {
+			t.Errorf("opened %d more sessions after disconnecting, want 0", n)
 		}
-		expire() // no effect, because no new session is waiting
-		synctest.Wait()
-		go func() {
-			for range 10 {
-				time.Sleep(RetryInterval / 2)
-				expire()
-			}
-		}()
-		if err := openSession(t, m, 1); err != nil {
-			t.Fatal(err)
+		for range 6 {
+			m.tick()
 		}
-		time.Sleep(time.Second)
-		m.mu.Lock()
-		defer m.mu.Unlock()
-		h := m.role.history()
-		if h.Known(7) || !h.Known(3) || !h.Known(5) || h.OpenSessions() != maxSessions {
-			t.Errorf("open: 7=%v 3=%v 5=%v, %d in total; want only 7 expired",
-				h.Known(7), h.Known(3), h.Known(5), h.OpenSessions())
+		if len(m.fill("noisy")) == 0 || !m.role.history().Known(ada.session) {
+			t.Error("want only the sessions of the large host to expire early")
 		}
 	})
 }

@@ -3,21 +3,21 @@ package member
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 	"time"
-
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // StreamingCall is the primary's state for one RPC that carries a streaming call. Each message from
 // the client is a Request, and each output is released like a reply.
 type StreamingCall struct {
-	Ctx    context.Context      // ends with the primary role, or when newer RPCs displace this one
+	Ctx    context.Context      // ends with the primary role, or when the RPC is displaced or evicted
 	Call   orderstate.MessageID // the request that opened the call
 	Number uint64               // increases with each admitted RPC
 
@@ -27,17 +27,24 @@ type StreamingCall struct {
 	heldUpTo orderstate.OrderNum // the client has, or was sent, the order up to this entry
 	stable   bool                // at level Stable
 	info     *sessionInfo
+
+	isNew   bool               // the call is read-only, or has not been ordered
+	account *admission.Account // of the user; constant after Verify
+	charge  admission.Charge   // of bytes to account
+	bytes   int
+	sending atomic.Int64 // see ChargeSend
+	release func()       // ends the registration for eviction; may be nil
 }
 
 // AdmitStream waits until the primary is serving, and admits the RPC of a new or resumed streaming
-// call. h is the header from the RPC's metadata.
-func (m *Member) AdmitStream(ctx context.Context, h *wire.Header) (*StreamingCall, error) {
+// call. h is the header from the RPC's metadata. The RPC holds the given bytes.
+func (m *Member) AdmitStream(ctx context.Context, h *wire.Header, bytes int) (*StreamingCall, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r := Request{stable: h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable}
+	r := Request{bytes: uint32(bytes), stable: h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable}
 	r.MessageID, r.AnsweredUpTo = h.Request()
-	pr, err := r.enter(ctx, m, h)
-	m.clients.releaseQuota(&r)
+	pr, err := r.enter(ctx, m, h, "")
+	r.release()
 	if err != nil {
 		return nil, err
 	}
@@ -49,25 +56,59 @@ func (m *Member) AdmitStream(ctx context.Context, h *wire.Header) (*StreamingCal
 	case v == orderstate.Answered && isNew:
 		return nil, ErrAnswered
 	}
-	own, all := m.Executor.StreamLoad(id.Session)
 	const capacity = 2 * wire.MaxStreams // clients report finished calls with a delay
-	if isNew && (own.Calls >= capacity || all.Calls >= maxStreams) {
-		return nil, status.Errorf(codes.ResourceExhausted,
-			"understudy: too many streaming calls: the session has %d and the group %d; the limits are %d and %d",
-			own.Calls, all.Calls, wire.MaxStreams, maxStreams)
-	}
 	if len(info.streamRPCs) >= capacity {
 		for _, old := range info.streamRPCs[:capacity-wire.MaxStreams] { // only the newest can still be in use
-			old.cancel()
+			old.cancel(nil)
 		}
 		return nil, errTooManyStreamRPCs
 	}
 	m.clients.streamRPCCount++
-	rpcCtx, cancel := context.WithCancel(pr.Ctx)
+	rpcCtx, cancel := context.WithCancelCause(pr.Ctx)
 	rpc := &streamRPC{cancel}
 	info.streamRPCs = append(info.streamRPCs, rpc)
-	return &StreamingCall{Ctx: rpcCtx, Call: id, Number: m.clients.streamRPCCount, m: m, pr: pr, heldUpTo: h.HeldUpTo,
-		stable: r.stable, info: info, rpc: rpc}, nil
+	s := &StreamingCall{Ctx: rpcCtx, Call: id, Number: m.clients.streamRPCCount, m: m, pr: pr, heldUpTo: h.HeldUpTo,
+		stable: r.stable, info: info, rpc: rpc, isNew: id.SeqNum == 0 || !pr.isKnown(&r), account: info.own,
+		bytes: bytes}
+	s.charge.Set(&s.account.Streams, bytes)
+	return s, nil
+}
+
+// Verify charges the RPC and its inputs to the caller's verified principal, which may be empty. It
+// must be called once, before the first input, and rejects a new call that exceeds the share.
+func (s *StreamingCall) Verify(principal string) error {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	if principal != "" {
+		a := s.m.clients.verify(s.Call.Session, principal)
+		if err := a.Admit(s.bytes); err != nil && s.isNew {
+			return err
+		}
+		s.account = a
+		s.charge.Set(&a.Streams, s.bytes)
+	}
+	if s.Call.SeqNum == 0 { // the executor evicts the other calls
+		s.release = s.account.Hold(func() int {
+			s.rpc.cancel(executor.ErrEvicted)
+			return s.bytes + int(s.sending.Load())
+		})
+	}
+	return nil
+}
+
+// AdmitInput is like Member.Admit for an input of the call.
+func (s *StreamingCall) AdmitInput(
+	ctx context.Context, r *Request, h *wire.Header, bytes int,
+) (before orderstate.OrderNum, err error) {
+	r.account.Store(s.account)
+	return s.m.Admit(ctx, r, h, "", bytes)
+}
+
+// ChargeSend charges the bytes that a send holds while the client is not reading, or releases them
+// if negative.
+func (s *StreamingCall) ChargeSend(bytes int) {
+	s.sending.Add(int64(bytes))
+	s.account.Streams.Add(bytes)
 }
 
 // Close must be called when the RPC ends.
@@ -75,21 +116,10 @@ func (s *StreamingCall) Close() {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
 	s.info.streamRPCs = slices.DeleteFunc(s.info.streamRPCs, func(other *streamRPC) bool { return other == s.rpc })
-	s.rpc.cancel()
-}
-
-// CheckQuota rejects a message if the session's streams buffer too many unread inputs and outputs
-// (the stream limits rule). Streams may use a quarter of the memory, and one session half of the
-// unused part of that. A single larger message is allowed while enough memory is free.
-func (s *StreamingCall) CheckQuota(bytes int) error {
-	memory := s.m.Memory
-	own, all := s.m.Executor.StreamLoad(s.Call.Session)
-	if own.Bytes+bytes <= (memory.Limit()/4-all.Bytes)/2 || own.Bytes == 0 && all.Bytes <= memory.Limit()/4 &&
-		memory.FitsReply(bytes) {
-		return nil
+	s.rpc.cancel(nil)
+	if s.charge.Release(); s.release != nil {
+		s.release()
 	}
-	return errQuota("stream quota exceeded: the session buffers %d bytes and all sessions %d; a session may use half "+
-		"of the unused part of %d bytes (a quarter of replica.WithMemoryLimit)", own.Bytes, all.Bytes, memory.Limit()/4)
 }
 
 // SetHeldUpTo records that the client has the order entries up to upTo.

@@ -14,12 +14,12 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// A session's unread stream inputs and outputs may use half of the free stream memory.
-func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
+// Unread inputs are charged to the stream's user until the stream is removed.
+func TestStreamBuffersCountAgainstTheShare(t *testing.T) {
 	t.Parallel()
 	m, app := newTestMember(t, "a", clock.Monotonic())
 	const name = "/a.B/Talk"
-	message := make([]byte, 15<<20) // buffered without a copy
+	message := make([]byte, 60<<20) // buffered without a copy
 	method := executor.NewStreaming(name, nil, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true,
 		Handler: func(_ any, stream grpc.ServerStream) error {
 			return understudy.Wait(stream.Context(), 0, func() bool { return false })
@@ -35,8 +35,10 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	}
 	checkQuota := func(s orderstate.Session, want codes.Code) {
 		t.Helper()
-		call := &StreamingCall{Call: orderstate.MessageID{Session: s, SeqNum: 1}, m: m}
-		if err := call.CheckQuota(len(message)); want == codes.OK && err != nil {
+		r := &Request{MidStream: true, bytes: uint32(len(message))}
+		r.account.Store(m.clients.ownAccount(s))
+		defer r.release()
+		if err := m.clients.admit(r, nil, ""); want == codes.OK && err != nil {
 			t.Error(err)
 		} else if want != codes.OK {
 			wantCode(t, err, want)
@@ -49,18 +51,19 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	checkQuota(1, codes.OK)
 	order(1, 1, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, nil)
 	order(1, 2, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: 2}, message)
-	checkQuota(1, codes.ResourceExhausted)
-	checkQuota(2, codes.OK)
+	checkQuota(1, codes.OK)
 	order(2, 1, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, nil)
 	order(2, 2, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: 2}, message)
+	m.Memory.Log.Set(memory / 4)
 	checkQuota(2, codes.ResourceExhausted)
+	message = message[:1<<20]
 	checkQuota(3, codes.OK)
 	k++
 	m.skip(orderstate.OrderInfo{OrderNum: k, Session: 1, Kind: orderstate.Expire})
 	m.skip(orderstate.OrderInfo{OrderNum: k, Session: 2, SeqNum: 1, Kind: orderstate.Abort})
 	m.Executor.PruneStreams(2, 1, nil)
-	if own, all := m.Executor.StreamLoad(2); own != (executor.Load{}) || all != (executor.Load{}) {
-		t.Errorf("after all calls ended: session load %+v, total %+v; want zero", own, all)
+	if n := m.Memory.Streams.Bytes(); n != 0 {
+		t.Errorf("after all calls ended, streams hold %d bytes", n)
 	}
 	checkQuota(1, codes.OK)
 }

@@ -20,7 +20,7 @@ func (r *Request) Wait(id uint64, a waiters.Attempt) error {
 	if cs == nil {
 		return nil
 	}
-	return cs.waiters.Add(id, a)
+	return cs.waiters.Add(id, a, r.account.Load())
 }
 
 // OrderResume implements the callback of executor.Machine.

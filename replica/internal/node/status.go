@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -33,6 +34,7 @@ type Status struct {
 	Poison                                  PoisonEntry
 	Timeline                                *pb.Timeline // read-only; may be nil
 	BlockedKeys                             []locks.Blocked
+	Users                                   []admission.Balance
 	Shard                                   *slots.Status
 	Migrations                              []executor.MigrationStatus
 	Certificate                             *peerauth.CertificateStatus
@@ -70,6 +72,7 @@ func (n *Node) Status() Status {
 	} else {
 		s.Status, s.Executed, s.Memory = in.m.Status(), in.machine.Executed(), in.memory
 		s.FetchedBytes, s.State = in.stager.Fetched.Load(), in.machine.State()
+		s.Users = in.machine.Ledger.Balances()
 		s.Ordered = max(s.Ordered, s.Executed) // Executed was read later
 		if e := in.guard.delayed.Load(); e != nil {
 			s.Poison = *e

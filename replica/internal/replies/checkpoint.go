@@ -7,6 +7,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // Save adds the log's section to h. h.Replies must list the executed requests that the sessions
@@ -37,7 +38,8 @@ func (l *Log) Save(h *pb.CheckpointHeader) (finish func(), err error) {
 // Load decodes the log's section of h, and returns a function that makes it the log's content. The
 // caller must have validated the sessions of h, and that each reply belongs to one.
 func (l *Log) Load(h *pb.CheckpointHeader) (apply func(), err error) {
-	loaded := NewLog(budget.Unbounded())
+	loaded := NewLog(admission.NewLedger(budget.Unbounded()))
+	unknown := loaded.ledger.Account(admission.User{})
 	for _, p := range h.GetSessions() {
 		n := orderstate.Session(p.GetSession())
 		loaded.Open(n, orderstate.Nonce(p.GetNonce()))
@@ -48,7 +50,8 @@ func (l *Log) Load(h *pb.CheckpointHeader) (apply func(), err error) {
 		if err != nil {
 			return nil, err
 		}
-		loaded.store(loaded.sessions[orderstate.Session(p.GetSession())], orderstate.SeqNum(p.GetSeqNum()), r)
+		loaded.store(loaded.sessions[orderstate.Session(p.GetSession())], orderstate.SeqNum(p.GetSeqNum()), r,
+			unknown)
 	}
 	if err := loaded.expired.fromProto(h.GetExpiredSessions()); err != nil {
 		return nil, err
@@ -56,9 +59,25 @@ func (l *Log) Load(h *pb.CheckpointHeader) (apply func(), err error) {
 	return func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
+		l.chargeAll(-1)
 		l.sessions, l.expired = loaded.sessions, loaded.expired
-		l.memory.Replies.Set(loaded.memory.Replies.Bytes())
+		for n, s := range l.sessions { // a checkpoint does not name the principals
+			s.account = l.ledger.AccountOf("", uint64(n), nil)
+			for _, r := range s.replies {
+				r.account = s.account
+			}
+		}
+		l.chargeAll(1)
 	}, nil
+}
+
+// chargeAll charges all replies if sign is 1, and releases them if it is -1.
+func (l *Log) chargeAll(sign int) {
+	for _, s := range l.sessions {
+		for _, r := range s.replies {
+			r.account.Replies.Add(sign * r.size)
+		}
+	}
 }
 
 // Hash returns a function that writes nothing. Past replies do not affect later turns, and replicas

@@ -10,19 +10,20 @@ import (
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // Log holds the replies of all sessions. It is safe for concurrent use.
 type Log struct {
-	memory *budget.Budget // constant
+	ledger *admission.Ledger // constant
 
 	mu       sync.Mutex // guards the fields below
 	sessions map[orderstate.Session]*sessionReplies
 	waiting  map[orderstate.MessageID]chan struct{}
 	expired  expiredSessions
+	freed    chan struct{} // closed when replies are dropped; nil if there are no waiters
 	closed   bool
 }
 
@@ -30,9 +31,8 @@ type Log struct {
 type sessionReplies struct {
 	nonce       orderstate.Nonce
 	replies     map[orderstate.SeqNum]*Reply
-	compactedTo orderstate.SeqNum // replies up to here have been removed
-	bytes       int               // total size of replies
-	freed       chan struct{}     // closed when replies are dropped; nil if there are no waiters
+	compactedTo orderstate.SeqNum  // replies up to here have been removed
+	account     *admission.Account // of the last reply, or nil
 	completed   completedSet
 	retryable   int  // the number of replies with Retryable
 	hasStreams  bool // the session has sent stream messages, which have no replies
@@ -53,18 +53,35 @@ func (c *completedSet) has(q orderstate.SeqNum) bool {
 	return q > c.from && i/8 < orderstate.SeqNum(len(c.above)) && c.above[i/8]>>(i%8)&1 != 0
 }
 
-// NewLog returns an empty log that charges its replies to memory.
-func NewLog(memory *budget.Budget) *Log {
-	return &Log{memory: memory, sessions: map[orderstate.Session]*sessionReplies{},
+// NewLog returns an empty log that charges each reply to its caller.
+func NewLog(ledger *admission.Ledger) *Log {
+	return &Log{ledger: ledger, sessions: map[orderstate.Session]*sessionReplies{},
 		waiting: map[orderstate.MessageID]chan struct{}{}}
 }
 
 // Put logs the reply to id, and removes the replies up to the client's low-water mark answeredUpTo.
-// reply is nil for a stream message.
-func (l *Log) Put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, reply *Reply) {
+// reply is nil for a stream message. principal is the caller's, and may be empty.
+func (l *Log) Put(id orderstate.MessageID, principal string, answeredUpTo orderstate.SeqNum, r *Reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.put(id, answeredUpTo, reply)
+	if s := l.sessions[id.Session]; s != nil {
+		if answeredUpTo > s.compactedTo {
+			l.compact(s, answeredUpTo)
+			l.notifyFreed()
+		}
+		if r == nil {
+			s.hasStreams = true
+		} else if id.SeqNum > s.compactedTo { // the client may have abandoned the call while it ran
+			s.account = l.ledger.AccountOf(principal, uint64(id.Session), s.account)
+			l.store(s, id.SeqNum, r, s.account)
+		}
+	} else if r != nil {
+		l.expired.setOutcome(id, r)
+	}
+	if w, ok := l.waiting[id]; ok && (r == nil || !r.parked) {
+		close(w)
+		delete(l.waiting, id)
+	}
 }
 
 // Open adds a session without replies.
@@ -90,9 +107,9 @@ func (l *Log) Expire(n orderstate.Session, running []orderstate.SeqNum) {
 	}
 	for q, r := range s.replies {
 		l.expired.setOutcome(orderstate.MessageID{Session: n, SeqNum: q}, r)
+		l.remove(s, q)
 	}
-	l.memory.Replies.Add(-s.bytes)
-	s.notifyFreed()
+	l.notifyFreed()
 	delete(l.sessions, n)
 }
 
@@ -116,11 +133,11 @@ func (l *Log) FirstRetryable(id orderstate.MessageID, answeredUpTo orderstate.Se
 // store retains r, or only a tombstone if the client has completed the call or memory is short. A
 // retry that finds a tombstone is rejected as already answered. A retryable reply keeps its status
 // code, so that the caller still learns that it may send the call again.
-func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
+func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply, account *admission.Account) {
 	l.remove(s, q)
 	size := r.Size()
 	switch {
-	case r.Discarded, !s.completed.has(q) && (r.Moved || l.memory.FitsReply(size)):
+	case r.Discarded, !s.completed.has(q) && (r.Moved || account.FitsReply(size)):
 	case r.Retryable && !s.completed.has(q):
 		r = &Reply{OrderNum: r.OrderNum, Retryable: true, Status: &spb.Status{Code: r.Status.GetCode()}}
 		size = replyOverhead
@@ -130,10 +147,9 @@ func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
 	if r.Retryable {
 		s.retryable++
 	}
-	r.size = size
+	r.size, r.account = size, account
 	s.replies[q] = r
-	s.bytes += r.size
-	l.memory.Replies.Add(r.size)
+	account.Replies.Add(r.size)
 }
 
 func (l *Log) remove(s *sessionReplies, q orderstate.SeqNum) {
@@ -141,8 +157,7 @@ func (l *Log) remove(s *sessionReplies, q orderstate.SeqNum) {
 		if r.Retryable {
 			s.retryable--
 		}
-		s.bytes -= r.size
-		l.memory.Replies.Add(-r.size)
+		r.account.Replies.Add(-r.size)
 		delete(s.replies, q)
 	}
 }
@@ -162,77 +177,66 @@ func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte
 	}
 	for q, r := range s.replies {
 		if !r.Discarded && s.completed.has(q) {
-			l.store(s, q, r)
+			l.store(s, q, r, r.account)
 		}
 	}
-	s.notifyFreed()
+	l.notifyFreed()
 }
 
-// OverQuota reports whether a session's replies exceed budget.ReplyQuota.
-func (l *Log) OverQuota(n orderstate.Session) bool {
-	if l.memory.Replies.Bytes() <= l.memory.ReplyQuota() { // fast path: even the total is within quota
+// Bytes returns the size of a session's replies.
+func (l *Log) Bytes(n orderstate.Session) (bytes int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if s := l.sessions[n]; s != nil {
+		for _, r := range s.replies {
+			bytes += r.size
+		}
+	}
+	return bytes
+}
+
+// OverQuota reports whether the replies of a user exceed its admission.Account.BacklogLimit, and
+// session n has any.
+func (l *Log) OverQuota(n orderstate.Session, a *admission.Account) bool {
+	if a.Replies.Bytes() <= a.BacklogLimit() {
 		return false
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	s := l.sessions[n]
-	return s != nil && s.bytes > l.memory.ReplyQuota()
+	return l.hasReplies(n)
 }
 
-// AwaitQuota waits until a session is within its quota or the log is closed. If ctx is done first,
-// it returns the session's usage in bytes and false.
-func (l *Log) AwaitQuota(ctx context.Context, n orderstate.Session) (used int, within bool) {
+func (l *Log) hasReplies(n orderstate.Session) bool {
+	s := l.sessions[n]
+	return s != nil && len(s.replies) > 0
+}
+
+// AwaitQuota waits until OverQuota is false or the log is closed. It returns false if ctx is done
+// first.
+func (l *Log) AwaitQuota(ctx context.Context, n orderstate.Session, a *admission.Account) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for !l.closed {
-		s := l.sessions[n]
-		if s == nil || s.bytes <= l.memory.ReplyQuota() {
-			break
+	for !l.closed && l.hasReplies(n) && a.Replies.Bytes() > a.BacklogLimit() {
+		if l.freed == nil {
+			l.freed = make(chan struct{})
 		}
-		used = s.bytes
-		if s.freed == nil {
-			s.freed = make(chan struct{})
-		}
-		freed := s.freed
+		freed := l.freed
 		l.mu.Unlock()
 		select {
 		case <-freed:
 		case <-ctx.Done():
 		}
-		l.mu.Lock()
-		if ctx.Err() != nil {
-			return used, false
+		if l.mu.Lock(); ctx.Err() != nil {
+			return false
 		}
 	}
-	return 0, true
+	return true
 }
 
-func (s *sessionReplies) notifyFreed() {
-	if s.freed != nil {
-		close(s.freed)
-		s.freed = nil
-	}
-}
-
-// put logs r unless it is nil, removes the replies up to the client's low-water mark answeredUpTo,
-// and wakes the waiters for id. The caller must hold l.mu.
-func (l *Log) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, r *Reply) {
-	if s := l.sessions[id.Session]; s != nil {
-		if r == nil {
-			s.hasStreams = true
-		} else if id.SeqNum > s.compactedTo { // the client may have abandoned the call while it ran
-			l.store(s, id.SeqNum, r)
-		}
-		if answeredUpTo > s.compactedTo {
-			l.compact(s, answeredUpTo)
-			s.notifyFreed()
-		}
-	} else if r != nil {
-		l.expired.setOutcome(id, r)
-	}
-	if w, ok := l.waiting[id]; ok && (r == nil || !r.parked) {
-		close(w)
-		delete(l.waiting, id)
+func (l *Log) notifyFreed() {
+	if l.freed != nil {
+		close(l.freed)
+		l.freed = nil
 	}
 }
 
@@ -297,9 +301,7 @@ func (l *Log) Close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.closed = true
-	for _, s := range l.sessions {
-		s.notifyFreed()
-	}
+	l.notifyFreed()
 	for id, w := range l.waiting {
 		close(w)
 		delete(l.waiting, id)

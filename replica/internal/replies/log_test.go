@@ -10,14 +10,15 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 	t.Parallel()
-	l := NewLog(budget.New(1 << 20))
+	l := NewLog(admission.NewLedger(budget.New(1 << 20)))
 	l.Open(1, orderstate.Nonce{1})
 	put := func(q orderstate.SeqNum) {
-		l.put(orderstate.MessageID{Session: 1, SeqNum: q}, 0,
+		l.Put(orderstate.MessageID{Session: 1, SeqNum: q}, "ada", 0,
 			&Reply{OrderNum: orderstate.OrderNum(q), Payload: make([]byte, 1000)})
 	}
 	check := func(when string, whole ...bool) {
@@ -32,9 +33,9 @@ func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 			}
 			bytes += r.size
 		}
-		if l.memory.Replies.Bytes() != bytes || l.sessions[1].bytes != bytes {
-			t.Errorf("%s: usage = %d bytes in total and %d for the session, want %d", when, l.memory.Replies.Bytes(),
-				l.sessions[1].bytes, bytes)
+		if own := l.ledger.AccountOf("ada", 1, nil).Bytes(); own != bytes || l.Bytes(1) != bytes {
+			t.Errorf("%s: usage = %d bytes for the principal and %d for the session, want %d", when, own, l.Bytes(1),
+				bytes)
 		}
 	}
 	for q := range orderstate.SeqNum(5) {
@@ -55,13 +56,13 @@ func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 	check("discarded before execution", false, false, false, true, false, true, true, true, false)
 	l.Discard(2, 3, nil)
 	l.Expire(1, nil)
-	if l.memory.Replies.Bytes() != 0 {
-		t.Errorf("usage after expiry = %d bytes, want 0", l.memory.Replies.Bytes())
+	if l.ledger.Memory.Replies.Bytes() != 0 {
+		t.Errorf("usage after expiry = %d bytes, want 0", l.ledger.Memory.Replies.Bytes())
 	}
 }
 
 func TestExpiredSessionRecordsHowItsCallsEnded(t *testing.T) {
-	l, nonce := NewLog(budget.Unbounded()), orderstate.Nonce{1}
+	l, nonce := NewLog(admission.NewLedger(budget.Unbounded())), orderstate.Nonce{1}
 	failed := func(r Reply) *Reply {
 		r.Status = &spb.Status{Code: int32(codes.Unavailable)}
 		return &r
@@ -70,10 +71,10 @@ func TestExpiredSessionRecordsHowItsCallsEnded(t *testing.T) {
 	for q, r := range map[orderstate.SeqNum]*Reply{
 		1: {}, 2: failed(Reply{}), 3: failed(Reply{Retryable: true}), 4: failed(Reply{Moved: true}), 6: Tombstone(1),
 	} {
-		l.Put(orderstate.MessageID{Session: 1, SeqNum: q}, 0, r)
+		l.Put(orderstate.MessageID{Session: 1, SeqNum: q}, "", 0, r)
 	}
 	l.Expire(1, []orderstate.SeqNum{7, 8})
-	l.Put(orderstate.MessageID{Session: 1, SeqNum: 7}, 0, new(Reply))
+	l.Put(orderstate.MessageID{Session: 1, SeqNum: 7}, "", 0, new(Reply))
 	want := &pb.ExpiredSession{Session: 1, Nonce: nonce[:],
 		Executed: []byte{0b11100111}, Failed: []byte{0b10101110}, Retryable: []byte{0b00000100}}
 	if got := l.ExpiredSession(nonce); !proto.Equal(got, want) {

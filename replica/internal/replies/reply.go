@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 )
 
@@ -32,8 +33,9 @@ type Reply struct {
 	// it at the end of the turn.
 	Canonical []byte
 
-	parked bool // see Placeholder
-	size   int  // bytes charged to the Log
+	parked  bool               // see Placeholder
+	size    int                // bytes charged to account
+	account *admission.Account // set by the Log
 }
 
 // Tombstone returns a Reply that records only an order number. It stands for a discarded reply or

@@ -35,6 +35,7 @@ type muxCarrier struct{ server *Server }
 
 func (c muxCarrier) config() *Config { return &c.server.config }
 
+func (muxCarrier) size(ctx context.Context) int         { return rpcSize(ctx) }
 func (muxCarrier) decode(context.Context, *call) error  { return nil }
 func (muxCarrier) release(context.Context, *call) error { return nil }
 func (muxCarrier) encode(*call) metadata.MD             { return nil }
@@ -181,7 +182,7 @@ func (s *muxServer) register(c *muxCall) (bool, error) {
 		s.mu.Unlock()
 		return false, fmt.Errorf("duplicate multiplexed call %d", c.id)
 	}
-	if len(s.open) >= member.MaxRPCsPerSession { // cancelled calls still count
+	if len(s.open) >= member.MaxMultiplexed { // cancelled calls still count
 		s.mu.Unlock()
 		s.requireRPC(c)
 		return false, nil

@@ -19,9 +19,12 @@ import (
 type rpcCarrier struct {
 	server  *Server
 	arrived time.Duration // see member.RPC
+	bytes   int           // see rpcSize
 }
 
 func (r rpcCarrier) config() *Config { return &r.server.config }
+
+func (r rpcCarrier) size(context.Context) int { return r.bytes }
 
 func (rpcCarrier) decode(ctx context.Context, c *call) error {
 	return readHeader(ctx, c.invocation.Method.Name, &c.header)
@@ -62,14 +65,18 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 			return nil, errMissingInterceptor("Unary")
 		}
 		s.captureChain(interceptor)
-		carrier := rpcCarrier{server: s}
+		carrier := rpcCarrier{server: s, bytes: rpcSize(ctx)}
 		if current := s.member.Load(); current != nil { // before dec, which waits for the client
 			carrier.arrived = current.Clock()
 		}
 		c := &call{carrier: carrier, invocation: executor.Invocation{Method: m}, chain: interceptor}
 		c.raw.Init(nil)
-		if err := dec(&c.raw); err != nil {
-			return nil, err
+		arrival, err := s.arrive(ctx, carrier.bytes)
+		if err == nil {
+			err = dec(&c.raw)
+		}
+		if arrival.Release(); err != nil {
+			return nil, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 		}
 		returned := false
 		defer c.handleGoexit(ctx, &returned)
@@ -81,7 +88,7 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 
 func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 	if s.isStock(ctx) {
-		value, err := s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.chain)
+		value, err := s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.carrier.size(ctx), c.chain)
 		return value, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 	}
 	c.request = c.raw.Bytes

@@ -10,10 +10,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -25,6 +27,11 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
+	arrival, err := s.arrive(ctx, rpcSize(ctx))
+	if err != nil {
+		return err
+	}
+	defer arrival.Release()
 	if err := s.authenticateStream(ctx, cancel); err != nil {
 		return err
 	}
@@ -43,7 +50,8 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if orderstate.Nonce(hello.GetNonce()).IsForwarding() != s.config.forwarded {
 		return errWrongListener
 	}
-	cs, err := m.NewClientStream(hello, cancel)
+	arrival.Release()
+	cs, err := m.NewClientStream(hello, admission.HostOf(connectionOf(ctx)), rpcSize(ctx)+proto.Size(hello), cancel)
 	if err != nil {
 		return err
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"maps"
 	"strings"
+	"sync"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -62,6 +63,9 @@ func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forwa
 	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata
 		r.Metadata = withValues(nil, m.Key[0], r.Caller[m.Key[0]]...)
 	}
+	if m.IsStreaming() { // the primary charges the RPC before its first message arrives
+		r.Metadata = withValues(r.Metadata, wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
+	}
 	key := r.Caller[wire.IdempotencyKey]
 	if len(key) == 0 {
 		key = metadata.ValueFromIncomingContext(ctx, wire.CallIDKey)
@@ -86,24 +90,36 @@ func clientMetadata(ctx context.Context) metadata.MD {
 
 // serveStockUnary runs the server's interceptors around a stock client's unary call.
 func (s *Server) serveStockUnary(
-	rpc context.Context, m *executor.Method, request *wire.Raw, chain grpc.UnaryServerInterceptor,
+	rpc context.Context, m *executor.Method, request *wire.Raw, overhead int, chain grpc.UnaryServerInterceptor,
 ) (any, error) {
 	if _, rest, _ := wire.SplitMetadata(request.Bytes); len(rest) != len(request.Bytes) { // could forge a principal
 		return nil, status.Error(codes.InvalidArgument, "understudy: the request begins with a reserved field")
 	}
+	c := &stockCall{server: s, request: request, chain: chain, size: overhead + stockCopies*len(request.Bytes),
+		invocation: executor.Invocation{Method: m, Message: request.Bytes}}
+	arrival, err := s.arrive(rpc, c.size)
+	if err != nil {
+		return nil, err
+	}
+	c.arrived = sync.OnceFunc(arrival.Release)
+	defer c.arrived()
 	if err := s.admitStock(rpc); err != nil {
 		return nil, err
 	}
-	c := &stockCall{server: s, request: request, chain: chain,
-		invocation: executor.Invocation{Method: m, Message: request.Bytes}}
 	return m.Invoke(rpc, request.Bytes, c.runChain)
 }
+
+// stockCopies is how often a stock client's message is charged: the entry replica holds it both as
+// received and as forwarded.
+const stockCopies = 2
 
 // stockCall is a stock client's unary call as it passes through the interceptor chain.
 type stockCall struct {
 	server     *Server
 	rpc        context.Context // before the interceptors
 	request    *wire.Raw
+	size       int    // the memory that the call holds, in bytes
+	arrived    func() // releases the charge of Server.arrive
 	chain      grpc.UnaryServerInterceptor
 	invocation executor.Invocation
 }
@@ -125,6 +141,13 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	c.arrived()
+	account := c.server.stockAccount(c.rpc, r.Principal)
+	if err := account.Admit(c.size); err != nil {
+		return nil, err
+	}
+	account.Calls.Add(c.size)
+	defer account.Calls.Add(-c.size)
 	if r.Retryable && !m.ReadOnly {
 		c.addFingerprint(r.Caller)
 	}

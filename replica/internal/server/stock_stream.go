@@ -4,12 +4,16 @@ import (
 	"context"
 	"errors"
 	"io"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/protocodec"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 )
@@ -33,6 +37,9 @@ type stockStream struct {
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
 	received bool // RecvMsg was called
+
+	account *admission.Account // of the caller
+	sending atomic.Int64       // see chargeSend
 }
 
 // serveStockStream is the innermost link of a stock client's streaming call.
@@ -47,7 +54,13 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 	}
 	local := m.ReadOnly && grpcprobe.IsWrapped(chain) && s.routeRead(originalContext(chain), &r)
 	r.Streaming = !local
-	c := &stockStream{ServerStream: chain, server: s, method: m}
+	c := &stockStream{ServerStream: chain, server: s, method: m, account: s.stockAccount(chain.Context(), r.Principal)}
+	size := stockCopies * rpcSize(chain.Context())
+	if err := c.account.Admit(size); err != nil {
+		return err
+	}
+	c.account.Streams.Add(size)
+	defer c.account.Streams.Add(-size)
 	if c.call, err = s.config.Forwarder.Begin(r); err != nil {
 		return err
 	}
@@ -55,6 +68,10 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 	c.ctx, c.cancel = context.WithCancelCause(chain.Context())
 	defer c.cancel(nil)
 	defer context.AfterFunc(draining, func() { c.cancel(forward.ErrStopping) })()
+	defer c.account.Hold(func() int {
+		c.cancel(executor.ErrEvicted)
+		return size + int(c.sending.Load())
+	})()
 	if local {
 		err = c.readLocally()
 	} else {
@@ -96,6 +113,23 @@ func (c *stockStream) RecvMsg(v any) error {
 	return err
 }
 
+// chargeSend charges a message that is being passed on, until the result is called.
+func (c *stockStream) chargeSend(message any) (release func()) {
+	size := stockCopies * sendSize(proto.Size(protocodec.MessageOf(message)))
+	c.sending.Add(int64(size))
+	c.account.Streams.Add(size)
+	return func() {
+		c.sending.Add(-int64(size))
+		c.account.Streams.Add(-size)
+	}
+}
+
+// SendMsg implements grpc.ServerStream.
+func (c *stockStream) SendMsg(v any) error {
+	defer c.chargeSend(v)()
+	return c.ServerStream.SendMsg(v)
+}
+
 // forward copies messages between the client and the primary until the call ends.
 func (c *stockStream) forward() error {
 	primary, err := c.call.NewStream(c.ctx,
@@ -103,7 +137,40 @@ func (c *stockStream) forward() error {
 	if err != nil {
 		return err
 	}
-	go c.copyRequests(primary) // exits when gRPC cancels the RPC after the handler returns
+	done := make(chan error, 1)
+	go c.run(func() error { return c.copyRequests(primary) }, func(err error) {
+		if errors.Is(err, io.EOF) {
+			_ = primary.CloseSend() // never fails
+		} else if err != nil {
+			c.cancel(status.Convert(err).Err())
+		}
+	})
+	go c.run(func() error { return c.copyReplies(primary) }, func(err error) { done <- err })
+	select { // gRPC cancels the RPC after the handler returns, which ends both goroutines
+	case err := <-done:
+		return err
+	case <-c.ctx.Done():
+	}
+	if errors.Is(context.Cause(c.ctx), executor.ErrEvicted) { // a client that is not reading blocks copyReplies
+		return executor.ErrEvicted
+	}
+	return <-done
+}
+
+// run calls f, which runs interceptor code, and then end with the result, even after a panic.
+func (c *stockStream) run(f func() error, end func(error)) {
+	err := executor.ErrExited(c.method.Name)
+	defer func() {
+		if p := recover(); p != nil {
+			err = c.server.app.ReportPanic(p, c.method.Name)
+		}
+		end(err)
+	}()
+	err = f()
+}
+
+// copyReplies sends the primary's messages to the client, and returns the call's status.
+func (c *stockStream) copyReplies(primary grpc.ClientStream) error {
 	header, _ := primary.Header()
 	if header = handlerMetadata(header); len(header) > 0 || primary.Context().Err() == nil {
 		_ = c.SendHeader(header) // fails if an interceptor has sent it
@@ -122,24 +189,17 @@ func (c *stockStream) forward() error {
 	}
 }
 
-// copyRequests sends the client's messages to the primary. It runs interceptor code.
-func (c *stockStream) copyRequests(primary grpc.ClientStream) {
-	err := executor.ErrExited(c.method.Name)
-	defer func() {
-		if p := recover(); p != nil {
-			err = c.server.app.ReportPanic(p, c.method.Name)
-		}
-		if errors.Is(err, io.EOF) {
-			_ = primary.CloseSend() // never fails
-		} else if err != nil {
-			c.cancel(status.Convert(err).Err())
-		}
-	}()
+// copyRequests sends the client's messages to the primary.
+func (c *stockStream) copyRequests(primary grpc.ClientStream) error {
 	for {
 		request := c.method.NewRequest()
-		if recvErr := c.RecvMsg(request); recvErr != nil || primary.SendMsg(request) != nil {
-			err = recvErr // if sending failed, forward receives the status
-			return
+		if err := c.RecvMsg(request); err != nil {
+			return err
+		}
+		release := c.chargeSend(request)
+		err := primary.SendMsg(request)
+		if release(); err != nil {
+			return nil // copyReplies receives the status
 		}
 	}
 }

@@ -148,7 +148,8 @@ func (c *serverStream) admit() error {
 		return member.ErrNotPrimary
 	}
 	var err error
-	if c.member, err = c.m.AdmitStream(c.ServerStream.Context(), &c.header); err != nil {
+	rpc := c.ServerStream.Context()
+	if c.member, err = c.m.AdmitStream(rpc, &c.header, rpcSize(rpc)); err != nil {
 		return err
 	}
 	c.sent, c.resumed = c.header.Accepted, c.m.Executor.Stream(c.member.Call)
@@ -169,7 +170,9 @@ func (c *serverStream) finish(err error) error {
 		}
 		return err
 	}
-	if err != nil && c.isOver() { // the client resumes the call at the next primary
+	if c.member != nil && errors.Is(context.Cause(c.member.Ctx), executor.ErrEvicted) {
+		err = executor.ErrEvicted
+	} else if err != nil && c.isOver() { // the client resumes the call at the next primary
 		err = member.ErrNotPrimary
 	}
 	h := wire.Header{}
@@ -202,10 +205,17 @@ func serveStream(_ any, chain grpc.ServerStream) error {
 	if c == nil {
 		return errMissingInterceptor("Stream")
 	}
+	_, caller, err := c.server.config.identify(chain.Context())
+	if err == nil {
+		err = c.member.Verify(wire.Principal(caller))
+	}
+	if err != nil {
+		return err
+	}
 	c.chain = chain
 	_ = c.ServerStream.SendHeader(nil) // confirms admission; fails if an interceptor has sent it
 	if c.method.ReadOnly {
-		return c.serveReadOnly()
+		return c.serveReadOnly(caller)
 	}
 	return c.serve()
 }
@@ -521,7 +531,7 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 		return errRequestTooLarge(len(in.payload))
 	}
 	r := member.Request{MidStream: in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN}
-	before, err := c.m.Admit(ctx, &r, h, len(in.payload))
+	before, err := c.member.AdmitInput(ctx, &r, h, len(in.payload))
 	if err != nil {
 		if st := c.call.Load(); errors.Is(err, member.ErrAnswered) && st != nil && st.HasInput(in.input.Number) {
 			return nil // a resent copy of a message whose acknowledgement the client has since received
@@ -556,9 +566,6 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 // deliver checks a new input, acquires the turn and runs the handler.
 func (c *serverStream) deliver(ctx context.Context, r *member.Request, in *streamInput) error {
 	if err := c.authorize(&in.input); err != nil {
-		return err
-	}
-	if err := c.member.CheckQuota(len(in.payload)); err != nil {
 		return err
 	}
 	t, err := r.TakeTurn(ctx)
@@ -701,6 +708,8 @@ func (c *serverStream) SendHeader(md metadata.MD) error {
 // that the header does not count against the message size limit.
 func (c *serverStream) write() error {
 	h, message, raw := &c.out.header, c.out.message, &c.out.raw
+	c.member.ChargeSend(sendSize(len(message)))
+	defer c.member.ChargeSend(-sendSize(len(message)))
 	h.BodyFollows = len(message) > 0 && (len(message) > wire.MaxInMessage || c.header.BodyFollows)
 	if !h.BodyFollows {
 		raw.Init(message)

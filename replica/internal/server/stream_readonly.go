@@ -34,16 +34,12 @@ type readOnlyStream struct {
 }
 
 // serveReadOnly runs the handler of a read-only streaming call.
-func (c *serverStream) serveReadOnly() error {
+func (c *serverStream) serveReadOnly(caller metadata.MD) error {
 	ctx, cancel := context.WithCancelCause(c.ServerStream.Context())
 	defer cancel(nil)
 	stop := context.AfterFunc(c.member.Ctx, func() { cancel(member.ErrNotPrimary) })
 	defer stop()
-	_, caller, err := c.server.config.identify(c.chain.Context())
-	if err == nil {
-		err = c.awaitReadIndex(ctx, false)
-	}
-	if err != nil {
+	if err := c.awaitReadIndex(ctx, false); err != nil {
 		return err
 	}
 	r := &readOnlyStream{ServerStream: c.chain, c: c}

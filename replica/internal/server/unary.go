@@ -33,6 +33,8 @@ import (
 type carrier interface {
 	// config returns the configuration of the server that received the call.
 	config() *Config
+	// size returns the memory that the attempt holds apart from its request, in bytes.
+	size(ctx context.Context) int
 	// decode fills in c.header.
 	decode(ctx context.Context, c *call) error
 	// release waits until it is safe to send the reply to the client, and completes c.replyHeader.
@@ -157,7 +159,9 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 	case c.isReadOnly() && !method.ReadOnly:
 		return result{}, errHeader(errors.New("request has no seqNum, but its method is not read-only"))
 	}
-	orderedAt, err := m.Admit(ctx, &c.req, &c.header, len(payload))
+	caller := c.invocation.Caller
+	size := c.carrier.size(ctx) + admission.MetadataSize(caller) + len(payload)
+	orderedAt, err := m.Admit(ctx, &c.req, &c.header, wire.Principal(caller), size)
 	if err != nil {
 		return result{}, err
 	}
@@ -247,6 +251,9 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 		return nil, errRequestReplaced(c.invocation.Method.Name)
 	}
 	if err := c.carrier.config().authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
+		return nil, err
+	}
+	if err := c.req.Verified(wire.Principal(c.invocation.Caller), c.logged.Load() == nil); err != nil {
 		return nil, err
 	}
 	reply, err := c.execute(ctx)

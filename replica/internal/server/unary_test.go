@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -68,7 +69,7 @@ func BenchmarkUnaryProcess(b *testing.B) {
 	if _, _, err := l.StartServing(b.Context()); err != nil {
 		b.Fatal(err)
 	}
-	stream, err := m.NewClientStream(&pb.Hello{Nonce: make([]byte, 16)}, nil)
+	stream, err := m.NewClientStream(&pb.Hello{Nonce: make([]byte, 16)}, admission.User{}, 0, nil)
 	if err == nil {
 		err = stream.Attach(b.Context())
 	}

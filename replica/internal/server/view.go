@@ -32,6 +32,12 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 	}
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
+	account, size := s.ledger().Account(connectionOf(ctx)), rpcSize(ctx)
+	if err := account.Admit(size); err != nil {
+		return err
+	}
+	account.Sessions.Add(size)
+	defer account.Sessions.Add(-size)
 	if err := s.authenticateStream(ctx, end); err != nil {
 		return err
 	}

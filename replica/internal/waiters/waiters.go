@@ -18,12 +18,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
-	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 const (
@@ -40,18 +37,14 @@ const (
 
 // A Table holds the waiters of one replica. It is safe for concurrent use, like its Clients.
 type Table struct {
-	db     *tables.DB
-	memory *budget.Budget
+	db *tables.DB
 
 	mu     sync.Mutex // guards the fields below, the queues and the Clients; precedes the DB's lock
 	queues map[queueKey]*queue
-	bytes  int
 }
 
-// New returns a Table for the readers of db. It uses at most an eighth of the memory limit.
-func New(db *tables.DB, memory *budget.Budget) *Table {
-	return &Table{db: db, memory: memory, queues: map[queueKey]*queue{}}
-}
+// New returns a Table for the readers of db.
+func New(db *tables.DB) *Table { return &Table{db: db, queues: map[queueKey]*queue{}} }
 
 // An Attempt describes a run of a handler that has returned understudy.RetryOnChange.
 type Attempt struct {
@@ -78,7 +71,7 @@ type queue struct {
 type waiter struct {
 	client  *Client
 	id      uint64
-	bytes   int
+	charge  admission.Charge
 	queue   *queue // nil once it is woken
 	element *list.Element
 	expiry  *time.Timer
@@ -91,7 +84,6 @@ type Client struct {
 	hasWoken atomic.Bool
 
 	waiting, woken map[uint64]*waiter // by call ID; nil after Close
-	bytes          int
 }
 
 // NewClient returns a Client that calls notify, which must not block, when TakeWoken has a result.
@@ -100,8 +92,8 @@ func (t *Table) NewClient(notify func()) *Client {
 }
 
 // Add makes the call with the given ID wait, in place of any earlier attempt. A writing attempt
-// must still hold its keys. Add returns a status if there is no memory for the waiter.
-func (c *Client) Add(id uint64, a Attempt) error {
+// must still hold its keys. Add returns a status if the waiter does not fit the caller's share.
+func (c *Client) Add(id uint64, a Attempt, caller *admission.Account) error {
 	t, key := c.table, queueKey{method: a.Method, slot: -1}
 	if a.Reads != nil {
 		key.reads = a.Reads.Key()
@@ -109,8 +101,8 @@ func (c *Client) Add(id uint64, a Attempt) error {
 	if len(a.Keys) > 0 {
 		key.slot = int(slot.Of(a.Keys[0]))
 	}
-	w := &waiter{client: c, id: id, bytes: overhead + 2*len(key.reads)}
-	if err := c.add(w, key, a); err != nil {
+	w := &waiter{client: c, id: id}
+	if err := c.add(w, key, a, caller); err != nil {
 		return err
 	}
 	if a.Reads == nil || t.db.IsOutdated(a.Reads) {
@@ -119,23 +111,20 @@ func (c *Client) Add(id uint64, a Attempt) error {
 	return nil
 }
 
-func (c *Client) add(w *waiter, key queueKey, a Attempt) error {
+func (c *Client) add(w *waiter, key queueKey, a Attempt, caller *admission.Account) error {
 	t := c.table
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c.remove(w.id)
-	switch limit := t.memory.Limit() / 8; {
-	case c.waiting == nil:
-		return nil
-	case a.Reads != nil && c.bytes+w.bytes > limit-t.bytes: // half of what the others leave
-		return status.Errorf(codes.ResourceExhausted, "understudy: too many waiting calls: the session's use %d "+
-			"bytes and all %d; a session may use half of what the others leave of %d bytes "+
-			"(an eighth of replica.WithMemoryLimit)", c.bytes, t.bytes, limit)
-	case c.bytes > limit: // the client does not read its notices, and has no use for more
+	if c.waiting == nil {
 		return nil
 	}
+	size := overhead + 2*len(key.reads)
+	if err := caller.Admit(size); err != nil {
+		return err
+	}
 	c.waiting[w.id] = w
-	c.charge(w.bytes)
+	w.charge.Set(&caller.Parked, size)
 	if a.Reads == nil {
 		return nil
 	}
@@ -145,18 +134,12 @@ func (c *Client) add(w *waiter, key queueKey, a Attempt) error {
 	q := t.queues[key]
 	if q == nil {
 		q = &queue{key: key, readOnly: a.ReadOnly}
-		q.watch = t.db.Watch(a.Reads, func(changes int) { t.handleCommit(q, changes) })
+		q.watch = t.db.Watch(a.Reads, &caller.Parked, func(changes int) { t.handleCommit(q, changes) })
 		t.queues[key] = q
 	}
 	w.queue, w.element = q, q.waiters.PushBack(w)
 	w.expiry = time.AfterFunc(a.Timeout+expiryMargin, w.wakeUp)
 	return nil
-}
-
-func (c *Client) charge(bytes int) {
-	c.bytes += bytes
-	c.table.bytes += bytes
-	c.table.memory.Parked.Add(bytes)
 }
 
 func (t *Table) handleCommit(q *queue, changes int) {
@@ -238,7 +221,7 @@ func (c *Client) remove(id uint64) {
 		if w := waiters[id]; w != nil {
 			w.leaveQueue()
 			delete(waiters, id)
-			c.charge(-w.bytes)
+			w.charge.Release()
 		}
 	}
 }
@@ -283,10 +266,11 @@ func (c *Client) Close() {
 	}
 	c.table.mu.Lock()
 	defer c.table.mu.Unlock()
-	for _, w := range c.waiting {
-		w.leaveQueue()
+	for _, waiters := range [...]map[uint64]*waiter{c.waiting, c.woken} {
+		for id := range waiters {
+			c.remove(id)
+		}
 	}
-	c.charge(-c.bytes)
 	c.waiting, c.woken = nil, nil
 }
 

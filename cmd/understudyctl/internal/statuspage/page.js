@@ -119,6 +119,13 @@ function rejectionsCard(group) {
     : muted('No call has been rejected to protect the group.'));
 }
 
+function usersCard(group) {
+  const rows = primaryOf(group)?.HeaviestUsers?.map((u) => [el('code', {}, u.Name), u.Kind, size(u.Bytes)]);
+  return card('Heaviest users', rows
+    ? table(['User', 'Kind', 'Memory at the primary'], rows)
+    : muted(primaryOf(group) ? 'No caller holds memory.' : 'The primary does not respond.'));
+}
+
 function timelineItem(event) {
   const title = {
     creation: `${event.Replica} created the group`,
@@ -156,7 +163,7 @@ function groupView(group) {
     card('Replicas', table(['Name', 'Role', 'State', 'Address', 'Executed', 'Lag', 'Memory', 'Sessions', 'Data'],
       group.Replicas?.map(replicaRow) ?? [])),
     el('div', { class: 'columns' },
-      el('div', { class: 'stack' }, rateCard(group), blockedCard(group), rejectionsCard(group)),
+      el('div', { class: 'stack' }, rateCard(group), blockedCard(group), usersCard(group), rejectionsCard(group)),
       card('Timeline', el('ol', { class: 'timeline' }, group.Events?.map(timelineItem).reverse()))),
   ].filter(Boolean);
 }

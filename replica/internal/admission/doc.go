@@ -1,0 +1,18 @@
+// Package admission decides whether a replica accepts a caller's work. The replica that receives
+// the work asks two questions before it is ordered: whether the memory that it holds fits the share
+// of its user, and whether it will start soon.
+//
+// A user is whoever pays for the work; see [User]. A principal is a user only once the replica has
+// verified it, so nobody can spend another's share by claiming its name.
+//
+// A user's share is three quarters of what the other users leave of a capacity. The last eighth of
+// the capacity is a reserve, which gives every user a minimum share; see [Usage]. This is the
+// dynamic threshold of a shared-memory switch (Choudhury and Hahne, 1998). The [Ledger] applies it
+// to the replica's memory.
+//
+// A share shrinks when other users arrive. Calls end by themselves, but streams and sessions do
+// not, so the ledger evicts those, from the largest user first.
+//
+// The queueing delay of a call is the time for which it waits before it starts. Pushback is the
+// time for which a rejected caller should wait before it retries (gRFC A6).
+package admission

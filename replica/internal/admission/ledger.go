@@ -1,0 +1,277 @@
+package admission
+
+import (
+	"cmp"
+	"container/list"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+	"weak"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+)
+
+// SharePushback is the pushback of a user that exceeds its share. It outlasts the time between two
+// calls of Reclaim.
+const SharePushback = 250 * time.Millisecond
+
+// A Ledger divides a replica's memory among users. It and its accounts are safe for
+// concurrent use.
+type Ledger struct {
+	Memory *budget.Budget // constant
+
+	users    [kinds]atomic.Int32 // the accounts with counted set; each kind has its own minimum share
+	wanted   atomic.Int64        // the least that a user rejected since Reclaim would have held, or 0
+	arriving budget.Account      // see Arrive
+
+	mu       sync.Mutex                     // guards accounts and their holdings; no lock follows it
+	accounts map[User]weak.Pointer[Account] // an account lasts while anything refers to it
+}
+
+// NewLedger returns a ledger whose accounts also charge memory.
+func NewLedger(memory *budget.Budget) *Ledger {
+	return &Ledger{Memory: memory, arriving: budget.SubAccount(&memory.Calls),
+		accounts: map[User]weak.Pointer[Account]{}}
+}
+
+// An Account is the memory that one user holds, by purpose; see budget.Budget. Whoever charges it
+// must keep a pointer to it or into it.
+type Account struct {
+	User User // constant
+
+	Calls, Parked, Replies, Queues, Streams, Sessions budget.Account
+
+	ledger   *Ledger
+	counted  atomic.Bool
+	holdings list.List // of the functions given to Hold, oldest first
+}
+
+// Account returns the account of u.
+func (l *Ledger) Account(u User) *Account {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	a := l.accounts[u].Value()
+	if a == nil {
+		u.Name = strings.Clone(u.Name) // it may be part of a large message
+		m, sub := l.Memory, budget.SubAccount
+		a = &Account{User: u, ledger: l, Calls: sub(&m.Calls), Parked: sub(&m.Parked), Replies: sub(&m.Replies),
+			Queues: sub(&m.Queues), Streams: sub(&m.Streams), Sessions: sub(&m.Sessions)}
+		l.accounts[u] = weak.Make(a)
+	}
+	return a
+}
+
+// AccountOf returns the account of UserOf(principal, session). It avoids the lookup if last, which
+// is nil or an earlier result for the session, is that account.
+func (l *Ledger) AccountOf(principal string, session uint64, last *Account) *Account {
+	if last != nil && last.Principal() == principal {
+		return last
+	}
+	return l.Account(UserOf(principal, session))
+}
+
+// Principal returns the user's name if it is a principal, and otherwise "".
+func (a *Account) Principal() string {
+	if a.User.Kind != Principal {
+		return ""
+	}
+	return a.User.Name
+}
+
+// Bytes returns the memory that the user holds.
+func (a *Account) Bytes() int {
+	return a.Calls.Bytes() + a.Parked.Bytes() + a.Replies.Bytes() + a.Queues.Bytes() + a.Streams.Bytes() +
+		a.Sessions.Bytes()
+}
+
+// usage describes a resource of which all users hold total, and this one own.
+func (a *Account) usage(capacity, total, own int) Usage {
+	users := &a.ledger.users[a.User.Kind]
+	if !a.counted.Load() && !a.counted.Swap(true) {
+		users.Add(1)
+	}
+	return Usage{Capacity: capacity, Own: own, Others: total - own, Users: int(users.Load())}
+}
+
+// Usage returns the user's view of the memory that is available to callers now.
+func (a *Account) Usage() Usage {
+	m := a.ledger.Memory
+	return a.usage(m.CallerLimit(), m.CallerBytes(), a.Bytes())
+}
+
+// Admit returns an *Error unless the user may hold size more bytes. It charges nothing.
+func (a *Account) Admit(size int) error {
+	u := a.Usage()
+	if u.Fits(size) {
+		return nil
+	}
+	if wanted := a.ledger.wanted.Load(); wanted == 0 || int64(u.Own+size) < wanted {
+		a.ledger.wanted.Store(int64(u.Own + size))
+	}
+	return Reject(Share, SharePushback, "memory share exceeded: the %v holds %d bytes and needs %d more, but its "+
+		"share is %d; make fewer concurrent calls or smaller ones, or raise replica.WithMemoryLimit",
+		a.User.Kind, u.Own, size, u.Share())
+}
+
+// AdmitInput is like Admit for a message of an open stream. A rejection ends the stream, so the
+// share applies only when memory is short.
+func (a *Account) AdmitInput(size int) error {
+	if a.Usage().leavesReserve(size) {
+		return nil
+	}
+	return a.Admit(size)
+}
+
+// BacklogLimit returns how many bytes of replies may wait for the user to read them, or to
+// acknowledge them.
+func (a *Account) BacklogLimit() int { return a.Usage().BacklogLimit() }
+
+// FitsReply reports whether a reply may be stored. It cannot be produced again, so calls in
+// progress do not compete with it. Replies outlast a crashed client, so they leave room for calls.
+func (a *Account) FitsReply(size int) bool {
+	m, own := a.ledger.Memory, a.Replies.Bytes()
+	return a.usage(m.Limit()/8*5, m.Replies.Bytes(), own).Fits(size) &&
+		a.usage(m.MaxCallerLimit(), m.ClientBytes(), own).Fits(size)
+}
+
+// A Charge is memory that its owner must release. The zero value is empty.
+type Charge struct {
+	to    *budget.Account
+	bytes int
+}
+
+// Set replaces c with a charge of bytes to an account.
+func (c *Charge) Set(to *budget.Account, bytes int) {
+	c.Release()
+	*c = Charge{to, bytes}
+	to.Add(bytes)
+}
+
+// Release empties c.
+func (c *Charge) Release() {
+	c.to.Add(-c.bytes)
+	*c = Charge{}
+}
+
+// Arrive admits and charges an RPC whose user is not known yet. Few RPCs are in that state at once,
+// so they share a small allowance. Beyond it they are charged to the user that conn returns.
+func (l *Ledger) Arrive(size int, conn func() User) (c Charge, err error) {
+	if l.arriving.Bytes() < l.Memory.Limit()/64 {
+		c.Set(&l.arriving, size)
+		return c, nil
+	}
+	a := l.Account(conn())
+	if err = a.Admit(size); err == nil {
+		c.Set(&a.Calls, size)
+	}
+	return c, err
+}
+
+// Hold registers a stream or a session for eviction, until release is called. evict begins to end
+// it, and returns the bytes that this will free, or 0 if this replica cannot end it. Only Reclaim
+// calls evict, possibly during or just after release.
+func (a *Account) Hold(evict func() (freed int)) (release func()) {
+	a.ledger.mu.Lock()
+	defer a.ledger.mu.Unlock()
+	e := a.holdings.PushBack(evict)
+	return func() {
+		a.ledger.mu.Lock()
+		defer a.ledger.mu.Unlock()
+		a.holdings.Remove(e)
+	}
+}
+
+// A Balance is the memory that a user holds, in bytes.
+type Balance struct {
+	User  User
+	Bytes int
+
+	account *Account
+}
+
+// Balances returns the users that hold memory, largest first.
+func (l *Ledger) Balances() []Balance {
+	all, _ := l.census()
+	return sortBalances(all)
+}
+
+func sortBalances(all []Balance) []Balance {
+	slices.SortFunc(all, func(a, b Balance) int {
+		if a.Bytes != b.Bytes {
+			return cmp.Compare(b.Bytes, a.Bytes)
+		}
+		return cmp.Or(cmp.Compare(b.User.Kind, a.User.Kind), cmp.Compare(a.User.Name, b.User.Name))
+	})
+	return all
+}
+
+// census returns the users that hold memory and their total, and forgets the others.
+func (l *Ledger) census() (all []Balance, total int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	var users [kinds]int32
+	for u, p := range l.accounts {
+		a := p.Value()
+		if a == nil {
+			delete(l.accounts, u)
+			continue
+		}
+		bytes := a.Bytes()
+		if a.counted.Store(bytes > 0); bytes > 0 {
+			all, total = append(all, Balance{u, bytes, a}), total+bytes
+			users[u.Kind]++
+		}
+	}
+	for kind, n := range users {
+		l.users[kind].Store(n)
+	}
+	return all, total
+}
+
+// Reclaim must be called periodically. If the reserve is in use, or a much smaller user has been
+// rejected, it reduces the largest users to their shares, but not below an equal part. It evicts
+// their newest holdings first, and returns the first user that has lost any.
+func (l *Ledger) Reclaim() (largest Balance, evicted int) {
+	all, total := l.census()
+	capacity, wanted := l.Memory.MaxCallerLimit(), int(l.wanted.Swap(0))
+	if total <= unreserved(capacity) && wanted == 0 {
+		return largest, 0
+	}
+	equalPart := unreserved(capacity) / (len(all) + 1)
+	for _, b := range sortBalances(all) {
+		if b.Bytes <= equalPart || total <= unreserved(capacity) && (wanted == 0 || b.Bytes <= 2*wanted) {
+			break
+		}
+		a := b.account
+		lasting := a.Streams.Bytes() + a.Sessions.Bytes() + a.Replies.Bytes() + a.Queues.Bytes()
+		freed, n := a.evict(lasting - max(a.usage(capacity, total, b.Bytes).Share(), equalPart))
+		if evicted == 0 {
+			largest = b
+		}
+		if total, evicted = total-freed, evicted+n; n > 0 {
+			wanted = 0
+		}
+	}
+	return largest, evicted
+}
+
+// evict ends holdings until they amount to excess bytes. It returns their size and number.
+func (a *Account) evict(excess int) (freed, n int) {
+	if excess <= 0 {
+		return 0, 0
+	}
+	a.ledger.mu.Lock()
+	var holdings []func() int
+	for e := a.holdings.Back(); e != nil; e = e.Prev() {
+		holdings = append(holdings, e.Value.(func() int))
+	}
+	a.ledger.mu.Unlock()
+	for i := 0; i < len(holdings) && freed < excess; i++ {
+		if bytes := holdings[i](); bytes > 0 {
+			freed, n = freed+bytes, n+1
+		}
+	}
+	return freed, n
+}

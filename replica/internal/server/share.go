@@ -1,0 +1,57 @@
+package server
+
+import (
+	"context"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+)
+
+// ledger returns the ledger of the current incarnation.
+func (s *Server) ledger() *admission.Ledger {
+	if m := s.member.Load(); m != nil {
+		return m.Executor.Ledger
+	}
+	return admission.NewLedger(budget.Unbounded()) // Serve is starting
+}
+
+// rpcSize returns the memory that an RPC holds apart from its messages, in bytes.
+func rpcSize(rpc context.Context) int {
+	return admission.Overhead + admission.MetadataSize(grpcprobe.IncomingMetadata(rpc))
+}
+
+// sendSize returns the memory that a send holds while the receiver is not reading: the message, and
+// the window before it. gRPC's pool rounds the buffers for that up to about twice their size.
+func sendSize(message int) int { return 2*wire.Window + message }
+
+// connectionOf returns the user that stands for an RPC's connection.
+func connectionOf(rpc context.Context) admission.User {
+	u := admission.User{Kind: admission.Connection}
+	if p, ok := peer.FromContext(rpc); ok && p.Addr != nil {
+		u.Name = p.Addr.String()
+	}
+	return u
+}
+
+// arrive charges an RPC until its user is known.
+func (s *Server) arrive(rpc context.Context, size int) (admission.Charge, error) {
+	charge, err := s.ledger().Arrive(size, func() admission.User { return connectionOf(rpc) })
+	if err != nil && !s.isStock(rpc) { // an earlier attempt may have been executed, so the client must retry
+		err = status.Error(codes.Unavailable, status.Convert(err).Message())
+	}
+	return charge, err
+}
+
+// stockAccount returns the account of a stock client's call with a verified principal.
+func (s *Server) stockAccount(rpc context.Context, principal string) *admission.Account {
+	if principal == "" {
+		return s.ledger().Account(connectionOf(rpc))
+	}
+	return s.ledger().AccountOf(principal, 0, nil)
+}
