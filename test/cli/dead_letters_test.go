@@ -26,7 +26,7 @@ func TestDeadLetterCommands(t *testing.T) {
 	env.setEnv()
 	env.stateful = true
 	env.start("a")
-	wantOutput(t, exitOK, `^no dead letters`, "dead-letters", "list", "test")
+	waitForOutput(t, `^no dead letters`, "dead-letters", "list", "test")
 	env.invoke("/test.Counter/AddLater", 1)
 	waitForOutput(t, `3 timers and 0 one-way calls have failed`, "status", "test")
 	wantOutput(t, exitOK, `test +understudy.timer.add +b +NotFound .* attempt 1`, "dead-letters", "list", "test")
