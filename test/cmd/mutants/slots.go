@@ -60,7 +60,7 @@ var slotPatches = []patch{
 	{"outbox: the generation orders the calls", scenario, "TestOutboxKeepsItsOrderAcrossMoves", []edit{
 		{nested + "/outbox.go", "key := fmt.Sprintf(", `if MUTANT { p.Generation = 0 }`}}},
 	{"outbox: a save pauses the delivery", scenario, "TestShardsSaveIsAConsistentCut", []edit{
-		{moves, "return path.Base(target) ==", `if MUTANT { return false }`}}},
+		{moves, "return a.m.app.isOwnService(target)", `if MUTANT { return false }`}}},
 	{"outbox: a save confirms its pauses", scenario, "TestShardsSaveFailsIfAPrimaryChanges", []edit{
 		{"internal/mover/save.go", "if err := m.confirmPause(pauses[i]", `if MUTANT { break }`}}},
 	{"timers: the primary rereads the row under its keys", scenario, "TestTimerIsReplacedCanceledAndRolledBack", []edit{
