@@ -35,7 +35,7 @@ func TestMovedRowsKeepTheTableConsistent(t *testing.T) {
 		}
 		c := callOf(key)
 		c.SetSlot(id)
-		_ = from.Admit(c, now.Microseconds()) // ages the quota
+		_ = from.Admit(c, now.Microseconds(), maxBytes) // ages the quota
 		at, known := executed[id][key]
 		row := from.find(c)
 		found := row != nil && !row.isOlder(maxRetention, now.Microseconds())

@@ -91,8 +91,8 @@ func NewTable(log Log) *Table {
 
 // Admit returns an *admission.Error if c has a new key and the rows that must be kept fill its
 // principal's share. Anonymous callers together may fill the table. now is the retention time in
-// microseconds. The calls in progress may exceed the limit.
-func (t *Table) Admit(c *Call, now int64) error {
+// microseconds, and maxBytes may lower the limit. The calls in progress may exceed it.
+func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.settle()
@@ -100,7 +100,7 @@ func (t *Table) Admit(c *Call, now int64) error {
 		t.age()
 	}
 	own := t.young[c.principal]
-	u := admission.Usage{Capacity: t.limit, Own: own, Others: t.youngBytes - own, Users: len(t.young)}
+	u := admission.Usage{Capacity: min(t.limit, maxBytes), Own: own, Others: t.youngBytes - own, Users: len(t.young)}
 	if t.byID[t.keyOf(c)] != nil || u.Fits(rowOverhead) || c.principal == anonymous && t.youngBytes < u.Capacity {
 		return nil
 	}

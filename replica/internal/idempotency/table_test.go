@@ -77,7 +77,7 @@ func TestConcurrentAndRestoredReplicasAgree(t *testing.T) {
 			now += maxRetention - minRetention
 		}
 		c := callOf(random.IntN(15), strconv.Itoa(random.IntN(6)/5))
-		_ = serial.Admit(c, now.Microseconds()) // only the primary checks the quota
+		_ = serial.Admit(c, now.Microseconds(), maxBytes) // only the primary checks the quota
 		if want, got := serial.execute(c, now), concurrent.begin(c, now); got != want {
 			t.Fatalf("call %d: duplicate = %v, want %v", i, got, want)
 		}
@@ -116,7 +116,7 @@ func TestRetention(t *testing.T) {
 func TestQuota(t *testing.T) {
 	r := newReplica(16)
 	fill := func(principal ...string) (n int) {
-		for ; r.Admit(callOf(n, principal...), 0) == nil; n++ {
+		for ; r.Admit(callOf(n, principal...), 0, maxBytes) == nil; n++ {
 			r.execute(callOf(n, principal...), 0)
 		}
 		return n
@@ -124,20 +124,21 @@ func TestQuota(t *testing.T) {
 	if got, want := [...]int{fill("ada"), fill("bob"), fill()}, [...]int{10, 3, 3}; got != want {
 		t.Errorf("admitted %v calls, want %v", got, want)
 	}
-	if err := r.Admit(callOf(0, "ada"), 0); err != nil {
+	if err := r.Admit(callOf(0, "ada"), 0, maxBytes); err != nil {
 		t.Errorf("retry in a full table: %v", err)
 	}
-	if err := r.Admit(callOf(99, "ada"), minRetention.Microseconds()+1); err != nil || len(r.young) > 0 {
+	later := minRetention.Microseconds() + 1
+	if err := r.Admit(callOf(99, "ada"), later, maxBytes); err != nil || len(r.young) > 0 {
 		t.Errorf("after the minimum retention: %v, with the usage %v", err, r.young)
 	}
 }
 
 func TestNewcomerFindsRoomInAFullTable(t *testing.T) {
 	r := newReplica(1000)
-	for n := 0; r.Admit(callOf(n), 0) == nil; n++ {
+	for n := 0; r.Admit(callOf(n), 0, maxBytes) == nil; n++ {
 		r.execute(callOf(n), 0)
 	}
-	if err := r.Admit(callOf(0, "ada"), 0); err != nil || len(r.Rows()) != 1000 {
+	if err := r.Admit(callOf(0, "ada"), 0, maxBytes); err != nil || len(r.Rows()) != 1000 {
 		t.Errorf("after %d anonymous calls: %v; want 1000 and no error", len(r.Rows()), err)
 	}
 }

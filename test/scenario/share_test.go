@@ -1,0 +1,273 @@
+package scenario
+
+import (
+	"context"
+	"fmt"
+	"runtime"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+const (
+	shareLimit = 16 << 20
+
+	shareHold, shareRead, shareFollow = "/test.Share/Hold", "/test.Share/Read", "/test.Share/Follow"
+)
+
+// shareRequest has its key in Name. Edition is padding, and any Oneofs make Hold block.
+type shareRequest = rowScript
+
+type shareService struct{ released chan struct{} }
+
+var shareDesc = testservice.Describe("test.Share",
+	testservice.Unary("Hold", shareService.hold),
+	testservice.Streaming[shareService, *shareRequest, *script]("Read", false, true, shareService.flood).ReadOnly(),
+	testservice.Streaming[shareService, *shareRequest, *script]("Follow", false, true, shareService.flood))
+
+func (s shareService) hold(ctx context.Context, in *shareRequest) (*script, error) {
+	if len(in.GetOneofs()) == 0 {
+		return new(script), nil
+	}
+	_, err := understudy.SideEffect(ctx, "hold", func(context.Context) ([]byte, error) {
+		<-s.released
+		return nil, nil
+	})
+	return new(script), err
+}
+
+// flood sends until the stream fails.
+func (shareService) flood(stream grpc.ServerStream) error {
+	err := stream.RecvMsg(new(shareRequest))
+	understudy.LastDelivered(stream.Context(), new(script)) // unread messages outlast the lease
+	for message := wrapperspb.String(strings.Repeat(" ", 8<<10)); err == nil; {
+		err = stream.SendMsg(message)
+	}
+	return err
+}
+
+// shareGroup is a group with the smallest memory limit, and a principal that floods it.
+type shareGroup struct {
+	*understudytest.Cluster
+	t        *testing.T
+	noisy    context.Context
+	calls    sync.WaitGroup
+	rejected atomic.Int64
+}
+
+// smallWindow keeps a client from buffering megabytes of a stream that it does not read.
+var smallWindow = grpc.WithStaticStreamWindowSize(64 << 10)
+
+func asUser(ctx context.Context, user string) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, "user", user)
+}
+
+func withShares(t *testing.T, test func(*shareGroup)) {
+	synctest.Test(t, func(t *testing.T) {
+		s := shareService{make(chan struct{})}
+		verified := func(ctx context.Context) string {
+			return strings.Join(metadata.ValueFromIncomingContext(ctx, "user"), "")
+		}
+		declared := func(ctx context.Context) string {
+			md, _ := metadata.FromOutgoingContext(ctx)
+			return strings.Join(md["user"], "")
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		g := &shareGroup{t: t, noisy: asUser(ctx, "noisy")}
+		g.Cluster = understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			r.RegisterService(&shareDesc, s)
+			return nil
+		}, understudytest.Tables(rowTable), understudytest.ClientOptions(transport.WithPrincipal(declared)),
+			understudytest.ReplicaOptions(replica.WithStockClients(verified), replica.WithMemoryLimit(shareLimit),
+				replica.WithKey(shareHold, "name"), replica.WithKey(shareFollow, "name")))
+		test(g)
+		cancel()
+		close(s.released)
+		g.calls.Wait()
+		time.Sleep(5 * time.Second)
+		for i := range 2 { // a backup keeps rejected requests until the session's next one
+			if m := g.Replica(i).Status().Memory; m.Parked+m.Streams != 0 || i == 0 && m.Waiting != 0 {
+				t.Errorf("after all calls have ended, replica %d holds %+v", i, m)
+			}
+		}
+	})
+}
+
+// hold starts a call that blocks.
+func (g *shareGroup) hold(ctx context.Context, conn *grpc.ClientConn, key string, padding string) {
+	g.calls.Go(func() {
+		request := &shareRequest{Name: key, Edition: padding, Oneofs: []string{""}}
+		if status.Code(conn.Invoke(ctx, shareHold, request, new(script))) == codes.ResourceExhausted {
+			g.rejected.Add(1)
+		}
+	})
+}
+
+// open starts a stream and reads only its first message.
+func (g *shareGroup) open(ctx context.Context, conn *grpc.ClientConn, method, key string) (grpc.ClientStream, error) {
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, method)
+	if err != nil {
+		return nil, err
+	}
+	_ = stream.SendMsg(&shareRequest{Name: key}) // RecvMsg returns the status
+	_ = stream.CloseSend()
+	return stream, stream.RecvMsg(new(script))
+}
+
+// check verifies that the flood was limited, and that another principal is served promptly.
+func (g *shareGroup) check() {
+	g.t.Helper()
+	time.Sleep(time.Second)
+	var top replica.UserStatus
+	for i := range 2 {
+		s := g.Replica(i).Status()
+		if s.Memory.Used() > shareLimit {
+			g.t.Errorf("replica %d exceeds its limit: %+v", i, s.Memory)
+		}
+		if len(s.HeaviestUsers) > 0 && s.HeaviestUsers[0].Bytes > top.Bytes {
+			top = s.HeaviestUsers[0]
+		}
+	}
+	if g.rejected.Load() == 0 || top.Name != "noisy" || top.Bytes < shareLimit/4 {
+		g.t.Errorf("%d calls were rejected, and the heaviest user is %+v; want some, and noisy", g.rejected.Load(), top)
+	}
+	conns := map[string]*grpc.ClientConn{"library": g.Dial("ada"), "stock": g.DialStock("ada", []int{1})}
+	for kind, conn := range conns {
+		ctx, cancel := context.WithTimeout(asUser(g.t.Context(), "ada"), 100*time.Millisecond)
+		if err := conn.Invoke(ctx, shareHold, &shareRequest{Name: "ada"}, new(script)); err != nil {
+			g.t.Errorf("ada's %s client: %v", kind, err)
+		}
+		cancel()
+	}
+}
+
+func liveHeap() int {
+	runtime.GC()
+	runtime.GC() // empties the pools
+	var m runtime.MemStats
+	runtime.ReadMemStats(&m)
+	return int(m.HeapAlloc)
+}
+
+// The test is not parallel, because it measures the heap, of both replicas and the client.
+func TestMemoryLimitCoversStockClients(t *testing.T) {
+	large := strings.Repeat("x", 256<<10)
+	stream := func(method string) func(*shareGroup, *grpc.ClientConn, int) {
+		return func(g *shareGroup, conn *grpc.ClientConn, i int) {
+			if _, err := g.open(g.noisy, conn, method, fmt.Sprint(i)); status.Code(err) == codes.ResourceExhausted {
+				g.rejected.Add(1)
+			}
+		}
+	}
+	for name, start := range map[string]func(*shareGroup, *grpc.ClientConn, int){
+		"requests": func(g *shareGroup, conn *grpc.ClientConn, _ int) { g.hold(g.noisy, conn, "k", large) },
+		"metadata": func(g *shareGroup, conn *grpc.ClientConn, _ int) {
+			g.hold(metadata.AppendToOutgoingContext(g.noisy, "padding", large), conn, "k", "")
+		},
+		"unread read-only streams": stream(shareRead),
+		"unread ordered streams":   stream(shareFollow),
+	} {
+		t.Run(name, func(t *testing.T) {
+			withShares(t, func(g *shareGroup) {
+				conn, before := g.DialStock("noisy", []int{1}, smallWindow), liveHeap()
+				for i := range 120 {
+					start(g, conn, i)
+					time.Sleep(5 * time.Millisecond) // keeps the simulated network from buffering all calls
+				}
+				g.check()
+				grown := liveHeap() - before
+				if g.t.Logf("the heap grew by %d MiB", grown>>20); grown > 3*shareLimit {
+					g.t.Error("want at most three times the limit")
+				}
+			})
+		})
+	}
+}
+
+func TestPrincipalGainsNothingFromManySessions(t *testing.T) {
+	t.Parallel()
+	for name, key := range map[string]func(int) string{
+		"one key":   func(int) string { return "hot" },
+		"many keys": func(i int) string { return fmt.Sprint("k", i) },
+		"deep keys": func(i int) string { return fmt.Sprint("k", i, strings.Repeat("/a", 63)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withShares(t, func(g *shareGroup) {
+				for host := range 12 {
+					conn := g.Dial(fmt.Sprint("noisy", host))
+					for i := range 25 {
+						g.hold(g.noisy, conn, key(host*25+i), strings.Repeat("x", 32<<10))
+					}
+					time.Sleep(time.Millisecond)
+				}
+				g.check()
+			})
+		})
+	}
+}
+
+func TestStreamsOfTheLargestPrincipalAreEvicted(t *testing.T) {
+	t.Parallel()
+	withShares(t, func(g *shareGroup) {
+		fill := func(user string) (streams []grpc.ClientStream) {
+			ctx := metadata.NewOutgoingContext(g.noisy, metadata.Pairs("user", user))
+			conn := g.DialStock(user, []int{1}, smallWindow)
+			for {
+				stream, err := g.open(ctx, conn, shareRead, "k")
+				if err != nil {
+					return streams
+				}
+				streams = append(streams, stream)
+				time.Sleep(10 * time.Millisecond)
+			}
+		}
+		largest, second := fill("noisy"), fill("second")
+		time.Sleep(time.Second)
+		end := func(stream grpc.ClientStream) (err error) {
+			for i := 0; err == nil && i < 100; i++ {
+				err = stream.RecvMsg(new(script))
+			}
+			return err
+		}
+		if err := end(largest[len(largest)-1]); status.Code(err) != codes.ResourceExhausted {
+			g.t.Errorf("the newest stream of the largest principal got %v, want ResourceExhausted", err)
+		}
+		for _, stream := range []grpc.ClientStream{largest[0], second[len(second)-1]} {
+			if err := end(stream); err != nil {
+				g.t.Errorf("another stream was evicted: %v", err)
+			}
+		}
+	})
+}
+
+func TestAnonymousCallersCanUseTheWholeCapacity(t *testing.T) {
+	t.Parallel()
+	withShares(t, func(g *shareGroup) {
+		ctx := metadata.NewOutgoingContext(g.noisy, nil)
+		for host := range 4 {
+			conn := g.DialStock(fmt.Sprint("anonymous", host), []int{1})
+			for range 60 {
+				g.hold(metadata.AppendToOutgoingContext(ctx, "padding", strings.Repeat("x", 100<<10)), conn, "k", "")
+			}
+		}
+		time.Sleep(100 * time.Millisecond)
+		if m := g.Replica(1).Status().Memory; m.Waiting < shareLimit/3*2 {
+			g.t.Errorf("the calls hold %+v, want two thirds of the limit", m)
+		}
+	})
+}
