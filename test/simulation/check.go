@@ -74,6 +74,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 	v.checkLiveness()
 	v.checkLatency()
 	v.checkHostileImpact()
+	v.checkShares()
 	if rec.Second != nil {
 		v.checkSecondGroup(timeout)
 	}

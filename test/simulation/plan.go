@@ -74,6 +74,8 @@ type Plan struct {
 	Keys *Keys `json:",omitempty"`
 	// Stock adds a client that does not use the library.
 	Stock bool `json:",omitempty"`
+	// Greedy adds a principal that exceeds its share of memory. It requires Stock.
+	Greedy bool `json:",omitempty"`
 	// Shards divides the service among several groups, or is nil.
 	Shards *Shards `json:",omitempty"`
 }
@@ -161,6 +163,9 @@ func (p Plan) String() string {
 	}
 	if p.Stock {
 		b.WriteString("  a stock client\n")
+		if p.Greedy {
+			b.WriteString("  a greedy principal\n")
+		}
 	}
 	if p.Upgrade != nil {
 		fmt.Fprintf(&b, "  upgrade %+v\n", *p.Upgrade)
@@ -231,6 +236,7 @@ func Draw(seed uint64, live bool) Plan {
 	p.drawRejections(newRNG(seed, 3600))
 	p.drawStateModes()
 	p.drawOperations()
+	p.drawGreedy()
 	p.drawQuota()
 	return p
 }

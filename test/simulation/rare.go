@@ -151,6 +151,7 @@ var Rare = []string{
 	outboxRejected,
 	outboxUndone,
 	stockRetried,
+	greedyRejected,
 	coldTookOver,
 	logReplayed,
 	writeApplied,

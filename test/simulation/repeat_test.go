@@ -25,7 +25,7 @@ func TestRepeats(t *testing.T) {
 	runs, same := len(played), 0
 	for _, seed := range played {
 		p := Draw(seed, isLivenessSeed(seed))
-		p.Stock = false // forwarded calls do not repeat exactly
+		p.Stock, p.Greedy = false, false // forwarded calls do not repeat exactly
 		one, _ := runAndCheck(t, p, nil)
 		two, _ := runAndCheck(t, p, nil)
 		if slices.Equal(one.Trace, two.Trace) {

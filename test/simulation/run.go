@@ -199,6 +199,9 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	}
 	if p.Stock {
 		workers.Go(func() { r.runStock(stop) })
+		if p.Greedy {
+			workers.Go(func() { r.runGreedy(stop) })
+		}
 	}
 	waiters := r.startWaiters(stop)
 	if p.hasQuota() {
@@ -405,7 +408,10 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 		opts = append(opts, replica.WithKey(fullMethod(oneWay), keysField))
 	}
 	if r.plan.Stock {
-		opts = append(opts, replica.WithStockClients(replica.Anonymous))
+		opts = append(opts, replica.WithStockClients(principalOf))
+		if r.plan.Greedy {
+			opts = append(opts, replica.WithMemoryLimit(greedyMemory))
+		}
 	}
 	if r.plan.RecordedPct > 0 {
 		opts = append(opts, replica.WithPrimaryOnly(fullMethod(recordedDo)))

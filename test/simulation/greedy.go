@@ -1,0 +1,78 @@
+package simulation
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+)
+
+const (
+	greedyID       = "greedy" // its principal, and the prefix of its request IDs
+	greedyRejected = "the greedy principal exceeded its share"
+	greedyMemory   = 16 << 20 // the memory limit in its plans
+	greedyBursts   = 3
+	greedyCalls    = 8 // per burst; about half of them fit its share
+	overShare      = "memory share exceeded"
+)
+
+// drawGreedy adds a greedy principal to some plans with a stock client. The other clients' requests
+// are then small, so that they always fit their shares.
+func (p *Plan) drawGreedy() {
+	if p.Greedy = p.Stock && p.ReadPct > 0 && newRNG(p.Seed, 2903).percent(50); p.Greedy {
+		p.LargePct = 0
+	}
+}
+
+// principalOf is the replicas' PrincipalFunc. All callers but the greedy one are anonymous.
+func principalOf(ctx context.Context) string {
+	return strings.Join(metadata.ValueFromIncomingContext(ctx, "user"), "")
+}
+
+// runGreedy sends bursts of large reads, each from a new connection. One write competes with each
+// burst, and is checked like those of the stock client.
+func (r *run) runGreedy(stop <-chan struct{}) {
+	p, d := r.plan, newRNG(r.plan.Seed, 2904)
+	identify := grpc.WithUnaryInterceptor(func(ctx context.Context, method string, in, out any, cc *grpc.ClientConn,
+		invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+	) error {
+		return invoke(metadata.AppendToOutgoingContext(ctx, "user", greedyID), method, in, out, cc, opts...)
+	})
+	for k := range greedyBursts {
+		select {
+		case <-stop:
+			return
+		case <-time.After(d.between(time.Millisecond, 2*time.Millisecond+p.Load/2)):
+		}
+		conn := r.cluster.DialStock(stockHost, d.Perm(p.Replicas), r.dialOptions()[0], identify)
+		read := p.read(d, greedyID)
+		read.Pad = strings.Repeat("x", 1<<20)
+		var calls sync.WaitGroup
+		for range greedyCalls {
+			calls.Go(func() {
+				ctx, cancel := context.WithTimeout(r.ctx, stockTimeout)
+				defer cancel()
+				_, err := Invoke(ctx, conn, read)
+				r.coverage.add(greedyRejected, boolToInt(isOverShare(err)))
+			})
+		}
+		r.callStock(conn, Call{Request: p.vary(d, p.request(d, fmt.Sprint(greedyID, k), 0))}, d)
+		calls.Wait()
+		_ = conn.Close()
+	}
+}
+
+func isOverShare(err error) bool { return err != nil && strings.Contains(err.Error(), overShare) }
+
+// checkShares verifies that only the greedy principal runs out of memory.
+func (v *verifier) checkShares() {
+	for _, c := range v.rec.Calls {
+		if v.rec.Plan.Greedy && isOverShare(c.Err) && !strings.HasPrefix(c.Request.ID, greedyID) {
+			v.failf("shares: %v was rejected because of the greedy principal", c)
+		}
+	}
+}
