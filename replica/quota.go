@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/understudy-rpc/understudy/internal/procmem"
+	"github.com/understudy-rpc/understudy/journal"
 )
 
 // WithStateQuota limits the replicated state to an estimated heap size in bytes, which must be
@@ -15,10 +16,10 @@ import (
 // nothing. Reads, deletions and expiry continue. A call is never refused after its first side
 // effect or nested call, so the state can exceed the quota; see docs/operations/sizing.md.
 //
-// The default is a quarter of the process's memory limit less [WithMemoryLimit], which leaves room
-// for a checkpoint and a state transfer. That limit is GOMEMLIMIT, or else 80 % of the cgroup limit
-// or of the machine's memory. It is read every 10 s. Set the quota explicitly if a process runs
-// several replicas.
+// The default is a quarter of the process's memory limit less [WithMemoryLimit] and 24 MiB for a
+// journal, which leaves room for a checkpoint and a state transfer. That limit is GOMEMLIMIT, or
+// else 80 % of the cgroup limit or of the machine's memory. It is read every 10 s. Set the quota
+// explicitly if a process runs several replicas.
 //
 // A group uses the lowest quota among [Status.Expected]. To raise it while the group serves, give
 // each replica more memory, restart it with a higher value, or call [Replica.SetStateQuota].
@@ -48,7 +49,11 @@ func (r *Replica) currentStateQuota(hasTables bool) int {
 	if bytes := r.stateQuota.Load(); bytes > 0 {
 		return int(bytes)
 	}
-	return defaultStateQuota(procmem.Limit(), r.config.MemoryLimit, hasTables)
+	replication := r.config.MemoryLimit
+	if r.config.Journal.Durability() != journal.InMemory {
+		replication += journalMemory
+	}
+	return defaultStateQuota(procmem.Limit(), replication, hasTables)
 }
 
 // StateStatus compares the replicated state with its quota. See [WithStateQuota].
@@ -58,6 +63,9 @@ type StateStatus struct {
 	// Enforced is false for a service without [Tables]. Bytes is then the live heap of the process.
 	Enforced bool
 }
+
+// journalMemory estimates the buffers of a disk journal that do not shrink with the memory limit.
+const journalMemory = 24 << 20
 
 // minDefaultStateQuota keeps a group writable if the memory for replication leaves almost nothing.
 const minDefaultStateQuota = 4 << 20
