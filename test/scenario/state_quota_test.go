@@ -238,6 +238,18 @@ func TestQuotaIsNotFilledByIdempotencyRecords(t *testing.T) {
 	}, withSmallQuota)
 }
 
+func TestQuotaLimitsYoungIdempotencyRecords(t *testing.T) {
+	withRows(t, func(t *testing.T, g *rowGroup) {
+		var err error
+		for i := 0; err == nil && i < 1000; i++ {
+			ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", fmt.Sprint(i))
+			err = g.conn.Invoke(ctx, rowsRun, &rowScript{Oneofs: []string{"a"}}, new(script))
+		}
+		wantOutcome(t, err, "idempotency key quota exceeded")
+		g.want(rowsRun, "a", "add:1", "1")
+	}, withSmallQuota)
+}
+
 func growRow(ctx context.Context, key string) error {
 	return appendTo(ctx, key, strings.Repeat("x", 1000))
 }
