@@ -132,7 +132,7 @@ test-shards bench-shards:
 	cd test/shards && "$$dir/shards.test" -test.run '$(SHARDS_TESTS)' -understudyctl "$$dir/understudyctl"
 
 .PHONY: test-quota
-test-quota: ## fill the tables of replicas that are limited to LIMIT (128) MiB, and kill some (2 minutes); needs Linux
+test-quota: ## fill the tables of replicas that are limited to LIMIT (128) MiB, and kill some (3 minutes); needs Linux
 	go -C test test -count=1 -v ./quota -limit $(or $(LIMIT),128)
 
 .PHONY: drills

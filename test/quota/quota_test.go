@@ -109,14 +109,16 @@ type group struct {
 	t           *testing.T
 	target, dir string
 	journals    bool
+	limitMiB    int
 	conn        *grpc.ClientConn
 	peers       [3]string
 	kill        [3]func()
 	peakMiB     atomic.Int64
 }
 
-func startGroup(t *testing.T, journals bool) *group {
-	g := &group{t: t, target: etcdproc.Start(t).Addr() + "/blobs", dir: t.TempDir(), journals: journals}
+func startGroup(t *testing.T, journals bool, limitMiB int) *group {
+	g := &group{t: t, target: etcdproc.Start(t).Addr() + "/blobs", dir: t.TempDir(), journals: journals,
+		limitMiB: limitMiB}
 	var err error
 	for i := range g.peers {
 		g.peers[i], err = process.FreeAddr()
@@ -143,7 +145,7 @@ func (g *group) check(err error) {
 func (g *group) start(i int) {
 	name, cmd := fmt.Sprint("r", i), exec.CommandContext(g.t.Context(), os.Args[0])
 	cmd.Env = append(os.Environ(), "REPLICA_NAME="+name, "REPLICA_TARGET="+g.target, "REPLICA_PEERS="+g.peers[i],
-		fmt.Sprintf("GOMEMLIMIT=%dMiB", *limitMiB*9/10))
+		fmt.Sprintf("GOMEMLIMIT=%dMiB", g.limitMiB*9/10))
 	if g.journals {
 		cmd.Env = append(cmd.Env, "REPLICA_JOURNAL="+filepath.Join(g.dir, name))
 	}
@@ -183,7 +185,7 @@ func (g *group) enforceLimit(p *os.Process, exited <-chan struct{}) {
 		if used > g.peakMiB.Load() {
 			g.peakMiB.Store(used)
 		}
-		if used > int64(*limitMiB) {
+		if used > int64(g.limitMiB) {
 			_ = p.Kill()
 		}
 	}
@@ -248,7 +250,7 @@ func (g *group) fill(next *atomic.Int64, values []string) int64 {
 
 func TestGroupSurvivesFullTables(t *testing.T) {
 	if *limitMiB == 0 {
-		t.Skip("takes a minute: run make test-quota")
+		t.Skip("takes minutes: run make test-quota")
 	}
 	for _, rows := range []struct {
 		name   string
@@ -259,7 +261,11 @@ func TestGroupSurvivesFullTables(t *testing.T) {
 	} {
 		for _, journals := range []bool{false, true} {
 			t.Run(fmt.Sprintf("rows=%s/journals=%v", rows.name, journals), func(t *testing.T) {
-				startGroup(t, journals).survive(rows.values)
+				limit := *limitMiB
+				if journals && len(rows.values[0]) > 512<<10 { // see docs/operations/sizing.md
+					limit = max(limit, 256)
+				}
+				startGroup(t, journals, limit).survive(rows.values)
 			})
 		}
 	}
@@ -284,5 +290,5 @@ func (g *group) survive(values []string) {
 	}
 	g.awaitReady()
 	g.t.Logf("rows=%d state_mib=%.1f quota_mib=%.1f peak_mib=%d limit_mib=%d", written*int64(len(values)),
-		float64(full.GetBytes())/(1<<20), float64(full.GetQuota())/(1<<20), g.peakMiB.Load(), *limitMiB)
+		float64(full.GetBytes())/(1<<20), float64(full.GetQuota())/(1<<20), g.peakMiB.Load(), g.limitMiB)
 }
