@@ -337,14 +337,16 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(r.rejectOneWay)))
 	}
 	r.startGroup(r, func(n int) *understudytest.Cluster { return understudytest.New(t, n, r.register, opts...) })
-	for i := range p.Replicas {
-		r.copies.track(i, r.cluster.Replica(i))
-	}
 	if p.Replace != "" {
 		r.replaceGroup()
 	}
 	if p.Shards != nil {
 		r.startShards()
+	}
+	for _, g := range r.groups {
+		for i := range p.Replicas {
+			g.copies.track(i, g.cluster.Replica(i))
+		}
 	}
 	clients := p.Clients
 	if p.Reader {
