@@ -2,6 +2,7 @@ package executor
 
 import (
 	"io"
+	"math"
 	"runtime/metrics"
 
 	"google.golang.org/grpc/codes"
@@ -23,6 +24,14 @@ func (m *Machine) SetStateQuota(bytes int) { m.stateQuota.Store(int64(bytes)) }
 
 // StateQuota returns the argument of SetStateQuota. Initially there is no limit.
 func (m *Machine) StateQuota() int { return int(m.stateQuota.Load()) }
+
+// recordLimit returns the bytes that the state quota leaves to new idempotency records.
+func (m *Machine) recordLimit() int {
+	if !m.HasTables() {
+		return math.MaxInt
+	}
+	return quota.RecordLimit(m.StateQuota())
+}
 
 // StateStatus converts to replica.StateStatus, which documents the fields.
 type StateStatus struct {

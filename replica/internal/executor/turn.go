@@ -166,8 +166,7 @@ func (t *Turn) Check(now int64) error {
 		return err
 	}
 	if t.idempotent != nil {
-		// Records count against the state quota, so one principal's must not fill that.
-		if err := t.m.idempotent.Admit(t.idempotent, t.m.RetentionTime(now), t.m.StateQuota()/4); err != nil {
+		if err := t.m.idempotent.Admit(t.idempotent, t.m.RetentionTime(now), t.m.recordLimit()); err != nil {
 			return err
 		}
 	}
