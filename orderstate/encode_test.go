@@ -269,7 +269,7 @@ func TestEncodingCoversEveryField(t *testing.T) {
 		reflect.TypeFor[messageLog]():   {"held", "waiting: derived", "logged: derived"},
 		reflect.TypeFor[sessionTable](): {"known", "byNonce"},
 		reflect.TypeFor[session](): {"number: the key", "nonce", "answered", "compactedMark", "expired", "calls",
-			"waiting: derived", "ordered: derived", "logged: derived"},
+			"waiting: derived", "ordered: derived"},
 		reflect.TypeFor[Message](): {"MessageID", "AnsweredUpTo", "Digest", "Nonce", "Body: the caller's", "Size"},
 		reflect.TypeFor[OrderInfo](): {"OrderNum", "SeqNum", "Session", "Kind", "Quota", "TimeoutMs", "First",
 			"Time", "Digest"},

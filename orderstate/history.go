@@ -146,7 +146,6 @@ func (h *History) Logged() int { return h.messages.logged }
 type SessionUsage struct {
 	Waiting, WaitingBytes int    // held messages that are not ordered yet
 	Outstanding           int    // ordered messages above the low-water mark
-	Logged                int    // bytes of ordered, uncompacted messages
 	AnsweredUpTo          SeqNum // the low-water mark declared by ordered messages
 }
 
@@ -156,7 +155,7 @@ func (h *History) Usage(n Session) SessionUsage {
 	if s == nil {
 		return SessionUsage{}
 	}
-	return SessionUsage{s.waiting.messages, s.waiting.bytes, s.ordered, s.logged, s.answered}
+	return SessionUsage{s.waiting.messages, s.waiting.bytes, s.ordered, s.answered}
 }
 
 // OpenSessions returns the number of open sessions.
@@ -264,12 +263,12 @@ func (h *History) compact(k OrderNum) {
 		h.compactedTime = o.Time
 		switch o.Kind {
 		case Open, EffectResult:
-			h.messages.compact(nil, o.Message())
+			h.messages.compact(o.Message())
 		case Expire:
 			delete(h.sessions.known, o.Session)
 		case Request:
 			s := h.sessions.known[o.Session]
-			s.compact(h.messages.compact(s, o.Message()).AnsweredUpTo)
+			s.compact(h.messages.compact(o.Message()).AnsweredUpTo)
 		}
 	}
 	h.order.drop(int(n))

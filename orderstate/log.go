@@ -46,19 +46,13 @@ func (l *messageLog) order(s *session, id MessageID) Message {
 	m := l.held[id]
 	l.countWaiting(s, -1, -m.Size)
 	l.logged += m.Size
-	if s != nil {
-		s.logged += m.Size
-	}
 	return m
 }
 
 // compact removes an ordered message and returns it.
-func (l *messageLog) compact(s *session, id MessageID) Message {
+func (l *messageLog) compact(id MessageID) Message {
 	m := l.held[id]
 	l.logged -= m.Size
-	if s != nil {
-		s.logged -= m.Size
-	}
 	delete(l.held, id)
 	return m
 }

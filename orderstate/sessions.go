@@ -24,7 +24,6 @@ type session struct {
 	// Counters derived from calls; see SessionUsage.
 	waiting load
 	ordered int
-	logged  int
 }
 
 // SessionState is the state of a session in a snapshot.

@@ -121,18 +121,15 @@ func (l *messageLog) checkCounters(sessions map[Session]*session, ordered map[Me
 			s.waiting.add(1, m.Size)
 		default:
 			logged += m.Size
-			if id.SeqNum != 0 {
-				s.logged += m.Size
-			}
 		}
 	}
 	errs := []error{check(waiting == l.waiting && logged == l.logged, "H5",
 		"counted %+v waiting and %d bytes logged; stored %+v and %d", waiting, logged, l.waiting, l.logged)}
 	for n, s := range sessions {
 		c := of[n]
-		errs = append(errs, check(c.waiting == s.waiting && c.logged == s.logged && c.ordered == s.ordered, "H5",
-			"session %d: counted %+v waiting, %d ordered, %d bytes; stored %+v, %d, %d", n, c.waiting, c.ordered,
-			c.logged, s.waiting, s.ordered, s.logged))
+		errs = append(errs, check(c.waiting == s.waiting && c.ordered == s.ordered, "H5",
+			"session %d: counted %+v waiting, %d ordered; stored %+v, %d", n, c.waiting, c.ordered,
+			s.waiting, s.ordered))
 	}
 	return errors.Join(errs...)
 }

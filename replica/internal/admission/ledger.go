@@ -43,6 +43,9 @@ type Account struct {
 
 	Calls, Parked, Replies, Queues, Streams, Sessions budget.Account
 
+	// Log is the user's part of a long log. Bytes omits it, because the log has its own limit.
+	Log budget.Account
+
 	ledger   *Ledger
 	counted  atomic.Bool
 	holdings list.List // of the functions given to Hold, oldest first

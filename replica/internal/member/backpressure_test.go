@@ -36,7 +36,7 @@ func TestRequestResumesWhenLogHasSpace(t *testing.T) {
 		})
 		began := time.Now()
 		m.mu.Lock()
-		err := m.primary().awaitLogSpace(context.Background(), 1)
+		err := m.primary().awaitLogSpace(context.Background(), nil)
 		m.mu.Unlock()
 		if waited := time.Since(began); err != nil || waited != 10*time.Millisecond {
 			t.Errorf("awaitLogSpace returned after %v with %v, want 10ms and nil", waited, err)
@@ -61,13 +61,13 @@ func TestNewPrimaryDropsUnorderedMessages(t *testing.T) {
 		t.Fatal(err)
 	}
 	newPrimary(m, p, nil, membership.Peers{})
-	if err := m.primary().awaitLogSpace(t.Context(), 1); err != nil || p.History().Bytes() != 0 {
+	if err := m.primary().awaitLogSpace(t.Context(), nil); err != nil || p.History().Bytes() != 0 {
 		t.Errorf("log has %d bytes and awaitLogSpace = %v, want 0 and nil", p.History().Bytes(), err)
 	}
 }
 
 // When the log is more than half full, only the session that filled it waits.
-func TestLogQuotaIsPerSession(t *testing.T) {
+func TestLogQuotaIsPerUser(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newTestPrimary(t)
 		m.mu.Lock()
@@ -78,20 +78,23 @@ func TestLogQuotaIsPerSession(t *testing.T) {
 		m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 2, SeqNum: 1},
 			Size: 1 << 20},
 			m.primary().now())
-		order := func(size int) {
-			q := orderstate.SeqNum(m.primary().state.Last())
-			m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q},
-				Size: size},
-				m.primary().now())
+		noisy := m.Executor.Ledger.AccountOf("noisy", 0, nil)
+		order := func(s orderstate.Session) {
+			id := orderstate.MessageID{Session: s, SeqNum: 2}
+			o, _, _ := m.primary().state.Order(orderstate.Message{MessageID: id, Size: memory / 4}, m.primary().now())
+			m.clients.chargeLog(noisy, o.OrderNum, memory/4)
 		}
-		order(memory / 4)
-		if err := m.primary().awaitLogSpace(t.Context(), 1); err != nil {
+		order(1)
+		if err := m.primary().awaitLogSpace(t.Context(), noisy); err != nil {
 			t.Errorf("awaitLogSpace with a quarter of the memory used: %v", err)
 		}
-		order(memory / 4)
-		wantCode(t, m.primary().awaitLogSpace(t.Context(), 1), codes.ResourceExhausted)
-		if err := m.primary().awaitLogSpace(t.Context(), 2); err != nil {
-			t.Errorf("awaitLogSpace for another session: %v", err)
+		order(2)
+		wantCode(t, m.primary().awaitLogSpace(t.Context(), noisy), codes.ResourceExhausted)
+		if err := m.primary().awaitLogSpace(t.Context(), m.clients.ownAccount(2)); err != nil {
+			t.Errorf("awaitLogSpace for another user: %v", err)
+		}
+		if m.clients.releaseLog(m.primary().state.Last()); noisy.Log.Bytes() != 0 {
+			t.Errorf("%d bytes are charged after compaction", noisy.Log.Bytes())
 		}
 	})
 }
@@ -213,7 +216,7 @@ func TestWaitForLogSpaceUsesCallDeadline(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		start := time.Now()
-		wantCode(t, pr.awaitLogSpace(ctx, 1), codes.ResourceExhausted)
+		wantCode(t, pr.awaitLogSpace(ctx, nil), codes.ResourceExhausted)
 		if waited := time.Since(start); waited < 59*time.Second {
 			t.Errorf("rejected after %v, want at least 59s", waited)
 		}

@@ -29,6 +29,7 @@ type clients struct {
 	blocked    map[*ClientStream]time.Duration      // when each last reported the primary as unreachable
 
 	openStreams    map[orderstate.Session]*pb.OpenStreams // as each client last reported
+	logged         []loggedRequest                        // see chargeLog; in log order
 	streamRPCCount uint64                                 // total number of admitted streaming RPCs
 	known          map[orderstate.Session]*sessionInfo    // the open sessions
 	waiters        map[orderstate.Nonce]*sessionWaiters   // streams whose session is not open yet

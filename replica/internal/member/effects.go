@@ -80,7 +80,7 @@ func (m *Member) AwaitLogSpace(ctx context.Context) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr := m.primary(); pr != nil {
-		_ = pr.awaitLogSpace(ctx, 0) // after a timeout the result is ordered anyway
+		_ = pr.awaitLogSpace(ctx, nil) // after a timeout the result is ordered anyway
 	}
 }
 

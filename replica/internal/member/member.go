@@ -175,6 +175,7 @@ func (m *Member) compactLog() {
 		pr.state.Compact(min(executed, pr.Backups.tracker.CompactionLimit()))
 	}
 	if h := m.role.history(); h != nil {
+		m.clients.releaseLog(h.CompactedTo())
 		m.compactChecksums(min(h.CompactedTo(), m.stateOrderNum(m.standby))) // a prefix may be unexecuted
 	}
 }

@@ -134,8 +134,9 @@ func (pr *Primary) isOver() bool { return pr.m.role != role(pr) }
 
 // awaitLogSpace applies backpressure while the log is full, and rejects the request on timeout.
 // That happens if backups do not acknowledge and cannot be evicted because etcd is unreachable.
-// Once the log is half full, a session that exceeds its quota waits without delaying the others.
-func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) error {
+// Once the log is half full, a user with much of it waits without delaying the others. user is nil
+// for the replica's own entries.
+func (pr *Primary) awaitLogSpace(ctx context.Context, user *admission.Account) error {
 	var used, capacity, own int
 	free := func() bool {
 		if pr.isOver() {
@@ -147,10 +148,10 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 			own = 0
 			return false
 		}
-		if used < capacity/2 {
+		if used < capacity/2 || user == nil {
 			return true
 		}
-		own = h.Usage(s).Logged
+		own = user.Log.Bytes()
 		return own == 0 || own <= (capacity-used)/4
 	}
 	if free() {
@@ -168,7 +169,7 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 		return nil
 	case ctx.Err() == nil && waiting.Err() != nil && own > 0:
 		return errQuota(
-			"log quota exceeded: the session uses %d bytes and all sessions %d of %d; a session may use "+
+			"log quota exceeded: the caller uses %d bytes and all callers %d of %d; a caller may use "+
 				"a quarter of the free space once the log is half full", own, used, capacity,
 		)
 	case ctx.Err() == nil && waiting.Err() != nil:

@@ -167,7 +167,7 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 	if err := r.awaitFloor(ctx, pr); err != nil {
 		return 0, err
 	}
-	if err := pr.awaitLogSpace(ctx, id.Session); err != nil {
+	if err := pr.awaitLogSpace(ctx, r.account.Load()); err != nil {
 		return 0, err
 	}
 	pr.arriving[id], r.stage = nil, requestPending
@@ -284,6 +284,7 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 	case orderstate.Fresh:
 		r.stage = requestOrdered
 		t.Begin(o)
+		pr.m.clients.chargeLog(r.account.Load(), o.OrderNum, r.Size)
 		if !pr.m.Executor.HasTables() { // with tables a session can have many open turns, which outlast the log
 			r.release() // now charged to the log
 		}

@@ -33,7 +33,7 @@ func (l shardLog) AwaitCapacity(ctx context.Context) error {
 	if l.pr.m.await(ctx, func() bool { return !l.pr.Forced || l.pr.isOver() }) != nil || l.pr.isOver() {
 		return ErrNotPrimary
 	}
-	return l.pr.awaitLogSpace(ctx, 0)
+	return l.pr.awaitLogSpace(ctx, nil)
 }
 
 // AwaitDurable implements executor.ShardLog. A replica acknowledges a ShardUpdate only after it has

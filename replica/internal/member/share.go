@@ -136,6 +136,30 @@ func (r *Request) chargeKeys(keys []string) error {
 	return nil
 }
 
+// loggedRequest is the charge for a request in the log.
+type loggedRequest struct {
+	orderNum orderstate.OrderNum
+	charge   admission.Charge
+}
+
+// chargeLog charges the request of entry k to a until releaseLog. It skips a short log, for which
+// no call waits.
+func (cl *clients) chargeLog(a *admission.Account, k orderstate.OrderNum, size int) {
+	if memory := cl.m.Memory; memory.Log.Bytes()+size > memory.Limit()/64 {
+		r := loggedRequest{orderNum: k}
+		r.charge.Set(&a.Log, size)
+		cl.logged = append(cl.logged, r)
+	}
+}
+
+// releaseLog releases the charges for the entries up to k.
+func (cl *clients) releaseLog(k orderstate.OrderNum) {
+	for len(cl.logged) > 0 && cl.logged[0].orderNum <= k {
+		cl.logged[0].charge.Release()
+		cl.logged = cl.logged[1:]
+	}
+}
+
 // verify records that a call of session s comes from principal, and returns that one's account.
 // The first principal with room for the session pays for it in place of the host.
 func (cl *clients) verify(s orderstate.Session, principal string) *admission.Account {

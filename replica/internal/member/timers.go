@@ -210,5 +210,5 @@ func (t *Timers) awaitCapacity() bool {
 	defer m.mu.Unlock()
 	return m.awaitReplication(pr.Ctx, func() bool { return pr.isOver() || pr.state.Stable() >= t.previous }) == nil &&
 		m.awaitDisk(pr.Ctx, func() bool { return pr.isOver() || !pr.isThrottled() }) == nil &&
-		pr.awaitLogSpace(pr.Ctx, 0) == nil && !pr.isOver() && !pr.Backups.belowFloor()
+		pr.awaitLogSpace(pr.Ctx, nil) == nil && !pr.isOver() && !pr.Backups.belowFloor()
 }

@@ -27,7 +27,7 @@ func (r *Request) Wait(id uint64, a waiters.Attempt) error {
 func (m *Member) OrderResume(t *executor.Turn, due executor.DueFunc) error {
 	m.mu.Lock()
 	pr := m.servingPrimary()
-	ready := pr != nil && pr.awaitLogSpace(pr.Ctx, 0) == nil && !pr.Backups.belowFloor() && !m.refusesWrites
+	ready := pr != nil && pr.awaitLogSpace(pr.Ctx, nil) == nil && !pr.Backups.belowFloor() && !m.refusesWrites
 	m.mu.Unlock()
 	if !ready || !pr.HasLease() && pr.ConfirmedFor() <= 0 {
 		return ErrNotPrimary

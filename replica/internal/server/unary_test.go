@@ -61,6 +61,7 @@ func BenchmarkUnaryProcess(b *testing.B) {
 		Executor: executor.New(app, limit),
 		Memory:   limit, Stats: new(member.Stats), Quarantine: new(member.Quarantine),
 	})
+	m.Executor.SetEffectLog(m)
 	l, err := m.Bootstrap(election.Group{ID: 7, Protocol: 1}, make([]byte, 32), 1)
 	if err != nil {
 		b.Fatal(err)
