@@ -256,6 +256,10 @@ bench-collections: ## print the cost of waiting calls, timers and indexes as nam
 bench-stock: ## print a stock client's CPU per call and failover pause as name=value lines
 	@go -C bench run . stock $(BENCHFLAGS)
 
+.PHONY: bench-overload
+bench-overload: ## plot goodput against open-loop load, and print the figures at 3 times the capacity (4 minutes)
+	@go -C bench run . overload $(BENCHFLAGS)
+
 .PHONY: bench-idle
 bench-idle: ## print the CPU use of 1 and 50 idle groups relative to BASE=<commit> (5cf3076) as name=value lines
 	@go -C bench run . idle $(if $(BASE),-base $(BASE)) $(BENCHFLAGS)

@@ -28,6 +28,7 @@ type adder struct {
 	cpuTime    time.Duration         // extra CPU time that each request burns
 	bulk       int                   // MiB of generated filler in each snapshot
 	downstream counter.CounterClient // if not nil, Add calls it first
+	hotKeyMu   sync.Mutex
 
 	mu      sync.Mutex // guards the fields below
 	summary state
@@ -123,6 +124,7 @@ func (a *adder) add(r *counter.AddRequest) int64 {
 	if r.GetKey() == "" {
 		return 0
 	}
+	a.work()
 	for started := time.Now(); a.cpuTime > 0 && time.Since(started) < a.cpuTime; {
 	}
 	a.mu.Lock()

@@ -60,7 +60,7 @@ func clientMain(cfg clientConfig, in io.Reader, out io.Writer) error {
 		clients = append(clients, stubs[0])
 	}
 	l := newLoad(clients, cfg)
-	l.streams, l.ownKeys = streams, s.workload.keyPerCaller
+	l.streams, l.ownKeys, l.hotKey = streams, s.workload.keyPerCaller, s.workload.hotKey
 	return serve(context.Background(), in, out, m, l.handle)
 }
 
@@ -73,6 +73,7 @@ type load struct {
 	deadline    time.Duration
 	think       time.Duration // pause after each call
 	ownKeys     bool          // each caller always uses the key with its index
+	hotKey      bool          // all calls use the first key
 	padding     []byte
 	callers     []*caller // kept across windows to reuse their latency buffers
 	gaps        gapTracker
@@ -109,6 +110,8 @@ func key(n int) string { return fmt.Sprintf("account-%04d", n) }
 func (l *load) handle(ctx context.Context, c command) (event, error) {
 	switch c.Do {
 	case doLoad:
+	case doOffer:
+		return event{Open: new(l.offer(ctx, c.Open))}, nil
 	case doGap:
 		r := l.gap(ctx, c.Callers, c.For)
 		return event{Gap: &r}, nil
@@ -170,7 +173,7 @@ func (l *load) next(c *caller, callers int) (counter.CounterClient, *counter.Add
 	if l.ownKeys {
 		k = c.index % keys
 	}
-	return client, &counter.AddRequest{Key: keyNames[k], Delta: 1 + c.random.Int64N(maxDelta), Padding: l.padding}
+	return client, &counter.AddRequest{Key: l.keyOf(k), Delta: 1 + c.random.Int64N(maxDelta), Padding: l.padding}
 }
 
 // call runs one caller's closed loop and makes at least one call. It continues past end until every

@@ -43,6 +43,7 @@ type command struct {
 	Peers   []peer        `json:"peers,omitempty"`   // cluster members for doJoin
 	At      time.Time     `json:"at,omitzero"`       // fault time for doSetFaultTime
 	YCSB    ycsbLoad      `json:"ycsb,omitzero"`     // for doFill, and doLoad with a YCSB client
+	Open    openLoad      `json:"open,omitzero"`     // for doOffer
 }
 
 func (c command) String() string { return c.Do }
@@ -55,6 +56,7 @@ const (
 	doStatus       = "standing" // server: return a serverReport
 	doJoin         = "join"     // Raft server: start the node
 	doLoad         = "load"     // client: generate load, then return a loadReport
+	doOffer        = "offer"    // client: generate open-loop load, then return an openReport
 	doFill         = "fill"     // YCSB client: write all records
 	doGap          = "gap"      // client: generate load across a fault, then return a gapReport
 	doSetFaultTime = "mark"     // client: record when the fault occurred
@@ -70,6 +72,7 @@ type event struct {
 	Server *serverReport `json:"server,omitempty"`
 	Load   *loadReport   `json:"load,omitempty"`
 	YCSB   *ycsbReport   `json:"ycsb,omitempty"`
+	Open   *openReport   `json:"open,omitempty"`
 	Gap    *gapReport    `json:"gap,omitempty"`
 	Calls  int           `json:"calls,omitempty"` // reply to doProgress
 	Memory uint64        `json:"memory,omitempty"`

@@ -18,6 +18,8 @@ type workload struct {
 	primaryOnly  bool
 	readOnly     bool // Add only returns the value
 	keyPerCaller bool // otherwise each call picks a random key
+	hotKey       bool // all calls have one key, and the handler sleeps
+	hashes       bool // the handler computes
 	waiters      int  // the calls for this many keys wait for a side effect
 }
 
@@ -89,6 +91,7 @@ func (w workload) wait(ctx context.Context, key string) error {
 // addToTable is add for a workload with tables. Replicas run calls for different keys in different
 // orders, so the history is a sum of hashes, which depends only on the order within each key.
 func (a *adder) addToTable(ctx context.Context, r *counter.AddRequest) int64 {
+	a.work()
 	v, _ := valueTable.Get(ctx, r.GetKey())
 	v.Value += r.GetDelta()
 	valueTable.Put(ctx, r.GetKey(), v)

@@ -8,7 +8,8 @@
 //
 // README.md describes the method and the subcommands: defaults, readme, quick, streams, revisions,
 // peers, passive, keys, collections, stock, nested, disks, scale, idle, ycsb, failover, hung,
-// joins, restart, soak and breakdown. To add a system, extend the systems table in system.go.
+// joins, restart, overload, soak and breakdown. To add a system, extend the systems table in
+// system.go.
 package main
 
 import (
@@ -65,6 +66,8 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		err = jobReplicaMain(args[1:], in, out, errOut)
 	case "stock":
 		err = stockMain(args[1:], out, errOut)
+	case "overload":
+		err = overloadMain(args[1:], out, errOut)
 	case "streams":
 		err = streamsMain(args[1:], out, errOut)
 	case "scale":

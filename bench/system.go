@@ -66,6 +66,9 @@ type groupStatus struct {
 	Executed uint64 `json:"executed"`
 	// MemoryUsed is the fraction of its memory limit that an Understudy replica uses.
 	MemoryUsed float64 `json:"memory_used"`
+	// Rejections and Evictions are totals of an Understudy replica.
+	Rejections uint64 `json:"rejections"`
+	Evictions  uint64 `json:"evictions"`
 }
 
 // systems lists all systems. The first, plain gRPC, is the baseline.
@@ -109,7 +112,7 @@ func onDisk(s system) system {
 }
 
 func findSystem(name string) (system, bool) {
-	for _, s := range slices.Concat(systems, ycsbSystems, defaultsSystems) {
+	for _, s := range slices.Concat(systems, ycsbSystems, defaultsSystems, overloadSystems) {
 		if s.name == name {
 			return s, true
 		}
@@ -170,12 +173,13 @@ var insecureCredentials = grpc.WithTransportCredentials(insecure.NewCredentials(
 
 // mode is the configuration shared by all replicas of a group.
 type mode struct {
-	unset   bool // the replicas keep the default level
-	level   understudy.Level
-	passive bool
-	stock   bool
-	rpcs    bool // never multiplex
-	disk    journal.Durability
+	unset      bool // the replicas keep the default level
+	level      understudy.Level
+	passive    bool
+	stock      bool
+	principals bool
+	rpcs       bool // never multiplex
+	disk       journal.Durability
 }
 
 // understudyAt returns an in-memory Understudy system with the given level.
@@ -241,6 +245,9 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 	if replicaMode.rpcs {
 		options = append(options, replica.WithoutMultiplexing())
 	}
+	if replicaMode.principals {
+		options = append(options, replica.WithPrincipal(principalOf))
+	}
 	if replicaMode.stock {
 		options = append(options, replica.WithStockClients(replica.Anonymous))
 	}
@@ -260,11 +267,20 @@ func (s *replicaServer) serve(ctx context.Context, lis net.Listener) error {
 
 func (s *replicaServer) lastFailover() *failover { return s.takeover.Load() }
 
+// evictions is 0 with a disk, because Stats would read that during a measurement.
+func (s *replicaServer) evictions() uint64 {
+	if _, onDisk := s.journal.(journal.StatsReporter); onDisk {
+		return 0
+	}
+	return s.replica.Stats().Evictions
+}
+
 func (s *replicaServer) status() groupStatus {
 	now := s.replica.Status()
 	st := groupStatus{IsLeader: now.Role == replica.RolePrimary, Epoch: now.Epoch,
 		Events: s.logged.events.Load() + now.Dropped + now.AuthFailures + now.Rejected, Ordered: now.Ordered,
 		Executed: now.Executed, Ready: now.NotReadyReason == "",
+		Rejections: now.Rejections.Overload + now.Rejections.Share, Evictions: s.evictions(),
 		MemoryUsed: float64(now.Memory.Used()) / float64(max(1, now.Memory.Limit))}
 	if st.IsLeader {
 		st.Members = len(now.InSync)

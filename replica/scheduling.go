@@ -15,23 +15,28 @@ import (
 )
 
 // A Policy decides which waiting call the primary executes next (patent ¶42). It returns a penalty,
-// and the call is ranked as if it had arrived that much later. A penalty never delays a call whose
-// keys are free and uncontested. It is clamped to between 0 and 10 s, so no call starves.
+// and the call is ranked as if it had arrived that much later. A penalty never delays a call that
+// competes with no other. It is clamped to between -10 s and 10 s, so no call starves. Under
+// overload the primary sheds the calls that rank last among those of the heaviest principals.
 //
-// The primary calls the policy once for each call that has to wait. The policy must be fast and
-// safe for concurrent use, but need not be deterministic. A panic is logged and counts as 0.
+// The primary calls the policy each time that a call has to wait. The policy must be fast and safe
+// for concurrent use, but need not be deterministic. A panic is logged and counts as 0.
 type Policy func(WaitingCall) (penalty time.Duration)
 
-// WaitingCall describes a call that waits for its keys or for its method's concurrency limit.
+// WaitingCall describes a call that waits for its keys, its method's concurrency limit, a processor,
+// or a backup that has fallen behind. An anonymous client connection counts as a principal.
 type WaitingCall struct {
 	Method   string      // "/package.Service/Method"
-	Keys     []string    // empty if the call needs all keys; may end with a lock for its idempotency key
+	Keys     []string    // empty for a read or if it needs all keys; may end with an idempotency key's lock
 	Deadline time.Time   // zero if the call has none
 	Metadata metadata.MD // from the caller, and not authenticated; nil for a timer
-	Queued   int         // the number of other waiting calls from the same client connection
+	Queued   int         // the number of the principal's other calls that wait for the same thing
+	// Deficit is how much earlier the call would have had to arrive to get the place that round
+	// robin among the waiting principals gives it. It is at most 10 s.
+	Deficit time.Duration
 }
 
-// ByReception returns the default policy: calls run in the order in which the primary gets them.
+// ByReception returns a policy that runs calls in the order in which the primary gets them.
 func ByReception() Policy { return func(WaitingCall) time.Duration { return 0 } }
 
 // ByPriority returns a policy that prefers methods with a higher priority. priorities maps full
@@ -56,26 +61,25 @@ func ByDeadline() Policy {
 	}
 }
 
-// ByFairShare returns a policy that keeps one client's burst from delaying other clients. A call's
-// penalty is 10 ms for each call of the same connection that is already waiting.
-func ByFairShare() Policy {
-	return func(c WaitingCall) time.Duration { return time.Duration(c.Queued) * 10 * time.Millisecond }
-}
+// ByFairShare returns the default policy: principals take turns, so that one's backlog does not
+// delay the others. The calls of one principal run in the order in which the primary gets them. See
+// [WithPrincipal] and [WithStockClients]; an anonymous client connection counts as a principal.
+func ByFairShare() Policy { return func(c WaitingCall) time.Duration { return -c.Deficit } }
 
 // WithScheduling sets the policy that orders waiting calls while this replica is the primary. The
-// default is [ByReception]. Replicas may have different policies. Read-only calls take no keys and
-// are not scheduled.
+// default is [ByFairShare]. Replicas may have different policies. Read-only calls take no keys, and
+// wait only for a processor.
 func WithScheduling(p Policy) Option {
 	return func(c *config) {
 		c.check("WithScheduling", p != nil, msgNil)
-		c.Scheduling.Policy = func(ctx context.Context, r *locks.Request, queued int) time.Duration {
+		c.Scheduling.Policy = func(ctx context.Context, r *locks.Request, at locks.Position) time.Duration {
 			defer func() {
 				if v := recover(); v != nil {
 					c.Log.RateLimited(c.Clock(), slog.LevelError, "scheduling policy panicked",
 						"method", r.Method, "panic", v)
 				}
 			}()
-			call := WaitingCall{Method: r.Method, Keys: slices.Clone(r.Keys), Queued: queued}
+			call := WaitingCall{Method: r.Method, Keys: slices.Clone(r.Keys), Queued: at.Queued, Deficit: at.Deficit}
 			call.Deadline, _ = ctx.Deadline()
 			call.Metadata, _ = metadata.FromIncomingContext(ctx)
 			return p(call)

@@ -186,3 +186,10 @@ groups:
         annotations:
           summary: The next checkpoint of {{ $labels.understudy_replica_name }} may not fit on its disk.
           runbook: docs/operations/runbooks/disk-full.md
+      - alert: UnderstudyOverloaded
+        expr: rate(understudy_replica_rejections_total{understudy_rejection_cause!="quota"}[5m]) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Group {{ $labels.understudy_group }} rejects calls ({{ $labels.understudy_rejection_cause }}).
+          runbook: docs/operations/runbooks/overload.md

@@ -43,8 +43,6 @@ type frames struct {
 	relay
 	bytes    int
 	maxBytes int
-	// unaryInFlight counts the entries of list whose unary call has not ended.
-	unaryInFlight int
 	// accepted holds answered requests that a backup may still lack, lowest orderNum first.
 	accepted byOrder
 	// abandoned holds requests whose call ended with an unknown outcome, until they are released.
@@ -88,9 +86,6 @@ func (f *frames) add(frame *pb.Frame, c *call) *retained {
 	frame.SeqNum = f.next()
 	frame.Outstanding = frame.SeqNum - f.lowWater
 	f.unreported, f.belowLowWater = f.unreported-f.belowLowWater, 0
-	if c.stream == nil {
-		f.unaryInFlight++
-	}
 	r := &retained{frame: frame, call: c, lowWater: f.lowWater}
 	f.list = append(f.list, r)
 	f.bytes += r.size()
@@ -132,9 +127,6 @@ const (
 
 // end records the outcome of r's call. order is its orderNum if it was accepted.
 func (f *frames) end(r *retained, outcome callOutcome, order, stable orderstate.OrderNum) {
-	if r.call.stream == nil {
-		f.unaryInFlight--
-	}
 	r.call, r.order = nil, order
 	f.unreported += r.replyBytes
 	switch {

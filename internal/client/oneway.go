@@ -15,7 +15,7 @@ const (
 	// queue accepts a call of any size.
 	maxOneWayCalls = 8192
 	maxOneWayBytes = 16 << 20
-	// maxOneWayWindow bounds one-way calls in flight, below maxInFlight so that others can run.
+	// maxOneWayWindow bounds one-way calls in flight.
 	maxOneWayWindow = 512
 	// firstSessionTimeout limits how long the first one-way calls wait for the client to connect.
 	firstSessionTimeout = time.Second

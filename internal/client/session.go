@@ -12,10 +12,6 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// maxInFlight bounds a session's concurrent calls. It is below the replica's limit of 1,000 waiting
-// RPCs per session, because canceled attempts may still count there.
-const maxInFlight = 900
-
 // orderRequestInterval is the minimum time between identical order requests.
 const orderRequestInterval = 20 * time.Millisecond
 
@@ -169,24 +165,16 @@ func (s *session) end(cause error) {
 type requestKind uint8
 
 const (
-	kindCall        requestKind = iota
-	kindRead                    // a read-only call, which is not retained
-	kindInput                   // a message of a streaming call
-	kindPoisonInput             // a message of a stream suspected of crashing primaries
+	kindCall        requestKind = iota // a call, or a message of a streaming call
+	kindRead                           // a read-only call, which is not retained
+	kindPoisonInput                    // a message of a stream suspected of crashing primaries
 )
 
 // hasCapacity reports whether the session can admit a message of size bytes. While any call is
 // suspected of crashing primaries, it admits only the messages of suspected streaming calls.
 func (s *session) hasCapacity(size int, kind requestKind) bool {
 	fits := kind == kindRead || s.frames.fits(size)
-	switch kind {
-	case kindPoisonInput:
-		return fits
-	case kindInput:
-		return fits && len(s.poison) == 0
-	default:
-		return fits && len(s.poison) == 0 && s.frames.unaryInFlight+len(s.reads.open) < maxInFlight
-	}
+	return fits && (kind == kindPoisonInput || len(s.poison) == 0)
 }
 
 // wakeNext wakes the first call in the admission queue.

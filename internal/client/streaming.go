@@ -242,7 +242,7 @@ func (st *Stream) trySend(p *waiter, message []byte) (until admissionWait, err e
 	case st.waiting > 0 && st.waiting+size > wire.Window && (!st.call.isReadOnly() || st.waiting >= wire.Window/4):
 		until.ready = st.writable // the window is full; a read-only handler frees it only a quarter at a time
 	default:
-		kind := kindInput
+		kind := kindCall
 		if slices.Contains(st.call.session.poison, st.call) {
 			kind = kindPoisonInput
 		}

@@ -62,6 +62,7 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyEtcdUnreachable":   {"understudy_replica_store_degraded" + a: "1x120"},
 		"UnderstudyFrequentEvictions": {"understudy_replica_evictions_total" + a: "0x90 4x30"},
 		"UnderstudySlowHandler":       {"understudy_replica_handler_time_seconds_total" + a: "0+5x120"},
+		"UnderstudyOverloaded":        {"understudy_replica_rejections_total" + a: "0+50x120"},
 		"UnderstudySlowDisk":          {"understudy_replica_journal_sync_time_seconds_total" + a: "0+5x120"},
 		"UnderstudyJournalTooLarge":   {"understudy_replica_journal_size_bytes" + a: "2000x120"},
 		"UnderstudyOutboxStuck":       {"understudy_replica_outbox_age_seconds" + a: "0+10x120"},

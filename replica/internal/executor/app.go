@@ -175,9 +175,11 @@ type Method struct {
 
 	steps, stepTime atomic.Int64 // see HandlerStats
 
-	growth quota.History
-	speed  work.Predictor // of keyed turns on this replica
-	waits  atomic.Bool    // a handler has returned RetryOnChange on this replica
+	growth  quota.History
+	speed   work.Predictor // of keyed turns on this replica
+	cost    work.Predictor // of the time for which a handler holds a locks.Ticket
+	runTime atomic.Int64   // see observeRunTime
+	waits   atomic.Bool    // a handler has returned RetryOnChange on this replica
 }
 
 // Service returns the implementation that was registered with m.

@@ -23,8 +23,9 @@
 //
 //	App.locks  the keys, for a whole turn
 //	App.turns  a state that the service manages itself: exclusive for a turn, shared for a read
+//	App.locks  a processor, for a step or a read
 //	App.steps  shared for a step
 //
-// [Machine.LockState] takes the last two exclusively, to capture or replace the state. A Machine
+// [Machine.LockState] takes App.turns and App.steps exclusively, to capture or replace the state. A Machine
 // runs neither user code nor its callbacks while it holds a mutex.
 package executor

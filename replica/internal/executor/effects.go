@@ -159,6 +159,9 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 	}
 	t.leaveEnv() // only the primary runs the function of a side effect
 	w := t.park(ctx)
+	if w.err == nil && t.scope == scopeKeys {
+		_ = t.start(context.Background(), false) // an ordered turn is never shed
+	}
 	t.enterEnv()
 	if w.err == nil {
 		t.step, t.began = w.step, t.m.app.clock()
@@ -178,7 +181,9 @@ func (t *Turn) park(ctx context.Context) wakeup {
 	summary := t.summarize(true)
 	t.out.method, t.out.aborted = method, aborted
 	m.steps.park(t, summary)
-	m.leaveStep(&t.step)
+	if m.leaveStep(&t.step); !t.runsAtPrimaryOnly() {
+		t.stop()
+	}
 	if summary.ended && !m.dispatcher.resumeInline(t) && !m.dispatcher.detach(t) {
 		m.OnExecuted()
 	}

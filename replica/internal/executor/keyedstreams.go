@@ -41,7 +41,7 @@ func (in *streamInput) opens() bool { return in.Type == pb.StreamMessageType_STR
 
 // streamOf returns the stream that a later message of the turn's session addresses.
 func (t *Turn) streamOf(in *streamInput) orderstate.MessageID {
-	return orderstate.MessageID{Session: orderstate.Session(t.lock.Session), SeqNum: in.Stream}
+	return orderstate.MessageID{Session: t.arrival.Session, SeqNum: in.Stream}
 }
 
 // isInput reports whether the turn's entry is a message of a streaming call.
@@ -86,7 +86,7 @@ func (m *Machine) NewAbortTurn(id orderstate.MessageID) *Turn {
 func (t *Turn) bindStream(id orderstate.MessageID) {
 	if st := t.m.streams.get(id); st.isRunning() {
 		t.scope, t.keys, t.method, t.name = scopeKeys, []string{st.runtime.key}, st.Method, st.method()
-		t.lock.Keys, t.lock.Method, t.lock.Session = t.keys, st.Method.Name, uint64(id.Session)
+		t.lock.Keys, t.lock.Method = t.keys, st.Method.Name
 	}
 }
 

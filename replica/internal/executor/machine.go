@@ -47,8 +47,7 @@ type Machine struct {
 
 	steps      stepTable
 	dispatcher dispatcher
-	workers    work.Pool     // for detached turns and side effects
-	slots      chan struct{} // a semaphore for MaxOpenTurns
+	workers    work.Pool // for detached turns and side effects
 	streams    *streams
 
 	replicated []replicatedTable // the tables below, App.slots and App.record
@@ -77,7 +76,7 @@ func New(app *App, memory *budget.Budget) *Machine {
 		Digests: new(Digests), Checksums: new(ChecksumLog),
 		Verify: func(verify.Result) {}, OnExecuted: func() {}, Respawn: func() {}, OnRefused: func() {},
 		OrderResume: func(*Turn, DueFunc) error { return nil }, Waiters: waiters.New(app.tables),
-		app: app, Ledger: ledger, guard: noGuard{}, slots: make(chan struct{}, MaxOpenTurns),
+		app: app, Ledger: ledger, guard: noGuard{},
 		replies: replies.NewLog(ledger), rows: app.tables,
 	}
 	m.SetStateQuota(math.MaxInt)

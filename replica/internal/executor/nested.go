@@ -128,12 +128,30 @@ func (m *Machine) blockers(lock *locks.Request) func(holder any) bool {
 	return func(holder any) bool { return slices.Contains(holders, holder.(*locks.Request)) }
 }
 
-// LockRequest is like Lock for a request that is not ordered yet. It may return a DeadlockError.
-func (t *Turn) LockRequest(ctx, epoch context.Context) error {
-	if t.scope == scopeKeys && t.tryLock() {
+// LockRequest is like Lock for a request that is not ordered yet. It may return a DeadlockError or
+// an *admission.Error.
+func (t *Turn) LockRequest(ctx, epoch context.Context, a Arrival) error {
+	if t.epoch, t.arrival, t.call = epoch, a, nil; t.scope == scopeNone {
 		return nil
 	}
-	caller, _, _ := wire.SplitMetadata(t.body.Payload) // the server has validated a unary request
+	if a.Delayed {
+		t.describe(ctx)
+	}
+	if t.scope == scopeKeys {
+		// The processor comes first. A call that held its keys at the end of that line would make
+		// other principals wait for as long.
+		if err := t.start(ctx, true); err != nil || t.tryLock() {
+			return err
+		}
+		t.m.app.locks.Return(t.ticket)
+		t.ticket = 0
+	}
+	var caller metadata.MD
+	if t.tryLock() { // it may still wait for readers
+		caller, _, _ = wire.SplitMetadata(t.body.Payload)
+	} else {
+		caller = t.describe(ctx)
+	}
 	return t.m.awaitUnlessDeadlocked(ctx, *t.name, caller, &t.lock, func(ctx context.Context) error {
 		return t.Lock(ctx, epoch)
 	})

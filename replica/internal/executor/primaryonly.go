@@ -51,6 +51,9 @@ func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 	t.fail(err)
 }
 
+// runsAtPrimaryOnly reports whether the turn's handler runs here while the turn is parked.
+func (t *Turn) runsAtPrimaryOnly() bool { return t.method != nil && t.method.PrimaryOnly && !t.fromLog }
+
 // applyHandlerResult commits a result. written is set if the storage already has its writes.
 func (t *Turn) applyHandlerResult(res turn.EffectResult, written bool) error {
 	if res.Err != nil {
@@ -129,6 +132,7 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 		defer func() {
 			r.spawned.Wait()
 			r.took = time.Since(began)
+			t.method.cost.Observe(r.took)
 			close(done)
 		}()
 		r.value = app.call(WithCaller(r.env.ReadContext(ctx), r.caller), &r.env, &r.reply, r.call)

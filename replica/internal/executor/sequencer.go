@@ -49,6 +49,16 @@ func (s *sequencer) acquireRead(ctx context.Context, method *string) (slot int, 
 	return w.slot, err
 }
 
+// tryAcquireRead is like acquireRead, but fails instead of waiting.
+func (s *sequencer) tryAcquireRead(method *string) (slot int, ok bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.queue.busy || s.queue.waiting.Len() > 0 {
+		return 0, false
+	}
+	return s.queue.addReader(method), true
+}
+
 func (s *sequencer) releaseRead(slot int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -68,6 +68,9 @@ func (t *Turn) summarize(parked bool) stepSummary {
 		took := m.app.clock() - t.began
 		m.turnTime.Add(int64(took))
 		t.recordStep(*s.method, took)
+		if t.method != nil && !t.runsAtPrimaryOnly() {
+			t.method.cost.Observe(took)
+		}
 		if t.scope == scopeKeys && t.effects != nil {
 			t.method.speed.SetSlow()
 		} else if t.scope == scopeKeys {

@@ -50,10 +50,15 @@ type Turn struct {
 
 	retentionTime int64 // of the entry; set by Begin
 
-	scope  scope
-	lock   locks.Request
-	held   heldLocks
-	waited time.Duration
+	scope   scope
+	lock    locks.Request
+	held    heldLocks
+	waited  time.Duration
+	ticket  locks.Ticket
+	epoch   context.Context // as given to Lock
+	arrival Arrival
+	call    *locks.Call   // nil unless the turn is a new request that has had to wait
+	started time.Duration // when such a request has stopped waiting
 
 	env      turn.Turn       // what a unary handler sees
 	live     *Invocation     // the decoded request, at the primary that received it
@@ -89,10 +94,7 @@ const (
 )
 
 // heldLocks records what Unlock must release.
-type heldLocks struct{ keys, slot, state bool }
-
-// MaxOpenTurns limits the turns that a primary lets run or wait for side effects at the same time.
-const MaxOpenTurns = 1000
+type heldLocks struct{ keys, state bool }
 
 var noMethod string
 
@@ -105,7 +107,7 @@ func (m *Machine) newTurn(s scope) *Turn {
 // NewTurn returns the turn for a request or a stream message.
 func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
 	t := m.newTurn(scopeState)
-	t.body, t.answeredUpTo, t.lock.Session = request.Body.(*wire.Body), request.AnsweredUpTo, uint64(request.Session)
+	t.body, t.answeredUpTo, t.arrival.Session = request.Body.(*wire.Body), request.AnsweredUpTo, request.Session
 	if t.name = &t.body.Method; t.body.Method != "" {
 		t.bind(m.app.methods[t.body.Method], t.body.Payload)
 	}
@@ -210,10 +212,12 @@ func (t *Turn) Lock(ctx, epoch context.Context) error {
 	if t.scope == scopeNone {
 		return nil
 	}
-	if !t.tryLock() {
-		if err := t.awaitLock(ctx, epoch); err != nil {
+	if t.epoch = epoch; !t.tryLock() {
+		t.lock.Call = t.call
+		if err := t.wait(ctx, func(ctx context.Context) error { return t.m.app.locks.Acquire(ctx, &t.lock) }); err != nil {
 			return err
 		}
+		t.held.keys = true
 	}
 	if t.scope != scopeState {
 		return nil
@@ -223,53 +227,33 @@ func (t *Turn) Lock(ctx, epoch context.Context) error {
 	return err
 }
 
-// tryLock takes the keys and one of the MaxOpenTurns slots, as far as they are free. An entry that
-// is already in the log proceeds without a slot.
+// tryLock takes the keys if they are free.
 func (t *Turn) tryLock() bool {
 	t.held.keys = t.held.keys || t.m.app.locks.TryAcquire(&t.lock)
-	if t.held.keys && t.scope == scopeKeys && !t.held.slot {
-		select {
-		case t.m.slots <- struct{}{}:
-			t.held.slot = true
-		default:
-			return t.fromLog
-		}
-	}
 	return t.held.keys
 }
 
-// Waited returns how long the turn has been delayed by other turns: in Lock, and while a
-// primary-only handler waited for a processor.
+// Waited returns how long the turn has waited for its keys and for a processor.
 func (t *Turn) Waited() time.Duration { return t.waited }
 
-func (t *Turn) awaitLock(ctx, epoch context.Context) error {
-	began := time.Now()
-	defer func() { t.waited += time.Since(began) }()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	defer context.AfterFunc(epoch, cancel)()
-	if !t.held.keys {
-		if err := t.m.app.locks.Acquire(ctx, &t.lock); err != nil {
-			return err
-		}
-		t.held.keys = true
-	}
-	if t.tryLock() {
-		return nil
-	}
-	select {
-	case t.m.slots <- struct{}{}:
-		t.held.slot = true
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
-// Enter waits until no checkpoint is being captured, and prevents one until the first step ends.
+// Enter waits for a processor and until no checkpoint is being captured, and prevents one until the
+// first step ends. It may return an *admission.Error for a request that is not ordered yet.
 func (t *Turn) Enter(ctx context.Context) (err error) {
-	t.step, err = t.m.enterStep(ctx, t.name)
-	return err
+	if err = t.start(ctx, !t.fromLog); err != nil {
+		return err
+	}
+	if t.step.slot, t.step.running = t.m.app.steps.tryAcquireRead(t.name); !t.step.running {
+		t.stop() // or all turns that have waited for the checkpoint would run at once
+		t.describe(ctx)
+		if t.step, err = t.m.enterStep(ctx, t.name); err == nil {
+			err = t.start(ctx, false)
+		}
+	}
+	if err != nil || t.call == nil {
+		return err
+	}
+	t.started = t.m.app.clock()
+	return t.call.CheckExpired()
 }
 
 // Begin assigns the turn its log entry. Calls must be made in log order. It runs no user code and
@@ -299,8 +283,8 @@ func (t *Turn) Unlock() {
 	if t.held.state {
 		t.m.app.turns.release()
 	}
-	if t.held.slot {
-		<-t.m.slots
+	if t.stop(); t.call != nil && t.entry.OrderNum != 0 && t.method != nil {
+		t.method.observeRunTime(t.m.app.clock() - t.started)
 	}
 	if t.held.keys {
 		t.m.app.locks.Release(&t.lock)

@@ -103,3 +103,6 @@ func (c *Call) Matches(other *Call) bool { return c.raw == other.raw || c.canoni
 
 // LockKey returns the name of the lock that serializes the calls with c's key.
 func (c *Call) LockKey() string { return "idempotency-key:" + hex.EncodeToString(c.id[:]) }
+
+// HasSameKey reports whether other, which may be nil, has the principal and the key of c.
+func (c *Call) HasSameKey(other *Call) bool { return other != nil && c.id == other.id }

@@ -112,6 +112,9 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 // Size estimates the heap bytes of the rows. It may omit those of the latest calls.
 func (t *Table) Size() int { return int(t.size.Load()) }
 
+// Has reports whether a row has c's key.
+func (t *Table) Has(c *Call) bool { return t.find(c) != nil }
+
 // Get returns the row with c's key as of entry o, or nil.
 func (t *Table) Get(c *Call, o orderstate.OrderInfo) *Row {
 	r := t.find(c)

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"time"
+
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // minLockTimeout is how long the first attempt of a Backoff waits.
@@ -48,7 +50,7 @@ func (b *Backoff) withdraw(t *Table, r *Request) bool {
 	for _, holder := range t.s.blockers(r) {
 		b.slow[holder.keys()[0]] = holder
 	}
-	return t.s.cancel(r)
+	return t.s.withdraw(r, admission.Canceled)
 }
 
 // checkSlow reads a request only while it is a holder, because its owner may reuse it afterwards.

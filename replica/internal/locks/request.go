@@ -2,22 +2,20 @@ package locks
 
 import (
 	"cmp"
-	"context"
 	"iter"
 	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // A Request is one call's claim on a set of keys. It must not be copied or modified while it waits
 // or holds its keys. It may be reused afterwards.
 type Request struct {
-	Method  string
-	Keys    []string // distinct; empty means all keys
-	Session uint64
-	// Context gives the policy the caller's deadline and metadata. It may be nil.
-	Context context.Context
+	Method string
+	Keys   []string // distinct; empty means all keys
+	Call   *Call    // nil unless the request is a client's, and has to wait
 	// Ordered marks a call that is already in the log. It precedes all other waiters, and it counts
 	// towards its method's limit without being subject to it.
 	Ordered bool
@@ -28,7 +26,12 @@ type Request struct {
 	number    uint64        // breaks ties in order of arrival
 	hasPermit bool          // counted in its method's limit
 	withdraws bool          // it belongs to a Backoff, and stops waiting after a timeout
-	granted   func()
+	granted   func()        // called when the wait ends
+	err       error         // set before that if the request is shed
+	line      *line         // nil unless it waits in one
+	place     *admission.Waiter[*Request]
+	brief     bool // see Table.Start
+	ticket    Ticket
 }
 
 type state int
@@ -37,6 +40,7 @@ const (
 	idle state = iota
 	awaitingPermit
 	awaitingKeys
+	awaitingStart
 	holding
 )
 

@@ -1,9 +1,11 @@
 package locks
 
 import (
+	"runtime"
 	"slices"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // scheduler is the state of a Table. A release examines only the waiters that it may unblock, so a
@@ -18,11 +20,13 @@ type scheduler struct {
 	limits  map[string]*limit
 
 	arrivals uint64
-	queued   map[uint64]int // the number of waiters by session
+	lines    map[resource]*line // those that are not empty
+	processors
 
 	// Pending work for dispatch.
 	candidates []*Request // waiters whose keys may be available
 	relieved   *limit     // a limit that regained a permit
+	callbacks  []func()   // of the requests whose wait has ended
 }
 
 // A node is a key in the tree of locks. "Within" includes the key itself and all keys below it, and
@@ -84,7 +88,8 @@ type limit struct {
 }
 
 func newScheduler(limits map[string]int) scheduler {
-	s := scheduler{nodes: map[string]*node{}, limits: map[string]*limit{}, queued: map[uint64]int{}}
+	s := scheduler{nodes: map[string]*node{}, limits: map[string]*limit{}, lines: map[resource]*line{}}
+	s.free, s.credit, s.barrier = processorCapacity*runtime.GOMAXPROCS(0), UnlimitedCredit, func() {}
 	for method, n := range limits {
 		s.limits[method] = &limit{free: n}
 	}
@@ -120,23 +125,7 @@ func (s *scheduler) returnPermit(r *Request) {
 	}
 }
 
-// arrive counts r as a waiter and returns the number of other waiters in its session.
-func (s *scheduler) arrive(r *Request) int {
-	s.arrivals++
-	r.number = s.arrivals
-	s.queued[r.Session]++
-	return s.queued[r.Session] - 1
-}
-
-// depart undoes arrive.
-func (s *scheduler) depart(r *Request) {
-	r.state, r.granted = idle, nil
-	if s.queued[r.Session]--; s.queued[r.Session] == 0 {
-		delete(s.queued, r.Session)
-	}
-}
-
-// admit grants or queues a request that has arrived and is ranked.
+// admit grants or queues a request that is ranked.
 func (s *scheduler) admit(r *Request, granted func()) (acquired bool) {
 	switch r.granted = granted; {
 	case !s.permitAvailable(r):
@@ -144,7 +133,7 @@ func (s *scheduler) admit(r *Request, granted func()) (acquired bool) {
 	case !s.keysAvailable(r):
 		s.queueForKeys(r)
 	default:
-		s.depart(r)
+		s.depart(r, admission.Started)
 		s.hold(r)
 	}
 	return r.state == holding
@@ -203,7 +192,8 @@ func (s *scheduler) release(r *Request) {
 	s.markSuccessors(r)
 }
 
-func (s *scheduler) cancel(r *Request) bool {
+// withdraw ends the wait of r without granting it. It returns false if r does not wait.
+func (s *scheduler) withdraw(r *Request, o admission.Outcome) bool {
 	switch r.state {
 	case awaitingPermit:
 		s.limits[r.Method].waiters.remove(r)
@@ -211,10 +201,11 @@ func (s *scheduler) cancel(r *Request) bool {
 		s.leaveKeyQueues(r)
 		s.returnPermit(r)
 		s.markSuccessors(r)
+	case awaitingStart:
 	default:
 		return false
 	}
-	s.depart(r)
+	s.depart(r, o)
 	return true
 }
 
@@ -234,16 +225,16 @@ func (s *scheduler) markSuccessors(r *Request) {
 	})
 }
 
-// dispatch grants every request that can proceed, and appends their callbacks.
-func (s *scheduler) dispatch(callbacks []func()) []func() {
+// dispatch grants every request that can proceed.
+func (s *scheduler) dispatch() {
 	for i := 0; i < len(s.candidates) || s.passPermit(); i++ {
 		r := s.candidates[i]
 		if r.state != awaitingKeys || !s.keysAvailable(r) {
 			continue
 		}
 		if s.leaveKeyQueues(r); s.permitAvailable(r) {
-			callbacks = append(callbacks, r.granted)
-			s.depart(r)
+			s.callbacks = append(s.callbacks, r.granted)
+			s.depart(r, admission.Started)
 			s.hold(r)
 		} else {
 			s.queueForPermit(r)
@@ -251,8 +242,9 @@ func (s *scheduler) dispatch(callbacks []func()) []func() {
 		}
 	}
 	clear(s.candidates)
-	s.candidates, s.relieved = s.candidates[:0], nil
-	return callbacks
+	if s.candidates, s.relieved = s.candidates[:0], nil; len(s.lines) > 0 {
+		s.dispatchLines()
+	}
 }
 
 // passPermit makes the first waiter for a free permit a candidate, and reports whether it did.

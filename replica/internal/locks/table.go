@@ -7,6 +7,9 @@
 // A call acquires all its keys at once, so the locks cannot deadlock. Waiters are ranked by their
 // arrival time plus a bounded penalty, and no call overtakes a better-ranked waiter with which it
 // conflicts, so no call starves. A call that waits for its method's limit reserves no keys.
+//
+// A call also needs a [Ticket] for a processor, and waits for that. At each of these waits, package
+// admission decides its fair place among the calls of other users, and whether it is shed.
 package locks
 
 import (
@@ -16,16 +19,24 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
-// MaxPenalty bounds the result of a Policy.
-const MaxPenalty = 10 * time.Second
+// MaxPenalty bounds the absolute value of a Policy's result.
+const MaxPenalty = admission.MaxDeficit
 
-// A Policy returns the penalty of a request that has to wait. queued is the number of other waiters
-// in its session. ctx is never nil. The policy is called concurrently, without the table's lock.
-type Policy func(ctx context.Context, r *Request, queued int) time.Duration
+// A Policy returns the penalty of a request that has to wait. ctx is never nil. The policy is
+// called concurrently, without the table's lock.
+type Policy func(ctx context.Context, r *Request, p Position) time.Duration
 
-// Config configures a Table. The zero value grants keys in order of arrival.
+// A Position holds the results of admission.Queue.Position.
+type Position struct {
+	Queued  int
+	Deficit time.Duration
+}
+
+// Config configures a Table. Without a Policy, the penalty is the negated deficit.
 type Config struct {
 	Policy Policy
 	Limits map[string]int // the maximum number of holders, by method
@@ -60,59 +71,52 @@ func (t *Table) TryAcquire(r *Request) bool {
 	return ok
 }
 
-// Acquire waits until r holds its keys. If ctx ends first, it returns ctx.Err().
+// Acquire waits until r holds its keys. Otherwise it returns ctx.Err(), or an *admission.Error.
 func (t *Table) Acquire(ctx context.Context, r *Request) error {
 	if t.TryAcquire(r) {
 		return nil
 	}
-	granted := make(chan struct{})
-	if t.enqueue(ctx, r, func() { close(granted) }) {
+	ended := make(chan struct{})
+	if t.mu.Lock(); t.enqueue(ctx, r, func() { close(ended) }) {
+		t.mu.Unlock()
 		return nil
 	}
-	select {
-	case <-granted:
-		return nil
-	case <-ctx.Done():
-		if !t.Cancel(r) {
-			t.Release(r)
-		}
+	err := t.await(ctx, r, ended)
+	if err == nil && ctx.Err() != nil {
+		t.Release(r)
 		return ctx.Err()
 	}
+	return err
 }
 
 // AcquireFunc returns true if r acquires its keys immediately. Otherwise it queues r, and the
 // Release or Cancel that passes the keys to r calls granted, possibly before AcquireFunc has
-// returned. granted may use the table but must not block.
+// returned. granted may use the table but must not block. r.Call must be nil.
 func (t *Table) AcquireFunc(r *Request, granted func()) bool {
-	return t.TryAcquire(r) || t.enqueue(context.Background(), r, granted)
+	if t.TryAcquire(r) {
+		return true
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.enqueue(context.Background(), r, granted)
 }
 
-// enqueue ranks r and queues it, unless its rank lets it acquire its keys immediately.
+// enqueue ranks r and queues it, unless its rank lets it acquire its keys immediately. The caller
+// must hold t.mu.
 func (t *Table) enqueue(ctx context.Context, r *Request, granted func()) (acquired bool) {
-	t.mu.Lock()
-	r.arrival = time.Since(t.created)
-	queued := t.s.arrive(r)
-	switch r.rank = r.arrival; {
-	case r.Ordered:
-		r.rank = math.MinInt64
-	case t.policy != nil:
-		t.mu.Unlock()
-		if r.Context != nil {
-			ctx = r.Context
-		}
-		penalty := t.policy(ctx, r, queued)
-		t.mu.Lock()
-		r.rank += min(max(penalty, 0), MaxPenalty)
+	res := t.s.bottleneck(r)
+	t.rank(ctx, r, res)
+	if acquired = t.s.admit(r, granted); !acquired && r.Call != nil {
+		t.s.join(r, res)
 	}
-	defer t.mu.Unlock()
-	return t.s.admit(r, granted)
+	return acquired
 }
 
 // Cancel withdraws r and returns true if r is waiting. Otherwise it has no effect.
 func (t *Table) Cancel(r *Request) bool {
 	t.mu.Lock()
 	defer t.dispatchAndUnlock()
-	return t.s.cancel(r)
+	return t.s.withdraw(r, admission.Canceled)
 }
 
 // Release frees r's keys. It has no effect if r does not hold them.
@@ -123,7 +127,10 @@ func (t *Table) Release(r *Request) {
 }
 
 func (t *Table) dispatchAndUnlock() {
-	callbacks := t.s.dispatch(make([]func(), 0, 4))
+	t.s.dispatch()
+	callbacks := append(make([]func(), 0, 4), t.s.callbacks...)
+	clear(t.s.callbacks)
+	t.s.callbacks = t.s.callbacks[:0]
 	t.mu.Unlock()
 	for _, granted := range callbacks {
 		granted()
@@ -167,6 +174,9 @@ func (t *Table) Blocked() []Blocked {
 				seen[r], b.Waited = true, max(b.Waited, now-r.arrival)
 			}
 		})
+		if l := t.s.lines[resource{keyResource, key}]; l != nil {
+			b.Shed = l.Shed
+		}
 		if b.Waiters = len(seen); b.Waiters > 0 {
 			all = append(all, b)
 		}

@@ -89,12 +89,12 @@ func TestBusyKeyDoesNotUseUpLimit(t *testing.T) {
 func TestPenaltyIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var table *Table
-		table = New(Config{Policy: func(_ context.Context, r *Request, _ int) time.Duration {
+		table = New(Config{Policy: func(_ context.Context, r *Request, _ Position) time.Duration {
 			table.Len() // deadlocks if the policy runs under the lock
 			return map[string]time.Duration{"low": time.Hour, "high": -time.Hour}[r.Method]
 		}})
 		holder, low, early := request(table, "m", "a"), request(table, "low", "a"), request(table, "high", "a")
-		time.Sleep(MaxPenalty)
+		time.Sleep(2 * MaxPenalty)
 		for _, r := range []*Request{holder, early, low, request(table, "high", "a")} {
 			checkHolders(t, table, r)
 			table.Release(r)
@@ -141,7 +141,7 @@ func TestRandomOperations(t *testing.T) {
 		random := rand.New(rand.NewPCG(1, 2))
 		pick := func(from ...string) string { return from[random.IntN(len(from))] }
 		table := New(Config{Limits: map[string]int{"x": 2, "y": 2},
-			Policy: func(context.Context, *Request, int) time.Duration { return time.Duration(random.IntN(3)) }})
+			Policy: func(context.Context, *Request, Position) time.Duration { return time.Duration(random.IntN(3)) }})
 		var live []*Request
 		for step := 0; step < 10_000 || len(live) > 0; step++ {
 			if i := random.IntN(24); i < len(live) {
@@ -156,7 +156,7 @@ func TestRandomOperations(t *testing.T) {
 			}
 			checkInvariants(t, table, live)
 		}
-		if s := table.s; len(s.nodes)+len(s.queued)+s.waiters+s.root.heldWithin+len(s.root.waitersWithin) > 0 ||
+		if s := table.s; len(s.nodes)+len(s.lines)+s.waiters+s.root.heldWithin+len(s.root.waitersWithin) > 0 ||
 			s.limits["x"].free != 2 {
 			t.Errorf("the idle table retains state: %+v", s)
 		}

@@ -155,6 +155,7 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 	}
 	now := m.Clock()
 	b.apply(b.tracker.Report(p, bs.decodeReport(req), m.Executor.Executed(), m.runTimeAt(now)))
+	m.updateCredit()
 	if req.GetNeedsDigests() && !bs.askedDigests {
 		signal(bs.out.wake)
 	}

@@ -10,6 +10,7 @@ func (m *Member) Tick() {
 	now := m.Clock()
 	m.runTimeAt(now)
 	m.run.lastTick = now
+	m.updateCredit()
 	if pr := m.primary(); pr != nil {
 		pr.renewFromEchoes(now)
 	}

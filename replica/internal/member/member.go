@@ -48,6 +48,7 @@ type Member struct {
 	held             heldReplies
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
 	checkpointing    bool             // between RequestCheckpoint and EndCheckpoint
+	creditUnlimited  bool             // updateCredit has lifted any limit, also that of an earlier incarnation
 	prefix           *Prefix          // nil unless a long log was recovered
 	taken            []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine
 }

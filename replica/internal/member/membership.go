@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -206,10 +207,25 @@ func (b *Backups) wantsBarrier() bool {
 // awaitThrottle delays a new request while a joiner or the last backup needs time to catch up.
 func (r *Request) awaitThrottle(ctx context.Context, pr *Primary) error {
 	admissible := func() bool { return pr.isOver() || !pr.isThrottled() || pr.isKnown(r) }
-	if pr.m.awaitDisk(ctx, admissible) != nil || pr.isOver() {
+	if admissible() && !pr.isOver() {
+		return nil
+	}
+	if r.throttled = true; pr.m.awaitDisk(ctx, admissible) != nil || pr.isOver() {
 		return WaitError(ctx)
 	}
 	return nil
+}
+
+// updateCredit limits new calls to the pace of the slowest backup, or lifts that limit.
+func (m *Member) updateCredit() {
+	calls, limited := math.MaxInt, false
+	if pr := m.primary(); pr != nil {
+		calls, limited = pr.Backups.tracker.Credit(m.Executor.Executed())
+	}
+	if limited || !m.creditUnlimited {
+		m.Executor.SetCredit(calls)
+	}
+	m.creditUnlimited = !limited
 }
 
 // isThrottled reports whether new work must wait for a peer to catch up.

@@ -32,6 +32,8 @@ type Request struct {
 	charged   bool // bytes are charged to account
 	stable    bool // at level Stable
 	stage     requestStage
+	noShed    bool // see wire.Header
+	throttled bool // it has waited for a peer to catch up
 	MidStream bool // belongs to an open stream, so it waits for MinInSync instead of failing
 }
 
@@ -62,6 +64,7 @@ func (m *Member) Admit(
 	r.release() // an interceptor may repeat the call
 	r.received, r.bytes = received, uint32(bytes)
 	r.stable = h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable
+	r.noShed = h.NoShed || r.MidStream // flow control limits the inputs of a stream
 	pr, err := r.enter(ctx, m, h, claimed)
 	if err != nil {
 		return 0, err
@@ -207,7 +210,10 @@ func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
 		if err == nil {
 			return t, nil
 		}
-		t.Unlock()
+		if t.Unlock(); !r.noShed && isShed(err) && t.IsRepeat() {
+			r.noShed = true // the caller would conclude that its call was never executed
+			continue
+		}
 		if !errors.Is(err, errReplyQuota) {
 			return nil, err
 		}
@@ -224,17 +230,26 @@ func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
 
 // lock waits until t can begin.
 func (r *Request) lock(ctx context.Context, t *executor.Turn) error {
-	err := t.LockRequest(ctx, r.primary.Ctx)
+	err := t.LockRequest(ctx, r.primary.Ctx, r.arrival())
 	if err == nil {
 		err = t.Enter(ctx)
 	}
 	switch {
 	case ctx.Err() != nil: // locking can succeed after ctx has ended
 		return status.FromContextError(ctx.Err()).Err()
-	case err != nil && !isDeadlock(err):
+	case err != nil && (!isDeadlock(err) && !isShed(err) || r.primary.Ctx.Err() != nil):
 		return ErrNotPrimary
 	}
 	return err
+}
+
+func (r *Request) arrival() executor.Arrival {
+	return executor.Arrival{Session: r.Session, At: r.received, Sheddable: !r.noShed, Delayed: r.throttled}
+}
+
+func isShed(err error) bool {
+	e, ok := err.(*admission.Error)
+	return ok && e.Reason == admission.Overload
 }
 
 func isDeadlock(err error) bool {
@@ -329,6 +344,13 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *repli
 		return nil, status.FromContextError(err).Err()
 	}
 	defer m.Executor.ReleaseRead(slot)
+	reader, err := m.Executor.StartRead(ctx, i, r.arrival())
+	if isShed(err) {
+		return nil, err
+	} else if err != nil {
+		return nil, status.FromContextError(err).Err()
+	}
+	defer reader.Stop()
 	m.Stats.Reads.Add(1)
 	m.mu.Lock()
 	serving := !pr.isOver() && pr.serving
@@ -386,14 +408,11 @@ func (cl *clients) updateBudget() {
 	memory.Waiting.Set(waiting)
 }
 
-// rejectionMargin is the time reserved for a rejection to reach the caller before its deadline.
-const rejectionMargin = 500 * time.Millisecond
-
-// withQuotaTimeout limits a call's wait for memory. A deadline extends the limit, but the wait ends
-// shortly before it: unlike DeadlineExceeded, a rejection proves that the call was not executed.
+// withQuotaTimeout limits a call's wait for memory. A deadline extends the limit, as far as
+// admission.Patience allows.
 func withQuotaTimeout(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	if deadline, ok := ctx.Deadline(); ok {
-		limit = max(limit, time.Until(deadline)-rejectionMargin)
+		limit = max(limit, admission.Patience(time.Until(deadline), 0))
 	}
 	return context.WithTimeout(ctx, limit)
 }

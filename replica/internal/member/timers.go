@@ -10,7 +10,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
@@ -33,8 +32,8 @@ type Timers struct {
 }
 
 const (
-	// maxLanes bounds the goroutines. It leaves room beside the lanes that wait for parked turns.
-	maxLanes = 2 * executor.MaxOpenTurns
+	// maxLanes bounds the goroutines, and the turns of timers that wait for side effects.
+	maxLanes = 2000
 	// wakeWindow is the number of wake entries after which the primary waits until the previous
 	// window is stable. No client limits their rate, and every later reply waits for them.
 	wakeWindow = 128

@@ -65,6 +65,7 @@ type stream struct {
 	roundTrips  Latency
 	durable     orderstate.OrderNum // its latest acknowledgement, also while it is not required
 	diskLag     diskLag
+	backlog     backlog
 
 	// The remaining fields apply to a joiner.
 	catchingUp    bool // it spools the stream, and replays the spool

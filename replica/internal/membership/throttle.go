@@ -111,7 +111,7 @@ func (tr *Tracker) admitted(in Input) orderstate.OrderNum {
 }
 
 // ThrottledBy returns the peer for which new requests may have to wait, or nil.
-func (tr *Tracker) ThrottledBy() *Peer { return cmp.Or(tr.draining, tr.throttle.joiner) }
+func (tr *Tracker) ThrottledBy() *Peer { return cmp.Or(tr.draining, tr.throttle.joiner, tr.slowest) }
 
 // MustDelay reports whether a new request must wait for the peer that ThrottledBy returns.
 func (tr *Tracker) MustDelay(in Input) bool {

@@ -87,6 +87,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	in.machine.SetGuard(in.guard)
 	in.machine.Verify, in.machine.OnExecuted = in.m.Verify, in.m.NotifyExecuted
 	in.machine.OnRefused = func() { n.stats.Rejections[admission.Quota].Add(1) }
+	in.machine.SetBarrier(func() { in.m.RunTime() }) // acquires the member's mutex
 	in.machine.OrderResume = in.m.OrderResume
 	in.machine.Respawn = func() { in.spawn(in.executeLoop) }
 	context.AfterFunc(in.ctx, in.machine.Stop)

@@ -54,6 +54,11 @@ func runRead(ctx context.Context, m *member.Member, i *executor.Invocation, repl
 		return err
 	}
 	defer m.Executor.ReleaseRead(slot)
+	reader, err := m.Executor.StartRead(ctx, i, executor.Arrival{At: m.Clock(), Sheddable: true})
+	if err != nil {
+		return err
+	}
+	defer reader.Stop()
 	m.Executor.Read(ctx, i, m.GroupTime().UnixMicro(), reply)
 	return nil
 }

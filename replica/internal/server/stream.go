@@ -527,6 +527,7 @@ func (c *serverStream) isUnwrapped() bool { return c.chain == grpc.ServerStream(
 func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 	h := &in.header
 	h.Session, h.Token, h.DestEpoch, h.Level = c.header.Session, c.header.Token, c.header.DestEpoch, c.header.Level
+	h.NoShed = c.header.NoShed
 	if len(in.payload) > wire.MaxMessage {
 		return errRequestTooLarge(len(in.payload))
 	}

@@ -23,8 +23,8 @@ type Predictor struct{ score atomic.Int32 }
 // Observe records the run time of a task.
 func (p *Predictor) Observe(took time.Duration) {
 	if score := p.score.Load(); took > SlowTask {
-		p.score.Store(min(score+slowPenalty, maxScore))
-	} else if score > 0 {
+		p.score.Store(min(max(score, 0)+slowPenalty, maxScore))
+	} else if score >= 0 {
 		p.score.Store(score - 1)
 	}
 }
@@ -34,3 +34,6 @@ func (p *Predictor) SetSlow() { p.score.Store(maxScore) }
 
 // IsSlow returns the prediction.
 func (p *Predictor) IsSlow() bool { return p.score.Load() >= slowScore }
+
+// IsFast reports whether there is evidence that the next task is fast. The zero value has none.
+func (p *Predictor) IsFast() bool { return p.score.Load() < 0 }

@@ -1,0 +1,174 @@
+package locks
+
+import (
+	"context"
+	"math"
+	"time"
+
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+)
+
+// A Call describes the client's call for which a Request waits.
+type Call struct {
+	User      admission.User
+	Sheddable bool
+	Expires   time.Time // the end of its admission.Patience; zero if it has no deadline
+
+	arrival time.Duration // in its first line, which also ranks it in later ones
+}
+
+// CheckExpired returns the error with which to shed the call if it starts too late. c may be nil.
+func (c *Call) CheckExpired() error {
+	if c == nil || !c.Sheddable || c.Expires.IsZero() || time.Now().Before(c.Expires) {
+		return nil
+	}
+	return errExpired
+}
+
+var errExpired = admission.Reject(admission.Overload, admission.TargetDelay,
+	"overloaded: the call has waited too long to finish before its deadline, and was not executed; retry later")
+
+// A resource is what the requests of a line wait for.
+type resource struct {
+	kind resourceKind
+	name string // of the key or the method
+}
+
+type resourceKind uint8
+
+const (
+	keyResource resourceKind = iota
+	permitResource
+	creditResource
+	processorResource
+)
+
+// String omits the name of a key, which may belong to another caller.
+func (r resource) String() string {
+	return [...]string{"its keys", "its method's concurrency limit", "a backup to catch up", "a processor"}[r.kind]
+}
+
+// A line holds the requests that wait for a resource. For credit and processors it determines who
+// is next. For keys and permits the scheduler does, because a request can need several.
+type line struct {
+	admission.Queue[*Request]
+	resource resource
+	err      error // for the requests that it sheds
+}
+
+// bottleneck returns the resource that r is likely to wait for longest.
+func (s *scheduler) bottleneck(r *Request) resource {
+	if !s.permitAvailable(r) {
+		return resource{permitResource, r.Method}
+	}
+	busiest, most := r.keys()[0], 0
+	for _, own := range r.keys() {
+		for key := range path(own) {
+			n, ahead := s.node(key), 0
+			switch {
+			case n == nil:
+			case len(key) == len(own):
+				ahead = len(n.waitersWithin) + min(n.heldWithin, 1)
+			case n.holder != nil:
+				ahead = len(n.waiters) + 1
+			default:
+				ahead = len(n.waiters)
+			}
+			if ahead > most {
+				busiest, most = key, ahead
+			}
+		}
+	}
+	return resource{keyResource, busiest}
+}
+
+// rank ranks a request that has to wait for res. It releases t.mu while it calls the policy.
+func (t *Table) rank(ctx context.Context, r *Request, res resource) {
+	t.s.arrivals++
+	r.arrival, r.number, r.err = time.Since(t.created), t.s.arrivals, nil
+	arrival := r.arrival + time.Duration(r.number) // distinct even if the clock stands still
+	r.place = &admission.Waiter[*Request]{Value: r}
+	var position Position
+	if c := r.Call; c != nil {
+		if c.arrival == 0 {
+			c.arrival = arrival
+		}
+		arrival, r.place.User, r.place.Sheddable = c.arrival, c.User, c.Sheddable
+		if l := t.s.lines[res]; l != nil {
+			position.Queued, position.Deficit = l.Position(c.User, arrival)
+		}
+	}
+	switch r.rank = arrival - position.Deficit; {
+	case r.Ordered:
+		r.rank = math.MinInt64
+	case t.policy != nil:
+		t.mu.Unlock()
+		penalty := t.policy(ctx, r, position)
+		t.mu.Lock()
+		r.rank = arrival + min(max(penalty, -MaxPenalty), MaxPenalty)
+	}
+	r.place.Due, r.place.Rank = arrival-position.Deficit, r.rank
+}
+
+// join adds a ranked request to the line for res, and sheds what exceeds that line.
+func (s *scheduler) join(r *Request, res resource) {
+	l := s.lines[res]
+	if l == nil {
+		l = &line{resource: res}
+		s.lines[res] = l
+	}
+	r.line = l
+	l.Add(r.place, r.arrival)
+	for w := l.Excess(); w != nil; w = l.Excess() {
+		if l.err == nil {
+			l.err = admission.Reject(admission.Overload, admission.TargetDelay,
+				"overloaded: too many calls wait for %v; the call was not executed; retry later", res)
+		}
+		s.shed(w.Value, l.err)
+	}
+}
+
+// shed ends the wait of r with err.
+func (s *scheduler) shed(r *Request, err error) {
+	r.err, s.callbacks = err, append(s.callbacks, r.granted)
+	s.withdraw(r, admission.Shed)
+}
+
+// depart ends the wait of r.
+func (s *scheduler) depart(r *Request, o admission.Outcome) {
+	if l := r.line; l != nil {
+		if l.Remove(r.place, o); l.Len() == 0 {
+			delete(s.lines, l.resource)
+		}
+	}
+	r.state, r.granted, r.line, r.place = idle, nil, nil, nil
+}
+
+// await blocks until the wait of r ends, which closes ended. It returns ctx.Err() or an
+// *admission.Error unless r has been granted its resource. The caller must hold t.mu, which await
+// releases.
+func (t *Table) await(ctx context.Context, r *Request, ended <-chan struct{}) error {
+	var expired <-chan time.Time
+	var started uint64
+	if c := r.Call; r.line != nil && c != nil && c.Sheddable && !c.Expires.IsZero() {
+		expired, started = time.After(time.Until(c.Expires)), r.line.Started
+	}
+	for t.dispatchAndUnlock(); ; {
+		select {
+		case <-ended:
+			return r.err
+		case <-ctx.Done():
+			if t.Cancel(r) {
+				return ctx.Err()
+			}
+			return r.err
+		case <-expired:
+			t.mu.Lock()
+			// Behind a stuck handler the call times out instead, with an error that names the handler.
+			if r.line != nil && r.line.Started > started {
+				t.s.shed(r, errExpired)
+			}
+			t.dispatchAndUnlock()
+		}
+	}
+}

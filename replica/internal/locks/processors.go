@@ -1,0 +1,227 @@
+package locks
+
+import (
+	"context"
+	"math"
+	"runtime"
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+)
+
+// Go's scheduler has no priorities, and gives each runnable goroutine up to 10 ms. Heartbeats and
+// acknowledgements therefore stay on time only if few handlers are runnable, so a handler needs a
+// ticket to run. The library cannot see whether a handler computes or blocks. While requests wait,
+// it watches for an idle processor instead, and then stops counting the oldest ticket.
+//
+// A processor also idles while the operating system has preempted a thread that holds a mutex. All
+// handlers that were started meanwhile would then run at once, so the number of uncounted tickets
+// may grow only gradually.
+
+const (
+	// Each processor has room for two handlers, or for many that are known to be brief.
+	processorCapacity = 32
+	briefCost         = 1
+	fullCost          = processorCapacity / 2
+
+	// idleYield is the time within which two yields return only if nothing else is runnable.
+	idleYield = 100 * time.Microsecond
+	// growthInterval is the idle time after which 1 + 1/32 more tickets may go uncounted. A yield
+	// that takes as long reduces their number.
+	growthInterval = time.Millisecond
+	// minStallTimeout is how long requests wait while no handler ends and no processor is idle. The
+	// handlers may be waiting for them, while other goroutines use the processors.
+	minStallTimeout = time.Second
+)
+
+// A Ticket permits a handler to run. The zero value is none.
+type Ticket uint64
+
+// UnlimitedCredit is the initial credit of a Table.
+const UnlimitedCredit = math.MaxInt
+
+// processors is the part of the scheduler that issues tickets.
+type processors struct {
+	free    int // the capacity, less the cost of running; may be negative
+	running []ticketCost
+	last    Ticket
+	stops   uint64
+	probing bool
+	barrier func() // see SetBarrier
+
+	uncounted, maxUncounted int // tickets that are no longer in running
+
+	credit int // see SetCredit
+}
+
+type ticketCost struct {
+	ticket Ticket
+	cost   int
+}
+
+func (p *processors) issue(brief bool) Ticket {
+	cost := fullCost
+	if brief {
+		cost = briefCost
+	}
+	p.last++
+	p.free, p.running = p.free-cost, append(p.running, ticketCost{p.last, cost})
+	return p.last
+}
+
+func (p *processors) remove(i int) {
+	p.free += p.running[i].cost
+	p.running = slices.Delete(p.running, i, i+1)
+}
+
+// TryStart returns a ticket if that requires no waiting, and otherwise 0. brief says that the
+// handler is expected to return at once, and usesCredit that it adds an entry to the log.
+func (t *Table) TryStart(brief, usesCredit bool) Ticket {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.s.free <= 0 || usesCredit && t.s.credit <= 0 { // a line exists only while its resource is exhausted
+		return 0
+	}
+	if usesCredit {
+		t.s.credit--
+	}
+	return t.s.issue(brief)
+}
+
+// Start is like TryStart, but waits. r describes the call, and must not be one that holds keys.
+// The error is ctx.Err() or an *admission.Error.
+func (t *Table) Start(ctx context.Context, r *Request, brief, usesCredit bool) (Ticket, error) {
+	if r.brief = brief; usesCredit {
+		if err := t.awaitTurn(ctx, r, resource{kind: creditResource}); err != nil {
+			return 0, err
+		}
+	}
+	err := t.awaitTurn(ctx, r, resource{kind: processorResource})
+	return r.ticket, err
+}
+
+// awaitTurn waits until dispatchLines has granted res to r.
+func (t *Table) awaitTurn(ctx context.Context, r *Request, res resource) error {
+	t.mu.Lock()
+	if t.s.grant(r, res) {
+		t.mu.Unlock()
+		return nil
+	}
+	if c := r.Call; c != nil && !c.Expires.IsZero() {
+		c.Expires = time.Now().Add(admission.BusyPatience(time.Until(c.Expires)))
+	}
+	ended := make(chan struct{})
+	t.rank(ctx, r, res)
+	r.state, r.granted = awaitingStart, func() { close(ended) }
+	if t.s.join(r, res); res.kind == processorResource && !t.s.probing {
+		t.s.probing = true
+		go t.probe(t.s.barrier)
+	}
+	return t.await(ctx, r, ended)
+}
+
+// grant gives r credit or a ticket, if there is any.
+func (s *scheduler) grant(r *Request, res resource) bool {
+	switch {
+	case res.kind == creditResource && s.credit > 0:
+		s.credit--
+	case res.kind == processorResource && s.free > 0:
+		r.ticket = s.issue(r.brief)
+	default:
+		return false
+	}
+	return true
+}
+
+// dispatchLines passes the available credit and tickets to the requests that wait for them.
+func (s *scheduler) dispatchLines() {
+	for _, res := range [...]resource{{kind: creditResource}, {kind: processorResource}} {
+		for l := s.lines[res]; l != nil && l.Len() > 0 && s.grant(l.First().Value, res); {
+			r := l.First().Value
+			s.callbacks = append(s.callbacks, r.granted)
+			s.depart(r, admission.Started)
+		}
+	}
+}
+
+// Stop returns a ticket.
+func (t *Table) Stop(ticket Ticket) {
+	t.mu.Lock()
+	defer t.dispatchAndUnlock()
+	t.s.stop(ticket)
+}
+
+// Return is like Stop for a ticket that was not used, and also returns the credit for it.
+func (t *Table) Return(ticket Ticket) {
+	t.mu.Lock()
+	defer t.dispatchAndUnlock()
+	if t.s.stop(ticket); t.s.credit < UnlimitedCredit {
+		t.s.credit++
+	}
+}
+
+func (p *processors) stop(ticket Ticket) {
+	if i := slices.IndexFunc(p.running, func(c ticketCost) bool { return c.ticket == ticket }); i >= 0 {
+		p.remove(i)
+		p.stops++
+	} else {
+		p.uncounted--
+	}
+}
+
+// SetCredit sets how many more entries handlers may add to the log. It does not block.
+func (t *Table) SetCredit(n int) {
+	t.mu.Lock()
+	defer t.dispatchAndUnlock()
+	t.s.credit = n
+}
+
+// SetBarrier sets a function that waits for the mutexes that a request needs between getting its
+// ticket and running its handler. A request that waits for those does not count as blocked.
+func (t *Table) SetBarrier(f func()) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.s.barrier = f
+}
+
+// probe stops counting the handlers that seem to be blocked, until no request waits for a ticket.
+// It does not spin: a yield either takes long, or lets a request start.
+func (t *Table) probe(barrier func()) {
+	var stops uint64
+	progressAt, stallTimeout := time.Now(), minStallTimeout
+	for waiting := true; waiting; {
+		began := time.Now()
+		barrier()
+		runtime.Gosched()
+		runtime.Gosched() // the scheduler sometimes prefers a goroutine that has just yielded
+		t.mu.Lock()
+		now, p, grows := time.Now(), &t.s.processors, false
+		waiting = t.s.lines[resource{kind: processorResource}] != nil
+		took := now.Sub(began)
+		switch p.probing = waiting; {
+		case !waiting:
+		case took < idleYield && p.uncounted >= p.maxUncounted && took > 0: // in fake time no thread is preempted
+			p.maxUncounted, grows = p.maxUncounted+1+p.maxUncounted/32, true
+		case took < idleYield:
+			p.uncountOldest()
+			progressAt = now
+		case p.stops != stops:
+			stops, progressAt = p.stops, now
+		case now.Sub(progressAt) > stallTimeout:
+			p.uncountOldest()
+			progressAt, stallTimeout = now, 2*stallTimeout // the handlers may just compute for long
+		}
+		if took >= growthInterval {
+			p.maxUncounted = p.maxUncounted * 7 / 8
+		}
+		if t.dispatchAndUnlock(); grows {
+			time.Sleep(growthInterval)
+		}
+	}
+}
+
+func (p *processors) uncountOldest() {
+	p.remove(0)
+	p.uncounted++
+}

@@ -1,0 +1,370 @@
+package scenario
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/typepb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// chore is a request: Name is the key, and Number the handler's duration in milliseconds.
+type chore = typepb.Field
+
+const (
+	choreWork, chorePost    = "/test.Chores/Work", "/test.Chores/Post"
+	choreCallOut, choreRead = "/test.Chores/CallOut", "/test.Chores/Read"
+
+	choreMs, choreCapacity = 20, 50 // one key serves 50 calls per second
+)
+
+var (
+	choreCounts = understudy.NewTable[*wrapperspb.Int64Value]("counts")
+	choresDesc  = testservice.Describe("test.Chores", testservice.Unary("Work", (*chores).work),
+		testservice.Unary("Post", (*chores).post).OneWay(), testservice.Unary("CallOut", (*chores).callOut),
+		testservice.Unary("Read", (*chores).read).ReadOnly())
+)
+
+type chores struct{ extra atomic.Int64 } // nanoseconds that this replica adds to each call
+
+func (s *chores) work(ctx context.Context, in *chore) (*wrapperspb.Int64Value, error) {
+	time.Sleep(time.Duration(in.GetNumber())*time.Millisecond + time.Duration(s.extra.Load()))
+	n, _ := choreCounts.Get(ctx, in.GetName())
+	n.Value++
+	choreCounts.Put(ctx, in.GetName(), n)
+	return n, nil
+}
+
+func (s *chores) post(ctx context.Context, in *chore) (*emptypb.Empty, error) {
+	_, err := s.work(ctx, in)
+	return new(emptypb.Empty), err
+}
+
+func (*chores) callOut(ctx context.Context, in *chore) (*wrapperspb.Int64Value, error) {
+	_, err := understudy.SideEffect(ctx, "sleep", func(ctx context.Context) ([]byte, error) {
+		select {
+		case <-time.After(time.Duration(in.GetNumber()) * time.Millisecond):
+		case <-ctx.Done():
+		}
+		return nil, nil
+	})
+	return new(wrapperspb.Int64Value), err
+}
+
+func (*chores) read(ctx context.Context, in *chore) (*wrapperspb.Int64Value, error) {
+	n, _ := choreCounts.Get(ctx, in.GetName())
+	return n, nil
+}
+
+type choreGroup struct {
+	*understudytest.Cluster
+	t        *testing.T
+	replicas []*chores
+	calls    sync.WaitGroup
+}
+
+// withChores runs test in fake time against three replicas, whose principal is the metadata "user".
+func withChores(t *testing.T, test func(*choreGroup), opts ...understudytest.Option) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := &choreGroup{t: t}
+		options := []replica.Option{replica.WithStockClients(func(ctx context.Context) string {
+			return strings.Join(metadata.ValueFromIncomingContext(ctx, "user"), "")
+		})}
+		for _, method := range []string{choreWork, chorePost, choreCallOut, choreRead} {
+			options = append(options, replica.WithKey(method, "name"))
+		}
+		g.Cluster = understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			g.replicas = append(g.replicas, new(chores))
+			r.RegisterService(&choresDesc, g.replicas[len(g.replicas)-1])
+			return nil
+		}, append(opts, understudytest.Tables(choreCounts), understudytest.Logger(verbose),
+			understudytest.ReplicaOptions(options...),
+			understudytest.ClientOptions(transport.WithPrincipal(func(ctx context.Context) string {
+				md, _ := metadata.FromOutgoingContext(ctx)
+				return strings.Join(md["user"], "")
+			})))...)
+		test(g)
+		g.calls.Wait()
+	})
+}
+
+// choreCaller makes the calls of one principal, and records their outcomes.
+type choreCaller struct {
+	g       *choreGroup
+	ctx     context.Context
+	conn    *grpc.ClientConn
+	timeout time.Duration
+
+	mu       sync.Mutex
+	outcomes map[codes.Code]int
+	slowest  time.Duration
+}
+
+func (g *choreGroup) caller(user string, stock bool, timeout time.Duration) *choreCaller {
+	c := &choreCaller{g: g, timeout: timeout, outcomes: map[codes.Code]int{},
+		ctx: metadata.AppendToOutgoingContext(g.t.Context(), "user", user)}
+	if stock {
+		c.conn = g.DialStock(user, []int{1})
+	} else {
+		c.conn = g.Dial(user)
+	}
+	return c
+}
+
+// sibling returns a caller with the same connection and principal, and its own outcomes.
+func (c *choreCaller) sibling(pairs ...string) *choreCaller {
+	return &choreCaller{g: c.g, ctx: metadata.AppendToOutgoingContext(c.ctx, pairs...), conn: c.conn,
+		timeout: c.timeout, outcomes: map[codes.Code]int{}}
+}
+
+func (c *choreCaller) call(method, key string, ms int32) int64 {
+	ctx, cancel := context.WithTimeout(c.ctx, c.timeout)
+	defer cancel()
+	var trailer metadata.MD
+	began, out := time.Now(), new(wrapperspb.Int64Value)
+	err := c.conn.Invoke(ctx, method, &chore{Name: key, Number: ms}, out, grpc.Trailer(&trailer))
+	if status.Code(err) == codes.ResourceExhausted {
+		if n, _ := strconv.Atoi(strings.Join(trailer["grpc-retry-pushback-ms"], ",")); n <= 0 {
+			c.g.t.Errorf("got %v with the trailer %v, want a pushback", err, trailer)
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.outcomes[status.Code(err)]++
+	c.slowest = max(c.slowest, time.Since(began))
+	return out.GetValue()
+}
+
+// offer starts calls for the key "hot" at random times, at load times its capacity, until d has passed.
+func (c *choreCaller) offer(load float64, d time.Duration) {
+	random := rand.New(rand.NewPCG(1, uint64(load*100)))
+	for end := time.Now().Add(d); time.Now().Before(end); {
+		c.g.calls.Go(func() { c.call(choreWork, "hot", choreMs) })
+		time.Sleep(time.Duration(random.ExpFloat64() / load / choreCapacity * float64(time.Second)))
+	}
+}
+
+func (c *choreCaller) wantSuccess(within time.Duration) {
+	c.g.t.Helper()
+	if len(c.outcomes) != 1 || c.outcomes[codes.OK] == 0 || c.slowest > within {
+		c.g.t.Errorf("got %v within %v, want only successes within %v", c.outcomes, c.slowest, within)
+	}
+}
+
+// wantExecuted checks that exactly the successful calls for "hot" were executed.
+func (g *choreGroup) wantExecuted(callers ...*choreCaller) {
+	g.t.Helper()
+	g.calls.Wait()
+	want := 0
+	for _, c := range callers {
+		want += c.outcomes[codes.OK]
+	}
+	if got := g.caller("auditor", false, time.Minute).call(choreRead, "hot", 0); got != int64(want) {
+		g.t.Errorf("%d calls were executed, and %d succeeded", got, want)
+	}
+}
+
+func TestOverloadKeepsGoodput(t *testing.T) {
+	for _, tc := range []struct {
+		name    string
+		load    float64
+		timeout time.Duration
+		stock   bool
+		mode    fakeload.Func
+	}{
+		{"mild", 1.3, time.Second, false, fakeload.Quiet},
+		{"RPCs", 3, time.Second, false, fakeload.Quiet},
+		{"multiplexed", 3, time.Second, false, fakeload.Busy},
+		{"stock", 3, time.Second, true, fakeload.Quiet},
+		{"long deadline", 3, time.Minute, false, fakeload.Quiet},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			withChores(t, func(g *choreGroup) {
+				first := g.caller("ada", tc.stock, tc.timeout)
+				steady, after := first.sibling(), first.sibling()
+				first.offer(tc.load, 7*time.Second)
+				steady.offer(tc.load, 3*time.Second)
+				st := g.Replica(0).Status()
+				time.Sleep(time.Second)
+				after.offer(0.5, time.Second)
+				g.wantExecuted(first, steady, after)
+				after.wantSuccess(200 * time.Millisecond)
+				got := steady.outcomes
+				if got[codes.OK] < 3*choreCapacity*9/10 || len(got) != 2 || got[codes.ResourceExhausted] == 0 ||
+					steady.slowest > 700*time.Millisecond {
+					g.t.Errorf("got %v within %v, want the capacity and prompt rejections", got, steady.slowest)
+				}
+				if st.Rejections.Overload == 0 || len(st.BlockedKeys) != 1 || st.BlockedKeys[0].Shed == 0 {
+					g.t.Errorf("the status shows %+v and %+v", st.Rejections, st.BlockedKeys)
+				}
+			}, understudytest.Load(tc.mode))
+		})
+	}
+}
+
+func TestRetriesOfShedCallsHaveABudget(t *testing.T) {
+	withChores(t, func(g *choreGroup) {
+		c := g.caller("ada", false, time.Minute)
+		c.offer(3, 8*time.Second)
+		g.wantExecuted(c)
+		retries := int(g.Replica(0).Status().Rejections.Overload) - c.outcomes[codes.ResourceExhausted]
+		if retries < 10 || retries > 10+c.outcomes[codes.OK]/10 {
+			g.t.Errorf("the client made %d retries for %v", retries, c.outcomes)
+		}
+	})
+}
+
+func TestBacklogIsNotOverload(t *testing.T) {
+	for name, disturb := range map[string]func(*choreCaller){
+		"burst": func(c *choreCaller) { c.offer(5, 1500*time.Millisecond) },
+		"stall": func(c *choreCaller) { c.call(choreCallOut, "hot", 4000) },
+		"crash": func(c *choreCaller) { c.g.Kill(0) },
+		"hang": func(c *choreCaller) {
+			c.g.Network().Pause("replica0")
+			time.Sleep(2 * time.Second)
+			c.g.Network().Resume("replica0")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withChores(t, func(g *choreGroup) {
+				c := g.caller("ada", false, time.Minute)
+				g.calls.Go(func() { c.offer(0.7, 8*time.Second) })
+				time.Sleep(time.Second)
+				disturb(c)
+				g.calls.Wait()
+				c.wantSuccess(time.Minute)
+				for i := range 3 {
+					if n := g.Replica(i).Status().Rejections.Overload; n > 0 {
+						g.t.Errorf("replica %d has shed %d calls", i, n)
+					}
+				}
+			})
+		})
+	}
+}
+
+func TestClosedLoopIsNotOverload(t *testing.T) {
+	withChores(t, func(g *choreGroup) {
+		c := g.caller("ada", false, time.Minute)
+		for range 60 {
+			g.calls.Go(func() {
+				for range 5 {
+					c.call(choreWork, "hot", choreMs)
+				}
+			})
+		}
+		g.wantExecuted(c)
+		c.wantSuccess(61 * choreMs * time.Millisecond)
+	})
+}
+
+// The backups hold copies of the shed requests, and the calls in the queue are retried.
+func TestShedCallsAreNotExecutedAfterFailover(t *testing.T) {
+	withChores(t, func(g *choreGroup) {
+		c := g.caller("ada", false, time.Minute)
+		g.calls.Go(func() { c.offer(3, 8*time.Second) })
+		time.Sleep(4 * time.Second)
+		g.Kill(0)
+		if g.wantExecuted(c); len(c.outcomes) != 2 || c.outcomes[codes.ResourceExhausted] == 0 {
+			g.t.Errorf("got %v, want successes and rejections", c.outcomes)
+		}
+	})
+}
+
+func TestRetriesAndOneWayCallsAreNotShed(t *testing.T) {
+	withChores(t, func(g *choreGroup) {
+		noisy := g.caller("ada", true, time.Minute)
+		keyed, oneWay := noisy.sibling("idempotency-key", "k"), g.Dial("sender")
+		first := keyed.call(choreWork, "hot", choreMs)
+		g.calls.Go(func() { noisy.offer(3, 8*time.Second) })
+		time.Sleep(4 * time.Second)
+		for range 5 {
+			if err := oneWay.Invoke(noisy.ctx, chorePost, &chore{Name: "hot"}, new(emptypb.Empty)); err != nil {
+				g.t.Fatal(err)
+			}
+			if got := keyed.call(choreWork, "hot", choreMs); got != first {
+				g.t.Errorf("a retry returned %d, want %d; outcomes: %v", got, first, keyed.outcomes)
+			}
+		}
+		if err := transport.Flush(g.t.Context(), oneWay); err != nil {
+			g.t.Error(err)
+		}
+	})
+}
+
+func TestQuietPrincipalSucceedsBesideGreedyOne(t *testing.T) {
+	for _, stock := range []bool{false, true} {
+		t.Run(fmt.Sprint("stock=", stock), func(t *testing.T) {
+			withChores(t, func(g *choreGroup) {
+				noisy, quiet := g.caller("noisy", stock, time.Minute), g.caller("ada", stock, time.Second)
+				for range 200 {
+					g.calls.Go(func() { noisy.call(choreWork, "hot", choreMs) })
+				}
+				g.calls.Go(func() { noisy.offer(3, 6*time.Second) })
+				quiet.offer(0.25, 6*time.Second)
+				g.wantExecuted(noisy, quiet)
+				quiet.wantSuccess(300 * time.Millisecond)
+			})
+		})
+	}
+}
+
+func TestWaitingCallsDelayNoOtherKey(t *testing.T) {
+	for name, key := range map[string]func(int) string{
+		"hot key":      func(int) string { return "hot" },
+		"side effects": func(i int) string { return fmt.Sprint("noisy/", i) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withChores(t, func(g *choreGroup) {
+				noisy := g.caller("noisy", false, 2*time.Second)
+				for i := range 1200 {
+					g.calls.Go(func() { noisy.call(choreCallOut, key(i), 1500) })
+				}
+				time.Sleep(500 * time.Millisecond)
+				for _, c := range []*choreCaller{noisy.sibling(), g.caller("ada", true, time.Second)} {
+					c.call(choreWork, "cold", 0)
+					c.call(choreRead, "cold", 0)
+					c.wantSuccess(100 * time.Millisecond)
+				}
+			})
+		})
+	}
+}
+
+func TestSlowerBackupLimitsOverloadedPrimary(t *testing.T) {
+	withChores(t, func(g *choreGroup) {
+		for _, backup := range g.replicas[1:] {
+			backup.extra.Store(int64(choreMs * time.Millisecond))
+		}
+		c := g.caller("ada", false, time.Second)
+		c.offer(3, 10*time.Second)
+		primary, backup := g.Replica(0).Status(), g.Replica(1).Status()
+		if behind := primary.Executed - backup.Executed; behind > choreCapacity || len(primary.InSync) != 3 {
+			g.t.Errorf("the backup is %d entries behind, and %v are in-sync", behind, primary.InSync)
+		}
+		if g.wantExecuted(c); c.outcomes[codes.OK] < 10*choreCapacity/2*9/10 {
+			g.t.Errorf("got %v, want the capacity of the backups", c.outcomes)
+		}
+	})
+}
