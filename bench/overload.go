@@ -29,14 +29,16 @@ var bottlenecks = map[string]string{
 	"cpu": "The handler computes, on many keys",
 }
 
-var overloadSystems = slices.Concat(systemsWith("key", workload{hotKey: true}), systemsWith("cpu", workload{hashes: true}))
+var overloadSystems = slices.Concat(
+	systemsWith("key", workload{hotKey: true}), systemsWith("cpu", workload{hashes: true}))
 
 // systemsWith returns the three compared systems with a bottleneck. Understudy has its defaults.
 func systemsWith(bottleneck string, w workload) []system {
 	keyed := w
 	keyed.tables = true
 	return []system{
-		withWorkload(understudyIn(mode{unset: true, principals: true}, bottleneck+"-understudy", declarePrincipal), keyed),
+		withWorkload(understudyIn(mode{unset: true, principals: true}, bottleneck+"-understudy", declarePrincipal),
+			keyed),
 		withWorkload(system{name: bottleneck + "-plain", server: newPlain, dial: dialPlain}, w),
 		withWorkload(raftSystem(bottleneck+"-hashicorp", startHashicorp), w),
 	}
@@ -131,7 +133,8 @@ func (r *overloadRun) sweep(ctx context.Context, s system) (points plotter.XYs, 
 			return nil, err
 		}
 		goodput := float64(step.Main.InTime) / l.For.Seconds() / capacity
-		fmt.Fprintf(r.progress, "%s at %.1f times %.0f calls/s: goodput %.2f, %+v\n", s.name, load, capacity, goodput, step)
+		fmt.Fprintf(r.progress, "%s at %.1f times %.0f calls/s: goodput %.2f, %+v\n", s.name, load, capacity,
+			goodput, step)
 		points = append(points, plotter.XY{X: load, Y: goodput})
 		switch {
 		case !s.workload.tables:

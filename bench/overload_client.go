@@ -73,7 +73,7 @@ func (l *load) offer(ctx context.Context, o openLoad) (r openReport) {
 	return r
 }
 
-// offerAs counts each deadline from the scheduled arrival, so a late generator does not ease the load.
+// offerAs counts each deadline from the scheduled arrival, so a delay does not ease the load.
 func (l *load) offerAs(
 	ctx context.Context, principal string, client counter.CounterClient, rate float64, d time.Duration,
 ) (o outcomes) {

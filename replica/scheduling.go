@@ -23,7 +23,7 @@ import (
 // for concurrent use, but need not be deterministic. A panic is logged and counts as 0.
 type Policy func(WaitingCall) (penalty time.Duration)
 
-// WaitingCall describes a call that waits for its keys, its method's concurrency limit, a processor,
+// WaitingCall describes a call that waits for its keys, its method's limit, a processor,
 // or a backup that has fallen behind. An anonymous client connection counts as a principal.
 type WaitingCall struct {
 	Method   string      // "/package.Service/Method"

@@ -156,7 +156,7 @@ func (c *choreCaller) call(method, key string, ms int32) int64 {
 	return out.GetValue()
 }
 
-// offer starts calls for the key "hot" at random times, at load times its capacity, until d has passed.
+// offer starts calls for the key "hot" at random times, at load times its capacity, for d.
 func (c *choreCaller) offer(load float64, d time.Duration) {
 	random := rand.New(rand.NewPCG(1, uint64(load*100)))
 	for end := time.Now().Add(d); time.Now().Before(end); {

@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	// TargetDelay is the queueing delay to which an overloaded Queue is cut. It is also the pushback.
+	// TargetDelay is the queueing delay to which an overloaded Queue is cut, and the pushback.
 	TargetDelay = 200 * time.Millisecond
 	// minLength is the length to which any Queue may grow. Random arrivals make short queues at any
 	// load, and with slow handlers those exceed TargetDelay.

@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 )
 
-// An Arrival describes how a request has reached this replica. It matters only if the request waits.
+// An Arrival describes how a request has reached this replica. It matters only if it waits.
 type Arrival struct {
 	Session   orderstate.Session
 	At        time.Duration // on the App's clock
@@ -97,7 +97,7 @@ func (t *Turn) stop() {
 	}
 }
 
-// wait calls acquire with a context that also ends with the epoch of a turn that is not ordered yet.
+// wait calls acquire with a context that also ends with the epoch of an unordered turn.
 func (t *Turn) wait(ctx context.Context, acquire func(context.Context) error) error {
 	began := time.Now()
 	defer func() { t.waited += time.Since(began) }()

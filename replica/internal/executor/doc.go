@@ -26,6 +26,6 @@
 //	App.locks  a processor, for a step or a read
 //	App.steps  shared for a step
 //
-// [Machine.LockState] takes App.turns and App.steps exclusively, to capture or replace the state. A Machine
-// runs neither user code nor its callbacks while it holds a mutex.
+// [Machine.LockState] takes App.turns and App.steps exclusively, to capture or replace the state.
+// A Machine runs neither user code nor its callbacks while it holds a mutex.
 package executor

@@ -214,7 +214,8 @@ func (t *Turn) Lock(ctx, epoch context.Context) error {
 	}
 	if t.epoch = epoch; !t.tryLock() {
 		t.lock.Call = t.call
-		if err := t.wait(ctx, func(ctx context.Context) error { return t.m.app.locks.Acquire(ctx, &t.lock) }); err != nil {
+		acquire := func(ctx context.Context) error { return t.m.app.locks.Acquire(ctx, &t.lock) }
+		if err := t.wait(ctx, acquire); err != nil {
 			return err
 		}
 		t.held.keys = true

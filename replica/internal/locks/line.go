@@ -26,7 +26,8 @@ func (c *Call) CheckExpired() error {
 }
 
 var errExpired = admission.Reject(admission.Overload, admission.TargetDelay,
-	"overloaded: the call has waited too long to finish before its deadline, and was not executed; retry later")
+	"overloaded: the call has waited too long to finish before its deadline, and was not "+
+		"executed; retry later")
 
 // A resource is what the requests of a line wait for.
 type resource struct {
@@ -164,7 +165,7 @@ func (t *Table) await(ctx context.Context, r *Request, ended <-chan struct{}) er
 			return r.err
 		case <-expired:
 			t.mu.Lock()
-			// Behind a stuck handler the call times out instead, with an error that names the handler.
+			// Behind a stuck handler the call times out instead, with an error that names it.
 			if r.line != nil && r.line.Started > started {
 				t.s.shed(r, errExpired)
 			}

@@ -52,7 +52,8 @@ func TestCreditDelaysOnlyNewEntries(t *testing.T) {
 			t.Error("want one write and any read to start")
 		}
 		time.AfterFunc(time.Second, func() { table.SetCredit(1) })
-		if _, err := table.Start(t.Context(), new(Request), true, true); err != nil || time.Since(began) != time.Second {
+		_, err := table.Start(t.Context(), new(Request), true, true)
+		if err != nil || time.Since(began) != time.Second {
 			t.Errorf("Start() = %v after %v, want nil after 1s", err, time.Since(began))
 		}
 	})
