@@ -3,6 +3,7 @@ package arch
 import (
 	"go/ast"
 	"go/token"
+	"go/types"
 	"io/fs"
 	"os"
 	"regexp"
@@ -25,7 +26,8 @@ var messageDirs = []string{"election/kubernetes", "election/record",
 	"internal/inspect",
 	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor",
 	"replica/internal/peerauth", "replica/internal/membership", "replica/internal/waiters",
-	"replica/internal/replies", "replica/internal/timers", "replica/internal/transfer", "replica/internal/verify"}
+	"replica/internal/replies", "replica/internal/timers", "replica/internal/transfer", "replica/internal/verify",
+	"replica/internal/admission", "replica/internal/locks", "replica/internal/quota"}
 
 func TestErrorsAndWarningsAreDocumented(t *testing.T) {
 	t.Parallel()
@@ -97,6 +99,11 @@ func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 				if s, ok := errorText(n); ok {
 					texts[s] = f.name
 					return false
+				}
+			case *ast.CallExpr: // admission.Reject adds the prefix itself
+				if name := types.ExprString(n.Fun); name == "admission.Reject" || name == "Reject" {
+					s, _ := concatLiterals(n.Args[2])
+					texts[s] = f.name
 				}
 			case *ast.ValueSpec:
 				for i, v := range n.Values {
