@@ -101,7 +101,8 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	}
 	own := t.young[c.principal]
 	u := admission.Usage{Capacity: min(t.limit, maxBytes), Own: own, Others: t.youngBytes - own, Users: len(t.young)}
-	if t.byID[t.keyOf(c)] != nil || u.Fits(rowOverhead) || c.principal == anonymous && t.youngBytes < u.Capacity {
+	fits := u.Fits(rowOverhead) && t.youngBytes < u.Capacity/2*3 // a reply can far exceed a minimum share
+	if t.byID[t.keyOf(c)] != nil || fits || c.principal == anonymous && t.youngBytes < u.Capacity {
 		return nil
 	}
 	return admission.Reject(admission.Share, time.Second,
@@ -211,10 +212,12 @@ func (t *Table) evictFromLargest(now int64) {
 		}
 		left -= n
 	}
+	excess := t.settled - t.maxRows // level is rounded down, to 0 if there are many principals
 	t.deleteSettled(func(r *Row) bool {
-		evict := r.isOlder(minRetention, now) && counts[r.principal] > level
+		evict := excess > 0 && r.isOlder(minRetention, now) && counts[r.principal] > level
 		if evict {
 			counts[r.principal]--
+			excess--
 		}
 		return evict
 	})

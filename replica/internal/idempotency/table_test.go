@@ -181,3 +181,25 @@ func TestReplySizesDoNotAffectEviction(t *testing.T) {
 		}
 	}
 }
+
+func TestManyPrincipalsLoseOnlyTheOldestKeys(t *testing.T) {
+	r := newReplica(32)
+	for n := range 200 {
+		r.execute(callOf(0, strconv.Itoa(n)), time.Duration(n)*time.Minute)
+		if rows := len(r.Rows()); rows < min(n, 32) {
+			t.Fatalf("call %d: the table has %d rows, want at least 32", n, rows)
+		}
+	}
+}
+
+// A minimum share admits a row of any size.
+func TestNewPrincipalsCannotGrowTheTableWithoutLimit(t *testing.T) {
+	r := newReplica(100_000)
+	r.reply = make([]byte, maxReply)
+	for n := 0; r.Admit(callOf(0, strconv.Itoa(n)), 0, r.limit) == nil; n++ {
+		r.execute(callOf(0, strconv.Itoa(n)), 0)
+	}
+	if r.youngBytes > 2*r.limit {
+		t.Errorf("the table has %d bytes, and its limit is %d", r.youngBytes, r.limit)
+	}
+}
