@@ -207,8 +207,14 @@ func (l *Log) OverQuota(n orderstate.Session, a *admission.Account) bool {
 }
 
 func (l *Log) hasReplies(n orderstate.Session) bool {
-	s := l.sessions[n]
-	return s != nil && len(s.replies) > 0
+	if s := l.sessions[n]; s != nil {
+		for _, r := range s.replies {
+			if !r.Discarded { // only the session's next call removes a tombstone
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // AwaitQuota waits until OverQuota is false or the log is closed. It returns false if ctx is done

@@ -88,3 +88,17 @@ func TestExpiredSessionRecordsHowItsCallsEnded(t *testing.T) {
 		t.Errorf("%d records remain, and the first is %v", len(l.expired.byNumber), got)
 	}
 }
+
+// The replies of a crashed client remain until its session expires.
+func TestSessionWithoutRepliesIsNotOverQuota(t *testing.T) {
+	t.Parallel()
+	l := NewLog(admission.NewLedger(budget.New(1 << 20)))
+	for n, size := range map[orderstate.Session]int{1: 300 << 10, 2: 10} {
+		l.Open(n, orderstate.Nonce{byte(n)})
+		l.Put(orderstate.MessageID{Session: n, SeqNum: 1}, "ada", 0, &Reply{Payload: make([]byte, size)})
+	}
+	l.Discard(2, 1, nil)
+	if ada := l.ledger.AccountOf("ada", 0, nil); !l.OverQuota(1, ada) || l.OverQuota(2, ada) {
+		t.Error("want only the session with an unacknowledged reply to wait")
+	}
+}
