@@ -409,7 +409,7 @@ func (c *call) decide(now time.Duration) verdict {
 	if c.reply.ticked {
 		left -= left / driftDivisor // allow for clock drift since the tick was sent
 	}
-	if (left > 0 || h.OrderNum > 0) && now-c.reply.sent >= left {
+	if (left > 0 || h.OrderNum > 0) && now-c.reply.sent >= left && !c.stream.outlastsLease(h) {
 		s.client.Counts.Expired.Add(1)
 		return verdictRetry
 	}

@@ -56,6 +56,7 @@ type recvState struct {
 	arrived    output   // the output that is pending acceptance
 	last       []byte   // last message of a resumable read-only call; otherwise nil
 	resumable  bool     // the handler called understudy.LastDelivered
+	paused     bool     // the caller has delayed this attempt's outputs by not reading
 	outputs    []output // accepted but not yet consumed by the caller
 	totalBytes int      // size of all accepted outputs
 	taken      uint64   // number of the last consumed output
@@ -149,7 +150,7 @@ func (st *Stream) Run(a Attempt) error {
 // SetCarrier switches to a new attempt's stream and resends the inputs not known to be ordered.
 func (st *Stream) SetCarrier(c Carrier) {
 	st.client.mu.Lock()
-	st.carrier, st.sent = c, max(st.ordered, st.lowest-1)
+	st.carrier, st.sent, st.paused = c, max(st.ordered, st.lowest-1), false
 	st.client.mu.Unlock()
 	st.flush()
 }
@@ -357,7 +358,16 @@ func (st *Stream) awaitReader() {
 func (st *Stream) isFull() bool {
 	st.client.mu.Lock()
 	defer st.client.mu.Unlock()
-	return st.call.isReadOnly() && st.windowUsed > wire.Window
+	full := st.call.isReadOnly() && st.windowUsed > wire.Window
+	st.paused = st.paused || full
+	return full
+}
+
+// outlastsLease reports whether output h is valid without a lease (the output lease rule). No
+// takeover loses a stable entry, and an earlier output has shown that the primary was current after
+// the call's only request.
+func (st *Stream) outlastsLease(h *wire.Header) bool {
+	return st != nil && st.paused && st.newest() == 1 && h.OrderNum <= st.call.session.order.Stable()
 }
 
 // canResume reports whether a read-only call can continue at another primary: from the start if it
