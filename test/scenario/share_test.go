@@ -54,7 +54,6 @@ func (s shareService) hold(ctx context.Context, in *shareRequest) (*script, erro
 // flood sends until the stream fails.
 func (shareService) flood(stream grpc.ServerStream) error {
 	err := stream.RecvMsg(new(shareRequest))
-	understudy.LastDelivered(stream.Context(), new(script)) // unread messages outlast the lease
 	for message := wrapperspb.String(strings.Repeat(" ", 8<<10)); err == nil; {
 		err = stream.SendMsg(message)
 	}
@@ -101,7 +100,7 @@ func withShares(t *testing.T, test func(*shareGroup)) {
 		g.calls.Wait()
 		time.Sleep(5 * time.Second)
 		for i := range 2 { // a backup keeps rejected requests until the session's next one
-			if m := g.Replica(i).Status().Memory; m.Parked+m.Streams != 0 || i == 0 && m.Waiting != 0 {
+			if m := g.Replica(i).Status().Memory; m.Parked+m.Streams != 0 || i == g.Primary() && m.Waiting != 0 {
 				t.Errorf("after all calls have ended, replica %d holds %+v", i, m)
 			}
 		}
@@ -268,6 +267,115 @@ func TestAnonymousCallersCanUseTheWholeCapacity(t *testing.T) {
 		time.Sleep(100 * time.Millisecond)
 		if m := g.Replica(1).Status().Memory; m.Waiting < shareLimit/3*2 {
 			g.t.Errorf("the calls hold %+v, want two thirds of the limit", m)
+		}
+	})
+}
+
+func TestUnreadReadOnlyStreamOutlastsTheLease(t *testing.T) {
+	t.Parallel()
+	withShares(t, func(g *shareGroup) {
+		writer := g.Dial("writer")
+		for kind, conn := range map[string]*grpc.ClientConn{
+			"library": g.Dial("ada", smallWindow), "stock": g.DialStock("ada", []int{1}, smallWindow),
+		} {
+			_ = writer.Invoke(g.noisy, shareHold, &shareRequest{Name: "k"}, new(script)) // not stable yet
+			stream, err := g.open(g.noisy, conn, shareRead, "k")
+			time.Sleep(3 * time.Second)
+			for i := 0; err == nil && i < 100; i++ {
+				err = stream.RecvMsg(new(script))
+			}
+			if err != nil {
+				t.Errorf("%s client: %v", kind, err)
+			}
+		}
+	})
+}
+
+// A user can only get back within its share by reading, so its streams must be able to resume.
+func TestStreamsResumeAboveTheShare(t *testing.T) {
+	t.Parallel()
+	withShares(t, func(g *shareGroup) {
+		ctx, cancel := context.WithTimeout(metadata.NewOutgoingContext(g.noisy, nil), time.Minute)
+		defer cancel()
+		conn := g.Dial("anonymous")
+		first, _ := g.open(ctx, conn, shareFollow, "first")
+		for i := range 135 { // fills the share
+			_, _ = g.open(ctx, conn, shareFollow, fmt.Sprint(i))
+		}
+		for i, other := 0, g.Dial("other"); i < 30; i++ { // reduces it
+			_, _ = g.open(ctx, other, shareFollow, fmt.Sprint(i))
+		}
+		if err := conn.Invoke(ctx, shareHold, &shareRequest{Name: "k"}, new(script)); err == nil {
+			t.Fatalf("the streams hold %+v, want more than the share", g.Replica(0).Status().Memory)
+		}
+		err := g.Replica(0).Handover(ctx, "")
+		time.Sleep(time.Second)
+		for i := 0; err == nil && i < 30; i++ {
+			err = first.RecvMsg(new(script))
+		}
+		if err != nil {
+			t.Errorf("after the handover: %v", err)
+		}
+	})
+}
+
+func TestLargeStockRequestAtThePrimary(t *testing.T) {
+	t.Parallel()
+	withShares(t, func(g *shareGroup) {
+		request := &shareRequest{Name: "k", Edition: strings.Repeat("x", 4000<<10)}
+		if err := g.DialStock("ada", []int{0}).Invoke(g.noisy, shareHold, request, new(script)); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+func TestBurstOfUnreadStreamsIsEvictedAtOnce(t *testing.T) {
+	t.Parallel()
+	withShares(t, func(g *shareGroup) {
+		conn := g.DialStock("noisy", []int{1}, smallWindow)
+		time.Sleep(time.Second)
+		for range 200 {
+			g.calls.Go(func() { _, _ = g.open(g.noisy, conn, shareRead, "k") })
+		}
+		peak := 0
+		for range 50 {
+			time.Sleep(5 * time.Millisecond)
+			peak = max(peak, g.Replica(0).Status().Memory.Used(), g.Replica(1).Status().Memory.Used())
+		}
+		if peak > shareLimit/8*9 {
+			t.Errorf("the streams held %d MiB of %d", peak>>20, shareLimit>>20)
+		}
+	})
+}
+
+func TestStockStreamsInsideInterceptorsAreCharged(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var inside atomic.Int64
+		block := func(_ any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, _ grpc.StreamHandler) error {
+			inside.Add(1)
+			return stream.RecvMsg(new(shareRequest))
+		}
+		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			r.RegisterService(&shareDesc, shareService{})
+			return nil
+		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ChainStreamInterceptor(block)),
+			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous),
+				replica.WithMemoryLimit(shareLimit), replica.WithKey(shareFollow, "name")))
+		ctx, cancel := context.WithCancel(t.Context())
+		ctx = metadata.AppendToOutgoingContext(ctx, "padding", strings.Repeat("x", 256<<10))
+		conn := c.DialStock("noisy", []int{0})
+		for range 80 {
+			_, _ = conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, shareRead)
+		}
+		time.Sleep(time.Second)
+		if n := inside.Load(); n == 0 || n > shareLimit/(256<<10) {
+			t.Errorf("%d streams of 256 KiB are inside the interceptor", n)
+		}
+		cancel()
+		time.Sleep(time.Second)
+		if m := c.Replica(0).Status().Memory; m.Waiting != 0 {
+			t.Errorf("after all streams have ended, the replica holds %+v", m)
 		}
 	})
 }

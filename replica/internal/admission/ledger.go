@@ -24,6 +24,7 @@ type Ledger struct {
 
 	users    [kinds]atomic.Int32 // the accounts with counted set; each kind has its own minimum share
 	wanted   atomic.Int64        // the least that a user rejected since Reclaim would have held, or 0
+	seen     atomic.Int64        // the callers' bytes when Reclaim last began
 	arriving budget.Account      // see Arrive
 
 	mu       sync.Mutex                     // guards accounts and their holdings; no lock follows it
@@ -233,10 +234,18 @@ func (l *Ledger) census() (all []Balance, total int) {
 	return all, total
 }
 
+// IsOverrun reports whether callers exceed their limit, and have grown enough since the last
+// Reclaim to justify another.
+func (l *Ledger) IsOverrun() bool {
+	bytes := l.Memory.CallerBytes()
+	return bytes > l.Memory.MaxCallerLimit() && bytes-int(l.seen.Load()) > l.Memory.Limit()/32
+}
+
 // Reclaim must be called periodically. If the reserve is in use, or a much smaller user has been
 // rejected, it reduces the largest users to their shares, but not below an equal part. It evicts
 // their newest holdings first, and returns the first user that has lost any.
 func (l *Ledger) Reclaim() (largest Balance, evicted int) {
+	l.seen.Store(int64(l.Memory.CallerBytes()))
 	all, total := l.census()
 	capacity, wanted := l.Memory.MaxCallerLimit(), int(l.wanted.Swap(0))
 	if total <= unreserved(capacity) && wanted == 0 {

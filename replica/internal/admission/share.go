@@ -61,7 +61,7 @@ func (u Usage) minShare() int { return u.Capacity / 16 / (u.Users + 8) }
 // Fits reports whether the user may hold size more. An item that dwarfs what the user holds may
 // exceed its share, but cannot use the reserve.
 func (u Usage) Fits(size int) bool {
-	return u.Own+size <= u.Share() || u.Own <= size/8 && u.leavesReserve(size)
+	return size == 0 || u.Own+size <= u.Share() || u.Own <= size/8 && u.leavesReserve(size)
 }
 
 // BacklogLimit returns the part of the share for data that is not admitted call by call: replies,

@@ -181,6 +181,8 @@ type sessionInfo struct {
 	forwarding bool               // its calls come from an entry replica, which has verified their principals
 	own        *admission.Account // pays for the anonymous and the unverified calls
 	verified   *admission.Account // of the principal that was last verified in the session, or nil
+	shared     bool               // more than one principal has been verified in it
+	host       *admission.Account // of the client; set with the first payer
 	payer      *admission.Account // pays for the session itself; nil until a stream opens or attaches it
 	charge     admission.Charge   // of bytes to payer
 	bytes      int

@@ -142,3 +142,23 @@ func TestSessionWaiterIgnoresUnrelatedEvents(t *testing.T) {
 		}
 	})
 }
+
+// A gateway uses one session for many principals.
+func TestSharedSessionIsNotEvictedWithOnePrincipal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newSessionTest(t)
+		gateway, _ := m.open("gateway")
+		m.mu.Lock()
+		noisy := m.clients.verify(gateway.session, "noisy")
+		m.clients.verify(gateway.session, "ada")
+		m.clients.verify(gateway.session, "noisy")
+		m.mu.Unlock()
+		noisy.Streams.Add(memory)
+		for range 10 {
+			m.tick()
+		}
+		if !m.role.history().Known(gateway.session) {
+			t.Error("the session was evicted")
+		}
+	})
+}

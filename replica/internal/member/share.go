@@ -54,6 +54,9 @@ func (cl *clients) admitCall(r *Request, a *admission.Account) error {
 	if a.Usage().Fits(int(r.bytes)) {
 		return nil
 	}
+	if cl.m.Executor.Stream(r.MessageID) != nil { // the client must resume it to read, which frees memory
+		return a.AdmitInput(int(r.bytes))
+	}
 	cl.m.Executor.DiscardReplies(r.Session, r.AnsweredUpTo, nil)
 	return a.Admit(int(r.bytes))
 }
@@ -161,15 +164,20 @@ func (cl *clients) releaseLog(k orderstate.OrderNum) {
 }
 
 // verify records that a call of session s comes from principal, and returns that one's account.
-// The first principal with room for the session pays for it in place of the host.
+// A session's only principal pays for it in place of the host, if it has room. The host pays for a
+// shared session, so that the eviction of one principal does not end the calls of the others.
 func (cl *clients) verify(s orderstate.Session, principal string) *admission.Account {
 	ledger, info := cl.m.Executor.Ledger, cl.known[s]
 	if info == nil { // it has expired
 		return ledger.AccountOf(principal, uint64(s), nil)
 	}
 	a := ledger.AccountOf(principal, uint64(s), info.verified)
-	info.verified = a
-	if p := info.payer; p != nil && p.User.Kind == admission.Host && !info.forwarding && a.Usage().Fits(info.bytes) {
+	info.shared = info.shared || info.verified != nil && info.verified != a
+	switch info.verified = a; {
+	case info.payer == nil || info.forwarding:
+	case info.shared && info.payer != info.host:
+		cl.setPayer(s, info, info.host)
+	case !info.shared && info.payer == info.host && a.Usage().Fits(info.bytes):
 		cl.setPayer(s, info, a)
 	}
 	return a
@@ -195,7 +203,8 @@ func (cl *clients) chargeSession(s orderstate.Session, cs *ClientStream) {
 	info := cl.info(s, cs.nonce)
 	payer := info.payer
 	if info.bytes = cs.bytes; payer == nil {
-		payer = cl.m.Executor.Ledger.Account(cs.host)
+		info.host = cl.m.Executor.Ledger.Account(cs.host)
+		payer = info.host
 	}
 	cl.setPayer(s, info, payer)
 }
@@ -275,6 +284,17 @@ func (pr *Primary) isOverdue(s orderstate.Session, d time.Duration) bool {
 	}
 	info := pr.m.clients.known[s]
 	return info != nil && info.payer != nil && info.payer.Sessions.Bytes() > info.payer.Usage().Share()/2
+}
+
+// ReclaimEarly evicts without waiting for the next periodic round if streams have outgrown the
+// memory limit since the last one. A stream grows after it is admitted, when its client is not
+// reading.
+func (m *Member) ReclaimEarly() {
+	if m.Executor.Ledger.IsOverrun() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.reclaim()
+	}
 }
 
 // reclaim evicts streams and sessions of the largest users if others need their memory.

@@ -109,6 +109,7 @@ func (s *StreamingCall) AdmitInput(
 func (s *StreamingCall) ChargeSend(bytes int) {
 	s.sending.Add(int64(bytes))
 	s.account.Streams.Add(bytes)
+	s.m.ReclaimEarly()
 }
 
 // Close must be called when the RPC ends.

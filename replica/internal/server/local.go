@@ -23,8 +23,8 @@ type localCarrier struct{ server *Server }
 
 func (c localCarrier) config() *Config { return &c.server.config }
 
-// size is 0, because the stock client's call is charged for the goroutine and the metadata.
-func (localCarrier) size(context.Context) int { return 0 }
+// size is 0, because the stock client's call is charged for the same memory.
+func (localCarrier) size(context.Context, int) int { return 0 }
 
 func (localCarrier) decode(context.Context, *call) error { return nil }
 func (localCarrier) encode(*call) metadata.MD            { return nil }

@@ -35,7 +35,8 @@ type muxCarrier struct{ server *Server }
 
 func (c muxCarrier) config() *Config { return &c.server.config }
 
-func (muxCarrier) size(ctx context.Context) int         { return rpcSize(ctx) }
+func (muxCarrier) size(ctx context.Context, request int) int { return rpcSize(ctx) + request }
+
 func (muxCarrier) decode(context.Context, *call) error  { return nil }
 func (muxCarrier) release(context.Context, *call) error { return nil }
 func (muxCarrier) encode(*call) metadata.MD             { return nil }

@@ -61,6 +61,7 @@ type Server struct {
 	peers   forward.PeerCodec
 
 	localWorkers work.Pool // see ServeLocal
+	arrivals     sync.Map  // see arriveStock; by the Done channel of the RPC
 
 	// All interceptors of the gRPC server, or nil if they are unknown. Constant after Check.
 	unaryChain  grpc.UnaryServerInterceptor

@@ -48,6 +48,23 @@ func (s *Server) arrive(rpc context.Context, size int) (admission.Charge, error)
 	return charge, err
 }
 
+// arriveStock charges a stock client's stream until endArrival. The charge is not in the context,
+// because a wrapped stream would look like the work of an interceptor; see grpcprobe.IsWrapped.
+func (s *Server) arriveStock(rpc context.Context) error {
+	charge, err := s.arrive(rpc, rpcSize(rpc))
+	if err == nil {
+		s.arrivals.Store(originalContext(rpc).Done(), &charge)
+	}
+	return err
+}
+
+// endArrival releases the charge of arriveStock, if ctx is the RPC's or is derived from it.
+func (s *Server) endArrival(ctx context.Context) {
+	if charge, ok := s.arrivals.LoadAndDelete(originalContext(ctx).Done()); ok {
+		charge.(*admission.Charge).Release()
+	}
+}
+
 // stockAccount returns the account of a stock client's call with a verified principal.
 func (s *Server) stockAccount(rpc context.Context, principal string) *admission.Account {
 	if principal == "" {

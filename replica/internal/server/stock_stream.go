@@ -52,9 +52,10 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 	if err != nil {
 		return err
 	}
-	local := m.ReadOnly && grpcprobe.IsWrapped(chain) && s.routeRead(originalContext(chain), &r)
+	local := m.ReadOnly && grpcprobe.IsWrapped(chain) && s.routeRead(originalContext(chain.Context()), &r)
 	r.Streaming = !local
 	c := &stockStream{ServerStream: chain, server: s, method: m, account: s.stockAccount(chain.Context(), r.Principal)}
+	s.endArrival(chain.Context())
 	size := stockCopies * rpcSize(chain.Context())
 	if err := c.account.Admit(size); err != nil {
 		return err
@@ -84,11 +85,11 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 }
 
 // originalContext returns a stream's context before the interceptors, if gRPC exposes it.
-func originalContext(chain grpc.ServerStream) context.Context {
-	if s, ok := grpc.ServerTransportStreamFromContext(chain.Context()).(interface{ Context() context.Context }); ok {
+func originalContext(ctx context.Context) context.Context {
+	if s, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ Context() context.Context }); ok {
 		return s.Context()
 	}
-	return chain.Context()
+	return ctx
 }
 
 // RecvMsg implements grpc.ServerStream. It enforces the number of requests, which gRPC cannot do
@@ -118,6 +119,9 @@ func (c *stockStream) chargeSend(message any) (release func()) {
 	size := stockCopies * sendSize(proto.Size(protocodec.MessageOf(message)))
 	c.sending.Add(int64(size))
 	c.account.Streams.Add(size)
+	if m := c.server.member.Load(); m != nil {
+		m.ReclaimEarly()
+	}
 	return func() {
 		c.sending.Add(-int64(size))
 		c.account.Streams.Add(-size)

@@ -40,7 +40,11 @@ func (s *Server) interceptStream(
 		if !s.isStock(ss.Context()) {
 			return s.handleStream(srv, ss, m, handler)
 		}
-		err := s.admitStock(ss.Context())
+		err := s.arriveStock(ss.Context())
+		if err == nil {
+			defer s.endArrival(ss.Context())
+			err = s.admitStock(ss.Context())
+		}
 		if err == nil {
 			err = handler(srv, ss)
 		}

@@ -33,8 +33,8 @@ import (
 type carrier interface {
 	// config returns the configuration of the server that received the call.
 	config() *Config
-	// size returns the memory that the attempt holds apart from its request, in bytes.
-	size(ctx context.Context) int
+	// size returns the memory to charge for an attempt whose request holds the given bytes.
+	size(ctx context.Context, request int) int
 	// decode fills in c.header.
 	decode(ctx context.Context, c *call) error
 	// release waits until it is safe to send the reply to the client, and completes c.replyHeader.
@@ -160,7 +160,7 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 		return result{}, errHeader(errors.New("request has no seqNum, but its method is not read-only"))
 	}
 	caller := c.invocation.Caller
-	size := c.carrier.size(ctx) + admission.MetadataSize(caller) + len(payload)
+	size := c.carrier.size(ctx, admission.MetadataSize(caller)+len(payload))
 	orderedAt, err := m.Admit(ctx, &c.req, &c.header, wire.Principal(caller), size)
 	if err != nil {
 		return result{}, err
