@@ -50,6 +50,19 @@ func (t *Timeline) adopt(v *pb.Timeline) {
 	}
 }
 
+// receiveTimeline adopts the primary's version, which may be nil, and the quotas in it.
+func (m *Member) receiveTimeline(v *pb.Timeline) {
+	if v == nil {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.primary() == nil { // otherwise the message precedes this replica's takeover
+		m.Timeline.adopt(v)
+		m.updateStateQuota()
+	}
+}
+
 func (t *Timeline) add(e *pb.Event) {
 	e.Reason = strings.ToValidUTF8(e.Reason[:min(len(e.Reason), maxReasonBytes)], "")
 	old := t.Load()

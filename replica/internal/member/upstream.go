@@ -140,10 +140,7 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 
 // Receive processes a message from the primary. A joiner spools it until it has caught up.
 func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
-	if resp.GetTimeline() != nil {
-		u.m.Timeline.adopt(resp.GetTimeline())
-		u.m.updateStateQuota()
-	}
+	u.m.receiveTimeline(resp.GetTimeline())
 	u.m.receiveTime(resp)
 	if u.backup != nil && !u.backup.catchingUp {
 		return u.backup.handleResponse(u, resp)
