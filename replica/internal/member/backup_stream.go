@@ -97,6 +97,9 @@ func (m *Member) AcceptBackup(
 		return nil, status.Errorf(codes.FailedPrecondition, "understudy: the group's version is now one of %q",
 			m.Versions)
 	}
+	if err := m.checkJoinerFits(hello); err != nil {
+		return nil, err
+	}
 	return pr.addStream(other, hello, cancelStream), nil
 }
 

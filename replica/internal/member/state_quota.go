@@ -4,7 +4,11 @@ import (
 	"maps"
 	"math"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
 // The group's state quota is the lowest of its expected replicas. Those that are down count too, so
@@ -29,9 +33,9 @@ func (m *Member) updateStateQuota() {
 	if m.ownQuota > 0 {
 		lowest = uint64(m.ownQuota)
 	}
-	for name, quota := range m.Timeline.Load().GetStateQuotas() {
-		if name != m.Self.Name && quota > 0 {
-			lowest = min(lowest, quota)
+	for name, bytes := range m.Timeline.Load().GetStateQuotas() {
+		if name != m.Self.Name && bytes > 0 {
+			lowest = min(lowest, bytes)
 		}
 	}
 	m.Executor.SetStateQuota(int(lowest))
@@ -44,9 +48,9 @@ func (pr *Primary) recordStateQuotas() {
 	for _, name := range old.GetExpected() {
 		quotas[name] = old.GetStateQuotas()[name]
 	}
-	update := func(name string, quota uint64) {
+	update := func(name string, bytes uint64) {
 		if _, isExpected := quotas[name]; isExpected {
-			quotas[name] = quota
+			quotas[name] = bytes
 		}
 	}
 	for _, bs := range pr.Backups.streams {
@@ -56,6 +60,20 @@ func (pr *Primary) recordStateQuotas() {
 		m.Timeline.current.Store(
 			&pb.Timeline{Events: old.GetEvents(), Expected: old.GetExpected(), StateQuotas: quotas})
 	}
+}
+
+// checkJoinerFits returns an error if the sender of hello is a joiner that cannot hold the state.
+// One with this primary's quota can, and the deletions that make room may need a second replica.
+func (m *Member) checkJoinerFits(hello *pb.ReplicateHello) error {
+	limit := int(min(hello.GetStateQuota(), math.MaxInt))
+	if !hello.GetJoining() || limit == 0 || limit >= m.ownQuota {
+		return nil
+	}
+	if s := m.Executor.State(); s.Enforced && !quota.MayRestore(s.Bytes, limit) {
+		return status.Errorf(codes.FailedPrecondition, "understudy: the state needs %d bytes, but the joiner's "+
+			"state quota is %d; give it more memory", s.Bytes, limit)
+	}
+	return nil
 }
 
 // takeStateQuota returns this replica's quota if the primary has yet to learn it, and otherwise 0.
