@@ -141,6 +141,60 @@ func TestQuotaCountsCallsInProgress(t *testing.T) {
 	}, withSmallQuota)
 }
 
+// The method's history does not predict the burst.
+func TestQuotaBoundsABurstOfLargeWritesAfterSmallOnes(t *testing.T) {
+	large := "add:" + strings.Repeat("x", 8000)
+	for name, tt := range map[string]struct{ method, ops string }{
+		"large requests":               {rowsRun, "hold " + large},
+		"large primary-only requests":  {rowsPrimary, "hold " + large},
+		"writes before a side effect":  {rowsRun, "fill:8000 hold"},
+		"primary-only, before effects": {rowsPrimary, "fill:8000 hold"},
+		"primary-only, after a wait":   {rowsPrimary, "block fill:8000"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRows(t, func(t *testing.T, g *rowGroup) {
+				for range 40 {
+					g.want(tt.method, "a", "delete add:1", "1")
+				}
+				var calls sync.WaitGroup
+				for i := range 40 {
+					calls.Go(func() {
+						_, err := g.call(time.Minute, tt.method, fmt.Sprint(i), tt.ops)
+						if err != nil && !isQuotaError(err) {
+							t.Error(err)
+						}
+					})
+					time.Sleep(10 * time.Millisecond)
+				}
+				g.release()
+				if calls.Wait(); g.state().Bytes < smallQuota/2 || g.state().Bytes > smallQuota*3/2 {
+					t.Errorf("after the burst: %+v", g.state())
+				}
+				g.wantNoMismatch()
+			}, withSmallQuota)
+		})
+	}
+}
+
+func TestQuotaRefusesAJoinerThatCannotHoldTheState(t *testing.T) {
+	limit := smallQuota
+	withRows(t, func(t *testing.T, g *rowGroup) {
+		g.fillQuota()
+		g.Kill(1)
+		limit = smallQuota / 2
+		g.Start(1)
+		time.Sleep(5 * time.Second)
+		if s := g.Replica(1).Status(); s.State.Bytes > 0 || !strings.Contains(s.LastWarning.Text, "state quota") {
+			t.Errorf("the joiner has %+v, and the last warning %q", s.State, s.LastWarning.Text)
+		}
+		// The primary holds the state with the same quota, and a deletion may need a second replica.
+		setStateQuota(t, g.Cluster, limit, 0)
+		g.AwaitInSync(2)
+	}, understudytest.EachReplica(func(string) []replica.Option {
+		return []replica.Option{replica.WithStateQuota(limit)}
+	}))
+}
+
 func TestQuotaDecisionOfAParkedCallSurvivesAJoinAndAFailover(t *testing.T) {
 	for _, method := range []string{rowsRun, rowsPrimary} {
 		t.Run(method, func(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"io"
 	"math"
 	"runtime/metrics"
+	"sync/atomic"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -63,41 +64,68 @@ func (t *Turn) DecideQuota() uint8 {
 	if t.scope != scopeKeys {
 		return 0
 	}
-	m, records := t.m, t.m.idempotent.Size()
-	u := quota.Usage{Quota: m.StateQuota(), Size: m.rows.Footprint() + records, Records: records,
-		Expected: int(m.expectedGrowth.Load())}
+	u := t.m.usage()
 	if t.method == nil { // a Resume entry, whose stream is not known yet
 		return uint8(u.Decide(nil))
 	}
+	u.Call = t.predictGrowth()
 	return uint8(u.Decide(&t.method.growth))
+}
+
+func (m *Machine) usage() quota.Usage {
+	records := m.idempotent.Size()
+	return quota.Usage{Quota: m.StateQuota(), Size: m.rows.Footprint() + records, Records: records,
+		Expected: int(m.expectedGrowth.Load())}
 }
 
 // turnGrowth is a turn's part in the accounting of the state's size.
 type turnGrowth struct {
-	expected int  // its part of Machine.expectedGrowth
-	actual   int  // of its commits so far
-	effects  int  // the side effects and nested calls that it has started, except one-way calls
-	refused  bool // by the quota
+	expected atomic.Int64 // its part of Machine.expectedGrowth; math.MaxInt64 once the turn has ended
+	actual   int          // of its commits so far
+	effects  int          // the side effects and nested calls that it has started, except one-way calls
+	refused  bool         // by the quota
+}
+
+func (t *Turn) predictGrowth() int {
+	if t.body == nil {
+		return t.method.growth.Expect(0)
+	}
+	return t.method.growth.Expect(len(t.body.Payload))
 }
 
 // beginGrowth counts the turn's expected growth until endGrowth, so that calls in progress do not
 // all rely on the same free space. Backups do so too, because they may take over.
 func (t *Turn) beginGrowth() {
-	if t.scope != scopeKeys || t.method == nil {
-		return
+	if t.scope == scopeKeys && t.method != nil && t.flags()&quota.NoEffects == 0 {
+		t.expect(t.predictGrowth())
 	}
-	request := 0
-	if t.body != nil {
-		request = len(t.body.Payload)
+}
+
+// expect raises the turn's expected growth to bytes. It is safe for concurrent use, and does
+// nothing after endGrowth.
+func (t *Turn) expect(bytes int) {
+	for old := t.growth.expected.Load(); old < int64(bytes); old = t.growth.expected.Load() {
+		if t.growth.expected.CompareAndSwap(old, int64(bytes)) {
+			t.m.expectedGrowth.Add(int64(bytes) - old)
+		}
 	}
-	if t.growth.expected = t.method.growth.Expect(request); t.growth.expected > 0 {
-		t.m.expectedGrowth.Add(int64(t.growth.expected))
+}
+
+// exceedsExpected reports whether tx, which may be nil, has buffered more than was expected.
+func (t *Turn) exceedsExpected(tx *tables.Tx) bool {
+	return tx != nil && int64(tx.Size()) > t.growth.expected.Load() && tx.Err() == nil
+}
+
+// expectWrites counts the buffered writes of a handler that has to wait before it commits them.
+func (t *Turn) expectWrites(tx *tables.Tx) {
+	if t.exceedsExpected(tx) {
+		t.expect(max(tx.Delta().Growth, tx.Size()))
 	}
 }
 
 func (t *Turn) endGrowth() {
-	if t.growth.expected > 0 {
-		t.m.expectedGrowth.Add(-int64(t.growth.expected))
+	if expected := t.growth.expected.Swap(math.MaxInt64); expected > 0 {
+		t.m.expectedGrowth.Add(-expected)
 	}
 	switch {
 	case t.growth.refused && !t.fromLog:
@@ -110,16 +138,17 @@ func (t *Turn) endGrowth() {
 // A quotaRule is quota.Flags.AllowsCommit or quota.Flags.AllowsEffect.
 type quotaRule func(quota.Flags, tables.Delta) bool
 
-// violates reports whether the turn's entry refuses the buffered writes of tx, which may be nil.
-func (t *Turn) violates(allows quotaRule, tx *tables.Tx) bool {
-	f := quota.Flags(t.entry.Quota)
+func (t *Turn) flags() quota.Flags { return quota.Flags(t.entry.Quota) }
+
+// violates reports whether f refuses the buffered writes of tx, which may be nil.
+func violates(f quota.Flags, allows quotaRule, tx *tables.Tx) bool {
 	return f&quota.Exceeded != 0 && tx != nil && tx.Err() == nil && !allows(f, tx.Delta())
 }
 
 // enforceQuota fails the transaction of a unary handler that violates the rule, unless the handler
 // has started a side effect.
 func (t *Turn) enforceQuota(allows quotaRule) {
-	if t.growth.effects == 0 && t.violates(allows, t.env.Tx) {
+	if t.growth.effects == 0 && violates(t.flags(), allows, t.env.Tx) {
 		t.growth.refused = true
 		t.env.Tx.Fail(errStateQuota)
 	}
@@ -128,10 +157,17 @@ func (t *Turn) enforceQuota(allows quotaRule) {
 // enforceQuota is like Turn.enforceQuota. It spares a second run, because the first may have had
 // side effects. The caller must hold r.mu.
 func (r *primaryRun) enforceQuota(allows quotaRule) {
-	if !r.hasEffects && !r.info.Retry && r.t.violates(allows, r.env.Tx) {
-		r.refused = true
-		r.env.Tx.Fail(errStateQuota)
+	t, tx, f := r.t, r.env.Tx, r.t.flags()
+	if t.exceedsExpected(tx) { // only the result is replicated, so the primary may decide again
+		if now := t.m.usage().Decide(nil); now&quota.NoReserve != 0 {
+			f |= now
+		}
 	}
+	if !r.hasEffects && !r.info.Retry && violates(f, allows, tx) {
+		r.refused = true
+		tx.Fail(errStateQuota)
+	}
+	t.expectWrites(tx)
 }
 
 // admitEffect returns an error if the quota refuses the handler's first side effect.
@@ -157,7 +193,7 @@ func (r *primaryRun) reportGrowth(g *turnGrowth) {
 // enforceQuota drops a streaming handler's buffered writes and aborts the call, if the quota
 // refuses them. The transaction stays usable, so that the handler can clean up.
 func (st *Stream) enforceQuota() {
-	if t := st.runtime.current; t.violates(quota.Flags.AllowsCommit, st.turn.Tx) {
+	if t := st.runtime.current; violates(t.flags(), quota.Flags.AllowsCommit, st.turn.Tx) {
 		t.growth.refused, st.refused = true, true
 		st.rollback()
 		st.abort(errStateQuota)

@@ -191,6 +191,7 @@ func (u unaryEffects) Perform(ctx context.Context, env *turn.Turn, e *turn.Effec
 	if env.Tx != nil && env.Tx.Err() != nil { // the call will be rolled back
 		return turn.EffectResult{}, env.Tx.Err()
 	}
+	u.t.expectWrites(env.Tx)
 	return u.t.perform(ctx, env, e)
 }
 

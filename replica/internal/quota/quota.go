@@ -41,12 +41,14 @@ type Usage struct {
 	Size     int // of the state, including Records
 	Records  int // the idempotency records
 	Expected int // the growth that is expected from the calls in progress
+	Call     int // the growth that is expected from the new call
 }
 
 // Decide returns the flags for a call of a method with the given history, which may be nil.
 //
 // Methods that grow the state after their side effects get half of the reserve. The side effects of
-// other methods continue, because they may be part of a deletion.
+// other methods continue, because they may be part of a deletion. Those of a large call stop too
+// while the calls in progress alone could fill that half.
 func (u Usage) Decide(h *History) (f Flags) {
 	if u.Records > RecordLimit(u.Quota) {
 		f |= TrimRecords
@@ -55,7 +57,8 @@ func (u Usage) Decide(h *History) (f Flags) {
 	if excess < 0 {
 		return f
 	}
-	if excess >= reserve/2 && h != nil && h.growsAfterEffects.Load() {
+	isBurst := u.Call > maxCleanupGrowth && u.Expected >= reserve/2
+	if excess >= reserve/2 && (isBurst || h != nil && h.growsAfterEffects.Load()) {
 		f |= NoEffects
 	}
 	if excess >= reserve {
@@ -116,10 +119,5 @@ func (h *History) Observe(growth int, hadEffects bool) {
 	}
 }
 
-// Expect returns the expected growth of a call. Until one has ended, that is its request's size.
-func (h *History) Expect(requestBytes int) int {
-	if h.calls.Load() == 0 {
-		return requestBytes
-	}
-	return int(max(h.mean.Load(), 0))
-}
+// Expect returns the expected growth of a call: the recent mean, but at least its request's size.
+func (h *History) Expect(requestBytes int) int { return max(int(h.mean.Load()), requestBytes) }

@@ -24,6 +24,8 @@ func TestDecide(t *testing.T) {
 		"half of the reserve": {Usage{Quota: 800, Size: 850}, &grower, Exceeded | NoEffects},
 		"all of the reserve":  {Usage{Quota: 800, Size: 900}, &grower, Exceeded | NoEffects | NoReserve},
 		"a deletion":          {Usage{Quota: 800, Size: 900}, &deleter, Exceeded | NoReserve},
+		"a large deletion":    {Usage{Quota: 800, Size: 850, Call: 5000}, &deleter, Exceeded},
+		"a burst":             {Usage{Quota: 800, Size: 800, Expected: 50, Call: 5000}, nil, Exceeded | NoEffects},
 		"many records":        {Usage{Quota: 800, Size: 300, Records: 201}, nil, TrimRecords},
 	} {
 		if got := tt.usage.Decide(tt.h); got != tt.want {
