@@ -18,6 +18,9 @@
 // Do not restore an older copy of a directory: it is missing writes that the replica acknowledged.
 // The group repairs such a replica only if an intact one takes part in the recovery.
 //
+// With cgo and glibc, importing the package fixes the process's M_MMAP_THRESHOLD (see mallopt(3))
+// at its initial 128 KiB, so that the memory of Pebble's freed buffers is released.
+//
 // An open journal fails when its directory, or a file that it needs, is deleted, renamed, replaced,
 // unmounted or overwritten. It checks the files that it has written before it reports records as
 // durable, and all files every 250 ms. Corruption inside a file is found by the next Open.

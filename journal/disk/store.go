@@ -37,9 +37,9 @@ func parseRecordKey(key []byte) (uint64, error) {
 }
 
 // memTableSize is the size of a memtable and of a write-ahead file. Pebble keeps up to five
-// memtables. With cgo they are outside the Go heap, so they must fit in the tenth of a container
-// that GOMEMLIMIT usually leaves.
-var memTableSize = sync.OnceValue(func() int { return min(max(procmem.Limit()/64, 1<<20), 16<<20) })
+// memtables. With cgo they are outside the Go heap, so they and the blocks being read must fit in
+// the tenth of a container that GOMEMLIMIT usually leaves.
+var memTableSize = sync.OnceValue(func() int { return min(max(procmem.Limit()/128, 1<<20), 16<<20) })
 
 func (d directory) options(f *failure, durability journal.Durability) *pebble.Options {
 	opts := &pebble.Options{

@@ -261,11 +261,7 @@ func TestGroupSurvivesFullTables(t *testing.T) {
 	} {
 		for _, journals := range []bool{false, true} {
 			t.Run(fmt.Sprintf("rows=%s/journals=%v", rows.name, journals), func(t *testing.T) {
-				limit := *limitMiB
-				if journals && len(rows.values[0]) > 512<<10 { // see docs/operations/sizing.md
-					limit = max(limit, 256)
-				}
-				startGroup(t, journals, limit).survive(rows.values)
+				startGroup(t, journals, *limitMiB).survive(rows.values)
 			})
 		}
 	}
