@@ -97,7 +97,7 @@ var layers = []layer{
 		"internal/storeguard", "internal/wire", "internal/schema", "election", "replica/internal/executor",
 		"replica/internal/lease", "replica/internal/lifecycle", "replica/internal/load", "replica/internal/membership",
 		"replica/internal/replies", "replica/internal/verify", "replica/internal/timers", "internal/tables",
-		"replica/internal/waiters", "replica/internal/admission"},
+		"replica/internal/waiters", "replica/internal/admission", "replica/internal/quota"},
 		"it holds protocol state under one lock; packages node and server do the I/O"},
 	{"replica/internal/lease", []string{"election/record"},
 		"its decisions depend only on their arguments, so the model checker can run them"},

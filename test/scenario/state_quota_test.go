@@ -187,7 +187,7 @@ func TestQuotaRefusesAJoinerThatCannotHoldTheState(t *testing.T) {
 		if s := g.Replica(1).Status(); s.State.Bytes > 0 || !strings.Contains(s.LastWarning.Text, "state quota") {
 			t.Errorf("the joiner has %+v, and the last warning %q", s.State, s.LastWarning.Text)
 		}
-		// The primary holds the state with the same quota, and a deletion may need a second replica.
+		// The primary holds the state with that quota, and a deletion may need a second replica.
 		setStateQuota(t, g.Cluster, limit, 0)
 		g.AwaitInSync(2)
 	}, understudytest.EachReplica(func(string) []replica.Option {
