@@ -77,14 +77,15 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 		return r.invokeLocal(ctx, h)
 	}
 	a := new(attempt)
-	a.request, a.Group, a.Replica = r, r.group, replica
+	a.request, a.Group, a.Replica, a.AnswerKey = r, r.group, replica, wire.HeaderKey
 	if a.OnPick = r.Queued; a.OnPick != nil { // run Queued as soon as gRPC has picked a connection
 		defer a.OnPick()
 	}
 	a.WithParent(withHeader(ctx, &h))
 	opts := append(slices.Clip(r.opts), attemptMarker{}, grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
 	err := r.invoker(a, r.Method, r.message, r.response, r.conn, opts...)
-	end := client.AttemptResult{Err: err, Failure: failureOf(err), Sent: a.Picked(), Size: int(a.size)}
+	end := client.AttemptResult{Err: err, Failure: failureOf(err), Sent: a.Picked(), Resent: a.Resent(),
+		Size: int(a.size)}
 	readTrailer(&end, a.trailer, &a.received)
 	for _, o := range r.opts { // hide the protocol header from the caller
 		switch o := o.(type) {

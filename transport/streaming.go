@@ -309,7 +309,7 @@ func (s *streamingCall) end(err error) {
 
 // Invoke implements client.Attempt. It runs one gRPC stream until it breaks or the call ends.
 func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
-	to := &route.Choice{Group: s.leg.group.id, Replica: replica}
+	to := &route.Choice{Group: s.leg.group.id, Replica: replica, AnswerKey: wire.HeaderKey}
 	config := s.conn.GetMethodConfig(s.request.Method)
 	l := limitsOf(nil, config.MaxReqSize, config.MaxRespSize)
 	h.BodyFollows = min(l.send, l.receive) < maxSizeWithHeader // the header could push a message over a limit
@@ -371,7 +371,7 @@ var (
 
 // attemptResult builds an attempt's result from its gRPC stream's final error and trailer.
 func (s *streamingCall) attemptResult(stream grpc.ClientStream, err error, to *route.Choice) client.AttemptResult {
-	a := client.AttemptResult{Err: err, Sent: to.Picked()}
+	a := client.AttemptResult{Err: err, Sent: to.Picked(), Resent: to.Resent()}
 	switch {
 	case errors.Is(err, errAttemptAbandoned):
 		a.Failure = client.FailureCanceled // this client canceled the attempt

@@ -14,6 +14,7 @@ type AttemptResult struct {
 	Err       error        // nil if a response arrived
 	Failure   Failure      // the class of Err
 	Sent      bool         // the request may have been sent
+	Resent    bool         // gRPC or an interceptor has repeated an RPC whose outcome is unknown
 	Size      int          // size of the response message, in bytes
 }
 
@@ -37,6 +38,8 @@ func (c *call) classify(result *AttemptResult) verdict {
 		return verdictRetry
 	case fenced: // the reply is from an older epoch
 		return verdictRetry
+	case result.Resent && !maybeExecutedBefore && h.OrderNum == 0 && c.reply.err != nil && !c.isReadOnly():
+		return verdictRetry // the rejection says nothing about the earlier RPC
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION:
 		s.end(errUnknownSession)
 		if !maybeExecutedBefore {

@@ -24,7 +24,11 @@ type Choice struct {
 	Wait bool
 	// OnPick, if not nil, is called when a connection is picked. It must not block.
 	OnPick func()
-	picked atomic.Bool
+	// AnswerKey, if not empty, is a key that is in the trailer of every RPC that a replica answers.
+	AnswerKey string
+
+	picked, resent atomic.Bool
+	unanswered     atomic.Int32 // RPCs
 }
 
 type choiceKey struct{}
@@ -46,9 +50,26 @@ func (ch *Choice) Value(key any) any {
 // Picked reports whether a connection was picked, in which case the RPC may have been sent.
 func (ch *Choice) Picked() bool { return ch.picked.Load() }
 
-func (ch *Choice) markPicked() {
+// Resent reports whether a retry policy or an interceptor has repeated an RPC that no replica had
+// answered. That RPC may still arrive. It requires AnswerKey.
+func (ch *Choice) Resent() bool { return ch.resent.Load() }
+
+func (ch *Choice) pick(conn replicaConn) (balancer.PickResult, error) {
 	if ch.picked.Store(true); ch.OnPick != nil {
 		ch.OnPick()
+	}
+	if ch.AnswerKey == "" {
+		return balancer.PickResult{SubConn: conn.sub}, nil
+	}
+	if ch.unanswered.Add(1) > 1 {
+		ch.resent.Store(true)
+	}
+	return balancer.PickResult{SubConn: conn.sub, Done: ch.done}, nil
+}
+
+func (ch *Choice) done(rpc balancer.DoneInfo) {
+	if !rpc.BytesSent || len(rpc.Trailer[ch.AnswerKey]) > 0 {
+		ch.unanswered.Add(-1)
 	}
 }
 
@@ -93,8 +114,7 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 			status.Errorf(codes.Unavailable, "understudy: no connection to replica %s at %s: %v", ch.Replica, conn.Addr,
 				conn.err)
 	}
-	ch.markPicked()
-	return balancer.PickResult{SubConn: conn.sub}, nil
+	return ch.pick(conn)
 }
 
 // pickAny picks a connection for an unreplicated service. As usual in gRPC, the RPC waits while a
@@ -106,8 +126,7 @@ func (p picker) pickAny(ch *Choice) (balancer.PickResult, error) {
 		switch {
 		case id.group != ch.Group:
 		case conn.state == connectivity.Ready:
-			ch.markPicked()
-			return balancer.PickResult{SubConn: conn.sub}, nil
+			return ch.pick(conn)
 		case conn.state == connectivity.Connecting:
 			err, connecting = balancer.ErrNoSubConnAvailable, true
 		case !connecting:
