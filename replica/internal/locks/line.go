@@ -126,6 +126,7 @@ func (s *scheduler) join(r *Request, res resource) {
 				"overloaded: too many calls wait for %v; the call was not executed; retry later", res)
 		}
 		s.shed(w.Value, l.err)
+		s.dispatch() // the scheduler remembers only one returned permit
 	}
 }
 
