@@ -220,7 +220,7 @@ func (r *Request) awaitThrottle(ctx context.Context, pr *Primary) error {
 func (m *Member) updateCredit() {
 	calls, limited := math.MaxInt, false
 	if pr := m.primary(); pr != nil {
-		calls, limited = pr.Backups.tracker.Credit(m.Executor.Executed())
+		calls, limited = pr.Backups.tracker.Credit(m.Executor.Executed(), m.runTime())
 	}
 	if limited || !m.creditUnlimited {
 		m.Executor.SetCredit(calls)

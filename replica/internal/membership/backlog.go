@@ -14,34 +14,56 @@ const backlogInterval = 500 * time.Millisecond
 // backlog limits the entries that an in-sync backup has yet to execute. Under overload the primary
 // never idles, so a backup that is only slightly slower would fall behind until it is evicted.
 type backlog struct {
-	sampledAt      time.Duration
-	done, executed orderstate.OrderNum // the positions of the backup and of the primary at that time
+	last, previous backlogSample
 	window         orderstate.OrderNum // the allowed difference, or 0 for no limit
 	formerRate     float64             // the primary's entries per second without the limit
 }
 
-// sampleBacklog adjusts the window of p. executed is the primary's last executed entry.
+type backlogSample struct {
+	at             time.Duration
+	done, executed orderstate.OrderNum // the positions of the backup and of the primary
+}
+
+// sampleBacklog adjusts the window of p. executed is the primary's last executed entry, and full is
+// the result of isFull. That cannot wait for the next sample, because a backup with a full log and
+// no window is evicted.
 //
 // A backup that would hold the group below a quarter of its former rate is faulty rather than
 // overloaded, so it gets no window.
-func (p *Peer) sampleBacklog(executed orderstate.OrderNum, now time.Duration) {
+func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.Duration) {
 	b, done := &p.stream.backlog, p.stream.report.Executed
-	elapsed := now - b.sampledAt
-	if elapsed < backlogInterval {
-		return
+	from := b.last
+	if now-from.at < backlogInterval {
+		if !full || b.window > 0 {
+			return
+		}
+		from = b.previous // the last one may be too recent to measure a rate
 	}
+	elapsed := (now - from.at).Seconds()
 	if b.window == 0 {
-		b.formerRate = float64(executed-b.executed) / elapsed.Seconds()
+		b.formerRate = float64(executed-from.executed) / elapsed
 	}
-	switch progress := done - b.done; {
-	case done >= b.executed || !p.isExecuting() || float64(progress)/elapsed.Seconds() <= b.formerRate/4:
+	switch progress := done - from.done; {
+	case done >= from.executed && !full, !p.isExecuting(), float64(progress)/elapsed <= b.formerRate/4:
 		b.window = 0
 	case b.window == 0:
-		b.window = max(executed-done, progress)
+		b.window = max(executed-min(done, executed), progress)
 	default: // shrink it slowly, or the backlog of each checkpoint would add to that of the last
 		b.window = max(b.window-min(b.window, progress/16), progress)
 	}
-	b.sampledAt, b.done, b.executed = now, done, executed
+	b.previous, b.last = from, backlogSample{now, done, executed}
+}
+
+// isFull reports whether the log of p is full because p has yet to execute stable entries.
+func (tr *Tracker) isFull(p *Peer) bool {
+	return p.stream.report.LogFull && p.stream.report.Executed < tr.order.Stable()
+}
+
+// isPaced reports whether the primary keeps to the pace of p. It does not wait for a silent backup,
+// which it may be unable to evict.
+func (p *Peer) isPaced(now time.Duration) bool {
+	b := &p.stream.backlog
+	return b.window > 0 && now-b.last.at < 2*backlogInterval && p.isExecuting()
 }
 
 // isExecuting reports whether p is an in-sync backup that executes the log as it arrives.
@@ -52,13 +74,18 @@ func (p *Peer) isExecuting() bool {
 
 // Credit returns how many more calls the primary may start before a backup has executed more, and
 // whether there is such a limit. executed is the primary's last executed entry.
-func (tr *Tracker) Credit(executed orderstate.OrderNum) (calls int, limited bool) {
+func (tr *Tracker) Credit(executed orderstate.OrderNum, now time.Duration) (calls int, limited bool) {
 	calls, tr.slowest = math.MaxInt, nil
 	for _, p := range tr.Peers {
-		if s := &p.stream; s.backlog.window > 0 && p.isExecuting() {
-			if n := int(min(s.report.Executed, executed)+s.backlog.window) - int(executed); n < calls {
-				calls, tr.slowest = n, p
-			}
+		if !p.isPaced(now) {
+			continue
+		}
+		n := int(min(p.stream.report.Executed, executed)+p.stream.backlog.window) - int(executed)
+		if tr.isFull(p) {
+			n = 0
+		}
+		if n < calls {
+			calls, tr.slowest = n, p
 		}
 	}
 	return calls, tr.slowest != nil

@@ -125,7 +125,7 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 		return ErrExecutionStalled
 	case s.catchingUp: // its backlog is in its spool
 		return nil
-	case s.report.LogFull && s.report.Executed < tr.order.Stable() || tr.hasTooManyEntries(p, in):
+	case tr.isFull(p) && !p.isPaced(in.Now) || tr.hasTooManyEntries(p, in):
 		return ErrBacklogFull
 	}
 	return tr.checkAckLag(p, in)

@@ -53,7 +53,7 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 	r.Peers = next.LogFull && !last.LogFull || next.Standing != p.standing || next.Resyncing != last.Resyncing
 	next.Executed = max(next.Executed, last.Executed)
 	s.report, p.standing = next, next.Standing
-	p.sampleBacklog(executed, now)
+	p.sampleBacklog(executed, tr.isFull(p), now)
 	tr.permitPause(p, &r)
 	return r
 }

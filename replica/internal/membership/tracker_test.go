@@ -157,3 +157,19 @@ func TestOneBackupAtATimeMayPause(t *testing.T) {
 		t.Error("c has no permission after b has finished")
 	}
 }
+
+// The primary may be unable to evict a silent backup, or have a long failure timeout.
+func TestSilentBackupLimitsNoCalls(t *testing.T) {
+	t.Parallel()
+	g := newGroup(t, Floor{}, "b")
+	for i := range orderstate.OrderNum(3) {
+		g.in.Now, g.in.Executed = g.in.Now+backlogInterval, 100*(i+1)
+		g.heartbeat("b", Report{Executed: g.in.Executed / 2})
+	}
+	if _, limited := g.Credit(g.in.Executed, g.in.Now); !limited {
+		t.Error("a slow backup does not limit the calls")
+	}
+	if _, limited := g.Credit(g.in.Executed, g.in.Now+time.Second); limited {
+		t.Error("a silent backup limits the calls")
+	}
+}
