@@ -23,6 +23,9 @@ type Arrival struct {
 // describeCall returns the locks.Call for a request that has to wait. m may be nil.
 func (a *App) describeCall(ctx context.Context, m *Method, caller metadata.MD, from Arrival) *locks.Call {
 	user := admission.UserOf(wire.Principal(caller), uint64(from.Session)) // the server has verified it
+	if conn := caller[wire.ConnectionKey]; len(conn) > 0 {
+		user = admission.User{Kind: admission.Connection, Name: conn[0]}
+	}
 	c := &locks.Call{User: user, Sheddable: from.Sheddable}
 	if deadline, ok := ctx.Deadline(); ok && m != nil {
 		arrived := time.Now().Add(from.At - a.clock())

@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/protocodec"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
@@ -113,6 +114,10 @@ func (s *Server) serveStockUnary(
 // received and as forwarded.
 const stockCopies = 2
 
+// minQueuedApart is the size of a connection's pending calls from which further ones carry
+// wire.ConnectionKey. A few calls delay nobody, and are not worth the space in the log.
+const minQueuedApart = 4 * admission.Overhead
+
 // stockCall is a stock client's unary call as it passes through the interceptor chain.
 type stockCall struct {
 	server     *Server
@@ -145,6 +150,9 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	account := c.server.stockAccount(c.rpc, r.Principal)
 	if err := account.Admit(c.size); err != nil {
 		return nil, err
+	}
+	if r.Principal == "" && account.Calls.Bytes() >= minQueuedApart {
+		r.Caller = withValues(r.Caller, wire.ConnectionKey, account.User.Name)
 	}
 	account.Calls.Add(c.size)
 	defer account.Calls.Add(-c.size)
