@@ -3,6 +3,7 @@ package scenario
 import (
 	"context"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"strconv"
 	"strings"
@@ -34,6 +35,8 @@ type chore = typepb.Field
 const (
 	choreWork, chorePost    = "/test.Chores/Work", "/test.Chores/Post"
 	choreCallOut, choreRead = "/test.Chores/CallOut", "/test.Chores/Read"
+	choreRelay, choreTake   = "/test.Chores/Relay", "/test.Chores/Take"
+	choreFeed               = "/test.Chores/Feed"
 
 	choreMs, choreCapacity = 20, 50 // one key serves 50 calls per second
 )
@@ -42,10 +45,15 @@ var (
 	choreCounts = understudy.NewTable[*wrapperspb.Int64Value]("counts")
 	choresDesc  = testservice.Describe("test.Chores", testservice.Unary("Work", (*chores).work),
 		testservice.Unary("Post", (*chores).post).OneWay(), testservice.Unary("CallOut", (*chores).callOut),
-		testservice.Unary("Read", (*chores).read).ReadOnly())
+		testservice.Unary("Read", (*chores).read).ReadOnly(), testservice.Unary("Relay", (*chores).relay),
+		testservice.Unary("Take", (*chores).take),
+		testservice.Streaming[*chores, *chore, *wrapperspb.Int64Value]("Feed", false, true, (*chores).feed))
 )
 
-type chores struct{ extra atomic.Int64 } // nanoseconds that this replica adds to each call
+type chores struct {
+	extra  atomic.Int64 // nanoseconds that this replica adds to each call
+	callee *grpc.ClientConn
+}
 
 func (s *chores) work(ctx context.Context, in *chore) (*wrapperspb.Int64Value, error) {
 	time.Sleep(time.Duration(in.GetNumber())*time.Millisecond + time.Duration(s.extra.Load()))
@@ -76,6 +84,31 @@ func (*chores) read(ctx context.Context, in *chore) (*wrapperspb.Int64Value, err
 	return n, nil
 }
 
+// relay passes the chore on for the key "hot".
+func (s *chores) relay(ctx context.Context, in *chore) (*wrapperspb.Int64Value, error) {
+	out := new(wrapperspb.Int64Value)
+	ctx = metadata.AppendToOutgoingContext(ctx, "user", "ada")
+	return out, s.callee.Invoke(ctx, choreWork, &chore{Name: "hot", Number: in.GetNumber()}, out)
+}
+
+// take waits until the key's count has reached Number.
+func (s *chores) take(ctx context.Context, in *chore) (*wrapperspb.Int64Value, error) {
+	n, _ := s.read(ctx, in)
+	if n.GetValue() < int64(in.GetNumber()) {
+		return nil, understudy.RetryOnChange(status.Error(codes.NotFound, "not yet"), time.Minute)
+	}
+	return n, nil
+}
+
+func (s *chores) feed(stream grpc.ServerStream) error {
+	in := new(chore)
+	if err := stream.RecvMsg(in); err != nil {
+		return err
+	}
+	n, _ := s.work(stream.Context(), in)
+	return stream.SendMsg(n)
+}
+
 type choreGroup struct {
 	*understudytest.Cluster
 	t        *testing.T
@@ -85,13 +118,18 @@ type choreGroup struct {
 
 // withChores runs test in fake time against three replicas, whose principal is the metadata "user".
 func withChores(t *testing.T, test func(*choreGroup), opts ...understudytest.Option) {
+	withChoreClients(t, nil, test, opts...)
+}
+
+// withChoreClients is like withChores, with further options for the library's clients.
+func withChoreClients(t *testing.T, client []transport.Option, test func(*choreGroup), opts ...understudytest.Option) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g := &choreGroup{t: t}
 		options := []replica.Option{replica.WithStockClients(func(ctx context.Context) string {
 			return strings.Join(metadata.ValueFromIncomingContext(ctx, "user"), "")
 		})}
-		for _, method := range []string{choreWork, chorePost, choreCallOut, choreRead} {
+		for _, method := range []string{choreWork, chorePost, choreCallOut, choreRead, choreRelay, choreTake, choreFeed} {
 			options = append(options, replica.WithKey(method, "name"))
 		}
 		g.Cluster = understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
@@ -100,10 +138,10 @@ func withChores(t *testing.T, test func(*choreGroup), opts ...understudytest.Opt
 			return nil
 		}, append(opts, understudytest.Tables(choreCounts), understudytest.Logger(verbose),
 			understudytest.ReplicaOptions(options...),
-			understudytest.ClientOptions(transport.WithPrincipal(func(ctx context.Context) string {
+			understudytest.ClientOptions(append(client, transport.WithPrincipal(func(ctx context.Context) string {
 				md, _ := metadata.FromOutgoingContext(ctx)
 				return strings.Join(md["user"], "")
-			})))...)
+			}))...))...)
 		test(g)
 		g.calls.Wait()
 	})
@@ -365,6 +403,186 @@ func TestSlowerBackupLimitsOverloadedPrimary(t *testing.T) {
 		}
 		if g.wantExecuted(c); c.outcomes[codes.OK] < 10*choreCapacity/2*9/10 {
 			g.t.Errorf("got %v, want the capacity of the backups", c.outcomes)
+		}
+	})
+}
+
+// flood overloads the key "hot" until the primary sheds, and for two seconds more.
+func (c *choreCaller) flood() {
+	c.g.calls.Go(func() { c.offer(3, 6*time.Second) })
+	time.Sleep(4 * time.Second)
+}
+
+// The first RPC of a call fails without an answer from the library, so it could still arrive. gRPC
+// resends it by itself.
+func TestCallResentByGRPCIsNotReportedAsShed(t *testing.T) {
+	policy := transport.WithServiceConfig(`{"methodConfig": [{"name": [{}], "retryPolicy": {"maxAttempts": 2,
+		"initialBackoff": "0.001s", "maxBackoff": "0.001s", "backoffMultiplier": 1,
+		"retryableStatusCodes": ["UNAVAILABLE", "RESOURCE_EXHAUSTED"]}}]}`)
+	failFirst := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		md, _ := metadata.FromIncomingContext(ctx)
+		if md["fail"] != nil && md["grpc-previous-rpc-attempts"] == nil {
+			return nil, status.Error(codes.Unavailable, "the proxy has lost its connection")
+		}
+		return next(ctx, req)
+	}
+	withChoreClients(t, []transport.Option{policy}, func(g *choreGroup) {
+		noisy := g.caller("ada", false, time.Minute)
+		resent := noisy.sibling("fail", "1")
+		resent.timeout = 700 * time.Millisecond // too short for the client's own retry of a shed call
+		noisy.flood()
+		resent.offer(0.4, time.Second)
+		g.wantExecuted(noisy, resent)
+		if resent.wantSuccess(time.Second); noisy.outcomes[codes.ResourceExhausted] == 0 {
+			g.t.Errorf("got %v, want calls whose RPCs were all shed to fail", noisy.outcomes)
+		}
+	}, understudytest.ServerOptions(grpc.UnaryInterceptor(failFirst)))
+}
+
+func TestShedStreamsAndNestedCallsHaveNoEffect(t *testing.T) {
+	for name, call := range map[string]func(c *choreCaller, i int) error{
+		"nested": func(c *choreCaller, i int) error {
+			in := &chore{Name: fmt.Sprint(i), Number: choreMs}
+			return c.conn.Invoke(c.ctx, choreRelay, in, new(wrapperspb.Int64Value))
+		},
+		"stream": func(c *choreCaller, _ int) error {
+			stream, err := c.conn.NewStream(c.ctx, &choresDesc.Streams[0], choreFeed)
+			if err != nil {
+				return err
+			}
+			_ = stream.SendMsg(&chore{Name: "hot", Number: choreMs}) // RecvMsg returns the error
+			for err == nil {
+				err = stream.RecvMsg(new(wrapperspb.Int64Value))
+			}
+			if err == io.EOF {
+				return nil
+			}
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withChores(t, func(g *choreGroup) {
+				noisy := g.caller("ada", false, time.Minute)
+				c := noisy.sibling()
+				if name == "nested" {
+					c.conn = understudytest.New(g.t, 1, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+						r.RegisterService(&choresDesc, &chores{callee: g.Dial("front")})
+						return nil
+					}, understudytest.Tables(choreCounts), understudytest.Logger(verbose),
+						understudytest.ReplicaOptions(replica.WithKey(choreRelay, "name"),
+							replica.WithKey(choreFeed, "name"))).Dial("client")
+				}
+				noisy.flood()
+				for i := range 30 {
+					g.calls.Go(func() {
+						err := call(c, i)
+						c.mu.Lock()
+						defer c.mu.Unlock()
+						c.outcomes[status.Code(err)]++
+					})
+					time.Sleep(30 * time.Millisecond)
+				}
+				g.wantExecuted(noisy, c)
+				if shed := c.outcomes[codes.ResourceExhausted]; shed == 0 || shed+c.outcomes[codes.OK] != 30 {
+					g.t.Errorf("got %v, want rejections, and successes otherwise", c.outcomes)
+				}
+			})
+		})
+	}
+}
+
+func TestReadsAndWokenCallsSucceedOnOverloadedKey(t *testing.T) {
+	withChores(t, func(g *choreGroup) {
+		noisy := g.caller("ada", false, time.Minute)
+		waiters, readers := noisy.sibling(), noisy.sibling()
+		for range 10 {
+			g.calls.Go(func() { waiters.call(choreTake, "hot", 4*choreCapacity) })
+		}
+		time.Sleep(100 * time.Millisecond)
+		noisy.flood()
+		for range 10 {
+			readers.call(choreRead, "hot", 0)
+		}
+		g.wantExecuted(noisy)
+		waiters.wantSuccess(time.Minute)
+		readers.wantSuccess(100 * time.Millisecond)
+	})
+}
+
+// All clocks jump, as after a pause of the machine, and the calls of that time arrive at once.
+func TestBacklogAfterPauseCausesNoFailover(t *testing.T) {
+	var paused atomic.Int64
+	withChores(t, func(g *choreGroup) {
+		c := g.caller("ada", false, time.Minute)
+		c.offer(0.7, time.Second)
+		before := g.Replica(0).Status()
+		paused.Store(int64(4 * time.Second))
+		for i := range 4 * choreCapacity {
+			g.calls.Go(func() { c.call(choreWork, []string{"hot", fmt.Sprint(i)}[i%2], choreMs) })
+		}
+		c.offer(0.7, 4*time.Second)
+		g.calls.Wait()
+		c.wantSuccess(time.Minute)
+		st := g.Replica(0).Status()
+		if st.Epoch != before.Epoch || g.Replica(0).Stats().Evictions > 0 || st.Rejections.Overload > 0 {
+			g.t.Errorf("the pause has changed the status from %+v to %+v", before, st)
+		}
+	}, understudytest.Clocks(func(string) func() time.Duration {
+		began := time.Now()
+		return func() time.Duration { return time.Hour + time.Since(began) + time.Duration(paused.Load()) }
+	}))
+}
+
+func TestAnonymousStockConnectionsTakeTurns(t *testing.T) {
+	withChores(t, func(g *choreGroup) {
+		noisy, quiet := g.caller("", true, time.Minute), g.caller("", true, time.Second)
+		quiet.conn = g.DialStock("quiet", []int{1})
+		for range 200 {
+			g.calls.Go(func() { noisy.call(choreWork, "hot", choreMs) })
+		}
+		quiet.offer(0.1, 2*time.Second)
+		g.wantExecuted(noisy, quiet)
+		quiet.wantSuccess(400 * time.Millisecond)
+	})
+}
+
+// The log of a backup holds less than the primary executes in half a second.
+func TestFullLogEvictsOnlyFaultyBackup(t *testing.T) {
+	for extra, faulty := range map[time.Duration]bool{15 * time.Millisecond: false, 90 * time.Millisecond: true} {
+		t.Run(fmt.Sprint(extra), func(t *testing.T) {
+			withChores(t, func(g *choreGroup) {
+				g.replicas[2].extra.Store(int64(extra))
+				c := g.caller("ada", false, 0)
+				large := &chore{Name: "hot", Number: 10, TypeUrl: strings.Repeat("x", 256<<10)}
+				for range 120 {
+					if err := c.conn.Invoke(c.ctx, choreWork, large, new(wrapperspb.Int64Value)); err != nil {
+						g.t.Fatal(err)
+					}
+				}
+				if n := g.Replica(0).Stats().Evictions; (n > 0) != faulty {
+					g.t.Errorf("got %d evictions", n)
+				}
+			}, understudytest.EachReplica(func(string) []replica.Option {
+				return []replica.Option{replica.WithMemoryLimit(16 << 20)}
+			}))
+		})
+	}
+}
+
+// A backup that could keep up with a light load must not hold back a heavy one for ever.
+func TestSlowBackupDoesNotLimitRisingLoad(t *testing.T) {
+	withChores(t, func(g *choreGroup) {
+		g.replicas[2].extra.Store(int64(200 * time.Millisecond))
+		c := g.caller("ada", false, time.Minute)
+		for end := time.Now().Add(3 * time.Second); time.Now().Before(end); {
+			c.call(choreWork, "hot", 100)
+		}
+		began := time.Now()
+		for range 400 { // 80 s at the pace of the backup
+			c.call(choreWork, "hot", 1)
+		}
+		if took := time.Since(began); took > 40*time.Second {
+			g.t.Errorf("the calls took %v", took)
 		}
 	})
 }
