@@ -129,7 +129,8 @@ func withChoreClients(t *testing.T, client []transport.Option, test func(*choreG
 		options := []replica.Option{replica.WithStockClients(func(ctx context.Context) string {
 			return strings.Join(metadata.ValueFromIncomingContext(ctx, "user"), "")
 		})}
-		for _, method := range []string{choreWork, chorePost, choreCallOut, choreRead, choreRelay, choreTake, choreFeed} {
+		for _, method := range []string{choreWork, chorePost, choreCallOut, choreRead, choreRelay, choreTake,
+			choreFeed} {
 			options = append(options, replica.WithKey(method, "name"))
 		}
 		g.Cluster = understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
