@@ -180,6 +180,10 @@ func (e *election) Register(ctx context.Context, r Replica, displaces Member) (R
 	return e.backend.Register(ctx, r, displaces)
 }
 
+func (e *election) AllowCreate(ctx context.Context) error {
+	return e.update(ctx, "allow create", record.AllowCreate)
+}
+
 func (e *election) Create(ctx context.Context, g Group, self Registration) (uint64, error) {
 	return e.applyAs(ctx, "create", self, func(s State, m Member) (record.Change, error) {
 		return record.Create(s, g, m)

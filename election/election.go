@@ -95,6 +95,10 @@ type Election interface {
 	// again, for example after an unknown outcome; the newest registration wins.
 	Register(ctx context.Context, r Replica, displaces Member) (Registration, error)
 
+	// AllowCreate sets State.MayCreate until the group is created. It is idempotent; retry it after
+	// an unknown outcome.
+	AllowCreate(ctx context.Context) error
+
 	// Create creates or replaces the group, with self as its primary, and returns the first epoch.
 	// It returns ErrNotRegistered if the lease of self has expired.
 	//

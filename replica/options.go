@@ -283,10 +283,10 @@ func WithDevelopment() Option { return func(c *config) { c.Development = true } 
 // understudyctl never-primary --undo. [WithReplaceGroup] and [WithRecoverFrom] override the mark.
 func WithNeverPrimary() Option { return func(c *config) { c.NeverPrimary = true } }
 
-// WithoutBootstrap makes Serve fail if the group does not exist in etcd, instead of creating it.
-// Use it in production once the group exists. A group keeps serving after etcd has lost its data,
-// and a replica that started then would create a second, empty group. [WithReplaceGroup] and
-// [WithRecoverFrom] override this option.
+// WithoutBootstrap makes the replica wait if the group does not exist, until understudyctl create
+// allows its creation. Use it in production, from the first start. A group keeps serving after etcd
+// has lost its data, and a replica that started then would create a second, empty group.
+// [WithReplaceGroup] and [WithRecoverFrom] override this option.
 func WithoutBootstrap() Option { return func(c *config) { c.NoBootstrap = true } }
 
 // WithMemoryLimit limits the bytes used for replication: the log, and the calls, streams, replies
@@ -346,11 +346,17 @@ func WithLogger(l *slog.Logger) Option {
 }
 
 // WithFailoverHook calls f whenever this replica has taken over and starts serving. f runs in a
-// separate goroutine and may block.
+// separate goroutine and may block. Several hooks run in the order of their options.
 func WithFailoverHook(f func(Failover)) Option {
 	return func(c *config) {
 		c.check("WithFailoverHook", f != nil, msgNil)
-		c.OnFailover = func(report node.Failover) { f(Failover(report)) }
+		earlier := c.OnFailover
+		c.OnFailover = func(report node.Failover) {
+			if earlier != nil {
+				earlier(report)
+			}
+			f(Failover(report))
+		}
 	}
 }
 

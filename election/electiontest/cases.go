@@ -35,6 +35,7 @@ var contract = []testCase{
 	{"handover races with election", handoverOrElection},
 	{"handover raises the protocol", handoverRaisesTheProtocol},
 	{"recovered replica is elected", electRecoveredReplica},
+	{"creation is allowed once", allowCreateOnce},
 	{"skipped entries are stored", skippedEntries},
 	{"only an in-sync member sets the watermark", watermark},
 	{"the mark of a forced recovery outlasts its primary", forcedRecovery},

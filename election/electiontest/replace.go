@@ -1,6 +1,7 @@
 package electiontest
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -52,5 +53,24 @@ func replaceGroup(t *testing.T, h *harness) {
 	}
 	if g := c.read().Group; !g.HasReplaced(7) || !g.HasReplaced(testGroup.ID) {
 		t.Errorf("group = %+v, want both predecessors in Replaces", g)
+	}
+}
+
+func allowCreateOnce(t *testing.T, h *harness) {
+	c := h.Client(t, group)
+	running := h.node(t, "a", 1)
+	if err := c.AllowCreate(h.ctx); !errors.Is(err, election.ErrAlive) {
+		t.Fatalf("AllowCreate with a registered replica = %v, want ErrAlive", err)
+	}
+	if err := errors.Join(running.self.Close(h.ctx), c.AllowCreate(h.ctx)); err != nil {
+		t.Fatal(err)
+	}
+	first := h.node(t, "b", 2)
+	if err := c.AllowCreate(h.ctx); err != nil || !first.read().MayCreate {
+		t.Fatalf("a repeated AllowCreate = %v, and MayCreate = %v", err, first.read().MayCreate)
+	}
+	first.create()
+	if err := c.AllowCreate(h.ctx); !errors.Is(err, election.ErrExists) || first.read().MayCreate {
+		t.Errorf("after Create: AllowCreate = %v, MayCreate = %v; want ErrExists, false", err, first.read().MayCreate)
 	}
 }

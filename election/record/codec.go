@@ -20,6 +20,7 @@ const MaxSize = 256 << 10
 // 53 bits. Every field is optional:
 //
 //	{"group":          {"id": "7", "protocol": 1, "level": "Stable"},
+//	 "mayCreate":      true,
 //	 "primary":        {"name": "a", "incarnation": "9", "epoch": 12},
 //	 "inSync":         [{"name": "a", "incarnation": "9", "addr": "a:7000"}],
 //	 "inSyncRevision": 12,
@@ -33,6 +34,7 @@ type Record struct {
 	ignored error
 
 	group          Group
+	mayCreate      bool
 	primary        primary
 	inSync         []Replica // each member's last registration, which may lack an address
 	inSyncRevision int64
@@ -59,6 +61,7 @@ type field struct {
 func (r *Record) fields() []field {
 	return []field{
 		{"group", &r.group, func() error { return r.group.Validate() }},
+		{"mayCreate", &r.mayCreate, func() error { return nil }},
 		{"primary", &r.primary, func() error {
 			return cmp.Or(r.primary.Validate(), ValidText("versions", r.primary.Versions, maxVersions),
 				checkRevision(int64(r.primary.Epoch), 1))
@@ -146,7 +149,7 @@ func (r Record) State(revision int64, registered []Replica) State {
 		Group:    r.group, Primary: r.primary.Member, Epoch: r.primary.Epoch, FirstOrderNum: r.primary.FirstOrderNum,
 		Versions: r.primary.Versions, InSyncRevision: r.inSyncRevision, Watermark: r.watermark,
 		Replicas: slices.SortedFunc(slices.Values(registered), byName),
-		Skipped:  slices.Sorted(slices.Values(r.skipped)), ShardMap: r.shardMap.Clone(),
+		Skipped:  slices.Sorted(slices.Values(r.skipped)), ShardMap: r.shardMap.Clone(), MayCreate: r.mayCreate,
 	}
 	for _, last := range r.inSync {
 		s.InSync = append(s.InSync, last.Member)
@@ -164,7 +167,7 @@ func (r Record) Update(revision int64, next State) (Record, error) {
 	updated := Record{
 		group: next.Group, primary: primary{next.Primary, next.Epoch, next.FirstOrderNum, next.Versions},
 		inSyncRevision: next.InSyncRevision, offset: next.Revision - (revision + 1),
-		skipped: next.Skipped, watermark: next.Watermark, shardMap: next.ShardMap,
+		skipped: next.Skipped, watermark: next.Watermark, shardMap: next.ShardMap, mayCreate: next.MayCreate,
 	}
 	for _, m := range next.InSync {
 		updated.inSync = append(updated.inSync, next.lastRegistration(m))

@@ -42,6 +42,7 @@ func TestEveryFieldIsStored(t *testing.T) {
 	want.Group = record.Group{ID: math.MaxUint64, Protocol: 1, Level: "stable", FailureTimeout: time.Second,
 		Durability: "sync", Replaces: "a,b", Recovered: true, Reserved: true, Development: true, Forced: true,
 		MinInSync: 2, FloorLowered: true}
+	want.MayCreate = true
 	want.InSync[2], want.Unregistered[0] = full.Member, full
 	want.FirstOrderNum, want.Skipped = math.MaxUint64, []string{"call-1-0123abcd"}
 	want.Watermark = record.Watermark{Member: full.Member, OrderNum: math.MaxUint64}

@@ -21,7 +21,8 @@ var (
 	ErrDeposed = errors.New("election: deposed: the epoch has ended")
 	// ErrPrimary means that the operation does not apply to the current primary.
 	ErrPrimary = errors.New("election: member is the primary")
-	// ErrAlive means that the group cannot be replaced because an in-sync member is registered.
+	// ErrAlive means that the group cannot be replaced because an in-sync member is registered,
+	// or cannot count as new because a replica is.
 	ErrAlive = errors.New("election: the group is alive: an in-sync replica is registered")
 	// ErrOutdated is wrapped by an error that lists the replicas blocking a protocol upgrade.
 	ErrOutdated = errors.New("election: replicas do not support protocol")

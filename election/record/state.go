@@ -14,6 +14,8 @@ type State struct {
 	Revision int64
 	// Group is zero when the group doesn't exist yet.
 	Group Group
+	// MayCreate reports whether an operator has allowed the group to be created; see AllowCreate.
+	MayCreate bool `json:",omitempty"`
 	// Primary is zero when there is none.
 	Primary Member
 	// Epoch is the revision of the transition that chose Primary, or 0 when there is none.

@@ -90,6 +90,23 @@ func (s State) checkComplete() error {
 	return nil
 }
 
+// AllowCreate sets State.MayCreate, which tells replicas that the group is new and not lost. Create
+// and Repair clear it, so it counts once. AllowCreate returns ErrExists if the group exists, and
+// ErrAlive if a replica is registered, which may serve a group whose record the store has lost.
+func AllowCreate(s State) (Change, error) {
+	switch err := s.checkComplete(); {
+	case err != nil:
+		return Change{}, err
+	case !s.Group.IsZero():
+		return Change{}, ErrExists
+	case len(s.Replicas) > 0 && !s.MayCreate:
+		return Change{}, ErrAlive
+	}
+	c := s.next()
+	c.MayCreate = true
+	return c, nil
+}
+
 // Create creates the group g with self as its primary and only in-sync member. If a group exists,
 // Create returns ErrExists, unless g.Replaces starts with its ID. In that case g replaces it, or
 // Create returns ErrAlive if an eligible replica is still registered. It returns ErrNotRegistered
@@ -114,7 +131,7 @@ func Create(s State, g Group, self Member) (Change, error) {
 			c.Unchanged = append(c.Unchanged, former.Name)
 		}
 	}
-	c.Group, c.InSync, c.Unregistered = g, nil, nil
+	c.Group, c.MayCreate, c.InSync, c.Unregistered = g, false, nil, nil
 	c.add(r)
 	c.startEpoch(r, 0)
 	return c, nil
@@ -318,7 +335,7 @@ func Repair(s, seen, want State) (Change, error) {
 	c := s.nextInSync()
 	c.Group, c.Skipped = want.Group, slices.Sorted(slices.Values(want.Skipped))
 	c.Primary, c.Versions, c.Epoch, c.FirstOrderNum = want.Primary, want.Versions, want.Epoch, want.FirstOrderNum
-	c.InSync, c.Unregistered = nil, nil
+	c.MayCreate, c.InSync, c.Unregistered = false, nil, nil
 	for _, m := range want.InSync {
 		r, ok := want.Locate(m)
 		if !ok {

@@ -265,10 +265,11 @@ func TestWithoutBootstrapCreatesNoSecondGroup(t *testing.T) {
 		good := d.Store().Backup()
 		d.Store().Restore(nil)
 		d.Start(d.AddReplica())
-		if err := d.AwaitExit(2); err == nil || !strings.Contains(err.Error(), "WithoutBootstrap") {
-			t.Errorf("Serve returned %v, want a refusal to create the group", err)
-		}
 		time.Sleep(3 * time.Second)
+		if reason := d.Replica(2).Status().NotReadyReason; !strings.Contains(reason, "understudyctl create") {
+			t.Errorf("the new replica is not ready because %q, want it to wait for the group", reason)
+		}
+		d.Kill(2) // it would join once the record is back
 		d.wantDegraded(true)
 		d.Store().Restore(good)
 		d.wantUndisturbed(100 * time.Millisecond)

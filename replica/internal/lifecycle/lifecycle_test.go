@@ -78,7 +78,8 @@ func TestStart(t *testing.T) {
 		{"no group, but a journal", func(s *Start) { s.View = record.State{} }, StartFail},
 		{"no group, but a registration", func(s *Start) { empty(s); s.View.Replicas = []record.Replica{a} }, StartWait},
 		{"no group, never primary", func(s *Start) { empty(s); s.Standing = membership.NeverPrimary }, StartWait},
-		{"no group, no bootstrap", func(s *Start) { empty(s); s.NoBootstrap = true }, StartFail},
+		{"no group, no bootstrap", func(s *Start) { empty(s); s.NoBootstrap = true }, StartWait},
+		{"no group, allowed", func(s *Start) { empty(s); s.NoBootstrap, s.View.MayCreate = true, true }, StartCreate},
 		{"no group to replace", func(s *Start) { empty(s); s.NoBootstrap, s.Plan.Replaces = true, group }, StartCreate},
 
 		{"replace", replacing, StartCreate},

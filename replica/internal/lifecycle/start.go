@@ -22,7 +22,7 @@ type Start struct {
 	Name        string // of this replica
 	Plan        Plan
 	Development bool // the replica may discard a development group that is down
-	NoBootstrap bool // the replica may not create a group unless the plan replaces one
+	NoBootstrap bool // the replica creates a group only if the record or the plan allows it
 	Standing    membership.Standing
 
 	View     record.State
@@ -72,8 +72,6 @@ type StartStep struct {
 
 // ErrForeignJournal means that the journal belongs to another replica or group.
 var ErrForeignJournal = errors.New("the journal has another owner")
-
-var errNoGroup = errors.New("replica: the group does not exist in etcd, and WithoutBootstrap forbids creating it")
 
 // GroupNotDownError returns the error for an attempt to replace a group that is still running.
 func GroupNotDownError(group uint64, inSync []record.Member) error {
@@ -173,8 +171,9 @@ func (s Start) createFirst() StartStep {
 	switch {
 	case !s.Standing.MayDefineState():
 		return waitToStart("the group does not exist, and this replica may not become primary")
-	case s.NoBootstrap:
-		return failStart(errNoGroup)
+	case s.NoBootstrap && !s.View.MayCreate:
+		return waitToStart("the group does not exist; if the store has lost it, run understudyctl reattach or " +
+			"snapshot restore; if it is new, run understudyctl create")
 	// That replica is about to create the group, or serves one whose record the store has lost.
 	case slices.ContainsFunc(s.View.Replicas, func(r record.Replica) bool { return r.Name != s.Name }):
 		return waitToStart("the group does not exist, but another replica is registered")

@@ -65,6 +65,9 @@ func (s *starter) decide() (step lifecycle.StartStep, err error) {
 			in.startReason.Store(new(step.Reason))
 			in.log.RateLimited(in.n.clock(), slog.LevelInfo, "waiting until the group can be joined or created",
 				"reason", step.Reason)
+			if s.NoBootstrap && view.Group.IsZero() { // an operator may take hours, so spare the store
+				_ = in.pause(s.Timeouts.Failure()) // pauseBeforeRetry returns the error
+			}
 		}
 		if err := in.pauseBeforeRetry(0, nil); err != nil {
 			return step, err
