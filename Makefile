@@ -4,7 +4,7 @@ SHELL := bash
 MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
-export PUBLIC_MODULES := . election/kubernetes journal/disk understudyotel cmd/understudyctl cmd/understudyvet
+export PUBLIC_MODULES := . election/kubernetes journal/disk understudyotel server cmd/understudyctl cmd/understudyvet
 # test/conformance is omitted because it only builds during make conformance, and test/services
 # because its dependencies take minutes to compile.
 MODULES := $(PUBLIC_MODULES) examples test bench tools
@@ -50,12 +50,14 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # -count=1 marks tests whose inputs Go's test cache does not track: files in other modules, and
-# binaries that the test builds. Only make race compiles client-go with the race detector.
+# binaries that the test builds. Only make race compiles client-go, which server imports, with the
+# race detector.
 test: ## test every public package and one failover of real processes; RACE=-race detects data races
 	@$(GOTEST) $(RACE) ./...
 	@cd election/kubernetes && $(GOTEST) ./...
 	@cd journal/disk && $(GOTEST) $(RACE) ./...
 	@cd understudyotel && $(GOTEST) $(RACE) -count=1 ./...
+	@cd server && $(GOTEST) ./...
 	@cd cmd/understudyctl && $(GOTEST) $(RACE) -tags noetcd,nokubernetes ./...
 	@cd cmd/understudyvet && $(GOTEST) ./...
 	@cd test && $(GOTEST) $(RACE) -count=1 -run '$(FAILOVER_TEST)' ./e2e
@@ -70,12 +72,13 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 	@cd test && $(GOTEST) -race -count=1 $$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
 	@cd examples && $(GOTEST) ./...
 
-# To save time, check does not lint packages that import the etcd server, and does not cross-compile.
+# To save time, check does not cross-compile, and lints neither packages that import the etcd server
+# nor the module server, whose dependencies have versions of their own.
 # It also collects garbage less often, and runs a smaller sample of the slow suites.
 check: export GOGC ?= 400
 check: ## run everything that CI runs: test with -race, lint, check-generated, check-install, test-slow
 	@$(MAKE) test RACE=-race
-	@$(MAKE) lint LINTTAGS=noetcd LINTED="$(PUBLIC_MODULES) $(NO_RACE:%=test/%)"
+	@$(MAKE) lint LINTTAGS=noetcd LINTED="$(filter-out server,$(PUBLIC_MODULES)) $(NO_RACE:%=test/%)"
 	@$(MAKE) check-generated
 	@$(MAKE) check-install PLATFORMS=
 	@$(MAKE) test-slow SEEDS=1 QUICK=1
@@ -84,6 +87,7 @@ race: ## run the tests that check omits: bench, and the slow suites with -race (
 	cd bench && $(GOTEST) -race ./...
 	cd examples && $(GOTEST) -race ./...
 	cd election/kubernetes && $(GOTEST) -race ./...
+	cd server && $(GOTEST) -race ./...
 	cd test && $(GOTEST) -race -timeout 60m $(NO_RACE:%=./%/...)
 	UNDERSTUDY_LOAD=crowded $(GOTEST) -race -timeout 60m ./replica
 

@@ -52,7 +52,8 @@ var (
 	link     = regexp.MustCompile(`\]\(([^)#:"]*)(?:#([^)]*))?\)`)
 	testName = regexp.MustCompile("`(Test[A-Z]\\w*|Example\\w*)`")
 	runFlag  = regexp.MustCompile(`-run '?\^?(\w+)`)
-	exported = regexp.MustCompile(`\b(replica|transport|interceptor|election|understudy|understudytest)\.([A-Z]\w*)`)
+	exported = regexp.MustCompile(
+		`\b(server|replica|transport|interceptor|election|understudy|understudytest)\.([A-Z]\w*)`)
 )
 
 func readFile(t *testing.T, fsys fs.FS, name string) string {

@@ -1,0 +1,107 @@
+// Package client connects to a service that runs with package server, and reads the same
+// environment variables:
+//
+//	conn, err := client.Dial("queue")
+//
+// It is a separate package so that a client does not link the journal and the metrics exporter.
+package client
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/server/internal/certs"
+	"github.com/understudy-rpc/understudy/server/internal/settings"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+// Config specifies how a client or a replica reaches the store and the replicas. Each comment
+// starts with the field's flag. The flag -etcd-tls has the variable UNDERSTUDY_ETCD_TLS, and so on.
+//
+// Unless Dev is set, a Config needs exactly one store, and either TLS or Insecure.
+type Config struct {
+	Dev              bool           // -dev: plaintext and a local etcd; see replica.WithDevelopment
+	Etcd             string         // -etcd: host:port[,host:port]; with Dev, 127.0.0.1:2379 by default
+	EtcdPrefix       string         // -etcd-prefix: of the keys; /understudy/ by default
+	EtcdTLS          string         // -etcd-tls: a directory like TLS, for etcd
+	EtcdUser         string         // -etcd-user
+	EtcdPasswordFile string         // -etcd-password-file: read once
+	EtcdInsecure     bool           // -etcd-insecure: allows plaintext to an etcd on another host
+	Kubernetes       string         // -kubernetes: a namespace, whose API replaces etcd
+	Store            election.Store // no flag: any other store, such as election/memory in tests
+	// -tls: a directory with ca.crt, tls.crt and tls.key, which are read again for each connection.
+	// A client needs no key pair if the replicas accept anonymous clients.
+	TLS      string
+	Insecure bool // -insecure: plaintext instead of TLS
+}
+
+// An Option configures a connection.
+type Option func(*options)
+
+type options struct {
+	transport []transport.Option
+	grpc      []grpc.DialOption
+}
+
+// WithTransportOptions adds options of package transport.
+func WithTransportOptions(opts ...transport.Option) Option {
+	return func(o *options) { o.transport = append(o.transport, opts...) }
+}
+
+// WithDialOptions adds gRPC options. Their interceptors precede Understudy's, so they see each call
+// once. Transport credentials have no effect; set Config.TLS.
+func WithDialOptions(opts ...grpc.DialOption) Option {
+	return func(o *options) { o.grpc = append(o.grpc, opts...) }
+}
+
+// Dial is like [Config.Dial], with the Config in the environment variables.
+func Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
+	var c settings.Common
+	flags := new(flag.FlagSet)
+	c.Declare(flags)
+	if err := settings.FromEnvironment(flags); err != nil {
+		return nil, fmt.Errorf("client: %w", err)
+	}
+	conn, err := Config(c).Dial(service, opts...)
+	if err != nil {
+		return nil, fmt.Errorf("%w\n(set each in the environment: -etcd is %s)", err, settings.Variable("etcd"))
+	}
+	return conn, nil
+}
+
+// Dial returns a connection to a service, which may be sharded. With TLS it accepts only replicas
+// whose certificate is valid for the service's name. Like grpc.NewClient it sends nothing, so it
+// fails only if c is unsafe, is contradictory or names an unusable file. The caller must close the
+// connection.
+func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
+	if err := errors.Join(settings.Common(c).Check()...); err != nil {
+		return nil, fmt.Errorf("client: invalid configuration:\n%w", err)
+	}
+	location, err := settings.Common(c).Locate(service)
+	if err != nil {
+		return nil, fmt.Errorf("client: %w", err)
+	}
+	creds := insecure.NewCredentials()
+	if c.TLS != "" {
+		source, err := certs.Open(c.TLS, "")
+		if err != nil {
+			return nil, fmt.Errorf("client: -tls: %w", err)
+		}
+		creds = source.ClientCredentials(service)
+	}
+	var o options
+	for _, opt := range opts {
+		opt(&o)
+	}
+	store := transport.WithEtcd(location.TLS, location.User, location.Password)
+	if location.Store != nil {
+		store = transport.WithStore(location.Store)
+	}
+	o.grpc = append(o.grpc, transport.DialOptions(append(o.transport, store)...)...)
+	return grpc.NewClient("replicated://"+location.Target, append(o.grpc, grpc.WithTransportCredentials(creds))...)
+}

@@ -1,0 +1,138 @@
+package server
+
+import (
+	"cmp"
+	"errors"
+	"flag"
+	"fmt"
+	"net"
+	"time"
+
+	"github.com/understudy-rpc/understudy/server/client"
+	"github.com/understudy-rpc/understudy/server/internal/settings"
+)
+
+// Config holds the settings that differ between deployments of a service. Each comment starts with
+// the field's flag, and a zero field selects the default.
+//
+// Unless Dev is set, a Config needs a store, either TLS or Insecure, either Journal or InMemory,
+// and Advertise if Listen has no host.
+type Config struct {
+	// Config locates the store and the certificates. Its method Dial connects to another service
+	// with the same settings, for nested calls.
+	client.Config
+
+	Service string // -service: the name that clients dial; required
+	Shard   string // -shard: see replica.WithShard
+	Name    string // -name: unique in the group and stable across restarts; the hostname by default
+
+	Listen    string // -listen: the client port; :8443 by default, or with Dev a free loopback port
+	Advertise string // -advertise: the host or host:port that clients dial; Listen by default
+	Peers     string // -peers: the peer port; 8444 on Listen's host by default, or with Dev a free port
+	// -monitoring: the plaintext HTTP port for /metrics and /readyz, or "off". The default is 8081
+	// on Listen's host, or with Dev "off".
+	Monitoring string
+
+	Journal  string // -journal: the directory of a journal with disk.Sync
+	InMemory bool   // -in-memory: no journal, so the state is lost when all replicas stop
+
+	ClientCA         string // -client-ca: a file with the CAs of clients; ca.crt in TLS by default
+	AnonymousClients bool   // -anonymous-clients: accept clients without a certificate
+
+	DrainDelay  time.Duration // -drain-delay: see replica.WithDrainDelay; 0 by default
+	StopTimeout time.Duration // -stop-timeout: limits a graceful stop; 25 s by default
+}
+
+const (
+	defaultListen         = ":8443"
+	defaultPeerPort       = "8444"
+	defaultMonitoringPort = "8081"
+	defaultStopTimeout    = 25 * time.Second // Kubernetes kills a pod after 30 s
+	off                   = "off"
+)
+
+// Parse declares c's flags in flags, beside those that it already has, and parses args. A flag
+// overrides its environment variable, such as UNDERSTUDY_ETCD_TLS for -etcd-tls, and that overrides
+// the value in c. Parse returns the error of flags.Parse, or one for an invalid variable.
+func (c *Config) Parse(flags *flag.FlagSet, args []string) error {
+	own := new(flag.FlagSet)
+	c.declare(own)
+	own.VisitAll(func(f *flag.Flag) { flags.Var(f.Value, f.Name, f.Usage) })
+	if err := settings.FromEnvironment(own); err != nil {
+		return fmt.Errorf("server: %w", err)
+	}
+	return flags.Parse(args)
+}
+
+func (c *Config) declare(f *flag.FlagSet) {
+	(*settings.Common)(&c.Config).Declare(f)
+	f.StringVar(&c.Service, "service", c.Service, "the `name` that clients dial")
+	f.StringVar(&c.Shard, "shard", c.Shard, "`name` of this replica's shard, whose group is SERVICE.SHARD")
+	f.StringVar(&c.Name, "name", c.Name, "this replica's `name`, unique and stable across restarts (default: hostname)")
+	f.StringVar(&c.Listen, "listen", c.Listen, "`address` for clients (default "+defaultListen+")")
+	f.StringVar(&c.Advertise, "advertise", c.Advertise,
+		"`host` or host:port at which others reach this replica; required if -listen has no host")
+	f.StringVar(&c.Peers, "peers", c.Peers,
+		"`address` for replicas and understudyctl (default: port "+defaultPeerPort+" on the host of -listen)")
+	f.StringVar(&c.Monitoring, "monitoring", c.Monitoring,
+		"plaintext `address` for /metrics and /readyz, or off (default: port "+defaultMonitoringPort+
+			" on the host of -listen)")
+	f.StringVar(&c.Journal, "journal", c.Journal, "`directory` in which this replica persists the state")
+	f.BoolVar(&c.InMemory, "in-memory", c.InMemory, "run without -journal; the state is lost when all replicas stop")
+	f.StringVar(&c.ClientCA, "client-ca", c.ClientCA, "`file` with the CAs of clients (default: ca.crt in -tls)")
+	f.BoolVar(&c.AnonymousClients, "anonymous-clients", c.AnonymousClients,
+		"accept clients without a certificate, for a service that authenticates them itself")
+	f.DurationVar(&c.DrainDelay, "drain-delay", c.DrainDelay,
+		"how long to keep serving stock clients after SIGTERM, until load balancers have noticed")
+	f.DurationVar(&c.StopTimeout, "stop-timeout", c.StopTimeout,
+		"limit of a graceful stop, including -drain-delay (default "+defaultStopTimeout.String()+")")
+}
+
+// withDefaults returns c with the defaults filled in.
+func (c Config) withDefaults() Config {
+	if c.Dev {
+		c.Listen, c.Peers = cmp.Or(c.Listen, "127.0.0.1:0"), cmp.Or(c.Peers, "127.0.0.1:0")
+		c.Monitoring = cmp.Or(c.Monitoring, off)
+	}
+	c.Listen = cmp.Or(c.Listen, defaultListen)
+	host := settings.Host(c.Listen)
+	c.Peers = cmp.Or(c.Peers, net.JoinHostPort(host, defaultPeerPort))
+	c.Monitoring = cmp.Or(c.Monitoring, net.JoinHostPort(host, defaultMonitoringPort))
+	c.StopTimeout = cmp.Or(c.StopTimeout, defaultStopTimeout)
+	return c
+}
+
+// check returns everything that is unsafe or contradictory about c, which has its defaults.
+func (c Config) check() error {
+	common := settings.Common(c.Config)
+	p := common.Check()
+	listen, advertised := settings.Host(c.Listen), settings.Host(cmp.Or(c.Advertise, c.Listen))
+	peers := settings.Host(c.Peers)
+	if c.Dev {
+		p.AddIf(c.Journal != "", "-dev discards the state, which contradicts -journal; remove -dev")
+		p.AddIf(!settings.IsLoopback(listen) || !settings.IsLoopback(peers),
+			"-dev has no TLS, but -listen or -peers is reachable from other hosts; use 127.0.0.1, or remove -dev")
+	} else {
+		p.AddIf(c.Journal == "" && !c.InMemory,
+			"no journal is configured; set -journal, or -in-memory to lose the state if all replicas stop")
+		p.AddIf(advertised == "" || net.ParseIP(advertised).IsUnspecified(),
+			"this replica has no address to advertise; set -advertise to a host that others can reach")
+		p.AddIf(common.HasRemoteEtcd() && (settings.IsLoopback(advertised) || settings.IsLoopback(peers)),
+			"etcd is on another host, but other hosts cannot reach this replica; set -listen, -peers and -advertise")
+	}
+	p.AddIf(c.Journal != "" && c.InMemory, "-in-memory contradicts -journal; remove it")
+	p.AddIf(c.TLS == "" && (c.ClientCA != "" || c.AnonymousClients),
+		"-client-ca and -anonymous-clients have no effect without -tls; set it, or remove them")
+	p.AddIf(c.DrainDelay < 0 || c.StopTimeout < c.DrainDelay+minStopTimeout,
+		"-stop-timeout (%v) leaves no time for a handover after -drain-delay (%v); make it at least %v longer",
+		c.StopTimeout, c.DrainDelay, minStopTimeout)
+	if len(p) > 0 {
+		return fmt.Errorf("%w:\n%w", errInvalidConfig, errors.Join(p...))
+	}
+	return nil
+}
+
+// minStopTimeout is the time that a stopping replica needs for its handover and its shutdown.
+const minStopTimeout = 3 * time.Second
+
+var errInvalidConfig = errors.New("invalid configuration")

@@ -1,0 +1,56 @@
+package server
+
+import (
+	"encoding/json"
+	"net/http"
+	"os"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"go.opentelemetry.io/otel"
+	exporter "go.opentelemetry.io/otel/exporters/prometheus"
+	"go.opentelemetry.io/otel/sdk/metric"
+	"google.golang.org/grpc/health"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudyotel"
+)
+
+// monitor collects what the monitoring port serves.
+type monitor struct {
+	health   *health.Server
+	observer *understudyotel.Observer
+	registry *prometheus.Registry
+}
+
+func newMonitor() (*monitor, error) {
+	m := &monitor{health: health.NewServer(), registry: prometheus.NewRegistry()}
+	reader, err := exporter.New(exporter.WithRegisterer(m.registry), exporter.WithoutScopeInfo(),
+		exporter.WithoutTargetInfo())
+	if err == nil {
+		m.observer, err = understudyotel.New(metric.NewMeterProvider(metric.WithReader(reader)),
+			otel.GetTracerProvider())
+	}
+	return m, err
+}
+
+// maxScrapes limits the concurrent requests for metrics, whose port has no authentication.
+const maxScrapes = 8
+
+// handler serves the metrics of r and of the process, and the readiness of r.
+func (m *monitor) handler(r *replica.Replica) http.Handler {
+	mux := http.NewServeMux()
+	mux.Handle("GET /metrics", promhttp.HandlerFor(prometheus.Gatherers{m.registry, prometheus.DefaultGatherer},
+		promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}))
+	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, req *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		resp, _ := m.health.Check(req.Context(), new(healthpb.HealthCheckRequest))
+		if resp.GetStatus() != healthpb.HealthCheckResponse_SERVING {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+		// understudyctl dev reads the body.
+		_ = json.NewEncoder(w).Encode(map[string]any{"role": r.Status().Role, "pid": os.Getpid()})
+	})
+	return mux
+}

@@ -1,0 +1,290 @@
+// Package server runs a replicated service in production. A complete server is:
+//
+//	func main() {
+//		server.Main("queue", replica.Tables(jobs), func(s grpc.ServiceRegistrar) {
+//			pb.RegisterQueueServer(s, queue{})
+//		})
+//	}
+//
+// Flags and environment variables configure it; run it with -help. It provides a journal, mutual
+// TLS, etcd or Kubernetes, shards, health checks, reflection, stock clients, Prometheus metrics,
+// structured logs, GOMEMLIMIT and a graceful stop. Package client connects to it.
+//
+// Outside development mode its replicas wait until understudyctl create has allowed the group's
+// creation, because a lost group looks like a new one. See docs/guides/server.md.
+//
+// The package uses only the public API of packages replica and interceptor. Use those directly for
+// anything that it does not offer.
+package server
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"os/signal"
+	"syscall"
+	"time"
+
+	"github.com/KimMachineGun/automemlimit/memlimit"
+	"google.golang.org/grpc"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/reflection"
+
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/journal/disk"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server/internal/settings"
+)
+
+// An Option configures [Main] and [Run].
+type Option func(*options)
+
+type options struct {
+	replica []replica.Option
+	grpc    []grpc.ServerOption
+	hooks   []func(*replica.Replica, *grpc.Server)
+}
+
+// WithReplicaOptions adds options of package replica, such as keys and the service's version. They
+// may replace two defaults: replica.Anonymous as the principal function, and the peer roles. A
+// setting of [Config] overrides the corresponding option.
+func WithReplicaOptions(opts ...replica.Option) Option {
+	return func(o *options) { o.replica = append(o.replica, opts...) }
+}
+
+// WithServerOptions adds gRPC options. Interceptors from grpc.ChainUnaryInterceptor and
+// grpc.ChainStreamInterceptor follow Understudy's. grpc.Creds has no effect; set Config.TLS.
+func WithServerOptions(opts ...grpc.ServerOption) Option {
+	return func(o *options) { o.grpc = append(o.grpc, opts...) }
+}
+
+// WithStartHook calls f once, after the services are registered and before the replica starts. f
+// must not block.
+func WithStartHook(f func(*replica.Replica, *grpc.Server)) Option {
+	return func(o *options) { o.hooks = append(o.hooks, f) }
+}
+
+const usage = `Usage: %s [flags]
+
+Runs one replica of %s. A deployment needs:
+
+  a store         -etcd or -kubernetes
+  certificates    -tls
+  a disk          -journal
+  an address      -advertise
+
+Then run this once for each new group:  understudyctl create %[2]s
+For development, run this instead:      understudyctl dev -- go run .
+
+Each of the server's flags has an environment variable: -etcd-tls is UNDERSTUDY_ETCD_TLS.
+
+`
+
+// Main runs one replica of the named service with [Run], and returns after a graceful stop on
+// SIGINT or SIGTERM. A second signal ends the process at once. Main exits with code 2 if the
+// configuration is invalid, and with code 1 after any other error.
+//
+// Main parses flag.CommandLine, so register can read the program's own flags. It makes
+// slog.Default write JSON to standard error, or text in development mode. Unless GOMEMLIMIT is set,
+// it sets that limit to 90 % of the cgroup's.
+func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) {
+	c, level := Config{Service: service}, slog.LevelInfo
+	process := new(flag.FlagSet)
+	process.TextVar(&level, "log-level", level, "lowest `level` to log: debug, info, warn or error")
+	process.VisitAll(func(f *flag.Flag) { flag.Var(f.Value, f.Name, f.Usage) })
+	flag.Usage = func() {
+		fmt.Fprintf(flag.CommandLine.Output(), usage, os.Args[0], service)
+		flag.PrintDefaults()
+	}
+	err := errors.Join(settings.FromEnvironment(process), c.Parse(flag.CommandLine, os.Args[1:]))
+	if err == nil && flag.NArg() > 0 {
+		err = fmt.Errorf("server: unexpected argument %q", flag.Arg(0))
+	}
+	if err != nil {
+		exitWithUsage(err)
+	}
+
+	logOptions := &slog.HandlerOptions{Level: level}
+	var handler slog.Handler = slog.NewJSONHandler(os.Stderr, logOptions)
+	if c.Dev {
+		handler = slog.NewTextHandler(os.Stderr, logOptions)
+	}
+	slog.SetDefault(slog.New(handler))
+	if limit, err := memlimit.Set(); err == nil { // before Run, whose default limits derive from it
+		slog.Debug("memory limit", "bytes", limit)
+	} else if !errors.Is(err, memlimit.ErrCgroupsNotSupported) && !errors.Is(err, memlimit.ErrNoCgroup) {
+		slog.Warn("cannot derive the memory limit; set GOMEMLIMIT", "err", err)
+	}
+
+	ctx, restoreSignals := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer restoreSignals()
+	context.AfterFunc(ctx, restoreSignals)
+	if err := Run(ctx, c, kind, register, opts...); errors.Is(err, errInvalidConfig) {
+		exitWithUsage(err)
+	} else if err != nil {
+		slog.Error("replica failed", "err", err)
+		os.Exit(1)
+	}
+}
+
+func exitWithUsage(err error) {
+	fmt.Fprintf(os.Stderr, "%v\nRun with -help for all settings.\n", err)
+	os.Exit(2)
+}
+
+// Run runs one replica until ctx is done, and then stops it as replica.Replica.Stop does, within
+// c.StopTimeout. register must register the replicated services; the health and reflection services
+// are added. Unlike [Main], Run reads no flags and changes nothing in the process.
+//
+// Run returns nil after a graceful stop. If c is unsafe or contradictory, it fails before it opens
+// a port or a journal, and the error lists each problem with its remedy. It also returns the errors
+// of replica.New, Serve and Stop.
+func Run(ctx context.Context, c Config, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) error {
+	var o options
+	for _, opt := range opts {
+		opt(&o)
+	}
+	if err := c.withDefaults().run(ctx, kind, register, o); err != nil {
+		return fmt.Errorf("server: %w", err)
+	}
+	return nil
+}
+
+func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.ServiceRegistrar), o options) error {
+	if err := c.check(); err != nil {
+		return err
+	}
+	creds, err := c.loadCredentials()
+	if err != nil {
+		return err
+	}
+	location, err := settings.Common(c.Config).Locate(c.Service)
+	if err != nil {
+		return fmt.Errorf("%w: %w", errInvalidConfig, err)
+	}
+	m, err := newMonitor()
+	if err != nil {
+		return err
+	}
+	// The ports open before the journal, which can take longer than a liveness probe waits.
+	lis, err := c.listen()
+	defer lis.close()
+	if err != nil {
+		return err
+	}
+
+	opts := append([]replica.Option{replica.WithStockClients(replica.Anonymous), replica.WithPeerRoles(c.peerRole)},
+		o.replica...)
+	opts = append(opts, replica.WithPeerListener(lis.peers, creds.dialPeers, creds.acceptPeers),
+		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))
+	opts = append(opts, c.replicaOptions(location, lis.clients.Addr())...)
+	if c.Journal != "" {
+		j, err := disk.Open(c.Journal, disk.Sync)
+		if err != nil {
+			return err
+		}
+		defer j.Close()
+		opts = append(opts, replica.WithJournal(j))
+	}
+	r, err := replica.New(context.WithoutCancel(ctx), "etcd://"+location.Target, kind, opts...)
+	if err != nil {
+		return err
+	}
+	if err := m.observer.Replica(r); err != nil {
+		return errors.Join(err, r.Stop(ctx))
+	}
+
+	s := grpc.NewServer(append(append(interceptor.ServerOptions(r), o.grpc...), grpc.Creds(creds.clients))...)
+	register(r.Registrar(s))
+	if _, ok := s.GetServiceInfo()[healthpb.Health_ServiceDesc.ServiceName]; !ok {
+		healthpb.RegisterHealthServer(s, m.health)
+	}
+	reflection.Register(s)
+	for _, hook := range o.hooks {
+		hook(r, s)
+	}
+	if lis.monitoring != nil {
+		web := &http.Server{Handler: m.handler(r), ReadTimeout: 10 * time.Second, WriteTimeout: time.Minute}
+		go func() { _ = web.Serve(lis.monitoring) }() // if it fails, so do the probes
+		defer web.Close()
+	}
+	return c.serve(ctx, r, s, lis.clients)
+}
+
+// replicaOptions translates the settings that need no cleanup. clients is the listener's address.
+func (c Config) replicaOptions(location settings.Location, clients net.Addr) (opts []replica.Option) {
+	addIf := func(ok bool, option replica.Option) {
+		if ok {
+			opts = append(opts, option)
+		}
+	}
+	advertise := c.Advertise
+	if advertise == settings.Host(advertise) {
+		_, port, _ := net.SplitHostPort(clients.String())
+		advertise = net.JoinHostPort(advertise, port)
+	}
+	addIf(location.Store != nil, replica.WithStore(location.Store))
+	addIf(location.Store == nil, replica.WithEtcd(location.TLS, location.User, location.Password))
+	addIf(c.Dev, replica.WithDevelopment())
+	addIf(!c.Dev, replica.WithoutBootstrap())
+	addIf(c.Insecure, replica.WithInsecurePeers())
+	addIf(c.Name != "", replica.WithName(c.Name))
+	addIf(c.Shard != "", replica.WithShard(c.Shard))
+	addIf(c.Advertise != "", replica.WithAdvertiseAddr(advertise))
+	addIf(c.DrainDelay != 0, replica.WithDrainDelay(c.DrainDelay))
+	return opts
+}
+
+// serve serves until ctx is done. It then calls Stop, whose deadline lets running calls finish.
+func (c Config) serve(ctx context.Context, r *replica.Replica, s *grpc.Server, lis net.Listener) error {
+	served := make(chan error, 1)
+	go func() { served <- r.Serve(context.WithoutCancel(ctx), s, lis) }()
+	select {
+	case err := <-served:
+		return err
+	case <-ctx.Done():
+	}
+	stopping, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.StopTimeout)
+	defer cancel()
+	err := r.Stop(stopping)
+	if stopping.Err() != nil {
+		_ = r.Stop(stopping) // with a context that is done, it cuts the graceful stop short
+	}
+	if c.Dev && errors.Is(err, replica.ErrLastInSync) {
+		err = nil
+	}
+	return errors.Join(err, <-served) // the journal must stay open until Serve has returned
+}
+
+// listeners holds a replica's ports. monitoring is nil if it is off.
+type listeners struct{ clients, peers, monitoring net.Listener }
+
+// listen opens the ports. The caller must close the result, even after an error.
+func (c Config) listen() (l listeners, err error) {
+	open := func(flag, addr string) (lis net.Listener) {
+		if err == nil {
+			if lis, err = net.Listen("tcp", addr); err != nil {
+				err = fmt.Errorf("%w; change %s", err, flag)
+			}
+		}
+		return lis
+	}
+	l.clients, l.peers = open("-listen", c.Listen), open("-peers", c.Peers)
+	if c.Monitoring != off {
+		l.monitoring = open("-monitoring", c.Monitoring)
+	}
+	return l, err
+}
+
+func (l listeners) close() {
+	for _, lis := range []net.Listener{l.clients, l.peers, l.monitoring} {
+		if lis != nil {
+			_ = lis.Close() // its server may have closed it
+		}
+	}
+}
