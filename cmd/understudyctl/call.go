@@ -69,7 +69,8 @@ applies: see --client-cert and --header.`,
 					return usageError{fmt.Errorf("request of %s: %w", m.name, err)}
 				}
 				conn, err := grpc.NewClient("replicated:///"+url.PathEscape(g.name), append(
-					transport.DialOptions(transport.WithStore(g.groups)), grpc.WithTransportCredentials(creds))...)
+					transport.DialOptions(transport.WithStore(g.groups)), grpc.WithTransportCredentials(creds),
+					g.dialOption())...)
 				if err != nil {
 					return err
 				}

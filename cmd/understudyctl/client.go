@@ -8,7 +8,9 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"path"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -30,6 +32,7 @@ type globalFlags struct {
 	etcd               []string // host:port
 	prefix             string
 	namespace          string // selects the Kubernetes API instead of etcd
+	direct             bool   // disables port-forwards
 	etcdTLS            tlsFiles
 	user, passwordFile string
 	peersTLS           tlsFiles
@@ -46,6 +49,8 @@ func (flags *globalFlags) register(f *pflag.FlagSet) {
 	f.StringVar(&flags.passwordFile, "etcd-password-file", "", "`file` containing the etcd user's password")
 	f.StringVar(&flags.namespace, "kubernetes", "",
 		"use the groups in this Kubernetes `namespace` instead of etcd; connects like kubectl")
+	f.BoolVar(&flags.direct, "direct", false,
+		"with --kubernetes outside a pod, dial the pods' addresses instead of using kubectl port-forward")
 	flags.peersTLS.register(f, "peers", "the replicas' peer port")
 	f.BoolVar(&flags.insecurePeers, "insecure-peers", false,
 		"allow plaintext connections to replicas on non-loopback addresses")
@@ -85,9 +90,10 @@ func (c *tlsFiles) config() (*tls.Config, error) {
 // cluster holds the connection to the store and the credentials for the replicas.
 type cluster struct {
 	*globalFlags
-	groups election.Store
-	close  func()                           // closes the connection to the store
-	peers  credentials.TransportCredentials // nil if no certificates were given
+	groups    election.Store
+	close     func()         // closes the connection to the store
+	peers     *tls.Config    // nil if no certificates were given
+	forwarder *portForwarder // nil if replicas are dialed directly
 }
 
 // group is a client for one group's record and replicas.
@@ -122,8 +128,7 @@ func (flags *globalFlags) connect() (*cluster, error) {
 		if err != nil {
 			return nil, usageError{fmt.Errorf("load peer certificates: %w", err)}
 		}
-		peersTLS.VerifyConnection = rejectNonReplica
-		c.peers = credentials.NewTLS(peersTLS)
+		c.peers = peersTLS
 	}
 	connect := c.connectEtcd
 	if flags.namespace != "" {
@@ -131,6 +136,14 @@ func (flags *globalFlags) connect() (*cluster, error) {
 	}
 	if err := connect(); err != nil {
 		return nil, usageError{err}
+	}
+	if inPod := os.Getenv("KUBERNETES_SERVICE_HOST") != ""; flags.namespace != "" && !flags.direct && !inPod {
+		closeStore := c.close
+		c.forwarder = newPortForwarder(flags.namespace)
+		c.close = func() {
+			c.forwarder.close()
+			closeStore()
+		}
 	}
 	return c, nil
 }
@@ -180,6 +193,8 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 		return view, fmt.Errorf("read group: %w", err)
 	}
 	switch {
+	case view.MayCreate:
+		return view, fmt.Errorf("%w: the store has no group %q yet; start its replicas", errNoPrimary, g.name)
 	case view.Group.IsZero() && len(view.Replicas) > 0:
 		return view, fmt.Errorf("%w: the store has no group %q, but replica %s is registered; if it has lost data, "+
 			"keep the replicas running and use understudyctl reattach", errNoPrimary, g.name, view.Replicas[0].Name)
@@ -203,10 +218,26 @@ func (e *shardedError) Error() string {
 
 func (*shardedError) Unwrap() error { return errNoPrimary }
 
-// rejectNonReplica keeps an observer or another operator from posing as a replica. It accepts a
-// certificate without a default role, because the replicas may use replica.WithPeerRoles.
-func rejectNonReplica(state tls.ConnectionState) error {
-	if role := replica.DefaultPeerRole(state.PeerCertificates[0]); role != "" && role != replica.PeerReplica {
+// verifyReplica checks that chain belongs to a replica of the group. The certificate must be valid
+// for the host of addr, or for the name of the group or its service, since a pod's address changes.
+//
+// An observer or another operator cannot pose as a replica. A certificate without a default role is
+// accepted, because the replicas may use replica.WithPeerRoles.
+func (g *group) verifyReplica(chain []*x509.Certificate, addr string) error {
+	opts := x509.VerifyOptions{Roots: g.peers.RootCAs, Intermediates: x509.NewCertPool()}
+	for _, c := range chain[1:] {
+		opts.Intermediates.AddCert(c)
+	}
+	if _, err := chain[0].Verify(opts); err != nil {
+		return err
+	}
+	host, _, _ := net.SplitHostPort(addr)
+	service := strings.TrimSuffix(g.name, path.Ext(g.name)) // a shard's group is SERVICE.SHARD
+	isValidFor := func(name string) bool { return chain[0].VerifyHostname(name) == nil }
+	if !slices.ContainsFunc([]string{host, g.name, service}, isValidFor) {
+		return fmt.Errorf("the server's certificate is valid neither for %s nor for %s", host, service)
+	}
+	if role := replica.DefaultPeerRole(chain[0]); role != "" && role != replica.PeerReplica {
 		return fmt.Errorf("the server's certificate has the role %s, not replica", role)
 	}
 	return nil
@@ -216,15 +247,20 @@ var errNoCertificate = errors.New(
 	"was not contacted: a peer certificate is required; set --peers-cert, --peers-key and --peers-ca")
 
 // dialPeer returns a connection to the peer port of r.
-func (c cluster) dialPeer(r election.Replica) (*grpc.ClientConn, error) {
-	creds := c.peers
-	if creds == nil {
-		if !c.insecurePeers && !isLoopback(r.PeerAddr) {
-			return nil, fmt.Errorf("%s at %s %w", r.Name, r.PeerAddr, errNoCertificate)
+func (g *group) dialPeer(r election.Replica) (*grpc.ClientConn, error) {
+	creds := insecure.NewCredentials()
+	if g.peers != nil {
+		config := g.peers.Clone()
+		config.InsecureSkipVerify = true // verifyReplica replaces the check, which allows only one name
+		config.VerifyConnection = func(state tls.ConnectionState) error {
+			return g.verifyReplica(state.PeerCertificates, r.PeerAddr)
 		}
-		creds = insecure.NewCredentials()
+		creds = credentials.NewTLS(config)
+	} else if !g.insecurePeers && !isLoopback(r.PeerAddr) {
+		return nil, fmt.Errorf("%s at %s %w", r.Name, r.PeerAddr, errNoCertificate)
 	}
-	return grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy())
+	return grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy(),
+		g.dialOption(r))
 }
 
 // callAdmin connects to the Admin service of r and calls do.

@@ -7,6 +7,7 @@ import (
 	"os"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
 )
 
 // startEtcd starts an etcd server on addr with its data in dir, and returns its actual address. It
@@ -15,14 +16,21 @@ var startEtcd func(ctx context.Context, addr, dir string) (endpoint string, stop
 
 func newDev(flags *globalFlags) *cobra.Command {
 	page := &pageFlags{browse: true}
+	var port uint16
 	cmd := &cobra.Command{
-		Use:   "dev",
-		Short: "Run a temporary etcd and the status page",
+		Use:   "dev [-- COMMAND...]",
+		Short: "Run etcd, the status page and three replicas for development",
 		Long: `dev runs an embedded etcd on the loopback address in --etcd, and the status page, until interrupted.
-It then deletes etcd's data. Start replicas with replica.WithDevelopment to edit and restart a
-service while its clients keep running.`,
-		Args: usage(cobra.NoArgs),
-		RunE: func(cmd *cobra.Command, _ []string) error {
+It then deletes etcd's data.
+
+It also runs COMMAND three times, as the replicas a, b and c. COMMAND must call server.Main, which
+dev configures through the environment. dev prints each replica's role and process ID, and restarts
+a replica that exits.
+
+Without COMMAND, start replicas yourself: with the flag -dev, or with replica.WithDevelopment.`,
+		Example: `  understudyctl dev -- go run .`,
+		Args:    cobra.ArbitraryArgs,
+		RunE: func(cmd *cobra.Command, command []string) error {
 			if len(flags.etcd) != 1 || !isLoopback(flags.etcd[0]) || flags.etcdTLS.isSet() || flags.user != "" ||
 				flags.namespace != "" {
 				return usageError{errors.New("dev requires one loopback address in --etcd, and no etcd credentials")}
@@ -42,9 +50,21 @@ service while its clients keep running.`,
 			defer stop()
 			flags.etcd = []string{endpoint}
 			fmt.Fprintln(cmd.OutOrStdout(), "etcd:", endpoint)
-			return page.serve(cmd, flags, nil)
+			lis, err := page.open(cmd)
+			if err != nil {
+				return err
+			}
+			defer lis.Close()
+			running, ctx := errgroup.WithContext(cmd.Context())
+			running.Go(func() error { return page.serve(ctx, cmd, flags, lis, nil) })
+			if len(command) > 0 {
+				s := &supervisor{command: command, out: cmd.OutOrStdout(), logs: cmd.ErrOrStderr()}
+				running.Go(func() error { return s.run(ctx, endpoint, flags.prefix, int(port)) })
+			}
+			return running.Wait()
 		},
 	}
 	page.register(cmd)
+	cmd.Flags().Uint16Var(&port, "port", 7381, "the first of the replicas' three client ports; 0 selects free ones")
 	return cmd
 }

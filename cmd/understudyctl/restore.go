@@ -29,7 +29,8 @@ func newSnapshotRestore(flags *globalFlags) *cobra.Command {
 		Use:   "restore GROUP FILE|DIR",
 		Short: "Re-create a group from a snapshot file or a journal directory",
 		Long: `restore verifies a snapshot file, or the journal directory of a stopped replica, and sends it to a
-replica, which creates a new group from it. It never replaces a running group or a journal.
+replica, which creates a new group from it. It never replaces a running group or a journal. If FILE
+is -, it reads the snapshot from the standard input.
 
 In a new cluster, run restore first and then start the replicas. The command reserves the group's
 name, so that they do not create an empty group. That requires write access to etcd.
@@ -50,7 +51,7 @@ status to --replaces. Writes that are not in the snapshot are lost.
 			}
 			return flags.withTransfer(cmd, args[0], func(ctx context.Context, g *group) error {
 				r.group = g
-				return withSource(args[1], func(s restoreSource) error { return r.restore(ctx, s) })
+				return withSource(args[1], cmd.InOrStdin(), func(s restoreSource) error { return r.restore(ctx, s) })
 			})
 		},
 	}
@@ -67,8 +68,8 @@ type restoreSource struct {
 }
 
 // withSource verifies the file or directory at path, and calls use.
-func withSource(path string, use func(restoreSource) error) error {
-	if stat, err := os.Stat(path); err == nil && stat.IsDir() {
+func withSource(path string, stdin io.Reader, use func(restoreSource) error) error {
+	if stat, err := os.Stat(path); err == nil && stat.IsDir() && path != stdio {
 		return disk.Inspect(path, func(c journal.Contents, _ string) error {
 			if c.Checkpoint == nil {
 				return fmt.Errorf("%s: %w", path, cmp.Or(c.Corrupt, errors.New("the journal is empty")))
@@ -77,19 +78,12 @@ func withSource(path string, use func(restoreSource) error) error {
 				func(w io.Writer) error { return archiveJournal(w, c) }})
 		})
 	}
-	f, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	defer f.Close()
-	info, err := readSnapshotInfo(f)
-	if err != nil {
-		return err
-	}
-	return use(restoreSource{info.Group, info.Protocol, info.Bytes, func(w io.Writer) error {
-		_, err := io.Copy(w, f)
-		return err
-	}})
+	return withSnapshotFile(path, stdin, func(f *os.File, info *snapshotInfo) error {
+		return use(restoreSource{info.Group, info.Protocol, info.Bytes, func(w io.Writer) error {
+			_, err := io.Copy(w, f)
+			return err
+		}})
+	})
 }
 
 // archiveJournal writes a journal as a snapshot file.

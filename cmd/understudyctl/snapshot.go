@@ -44,21 +44,40 @@ func newSnapshotSave(flags *globalFlags) *cobra.Command {
 acknowledged before the command started. FILE is replaced only by a complete, verified snapshot.
 It contains the service's data and the group's secret, unencrypted.
 
+If FILE is -, the snapshot is verified in the temporary directory and then written to standard output.
+
 --timeout defaults to one hour. This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl snapshot save greeter greeter.snap`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Group = args[0]
+			path, summary := args[1], cmd.OutOrStdout()
+			if path == stdio {
+				if isTerminal(cmd.OutOrStdout()) {
+					return usageError{errors.New("a snapshot is binary; redirect the standard output")}
+				}
+				dir, err := os.MkdirTemp("", "understudy-snapshot-")
+				if err != nil {
+					return err
+				}
+				defer os.RemoveAll(dir)
+				path, summary = filepath.Join(dir, "snapshot"), cmd.ErrOrStderr()
+			}
 			return flags.withTransfer(cmd, args[0], func(ctx context.Context, g *group) error {
 				bar := newProgressBar(cmd.ErrOrStderr(), "saving", -1)
-				info, err := g.saveSnapshot(ctx, from, req, args[1], bar)
+				info, err := g.saveSnapshot(ctx, from, req, path, bar)
 				if _ = bar.Close(); err != nil {
 					return err
+				}
+				if args[1] == stdio {
+					if err := copyFile(cmd.OutOrStdout(), path); err != nil {
+						return err
+					}
 				}
 				if info.IsShard {
 					fmt.Fprintln(cmd.ErrOrStderr(), "this is one shard of a service; shards save backs up all of them")
 				}
-				return (&printer{output: "table"}).write(cmd.OutOrStdout(), info, "")
+				return (&printer{output: "table"}).write(summary, info, "")
 			})
 		},
 	}
@@ -91,27 +110,60 @@ func newSnapshotStatus() *cobra.Command {
 	p := &printer{}
 	cmd := &cobra.Command{
 		Use:     "status FILE",
-		Short:   "Verify and summarize a snapshot file",
+		Short:   "Verify and summarize a snapshot file; - is the standard input",
 		Example: `  understudyctl snapshot status greeter.snap --output json`,
 		Args:    usage(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := p.check(); err != nil {
 				return err
 			}
-			f, err := os.Open(args[0])
-			if err != nil {
-				return err
-			}
-			defer f.Close()
-			info, err := readSnapshotInfo(f)
-			if err != nil {
-				return err
-			}
-			return p.write(cmd.OutOrStdout(), info, "  ")
+			return withSnapshotFile(args[0], cmd.InOrStdin(), func(_ *os.File, info *snapshotInfo) error {
+				return p.write(cmd.OutOrStdout(), info, "  ")
+			})
 		},
 	}
 	p.register(cmd)
 	return cmd
+}
+
+// stdio is the file name that stands for the standard input or output.
+const stdio = "-"
+
+func copyFile(w io.Writer, path string) error {
+	f, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	_, err = io.Copy(w, f)
+	return err
+}
+
+// withSnapshotFile verifies the snapshot at path, and calls use. It buffers the standard input in a
+// temporary file, because the checksum is at the end.
+func withSnapshotFile(path string, stdin io.Reader, use func(*os.File, *snapshotInfo) error) error {
+	if path == stdio {
+		buffer, err := os.CreateTemp("", "understudy-stdin-")
+		if err != nil {
+			return err
+		}
+		defer os.Remove(buffer.Name())
+		_, err = io.Copy(buffer, stdin)
+		if err := errors.Join(err, buffer.Close()); err != nil {
+			return err
+		}
+		path = buffer.Name()
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	info, err := readSnapshotInfo(f)
+	if err != nil {
+		return err
+	}
+	return use(f, info)
 }
 
 // withTransfer is like withGroup, but the command's timeout defaults to transferTimeout.

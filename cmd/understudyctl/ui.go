@@ -34,7 +34,14 @@ func newUI(flags *globalFlags) *cobra.Command {
 has no login and shows the names of blocked keys, so it listens on loopback by default.
 
 With --browse and an operator certificate, everyone who can open the page can also read all rows.`,
-		RunE: func(cmd *cobra.Command, args []string) error { return page.serve(cmd, flags, args) },
+		RunE: func(cmd *cobra.Command, args []string) error {
+			lis, err := page.open(cmd)
+			if err != nil {
+				return err
+			}
+			defer lis.Close()
+			return page.serve(cmd.Context(), cmd, flags, lis, args)
+		},
 	}
 	page.register(cmd)
 	return cmd
@@ -53,8 +60,20 @@ func (p *pageFlags) register(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&p.browse, "browse", p.browse, "let the status page show the rows of tables")
 }
 
-// serve serves the page until the command is interrupted. No names means all groups.
-func (p *pageFlags) serve(cmd *cobra.Command, flags *globalFlags, names []string) error {
+// open opens the page's port, and prints its URL.
+func (p *pageFlags) open(cmd *cobra.Command) (net.Listener, error) {
+	lis, err := net.Listen("tcp", p.listen)
+	if err != nil {
+		return nil, fmt.Errorf("start the status page (see --listen): %w", err)
+	}
+	fmt.Fprintf(cmd.OutOrStdout(), "status page: http://%s\n", lis.Addr())
+	return lis, nil
+}
+
+// serve serves the page until ctx is done. No names means all groups.
+func (p *pageFlags) serve(
+	ctx context.Context, cmd *cobra.Command, flags *globalFlags, lis net.Listener, names []string,
+) error {
 	if !cmd.Flags().Changed("timeout") {
 		flags.timeout = pageTimeout
 	}
@@ -63,11 +82,6 @@ func (p *pageFlags) serve(cmd *cobra.Command, flags *globalFlags, names []string
 		return err
 	}
 	defer c.close()
-	lis, err := net.Listen("tcp", p.listen)
-	if err != nil {
-		return fmt.Errorf("start the status page (see --listen): %w", err)
-	}
-	fmt.Fprintf(cmd.OutOrStdout(), "status page: http://%s\n", lis.Addr())
 	poller := &poller{cluster: c, names: names}
 	browse := func(ctx context.Context, query url.Values) (any, error) {
 		name := query.Get("group")
@@ -79,10 +93,10 @@ func (p *pageFlags) serve(cmd *cobra.Command, flags *globalFlags, names []string
 		return c.group(name).browse(ctx, query)
 	}
 	server := &http.Server{
-		Handler:           statuspage.Handler(func() any { return poller.poll(cmd.Context()) }, browse, p.hosts),
+		Handler:           statuspage.Handler(func() any { return poller.poll(ctx) }, browse, p.hosts),
 		ReadHeaderTimeout: 10 * time.Second, WriteTimeout: time.Minute, IdleTimeout: time.Minute,
 	}
-	defer context.AfterFunc(cmd.Context(), func() { _ = server.Close() })()
+	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
 	if err := server.Serve(lis); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}

@@ -37,6 +37,7 @@ var incidents = map[string]func(*incident){
 	`force-recover.*--without`:       (*incident).loseDisk,
 	`force-recover.*--accept`:        (*incident).acceptStale,
 	`snapshot (save|status)`:         (*incident).save,
+	`^understudyctl backup`:          (*incident).backUp,
 	`ctl snapshot restore`:           (*incident).restore,
 	`^etcdctl (endpoint|alarm)`:      func(in *incident) { in.run(``) },
 	`^etcdctl get.*etcdctl put`:      (*incident).editRecord,
@@ -283,6 +284,11 @@ func (in *incident) save() {
 	in.boot("a")
 	in.must("understudyctl snapshot save test test.snap", ``)
 	in.run(`checksum`)
+}
+
+func (in *incident) backUp() {
+	in.boot("a")
+	in.run(`saved .*\.snap`)
 }
 
 func (in *incident) restore() {

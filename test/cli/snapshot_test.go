@@ -8,7 +8,9 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -132,4 +134,45 @@ func TestSnapshotCommands(t *testing.T) {
 	env.startOnDisk("b", t.TempDir(), replica.WithVersion("1"))
 	wantOutput(t, exitOK, `b is the primary`, "snapshot", "restore", "test", dir, "--replaces", groupID())
 	env.wantCount(5)
+}
+
+func TestBackupAndPipes(t *testing.T) {
+	env := newTestEnv(t)
+	env.setEnv()
+	env.stateful = true
+	stop := env.start("a")
+	env.invoke(counterAdd, 3)
+
+	dir := t.TempDir()
+	others := []string{"test-2-20200101T000000.000Z.snap", "test-notes"}
+	for _, name := range append(others, "test-20200101T000000.000Z.snap", "test-20200102T000000.000Z.snap") {
+		if err := os.WriteFile(filepath.Join(dir, name), nil, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	wantFiles := func(n int) {
+		t.Helper()
+		if left, _ := os.ReadDir(dir); len(left) != len(others)+n {
+			t.Errorf("the directory has %v, want %d backups and %v", left, n, others)
+		}
+	}
+	wantOutput(t, exitOK, `saved .*\.snap\ndeleting .*test-20200101T`, "backup", "test", dir, "--keep", "2")
+	wantFiles(2)
+
+	code, snapshot, summary := ctl("snapshot", "save", "test", "-")
+	if code != exitOK || !strings.Contains(summary, "checksum") {
+		t.Fatalf("exit code %d: %s", code, summary)
+	}
+	id := groupID()
+	stop()
+	wantOutput(t, exitFailed, ``, "backup", "test", dir, "--keep", "1")
+	wantFiles(2)
+
+	env.startOnDisk("b", t.TempDir())
+	restore := exec.CommandContext(t.Context(), binary, "snapshot", "restore", "test", "-", "--replaces", id)
+	restore.Stdin = strings.NewReader(snapshot)
+	if out, err := restore.CombinedOutput(); err != nil {
+		t.Fatalf("restore: %v: %s", err, out)
+	}
+	env.wantCount(3)
 }

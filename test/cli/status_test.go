@@ -9,6 +9,8 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 // certFor returns the file of a certificate with the given role for the environment's key.
@@ -48,4 +50,13 @@ func TestStatusOfShrinkingGroup(t *testing.T) {
 	wantOutput(t, exitFailed, `still in-sync`, "forget", "test", "a")
 	waitForOutput(t, `b is no longer expected`, "forget", "test", "b")
 	wantOutput(t, exitDegraded, `1 of 1.*no backup is ready`, "status", "test")
+}
+
+func TestCreate(t *testing.T) {
+	env := newTestEnv(t)
+	env.setEnv()
+	wantOutput(t, exitOK, `test starts with its first replica`, "create", "test")
+	wantOutput(t, exitNoPrimary, `start its replicas`, "status", "test")
+	env.start("a", replica.WithoutBootstrap())
+	wantOutput(t, exitOK, `test already exists`, "create", "test")
 }

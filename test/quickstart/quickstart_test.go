@@ -10,45 +10,54 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-const (
-	commandTimeout = 10 * time.Minute // allows for a build with an empty cache
-	outputTimeout  = time.Minute
-)
+const commandTimeout = 10 * time.Minute // allows for a build with an empty cache
 
 // codeBlock captures a fenced block's file name, if one precedes it, its language and its content.
 var codeBlock = regexp.MustCompile("(?s)(?:Create `([^`]+)`:\n\n)?```(\\w*)\n(.*?)```")
 
-// TestQuickstart follows the numbered steps: it writes each go block to a file, runs each sh block,
-// and waits for the lines of each text block.
-func TestQuickstart(t *testing.T) {
-	root, err := filepath.Abs("../..")
-	check(t, err)
-	page, err := os.ReadFile(filepath.Join(root, "docs/quickstart.md"))
-	check(t, err)
-	preface, steps, _ := strings.Cut(string(page), "\n## 1. ")
+// processID matches a process ID in the page or in the output.
+var processID = regexp.MustCompile(`(process|kill -9) (\d+)`)
 
-	dir := t.TempDir()
-	sh := startShell(t, dir, "UNDERSTUDY="+root, "ETCD="+startDev(t, root, preface))
+// TestQuickstart follows the page: it writes each go block to a file, runs each sh block, and waits
+// for the lines of each text block. It substitutes free ports and the actual process IDs.
+func TestQuickstart(t *testing.T) {
+	page, err := os.ReadFile("../../docs/quickstart.md")
+	check(t, err)
+	etcd, err := process.FreeAddr()
+	check(t, err)
+	bin := t.TempDir()
+	sh := startShell(t, "../..", "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"), "TMPDIR="+t.TempDir(),
+		"UNDERSTUDYCTL_ETCD="+etcd, "UNDERSTUDYCTL_LISTEN=127.0.0.1:0", "UNDERSTUDYCTL_PORT=0",
+		"UNDERSTUDYCTL_TIMEOUT=1m")
+	pids := map[string]string{} // by the ID in the page
 	var killed, checkedFailover bool
-	for _, block := range codeBlock.FindAllStringSubmatch(steps, -1) {
+	for _, block := range codeBlock.FindAllStringSubmatch(string(page), -1) {
 		switch file, language, content := block[1], block[2], block[3]; {
 		case language == "go" && file != "":
-			check(t, os.WriteFile(filepath.Join(dir, file), []byte(content), 0o600))
+			sh.run(fmt.Sprintf("cat >%s <<'EOF'\n%sEOF\n", file, content))
 		case language == "sh":
+			if id := processID.FindStringSubmatch(content); id != nil {
+				content, killed = strings.Replace(content, id[2], pids[id[2]], 1), true
+			}
 			sh.run(content)
-			killed = killed || strings.Contains(content, "kill -9")
 		case language == "text":
 			for line := range strings.Lines(content) {
-				sh.expect(line, outputTimeout)
+				got := sh.expect(line)
+				if id := processID.FindStringSubmatch(line); id != nil {
+					pids[id[2]] = processID.FindStringSubmatch(got)[2]
+				} else if url, ok := strings.CutPrefix(got, "status page: "); ok {
+					checkStatusPage(t, strings.TrimSpace(url))
+				}
 			}
 			checkedFailover = killed
 		default:
@@ -58,26 +67,27 @@ func TestQuickstart(t *testing.T) {
 	if !checkedFailover {
 		t.Error("the page has no kill -9 followed by expected output")
 	}
+
+	sh.run("wait\n") // the page's last command has stopped understudyctl dev
+	for _, pid := range pids {
+		check(t, process.Poll(t.Context(), time.Minute, func() error {
+			state, _ := exec.Command("ps", "-o", "state=", "-p", pid).Output()
+			if s := strings.TrimSpace(string(state)); s != "" && s[0] != 'Z' {
+				return fmt.Errorf("replica %s has outlived understudyctl dev", pid)
+			}
+			return nil
+		}))
+	}
 }
 
-// startDev runs the first command of preface on free ports, and returns the address of its etcd.
-func startDev(t *testing.T, root, preface string) (etcd string) {
+func checkStatusPage(t *testing.T, url string) {
 	t.Helper()
-	sh := startShell(t, root, "UNDERSTUDYCTL_ETCD=127.0.0.1:0", "UNDERSTUDYCTL_LISTEN=127.0.0.1:0",
-		"TMPDIR="+t.TempDir())
-	_, err := fmt.Fprintln(sh.stdin, strings.TrimSpace(codeBlock.FindStringSubmatch(preface)[3]), "|| kill $$ &")
-	check(t, err)
-	check(t, sh.stdout.SetReadDeadline(time.Now().Add(commandTimeout)))
-	var page string
-	_, err = fmt.Fscanf(sh.reader, "etcd: %s\nstatus page: %s\n", &etcd, &page)
-	check(t, err)
-	resp, err := http.Get(page + "/status.json")
+	resp, err := http.Get(url + "/status.json")
 	check(t, err)
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
 		t.Fatalf("status page: %s", resp.Status)
 	}
-	return etcd
 }
 
 // A shell is a bash session that exits when a command fails.
@@ -89,15 +99,14 @@ type shell struct {
 	unmatched []string      // output lines that expect has read but not matched
 }
 
-// startShell starts bash in dir. When the test ends, the shell and its background jobs are killed,
-// and the log files in dir are printed if the test failed.
+// startShell starts bash in dir. When the test ends, the shell and its background jobs are killed.
 func startShell(t *testing.T, dir string, env ...string) *shell {
 	t.Helper()
 	stdout, w, err := os.Pipe()
 	check(t, err)
 	defer w.Close()
 	cmd := exec.Command("bash", "-eu")
-	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, w, t.Output()
+	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, w, io.MultiWriter(t.Output(), closeOnFailure{stdout})
 	cmd.Env = append(cmd.Environ(), env...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	stdin, err := cmd.StdinPipe()
@@ -107,19 +116,23 @@ func startShell(t *testing.T, dir string, env ...string) *shell {
 		_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) // fails if all have exited
 		_ = cmd.Wait()
 		stdout.Close()
-		if t.Failed() {
-			logs, _ := filepath.Glob(filepath.Join(dir, "*.log"))
-			for _, name := range logs {
-				text, _ := os.ReadFile(name)
-				t.Logf("%s:\n%s", filepath.Base(name), text)
-			}
-		}
 	})
 	sh := &shell{t: t, stdin: stdin, stdout: stdout, reader: bufio.NewReader(stdout)}
 	// Kill the shell's own process group when it exits. Otherwise the replicas would keep stdout
 	// open after a failed command, and would outlive an interrupted test.
 	sh.run("trap 'kill -9 -$$' EXIT\n")
 	return sh
+}
+
+// closeOnFailure closes a file when understudyctl reports an error. The shell ignores the failure
+// of a background job, so expect would wait for its timeout.
+type closeOnFailure struct{ file *os.File }
+
+func (c closeOnFailure) Write(p []byte) (int, error) {
+	if strings.Contains(string(p), "understudyctl: ") {
+		_ = c.file.Close()
+	}
+	return len(p), nil
 }
 
 // run executes commands and waits for those in the foreground to finish.
@@ -129,18 +142,25 @@ func (s *shell) run(commands string) {
 	s.t.Logf("$ %s", commands)
 	_, err := fmt.Fprint(s.stdin, commands, "echo ", done)
 	check(s.t, err)
-	s.expect(done, commandTimeout)
+	s.expect(done)
 }
 
-// expect waits for a line of output and consumes it. Lines may arrive in any order, because
-// background jobs print concurrently.
-func (s *shell) expect(want string, timeout time.Duration) {
+// variable matches the numbers that differ between runs.
+var variable = regexp.MustCompile(`(process |127\.0\.0\.1:)\d+`)
+
+// expect waits for a line of output, consumes it and returns it. Lines may arrive in any order,
+// because background jobs print concurrently.
+func (s *shell) expect(want string) string {
 	s.t.Helper()
-	check(s.t, s.stdout.SetReadDeadline(time.Now().Add(timeout)))
+	check(s.t, s.stdout.SetReadDeadline(time.Now().Add(commandTimeout)))
+	matches := func(line string) bool {
+		return variable.ReplaceAllString(line, "$1") == variable.ReplaceAllString(want, "$1")
+	}
 	for {
-		if i := slices.Index(s.unmatched, want); i >= 0 {
+		if i := slices.IndexFunc(s.unmatched, matches); i >= 0 {
+			line := s.unmatched[i]
 			s.unmatched = slices.Delete(s.unmatched, i, i+1)
-			return
+			return line
 		}
 		line, err := s.reader.ReadString('\n')
 		if err != nil {
