@@ -1,37 +1,40 @@
 # See docs/operations/kubernetes.md.
 
 # The name that clients dial: replicated:///SERVICE. The default is the release's name. Never change
-# it: the replicas would start new, empty groups.
+# it: the replicas would wait for groups that do not exist.
 service: ""
 
-# Your program. It must read the environment variables that examples/kubernetes reads.
+# Your program, which calls server.Main, as the entry point, and understudyctl at /understudyctl.
+# env can hold further settings of docs/guides/server.md.
 image: ""
 args: []
 env: []
 
 # One StatefulSet and group per entry. The name "" is the unsharded group, which can later become
 # the first shard. Drain a shard before you remove its entry.
-#
-# Set bootstrap to false once the group exists. Its replicas then cannot create a second, empty
-# group if its record is lost.
-shards:
-  - name: ""
-    bootstrap: true
+shards: [""]
+
+# Whether helm install creates the listed groups. Upgrades never do. Turn it off to restore a backup
+# instead, and with a tool that runs install hooks repeatedly, such as Argo CD.
+createGroups: true
 
 # Replicas per shard. With three or more, a write needs two of them. Before you scale such a group to
 # one, run understudyctl set-min-in-sync GROUP 1.
 replicas: 3
 
+# How long a stopping pod keeps serving stock clients, until every node has removed it from the Service.
+drainDelay: 5s
+
 tls:
   # A Secret with ca.crt, tls.crt and tls.key, as cert-manager creates it. The certificate must be
-  # valid for SERVICE and *.SERVICE.NAMESPACE.svc.CLUSTERDOMAIN, as a server and as a client, and
-  # have the role replica (OU=understudy-replica). The default is SERVICE-tls.
+  # valid for the DNS name SERVICE, as a server and as a client, and have the role replica
+  # (OU=understudy-replica). The default is SERVICE-tls.
   secretName: ""
-clusterDomain: cluster.local
 
 journal:
   # Without a journal, the state is lost if all pods of a shard stop together.
   enabled: true
+  # After a change, helm upgrade prints the commands that resize the existing volumes.
   size: 10Gi
   storageClassName: ""
 
@@ -64,15 +67,44 @@ flowControl:
 # pods then get no access to the API server.
 etcd:
   endpoints: []
-  # A Secret with the client certificate, in the format of tls.secretName. Empty selects plaintext.
+  # A Secret with the client certificate, in the format of tls.secretName.
   secretName: ""
+  # Allows plaintext instead.
+  insecure: false
 
 # If args is not empty, each install or upgrade runs understudyctl with these arguments as a Job,
 # for example [shards, balance, SERVICE].
 job:
   args: []
+  # Mounts the volume backup.claimName at /backups, for a restore.
+  mountBackups: false
+  # The image and the Secret also apply to the chart's other Jobs.
+  #
   # An image with /understudyctl. The default is the image above.
   image: ""
   # A Secret in the format of tls.secretName, whose certificate has the role operator
   # (OU=understudy-operator). The default is SERVICE-operator-tls.
   secretName: ""
+
+# If schedule is set, such as "0 * * * *", a CronJob runs understudyctl backup. It writes to a
+# PersistentVolumeClaim that you create, so that the backups outlive the release.
+backup:
+  schedule: ""
+  claimName: ""
+  keep: 24
+
+# Each pod serves /metrics on its port "monitoring". These resources need the Prometheus Operator.
+monitoring:
+  podMonitor: false
+  # The text of a rule file. The alerts cover all groups, so set it in one release only:
+  #   --set-file monitoring.rules=docs/monitoring/alerts.yaml
+  rules: ""
+  # Labels by which your Prometheus selects the two resources.
+  labels: {}
+
+# Admits only the release's own pods, and the listed NetworkPolicy peers to one port each.
+networkPolicy:
+  enabled: false
+  clients:
+    - podSelector: {} # every pod in the namespace
+  monitoring: []

@@ -8,22 +8,11 @@ import (
 	"os/signal"
 	"syscall"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
-	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/examples/internal/demoserver"
 )
-
-// dial connects to the replica group. Only the target and the dial options differ from plain gRPC.
-func dial(to demo.ProcessConfig, errOut io.Writer) (*grpc.ClientConn, error) {
-	options := interceptor.DialOptions(transport.WithLogger(demo.Logger(errOut, to.Verbose)))
-	return grpc.NewClient("replicated://"+to.Etcd+"/"+to.Group,
-		append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
-}
 
 // inRoom returns a context for Talk and Attach calls in a room.
 func inRoom(ctx context.Context, room string) context.Context {
@@ -52,7 +41,7 @@ func attach(ctx context.Context, chat chatpb.ChatClient, file io.Reader) (*chatp
 
 // clientMain runs the client subcommand, which generates the demo's load.
 func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
-	conn, err := dial(cfg.ProcessConfig, errOut)
+	conn, err := demoserver.Dial(cfg.ProcessConfig, cfg.Group, errOut)
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1

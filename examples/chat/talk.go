@@ -14,6 +14,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/examples/internal/demoserver"
 )
 
 // talker is the interactive chat client.
@@ -21,7 +22,7 @@ type talker struct{ name, room string }
 
 // talk chats until in reaches EOF. It is ordinary gRPC streaming code, with no failover handling.
 func (t talker) talk(to demo.ProcessConfig, in io.Reader, out, errOut io.Writer) int {
-	conn, err := dial(to, errOut)
+	conn, err := demoserver.Dial(to, to.Group, errOut)
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1

@@ -7,13 +7,17 @@ import (
 	"log"
 	"net/http"
 	"strings"
+
+	"github.com/understudy-rpc/understudy/server"
+	"github.com/understudy-rpc/understudy/server/client"
 )
 
 // An HTTP client repeats a call with the same Idempotency-Key, and receives the stored reply.
 func Example() {
 	ctx, stop := context.WithCancel(context.Background())
 	lis, served := mustListen("127.0.0.1:0"), make(chan error)
-	go func() { served <- serve(ctx, "", "a", mustListen("127.0.0.1:0"), lis) }()
+	c := server.Config{Config: client.Config{Dev: true}, Service: "httpjson"}
+	go func() { served <- serve(ctx, c, lis) }()
 
 	url := "http://" + lis.Addr().String() + "/helloworld.Greeter/SayHello"
 	post(url, "first", `{"name": "Ada"}`)

@@ -1,8 +1,9 @@
 // Command httpjson serves a replicated greeter to stock gRPC clients, to grpcurl through
 // reflection, and to HTTP/JSON clients through vanguard-go.
 //
-// Without flags it runs a single replica that needs no etcd. For a group, start several with the
-// same -etcd and different -name, -grpc and -http. See docs/guides/clients-and-proxies.md.
+// It runs in development mode, and without flags as a single replica that needs no etcd. For a
+// group, start several with the same -etcd and different -name, -listen and -http. See
+// docs/guides/clients-and-proxies.md.
 package main
 
 import (
@@ -19,14 +20,13 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/reflection"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server"
 )
 
 type greeter struct {
@@ -44,16 +44,17 @@ func (greeter) SayHello(ctx context.Context, req *helloworld.HelloRequest) (*hel
 }
 
 func main() {
-	etcd := flag.String("etcd", "", "`address` of etcd (default: a single replica without etcd)")
-	name := flag.String("name", "a", "unique name of this replica")
-	grpcAddr := flag.String("grpc", "127.0.0.1:7000", "`address` for gRPC")
+	c := server.Config{Service: "httpjson", Name: "a", Listen: "127.0.0.1:7000"}
+	c.Dev = true
 	httpAddr := flag.String("http", "127.0.0.1:8000", "`address` for HTTP/JSON")
-	flag.Parse()
+	if err := c.Parse(flag.CommandLine, os.Args[1:]); err != nil {
+		log.Fatal(err)
+	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	grpcLis, httpLis := mustListen(*grpcAddr), mustListen(*httpAddr)
-	fmt.Println("gRPC", grpcLis.Addr(), "HTTP", httpLis.Addr())
-	if err := serve(ctx, *etcd, *name, grpcLis, httpLis); err != nil {
+	httpLis := mustListen(*httpAddr)
+	fmt.Println("gRPC", c.Listen, "HTTP", httpLis.Addr())
+	if err := serve(ctx, c, httpLis); err != nil {
 		log.Fatal(err)
 	}
 }
@@ -67,39 +68,39 @@ func mustListen(addr string) net.Listener {
 }
 
 // serve runs one replica until ctx is done or a server fails.
-func serve(ctx context.Context, etcd, name string, grpcLis, httpLis net.Listener) error {
-	opts := []replica.Option{replica.WithName(name), replica.WithStockClients(replica.Anonymous)}
-	if etcd == "" {
-		opts = append(opts, replica.WithStore(memory.NewStore()))
+func serve(ctx context.Context, c server.Config, httpLis net.Listener) error {
+	if c.Dev && c.Etcd == "" {
+		c.Store = memory.NewStore()
 	}
-	r, err := replica.New(ctx, "etcd://"+etcd+"/httpjson", replica.Tables(counts), opts...)
-	if err != nil {
-		return err
+	running, stopReplica := context.WithCancelCause(context.WithoutCancel(ctx))
+	defer stopReplica(nil)
+	err := server.Run(running, c, replica.Tables(counts), func(s grpc.ServiceRegistrar) {
+		helloworld.RegisterGreeterServer(s, greeter{})
+	}, server.WithStartHook(func(_ *replica.Replica, s *grpc.Server) {
+		// gRPC cannot drain calls that arrived through ServeHTTP, so the HTTP server stops first.
+		go func() { stopReplica(serveHTTP(ctx, s, httpLis)) }()
+	}))
+	if cause := context.Cause(running); !errors.Is(cause, context.Canceled) {
+		return errors.Join(err, cause)
 	}
-	s := grpc.NewServer(interceptor.ServerOptions(r)...)
-	helloworld.RegisterGreeterServer(r.Registrar(s), greeter{})
-	reflection.Register(s)
+	return err
+}
 
+// serveHTTP transcodes HTTP/JSON to s until ctx is done.
+func serveHTTP(ctx context.Context, s *grpc.Server, lis net.Listener) error {
 	transcoder, err := newTranscoder(helloworld.Greeter_ServiceDesc.ServiceName, s)
 	if err != nil {
 		return err
 	}
 	web := &http.Server{Handler: transcoder, ReadHeaderTimeout: 10 * time.Second}
-	failed := make(chan error, 2)
-	go func() { failed <- r.Serve(context.WithoutCancel(ctx), s, grpcLis) }()
-	go func() { failed <- web.Serve(httpLis) }()
+	failed := make(chan error, 1)
+	go func() { failed <- web.Serve(lis) }()
 	select {
-	case err = <-failed:
+	case err := <-failed:
+		return err
 	case <-ctx.Done():
 	}
-
-	// gRPC cannot drain calls that arrived through ServeHTTP, so the HTTP server stops first.
 	stopping, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
-	err = errors.Join(err, web.Shutdown(stopping))
-	stopErr := r.Stop(stopping)
-	if etcd == "" && errors.Is(stopErr, replica.ErrLastInSync) {
-		return err // a single replica is always the last one
-	}
-	return errors.Join(err, stopErr)
+	return web.Shutdown(stopping)
 }

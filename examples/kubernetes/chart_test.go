@@ -18,16 +18,17 @@ import (
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/server/client"
 )
 
-const twoShards = `shards=[{"name": "", "bootstrap": false}, {"name": "s1", "bootstrap": true}]`
+const twoShards = `shards=["", "s1"]`
 
 // TestDryRun also checks the pods against the restricted Pod Security Standard.
 func TestDryRun(t *testing.T) {
 	c := newCluster(t)
 	var most []string
 	for i := range 64 {
-		most = append(most, fmt.Sprintf(`{"name": "s%d", "bootstrap": true}`, i))
+		most = append(most, fmt.Sprintf(`"s%d"`, i))
 	}
 	for _, values := range [][]string{
 		nil,
@@ -36,6 +37,8 @@ func TestDryRun(t *testing.T) {
 			`env=[{"name": "A", "value": "1"}]`, `nodeSelector={"disk": "ssd"}`, `tolerations=[{"operator": "Exists"}]`,
 			`imagePullSecrets=[{"name": "registry"}]`, `operators=[{"kind": "Group", "name": "sre"}]`,
 			`clients=[{"kind": "ServiceAccount", "name": "shop", "namespace": "web"}]`},
+		{`backup={"schedule": "0 * * * *", "claimName": "backups"}`, `job={"args": ["groups"], "mountBackups": true}`,
+			`networkPolicy={"enabled": true, "monitoring": [{"namespaceSelector": {}}]}`},
 		{`etcd={"endpoints": ["a:2379", "b:2379"], "secretName": "etcd"}`, `job.args=["groups"]`,
 			"journal.enabled=false"},
 	} {
@@ -45,8 +48,9 @@ func TestDryRun(t *testing.T) {
 		t.Logf("%d objects passed", strings.Count(out, "\n"))
 	}
 	for _, invalid := range []string{
-		`shards=[{"name": "S.1", "bootstrap": true}]`,
-		`shards=[{"name": "s1", "bootstrap": true}, {"name": "s1", "bootstrap": true}]`,
+		`shards=["S.1"]`,
+		`shards=["s1", "s1"]`,
+		`backup.schedule="0 * * * *"`,
 		fmt.Sprintf(`service=%q`, strings.Repeat("x", 53)),
 	} {
 		args := release([]string{invalid})
@@ -71,7 +75,7 @@ func TestPermissions(t *testing.T) {
 		for _, request := range append(denied, "POST "+configMaps, "DELETE "+configMaps+"/understudy-greeter.s1",
 			"GET "+configMaps+"/other", "PATCH "+leases+"/other", "GET /api/v1/namespaces/"+c.namespace+"/secrets") {
 			method, path, _ := strings.Cut(request, " ")
-			if _, _, err := server.Do(token, method, path, "{}"); err == nil || !strings.Contains(err.Error(), "403") {
+			if _, _, err := api.Do(token, method, path, "{}"); err == nil || !strings.Contains(err.Error(), "403") {
 				t.Errorf("%s: %s: %v, want 403", account, request, err)
 			}
 		}
@@ -82,7 +86,7 @@ func TestPermissions(t *testing.T) {
 		"-o", "jsonpath={.metadata.uid}")
 	token := c.token("greeter-s1-replica")
 	c.poll(func() error {
-		_, header, _ := server.Do(token, http.MethodGet, configMaps+"/understudy-greeter.s1", "")
+		_, header, _ := api.Do(token, http.MethodGet, configMaps+"/understudy-greeter.s1", "")
 		if got := header.Get("X-Kubernetes-PF-PriorityLevel-UID"); got != want {
 			return fmt.Errorf("a replica's request has priority level %q, want the chart's, %q", got, want)
 		}
@@ -101,15 +105,15 @@ type load struct {
 // configureClient gives this process and its children the environment of a client.
 func (c *cluster) configureClient() {
 	c.t.Setenv("KUBECONFIG", c.kubeconfig("greeter-client"))
-	c.t.Setenv("UNDERSTUDY_SERVICE", service)
+	c.t.Setenv("UNDERSTUDY_KUBERNETES", c.namespace)
 	c.t.Setenv("UNDERSTUDY_TLS", c.secretDir(service+"-tls"))
 }
 
 func (c *cluster) startLoad() *load {
 	c.configureClient()
-	conn, err := dial()
+	conn, err := client.Dial(service)
 	c.check(err)
-	l, client := &load{c: c}, helloworld.NewGreeterClient(conn)
+	l, greeter := &load{c: c}, helloworld.NewGreeterClient(conn)
 	var callers sync.WaitGroup
 	for i := range l.calls {
 		callers.Go(func() {
@@ -117,7 +121,7 @@ func (c *cluster) startLoad() *load {
 				l.paused.RLock()
 				ctx, cancel := context.WithTimeout(c.t.Context(), timeout)
 				name, start := fmt.Sprint("caller", i), time.Now()
-				reply, err := client.SayHello(ctx, &helloworld.HelloRequest{Name: name})
+				reply, err := greeter.SayHello(ctx, &helloworld.HelloRequest{Name: name})
 				cancel()
 				l.paused.RUnlock()
 				if c.t.Context().Err() != nil {
@@ -207,12 +211,12 @@ func TestFailover(t *testing.T) {
 	l.await(10, "handover")
 
 	// Each outage lasts 5 s or more, longer than a registration's TTL and the primary's lease.
-	c.check(server.Process.Stop())
+	c.check(api.Process.Stop())
 	l.await(100, "API server frozen")
-	c.check(server.Process.Continue())
-	server.Process.KillAndWait()
+	c.check(api.Process.Continue())
+	api.Process.KillAndWait()
 	l.await(100, "API server killed")
-	c.check(server.Restart())
+	c.check(api.Restart())
 	l.await(10, "API server restarted")
 
 	name = primary()
@@ -230,6 +234,9 @@ func TestFailover(t *testing.T) {
 	c.install(twoShards)
 	c.run("helm", "rollback", service, "1")
 	l.await(10, "helm upgrade and rollback")
+	if c.hooks != 1 {
+		t.Errorf("the hook that creates groups ran %d times, want once", c.hooks)
+	}
 	if after := record(); after != before {
 		t.Errorf("helm changed the record from %s to %s", before, after)
 	}
@@ -256,9 +263,63 @@ func TestFailover(t *testing.T) {
 	c.pods[name].KillAndWait()
 	l.await(10, "record deleted and re-attached, primary killed")
 
-	before = record()
-	if c.run("helm", "uninstall", service); record() != before {
-		t.Error("helm uninstall changed the record")
+	account := func() string {
+		return c.run("kubectl", "get", "sa", "greeter-client", "-o", "jsonpath={.metadata.uid}")
+	}
+	before, uid := record(), account()
+	c.run("helm", "uninstall", service)
+	if c.install(); record() != before || account() != uid {
+		t.Error("a reinstallation changed the record, or the account of the clients' tokens")
+	}
+}
+
+// TestRollout replaces each pod as a StatefulSet does, and then changes the chart's values.
+func TestRollout(t *testing.T) {
+	c := newCluster(t)
+	const job = `job.args=["groups"]`
+	c.install(job)
+	c.start("greeter-0", "greeter-1", "greeter-2")
+	l := c.startLoad()
+	l.await(10, "start")
+	terminate := func(name string) {
+		c.check(c.pods[name].Terminate())
+		<-c.pods[name].Done
+		c.check(c.pods[name].Err)
+	}
+	for _, name := range []string{"greeter-2", "greeter-1", "greeter-0"} {
+		terminate(name)
+		c.start(name)
+	}
+	l.await(10, "rollout")
+
+	c.install(job, "replicas=2")
+	terminate("greeter-2")
+	c.runJob(c.findJob("forget"))
+	c.understudyctl()("status", service) // fails while the group is degraded
+	l.await(10, "scaled down")
+
+	resized := []string{"replicas=2", `journal.size="20Gi"`}
+	if out := c.install(resized...); !strings.Contains(out, "patch pvc journal-greeter-1") {
+		t.Errorf("helm printed no commands to resize the volumes:\n%s", out)
+	}
+	c.run("kubectl", "delete", "statefulset", service) // no controller would complete --cascade=orphan
+	c.install(resized...)
+	if out := c.run("kubectl", "get", "statefulset", service, "-o", "json"); !strings.Contains(out, "20Gi") {
+		t.Errorf("the new StatefulSet lacks the new size:\n%s", out)
+	}
+}
+
+// TestRendering checks what the API server cannot: it lacks the Prometheus Operator's types.
+func TestRendering(t *testing.T) {
+	c := newCluster(t)
+	values := filepath.Join(c.dir, "values.yaml")
+	c.check(os.WriteFile(values, []byte("job: {args: [scan, 10000000, 0.5]}\nmonitoring: {podMonitor: true}"), 0o600))
+	out := c.run(slices.Concat([]string{"helm", "template"}, release(nil),
+		[]string{"-f", values, "--set-file", "monitoring.rules=../../docs/monitoring/alerts.yaml"})...)
+	for _, want := range []string{`["scan","10000000","0.5"]`, "kind: PodMonitor", `"alert":"UnderstudyNoPrimary"`} {
+		if !strings.Contains(out, want) {
+			t.Errorf("the manifests lack %s", want)
+		}
 	}
 }
 
@@ -271,18 +332,26 @@ func TestShards(t *testing.T) {
 
 	template := func() string { return c.run("kubectl", "get", "sts", service, "-o", "jsonpath={.spec.template}") }
 	before := template()
-	const shards = `shards=[{"name": "", "bootstrap": true}, {"name": "s1", "bootstrap": true}]`
-	c.install("replicas=2", shards, `job.args=["shards", "init", "greeter", "--yes"]`)
+	c.install("replicas=2", twoShards, `job.args=["create", "greeter.s1"]`)
 	if template() != before {
 		t.Error("adding a shard would restart the pods of another")
 	}
-	c.start("greeter-s1-0", "greeter-s1-1")
+	c.launch("greeter-s1-0", "greeter-s1-1")
 	c.run(c.job()...)
-	c.install("replicas=2", shards, `job.args=["shards", "balance", "greeter", "greeter.s1"]`)
+	c.awaitReady("greeter-s1-0", "greeter-s1-1")
+	c.understudyctl()("shards", "init", service, "--yes")
+	c.install("replicas=2", twoShards, `job.args=["shards", "balance", "greeter", "greeter.s1"]`)
 	if out := c.run(c.job()...); strings.Count(out, " 2048 ") != 2 {
 		t.Errorf("shards balance printed %q, want two groups with 2048 slots", out)
 	}
 	l.await(10, "balanced")
+	backups := t.TempDir()
+	for range 2 {
+		c.understudyctl()("backup", service, backups, "--keep", "1")
+	}
+	if files, _ := filepath.Glob(backups + "/*/*.snap"); len(files) != 2 {
+		t.Errorf("the backups are %q, want one of each shard", files)
+	}
 
 	c.pods["greeter-s1-0"].KillAndWait()
 	l.await(10, "a pod of the new shard killed")
@@ -291,7 +360,7 @@ func TestShards(t *testing.T) {
 	// The map stays in the first group's ConfigMap, which the roles must still cover.
 	c.understudyctl()("shards", "drain", service, service)
 	l.await(10, "first group drained")
-	c.install("replicas=2", `shards=[{"name": "s1", "bootstrap": true}]`)
+	c.install("replicas=2", `shards=["s1"]`)
 	c.pods["greeter-0"].KillAndWait()
 	c.pods["greeter-1"].KillAndWait()
 	l.await(10, "first group removed")
@@ -300,27 +369,25 @@ func TestShards(t *testing.T) {
 	}
 }
 
-// TestRestore restores a snapshot after the record and the volume were lost.
+// TestRestore restores a scheduled backup after the record and the volumes were lost.
 func TestRestore(t *testing.T) {
 	c := newCluster(t)
-	c.install("replicas=1", "journal.enabled=false", `job.args=["groups"]`)
+	values := []string{"replicas=1", `backup={"schedule": "0 * * * *", "claimName": "backups"}`}
+	c.install(values...)
 	c.start("greeter-0")
 	c.configureClient()
 	c.run("greeter", "hello", "Ada")
-	file := filepath.Join(c.dir, "snapshot")
-	c.understudyctl()("snapshot", "save", service, file)
+	file := filepath.Base(strings.TrimSpace(c.runJob("cronjob/greeter-backup")))
 	c.pods["greeter-0"].KillAndWait()
+	c.run("helm", "uninstall", service)
 	c.run("kubectl", "delete", "configmap", "understudy-"+service)
+	c.check(os.RemoveAll(filepath.Join(c.dir, "greeter-0")))
 
-	job := c.job()
-	restored := make(chan error, 1)
-	go func() {
-		_, err := c.try(c.admin, append(job[:len(job)-1], "snapshot", "restore", service, file)...)
-		restored <- err
-	}()
-	c.run("kubectl", "wait", "--for=create", "--for=jsonpath={.data.record}", "configmap/understudy-"+service)
-	c.start("greeter-0")
-	c.check(<-restored)
+	c.install(append(values, "createGroups=false", "job.mountBackups=true",
+		fmt.Sprintf(`job.args=["snapshot", "restore", "greeter", "/backups/%s"]`, file))...)
+	c.launch("greeter-0")
+	c.run(c.job()...)
+	c.awaitReady("greeter-0")
 	if out := c.run("greeter", "hello", "Ada"); out != "Hello Ada, greeting 2\n" {
 		t.Errorf("after the restore: %q, want greeting 2", out)
 	}
@@ -333,10 +400,12 @@ func TestOwnEtcd(t *testing.T) {
 	defer etcd.KillAndWait()
 	c.check(etcd.AwaitStart(t.Context(), timeout))
 	endpoint := strings.Fields(etcd.FirstLine())[1]
-	c.install("replicas=1", fmt.Sprintf("etcd.endpoints=[%q]", endpoint), `job.args=["groups"]`)
+	c.install("replicas=1", "journal.enabled=false", fmt.Sprintf("etcd.endpoints=[%q]", endpoint),
+		`job.args=["groups"]`)
 	c.start("greeter-0")
 	c.configureClient()
-	if out := c.run("UNDERSTUDY_ETCD="+endpoint, "greeter", "hello", "Ada"); out != "Hello Ada, greeting 1\n" {
+	out := c.run("UNDERSTUDY_KUBERNETES=", "UNDERSTUDY_ETCD="+endpoint, "greeter", "hello", "Ada")
+	if out != "Hello Ada, greeting 1\n" {
 		t.Errorf("greeter hello printed %q", out)
 	}
 	if out := c.run(c.job()...); !strings.Contains(out, "greeter-0") {

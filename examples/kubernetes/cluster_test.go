@@ -15,6 +15,7 @@ import (
 	"log"
 	mathrand "math/rand/v2"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -23,10 +24,6 @@ import (
 	"strings"
 	"testing"
 	"time"
-
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/apiserver"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
@@ -38,14 +35,14 @@ const (
 	timeout = 3 * time.Minute
 )
 
-var server *apiserver.Server
+var api *apiserver.Server
 
 func TestMain(m *testing.M) {
 	var err error
-	if server, err = apiserver.Start(); err != nil {
+	if api, err = apiserver.Start(); err != nil {
 		log.Fatal(err)
 	}
-	defer server.Close()
+	defer api.Close()
 	m.Run()
 }
 
@@ -59,12 +56,13 @@ type cluster struct {
 	admin     string   // the administrator's kubeconfig
 	ips       []net.IP // not yet assigned to a pod
 	pods      map[string]*pod
+	hooks     int // how often an install hook has run
 }
 
 type pod struct {
 	ip string
 	*process.Process
-	probe string // the address of the readiness probe
+	probe string // the URL of the readiness probe
 }
 
 func newCluster(t *testing.T) *cluster {
@@ -73,7 +71,7 @@ func newCluster(t *testing.T) *cluster {
 		c.ips = append(c.ips, net.IPv4(127, 77, subnet, i))
 	}
 	var err error
-	c.admin, err = server.Kubeconfig(server.AdminToken, c.namespace)
+	c.admin, err = api.Kubeconfig(api.AdminToken, c.namespace)
 	c.check(err)
 	c.run("kubectl", "create", "namespace", c.namespace)
 	c.run("kubectl", "label", "namespace", c.namespace, "pod-security.kubernetes.io/warn=restricted")
@@ -103,8 +101,8 @@ func (c *cluster) poll(check func() error) {
 // secretDir returns the directory that stands in for a Secret.
 func (c *cluster) secretDir(name string) string { return filepath.Join(c.dir, "secrets", name) }
 
-// writeCertificate issues the certificates of the replicas' and the operator's Secrets, with the
-// pods' addresses in place of their DNS names. The former is also the CA.
+// writeCertificate issues the certificates of the replicas' and the operator's Secrets. The former
+// is also the CA, and lists no pod's name or address.
 func (c *cluster) writeCertificate() {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	c.check(err)
@@ -115,7 +113,7 @@ func (c *cluster) writeCertificate() {
 			NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour)}
 	}
 	ca := template("understudy-replica")
-	ca.DNSNames, ca.IPAddresses, ca.IsCA, ca.BasicConstraintsValid = []string{service}, c.ips, true, true
+	ca.DNSNames, ca.IsCA, ca.BasicConstraintsValid = []string{service}, true, true
 	caCert, err := x509.CreateCertificate(rand.Reader, ca, ca, key.Public(), key)
 	c.check(err)
 	operatorCert, err := x509.CreateCertificate(rand.Reader, template("understudy-operator"), ca, key.Public(), key)
@@ -152,10 +150,34 @@ func (c *cluster) run(command ...string) string {
 	return out
 }
 
-// install installs or upgrades the release with the given JSON values.
-func (c *cluster) install(values ...string) {
+// install installs or upgrades the release with the given JSON values, runs its install hook if it
+// has one, and returns helm's output.
+func (c *cluster) install(values ...string) (out string) {
 	c.t.Helper()
-	c.run(append([]string{"helm", "upgrade", "--install"}, release(values)...)...)
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		out, err = c.try(c.admin, append([]string{"helm", "upgrade", "--install"}, release(values)...)...)
+		done <- err
+	}()
+	hook := "/apis/batch/v1/namespaces/" + c.namespace + "/jobs/" + service + "-create"
+	for hookRan := false; ; {
+		select {
+		case err := <-done:
+			c.check(err)
+			return out
+		case <-time.After(100 * time.Millisecond):
+		}
+		if _, _, err := api.Do(api.AdminToken, http.MethodGet, hook, ""); err == nil && !hookRan {
+			hookRan = true
+			c.hooks++
+			c.runJob("job/" + service + "-create")
+			c.run("kubectl", "patch", "job", service+"-create", "--subresource=status", "--type=merge", "-p",
+				fmt.Sprintf(`{"status": {"startTime": %q, "completionTime": %[1]q, "succeeded": 1, "conditions": [
+				{"type": "SuccessCriteriaMet", "status": "True"}, {"type": "Complete", "status": "True"}]}}`,
+					time.Now().Format(time.RFC3339)))
+		}
+	}
 }
 
 func release(values []string) []string {
@@ -173,7 +195,7 @@ func (c *cluster) token(account string) string {
 
 func (c *cluster) kubeconfig(account string) string {
 	c.t.Helper()
-	path, err := server.Kubeconfig(c.token(account), c.namespace)
+	path, err := api.Kubeconfig(c.token(account), c.namespace)
 	c.check(err)
 	return path
 }
@@ -188,17 +210,24 @@ type podSpec struct {
 			ValueFrom   struct{ FieldRef struct{ FieldPath string } }
 		}
 		VolumeMounts   []struct{ Name, MountPath string }
-		ReadinessProbe struct{ GRPC struct{ Port int } }
+		ReadinessProbe struct {
+			HTTPGet struct {
+				Path string
+				Port int
+			}
+		}
 	}
 	Volumes []struct {
-		Name   string
-		Secret struct{ SecretName string }
+		Name                  string
+		Secret                struct{ SecretName string }
+		PersistentVolumeClaim struct{ ClaimName string }
 	}
 }
 
 func (c *cluster) podSpec(workload string) (spec podSpec) {
 	c.t.Helper()
-	c.check(json.Unmarshal([]byte(c.run("kubectl", "get", workload, "-o", "jsonpath={.spec.template.spec}")), &spec))
+	const path = "jsonpath={.spec.template.spec}{.spec.jobTemplate.spec.template.spec}" // only one exists
+	c.check(json.Unmarshal([]byte(c.run("kubectl", "get", workload, "-o", path)), &spec))
 	return spec
 }
 
@@ -206,23 +235,23 @@ func (c *cluster) podSpec(workload string) (spec podSpec) {
 func (c *cluster) command(spec podSpec, name, ip string) []string {
 	container := spec.Containers[0]
 	command := []string{"KUBECONFIG=" + c.kubeconfig(spec.ServiceAccountName)}
-	values := map[string]string{}
-	for _, e := range container.Env {
-		v := regexp.MustCompile(`\$\(\w+\)`).ReplaceAllStringFunc(e.Value,
-			func(ref string) string { return values[ref[2:len(ref)-1]] })
-		if e.ValueFrom.FieldRef.FieldPath == "metadata.name" {
-			v = name
-		}
-		values[e.Name] = v
-		if v = strings.TrimPrefix(v, name+"."+service+"."+c.namespace+".svc.cluster.local"); strings.HasPrefix(v, ":") {
-			v = ip + v
-		}
+	local := func(v string) string {
 		for _, mount := range container.VolumeMounts {
-			if rest, ok := strings.CutPrefix(values[e.Name]+"/", mount.MountPath+"/"); ok {
-				v = filepath.Join(c.volumeDir(spec, name, mount.Name), rest)
+			if rest, ok := strings.CutPrefix(v+"/", mount.MountPath+"/"); ok {
+				return filepath.Join(c.volumeDir(spec, name, mount.Name), rest)
 			}
 		}
-		command = append(command, e.Name+"="+v)
+		if strings.HasPrefix(v, ":") {
+			return ip + v
+		}
+		return v
+	}
+	fields := map[string]string{"metadata.name": name, "status.podIP": ip}
+	for _, e := range container.Env {
+		command = append(command, e.Name+"="+local(e.Value)+fields[e.ValueFrom.FieldRef.FieldPath])
+	}
+	for i, arg := range container.Args {
+		container.Args[i] = local(arg)
 	}
 	program := "greeter" // the image's entry point
 	if container.Command != nil {
@@ -235,6 +264,8 @@ func (c *cluster) volumeDir(spec podSpec, pod, volume string) string {
 	for _, v := range spec.Volumes {
 		if v.Name == volume && v.Secret.SecretName != "" {
 			return c.secretDir(v.Secret.SecretName)
+		} else if v.Name == volume && v.PersistentVolumeClaim.ClaimName != "" {
+			pod = v.PersistentVolumeClaim.ClaimName // shared between pods
 		}
 	}
 	dir := filepath.Join(c.dir, pod, volume)
@@ -246,42 +277,67 @@ func (c *cluster) volumeDir(spec podSpec, pod, volume string) string {
 // keeps its volumes and gets a new address.
 func (c *cluster) start(names ...string) {
 	c.t.Helper()
+	c.launch(names...)
+	c.awaitReady(names...)
+}
+
+// launch is like start, but does not wait.
+func (c *cluster) launch(names ...string) {
+	c.t.Helper()
 	for _, name := range names {
 		spec := c.podSpec("statefulset/" + name[:strings.LastIndex(name, "-")])
 		p := &pod{ip: c.ips[0].String()}
-		c.ips, p.probe = c.ips[1:], fmt.Sprint(p.ip, ":", spec.Containers[0].ReadinessProbe.GRPC.Port)
+		probe := spec.Containers[0].ReadinessProbe.HTTPGet
+		c.ips, p.probe = c.ips[1:], fmt.Sprint("http://", p.ip, ":", probe.Port, probe.Path)
 		var err error
 		p.Process, err = process.Start(process.Spec{Name: name, Program: "env", Args: c.command(spec, name, p.ip)})
 		c.check(err)
 		c.pods[name] = p
 	}
-	c.awaitReady(names...)
 }
 
 func (c *cluster) awaitReady(names ...string) {
 	c.t.Helper()
 	for _, name := range names {
 		p := c.pods[name]
-		conn, err := grpc.NewClient(p.probe, grpc.WithTransportCredentials(insecure.NewCredentials()),
-			grpc.WithNoProxy())
-		c.check(err)
-		defer conn.Close()
 		c.poll(func() error {
 			if p.Exited() {
 				c.t.Fatal(p.ExitError())
 			}
-			resp, err := healthpb.NewHealthClient(conn).Check(c.t.Context(), &healthpb.HealthCheckRequest{})
-			if resp.GetStatus() != healthpb.HealthCheckResponse_SERVING {
-				return fmt.Errorf("%s is not ready: %v", name, err)
+			resp, err := http.Get(p.probe)
+			if err != nil {
+				return err
+			}
+			defer resp.Body.Close()
+			if resp.StatusCode != http.StatusOK {
+				return fmt.Errorf("%s is not ready", name)
 			}
 			return nil
 		})
 	}
 }
 
-// job returns the command line of the release's Job.
+// findJob returns the Job whose name contains kind.
+func (c *cluster) findJob(kind string) string {
+	c.t.Helper()
+	return regexp.MustCompile(`\S+-` + kind + `-\w+`).FindString(c.run("kubectl", "get", "jobs", "-o", "name"))
+}
+
+// job returns the command line of the Job for job.args.
 func (c *cluster) job() []string {
 	c.t.Helper()
-	name := strings.TrimSpace(c.run("kubectl", "get", "jobs", "-o", "name"))
-	return c.command(c.podSpec(name), "job", "")
+	return c.command(c.podSpec(c.findJob("ctl")), "job", "")
+}
+
+// runJob runs a Job or CronJob until it succeeds, and returns its output.
+func (c *cluster) runJob(workload string) (out string) {
+	c.t.Helper()
+	command := c.command(c.podSpec(workload), "job", "")
+	c.poll(func() (err error) {
+		if out, err = c.try(c.admin, command...); err != nil {
+			time.Sleep(500 * time.Millisecond)
+		}
+		return err
+	})
+	return out
 }

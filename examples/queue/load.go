@@ -12,14 +12,12 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/examples/internal/demoserver"
 	pb "github.com/understudy-rpc/understudy/examples/queue/queuepb"
-	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/transport"
 )
 
 var (
@@ -43,9 +41,7 @@ const (
 
 // clientMain runs the client subcommand, which generates the demo's load.
 func clientMain(cfg demo.ProcessConfig, in io.Reader, out, errOut io.Writer) int {
-	options := interceptor.DialOptions(transport.WithLogger(demo.Logger(errOut, cfg.Verbose)))
-	conn, err := grpc.NewClient("replicated://"+cfg.Etcd+"/"+cfg.Group,
-		append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	conn, err := demoserver.Dial(cfg, cfg.Group, errOut)
 	if err == nil {
 		defer conn.Close()
 		signal.Ignore(syscall.SIGINT) // the parent process handles Ctrl-C

@@ -32,10 +32,10 @@ var (
 	release1 = []understudy.Declaration{counters, jobs, events, byState, byOwner, leaseEnd.Handle(requeue)}
 )
 
-// server is the first release of the service. All of its state is in the tables.
-type server struct{ pb.UnimplementedQueueServer }
+// queues is the first release of the service. All of its state is in the tables.
+type queues struct{ pb.UnimplementedQueueServer }
 
-func (server) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
+func (queues) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
 	c, _ := counters.Get(ctx, req.Queue)
 	c.LastJob++
 	counters.Put(ctx, req.Queue, c)
@@ -44,7 +44,7 @@ func (server) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, err
 	return j, nil
 }
 
-func (server) Dequeue(ctx context.Context, req *pb.DequeueRequest) (*pb.Job, error) {
+func (queues) Dequeue(ctx context.Context, req *pb.DequeueRequest) (*pb.Job, error) {
 	if req.Lease.AsDuration() <= 0 {
 		return nil, status.Error(codes.InvalidArgument, "the lease must be positive")
 	}
@@ -58,7 +58,7 @@ func (server) Dequeue(ctx context.Context, req *pb.DequeueRequest) (*pb.Job, err
 	return j, nil
 }
 
-func (server) Ack(ctx context.Context, req *pb.AckRequest) (*emptypb.Empty, error) {
+func (queues) Ack(ctx context.Context, req *pb.AckRequest) (*emptypb.Empty, error) {
 	key := understudy.Key(req.Queue, req.Id)
 	j, _ := jobs.Get(ctx, key)
 	if j.State != pb.State_LEASED || j.Attempt != req.Attempt {
@@ -76,7 +76,7 @@ func requeue(ctx context.Context, key string) error {
 	return nil
 }
 
-func (server) List(ctx context.Context, req *pb.ListRequest) (*pb.Page, error) {
+func (queues) List(ctx context.Context, req *pb.ListRequest) (*pb.Page, error) {
 	page, queue := new(pb.Page), understudy.Key(req.Queue)
 	for key, j := range byOwner.Scan(ctx, queue, understudy.Equal(req.Owner), understudy.After(req.PageToken)) {
 		if page.Jobs = append(page.Jobs, j); len(page.Jobs) == pageSize {
@@ -88,7 +88,7 @@ func (server) List(ctx context.Context, req *pb.ListRequest) (*pb.Page, error) {
 }
 
 // Watch keeps its position in its stream state, so that it continues on a replica that joins later.
-func (server) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.Event]) error {
+func (queues) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.Event]) error {
 	ctx, w := stream.Context(), &pb.Watcher{After: req.After}
 	understudy.StreamState(ctx, w)
 	hasNext := func() bool {

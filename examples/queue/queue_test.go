@@ -68,7 +68,7 @@ func ack(j *pb.Job) *pb.AckRequest {
 }
 
 func TestJobsAreLeasedByPriorityAndThenByAge(t *testing.T) {
-	ctx, s := understudytest.Context(t, release1...), server{}
+	ctx, s := understudytest.Context(t, release1...), queues{}
 	for _, priority := range []int32{0, 5, -1, 5} {
 		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Priority: priority}))
 	}
@@ -85,7 +85,7 @@ func TestJobsAreLeasedByPriorityAndThenByAge(t *testing.T) {
 }
 
 func TestLeasesAndFinishedJobsExpire(t *testing.T) {
-	ctx, s := understudytest.WithKeys(understudytest.Context(t, release1...), "q"), server{}
+	ctx, s := understudytest.WithKeys(understudytest.Context(t, release1...), "q"), queues{}
 	must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
 	stale := must(s.Dequeue(ctx, dequeue))
 	must(0, understudytest.FireTimers(ctx, time.Second))
@@ -103,7 +103,7 @@ func TestLeasesAndFinishedJobsExpire(t *testing.T) {
 }
 
 func TestListPagesThroughOneOwnersJobs(t *testing.T) {
-	ctx, s := understudytest.Context(t, release1...), server{}
+	ctx, s := understudytest.Context(t, release1...), queues{}
 	for i := range 2*pageSize + 2 {
 		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Owner: owners[i%2]}))
 	}
@@ -126,7 +126,7 @@ func newRelease(version string, s pb.QueueServer, tables []understudy.Declaratio
 // A watch spans the upgrade. A job from release 1 then fails after maxAttempts further leases.
 func TestUpgradeLimitsAttempts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v1 := newRelease("1", server{}, release1)
+		v1 := newRelease("1", queues{}, release1)
 		c := v1.Start(t, 3)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
@@ -134,7 +134,7 @@ func TestUpgradeLimitsAttempts(t *testing.T) {
 		watch := must(q.Watch(ctx, &pb.WatchRequest{Queue: "q"}))
 		must(q.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
 		must(q.Dequeue(ctx, dequeue))
-		must(0, c.Deploy(newRelease("2", server2{}, release2)))
+		must(0, c.Deploy(newRelease("2", queues2{}, release2)))
 		time.Sleep(10 * time.Second)
 		for range maxAttempts {
 			must(q.Dequeue(ctx, dequeue)) // waits until the previous lease has expired
@@ -159,7 +159,7 @@ func TestUpgradeLimitsAttempts(t *testing.T) {
 // The producer's machine fails together with the primary. Its successor repeats the last call.
 func TestAcknowledgedJobsSurviveAndAreNotRepeated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newRelease("1", server{}, release1).Start(t, 3,
+		c := newRelease("1", queues{}, release1).Start(t, 3,
 			understudytest.ReplicaOptions(replica.WithPrincipal(replica.Anonymous)))
 		enqueue := func(q pb.QueueClient, key int) {
 			ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", fmt.Sprint(key))

@@ -17,12 +17,12 @@ var (
 		jobs.Migrate(limitAttempts, limit)}
 )
 
-// server2 is the second release. It behaves like the first until every replica runs it, which
+// queues2 is the second release. It behaves like the first until every replica runs it, which
 // starts the migration.
-type server2 struct{ server }
+type queues2 struct{ queues }
 
-func (s server2) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
-	j, err := s.server.Enqueue(ctx, req)
+func (s queues2) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
+	j, err := s.queues.Enqueue(ctx, req)
 	if err == nil && limitAttempts.Started(ctx) {
 		err = limit(ctx, understudy.Key(j.Queue, j.Id), j)
 	}

@@ -30,10 +30,11 @@ install_tools() (
 
 # Runs the README's grpcurl command twice against the example. The second call must be a replay.
 check_grpcurl() (
-  "$tools/httpjson" -grpc 127.0.0.1:0 -http 127.0.0.1:0 >"$logs/addrs" 2>"$logs/httpjson.log" &
+  "$tools/httpjson" -listen "127.0.0.1:$((20000 + RANDOM % 10000))" -http 127.0.0.1:0 >"$logs/addrs" 2>"$logs/httpjson.log" &
   trap "kill $!" EXIT
   until [ -s "$logs/addrs" ]; do kill -0 $!; sleep 0.1; done
   read -r _ addr _ <"$logs/addrs"
+  until grpcurl -plaintext "$addr" list >/dev/null 2>&1; do kill -0 $!; sleep 0.1; done
   grpcurl -plaintext "$addr" describe | grep 'rpc SayHello'
   call=$(grep '^grpcurl ' ../../README.md)
   for _ in 1 2; do eval "${call/localhost:7000/$addr}" | grep 'Hello Ada, greeting 1'; done

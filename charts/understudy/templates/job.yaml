@@ -1,46 +1,75 @@
-{{- if .Values.job.args }}
 {{- $service := include "understudy.service" . }}
+{{- $labels := include "understudy.labels" . | fromYaml }}
+{{- $shards := include "understudy.shards" . | fromJsonArray }}
+
+{{- if .Values.createGroups }}
+{{- /*
+A pre-install hook runs neither at an upgrade nor at a rollback, and helm install --wait does not
+delay it. It precedes the release's service accounts, so it has one of its own.
+*/}}
+{{- $name := print $service "-create" }}
+{{- $hook := dict "helm.sh/hook" "pre-install" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{ dict "name" $name "labels" $labels "annotations" $hook | toJson }}
+{{- if not .Values.etcd.endpoints }}
+{{- include "understudy.role" (dict "name" $name "namespace" .Release.Namespace "labels" $labels "annotations" $hook) }}
+rules:
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: {{ include "understudy.records" . }}
+    verbs: [get, create, patch, update]
+{{- end }}
+{{- $args := list "create" }}
+{{- range $shards }}{{ $args = append $args .group }}{{ end }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}
+  labels: {{ toJson $labels }}
+  annotations: {{ merge (dict "helm.sh/hook-weight" "1") $hook | toJson }}
+spec: {{- include "understudy.job" (dict "root" . "args" $args "account" $name) | nindent 2 }}
+{{- end }}
+
+{{- with .Values.job.args }}
+---
 # A Job cannot be changed, so each revision has its own. Helm deletes that of the previous revision.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $service }}-ctl-{{ .Release.Revision }}
-  labels: {{- include "understudy.labels" . | nindent 4 }}
+  name: {{ $service }}-ctl-{{ $.Release.Revision }}
+  labels: {{ toJson $labels }}
+spec: {{- include "understudy.job" (dict "root" $ "args" . "backups" $.Values.job.mountBackups) | nindent 2 }}
+{{- end }}
+
+{{- /* A group reports a stopped replica as missing, so tell it which pods this upgrade removes. */}}
+{{- range $shard := $shards }}
+{{- $before := lookup "apps/v1" "StatefulSet" $.Release.Namespace .set | dig "spec" "replicas" 0 | int }}
+{{- range untilStep (int $.Values.replicas) $before 1 }}
+{{- $pod := print $shard.set "-" . }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ trunc 46 $service }}-forget-{{ print $pod "/" $.Release.Revision | sha256sum | trunc 8 }}
+  labels: {{ toJson $labels }}
+spec: {{- include "understudy.job" (dict "root" $ "args" (list "forget" $shard.group $pod)) | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- with .Values.backup.schedule }}
+{{- $args := list "backup" $service "/backups" "--keep" $.Values.backup.keep }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ trunc 45 $service }}-backup
+  labels: {{ toJson $labels }}
 spec:
-  # The first attempts may fail while the pods of a new shard start.
-  backoffLimit: 10
-  template:
-    metadata:
-      labels:
-        {{- include "understudy.labels" . | nindent 8 }}
-        app.kubernetes.io/component: operator
-    spec:
-      restartPolicy: Never
-      serviceAccountName: {{ $service }}-operator
-      {{- include "understudy.podSecurity" . | nindent 6 }}
-      containers:
-        - name: understudyctl
-          image: {{ .Values.job.image | default .Values.image | quote }}
-          command: [/understudyctl]
-          args: {{ toStrings .Values.job.args | toJson }}
-          env:
-            {{- with .Values.etcd.endpoints }}
-            - {name: UNDERSTUDYCTL_ETCD, value: {{ join "," . | quote }}}
-            {{- else }}
-            - {name: UNDERSTUDYCTL_KUBERNETES, value: {{ quote .Release.Namespace }}}
-            {{- end }}
-            {{- if .Values.etcd.secretName }}
-            - {name: UNDERSTUDYCTL_ETCD_CA, value: /etc/understudy/etcd-tls/ca.crt}
-            - {name: UNDERSTUDYCTL_ETCD_CERT, value: /etc/understudy/etcd-tls/tls.crt}
-            - {name: UNDERSTUDYCTL_ETCD_KEY, value: /etc/understudy/etcd-tls/tls.key}
-            {{- end }}
-            - {name: UNDERSTUDYCTL_PEERS_CA, value: /etc/understudy/tls/ca.crt}
-            - {name: UNDERSTUDYCTL_PEERS_CERT, value: /etc/understudy/tls/tls.crt}
-            - {name: UNDERSTUDYCTL_PEERS_KEY, value: /etc/understudy/tls/tls.key}
-          resources:
-            requests: {cpu: 100m, memory: 128Mi}
-          {{- include "understudy.containerSecurity" . | nindent 10 }}
-          volumeMounts: {{- include "understudy.volumeMounts" . | nindent 12 }}
-      {{- $secret := .Values.job.secretName | default (print $service "-operator-tls") }}
-      volumes: {{- include "understudy.volumes" (list . $secret) | nindent 8 }}
+  schedule: {{ quote . }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec: {{- include "understudy.job" (dict "root" $ "args" $args "backups" true) | nindent 6 }}
 {{- end }}

@@ -1,5 +1,5 @@
 {{- /*
-The chart does not contain the groups' ConfigMaps. The replicas create them, so that no upgrade,
+The chart does not contain the groups' ConfigMaps. understudyctl creates them, so that no upgrade,
 rollback or uninstall can reset a group's record.
 */}}
 {{- $service := include "understudy.service" . }}
@@ -13,30 +13,17 @@ kind: ServiceAccount
 metadata:
   name: {{ $service }}-{{ . }}
   labels: {{ toJson $labels }}
-{{- end }}
-
-{{- define "understudy.role" }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: {{ .name }}
-  labels: {{ toJson .labels }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .name }}}
-subjects:
-  - {kind: ServiceAccount, name: {{ .name }}, namespace: {{ quote .namespace }}}
-  {{- range .subjects }}
-  - {{ toJson . }}
+  {{- if eq . "client" }}
+  # Deleting the account would invalidate the tokens of running clients, even after a reinstallation.
+  annotations: {helm.sh/resource-policy: keep}
   {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: {{ .name }}
-  labels: {{ toJson .labels }}
 {{- end }}
 
 {{- if not .Values.etcd.endpoints }}
+{{- $pods := list }}
+{{- range $shard := include "understudy.shards" . | fromJsonArray }}
+{{- range until (int $.Values.replicas) }}{{ $pods = append $pods (print $shard.set "-" .) }}{{ end }}
+{{- end }}
 {{- $common := dict "namespace" $namespace "labels" $labels }}
 
 {{- include "understudy.role" (merge (dict "name" (print $service "-client") "subjects" .Values.clients) $common) }}
@@ -64,6 +51,15 @@ rules:
       - {{ . }}.snapshot-restore
       {{- end }}
     verbs: [get, create, patch, delete]
+  # Outside the cluster, understudyctl reaches the replicas through kubectl port-forward.
+  - apiGroups: [""]
+    resources: [pods/portforward]
+    resourceNames: {{ toJson $pods }}
+    verbs: [get, create]
+  - apiGroups: [""]
+    resources: [pods]
+    resourceNames: {{ toJson $pods }}
+    verbs: [get]
 
 {{- range $shard := include "understudy.shards" . | fromJsonArray }}
 {{- include "understudy.role" (merge (dict "name" (print .set "-replica")) $common) }}

@@ -1,16 +1,10 @@
-# The headless Service only gives each pod a DNS name. Clients discover the replicas in the store.
+# For stock clients and seeds. Library clients and replicas find the pods' addresses in the store.
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "understudy.service" . | quote }}
   labels: {{- include "understudy.labels" . | nindent 4 }}
 spec:
-  clusterIP: None
-  # Peers and clients must be able to reach a joining replica before it is ready.
-  publishNotReadyAddresses: true
-  selector:
-    {{- include "understudy.labels" . | nindent 4 }}
-    app.kubernetes.io/component: replica
+  selector: {{- include "understudy.replicaLabels" . | nindent 4 }}
   ports:
-    - {name: grpc, port: 8443}
-    - {name: peers, port: 8444}
+    - {name: grpc, port: 8443, targetPort: grpc}

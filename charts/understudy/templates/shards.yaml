@@ -1,7 +1,7 @@
 {{- $service := include "understudy.service" . }}
+{{- $volumes := list . (.Values.tls.secretName | default (print $service "-tls")) }}
 {{- range include "understudy.shards" . | fromJsonArray }}
-{{- $labels := include "understudy.labels" $ | fromYaml
-  | merge (dict "app.kubernetes.io/component" "replica" "understudy-shard" .set) }}
+{{- $labels := include "understudy.replicaLabels" $ | fromYaml | merge (dict "understudy-shard" .set) }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -42,7 +42,7 @@ spec:
     spec:
       serviceAccountName: {{ .set }}-replica
       {{- include "understudy.podSecurity" $ | nindent 6 }}
-      # A handover takes about a second, and the final checkpoint up to 20 s.
+      # The replica limits its graceful stop, including drainDelay, to 25 s.
       terminationGracePeriodSeconds: 30
       {{- with $.Values.nodeSelector }}
       nodeSelector: {{ toJson . }}
@@ -66,7 +66,7 @@ spec:
         - name: replica
           image: {{ required "set image to your program's image" $.Values.image | quote }}
           {{- with $.Values.args }}
-          args: {{ toJson . }}
+          args: {{ include "understudy.args" . }}
           {{- end }}
           # Nothing here depends on the other shards, so adding one restarts no pod.
           env:
@@ -74,21 +74,26 @@ spec:
             {{- with .name }}
             - {name: UNDERSTUDY_SHARD, value: {{ quote . }}}
             {{- end }}
-            - {name: UNDERSTUDY_BOOTSTRAP, value: {{ quote .bootstrap }}}
             # The pod's name is stable across restarts.
             - {name: UNDERSTUDY_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - name: UNDERSTUDY_ADVERTISE
-              value: $(UNDERSTUDY_NAME).{{ $service }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:8443
+            # With a DNS name, caches would hold the previous pod's address during a rollout.
+            - {name: UNDERSTUDY_ADVERTISE, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: UNDERSTUDY_LISTEN, value: ":8443"}
             - {name: UNDERSTUDY_PEERS, value: ":8444"}
-            - {name: UNDERSTUDY_HEALTH, value: ":8081"}
+            - {name: UNDERSTUDY_MONITORING, value: ":8081"}
+            - {name: UNDERSTUDY_DRAIN_DELAY, value: {{ quote $.Values.drainDelay }}}
             - {name: UNDERSTUDY_TLS, value: /etc/understudy/tls}
             {{- if $.Values.journal.enabled }}
             # A recovery renames the directory, which is not possible for a mount point.
             - {name: UNDERSTUDY_JOURNAL, value: /var/lib/understudy/journal}
+            {{- else }}
+            - {name: UNDERSTUDY_IN_MEMORY, value: "true"}
             {{- end }}
             {{- with $.Values.etcd.endpoints }}
             - {name: UNDERSTUDY_ETCD, value: {{ join "," . | quote }}}
+            - {name: UNDERSTUDY_ETCD_INSECURE, value: {{ quote $.Values.etcd.insecure }}}
+            {{- else }}
+            - {name: UNDERSTUDY_KUBERNETES, value: {{ quote $.Release.Namespace }}}
             {{- end }}
             {{- if $.Values.etcd.secretName }}
             - {name: UNDERSTUDY_ETCD_TLS, value: /etc/understudy/etcd-tls}
@@ -99,34 +104,28 @@ spec:
           ports:
             - {name: grpc, containerPort: 8443}
             - {name: peers, containerPort: 8444}
-            - {name: health, containerPort: 8081}
-          # A replica is ready when it is in sync, so the next pod can then restart safely. The health
-          # port is separate because probes do not support TLS.
+            - {name: monitoring, containerPort: 8081}
+          # A replica is ready when it is in sync, so the next pod can then restart safely.
           readinessProbe:
-            grpc: {port: 8081}
+            httpGet: {path: /readyz, port: 8081}
             periodSeconds: 2
             timeoutSeconds: 1
             failureThreshold: 2
           # Check only that the port accepts connections. An unready replica may hold the only copy of
           # the state, and must not be killed.
           livenessProbe:
-            tcpSocket: {port: health}
+            tcpSocket: {port: 8081}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
           resources: {{ toJson $.Values.resources }}
           {{- include "understudy.containerSecurity" $ | nindent 10 }}
           volumeMounts:
-            {{- include "understudy.volumeMounts" $ | nindent 12 }}
-            # A joining replica buffers snapshots over 16 MiB here.
-            - {name: tmp, mountPath: /tmp}
+            {{- include "understudy.volumeMounts" $volumes | nindent 12 }}
             {{- if $.Values.journal.enabled }}
             - {name: journal, mountPath: /var/lib/understudy}
             {{- end }}
-      volumes:
-        {{- $secret := $.Values.tls.secretName | default (print (include "understudy.service" $) "-tls") }}
-        {{- include "understudy.volumes" (list $ $secret) | nindent 8 }}
-        - {name: tmp, emptyDir: {}}
+      volumes: {{- include "understudy.volumes" $volumes | nindent 8 }}
   {{- if $.Values.journal.enabled }}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   volumeClaimTemplates:
@@ -139,6 +138,6 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ quote $.Values.journal.size }}
+            storage: {{ include "understudy.journalSize" (list $ .set) | quote }}
   {{- end }}
 {{- end }}

@@ -8,8 +8,10 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
@@ -86,8 +88,31 @@ func (c *cluster) start(ctx context.Context, r *Runner, name string) error {
 		if m.logs, err = c.log(m.name); err != nil {
 			return err
 		}
+		if c.groups[groupIndex] == nil {
+			if r.isSharded() {
+				group += "." + shardNames[groupIndex]
+			}
+			if err := c.create(ctx, group); err != nil {
+				return err
+			}
+		}
 		c.groups[groupIndex] = append(c.groups[groupIndex], m)
 		supervising.Go(func() { m.supervise(ctx) })
+	}
+	return nil
+}
+
+// create does what understudyctl create does.
+func (c *cluster) create(ctx context.Context, group string) error {
+	store, err := election.Connect(strings.Split(c.etcd, ","), nil, "", "")
+	if err != nil {
+		return err
+	}
+	defer store.Close()
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	if err := store.Open(group, election.Config{}).AllowCreate(ctx); err != nil {
+		return fmt.Errorf("create the group in etcd at %s: %w", c.etcd, err)
 	}
 	return nil
 }
