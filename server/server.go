@@ -91,7 +91,7 @@ Each of the server's flags has an environment variable: -etcd-tls is UNDERSTUDY_
 //
 // Main parses flag.CommandLine, so register can read the program's own flags. It makes
 // slog.Default write JSON to standard error, or text in development mode. Unless GOMEMLIMIT is set,
-// it sets that limit to 90 % of the cgroup's.
+// it keeps that limit at 90 % of the cgroup's.
 func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) {
 	c, level := Config{Service: service}, slog.LevelInfo
 	process := new(flag.FlagSet)
@@ -115,15 +115,17 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 		handler = slog.NewTextHandler(os.Stderr, logOptions)
 	}
 	slog.SetDefault(slog.New(handler))
-	if limit, err := memlimit.Set(); err == nil { // before Run, whose default limits derive from it
+
+	ctx, restoreSignals := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer restoreSignals()
+	context.AfterFunc(ctx, restoreSignals)
+	// The replica's default limits derive from this one, so set it first.
+	if limit, err := memlimit.Set(memlimit.WithRefreshInterval(ctx, time.Second)); err == nil {
 		slog.Debug("memory limit", "bytes", limit)
 	} else if !errors.Is(err, memlimit.ErrCgroupsNotSupported) && !errors.Is(err, memlimit.ErrNoCgroup) {
 		slog.Warn("cannot derive the memory limit; set GOMEMLIMIT", "err", err)
 	}
 
-	ctx, restoreSignals := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer restoreSignals()
-	context.AfterFunc(ctx, restoreSignals)
 	if err := Run(ctx, c, kind, register, opts...); errors.Is(err, errInvalidConfig) {
 		exitWithUsage(err)
 	} else if err != nil {
