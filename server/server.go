@@ -27,6 +27,7 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
+	"path/filepath"
 	"syscall"
 	"time"
 
@@ -98,7 +99,7 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 	process.TextVar(&level, "log-level", level, "lowest `level` to log: debug, info, warn or error")
 	process.VisitAll(func(f *flag.Flag) { flag.Var(f.Value, f.Name, f.Usage) })
 	flag.Usage = func() {
-		fmt.Fprintf(flag.CommandLine.Output(), usage, os.Args[0], service)
+		fmt.Fprintf(flag.CommandLine.Output(), usage, filepath.Base(os.Args[0]), service)
 		flag.PrintDefaults()
 	}
 	err := errors.Join(settings.FromEnvironment(process), c.Parse(flag.CommandLine, os.Args[1:]))
