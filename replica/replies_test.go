@@ -138,9 +138,9 @@ func TestDeliveredRepliesAreFreed(t *testing.T) {
 	})
 }
 
-// The client queues excess calls locally, so it never exceeds the server's limit on concurrent
-// RPCs.
-func TestClientQueuesExcessConcurrentCalls(t *testing.T) {
+// A connection does not limit its concurrent calls, because slow calls would delay the others. The
+// burst fits its share of the memory, so every call succeeds.
+func TestBurstOfCallsRunsConcurrently(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
@@ -168,8 +168,8 @@ func TestClientQueuesExcessConcurrentCalls(t *testing.T) {
 			})
 		}
 		all.Wait()
-		if most < 500 || most > 1000 {
-			t.Errorf("peak of %d concurrent RPCs, want 500 to 1000", most)
+		if most != 2500 {
+			t.Errorf("peak of %d concurrent RPCs, want 2500", most)
 		}
 	})
 }
