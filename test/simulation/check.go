@@ -9,6 +9,7 @@ import (
 
 	"github.com/anishathalye/porcupine"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/journal"
@@ -476,10 +477,17 @@ func (v *verifier) checkHostileImpact() {
 		if took := c.Ended - c.Began; took > maxLatencyHostile && !c.OpensSession {
 			v.failf("hostile client: another client's call took %v: %v", took, c)
 		}
-		if c.Outcome != Accepted && c.Code != codes.DeadlineExceeded && c.Code != codes.Canceled && !c.Overrun {
+		if c.Outcome != Accepted && !missedDeadline(c.Err) && c.Code != codes.Canceled && !c.Overrun {
 			v.failf("hostile client: another client's call failed: %v", c)
 		}
 	}
+}
+
+// missedDeadline reports whether a call has timed out, or was shed because it was about to.
+func missedDeadline(err error) bool {
+	s := status.Convert(err)
+	return s.Code() == codes.DeadlineExceeded ||
+		s.Code() == codes.ResourceExhausted && strings.Contains(s.Message(), "too long to finish before its deadline")
 }
 
 // checkLatency checks that, below Stable, one faulty backup does not delay calls.

@@ -1,7 +1,6 @@
 package simulation
 
 import (
-	"google.golang.org/grpc/codes"
 	"strings"
 	"time"
 )
@@ -34,7 +33,7 @@ func (v *verifier) checkOutage() {
 		if !strings.HasPrefix(c.Request.ID, "w") { // streams have slow readers and cancellations
 			continue
 		}
-		shortDeadline := c.Code == codes.DeadlineExceeded && p.ShortDeadlinePct > 0
+		shortDeadline := missedDeadline(c.Err) && p.ShortDeadlinePct > 0
 		if c.Outcome != Accepted && !shortDeadline || c.Ended-c.Began > 500*time.Millisecond {
 			v.failf("store outage: a call failed or was delayed: %v", c)
 		}
