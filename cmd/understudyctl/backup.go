@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -26,7 +27,8 @@ func newBackup(flags *globalFlags) *cobra.Command {
 		Short: "Save a service under a dated name, and delete its oldest backups",
 		Long: `backup runs snapshot save to DIR/SERVICE-TIME.snap or, for a sharded service, shards save to the
 directory DIR/SERVICE-TIME. TIME is in UTC. With --keep, a successful backup then deletes the
-service's oldest ones, and nothing else in DIR.
+service's oldest ones, and nothing else in DIR. It never deletes the backup of a group that has
+since been replaced or re-created, because the new group may lack that data.
 
 This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl backup greeter /backups --keep 24`,
@@ -44,7 +46,11 @@ This command requires an operator certificate: see --peers-cert.`,
 				}
 				name += ".snap"
 				req := &pb.SaveSnapshotRequest{Group: service, AbortStreams: abortStreams}
-				_, err = g.saveSnapshot(ctx, "", req, filepath.Join(dir, name), io.Discard)
+				info, err := g.saveSnapshot(ctx, "", req, filepath.Join(dir, name), io.Discard)
+				if err == nil && info.IsShard {
+					return errors.Join(fmt.Errorf("%s is only one shard, and the store has no shard map under that "+
+						"name; pass the service's name, or run shards init", service), os.Remove(filepath.Join(dir, name)))
+				}
 				return err
 			})
 			if sharded {
@@ -68,7 +74,8 @@ This command requires an operator certificate: see --peers-cert.`,
 }
 
 // deleteOldBackups deletes the service's backups in dir, except for latest and the newest keep
-// others. latest is exempt because the clock may have been set back.
+// others. latest is exempt because the clock may have been set back. A backup stays unless latest
+// has all its groups: otherwise a group that was lost and created empty would expire its own data.
 func deleteOldBackups(out io.Writer, dir, service, latest string, keep uint) error {
 	entries, err := os.ReadDir(dir) // sorted by name
 	var older []string
@@ -78,9 +85,38 @@ func deleteOldBackups(out io.Writer, dir, service, latest string, keep uint) err
 			older = append(older, filepath.Join(dir, e.Name()))
 		}
 	}
+	current := groupIDs(filepath.Join(dir, latest))
+	isGone := func(id string) bool { return !slices.Contains(current, id) }
 	for ; uint(len(older)) > keep; older = older[1:] {
+		if ids := groupIDs(older[0]); len(ids) == 0 || slices.ContainsFunc(ids, isGone) {
+			fmt.Fprintln(out, "keeping", older[0], "because it is unreadable or has another group's data")
+			continue
+		}
 		fmt.Fprintln(out, "deleting", older[0])
 		err = errors.Join(err, os.RemoveAll(older[0]))
 	}
 	return err
+}
+
+// groupIDs returns the IDs of the groups in a backup, or nil if it cannot read all of them.
+func groupIDs(backup string) (ids []string) {
+	files := []string{backup}
+	if entries, err := os.ReadDir(backup); err == nil {
+		files = nil
+		for _, e := range entries {
+			if filepath.Ext(e.Name()) == ".snap" {
+				files = append(files, filepath.Join(backup, e.Name()))
+			}
+		}
+	}
+	for _, file := range files {
+		err := withSnapshotFile(file, nil, func(_ *os.File, info *snapshotInfo) error {
+			ids = append(ids, info.ID)
+			return nil
+		})
+		if err != nil {
+			return nil
+		}
+	}
+	return ids
 }

@@ -144,8 +144,8 @@ func TestBackupAndPipes(t *testing.T) {
 	env.invoke(counterAdd, 3)
 
 	dir := t.TempDir()
-	others := []string{"test-2-20200101T000000.000Z.snap", "test-notes"}
-	for _, name := range append(others, "test-20200101T000000.000Z.snap", "test-20200102T000000.000Z.snap") {
+	others := []string{"test-2-20200101T000000.000Z.snap", "test-notes", "test-20200101T000000.000Z.snap"}
+	for _, name := range others {
 		if err := os.WriteFile(filepath.Join(dir, name), nil, 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -156,7 +156,9 @@ func TestBackupAndPipes(t *testing.T) {
 			t.Errorf("the directory has %v, want %d backups and %v", left, n, others)
 		}
 	}
-	wantOutput(t, exitOK, `saved .*\.snap\ndeleting .*test-20200101T`, "backup", "test", dir, "--keep", "2")
+	wantOutput(t, exitOK, `saved `, "backup", "test", dir)
+	wantOutput(t, exitOK, `saved `, "backup", "test", dir)
+	wantOutput(t, exitOK, `saved .*\nkeeping .*test-20200101T.*\ndeleting `, "backup", "test", dir, "--keep", "2")
 	wantFiles(2)
 
 	code, snapshot, summary := ctl("snapshot", "save", "test", "-")
@@ -175,4 +177,8 @@ func TestBackupAndPipes(t *testing.T) {
 		t.Fatalf("restore: %v: %s", err, out)
 	}
 	env.wantCount(3)
+
+	// The new group's backups do not replace those of the old one.
+	wantOutput(t, exitOK, `keeping `, "backup", "test", dir, "--keep", "1")
+	wantFiles(3)
 }
