@@ -81,7 +81,7 @@ func (c *Config) declare(f *flag.FlagSet) {
 	f.BoolVar(&c.InMemory, "in-memory", c.InMemory, "run without -journal; the state is lost when all replicas stop")
 	f.StringVar(&c.ClientCA, "client-ca", c.ClientCA, "`file` with the CAs of clients (default: ca.crt in -tls)")
 	f.BoolVar(&c.AnonymousClients, "anonymous-clients", c.AnonymousClients,
-		"accept clients without a certificate, for a service that authenticates them itself")
+		"accept clients without a certificate, for a service with an interceptor and replica.WithSessionAuth")
 	f.DurationVar(&c.DrainDelay, "drain-delay", c.DrainDelay,
 		"how long to keep serving stock clients after SIGTERM, until load balancers have noticed")
 	f.DurationVar(&c.StopTimeout, "stop-timeout", c.StopTimeout,

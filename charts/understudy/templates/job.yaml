@@ -2,7 +2,17 @@
 {{- $labels := include "understudy.labels" . | fromYaml }}
 {{- $shards := include "understudy.shards" . | fromJsonArray }}
 
-{{- if .Values.createGroups }}
+{{- /* A journal from an earlier installation shows that the group is not new, even without a record. */}}
+{{- $args := list "create" }}
+{{- range $shard := $shards }}
+{{- $isNew := true }}
+{{- range until (int $.Values.replicas) }}
+{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (print "journal-" $shard.set "-" .) }}{{ $isNew = false }}{{ end }}
+{{- end }}
+{{- if $isNew }}{{ $args = append $args $shard.group }}{{ end }}
+{{- end }}
+
+{{- if and .Values.createGroups (rest $args) }}
 {{- /*
 A pre-install hook runs neither at an upgrade nor at a rollback, and helm install --wait does not
 delay it. It precedes the release's service accounts, so it has one of its own.
@@ -21,8 +31,6 @@ rules:
     resourceNames: {{ include "understudy.records" . }}
     verbs: [get, create, patch, update]
 {{- end }}
-{{- $args := list "create" }}
-{{- range $shards }}{{ $args = append $args .group }}{{ end }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -71,5 +79,8 @@ spec:
   schedule: {{ quote . }}
   concurrencyPolicy: Forbid
   jobTemplate:
-    spec: {{- include "understudy.job" (dict "root" $ "args" $args "backups" true) | nindent 6 }}
+    spec:
+      # A pod that cannot start would otherwise block all later backups without failing.
+      activeDeadlineSeconds: 7200
+      {{- include "understudy.job" (dict "root" $ "args" $args "backups" true) | nindent 6 }}
 {{- end }}

@@ -171,6 +171,9 @@ func (s Start) createFirst() StartStep {
 	switch {
 	case !s.Standing.MayDefineState():
 		return waitToStart("the group does not exist, and this replica may not become primary")
+	case s.NoBootstrap && !s.View.MayCreate && s.Journal.Group != 0:
+		return waitToStart("the group does not exist, but this replica has its journal, so the store has lost it; " +
+			"run understudyctl reattach or snapshot restore")
 	case s.NoBootstrap && !s.View.MayCreate:
 		return waitToStart("the group does not exist; if the store has lost it, run understudyctl reattach or " +
 			"snapshot restore; if it is new, run understudyctl create")
