@@ -49,7 +49,8 @@ This command requires an operator certificate: see --peers-cert.`,
 				info, err := g.saveSnapshot(ctx, "", req, filepath.Join(dir, name), io.Discard)
 				if err == nil && info.IsShard {
 					return errors.Join(fmt.Errorf("%s is only one shard, and the store has no shard map under that "+
-						"name; pass the service's name, or run shards init", service), os.Remove(filepath.Join(dir, name)))
+						"name; pass the service's name, or run shards init", service),
+						os.Remove(filepath.Join(dir, name)))
 				}
 				return err
 			})
