@@ -25,6 +25,8 @@ SLOW_E2E := ^Test(Etcd|Election(Etcd|Member|Under|Aband|Leaks)|IdleClient|Rollin
 # The packages in test/ that are CPU-bound. The race detector slows them about tenfold,
 # so make test-slow runs them without it.
 NO_RACE := stock scenario simulation modelcheck arch
+# Most scenarios run one at a time, so make test-slow runs these in a second process.
+LONG_SCENARIOS := PowerCut|Partitions|Memory
 
 RACE       ?=
 TESTFLAGS  ?= -timeout 15m
@@ -64,7 +66,11 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 
 # e2e and chaos have real-time deadlines, so they do not run alongside the CPU-bound suites.
 test-slow: ## run the examples and a sample of each suite in test/, some with the race detector
-	@cd test && $(GOTEST) -count=1 $(NO_RACE:%=./%/...)
+	@cd test; status=0; \
+	$(GOTEST) -count=1 -skip '$(LONG_SCENARIOS)' ./scenario & \
+	$(GOTEST) -count=1 $(patsubst %,./%/...,$(filter-out scenario,$(NO_RACE))) || status=1; \
+	$(GOTEST) -count=1 -run '$(LONG_SCENARIOS)' ./scenario || status=1; \
+	wait $$! && exit $$status
 	@echo "test-slow: replica while the mode flaps"
 	@UNDERSTUDY_LOAD=flapping $(GOTEST) ./replica
 	@cd test && UNDERSTUDY_LOAD=flapping $(GOTEST) -run 'Reads' ./scenario
