@@ -183,6 +183,19 @@ func (p *phase) allowDiskFailure(ctx context.Context, r *node) bool {
 	return r.diskFaulty
 }
 
+// recordSoleDiskFailure marks the group as down if n has a faulty disk and is the only in-sync
+// replica. allowDiskFailure cannot foresee that n evicts the others in a partition.
+func (n *node) recordSoleDiskFailure(ctx context.Context) {
+	if !n.diskFaulty {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Second) // etcd may be down
+	defer cancel()
+	if s, err := n.group.read(ctx); err == nil && len(s.InSync) == 1 && s.InSync[0].Name == n.host {
+		n.group.down, n.group.wasDown = true, true
+	}
+}
+
 // isDurable reports whether the group would lose no data if all its processes died now. At Async
 // that requires healthy disks.
 func (g *group) isDurable() bool {
