@@ -36,7 +36,8 @@ var patches = []patch{
 		{executor + "/effects.go", "m.steps.park(t, summary)",
 			`if MUTANT && t.env.Tx != nil { _ = m.app.tables.Apply(t.env.Tx.TakeWrites()) }`}}},
 	{"keys: a request is locked before it is ordered", scenario, blocksOnlyItsKeys, []edit{
-		{executor + "/turn.go", "if !t.tryLock() {", `if MUTANT && !t.fromLog && t.entry.OrderNum == 0 { return nil }`},
+		{executor + "/turn.go", "if t.epoch = epoch; !t.tryLock() {",
+			`if MUTANT && !t.fromLog && t.entry.OrderNum == 0 { return nil }`},
 		{executor + "/turn.go", "defer t.finish()",
 			`if MUTANT && !t.fromLog { _ = t.Lock(context.Background(), context.Background()) }`}}},
 	{"keys: all keys are locked", scenario, blocksOnlyItsKeys, []edit{
