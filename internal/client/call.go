@@ -28,7 +28,7 @@ type Attempt interface {
 // Call returns.
 func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	var first prepared
-	for mayRead := true; ; {
+	for mayRead, pushedBack := true, false; ; {
 		c, err := cl.begin(ctx, r, mayRead, &first)
 		if err != nil && r.OneWay != nil && r.MaybeExecuted {
 			return cl.resolveInherited(r, err)
@@ -44,7 +44,8 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 		case verdictRetryOrdered:
 			mayRead = false
 		default:
-			if v == verdictRejected && c.awaitPushback(ctx) {
+			if v == verdictRejected && !pushedBack && c.awaitPushback(ctx) {
+				pushedBack = true // a second retry would keep the caller waiting for a likely rejection
 				continue
 			}
 			if !r.survivesRecovery(err) {
