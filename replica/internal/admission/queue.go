@@ -18,21 +18,21 @@ const (
 	overloadPeaks = 5
 	// MaxDeficit limits how far a call moves ahead of other users' calls, so that none starves.
 	MaxDeficit = 10 * time.Second
-	// maxReplyTime limits the time that Patience reserves for a reply to reach its caller.
+	// maxReplyTime limits the time that MaxDelay reserves for a reply to reach its caller.
 	maxReplyTime = 500 * time.Millisecond
 )
 
-// Patience returns the queueing delay after which a call with the given timeout is better rejected
+// MaxDelay returns the queueing delay after which a call with the given timeout is better rejected
 // than started. Unlike DeadlineExceeded, a rejection proves that the call was not executed. run is
 // how long the handler is expected to take. That is only an estimate, so it counts for at most half
 // of the timeout.
-func Patience(timeout, run time.Duration) time.Duration {
+func MaxDelay(timeout, run time.Duration) time.Duration {
 	return timeout - min(run, timeout/2) - min(timeout/8, maxReplyTime)
 }
 
-// BusyPatience returns the part of a call's remaining patience that it may spend waiting for
+// MaxBusyDelay returns the part of a call's remaining MaxDelay that it may spend waiting for
 // replicas that lack CPU time. Those are also slow to replicate the call and to send its reply.
-func BusyPatience(left time.Duration) time.Duration { return left - min(left/2, maxReplyTime) }
+func MaxBusyDelay(left time.Duration) time.Duration { return left - min(left/2, maxReplyTime) }
 
 // A Waiter is a call in a Queue. Its fields must not change while it waits.
 type Waiter[T any] struct {

@@ -29,7 +29,7 @@ func (a *App) describeCall(ctx context.Context, m *Method, caller metadata.MD, f
 	c := &locks.Call{User: user, Sheddable: from.Sheddable}
 	if deadline, ok := ctx.Deadline(); ok && m != nil {
 		arrived := time.Now().Add(from.At - a.clock())
-		c.Expires = arrived.Add(admission.Patience(deadline.Sub(arrived), time.Duration(m.runTime.Load())))
+		c.Expires = arrived.Add(admission.MaxDelay(deadline.Sub(arrived), time.Duration(m.runTime.Load())))
 	}
 	return c
 }

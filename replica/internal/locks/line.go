@@ -12,7 +12,7 @@ import (
 type Call struct {
 	User      admission.User
 	Sheddable bool
-	Expires   time.Time // the end of its admission.Patience; zero if it has no deadline
+	Expires   time.Time // the end of its admission.MaxDelay; zero if it has no deadline
 
 	arrival time.Duration // in its first line, which also ranks it in later ones
 }

@@ -109,7 +109,7 @@ func (t *Table) awaitTurn(ctx context.Context, r *Request, res resource) error {
 		return nil
 	}
 	if c := r.Call; c != nil && !c.Expires.IsZero() {
-		c.Expires = time.Now().Add(admission.BusyPatience(time.Until(c.Expires)))
+		c.Expires = time.Now().Add(admission.MaxBusyDelay(time.Until(c.Expires)))
 	}
 	ended := make(chan struct{})
 	t.rank(ctx, r, res)

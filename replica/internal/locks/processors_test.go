@@ -99,7 +99,7 @@ func TestOneProcessor(t *testing.T) {
 }
 
 // The waiters that are shed together may have permits for different methods.
-func TestSheddingPassesOnEveryPermit(t *testing.T) {
+func TestSheddingWakesEveryLimitedMethod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		table := New(Config{Limits: map[string]int{"a": 1, "b": 1},
 			Policy: func(_ context.Context, r *Request, _ Position) time.Duration {

@@ -409,10 +409,10 @@ func (cl *clients) updateBudget() {
 }
 
 // withQuotaTimeout limits a call's wait for memory. A deadline extends the limit, as far as
-// admission.Patience allows.
+// admission.MaxDelay allows.
 func withQuotaTimeout(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	if deadline, ok := ctx.Deadline(); ok {
-		limit = max(limit, admission.Patience(time.Until(deadline), 0))
+		limit = max(limit, admission.MaxDelay(time.Until(deadline), 0))
 	}
 	return context.WithTimeout(ctx, limit)
 }
