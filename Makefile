@@ -130,6 +130,10 @@ test-etcd: ## test passwords, learners, a gateway and namespaces against the pro
 test-kubernetes: ## test the Kubernetes store and the Helm chart against a real API server; needs micromamba
 	@test/kubernetes/run.sh
 
+.PHONY: test-cluster
+test-cluster: ## follow the Kubernetes guide under load on four nodes (10 minutes); needs root; see test/cluster
+	@test/cluster/run.sh $(STEPS)
+
 .PHONY: test-shards bench-shards
 test-shards: SHARDS_TESTS = TestProcedures|TestResize
 bench-shards: SHARDS_TESTS = TestMeasure

@@ -14,8 +14,8 @@ env: []
 # the first shard. Drain a shard before you remove its entry.
 shards: [""]
 
-# Whether helm install creates the listed groups. Upgrades never do. Turn it off to restore a backup
-# instead, and with a tool that runs install hooks repeatedly, such as Argo CD.
+# Whether helm install creates the listed groups. Upgrades, helm template and Argo CD never do.
+# Turn it off to restore a backup instead.
 createGroups: true
 
 # Replicas per shard. With three or more, a write needs two of them. Before you scale such a group to

@@ -2,17 +2,26 @@
 {{- $labels := include "understudy.labels" . | fromYaml }}
 {{- $shards := include "understudy.shards" . | fromJsonArray }}
 
-{{- /* A journal from an earlier installation shows that the group is not new, even without a record. */}}
+{{- /*
+A journal from an earlier installation shows that a group is not new, even without a record. Under
+helm template, and so under Argo CD, lookup returns nothing, not even an empty list. No group is then
+known to be new.
+*/}}
 {{- $args := list "create" }}
+{{- if and .Values.createGroups .Release.IsInstall }}
+{{- with lookup "v1" "PersistentVolumeClaim" .Release.Namespace "" }}
+{{- $claims := .items }}
 {{- range $shard := $shards }}
 {{- $isNew := true }}
-{{- range until (int $.Values.replicas) }}
-{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (print "journal-" $shard.set "-" .) }}{{ $isNew = false }}{{ end }}
+{{- range $claims }}
+{{- if regexMatch (printf "^journal-%s-[0-9]+$" $shard.set) .metadata.name }}{{ $isNew = false }}{{ end }}
 {{- end }}
 {{- if $isNew }}{{ $args = append $args $shard.group }}{{ end }}
 {{- end }}
+{{- end }}
+{{- end }}
 
-{{- if and .Values.createGroups (rest $args) }}
+{{- if rest $args }}
 {{- /*
 A pre-install hook runs neither at an upgrade nor at a rollback, and helm install --wait does not
 delay it. It precedes the release's service accounts, so it has one of its own.
@@ -48,7 +57,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $service }}-ctl-{{ $.Release.Revision }}
-  labels: {{ toJson $labels }}
+  labels: {{ merge (dict "understudy-job" "ctl") $labels | toJson }}
 spec: {{- include "understudy.job" (dict "root" $ "args" . "backups" $.Values.job.mountBackups) | nindent 2 }}
 {{- end }}
 
