@@ -161,6 +161,10 @@ test-network: ## run the network trials in namespaces (4 minutes); needs iproute
 test-ui: ## kill a primary under the status page; needs Node.js and CHROMIUM (/usr/bin/chromium); accepts SCREENSHOT
 	cd test/ui && npm install --no-package-lock --silent && SCREENSHOT=$(abspath $(SCREENSHOT)) node --test ui.test.mjs
 
+.PHONY: record-demo
+record-demo: ## record the greeter's demo as docs/demo.svg; needs Node.js
+	@node tools/record-demo.mjs
+
 explore: ## model-check small groups within MEM (4096) MiB; SCOPES="detached …" selects scopes
 	go -C test run ./cmd/modelcheck -mem $(MEM) $(SCOPES)
 	go test -count=1 -timeout 0 -v ./replica/internal/model -full
