@@ -43,7 +43,8 @@ func TestDryRun(t *testing.T) {
 			"journal.enabled=false"},
 	} {
 		file := filepath.Join(c.dir, "rendered.yaml")
-		c.check(os.WriteFile(file, []byte(c.run(append([]string{"helm", "template"}, release(values)...)...)), 0o600))
+		render := []string{"helm", "template", "--dry-run=server"} // the hook needs access to the server
+		c.check(os.WriteFile(file, []byte(c.run(append(render, release(values)...)...)), 0o600))
 		out := c.run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f", file)
 		t.Logf("%d objects passed", strings.Count(out, "\n"))
 	}
@@ -320,6 +321,9 @@ func TestRendering(t *testing.T) {
 		if !strings.Contains(out, want) {
 			t.Errorf("the manifests lack %s", want)
 		}
+	}
+	if strings.Contains(out, service+"-create") {
+		t.Error("helm template would create a group, although it cannot see the journals")
 	}
 }
 

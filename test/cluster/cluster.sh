@@ -218,7 +218,8 @@ node() {
 	# The zeros keep kube-proxy from changing the host's conntrack settings.
 	kube-proxy --kubeconfig "$KUBECONFIG" --proxy-mode nftables --cluster-cidr 10.244.0.0/16 --oom-score-adj 0 \
 		--conntrack-max-per-core 0 --conntrack-tcp-timeout-{established,close-wait}=0 &>>"$logs/kube-proxy.log" &
-	sleep $lifetime
+	# The kubelet deletes a pod's log with the pod. A hard link preserves it.
+	while sleep 3; do cp -Rln "$logs/pods" "$CLUSTER_DIR/logs" 2>/dev/null || true; done
 }
 
 # cluster_pid prints the host's ID of the cluster's process 1. It fails if the cluster is down.

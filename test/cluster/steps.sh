@@ -86,15 +86,15 @@ step_install() {
 		curl -fsS "http://$(pod_field $pod .status.podIP):$(pod_field $pod '..ports[?(@.name=="monitoring")].containerPort')/metrics" >metrics
 		grep -q '^understudy_' metrics || fail "$pod exports no metrics of the library"
 	done
+	# With Argo CD and other users of helm template, the chart cannot see whether a group is new.
+	helm template greeter charts/understudy --set image=x >rendered.yaml
+	! grep -q greeter-create rendered.yaml || fail "helm template would create a group"
 	kubectl create secret generic app-tls --from-file=app
 	start_load
 }
 
 step_rollouts() {
 	for _ in 1 2 3 4 5; do guide 'rollout restart'; done
-	# With Argo CD and other users of helm template, the chart cannot see whether a group is new.
-	helm template greeter charts/understudy --set image=x >rendered.yaml
-	! grep -q greeter-create rendered.yaml || fail "helm template would create a group"
 }
 
 step_upgrade() {
@@ -129,7 +129,7 @@ step_node-death() {
 	kubectl taint node "$NODE" node.kubernetes.io/out-of-service-
 }
 
-# The load's pod keeps its token, and the journals keep the state.
+# The load keeps its token and the Service's address, and the journals keep the state.
 step_reinstall() {
 	local token
 	token=$(kubectl create token greeter-client)

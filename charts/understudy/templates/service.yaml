@@ -4,6 +4,8 @@ kind: Service
 metadata:
   name: {{ include "understudy.service" . | quote }}
   labels: {{- include "understudy.labels" . | nindent 4 }}
+  # After a reinstallation, as for a restore, running clients would keep dialing the old IP address.
+  annotations: {helm.sh/resource-policy: keep}
 spec:
   selector: {{- include "understudy.replicaLabels" . | nindent 4 }}
   ports:
