@@ -290,6 +290,31 @@ func TestSlowCheckpointDoesNotEvictLastBackup(t *testing.T) {
 	}
 }
 
+// A backup's log fills during its own Snapshot. Calls wait for it, unless the Snapshot seems hung.
+func TestFullLogDuringSnapshotEvictsOnlyHungBackup(t *testing.T) {
+	for snapshot, hung := range map[time.Duration]bool{4 * time.Second: false, 15 * time.Second: true} {
+		synctest.Test(t, func(t *testing.T) {
+			var slow atomic.Bool
+			c := newReflected(t, 3, registerDelayed(t, func(host int) delays {
+				if host == 1 && slow.Load() {
+					return delays{snapshot: snapshot}
+				}
+				return delays{}
+			}), understudytest.ReplicaOptions(replica.WithMemoryLimit(16<<20)), understudytest.Journals(journal.Sync))
+			slow.Store(true)
+			watchMemory(t, c, 3)
+			l := startWrites(t, c, 256<<10, 70*time.Millisecond)
+			awaitStatus(t, c, 0, 20*time.Second, func(s replica.Status) bool { return s.ThrottledBy == "replica1" })
+			slow.Store(false)
+			time.Sleep(min(snapshot, 10*time.Second))
+			l.finish()
+			if l.check([]int{0}); (c.Replica(0).Stats().Evictions > 0) != hung {
+				t.Errorf("a Snapshot of %v caused %d evictions", snapshot, c.Replica(0).Stats().Evictions)
+			}
+		})
+	}
+}
+
 // Each entry takes longer than the stall timeout, also at the primary, and the backup falls behind.
 func TestBackupWithLongHandlerIsNotEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -47,7 +47,7 @@ func (tr *Tracker) CheckMembers(view record.State, in Input) (r Result) {
 			failed[p] = err
 		}
 	}
-	tr.spareLastBackup(failed, in.Now, &r)
+	tr.spareBackups(failed, in.Now, &r)
 	evict := tr.applyFloor(failed, in, &r)
 	safe := !in.Floor.JournalsMayLag || tr.hasCopiesWithout(func(p *Peer) bool { return evict[p] != nil }, in.Floor)
 	for _, p := range tr.Peers {
@@ -125,7 +125,7 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 		return ErrExecutionStalled
 	case s.catchingUp: // its backlog is in its spool
 		return nil
-	case tr.isFull(p) && !p.isPaced(in.Now) || tr.hasTooManyEntries(p, in):
+	case (tr.isFull(p) || tr.hasTooManyEntries(p, in)) && !p.isPaced(in.Now):
 		return ErrBacklogFull
 	}
 	return tr.checkAckLag(p, in)
@@ -174,24 +174,36 @@ func (tr *Tracker) NeedsChecks(view record.State, in Input) bool {
 	})
 }
 
-// spareLastBackup removes a backup from failed if none would remain otherwise, and if its log is
-// full only because it is slow or busy with a checkpoint. New calls then wait until it has space.
-func (tr *Tracker) spareLastBackup(failed failures, now time.Duration, r *Result) {
+// spareBackups removes from failed the backups whose logs have filled during their own Snapshot. If
+// no backup would remain otherwise, it also spares one whose log is full only because it is slow or
+// busy with a checkpoint. New calls then wait until the spared backups have space.
+func (tr *Tracker) spareBackups(failed failures, now time.Duration, r *Result) {
 	var spared *Peer
-	if len(failed) == tr.countInSync() {
-		for p, cause := range failed {
-			if !errors.Is(cause, ErrBacklogFull) || !tr.isWorking(p, now) {
-				continue
-			}
-			if spared == nil || tr.compareSuccessors(p, spared, Handover{Clients: tr.order.History().Sessions()}) < 0 {
-				spared = p
-			}
+	allFailed := len(failed) == tr.countInSync()
+	for p, cause := range failed {
+		paused := tr.isBrieflyPaused(p, now)
+		if !errors.Is(cause, ErrBacklogFull) || !paused && !(allFailed && tr.isWorking(p, now)) {
+			continue
+		}
+		if paused {
+			delete(failed, p)
+		}
+		if spared == nil || tr.compareSuccessors(p, spared, Handover{Clients: tr.order.History().Sessions()}) < 0 {
+			spared = p
 		}
 	}
 	if spared != tr.draining {
 		tr.draining, r.Progress = spared, true
 	}
 	delete(failed, spared)
+}
+
+// isBrieflyPaused reports whether an executing backup is in a Snapshot that is too short to count
+// as a fault, or has left it too recently for sampleBacklog to have measured its pace.
+func (tr *Tracker) isBrieflyPaused(p *Peer, now time.Duration) bool {
+	s := &p.stream
+	return s.pausedAt != 0 && now-s.pausedAt <= 2*backlogInterval && now-s.progressAt <= tr.timeouts.Transfer() &&
+		p.IsAvailable() && !p.standing.Has(Passive) && !p.standing.Has(Quarantined)
 }
 
 // isWorking reports whether a backup with a backlog is expected to reduce it.

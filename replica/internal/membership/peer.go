@@ -58,6 +58,7 @@ type stream struct {
 	hasState    bool   // a report has had Restored set
 	mayPause    bool
 	progressAt  time.Duration       // when the peer last executed more or was up to date
+	pausedAt    time.Duration       // of its last report with Paused, or 0
 	resyncedAt  time.Duration       // when it was last seen resynchronizing, or 0
 	turns       turnTimer           // since it was last up to date
 	ackTarget   orderstate.OrderNum // the entry whose acknowledgement is being timed, or 0

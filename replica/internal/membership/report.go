@@ -47,6 +47,9 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 		next.Standing.Has(Quarantined) && next.Resyncing {
 		s.progressAt = now
 	}
+	if next.Paused {
+		s.pausedAt = now
+	}
 	if p.IsJoining() {
 		tr.recordReceipt(p, next, &r)
 	}

@@ -26,7 +26,7 @@ type Tracker struct {
 	evictions evictions
 	rejoinBy  time.Duration // until then, a backup that was evicted with an open stream may return
 	throttle  throttle
-	draining  *Peer // the last backup, while new calls wait for space in its log
+	draining  *Peer // a spared backup, while new calls wait for space in its log
 	slowest   *Peer // the backup that limited the last result of Credit
 	ownPause  bool  // see BeginOwnPause
 }

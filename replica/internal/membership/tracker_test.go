@@ -173,3 +173,19 @@ func TestSilentBackupLimitsNoCalls(t *testing.T) {
 		t.Error("a silent backup limits the calls")
 	}
 }
+
+func TestPacedBackupMayBeManyEntriesBehind(t *testing.T) {
+	t.Parallel()
+	g := newGroup(t, Floor{}, "b", "c")
+	for i := range 600 {
+		g.order.Open(orderstate.Nonce{byte(i), byte(i >> 8), 1}, 1, nil, 1)
+		if g.in.Executed++; g.in.Executed%200 == 0 {
+			g.in.Now += backlogInterval
+			g.heartbeat("b", Report{Executed: g.in.Executed / 2})
+			g.heartbeat("c", Report{Executed: g.in.Executed})
+		}
+	}
+	if _, limited := g.Credit(g.in.Executed, g.in.Now); g.check() != "" || !limited {
+		t.Errorf("got %q, want limited calls instead of an eviction", g.check())
+	}
+}
