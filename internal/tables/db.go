@@ -22,7 +22,8 @@ type tree = btree.Map[rowID, []byte]
 // readers, which therefore need no lock.
 type view struct {
 	rows, entries *tree
-	readers       int // guarded by DB.mu
+	readers       int  // guarded by DB.mu
+	pin           *pin // if not nil, it has the rows and entries instead
 }
 
 // tree returns the tree to which id belongs.
@@ -42,11 +43,13 @@ type DB struct {
 	unknownMembers atomic.Pointer[map[string][]string] // see SetUnknownMembers
 	footprint      atomic.Int64                        // see Footprint; changed under mu
 
-	mu      sync.Mutex
-	live    *view
-	watches watches
-	feeds   []*Feed
-	owned   atomic.Pointer[slot.Share] // changed under mu, so that a view has the rows of its slots
+	mu       sync.Mutex
+	live     *view
+	pins     []*pin // oldest first
+	pinCount int    // the number of the latest pin
+	watches  watches
+	feeds    []*Feed
+	owned    atomic.Pointer[slot.Share] // changed under mu, so that a view has the rows of its slots
 }
 
 // New returns an empty DB.
@@ -70,7 +73,9 @@ func (s *DB) pin() (*view, *slot.Share) {
 func (s *DB) unpin(v *view) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	v.readers--
+	if v.readers--; v.pin != nil && v.readers == 0 {
+		s.expireIf(func(p *pin) bool { return p == v.pin })
+	}
 }
 
 // pinRows returns the current rows, which the caller must not change.
@@ -85,6 +90,8 @@ func (s *DB) get(v *view, id rowID) []byte {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		v = s.live
+	} else if v.pin != nil {
+		v = v.pin.view.Load()
 	}
 	value, _ := v.rows.Get(id)
 	return value
@@ -96,6 +103,8 @@ func (s *DB) first(v *view, within span, reverse bool) record {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		v = s.live
+	} else if v.pin != nil {
+		v = v.pin.view.Load()
 	}
 	return within.first(v.tree(within.lo), reverse)
 }
@@ -111,11 +120,13 @@ func (s *DB) write(r record) (growth int) {
 	}
 	before := record{r.id, r.applyTo(s.live.rows)}
 	s.watches.observe(r, before.value, before)
+	s.retain(r.id, before.value)
 	growth = footprint(r.id, r.value) - footprint(r.id, before.value)
 	s.catalog.reindex(r, before.value, func(entry record) {
 		old := entry.applyTo(s.live.entries)
 		growth += footprint(entry.id, entry.value) - footprint(entry.id, old)
 		s.watches.observe(entry, old, before)
+		s.retain(entry.id, old)
 	})
 	if s.publish(r, before.value); growth != 0 {
 		s.footprint.Add(int64(growth))

@@ -145,6 +145,7 @@ func (s *DB) Replace(other *DB) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.publishAll(ownedBy(s.Owned()), noRow)
+	s.expireIf(func(*pin) bool { return true })
 	s.live = other.live
 	s.footprint.Store(other.footprint.Load())
 	s.usesTTL.Store(spanOf([]byte(TTLTable)).first(s.live.rows, false).id != "")

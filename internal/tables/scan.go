@@ -88,6 +88,9 @@ func (tx *Tx) Rows(q Query) iter.Seq2[string, []byte] {
 			tx.Fail(err)
 			return
 		}
+		if c.view != nil && c.view.pin != nil {
+			defer tx.db.unpin(c.view)
+		}
 		for r := tx.next(c); r.id != ""; r = tx.next(c) {
 			key := c.rowKey(r.id)
 			if r.value != nil && (c.owned == nil || c.owned.Has(slot.Of(key))) && !yield(key, r.value) {
@@ -122,6 +125,11 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 	defer tx.mu.Unlock()
 	if c.view, c.commits = tx.view, tx.commits; tx.size > 0 {
 		c.writes = tx.cloneWrites(q.Index != nil)
+	}
+	if c.view != nil && c.view.pin != nil { // the scan may outlast a Refresh
+		tx.db.mu.Lock()
+		c.view.readers++
+		tx.db.mu.Unlock()
 	}
 	if q.Key == "" {
 		if c.owned = tx.Owned(); tx.scope != nil {
@@ -228,7 +236,9 @@ func (tx *Tx) next(c *cursor) (r record) {
 	if c.commits != tx.commits {
 		c.writes = nil
 	}
-	r = tx.db.first(c.view, c.span, c.reverse)
+	if r = tx.db.first(c.view, c.span, c.reverse); tx.failIfExpired(c.view) {
+		return record{}
+	}
 	if w := c.first(c.writes, c.reverse); w.id != "" && (r.id == "" || w.id == r.id || (w.id < r.id) != c.reverse) {
 		r = w
 	}

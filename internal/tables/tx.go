@@ -70,10 +70,15 @@ var errEnded = status.Error(codes.FailedPrecondition, "understudy: a table was u
 func (tx *Tx) End() {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	if tx.view != nil {
-		tx.db.unpin(tx.view)
-		tx.view, tx.err = nil, cmp.Or(tx.err, errEnded)
+	if tx.view == nil {
+		return
 	}
+	if tx.db.unpin(tx.view); tx.view.pin != nil { // an abandoned scan may hold an earlier pin
+		tx.db.mu.Lock()
+		tx.db.expireIf(func(p *pin) bool { return p.tx == tx })
+		tx.db.mu.Unlock()
+	}
+	tx.view, tx.err = nil, cmp.Or(tx.err, errEnded)
 }
 
 // WithScope makes a scan fail unless it covers scope, and returns tx. Call it before tx is used.
@@ -95,9 +100,15 @@ func (tx *Tx) Owned() *slot.Share { return tx.owned.Load() }
 func (s *DB) Refresh(tx *Tx) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	view, owned := s.pin()
-	tx.view = view
-	tx.owned.Store(owned)
+	switch {
+	case tx.err != nil:
+	case tx.view != nil && tx.view.pin != nil:
+		s.repin(tx)
+	default:
+		view, owned := s.pin()
+		tx.view = view
+		tx.owned.Store(owned)
+	}
 }
 
 // Err returns the status error of the first invalid operation, or nil.
@@ -163,7 +174,11 @@ func (tx *Tx) read(id rowID) []byte {
 		next := id + "\x00"
 		tx.reads.add(span{next[:len(id)], next})
 	}
-	return tx.current(id)
+	value := tx.current(id)
+	if tx.failIfExpired(tx.view) {
+		return nil
+	}
+	return value
 }
 
 // current returns a row's value, or nil. The caller must hold tx.mu.

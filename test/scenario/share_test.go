@@ -28,6 +28,8 @@ const (
 	shareLimit = 16 << 20
 
 	shareHold, shareRead, shareFollow = "/test.Share/Hold", "/test.Share/Read", "/test.Share/Follow"
+	sharePut, shareScan               = "/test.Share/Put", "/test.Share/Scan"
+	shareCollect                      = "/test.Share/Collect"
 )
 
 // shareRequest has its key in Name. Edition is padding, and any Oneofs make Hold block.
@@ -37,6 +39,9 @@ type shareService struct{ released chan struct{} }
 
 var shareDesc = testservice.Describe("test.Share",
 	testservice.Unary("Hold", shareService.hold),
+	testservice.Unary("Put", shareService.put),
+	testservice.Streaming[shareService, *shareRequest, *script]("Collect", true, true, shareService.collect),
+	testservice.Streaming[shareService, *shareRequest, *script]("Scan", true, true, shareService.readSlowly).ReadOnly(),
 	testservice.Streaming[shareService, *shareRequest, *script]("Read", false, true, shareService.flood).ReadOnly(),
 	testservice.Streaming[shareService, *shareRequest, *script]("Follow", false, true, shareService.flood))
 
@@ -44,6 +49,7 @@ func (s shareService) hold(ctx context.Context, in *shareRequest) (*script, erro
 	if len(in.GetOneofs()) == 0 {
 		return new(script), nil
 	}
+	defer runtime.KeepAlive(in)
 	_, err := understudy.SideEffect(ctx, "hold", func(context.Context) ([]byte, error) {
 		<-s.released
 		return nil, nil
@@ -53,7 +59,9 @@ func (s shareService) hold(ctx context.Context, in *shareRequest) (*script, erro
 
 // flood sends until the stream fails.
 func (shareService) flood(stream grpc.ServerStream) error {
-	err := stream.RecvMsg(new(shareRequest))
+	request := new(shareRequest)
+	defer runtime.KeepAlive(request)
+	err := stream.RecvMsg(request)
 	for message := wrapperspb.String(strings.Repeat(" ", 8<<10)); err == nil; {
 		err = stream.SendMsg(message)
 	}
@@ -93,7 +101,8 @@ func withShares(t *testing.T, test func(*shareGroup)) {
 			return nil
 		}, understudytest.Tables(rowTable), understudytest.ClientOptions(transport.WithPrincipal(declared)),
 			understudytest.ReplicaOptions(replica.WithStockClients(verified), replica.WithMemoryLimit(shareLimit),
-				replica.WithKey(shareHold, "name"), replica.WithKey(shareFollow, "name")))
+				replica.WithKey(shareHold, "name"), replica.WithKey(shareFollow, "name"),
+				replica.WithKey(shareCollect, "key")))
 		test(g)
 		cancel()
 		close(s.released)
@@ -189,10 +198,7 @@ func TestMemoryLimitCoversStockClients(t *testing.T) {
 					time.Sleep(5 * time.Millisecond) // keeps the simulated network from buffering all calls
 				}
 				g.check()
-				grown := liveHeap() - before
-				if g.t.Logf("the heap grew by %d MiB", grown>>20); grown > 3*shareLimit {
-					g.t.Error("want at most three times the limit")
-				}
+				g.checkHeap(before)
 			})
 		})
 	}
@@ -361,7 +367,8 @@ func TestStockStreamsInsideInterceptorsAreCharged(t *testing.T) {
 			return nil
 		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ChainStreamInterceptor(block)),
 			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous),
-				replica.WithMemoryLimit(shareLimit), replica.WithKey(shareFollow, "name")))
+				replica.WithMemoryLimit(shareLimit), replica.WithKey(shareFollow, "name"),
+				replica.WithKey(shareCollect, "key")))
 		ctx, cancel := context.WithCancel(t.Context())
 		ctx = metadata.AppendToOutgoingContext(ctx, "padding", strings.Repeat("x", 256<<10))
 		conn := c.DialStock("noisy", []int{0})

@@ -44,8 +44,15 @@ type Account struct {
 
 	Calls, Parked, Replies, Queues, Streams, Sessions budget.Account
 
+	// FormerRows is the part of Streams for the replaced rows that read-only streams still see.
+	FormerRows budget.Account
+
 	// Log is the user's part of a long log. Bytes omits it, because the log has its own limit.
 	Log budget.Account
+
+	// Frames is the user's part of many unordered requests at a backup. Bytes omits it, because
+	// Budget.Waiting has the exact total.
+	Frames budget.Account
 
 	ledger   *Ledger
 	counted  atomic.Bool
@@ -62,6 +69,7 @@ func (l *Ledger) Account(u User) *Account {
 		m, sub := l.Memory, budget.SubAccount
 		a = &Account{User: u, ledger: l, Calls: sub(&m.Calls), Parked: sub(&m.Parked), Replies: sub(&m.Replies),
 			Queues: sub(&m.Queues), Streams: sub(&m.Streams), Sessions: sub(&m.Sessions)}
+		a.FormerRows = sub(&a.Streams)
 		l.accounts[u] = weak.Make(a)
 	}
 	return a
@@ -132,6 +140,9 @@ func (a *Account) AdmitInput(size int) error {
 // acknowledge them.
 func (a *Account) BacklogLimit() int { return a.Usage().BacklogLimit() }
 
+// FormerRowsLimit returns how many bytes FormerRows may hold. It leaves the user room for calls.
+func (a *Account) FormerRowsLimit() int { return a.Usage().Share() / 2 }
+
 // FitsReply reports whether a reply may be stored. It cannot be produced again, so calls in
 // progress do not compete with it. Replies outlast a crashed client, so they leave room for calls.
 func (a *Account) FitsReply(size int) bool {
@@ -153,6 +164,9 @@ func (c *Charge) Set(to *budget.Account, bytes int) {
 	to.Add(bytes)
 }
 
+// Bytes returns the size of c.
+func (c *Charge) Bytes() int { return c.bytes }
+
 // Release empties c.
 func (c *Charge) Release() {
 	c.to.Add(-c.bytes)
@@ -162,7 +176,7 @@ func (c *Charge) Release() {
 // Arrive admits and charges an RPC whose user is not known yet. Few RPCs are in that state at once,
 // so they share a small allowance. Beyond it they are charged to the user that conn returns.
 func (l *Ledger) Arrive(size int, conn func() User) (c Charge, err error) {
-	if l.arriving.Bytes() < l.Memory.Limit()/64 {
+	if l.arriving.Bytes()+size <= l.Memory.Limit()/64 {
 		c.Set(&l.arriving, size)
 		return c, nil
 	}

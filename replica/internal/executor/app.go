@@ -170,6 +170,7 @@ type Method struct {
 	serve       grpc.StreamHandler   // nil for unary methods
 
 	request, reply protoreflect.MessageType // set for methods with a registered descriptor
+	sizer          *wire.Sizer              // of request
 
 	returned atomic.Pointer[protoreflect.MessageType] // by a unary handler; replaces a nil reply
 
@@ -192,8 +193,8 @@ func (m *Method) IsStreaming() bool { return m.serve != nil }
 func NewMethod(name string, service any, handle grpc.MethodHandler, interceptor grpc.UnaryServerInterceptor) *Method {
 	request, reply := wire.Messages(name)
 	return &Method{Name: name, service: service, handle: handle, request: request, reply: reply,
-		interceptor: interceptor,
-		info:        grpc.UnaryServerInfo{Server: service, FullMethod: name}}
+		interceptor: interceptor, sizer: sizerOf(request),
+		info: grpc.UnaryServerInfo{Server: service, FullMethod: name}}
 }
 
 // NewStreaming returns a streaming method. The interceptors wrap the handler on every replica, the
@@ -210,8 +211,19 @@ func NewStreaming(
 		m.serve = func(srv any, stream grpc.ServerStream) error { return i(srv, stream, info, next) }
 	}
 	m.request, m.reply = wire.Messages(name)
+	m.sizer = sizerOf(m.request)
 	return m
 }
+
+func sizerOf(t protoreflect.MessageType) *wire.Sizer {
+	if t == nil {
+		return nil
+	}
+	return wire.SizerOf(t.Descriptor())
+}
+
+// Expansion returns the memory that decoding adds to a request; see wire.Sizer.
+func (m *Method) Expansion(request []byte) int { return m.sizer.Expansion(request) }
 
 // NewRequest returns an empty request of the method. If the type is not registered, the
 // message preserves its contents as unknown fields.

@@ -29,6 +29,7 @@ type turnEffects struct {
 	requests    uint32             // digest of all effects started
 	results     [][]byte           // received so far; kept only if the turn can be part of a checkpoint
 	resultBytes int                // total size of the results
+	requestSize int                // the part of charged for the request
 	charged     int                // bytes charged to the memory budget
 	account     *admission.Account // nil until the turn parks
 	restored    []loggedResult     // results from a checkpoint that the handler has yet to receive
@@ -246,10 +247,13 @@ const parkedOverhead = 8 << 10
 // chargeResults charges the caller with the request and the results that a parked turn
 // retains after the log has dropped them.
 func (t *Turn) chargeResults() {
-	size := parkedOverhead + t.effects.resultBytes
-	if t.body != nil {
-		size += len(t.body.Payload)
+	if t.body != nil && t.effects.charged == 0 {
+		t.effects.requestSize = len(t.body.Payload)
+		if t.method != nil {
+			t.effects.requestSize += t.method.Expansion(t.body.Payload)
+		}
 	}
+	size := parkedOverhead + t.effects.requestSize + t.effects.resultBytes
 	t.effects.account = t.m.Ledger.AccountOf(t.principal, uint64(t.entry.Session), t.effects.account)
 	t.effects.account.Parked.Add(size - t.effects.charged)
 	t.effects.charged = size

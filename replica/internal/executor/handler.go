@@ -211,6 +211,9 @@ func (h handler) RecvMsg(v any) error {
 				st.out.markReceived(q)
 				st.markDirty()
 			}
+			if st.resume.state != nil {
+				st.resume.untilMeasured -= len(q.message) + st.Method.Expansion(q.message)
+			}
 			return Unmarshal(q.message, v)
 		case st.in.closed:
 			return io.EOF

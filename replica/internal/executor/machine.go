@@ -231,6 +231,11 @@ func (m *Machine) AwaitQuota(ctx context.Context, s orderstate.Session, a *admis
 // ReplyBytes returns the size of the replies that are stored for a session.
 func (m *Machine) ReplyBytes(s orderstate.Session) int { return m.replies.Bytes(s) }
 
+// LastAccount returns the account of a session's latest executed call, or nil.
+func (m *Machine) LastAccount(s orderstate.Session) *admission.Account {
+	return m.replies.LastAccount(s)
+}
+
 // OrderNoop makes the primary order an entry that takes no lock and changes nothing.
 func (m *Machine) OrderNoop(ctx context.Context) error {
 	_, err := m.orderResult(ctx, nil)

@@ -6,7 +6,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // tableReader is a read-only stream whose handler sees the tables as of its latest request.
@@ -15,6 +17,7 @@ type tableReader struct {
 	app    *App
 	method *Method
 	turn   *turn.Turn
+	caller *admission.Account
 }
 
 // serve runs the handler. An invalid table operation replaces its result.
@@ -26,7 +29,9 @@ func (r tableReader) serve() (err error) {
 			return err
 		}
 	}
-	if err := r.begin(keys); err != nil {
+	err = r.begin(keys)
+	defer func() { r.turn.Tx.End() }()
+	if err != nil {
 		return err
 	}
 	err = r.method.serve(r.method.instance(), r)
@@ -36,7 +41,8 @@ func (r tableReader) serve() (err error) {
 // begin gives the handler a view of the rows, which has failed unless the group owns their slot.
 func (r tableReader) begin(keys []string) error {
 	md, _ := metadata.FromIncomingContext(r.Context())
-	tx := r.app.tables.BeginRead(keys).WithScope(scopeOf(md))
+	allowance := tables.Allowance{Account: &r.caller.FormerRows, Limit: r.caller.FormerRowsLimit}
+	tx := r.app.tables.BeginLongRead(keys, allowance).WithScope(scopeOf(md))
 	tx.Fail(r.app.checkSlot(tx.Owned(), keys))
 	r.turn.Tx = tx
 	return tx.Err()
@@ -68,6 +74,7 @@ func (r tableReader) RecvMsg(v any) error {
 	if err != nil {
 		return err
 	}
+	r.turn.Tx.End()
 	return r.begin(keys) // generated code receives the only request before the handler can start goroutines
 }
 

@@ -14,11 +14,13 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // sampleTimeout limits the calls of a ReadCalls together, because they block the replica.
@@ -118,8 +120,9 @@ func (s Sample) Sums(progress io.Writer) ([][]byte, error) {
 // invoke runs the handler. It abandons only a streaming one, which may run concurrently with turns.
 func (c *readCall) invoke(app *App, out *hashingStream) error {
 	if c.method.IsStreaming() {
+		unlimited := admission.NewLedger(budget.Unbounded()).Account(admission.User{})
 		select {
-		case err := <-app.ServeReadStream(c.method, out.Turn, out):
+		case err := <-app.ServeReadStream(c.method, out.Turn, out, unlimited):
 			return err
 		case <-out.ctx.Done():
 			return out.ctx.Err()

@@ -61,6 +61,8 @@ type resumeState struct {
 	mismatchedType string        // the type of state, if restored cannot be decoded into it
 	active         bool          // the handler is returning to the point where it was blocked
 	deviated       bool          // while active, it wrote, sent on another stream, set a timer or tried an effect
+	size           int           // of state, as charged
+	untilMeasured  int           // the bytes of input after which chargeState measures state again
 	pastCondition  bool          // its main coroutine was blocked on something other than a condition
 }
 
@@ -96,7 +98,10 @@ func newStreamRuntime(m *Machine) *streamRuntime {
 		rt.current.admitResume(c)
 		rt.current.admitCleanup(c)
 	}
-	rt.afterRun = func(*coroutine) { rt.current.finishPending() }
+	rt.afterRun = func(c *coroutine) {
+		chargeState(c)
+		rt.current.finishPending()
+	}
 	return rt
 }
 

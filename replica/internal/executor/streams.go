@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -56,12 +57,36 @@ func (ss *streams) put(st *Stream) {
 	}
 	ss.calls[st.ID.Session][st.ID.SeqNum] = st
 	st.account = ss.m.Ledger.AccountOf(wire.Principal(st.caller), uint64(st.ID.Session), nil)
-	size, account := admission.Overhead+admission.MetadataSize(st.caller)+len(st.Request()), &st.account.Streams
+	account, request := &st.account.Streams, st.Request()
+	size := admission.Overhead + admission.MetadataSize(st.caller) + len(request) + st.Method.Expansion(request)
 	st.charge.Set(account, size)
 	st.in.account = account
 	account.Add(st.in.size)
 	st.out.setAccount(account)
-	st.release = st.account.Hold(func() int { return ss.evict(st, size) })
+	st.release = st.account.Hold(func() int { return ss.evict(st) })
+}
+
+// chargeState updates the charge for the StreamState of a handler that has blocked. Measuring takes
+// time in proportion to the state, so it is skipped until the state may have grown by an eighth.
+// Only the primary evicts, by an entry of the log, so the replicas need not agree on the charge.
+func chargeState(c *coroutine) {
+	const bytesPerRun = 256
+	st, ok := c.owner.(*Stream)
+	if !ok || st.resume.state == nil {
+		return
+	}
+	r, ss := &st.resume, st.runtime.m.streams
+	if r.untilMeasured -= bytesPerRun; r.untilMeasured > 0 {
+		return
+	}
+	encoded, _ := proto.Marshal(r.state) // it returns the part before an invalid field
+	size := len(encoded) + wire.SizerOf(r.state.ProtoReflect().Descriptor()).Expansion(encoded)
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	if bytes := st.charge.Bytes(); bytes > 0 { // otherwise it is discharged
+		st.charge.Set(&st.account.Streams, bytes+size-r.size)
+	}
+	r.size, r.untilMeasured = size, max(size/8, admission.Overhead)
 }
 
 // discharge undoes the charges of put. The caller must hold streams.mu.
@@ -72,14 +97,14 @@ func (st *Stream) discharge() {
 }
 
 // evict makes the primary abort a running stream, and returns how many bytes that will free.
-func (ss *streams) evict(st *Stream, size int) int {
+func (ss *streams) evict(st *Stream) int {
 	if !ss.m.isLeading() || !st.isRunning() {
 		return 0
 	}
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	ss.evicted = append(ss.evicted, st.ID)
-	return size + st.out.queuedBytes()
+	return st.charge.Bytes() + st.out.queuedBytes()
 }
 
 // TakeEvicted returns the streams that the primary must abort because their callers hold too much

@@ -19,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/waiters"
 )
@@ -104,15 +105,17 @@ func HeaderBytes(header metadata.MD) []byte {
 }
 
 // ServeReadStream runs a read-only streaming handler in a new goroutine, concurrently with turns.
-// The returned channel receives the handler's result.
-func (a *App) ServeReadStream(m *Method, t *turn.Turn, stream grpc.ServerStream) (ended <-chan error) {
+// caller pays for its view of the tables. The returned channel receives the handler's result.
+func (a *App) ServeReadStream(
+	m *Method, t *turn.Turn, stream grpc.ServerStream, caller *admission.Account,
+) (ended <-chan error) {
 	result := make(chan error, 1)
 	go func() {
 		var err error
 		defer func() { result <- err }()
 		a.protect(t, &err, func() {
 			if a.HasTables() {
-				err = tableReader{stream, a, m, t}.serve()
+				err = tableReader{stream, a, m, t, caller}.serve()
 			} else {
 				err = m.serve(m.instance(), stream)
 			}

@@ -118,6 +118,7 @@ func (w *wait) stop() {
 func afterKeyedRun(c *coroutine) {
 	st := c.owner.(*Stream)
 	st.commit()
+	chargeState(c)
 	for _, other := range st.coroutines {
 		if other != c && other.wait != nil {
 			other.wait.dirty = true

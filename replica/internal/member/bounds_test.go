@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
@@ -286,5 +287,28 @@ func TestOpenStreamsOfClosedSessionAreIgnored(t *testing.T) {
 	if err := m.clients.setOpenStreams(99, &pb.OpenStreams{UpTo: 1, Open: []uint64{1}}); err != nil ||
 		len(m.clients.openStreams) > 0 {
 		t.Errorf("stored %d reports with error %v, want 0 and nil", len(m.clients.openStreams), err)
+	}
+}
+
+func TestUserGainsNoFramesFromManySessions(t *testing.T) {
+	t.Parallel()
+	m := newTestBackup(t)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	streams := addSessions(t, m, 100)
+	for i, cs := range streams {
+		cs.host = admission.User{Kind: admission.Host, Name: []string{"noisy", "quiet"}[i/99]}
+		m.clients.chargeSession(cs.session, cs)
+	}
+	for q := range orderstate.SeqNum(4) {
+		for _, cs := range streams[:99] {
+			cs.logTestFrame(q+1, memory/256)
+		}
+	}
+	if held := m.Memory.Waiting.Bytes(); held < memory/2 || held > memory/5*3 {
+		t.Errorf("the sessions of one host hold %d of %d bytes, want its share", held, memory)
+	}
+	if !streams[99].logTestFrame(1, memory/64) || !streams[99].logTestFrame(2, memory/128) {
+		t.Error("a frame of another host was dropped")
 	}
 }

@@ -185,6 +185,7 @@ type sessionInfo struct {
 	host       *admission.Account // of the client; set with the first payer
 	payer      *admission.Account // pays for the session itself; nil until a stream opens or attaches it
 	charge     admission.Charge   // of bytes to payer
+	frames     admission.Charge   // see chargeFrames
 	bytes      int
 	releases   []func()      // end the registrations for eviction
 	evictAt    time.Duration // see clients.evict; on the run clock

@@ -8,11 +8,43 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
-// fitsFrame reports whether a session whose unordered frames have own bytes may add size more. The
-// session is the user, because only the primary verifies principals.
-func (m *Member) fitsFrame(own, size int) bool {
-	return admission.Usage{Capacity: m.Memory.CallerLimit(), Own: own, Others: m.Memory.CallerBytes() - own,
-		Users: m.role.history().OpenSessions()}.FitsBacklog(size)
+// fitsFrame reports whether a session whose unordered frames have own bytes may add size more. If
+// so, it charges them to the session's user, whose share limits the frames of all its sessions. It
+// charges nothing while there are few frames.
+func (cs *ClientStream) fitsFrame(own, size int) bool {
+	m := cs.m
+	u := admission.Usage{Capacity: m.Memory.CallerLimit(), Own: own, Others: m.Memory.CallerBytes() - own,
+		Users: m.role.history().OpenSessions()}
+	if !u.FitsBacklog(size) {
+		return false
+	}
+	waiting := m.Memory.Waiting.Bytes()
+	if waiting+size <= m.Memory.Limit()/64 {
+		return true
+	}
+	info := m.clients.known[cs.session]
+	if info == nil || info.host == nil || info.forwarding { // an entry replica has charged the callers
+		return true
+	}
+	a := m.clients.chargeFrames(cs.session, info, own)
+	u = a.Usage()
+	frames := min(a.Frames.Bytes(), waiting) // some may have been ordered since they were charged
+	if u.Own, u.Others = u.Own+frames, u.Others-frames; !u.Fits(size) {
+		return false
+	}
+	info.frames.Set(&a.Frames, own+size)
+	return true
+}
+
+// chargeFrames sets the charge for a session's unordered frames, and returns its account. Only the
+// primary verifies principals, so the host pays until a call with a principal has been executed.
+func (cl *clients) chargeFrames(s orderstate.Session, info *sessionInfo, bytes int) *admission.Account {
+	a := cl.m.Executor.LastAccount(s)
+	if a == nil || a.Principal() == "" {
+		a = info.host
+	}
+	info.frames.Set(&a.Frames, bytes)
+	return a
 }
 
 // accountPartial charges an incomplete frame to the session's quota, or drops it if it is too
@@ -32,7 +64,7 @@ func (cs *ClientStream) accountPartial(frames *wire.Assembler) {
 	m.clients.updateBudget()
 	t := m.takeover() // frames resent for a takeover may use the whole log budget
 	asked := t != nil && t.resending[cs.session] && m.clients.partial+held <= m.Memory.LogLimit()
-	if !asked && !m.fitsFrame(m.role.history().Usage(cs.session).WaitingBytes, held) {
+	if !asked && !cs.fitsFrame(m.role.history().Usage(cs.session).WaitingBytes, held) {
 		cs.recordDrop(held)
 		frames.Drop()
 		return
@@ -55,7 +87,7 @@ func (cs *ClientStream) logFrame(msg orderstate.Message) bool {
 	usage, more := h.Usage(msg.Session), msg.Size-old.Size
 	withinQuota := again || usage.Waiting < maxOutstanding
 	if more > 0 {
-		withinQuota = withinQuota && m.fitsFrame(usage.WaitingBytes+cs.partial-old.Size, more)
+		withinQuota = withinQuota && cs.fitsFrame(usage.WaitingBytes+cs.partial-old.Size, more)
 	}
 	if !withinQuota && !bk.state.IsAnnounced(msg) {
 		cs.recordDrop(msg.Size)

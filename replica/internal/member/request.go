@@ -93,6 +93,21 @@ func (m *Member) Admit(
 	return before, nil
 }
 
+// Reserve charges bytes that a call needs before Admit, and rejects it as Admit would. release is
+// idempotent.
+func (m *Member) Reserve(ctx context.Context, h *wire.Header, claimed string, bytes int) (release func(), err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	r := &Request{bytes: uint32(bytes)}
+	r.MessageID, r.AnsweredUpTo = h.Request()
+	_, err = r.enter(ctx, m, h, claimed)
+	return func() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		r.release()
+	}, err
+}
+
 // enter checks the request's epoch and token, charges it to its user, waits until the
 // primary is serving, and applies the order entries that the client reflects (FIG. 9).
 func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header, claimed string) (*Primary, error) {

@@ -236,6 +236,7 @@ func (s *sessionInfo) discharge() {
 		return
 	}
 	s.charge.Release()
+	s.frames.Release()
 	for _, release := range s.releases {
 		release()
 	}
@@ -299,9 +300,11 @@ func (m *Member) ReclaimEarly() {
 
 // reclaim evicts streams and sessions of the largest users if others need their memory.
 func (m *Member) reclaim() {
-	for s := range m.clients.known { // a passive backup executes no expiry, and a failover can lose a session
+	for s, info := range m.clients.known { // a passive backup executes no expiry, and a failover can lose a session
 		if m.clients.bySession[s] == nil && !m.role.history().Known(s) {
 			m.forgetSession(s)
+		} else if info.frames.Bytes() > 0 {
+			m.clients.chargeFrames(s, info, m.role.history().Usage(s).WaitingBytes)
 		}
 	}
 	if b, n := m.Executor.Ledger.Reclaim(); n > 0 {

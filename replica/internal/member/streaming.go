@@ -96,12 +96,32 @@ func (s *StreamingCall) Verify(principal string) error {
 	return nil
 }
 
+// Account returns the account of the call's user. Verify must have returned.
+func (s *StreamingCall) Account() *admission.Account { return s.account }
+
 // AdmitInput is like Member.Admit for an input of the call.
 func (s *StreamingCall) AdmitInput(
 	ctx context.Context, r *Request, h *wire.Header, bytes int,
 ) (before orderstate.OrderNum, err error) {
 	r.account.Store(s.account)
 	return s.m.Admit(ctx, r, h, "", bytes)
+}
+
+// Grow admits and charges more bytes until the RPC ends, or releases them if negative.
+func (s *StreamingCall) Grow(bytes int) error {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	if s.Ctx.Err() != nil {
+		return ErrNotPrimary
+	}
+	if err := s.account.AdmitInput(max(bytes, 0)); err != nil && s.isNew {
+		return err
+	} else if err != nil {
+		return ErrNotPrimary // the input may have been executed, so make the client retry
+	}
+	s.bytes += bytes
+	s.charge.Set(&s.account.Streams, s.bytes)
+	return nil
 }
 
 // ChargeSend charges the bytes that a send holds while the client is not reading, or releases them

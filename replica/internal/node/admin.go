@@ -20,7 +20,8 @@ import (
 // adminServer serves the Admin service on the peer listener.
 type adminServer struct {
 	pb.UnimplementedAdminServer
-	n *Node
+	n      *Node
+	saving chan struct{} // capacity 1; full while SaveSnapshot runs
 }
 
 // checkGroup rejects requests for another group, whose replica may have had this address before.

@@ -31,7 +31,7 @@ func newPeerServer(n *Node) *grpc.Server {
 		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
 	)...)
 	pb.RegisterPeerServer(s, &peerServer{n: n})
-	pb.RegisterAdminServer(s, &adminServer{n: n})
+	pb.RegisterAdminServer(s, &adminServer{n: n, saving: make(chan struct{}, 1)})
 	n.forwarded.RegisterForwarded(s)
 	return s
 }

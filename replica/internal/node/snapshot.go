@@ -17,12 +17,19 @@ import (
 // maxBlockedSeconds is how long SaveSnapshot waits for streams that it may not abort.
 const maxBlockedSeconds = 10
 
-// SaveSnapshot implements pb.AdminServer.
+// SaveSnapshot implements pb.AdminServer. It sends one snapshot at a time, because each keeps a
+// version of the state in memory for as long as its receiver takes.
 func (a *adminServer) SaveSnapshot(
 	req *pb.SaveSnapshotRequest, stream grpc.ServerStreamingServer[pb.SaveSnapshotResponse],
 ) error {
 	if err := a.checkGroup(req.GetGroup()); err != nil {
 		return err
+	}
+	select {
+	case a.saving <- struct{}{}:
+		defer func() { <-a.saving }()
+	case <-stream.Context().Done():
+		return adminError(stream.Context(), stream.Context().Err())
 	}
 	in := a.n.current()
 	if in == nil {

@@ -195,6 +195,16 @@ func (l *Log) Bytes(n orderstate.Session) (bytes int) {
 	return bytes
 }
 
+// LastAccount returns the account of a session's latest reply, or nil.
+func (l *Log) LastAccount(n orderstate.Session) *admission.Account {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if s := l.sessions[n]; s != nil {
+		return s.account
+	}
+	return nil
+}
+
 // OverQuota reports whether the replies of a user exceed its admission.Account.BacklogLimit, and
 // session n has any.
 func (l *Log) OverQuota(n orderstate.Session, a *admission.Account) bool {

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // ledger returns the ledger of the current incarnation.
@@ -46,6 +47,20 @@ func (s *Server) arrive(rpc context.Context, size int) (admission.Charge, error)
 		err = status.Error(codes.Unavailable, status.Convert(err).Message())
 	}
 	return charge, err
+}
+
+// expansion returns the memory that decoding will add to a request, or 0 if admission.Overhead
+// covers it. It returns an error if that could not fit any user's share.
+func (s *Server) expansion(m *executor.Method, request []byte) (int, error) {
+	size := m.Expansion(request)
+	if size <= admission.Overhead/2 {
+		return 0, nil
+	}
+	if limit := s.ledger().Memory.Limit() / 2; size > limit {
+		return 0, status.Errorf(codes.ResourceExhausted, "understudy: the decoded request would need %d bytes, "+
+			"and the limit is %d; send fewer elements, or raise replica.WithMemoryLimit", size, limit)
+	}
+	return size, nil
 }
 
 // arriveStock charges a stock client's stream until endArrival. The charge is not in the context,

@@ -96,7 +96,12 @@ func (s *Server) serveStockUnary(
 	if _, rest, _ := wire.SplitMetadata(request.Bytes); len(rest) != len(request.Bytes) { // could forge a principal
 		return nil, status.Error(codes.InvalidArgument, "understudy: the request begins with a reserved field")
 	}
-	c := &stockCall{server: s, request: request, chain: chain, size: overhead + stockCopies*len(request.Bytes),
+	expansion, err := s.expansion(m, request.Bytes)
+	if err != nil {
+		return nil, err
+	}
+	c := &stockCall{server: s, request: request, chain: chain,
+		size:       overhead + expansion + stockCopies*len(request.Bytes),
 		invocation: executor.Invocation{Method: m, Message: request.Bytes}}
 	arrival, err := s.arrive(rpc, c.size)
 	if err != nil {

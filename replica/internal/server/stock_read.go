@@ -83,7 +83,7 @@ func (c *stockStream) readLocally() error {
 	l.handlerCtx = grpc.NewContextWithServerTransportStream(executor.WithCaller(t.ReadContext(c.ctx), c.call.Caller),
 		grpc.ServerTransportStreamFromContext(c.ctx))
 	select {
-	case result := <-c.server.app.ServeReadStream(c.method, t, l):
+	case result := <-c.server.app.ServeReadStream(c.method, t, l, c.account):
 		if err := read.AwaitStreamStable(c.ctx); err != nil {
 			return err
 		}

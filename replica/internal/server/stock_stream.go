@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"sync"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/protocodec"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
@@ -38,8 +40,9 @@ type stockStream struct {
 	cancel   context.CancelCauseFunc
 	received bool // RecvMsg was called
 
-	account *admission.Account // of the caller
-	sending atomic.Int64       // see chargeSend
+	account        *admission.Account // of the caller
+	held           atomic.Int64       // see charge
+	releaseRequest func()             // ends the charge for the latest request; may be nil
 }
 
 // serveStockStream is the innermost link of a stock client's streaming call.
@@ -71,7 +74,7 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 	defer context.AfterFunc(draining, func() { c.cancel(forward.ErrStopping) })()
 	defer c.account.Hold(func() int {
 		c.cancel(executor.ErrEvicted)
-		return size + int(c.sending.Load())
+		return size + int(c.held.Load())
 	})()
 	if local {
 		err = c.readLocally()
@@ -96,15 +99,15 @@ func originalContext(ctx context.Context) context.Context {
 // because Registrar declares every stream bidirectional.
 func (c *stockStream) RecvMsg(v any) error {
 	if c.method.ClientStreams {
-		return c.ServerStream.RecvMsg(v)
+		return c.receive(v)
 	}
 	if c.received {
 		return io.EOF
 	}
 	c.received = true
-	err := c.ServerStream.RecvMsg(v)
+	err := c.receive(v)
 	if err == nil {
-		if err = c.ServerStream.RecvMsg(c.method.NewRequest()); errors.Is(err, io.EOF) {
+		if err = c.receive(c.method.NewRequest()); errors.Is(err, io.EOF) {
 			return nil
 		}
 	}
@@ -114,16 +117,50 @@ func (c *stockStream) RecvMsg(v any) error {
 	return err
 }
 
+// receive reads a request into v. It charges a large one until the next request of a client stream,
+// or else until the call ends. Without interceptors it does so before the request is decoded.
+func (c *stockStream) receive(v any) (err error) {
+	if c.method.ClientStreams && c.releaseRequest != nil {
+		c.releaseRequest()
+	}
+	var raw wire.Raw
+	wrapped := grpcprobe.IsWrapped(c.ServerStream)
+	if raw.Init(nil); !wrapped {
+		err = c.ServerStream.RecvMsg(&raw)
+	} else if err = c.ServerStream.RecvMsg(v); err == nil {
+		raw.Bytes, err = proto.Marshal(protocodec.MessageOf(v))
+	}
+	if err != nil {
+		return err
+	}
+	size, err := c.server.expansion(c.method, raw.Bytes)
+	if size += len(raw.Bytes); err == nil && size > admission.Overhead {
+		if err = c.account.AdmitInput(size); err == nil {
+			release := sync.OnceFunc(c.charge(size))
+			stop := context.AfterFunc(c.ctx, release)
+			c.releaseRequest = func() { stop(); release() }
+		}
+	}
+	if err != nil || wrapped {
+		return err
+	}
+	return executor.Unmarshal(raw.Bytes, protocodec.MessageOf(v))
+}
+
 // chargeSend charges a message that is being passed on, until the result is called.
 func (c *stockStream) chargeSend(message any) (release func()) {
-	size := stockCopies * sendSize(proto.Size(protocodec.MessageOf(message)))
-	c.sending.Add(int64(size))
+	return c.charge(stockCopies * sendSize(proto.Size(protocodec.MessageOf(message))))
+}
+
+// charge charges size bytes to the caller until the result is called.
+func (c *stockStream) charge(size int) (release func()) {
+	c.held.Add(int64(size))
 	c.account.Streams.Add(size)
 	if m := c.server.member.Load(); m != nil {
 		m.ReclaimEarly()
 	}
 	return func() {
-		c.sending.Add(-int64(size))
+		c.held.Add(-int64(size))
 		c.account.Streams.Add(-size)
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -78,6 +79,7 @@ type serverStream struct {
 	early    []*streamInput // inputs without a user message, read before the interceptors admitted the RPC
 	closed   bool           // the client may now send only flow-control credits
 	replayed bool           // the interceptors have received the request of resumed
+	charged  int            // see chargeInput
 	peeked   bool           // an interceptor received in before it admitted the RPC; in is not ordered yet
 
 	resumes bool // a read-only handler has called LastDelivered
@@ -441,6 +443,11 @@ func (c *serverStream) RecvMsg(v any) error {
 // read reads an input from gRPC.
 func (c *serverStream) read() error {
 	in, raw := &c.in, &c.in.raw
+	in.payload, in.message = nil, nil // an idle stream must not retain its last message
+	if c.charged > 0 && (c.method.ClientStreams || !c.method.ReadOnly) {
+		_ = c.member.Grow(-c.charged)
+		c.charged = 0
+	}
 	raw.Init(nil)
 	in.header.StreamFields = &in.streamed
 	raw.Header = &in.header
@@ -465,7 +472,29 @@ func (c *serverStream) read() error {
 	if in.input, in.message, err = wire.ParseInput(in.payload); err != nil {
 		return errHeader(err)
 	}
-	return c.check()
+	if err := c.check(); err != nil {
+		return err
+	}
+	return c.chargeInput()
+}
+
+// chargeInput charges what an input holds outside the log, before it is decoded. The charge lasts
+// until the next read, or as long as the handler of a read-only call with a single request.
+func (c *serverStream) chargeInput() (err error) {
+	size := 0
+	if c.in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST { // that holds a reply
+		size, err = c.server.expansion(c.method, c.in.message)
+	}
+	if c.method.ReadOnly && len(c.in.payload) > admission.Overhead/2 {
+		size += len(c.in.payload)
+	}
+	if err != nil || size == 0 {
+		return err
+	}
+	if err = c.member.Grow(size); err == nil {
+		c.charged += size
+	}
+	return err
 }
 
 // readRaw reads one gRPC message. EOF is an error, because clients send CloseSend as an input.

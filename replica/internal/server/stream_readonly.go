@@ -48,7 +48,7 @@ func (c *serverStream) serveReadOnly(caller metadata.MD) error {
 	context.AfterFunc(ctx, func() { cancelHandler(context.Cause(ctx)) })
 	r.ctx = executor.WithCaller(r.turn.ReadContext(intercepted), caller)
 	select {
-	case err := <-c.server.app.ServeReadStream(c.method, r.turn, r):
+	case err := <-c.server.app.ServeReadStream(c.method, r.turn, r, c.member.Account()):
 		if c.lock(ctx) != nil {
 			return context.Cause(ctx)
 		}

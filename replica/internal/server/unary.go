@@ -71,6 +71,7 @@ const (
 	intercepted = 1 << iota // an interceptor of the user's may look at the response
 	entered                 // interceptUnary is running
 	metadataSet             // the interceptors have the handler's header and trailer
+	expands                 // the decoded request must be charged; see Server.expansion
 )
 
 // setFlag sets a bit of c.flags, and reports whether it was clear.
@@ -102,7 +103,46 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if c.invocation.Caller, c.invocation.Message = caller, message; !s.onlyInterceptor.Load() {
 		c.setFlag(intercepted)
 	}
+	size, err := s.expansion(c.invocation.Method, message)
+	switch {
+	case err != nil:
+		return c.respond(ctx, s.member.Load(), result{}, err)
+	case size > 0 && c.carrier.size(ctx, size) > 0: // a local call is charged already
+		return c.serveExpanding(ctx, s.member.Load(), size)
+	}
 	return c.invocation.Method.Invoke(ctx, message, runChain)
+}
+
+// serveExpanding charges a request's expansion while it is being decoded, which precedes admission.
+func (c *call) serveExpanding(ctx context.Context, m *member.Member, size int) (any, error) {
+	if err := c.readHeader(ctx); err != nil {
+		return nil, err
+	}
+	if m == nil {
+		return c.respond(ctx, m, result{}, member.ErrNotPrimary)
+	}
+	release, err := m.Reserve(ctx, &c.header, wire.Principal(c.invocation.Caller), size)
+	if err != nil {
+		return c.respond(ctx, m, result{}, err)
+	}
+	defer release()
+	c.setFlag(expands)
+	return c.invocation.Method.Invoke(ctx, c.invocation.Message,
+		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			release()
+			return runChain(ctx, req, info, handler)
+		})
+}
+
+// readHeader fills in c.header, and validates it.
+func (c *call) readHeader(ctx context.Context) error {
+	if err := c.carrier.decode(ctx, c); err != nil {
+		return err
+	}
+	if err := wire.CheckRequest(&c.header); err != nil {
+		return errHeader(err)
+	}
+	return nil
 }
 
 // runChain runs the server's interceptors with call.turn as the innermost handler.
@@ -132,11 +172,8 @@ func (s *Server) interceptUnary(
 		return nil, errInstalledTwice
 	}
 	defer c.flags.And(^uint32(entered)) // an earlier interceptor may retry
-	if err := c.carrier.decode(ctx, c); err != nil {
+	if err := c.readHeader(ctx); err != nil {
 		return nil, err
-	}
-	if err := wire.CheckRequest(&c.header); err != nil {
-		return nil, errHeader(err)
 	}
 	m := s.member.Load()
 	res, err := c.process(ctx, m, req, next)
@@ -161,6 +198,9 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 	}
 	caller := c.invocation.Caller
 	size := c.carrier.size(ctx, admission.MetadataSize(caller)+len(payload))
+	if c.flags.Load()&expands != 0 {
+		size += method.Expansion(c.invocation.Message)
+	}
 	orderedAt, err := m.Admit(ctx, &c.req, &c.header, wire.Principal(caller), size)
 	if err != nil {
 		return result{}, err

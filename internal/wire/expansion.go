@@ -1,0 +1,157 @@
+package wire
+
+import (
+	"sync"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+)
+
+// The expansion of a message is the memory that decoding allocates for its submessages, lists and
+// maps, apart from the bytes of its strings. It can be a hundred times the encoded size, because an
+// empty submessage is encoded in two bytes.
+
+const (
+	// minExpanding is the encoded size up to which a message's expansion is negligible.
+	minExpanding = 128
+	// maxExpansion keeps sums of expansions from overflowing 32 bits.
+	maxExpansion = 1 << 30
+)
+
+// A Sizer estimates the expansion of the messages of one type. It is safe for concurrent use.
+type Sizer struct {
+	fields map[protowire.Number]fieldCost // those that can expand
+}
+
+// fieldCost is the expansion of each value of a field.
+type fieldCost struct {
+	bytes   int
+	packed  bool   // one record can hold many varints
+	message *Sizer // nil for a scalar
+}
+
+var sizers sync.Map // by descriptor
+
+// SizerOf returns the Sizer of a message type.
+func SizerOf(d protoreflect.MessageDescriptor) *Sizer {
+	s, ok := sizers.Load(d)
+	if !ok {
+		s, _ = sizers.LoadOrStore(d, newSizer(d, map[protoreflect.FullName]*Sizer{}))
+	}
+	return s.(*Sizer)
+}
+
+func newSizer(d protoreflect.MessageDescriptor, seen map[protoreflect.FullName]*Sizer) *Sizer {
+	if s := seen[d.FullName()]; s != nil {
+		return s
+	}
+	s := &Sizer{fields: map[protowire.Number]fieldCost{}}
+	seen[d.FullName()] = s
+	add := func(f protoreflect.FieldDescriptor) {
+		var c fieldCost
+		if f.IsMap() { // it allocates a value that is omitted too
+			c.bytes = 64 + structSize(f.MapValue().Message())
+		} else if !d.IsMapEntry() {
+			c.bytes = structSize(f.Message())
+		}
+		if f.IsList() {
+			size, isVarint := elementSize(f.Kind())
+			c.bytes, c.packed = c.bytes+size, isVarint
+		}
+		if f.Message() != nil {
+			c.message = newSizer(f.Message(), seen)
+		}
+		if c != (fieldCost{}) {
+			s.fields[f.Number()] = c
+		}
+	}
+	for i := range d.Fields().Len() {
+		add(d.Fields().Get(i))
+	}
+	var extensions []protoreflect.FieldDescriptor // add must not run under the registry's lock
+	protoregistry.GlobalTypes.RangeExtensionsByMessage(d.FullName(), func(x protoreflect.ExtensionType) bool {
+		extensions = append(extensions, x.TypeDescriptor())
+		return true
+	})
+	for _, f := range extensions {
+		add(f)
+	}
+	return s
+}
+
+// structSize returns the size of the generated struct for d, or 0 if d is nil.
+func structSize(d protoreflect.MessageDescriptor) (size int) {
+	if d == nil {
+		return 0
+	}
+	const internalFields, slice = 48, 24
+	for i := range d.Fields().Len() {
+		if f := d.Fields().Get(i); f.IsList() {
+			size += slice
+		} else if o := f.ContainingOneof(); o == nil || o.Fields().Get(0) == f { // one field holds a oneof
+			n, _ := elementSize(f.Kind())
+			size += max(n, 8)
+		}
+	}
+	return internalFields + size
+}
+
+// elementSize returns the size of a list's element, or 0 if it is no larger than its encoding.
+func elementSize(k protoreflect.Kind) (size int, isVarint bool) {
+	switch k {
+	case protoreflect.BytesKind:
+		return 24, false
+	case protoreflect.StringKind:
+		return 16, false
+	case protoreflect.MessageKind, protoreflect.GroupKind:
+		return 8, false
+	case protoreflect.Int64Kind, protoreflect.Uint64Kind, protoreflect.Sint64Kind:
+		return 8, true
+	case protoreflect.Int32Kind, protoreflect.Uint32Kind, protoreflect.Sint32Kind, protoreflect.EnumKind:
+		return 4, true
+	}
+	return 0, false
+}
+
+// Expansion estimates the expansion of an encoded message in bytes, without decoding it. It returns
+// 0 if s is nil. Of a malformed message it counts the part before the fault.
+func (s *Sizer) Expansion(b []byte) int {
+	if len(b) <= minExpanding || s == nil || len(s.fields) == 0 {
+		return 0
+	}
+	size, _ := s.measure(b, protowire.DefaultRecursionLimit)
+	return min(size, maxExpansion)
+}
+
+// measure returns the expansion of the fields up to the end of b or of a group, and what follows.
+func (s *Sizer) measure(b []byte, depth int) (size int, rest []byte) {
+	for len(b) > 0 && depth >= 0 {
+		number, kind, n := protowire.ConsumeTag(b)
+		if n < 0 {
+			break
+		}
+		if b = b[n:]; kind == protowire.EndGroupType {
+			return size, b
+		}
+		c, inner := s.fields[number], 0
+		if kind == protowire.StartGroupType && c.message != nil {
+			inner, b = c.message.measure(b, depth-1)
+			size += c.bytes + inner
+			continue
+		}
+		if n = protowire.ConsumeFieldValue(number, kind, b); n < 0 {
+			break
+		}
+		if kind == protowire.BytesType && c.message != nil {
+			content, _ := protowire.ConsumeBytes(b)
+			inner, _ = c.message.measure(content, depth-1)
+		} else if kind == protowire.BytesType && c.packed {
+			for _, x := range b[:n] {
+				inner += c.bytes * int(^x>>7) // the last byte of a varint
+			}
+		}
+		size, b = size+c.bytes+inner, b[n:]
+	}
+	return size, nil
+}
