@@ -80,14 +80,15 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 
 # To save time, check does not cross-compile, and lints neither packages that import the etcd server
 # nor the module server, whose dependencies have versions of their own.
-# It also collects garbage less often, and runs a smaller sample of the slow suites.
+# It also collects garbage less often, and runs a smaller sample of the slow suites. The tests leave
+# a core idle for minutes, so the static checks run beside them, at the lowest priority.
 check: export GOGC ?= 400
 check: ## run everything that CI runs: test with -race, lint, check-generated, check-install, test-slow
-	@$(MAKE) test RACE=-race
-	@$(MAKE) lint LINTTAGS=noetcd LINTED="$(filter-out server,$(PUBLIC_MODULES)) $(NO_RACE:%=test/%)"
-	@$(MAKE) check-generated
-	@$(MAKE) check-install PLATFORMS=
-	@$(MAKE) test-slow SEEDS=1 QUICK=1
+	@log=$$(mktemp); trap 'rm -f "$$log"' EXIT; status=0; \
+	nice -n 19 $(MAKE) lint check-generated check-install PLATFORMS= LINTTAGS=noetcd \
+		LINTED="$(filter-out server,$(PUBLIC_MODULES)) $(NO_RACE:%=test/%)" >"$$log" 2>&1 & \
+	$(MAKE) test RACE=-race && $(MAKE) test-slow SEEDS=1 QUICK=1 || status=1; \
+	wait $$! || status=1; cat "$$log"; exit $$status
 
 race: ## run the tests that check omits: bench, and the slow suites with -race (20 minutes)
 	cd bench && $(GOTEST) -race ./...

@@ -276,7 +276,7 @@ type Status struct {
 	// ThrottledBy names the replica for which the primary delays new calls so that it can catch up.
 	ThrottledBy string `json:",omitempty"`
 	// Slow lists the in-sync replicas that delay the group although they have not failed, sorted by
-	// name. Only the primary reports them, and it does not evict them.
+	// name. Only the primary reports them.
 	Slow []SlowMember `json:",omitempty"`
 	// Unreachable is empty unless clients that reach a backup report that the primary does not
 	// answer them. It then gives their number, and why the primary has not handed over. Only the
@@ -323,8 +323,8 @@ type SlowMember struct {
 // PoisonEntry describes an entry during which this replica's process has repeatedly died.
 type PoisonEntry struct {
 	// ID is the argument for understudyctl skip and [election.Election.Skip]. It is the same on all
-	// replicas, and starts with the kind of entry: call, timer, or cleanup (of a streaming
-	// handler).
+	// replicas, and starts with the kind of entry: call, timer, migration, or cleanup or resume (of
+	// a streaming handler).
 	ID      string
 	Method  string // the full name of the handler's method
 	Crashes int    // how many consecutive processes died in it

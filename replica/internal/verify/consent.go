@@ -13,9 +13,9 @@ const consentKey = "(version)"
 // that a replica of version logged has written.
 //
 // A replay by another version can store other data and still return the same replies, which no
-// checksum detects. The replica therefore does not replay that log to become primary until an
-// operator consents. It still offers the log to a takeover, and then replaces its state with that
-// primary's. A stateless service has nothing that a replay could change.
+// checksum detects outside of tables. The replica therefore does not replay that log to become
+// primary until an operator consents. It still offers the log to a takeover, and then replaces its
+// state with that primary's. A stateless service has nothing that a replay could change.
 func (q *Quarantine) RequireConsent(first orderstate.OrderNum, logged, own string) {
 	if q.Stateless {
 		return

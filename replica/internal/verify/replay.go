@@ -91,7 +91,7 @@ type Replayed struct {
 // the same release has produced the same bytes in another order.
 func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 	release, other := p.OtherRelease(r.OrderNum-1, r.OrderNum)
-	what := "messages or status code"
+	what := "messages, rows or status code"
 	switch {
 	case r.Defect != "":
 		what = r.Defect
