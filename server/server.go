@@ -34,6 +34,7 @@ import (
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"google.golang.org/grpc"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
 	"github.com/understudy-rpc/understudy/interceptor"
@@ -202,7 +203,11 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		return errors.Join(err, r.Stop(ctx))
 	}
 
-	s := grpc.NewServer(append(append(interceptor.ServerOptions(r), o.grpc...), grpc.Creds(creds.clients))...)
+	// Stock clients need keepalive to leave a frozen replica, and grpc-go's default policy
+	// disconnects a client that pings more than once in 5 minutes.
+	pings := keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}
+	options := append(interceptor.ServerOptions(r), grpc.KeepaliveEnforcementPolicy(pings))
+	s := grpc.NewServer(append(append(options, o.grpc...), grpc.Creds(creds.clients))...)
 	register(r.Registrar(s))
 	if _, ok := s.GetServiceInfo()[healthpb.Health_ServiceDesc.ServiceName]; !ok {
 		healthpb.RegisterHealthServer(s, m.health)
