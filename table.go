@@ -28,6 +28,8 @@ import (
 //   - ResourceExhausted if the call's writes exceed 16 MiB, or grow a state that has reached
 //     replica.WithStateQuota.
 //   - Internal if a stored value is not a valid V.
+//   - Unknown instead of FailedPrecondition or ResourceExhausted after a side effect or nested call
+//     of a unary handler, because a new call could repeat it.
 //
 // The methods panic unless ctx derives from the context of a handler in a service with tables, from
 // Replica.ReadContext, or from understudytest.Context.

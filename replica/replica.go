@@ -91,9 +91,10 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 //
 // A method with option idempotency_level = NO_SIDE_EFFECTS is read-only and must not change the
 // state. Only the primary executes it, concurrently with other reads, and it is not logged. A unary
-// read runs between turns and is linearizable. A streaming read also runs during turns, so the data
-// it reads needs a mutex. Calls from clients that do not link the method's descriptor are
-// replicated like any other.
+// read is linearizable. With tables, a read sees one version of the rows. With a state that the
+// service manages itself, a unary read runs between turns, but a streaming read also runs during
+// them, so the data it reads needs a mutex. Calls from clients that do not link the method's
+// descriptor are replicated like any other.
 func (r *Replica) Registrar(s grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 	return r.node.Server.Registrar(s)
 }

@@ -58,11 +58,6 @@ var (
 		"understudy: the scan would cover other slots than when the groups were listed; call transport.Groups again")
 )
 
-// IsScanError reports whether err is a result of CheckScan.
-func IsScanError(err error) bool {
-	return err == errUnsettled || err == errPartial || err == errOutdated
-}
-
 // CheckScan returns a status unless a scan of the share covers scope. A nil Share is that of an
 // unsharded service.
 func (s *Share) CheckScan(scope Scope) error {

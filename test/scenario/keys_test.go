@@ -527,3 +527,22 @@ func TestStreamAbortsAreOrderedOneAtATime(t *testing.T) {
 		g.wantKeys(2)
 	})
 }
+
+// ResourceExhausted and FailedPrecondition would tell the caller that nothing was executed.
+func TestInvalidTableOperationAfterASideEffectHasAnUnknownOutcome(t *testing.T) {
+	withRows(t, func(t *testing.T, g *rowGroup) {
+		const manyKeys = "a,b,c,d,e,f,g,h,i,j,k,l,m,n,o,p,q"
+		for _, method := range []string{rowsRun, rowsPrimary} {
+			for op, code := range map[string]codes.Code{
+				"undeclared": codes.FailedPrecondition, "fill:1000000": codes.ResourceExhausted,
+			} {
+				_, err := g.call(time.Minute, method, manyKeys, op)
+				wantCode(t, method+" "+op, err, code)
+				_, err = g.call(time.Minute, method, manyKeys, "effect "+op)
+				wantCode(t, method+" effect "+op, err, codes.Unknown)
+			}
+		}
+		g.want(rowsRun, "a", "", "")
+		g.wantNoMismatch()
+	})
+}

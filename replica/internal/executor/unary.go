@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 
@@ -11,7 +12,6 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -133,14 +133,17 @@ func (t *Turn) endHandler() {
 	}
 }
 
-// txError returns the error of a transaction. That of a scan tells the caller to call again, so it
-// becomes Unknown if that could repeat one of the handler's effects. Only after Unavailable can the
-// caller keep its idempotency key, and thereby the keys of the named side effects.
+// txError returns the error of a transaction. A code that tells the caller that nothing was
+// executed becomes Unknown if a new call could repeat one of the handler's effects. Only after
+// Unavailable can the caller keep its idempotency key, and thereby the keys of the named side
+// effects. The quota refuses a call only before its first effect.
 func txError(tx *tables.Tx, names effectNames, unrepeatable bool) error {
 	err := tx.Err()
-	if slot.IsScanError(err) && (unrepeatable || len(names) > 0 && status.Code(err) != codes.Unavailable) {
+	code := status.Code(err)
+	final := code == codes.FailedPrecondition || code == codes.ResourceExhausted && !errors.Is(err, errStateQuota)
+	if unrepeatable && (final || code == codes.Unavailable) || len(names) > 0 && final {
 		return status.Errorf(codes.Unknown,
-			"understudy: a scan failed after a side effect or nested call, which is not rolled back: %v", err)
+			"understudy: a table operation failed after a side effect or nested call, which is not rolled back: %v", err)
 	}
 	return err
 }
