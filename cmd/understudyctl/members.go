@@ -3,10 +3,13 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 func newNeverPrimary(flags *globalFlags) *cobra.Command {
@@ -55,8 +58,9 @@ func newForget(flags *globalFlags) *cobra.Command {
 	return &cobra.Command{
 		Use:   "forget GROUP REPLICA",
 		Short: "Stop expecting a replica that was removed on purpose",
-		Long:  `forget makes status stop reporting a stopped replica as missing. It does not affect replication.`,
-		Args:  usage(cobra.ExactArgs(2)),
+		Long: `forget makes status stop reporting a stopped replica as missing. It does not affect replication.
+It also succeeds if the group does not expect the replica, so a script can repeat it.`,
+		Args: usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
@@ -66,6 +70,12 @@ func newForget(flags *globalFlags) *cobra.Command {
 				primary, err := primaryOf(view)
 				if err != nil {
 					return err
+				}
+				status, err := g.statusOf(ctx, primary)
+				if err == nil && status.Role == replica.RolePrimary && !slices.Contains(status.Expected, args[1]) {
+					fmt.Fprintf(cmd.OutOrStdout(), "%s is not among the expected replicas: %s\n", args[1],
+						strings.Join(status.Expected, ", "))
+					return nil
 				}
 				return g.mutate(ctx, primary, func(c pb.AdminClient) error {
 					_, err := c.Forget(ctx, &pb.ForgetRequest{Group: g.name, Replica: args[1]})

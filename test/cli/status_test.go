@@ -49,6 +49,7 @@ func TestStatusOfShrinkingGroup(t *testing.T) {
 	waitForOutput(t, `degraded: 1 of 2.*b is missing`, byAddress...)
 	wantOutput(t, exitFailed, `still in-sync`, "forget", "test", "a")
 	waitForOutput(t, `b is no longer expected`, "forget", "test", "b")
+	wantOutput(t, exitOK, `b is not among the expected replicas: a`, "forget", "test", "b")
 	wantOutput(t, exitDegraded, `1 of 1.*no backup is ready`, "status", "test")
 }
 
