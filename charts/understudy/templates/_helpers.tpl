@@ -33,6 +33,14 @@ list of the root context and the StatefulSet's name.
 {{- end }}
 
 {{/*
+The number of pods that a StatefulSet has before this upgrade, or 0 if that is unknown. The argument
+is that of understudy.journalSize.
+*/}}
+{{- define "understudy.previousReplicas" -}}
+{{ lookup "apps/v1" "StatefulSet" (first .).Release.Namespace (last .) | dig "spec" "replicas" 0 }}
+{{- end }}
+
+{{/*
 A JSON list with an entry per shard: its name, its group, its StatefulSet, and its group's ConfigMap.
 */}}
 {{- define "understudy.shards" -}}

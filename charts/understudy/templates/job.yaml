@@ -63,7 +63,7 @@ spec: {{- include "understudy.job" (dict "root" $ "args" . "backups" $.Values.jo
 
 {{- /* A group reports a stopped replica as missing, so tell it which pods this upgrade removes. */}}
 {{- range $shard := $shards }}
-{{- $before := lookup "apps/v1" "StatefulSet" $.Release.Namespace .set | dig "spec" "replicas" 0 | int }}
+{{- $before := include "understudy.previousReplicas" (list $ .set) | int }}
 {{- range untilStep (int $.Values.replicas) $before 1 }}
 {{- $pod := print $shard.set "-" . }}
 ---

@@ -77,10 +77,11 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get]
+  # A pod that this upgrade removes needs its Lease until it has handed over and left the group.
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     resourceNames:
-      {{- range until (int $.Values.replicas) }}
+      {{- range include "understudy.previousReplicas" (list $ .set) | max $.Values.replicas | int | until }}
       - {{ $shard.record }}.{{ $shard.set }}-{{ . }}
       {{- end }}
     verbs: [create, patch, delete]
