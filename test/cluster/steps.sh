@@ -107,6 +107,12 @@ step_scale() {
 	settle
 	understudyctl handover greeter greeter-3
 	guide 'replicas=3'
+	understudyctl history greeter | tee history
+	grep -q 'greeter-3 .*left the group' history || fail "the removed pod did not stop gracefully"
+
+	# A fifth pod has no node, so the Job forgets a replica that has never joined.
+	helm upgrade greeter charts/understudy --reuse-values --set replicas=5 >/dev/null
+	guide 'replicas=3'
 }
 
 step_drain() {
@@ -178,8 +184,11 @@ step_restore() {
 		fail "the backup lacks calls that were acknowledged before it"
 
 	# The restore discards the later writes by design, so a new load with new keys follows it.
+	# Its pod starts now, before the new replicas can claim all the CPU of its node.
 	settle
 	kubectl delete pod load
+	touch "$results/suspend"
+	start_load
 	counts greeter >latest
 	! cmp -s saved latest || fail "there are no writes for the restore to discard"
 	guide 'helm uninstall'
@@ -191,7 +200,7 @@ step_restore() {
 	read -r key count <saved
 	expect "the first call" "$(kubectl exec greeter-0 -- /greeter hello "$key")" "Hello $key, greeting $((count + 1))"
 	echo "restore: $(wc -l <restored) rows equal those in $BACKUP"
-	start_load
+	rm "$results/suspend"
 }
 
 # diagnose describes the cluster after a step has failed.

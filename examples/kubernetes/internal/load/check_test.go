@@ -11,7 +11,7 @@ func TestCheck(t *testing.T) {
 		name, history, want string
 		ok                  bool
 	}{
-		{"consecutive counts", first + "2 5 go a 2 OK\n2 5 stock b 1 OK\n", "calls=3 failed=0 lost=0 duplicated=0", true},
+		{"no fault", first + "2 5 go a 2 OK\n2 5 stock b 1 OK\n", "calls=3 failed=0 lost=0 duplicated=0", true},
 		{"no calls", "", "calls=0", false},
 		{"repeated count", first + "2 5 go a 1 OK\n", "failed=0 lost=1 duplicated=0", false},
 		{"skipped count", first + "2 5 go a 3 OK\n", "failed=0 lost=0 duplicated=1", false},
