@@ -43,8 +43,9 @@ func WithLogger(log *slog.Logger) EtcdOption {
 // and must close it after the registrations and watches. If group does not satisfy ValidName, every
 // method returns an *InvalidError and Watch never sends.
 //
-// To tolerate a hung etcd member, a request is sent again if it takes more than 100 ms. At most one
-// copy of a transaction commits; if that cannot be confirmed, the outcome is unknown.
+// To tolerate a hung etcd member, a request is sent again if it takes more than 100 ms and twice
+// etcd's recent latency. At most one copy of a transaction commits; if that cannot be confirmed,
+// the outcome is unknown.
 func NewEtcd(client *clientv3.Client, group string, opts ...EtcdOption) Election {
 	return openEtcd(func() *clientv3.Client { return client }, group, opts)
 }
@@ -60,7 +61,8 @@ func openEtcd(client func() *clientv3.Client, group string, opts []EtcdOption) E
 }
 
 func newEtcd(client func() *clientv3.Client, opts []EtcdOption) *etcd {
-	e := &etcd{client: client, prefix: DefaultPrefix, ttl: DefaultTTL, log: logs.New(nil)}
+	e := &etcd{client: client, prefix: DefaultPrefix, ttl: DefaultTTL, relist: defaultRelistInterval,
+		log: logs.New(nil)}
 	for _, opt := range opts {
 		opt(e)
 	}
@@ -74,6 +76,8 @@ type etcd struct {
 	prefix  string
 	keys    keys
 	ttl     time.Duration
+	relist  time.Duration // see Config.RelistInterval
+	latency latencyEstimate
 	log     *logs.Logger
 	invalid error // non-nil if the group name or the prefix is invalid
 
@@ -197,7 +201,7 @@ func (e *etcd) commit(
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("election: %s: %w", op, err) // nothing was sent
 	}
-	resp, counts, err := hedge(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
+	resp, counts, err := hedge(ctx, &e.latency, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		return e.client().Txn(ctx).If(ifs...).Then(put).Commit()
 	}, func(resp *clientv3.TxnResponse, err error) attemptOutcome {
 		switch {
@@ -226,7 +230,7 @@ func (e *etcd) commit(
 // conditionsHold reports whether a transaction's preconditions still hold, which proves that it did
 // not commit. ErrNoSpace alone is no proof: etcd may return it for a transaction that committed.
 func (e *etcd) conditionsHold(ctx context.Context, ifs []clientv3.Cmp) bool {
-	resp, err := hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
+	resp, err := hedgeIdempotent(ctx, e, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		// Without a read in the transaction, etcd would let a lagging member serve it.
 		return e.client().Txn(ctx).If(ifs...).Else(clientv3.OpGet(e.keys.record(), clientv3.WithCountOnly())).Commit()
 	})

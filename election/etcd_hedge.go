@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -17,13 +18,30 @@ import (
 // sends two attempts, so that one reaches another member. Later hedges send one, with exponential
 // backoff to avoid overloading etcd. Earlier attempts keep running in case etcd is merely slow.
 const (
-	// hedgeDelay is the wait before the first hedge. It is jittered and doubles each time.
+	// hedgeDelay is the shortest wait before the first hedge. It is jittered and doubles each time.
 	hedgeDelay = 100 * time.Millisecond
 	// attemptTimeout bounds each attempt, except the first if the caller has a deadline.
 	attemptTimeout = 5 * time.Second
 	// maxAttemptsInFlight limits concurrent attempts per request. The oldest are canceled first.
 	maxAttemptsInFlight = 7
 )
+
+// A latencyEstimate tracks how long successful attempts take. A hung member does not raise it, but
+// an overloaded etcd does, and hedging would then multiply the load. The zero value is ready to
+// use. It is safe for concurrent use, but may then lose an observation.
+type latencyEstimate struct{ nanos atomic.Int64 }
+
+// observe raises the estimate gradually and lowers it at once, so that one election in etcd does
+// not delay later hedges.
+func (l *latencyEstimate) observe(took time.Duration) {
+	old := l.nanos.Load()
+	l.nanos.Store(min(int64(took), old+(int64(took)-old)/4))
+}
+
+// hedgeDelay returns the wait before the first hedge.
+func (l *latencyEstimate) hedgeDelay() time.Duration {
+	return max(hedgeDelay, 2*time.Duration(l.nanos.Load()))
+}
 
 // attemptOutcome classifies the result of one attempt.
 type attemptOutcome int
@@ -43,7 +61,8 @@ type attemptCounts struct {
 // last failure once no attempt is in flight, the other attempts are overdue after a rejection, or
 // ctx is done.
 func hedge[T any](
-	ctx context.Context, request func(context.Context) (T, error), classify func(T, error) attemptOutcome,
+	ctx context.Context, latency *latencyEstimate,
+	request func(context.Context) (T, error), classify func(T, error) attemptOutcome,
 ) (resp T, counts attemptCounts, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -88,7 +107,7 @@ func hedge[T any](
 		}()
 	}
 	startAttempt()
-	delay := hedgeDelay
+	delay := latency.hedgeDelay()
 	timer := time.NewTimer(jitter(delay))
 	defer timer.Stop()
 	for {
@@ -103,6 +122,7 @@ func hedge[T any](
 			delete(outstanding, r.id)
 			v := classify(r.resp, r.err)
 			if v == attemptSucceeded {
+				latency.observe(r.took)
 				return r.resp, counts, r.err
 			}
 			if r.abandoned { // wait for another attempt
@@ -124,7 +144,7 @@ func hedge[T any](
 				startAttempt()
 			}
 			startAttempt()
-			delay = min(2*delay, time.Second)
+			delay = max(delay, min(2*delay, time.Second))
 			timer.Reset(jitter(delay))
 		}
 	}
@@ -146,8 +166,8 @@ func skipLearners(request func() error) error {
 }
 
 // hedgeIdempotent hedges a request that is safe to repeat.
-func hedgeIdempotent[T any](ctx context.Context, request func(context.Context) (T, error)) (T, error) {
-	resp, _, err := hedge(ctx, request, func(_ T, err error) attemptOutcome {
+func hedgeIdempotent[T any](ctx context.Context, e *etcd, request func(context.Context) (T, error)) (T, error) {
+	resp, _, err := hedge(ctx, &e.latency, request, func(_ T, err error) attemptOutcome {
 		switch {
 		case err == nil:
 			return attemptSucceeded
@@ -162,20 +182,20 @@ func hedgeIdempotent[T any](ctx context.Context, request func(context.Context) (
 
 // get performs a linearizable read.
 func (e *etcd) get(ctx context.Context, key string, opts ...clientv3.OpOption) (*clientv3.GetResponse, error) {
-	return hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.GetResponse, error) {
+	return hedgeIdempotent(ctx, e, func(ctx context.Context) (*clientv3.GetResponse, error) {
 		return e.client().Get(ctx, key, opts...)
 	})
 }
 
 // grant creates a lease. Extra leases created by hedged attempts are left to expire.
 func (e *etcd) grant(ctx context.Context) (*clientv3.LeaseGrantResponse, error) {
-	return hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.LeaseGrantResponse, error) {
+	return hedgeIdempotent(ctx, e, func(ctx context.Context) (*clientv3.LeaseGrantResponse, error) {
 		return e.client().Grant(ctx, int64(e.ttl/time.Second))
 	})
 }
 
 func (e *etcd) revoke(ctx context.Context, id clientv3.LeaseID) error {
-	_, err := hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.LeaseRevokeResponse, error) {
+	_, err := hedgeIdempotent(ctx, e, func(ctx context.Context) (*clientv3.LeaseRevokeResponse, error) {
 		return e.client().Revoke(ctx, id)
 	})
 	return err
@@ -185,7 +205,7 @@ func (e *etcd) revoke(ctx context.Context, id clientv3.LeaseID) error {
 // member, and KeepAliveOnce, which retries without backoff.
 func (e *etcd) renew(ctx context.Context, id clientv3.LeaseID) error {
 	leases := pb.NewLeaseClient(e.client().ActiveConnection())
-	_, err := hedgeIdempotent(ctx, func(ctx context.Context) (*pb.LeaseKeepAliveResponse, error) {
+	_, err := hedgeIdempotent(ctx, e, func(ctx context.Context) (*pb.LeaseKeepAliveResponse, error) {
 		ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 		defer cancel()
 		stream, err := leases.LeaseKeepAlive(ctx)

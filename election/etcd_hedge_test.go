@@ -19,7 +19,7 @@ var errAttempt = errors.New("attempt failed")
 
 // runHedge runs hedge against the members in order. The last member serves all remaining attempts.
 func runHedge(
-	t *testing.T, limit time.Duration, members ...fakeMember,
+	t *testing.T, latency *latencyEstimate, limit time.Duration, members ...fakeMember,
 ) (resp attemptOutcome, counts attemptCounts, took time.Duration, err error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
@@ -48,7 +48,7 @@ func runHedge(
 		}
 		return m.outcome, errAttempt
 	}
-	resp, counts, err = hedge(ctx, request, func(v attemptOutcome, _ error) attemptOutcome { return v })
+	resp, counts, err = hedge(ctx, latency, request, func(v attemptOutcome, _ error) attemptOutcome { return v })
 	return resp, counts, time.Since(start), err
 }
 
@@ -90,7 +90,7 @@ func TestHedge(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				resp, counts, took, err := runHedge(t, test.limit, test.members...)
+				resp, counts, took, err := runHedge(t, new(latencyEstimate), test.limit, test.members...)
 				if resp != test.resp || (err == nil) != (resp == attemptSucceeded) {
 					t.Errorf("unexpected outcome %v, error %v", resp, err)
 				}
@@ -105,7 +105,7 @@ func TestHedge(t *testing.T) {
 
 func TestHedgeWaitsForSlowStoreUntilDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, _, took, err := runHedge(t, time.Minute, fakeMember{after: 2 * attemptTimeout})
+		_, _, took, err := runHedge(t, new(latencyEstimate), time.Minute, fakeMember{after: 2 * attemptTimeout})
 		if err != nil || took != 2*attemptTimeout {
 			t.Errorf("hedge returned after %v with error %v, want the first attempt to succeed", took, err)
 		}
@@ -116,9 +116,28 @@ func TestHedgeWaitsForSlowStoreUntilDeadline(t *testing.T) {
 func TestHedgeAwaitsAllRejectionsFromSlowStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, latency := range []time.Duration{150 * time.Millisecond, 700 * time.Millisecond} {
-			_, counts, _, _ := runHedge(t, time.Minute, fakeMember{latency, attemptRejected})
+			_, counts, _, _ := runHedge(t, new(latencyEstimate), time.Minute, fakeMember{latency, attemptRejected})
 			if counts.rejected != counts.started {
 				t.Errorf("at a latency of %v: %+v, want all attempts rejected", latency, counts)
+			}
+		}
+	})
+}
+
+// Hedges must not multiply the load on an etcd that is slow because it is overloaded.
+func TestHedgeAdaptsToSlowStore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var latency latencyEstimate
+		for i := range 10 {
+			_, counts, _, _ := runHedge(t, &latency, time.Minute, fakeMember{after: 900 * time.Millisecond})
+			if i >= 4 && counts.started != 1 {
+				t.Errorf("request %d to a slow store made %d attempts, want 1", i, counts.started)
+			}
+		}
+		never, quick := fakeMember{after: -1}, fakeMember{after: time.Millisecond}
+		for i, limit := range []time.Duration{3 * time.Second, 2 * hedgeDelay} { // the first hedge finds a fast member
+			if _, _, _, err := runHedge(t, &latency, limit, never, quick); err != nil {
+				t.Errorf("request %d to a fast store with a hung member: %v", i, err)
 			}
 		}
 	})

@@ -10,9 +10,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// relistInterval is how often Watch rereads the group even without an error. An etcd watch stalls
-// silently on a half-open connection, or if the store is restored to an earlier revision.
-const relistInterval = 5 * time.Second
+// defaultRelistInterval is how often Watch rereads the group even without an error. An etcd watch
+// stalls silently on a half-open connection, or if the store is restored to an earlier revision.
+const defaultRelistInterval = 5 * time.Second
 
 // Timeouts for one attempt to list the group and to create an etcd watch.
 const (
@@ -65,7 +65,7 @@ func (w *watcher) list(ctx context.Context) (entries, int64, error) {
 // follow applies every change to all and revision, and sends the resulting states. It returns nil
 // when it is time to relist.
 func (w *watcher) follow(ctx context.Context, all entries, revision *int64) error {
-	round, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), relistInterval)
+	round, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), w.e.relist)
 	defer cancel()
 	// A new Watcher opens a new stream, which moves the watch off a hung etcd member.
 	client := w.e.client()

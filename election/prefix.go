@@ -53,6 +53,9 @@ func (s *etcdStore) Open(group string, c Config) Election {
 	if c.TTL != 0 {
 		opts = append(opts, WithTTL(c.TTL))
 	}
+	if c.RelistInterval > 0 {
+		opts = append(opts, func(e *etcd) { e.relist = c.RelistInterval })
+	}
 	if c.Logger != nil {
 		opts = append(opts, WithLogger(c.Logger))
 	}

@@ -23,6 +23,9 @@ type Store interface {
 type Config struct {
 	// TTL is how long the handle's registrations survive without a renewal. It may be rounded up.
 	TTL time.Duration
+	// RelistInterval is how often Watch rereads the group, in case it has stalled silently. The
+	// default for etcd is 5 s. Other stores may ignore it.
+	RelistInterval time.Duration
 	// Logger receives warnings about malformed records, lost registrations and failed watches.
 	Logger *slog.Logger
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
@@ -77,13 +78,21 @@ func (n *Node) watchRecord(name string, shards []string) *pacedRecord {
 		return r.pacedRecord
 	}
 	ctx, stop := n.untilStopped()
-	r := &watchedRecord{n.newPacedRecord(storeguard.New(n.config.Groups.Open(name, election.Config{}))), stop}
+	record := n.config.Groups.Open(name, election.Config{RelistInterval: relistInterval(len(shards))})
+	r := &watchedRecord{n.newPacedRecord(storeguard.New(record)), stop}
 	if d.watched == nil {
 		d.watched = map[string]*watchedRecord{}
 	}
 	d.watched[name] = r
 	r.store.Watch(ctx) // updates Latest, whether or not the channel is read
 	return r.pacedRecord
+}
+
+// relistInterval returns the election.Config.RelistInterval for the record of another shard. Every
+// replica watches every shard, so with a constant interval the store's load would grow with the
+// square of their number. Changes arrive through the watch, whatever the interval.
+func relistInterval(shards int) time.Duration {
+	return time.Duration(max(shards, 4)) * 1250 * time.Millisecond
 }
 
 // latestView returns the replica's latest view of a record of its service, or zero if it has none.
