@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -83,6 +84,12 @@ func (l groupList) table(w *strings.Builder) {
 		inSync := fmt.Sprintf("%d/%d", s.Available, s.Expected)
 		rows = append(rows, []string{s.Group, string(s.Health), inSync, primary, s.Level, s.ID})
 	}
+	if slices.ContainsFunc(l, func(s *groupStatus) bool { return s.versions() != "-" }) {
+		rows[0] = append(rows[0], "VERSIONS")
+		for i, s := range l {
+			rows[i+1] = append(rows[i+1], s.versions())
+		}
+	}
 	if slices.ContainsFunc(l, func(s *groupStatus) bool { return s.Shard != nil }) {
 		rows[0] = append(rows[0], "SLOTS")
 		for i, s := range l {
@@ -94,4 +101,16 @@ func (l groupList) table(w *strings.Builder) {
 		}
 	}
 	align(w, rows)
+}
+
+// versions lists the distinct service versions of the registered replicas, with "-" for none.
+func (s *groupStatus) versions() string {
+	var all []string
+	for _, r := range s.Replicas {
+		if r.Registered {
+			all = append(all, cmp.Or(r.Version, "-"))
+		}
+	}
+	slices.Sort(all)
+	return cmp.Or(strings.Join(slices.Compact(all), ","), "-")
 }

@@ -65,3 +65,22 @@ func TestVersion(t *testing.T) {
 func TestDevRequiresLoopback(t *testing.T) {
 	wantOutput(t, exitUsage, `loopback`, "dev", "--etcd", "0.0.0.0:0")
 }
+
+func TestGroupListShowsVersions(t *testing.T) {
+	group := func(versions ...string) *groupStatus {
+		s := &groupStatus{Replicas: []replicaStatus{{Version: "stopped"}}}
+		for _, v := range versions {
+			s.Replicas = append(s.Replicas, replicaStatus{Registered: true, Version: v})
+		}
+		return s
+	}
+	for want, list := range map[string]groupList{
+		`^[^\n]* ID\n`: {group("", ""), group()},
+		`VERSIONS\n.* 1,2\n.* -,1\n.* 2\n.* -\n$`: {group("2", "1", "2"), group("1", ""), group("2", "2"), group()},
+	} {
+		var out strings.Builder
+		if list.table(&out); !regexp.MustCompile(want).MatchString(out.String()) {
+			t.Errorf("the table does not match %q:\n%s", want, &out)
+		}
+	}
+}
