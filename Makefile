@@ -135,16 +135,19 @@ test-kubernetes: ## test the Kubernetes store and the Helm chart against a real 
 test-cluster: ## follow the Kubernetes guide under load on four nodes (10 minutes); needs root; see test/cluster
 	@test/cluster/run.sh $(STEPS)
 
-.PHONY: test-shards bench-shards
+.PHONY: test-shards test-shards-upgrade bench-shards
 test-shards: SHARDS_TESTS = TestProcedures|TestResize
+test-shards-upgrade: SHARDS_TESTS = TestUpgrade
 bench-shards: SHARDS_TESTS = TestMeasure
 test-shards: ## grow a service to 4 shards and shrink it to 2, while primaries and the mover are killed
+test-shards-upgrade: ## upgrade SHARDS (16) shards under load, and print their costs as name=value lines; needs Linux
 bench-shards: ## print the pause of a move, the cost of routing and the memory per shard as name=value lines
-test-shards bench-shards:
+test-shards test-shards-upgrade bench-shards:
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
 	go -C cmd/understudyctl build -tags noetcd -o "$$dir/understudyctl" . && \
 	go -C test test -c -o "$$dir/shards.test" ./shards && \
-	cd test/shards && "$$dir/shards.test" -test.run '$(SHARDS_TESTS)' -understudyctl "$$dir/understudyctl"
+	cd test/shards && "$$dir/shards.test" -test.run '$(SHARDS_TESTS)' -understudyctl "$$dir/understudyctl" \
+		$(if $(SHARDS),-shards $(SHARDS))
 
 .PHONY: test-quota
 test-quota: ## fill the tables of replicas that are limited to LIMIT (128) MiB, and kill some (3 minutes); needs Linux

@@ -19,6 +19,8 @@ import (
 
 // These measurements only print their results, because they depend on the machine.
 
+const mib = 1 << 20
+
 func report(name string, value float64) { summary += fmt.Sprintf("%s=%.3f\n", name, value) }
 
 func median[T cmp.Ordered](values []T) T { return slices.Sorted(slices.Values(values))[len(values)/2] }
@@ -152,7 +154,7 @@ func TestMeasureRouting(t *testing.T) {
 // TestMeasureMemory compares the largest live heap of any replica before and after 262,144 rows of
 // 400 bytes are spread over four shards.
 func TestMeasureMemory(t *testing.T) {
-	const prefixes, rowsPerPrefix, rowSize, mib = 16384, 16, 400, 1 << 20
+	const prefixes, rowsPerPrefix, rowSize = 16384, 16, 400
 	c := newCluster(t)
 	groups := []string{"bank", "bank.s1", "bank.s2", "bank.s3"}
 	c.startGroups(groups...)

@@ -9,7 +9,9 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -30,8 +32,8 @@ var ctlPath = flag.String("understudyctl", "", "path of understudyctl; without i
 var summary string
 
 func TestMain(m *testing.M) {
-	if len(os.Args) == 5 && os.Args[1] == "replica" {
-		runReplica(os.Args[2], os.Args[3], os.Args[4])
+	if len(os.Args) > 1 && os.Args[1] == "replica" {
+		runReplica(os.Args[2:])
 		return
 	}
 	m.Run()
@@ -43,14 +45,22 @@ type cluster struct {
 	t        *testing.T
 	etcd     *etcdproc.Server
 	store    election.Store
-	replicas map[string]map[string]*process.Child[command, usage] // by group and name
+	replicas map[string]map[string]*child // by group and name
+	// dataDir, if set, holds the journals of replicas that are configured as by server.Main.
+	dataDir string
+}
+
+// A child is a replica's process.
+type child struct {
+	*process.Child[command, usage]
+	release int
 }
 
 func newCluster(t *testing.T) *cluster {
 	if *ctlPath == "" {
-		t.Skip("takes a minute: run make test-shards or make bench-shards")
+		t.Skip("takes a minute: run make test-shards, make test-shards-upgrade or make bench-shards")
 	}
-	c := &cluster{t: t, etcd: etcdproc.Start(t), replicas: map[string]map[string]*process.Child[command, usage]{}}
+	c := &cluster{t: t, etcd: etcdproc.Start(t), replicas: map[string]map[string]*child{}}
 	client, err := election.Dial([]string{c.etcd.Addr()})
 	c.must(err)
 	c.store = election.NewEtcdStore(client)
@@ -77,23 +87,34 @@ func (c *cluster) startGroups(groups ...string) {
 	c.t.Helper()
 	for _, group := range groups {
 		for _, name := range replicaNames {
-			c.start(group, name)
+			c.start(group, name, 1)
 		}
 	}
-	for _, group := range groups {
-		c.awaitInSync(group)
-	}
+	c.awaitInSync(groups...)
 }
 
-func (c *cluster) start(group, name string) {
+func (c *cluster) start(group, name string, release int) {
 	service, shard, _ := strings.Cut(group, ".")
-	p, err := process.StartChild[command](process.Spec{Name: group + "/" + name,
-		Args: []string{"replica", "etcd://" + c.etcd.Addr() + "/" + service, shard, name}}, func(usage) {})
+	args := []string{"replica", "-target", "etcd://" + c.etcd.Addr() + "/" + service, "-shard", shard, "-name", name,
+		"-release", strconv.Itoa(release)}
+	if c.dataDir != "" {
+		args = append(args, "-journal", filepath.Join(c.dataDir, group+"-"+name))
+	}
+	self, err := os.Executable()
+	c.must(err)
+	p, err := process.StartChild[command](process.Spec{Name: group + "/" + name, Program: "nice",
+		Args: niceArgs(self, args...)}, func(usage) {})
 	c.must(err)
 	if c.replicas[group] == nil {
-		c.replicas[group] = map[string]*process.Child[command, usage]{}
+		c.replicas[group] = map[string]*child{}
 	}
-	c.replicas[group][name] = p
+	c.replicas[group][name] = &child{p, release}
+}
+
+// niceArgs returns the arguments with which nice(1) runs a program at a lower priority than etcd.
+// Dozens of replicas would otherwise starve etcd, which normally has its own CPUs.
+func niceArgs(program string, args ...string) []string {
+	return append([]string{"-n", "10", program}, args...)
 }
 
 func (c *cluster) killGroup(group string) {
@@ -117,22 +138,25 @@ func (c *cluster) read(group string) election.State {
 	return s
 }
 
-// awaitInSync waits until all replicas of a group are in-sync and ready.
-func (c *cluster) awaitInSync(group string) {
+// awaitInSync waits until all replicas of the groups are in-sync and ready.
+func (c *cluster) awaitInSync(groups ...string) {
 	c.t.Helper()
-	c.must(process.Poll(c.t.Context(), time.Minute, func() error {
-		if s := c.read(group); len(s.InSync) < len(replicaNames) || len(s.Unregistered) > 0 {
-			return fmt.Errorf("%s has the in-sync replicas %v", group, s.InSync)
-		}
-		if out, code := c.run("status " + group); code != 0 {
-			return errors.New(out)
-		}
-		return nil
-	}))
+	for _, group := range groups {
+		c.must(process.Poll(c.t.Context(), time.Minute, func() error {
+			if s := c.read(group); len(s.InSync) < len(replicaNames) || len(s.Unregistered) > 0 {
+				return fmt.Errorf("%s has the in-sync replicas %v", group, s.InSync)
+			}
+			if out, code := c.run("status " + group); code != 0 {
+				return errors.New(out)
+			}
+			return nil
+		}))
+	}
 }
 
 func (c *cluster) command(args string) *exec.Cmd {
-	return exec.CommandContext(c.t.Context(), *ctlPath, append(strings.Fields(args), "--etcd", c.etcd.Addr())...)
+	return exec.CommandContext(c.t.Context(), "nice",
+		niceArgs(*ctlPath, append(strings.Fields(args), "--etcd", c.etcd.Addr())...)...)
 }
 
 // run runs understudyctl, and returns its output and exit code.

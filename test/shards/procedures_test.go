@@ -64,7 +64,7 @@ func TestProcedures(t *testing.T) {
 	}))
 	c.want(4, "bank.s1 +-", "shards list bank")
 	for _, name := range replicaNames {
-		c.start("bank.s1", name)
+		c.start("bank.s1", name, 1)
 	}
 	c.want(0, "", fmt.Sprintf("snapshot restore bank.s1 %s/bank.s1.snap --replaces %x", backup, id))
 	c.want(4, "no group serves slots .*shards adopt bank bank.s1", "shards list bank")

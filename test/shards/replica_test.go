@@ -4,9 +4,13 @@ package shards
 
 import (
 	"context"
+	"flag"
+	"fmt"
 	"log"
 	"net"
 	"os"
+	"os/signal"
+	"path/filepath"
 	"runtime"
 	"strconv"
 	"strings"
@@ -21,6 +25,7 @@ import (
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -33,13 +38,20 @@ type (
 const (
 	methodAppend, methodPut = "/test.Lists/Append", "/test.Lists/Put"
 	methodGet, methodFill   = "/test.Lists/Get", "/test.Lists/Fill"
+	methodAnnotate          = "/test.Lists/Annotate"
 )
 
-var rows = understudy.NewTable[*row]("rows")
+var rows, notes = understudy.NewTable[*row]("rows"), understudy.NewTable[*row]("notes")
 
 type lists struct{}
 
-var listsDesc = testservice.Describe("test.Lists",
+// annotate is the method that release 2 adds, with the table notes.
+var annotate = testservice.Unary("Annotate", func(_ lists, ctx context.Context, r *request) (*row, error) {
+	notes.Put(ctx, r.GetName(), wrapperspb.String(r.GetDefaultValue()))
+	return new(row), nil
+})
+
+var listsMethods = []testservice.Method{
 	// Append adds a word to the row, and returns the number of words.
 	testservice.Unary("Append", func(_ lists, ctx context.Context, r *request) (*row, error) {
 		list, _ := rows.Get(ctx, r.GetName())
@@ -61,7 +73,8 @@ var listsDesc = testservice.Describe("test.Lists",
 			rows.Put(ctx, key, wrapperspb.String(strings.Repeat("x", size)))
 		}
 		return new(row), err
-	}))
+	}),
+}
 
 // A command asks a replica's process for its usage.
 type command struct{ CollectGarbage bool }
@@ -69,8 +82,36 @@ type command struct{ CollectGarbage bool }
 func (command) String() string { return "usage" }
 
 type usage struct {
-	CPU  time.Duration
-	Heap uint64 // bytes in live objects, after CollectGarbage
+	CPU        time.Duration
+	Heap       uint64 // bytes in live objects, after CollectGarbage
+	Stacks     uint64 // bytes, after CollectGarbage
+	Goroutines int
+	// The remaining fields are 0 without Linux's /proc.
+	Resident, Private int // bytes in memory; Private excludes the pages of the executable
+	Sockets           int
+}
+
+// readUsage returns the usage of this process.
+func readUsage(c command) usage {
+	u := usage{CPU: cpuTime(), Goroutines: runtime.NumGoroutine()}
+	var size, shared int
+	statm, _ := os.ReadFile("/proc/self/statm")
+	_, _ = fmt.Sscan(string(statm), &size, &u.Resident, &shared)
+	u.Resident, u.Private = u.Resident*os.Getpagesize(), (u.Resident-shared)*os.Getpagesize()
+	files, _ := filepath.Glob("/proc/self/fd/*")
+	for _, file := range files {
+		if target, _ := os.Readlink(file); strings.HasPrefix(target, "socket:") {
+			u.Sockets++
+		}
+	}
+	if c.CollectGarbage {
+		var m runtime.MemStats
+		runtime.GC()
+		runtime.GC() // the first collection only moves pooled objects
+		runtime.ReadMemStats(&m)
+		u.Heap, u.Stacks = m.HeapAlloc, m.StackInuse
+	}
+	return u
 }
 
 func cpuTime() time.Duration {
@@ -79,34 +120,52 @@ func cpuTime() time.Duration {
 	return time.Duration(r.Utime.Nano() + r.Stime.Nano())
 }
 
-// runReplica is the main function of a replica's process. It returns when stdin is closed.
-func runReplica(target, shard, name string) {
-	ctx := context.Background()
-	opts := []replica.Option{replica.WithName(name),
+// runReplica is the main function of a replica's process. It stops gracefully on SIGTERM, and exits
+// when stdin is closed.
+func runReplica(args []string) {
+	flags := flag.NewFlagSet("replica", flag.ExitOnError)
+	target, shard, name := flags.String("target", "", ""), flags.String("shard", "", ""), flags.String("name", "", "")
+	release, dir := flags.Int("release", 1, ""), flags.String("journal", "", "")
+	_ = flags.Parse(args)
+
+	kind, methods := replica.Tables(rows), listsMethods
+	opts := []replica.Option{replica.WithName(*name), replica.WithVersion(strconv.Itoa(*release)),
 		replica.WithPeerListener(listen(), nil, nil), replica.WithKey(methodFill, "oneofs")}
 	for _, method := range []string{methodAppend, methodPut, methodGet} {
 		opts = append(opts, replica.WithKey(method, "name"))
 	}
-	if shard != "" {
-		opts = append(opts, replica.WithShard(shard))
+	if *release == 2 {
+		kind, methods = replica.Tables(rows, notes), append(methods, annotate)
+		opts = append(opts, replica.WithCompatibleVersions("1"), replica.WithKey(methodAnnotate, "name"))
 	}
-	r, err := replica.New(ctx, target, replica.Tables(rows), opts...)
+	if *shard != "" {
+		opts = append(opts, replica.WithShard(*shard))
+	}
+	if *dir != "" {
+		j, err := disk.Open(*dir, disk.Sync)
+		if err != nil {
+			log.Fatal(err)
+		}
+		defer j.Close()
+		opts = append(opts, replica.WithJournal(j), replica.WithoutBootstrap(),
+			replica.WithStockClients(replica.Anonymous))
+	}
+	r, err := replica.New(context.Background(), *target, kind, opts...)
 	if err != nil {
 		log.Fatal(err)
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
-	r.Registrar(s).RegisterService(&listsDesc, lists{})
-	go func() { log.Fatal(r.Serve(ctx, s, listen())) }()
-	link := process.NewLink[command, usage](os.Stdout)
-	_ = link.Serve(ctx, os.Stdin, func(_ context.Context, c command) (usage, error) {
-		var m runtime.MemStats
-		if c.CollectGarbage {
-			runtime.GC()
-			runtime.GC() // the first collection only moves pooled objects
-			runtime.ReadMemStats(&m)
-		}
-		return usage{cpuTime(), m.HeapAlloc}, nil
-	})
+	r.Registrar(s).RegisterService(new(testservice.Describe("test.Lists", methods...)), lists{})
+	go func() {
+		_ = process.NewLink[command, usage](os.Stdout).Serve(context.Background(), os.Stdin,
+			func(_ context.Context, c command) (usage, error) { return readUsage(c), nil })
+		os.Exit(0)
+	}()
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	if err := r.Serve(ctx, s, listen()); err != nil {
+		log.Fatal(err)
+	}
 }
 
 func listen() net.Listener {

@@ -35,7 +35,7 @@ func TestResize(t *testing.T) {
 	for _, r := range c.read("bank").Replicas {
 		seeds = append(seeds, r.Addr)
 	}
-	l := startLoad(t, c.dial("bank"), c.dial("bank", transport.WithFanOut()),
+	l := startLoad(t, 2*time.Millisecond, c.dial("bank"), c.dial("bank", transport.WithFanOut()),
 		c.dial("bank", transport.WithSeeds(seeds...)))
 	defer l.stop()
 	var k kills
@@ -50,20 +50,24 @@ func TestResize(t *testing.T) {
 	c.killGroup("bank")
 	c.killGroup("bank.s3")
 	l.awaitCalls()
-	l.stop()
+	l.check(c.dial("bank"), k)
+}
 
-	lost, duplicated := l.compareRows(c.dial("bank"))
+// check stops the load, verifies its histories and the rows, and adds the result to the summary.
+func (l *load) check(conn *grpc.ClientConn, k kills) {
+	l.stop()
+	lost, duplicated := l.compareRows(conn)
 	var violations int
 	for _, history := range l.histories {
 		if porcupine.CheckOperationsTimeout(listModel, history, time.Minute) != porcupine.Ok {
 			violations++
 		}
 	}
-	summary = fmt.Sprintf("calls=%d primaries_killed=%d movers_killed=%d moves_interrupted=%d "+
+	summary += fmt.Sprintf("calls=%d primaries_killed=%d movers_killed=%d moves_interrupted=%d "+
 		"nonlinearizable_keys=%d failed=%d lost=%d duplicated=%d\n",
 		l.calls.Load(), k.primaries, k.movers, k.interrupted, violations, l.failed.Load(), lost, duplicated)
 	if violations+int(l.failed.Load())+lost+duplicated > 0 || k.movers == 0 {
-		t.Error(summary)
+		l.t.Error("want no violation, no failed, lost or duplicated call, and a killed mover")
 	}
 }
 
@@ -100,7 +104,7 @@ func (c *cluster) runWithKills(k *kills, args string, groups []string) {
 		if out, _ := c.run("shards list bank"); strings.Contains(out, "moving") {
 			k.interrupted++
 		}
-		c.start(group, primary)
+		c.start(group, primary, c.replicas[group][primary].release)
 		c.awaitInSync(group)
 	}
 	c.want(0, "", args)
@@ -115,6 +119,7 @@ type load struct {
 
 	mu        sync.Mutex
 	histories [keyCount][]porcupine.Operation
+	slowest   time.Duration // of the calls since takeSlowest
 }
 
 // listModel describes a list by its length. An operation's input is the appended word, or "" for a
@@ -132,7 +137,8 @@ var listModel = porcupine.Model{
 
 func keyName(i int) string { return "key" + strconv.Itoa(i) }
 
-func startLoad(t *testing.T, conns ...*grpc.ClientConn) *load {
+// startLoad starts callers that each wait for pause between calls, to leave CPU for the joins.
+func startLoad(t *testing.T, pause time.Duration, conns ...*grpc.ClientConn) *load {
 	l := &load{t: t, perCaller: make([]atomic.Int64, len(conns)*callersPerConn)}
 	var stopped atomic.Bool
 	var wg sync.WaitGroup
@@ -145,7 +151,7 @@ func startLoad(t *testing.T, conns ...*grpc.ClientConn) *load {
 					word = fmt.Sprintf("%d-%d", caller, n)
 				}
 				l.record(conns[caller%len(conns)], caller, rand.N(keyCount), word, start)
-				time.Sleep(2 * time.Millisecond) // leave CPU for the joins
+				time.Sleep(pause)
 			}
 		})
 	}
@@ -180,12 +186,27 @@ func (l *load) record(conn *grpc.ClientConn, caller, key int, word string, start
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.histories[key] = append(l.histories[key], op)
+	l.slowest = max(l.slowest, time.Duration(op.Return-op.Call))
+}
+
+// takeSlowest waits for the calls in progress, and returns the longest duration of any call since
+// its previous use.
+func (l *load) takeSlowest() (slowest time.Duration) {
+	l.awaitCalls()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	slowest, l.slowest = l.slowest, 0
+	return slowest
 }
 
 // awaitCalls waits until every caller has made more calls, so none is left from before.
 func (l *load) awaitCalls() {
+	var want []int64
 	for i := range l.perCaller {
-		for want := l.perCaller[i].Load() + 20; l.perCaller[i].Load() < want && l.failed.Load() == 0; {
+		want = append(want, l.perCaller[i].Load()+20)
+	}
+	for i := range l.perCaller {
+		for l.perCaller[i].Load() < want[i] && l.failed.Load() == 0 {
 			time.Sleep(10 * time.Millisecond)
 		}
 	}
