@@ -321,6 +321,9 @@ have moved. adopt gives it those that were last assigned to it and that no other
 whatever data it has, and deletes its copies of slots that others serve. Every group must respond.
 If several groups were restored, restore all of them first.
 
+A restore makes the unsent one-way calls between the groups dead letters. If no group serves slots,
+adopt sends them. They may execute twice unless all groups were restored from one shards save.
+
 Every group of the service in the store must respond, even if the map omits it. Name those that were
 drained and stopped with --drained. If such a group does own slots, they get two owners.`,
 		Example: `  understudyctl shards adopt bank bank.s2`,
@@ -333,6 +336,11 @@ drained and stopped with --drained. If such a group does own slots, they get two
 				}
 				fmt.Fprintf(r.out, "%s will adopt %d slots, %d of them without data, and delete %d outdated ones\n",
 					args[1], len(a.Adopt), a.Empty, len(a.Drop))
+				if len(a.Resend) > 0 {
+					fmt.Fprintf(r.out, "%s will send the unsent one-way calls between the groups; "+
+						"they may execute twice unless all groups were restored from one shards save\n",
+						strings.Join(a.Resend, ", "))
+				}
 				if ok, err := c.ask(r); !ok {
 					return err
 				}

@@ -3,7 +3,9 @@ package mover
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
@@ -183,6 +185,10 @@ type Adoption struct {
 	Empty int
 	// Drop lists the slots of which it has an outdated copy, because another group serves them.
 	Drop []int
+	// Resend lists the groups that will send the calls to their own service which their restore has
+	// made dead letters. It is empty if any group serves slots, because that group may have
+	// executed them. Otherwise they are safe to send if all groups were restored from one Save.
+	Resend []string
 
 	layout *Layout
 }
@@ -223,7 +229,34 @@ func (m *Mover) PlanAdopt(ctx context.Context, group string) (Adoption, error) {
 			a.Empty++
 		}
 	}
+	if slices.ContainsFunc(l.Groups, func(g *Group) bool { return len(g.Owned()) > 0 }) {
+		return a, nil
+	}
+	for _, g := range l.Groups {
+		if found, err := m.inheritedCalls(ctx, g.Name, pb.DeadLetterAction_DEAD_LETTER_ACTION_UNSPECIFIED); err != nil {
+			return Adoption{}, err
+		} else if found {
+			a.Resend = append(a.Resend, g.Name)
+		}
+	}
 	return a, nil
+}
+
+// inheritedCalls applies action to a group's dead letters of Adoption.Resend, and reports whether
+// it had any.
+func (m *Mover) inheritedCalls(ctx context.Context, group string, action pb.DeadLetterAction) (found bool, err error) {
+	err = m.call(ctx, group, scanTimeout, func(ctx context.Context, admin pb.AdminClient) error {
+		stream, err := admin.DeadLetters(ctx, &pb.DeadLettersRequest{Group: group, Action: action, Inherited: true})
+		for err == nil {
+			_, err = stream.Recv()
+			found = found || err == nil
+		}
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		return err
+	})
+	return found, err
 }
 
 // HasSameRecords reports whether no slot has changed between two surveys.
@@ -250,6 +283,11 @@ func (m *Mover) Adopt(ctx context.Context, group string) (Adoption, error) {
 			found, err = m.dropPartialCopies(ctx, a, group)
 		}
 		if err != nil {
+			return a, err
+		}
+	}
+	for _, name := range a.Resend { // first, because the next plan finds a group that serves slots
+		if _, err := m.inheritedCalls(ctx, name, pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY); err != nil {
 			return a, err
 		}
 	}

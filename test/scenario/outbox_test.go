@@ -443,6 +443,95 @@ func TestShardsSaveIsAConsistentCut(t *testing.T) {
 	})
 }
 
+// The other shard keeps the payments that it has received since the save.
+func TestRestoreOfOneShardRepeatsNoCall(t *testing.T) {
+	withBank(t, func(t *testing.T, g *rowGroup, shards []shard, stopLoad func()) {
+		files, err := g.saveAll(shards, func(int) { time.Sleep(20 * time.Millisecond) })
+		mustSucceed(t, err)
+		stopLoad()
+		time.Sleep(time.Second)
+		balance, err := g.call(time.Minute, funcsRun, "b", "")
+		mustSucceed(t, err)
+		wantDead := func() {
+			t.Helper()
+			time.Sleep(time.Second)
+			g.conn = g.Dial("auditor")
+			g.want(funcsRun, "b", "", balance)
+			if got := primaryStatus(shards[0].Cluster).Outbox; got.Dead == 0 || got.Calls > 0 {
+				t.Errorf("the outbox is %+v, want only dead letters", got)
+			}
+		}
+		shards[0].restartEmpty()
+		mustSucceed(t, restoreSnapshot(t, shards[0].Cluster, files[0].Bytes()))
+		shards[0].adoptAll()
+		wantDead()
+
+		files, err = g.saveAll(shards, func(int) {}) // restoring both must not revive those dead letters
+		mustSucceed(t, err)
+		for i, s := range shards {
+			s.restartEmpty()
+			mustSucceed(t, restoreSnapshot(t, s.Cluster, files[i].Bytes()))
+		}
+		for _, s := range shards {
+			s.adoptAll()
+		}
+		wantDead()
+	})
+}
+
+// At the snapshot, the calls have tickets for a shard that has lost their slot. The original group
+// is redirected, and sends them with new tickets.
+func TestRestoredGroupGivesNoSecondTicket(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		callee := newFuncs(t, 2, func() funcs {
+			return funcs{"add": func(ctx context.Context, key string) error { addTo(ctx, key, 1); return nil }}
+		})
+		callee.InitShards()
+		second := callee.AddShard("second", 1)
+		conn := callee.Dial("caller")
+		g := newFuncs(t, 2, func() funcs {
+			return funcs{
+				"post": func(ctx context.Context, key string) error { return postFunc(ctx, conn, "add", key) },
+				"call": func(ctx context.Context, key string) error {
+					return conn.Invoke(ctx, funcsRun, &rowScript{Name: "add", Oneofs: []string{key}}, new(script))
+				},
+			}
+		}, eachReplica(replica.WithCallees(conn)), understudytest.Name("front"))
+		g.want(funcsRun, "post", "post", "")
+		g.want(funcsRun, "call", "call", "")
+		time.Sleep(time.Second)
+		links := func(f func(simnet.Link)) {
+			for i := range 2 {
+				f(simnet.Link{From: "caller", To: fmt.Sprint("replica", i)})
+			}
+		}
+		links(callee.Network().Partition)
+		g.want(funcsRun, "post", "post", "")
+		_, _ = g.call(100*time.Millisecond, funcsRun, "call", "call")
+		restore := shard{g, "front"}.save()
+		second.TakeKeys("post", "call")
+		links(callee.Network().Heal)
+		g.want(funcsRun, "call", "", "")
+		awaitOutbox := func() {
+			for range 60 {
+				if time.Sleep(time.Second); primaryStatus(g.Cluster).Outbox.Calls == 0 {
+					return
+				}
+			}
+			t.Fatal("the outbox still has a call")
+		}
+		awaitOutbox()
+		restore()
+		awaitOutbox()
+		callee.want(funcsRun, "post", "", "2")
+		callee.want(funcsRun, "call", "", "2")
+		if got := primaryStatus(g.Cluster).Outbox; got.Dead != 1 {
+			t.Errorf("the outbox is %+v, want a dead letter", got)
+		}
+	})
+}
+
 func TestShardsSaveFailsIfAPrimaryChanges(t *testing.T) {
 	withBank(t, func(t *testing.T, g *rowGroup, shards []shard, _ func()) {
 		_, err := g.saveAll(shards, func(i int) {

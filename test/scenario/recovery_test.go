@@ -356,22 +356,23 @@ func TestCallingGroupResumesAfterRecovery(t *testing.T) {
 	})
 }
 
+// A call with a ticket is deduplicated. One without fails, because the journal may be outdated.
 func TestRecoveryCompletesNestedCallsOnce(t *testing.T) {
 	for _, d := range []disks.Durability{disks.Sync, disks.Async} {
 		t.Run(d.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				back := newScriptGroup(t, nil, disks.Sync)
 				front := newScriptGroup(t, back, d)
-				front.openStream("call:add:c once:y")
-				front.begin("call:once:a call:add:b add:x")
+				front.openStream("once:y call:add:c")
+				front.begin("call:once:a add:x call:add:b add:z")
 				front.startRecovery()
 				time.Sleep(time.Second) // interrupt the recovery in the stream's cleanup
-				back.wantItems("a b c")
+				back.wantItems("a")
 				front.kill(0)
 				front.Start(0)
 				front.finishRecovery()
 				front.run("call:add:d")
-				back.wantItems("a b c d")
+				back.wantItems("a d")
 				front.wantItems("x y")
 				front.wantKeys(1)
 			})

@@ -175,6 +175,38 @@ func TestSnapshotRestoreWithCallsInFlight(t *testing.T) {
 	}
 }
 
+// A handler is in a side effect at the snapshot, and the original group then makes its calls.
+func TestSnapshotRestoreRepeatsNoCallOfAnUnfinishedHandler(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		x, y := newInterpreters(t, false)
+		toX, toY := x.Dial("client"), y.Dial("client")
+		wantRow(t, "", toX, "warm", "call warm", "post warm")
+		var wg sync.WaitGroup
+		wg.Go(func() { wantRow(t, "once,", toX, "a", "wait 1s", "call called add once") })
+		wg.Go(func() { wantRow(t, "", toX, "b", "wait 1s", "post posted add once") })
+		time.Sleep(100 * time.Millisecond)
+		file, err := saveSnapshot(t, x, false)
+		mustSucceed(t, err)
+		wg.Wait()
+		time.Sleep(time.Second)
+		x.Kill(1)
+		x.Kill(0)
+		time.Sleep(3 * time.Second)
+		x.Start(0)
+		x.Start(1)
+		time.Sleep(time.Second)
+		mustSucceed(t, restoreSnapshot(t, x, file))
+		// New calls must not get the seqNums that the original group used after the snapshot.
+		wantRow(t, "once,new,", x.Dial("later"), "c", "post posted add new", "call called add new")
+		time.Sleep(time.Second)
+		wantRow(t, "once,new,", toY, "posted")
+		if got := primaryStatus(x).Outbox; got.Dead != 1 {
+			t.Errorf("the outbox is %+v, want a dead letter", got)
+		}
+	})
+}
+
 func TestSnapshotAbortsStreamsOnlyOnRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newScriptGroup(t, nil, disks.Sync)

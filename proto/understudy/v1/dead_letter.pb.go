@@ -77,8 +77,10 @@ type DeadLettersRequest struct {
 	Group  string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	Action DeadLetterAction       `protobuf:"varint,2,opt,name=action,proto3,enum=understudy.v1.DeadLetterAction" json:"action,omitempty"`
 	// If set, select only the rows of this table, and only those at or below this key.
-	Table         string `protobuf:"bytes,3,opt,name=table,proto3" json:"table,omitempty"`
-	Key           []byte `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
+	Table string `protobuf:"bytes,3,opt,name=table,proto3" json:"table,omitempty"`
+	Key   []byte `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
+	// If set, select only the calls that are OneWayCall.inherited, whether or not the group owns them.
+	Inherited     bool `protobuf:"varint,5,opt,name=inherited,proto3" json:"inherited,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -139,6 +141,13 @@ func (x *DeadLettersRequest) GetKey() []byte {
 		return x.Key
 	}
 	return nil
+}
+
+func (x *DeadLettersRequest) GetInherited() bool {
+	if x != nil {
+		return x.Inherited
+	}
+	return false
 }
 
 // DeadLettersResponse describes one timer or one-way call that has failed finally.
@@ -242,12 +251,13 @@ var File_understudy_v1_dead_letter_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_dead_letter_proto_rawDesc = "" +
 	"\n" +
-	"\x1funderstudy/v1/dead_letter.proto\x12\runderstudy.v1\"\x8b\x01\n" +
+	"\x1funderstudy/v1/dead_letter.proto\x12\runderstudy.v1\"\xa9\x01\n" +
 	"\x12DeadLettersRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x127\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x1f.understudy.v1.DeadLetterActionR\x06action\x12\x14\n" +
 	"\x05table\x18\x03 \x01(\tR\x05table\x12\x10\n" +
-	"\x03key\x18\x04 \x01(\fR\x03key\"\xb6\x01\n" +
+	"\x03key\x18\x04 \x01(\fR\x03key\x12\x1c\n" +
+	"\tinherited\x18\x05 \x01(\bR\tinherited\"\xb6\x01\n" +
 	"\x13DeadLettersResponse\x12\x14\n" +
 	"\x05table\x18\x01 \x01(\tR\x05table\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x12\n" +

@@ -340,8 +340,11 @@ type OneWayCall struct {
 	PostedAt int64 `protobuf:"varint,8,opt,name=posted_at,json=postedAt,proto3" json:"posted_at,omitempty"`
 	// The call is a dead letter: it has failed with this gRPC status code, and is sent again only at
 	// an operator's request.
-	Dead          bool   `protobuf:"varint,9,opt,name=dead,proto3" json:"dead,omitempty"`
-	Code          uint32 `protobuf:"varint,10,opt,name=code,proto3" json:"code,omitempty"`
+	Dead bool   `protobuf:"varint,9,opt,name=dead,proto3" json:"dead,omitempty"`
+	Code uint32 `protobuf:"varint,10,opt,name=code,proto3" json:"code,omitempty"`
+	// The group has inherited the call from one that may have sent it. Either the call has a ticket
+	// and must not get another, or it is a dead letter for another shard of the restored service.
+	Inherited     bool `protobuf:"varint,11,opt,name=inherited,proto3" json:"inherited,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -430,6 +433,13 @@ func (x *OneWayCall) GetCode() uint32 {
 		return x.Code
 	}
 	return 0
+}
+
+func (x *OneWayCall) GetInherited() bool {
+	if x != nil {
+		return x.Inherited
+	}
+	return false
 }
 
 // DeadlockProbe travels along nested calls that wait for each other. If it returns to the waiting
@@ -541,7 +551,7 @@ const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\x04call\x18\x01 \x01(\v2\x15.understudy.v1.CallIDR\x04call\x12\x18\n" +
 	"\asession\x18\x02 \x01(\fR\asession\x12\x17\n" +
 	"\aseq_num\x18\x03 \x01(\x04R\x06seqNum\x12\x1b\n" +
-	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\xf7\x01\n" +
+	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\x95\x02\n" +
 	"\n" +
 	"OneWayCall\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\tR\x06target\x12\x16\n" +
@@ -552,7 +562,8 @@ const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\tposted_at\x18\b \x01(\x03R\bpostedAt\x12\x12\n" +
 	"\x04dead\x18\t \x01(\bR\x04dead\x12\x12\n" +
 	"\x04code\x18\n" +
-	" \x01(\rR\x04codeJ\x04\b\x01\x10\x02J\x04\b\x06\x10\a\"\x7f\n" +
+	" \x01(\rR\x04code\x12\x1c\n" +
+	"\tinherited\x18\v \x01(\bR\tinheritedJ\x04\b\x01\x10\x02J\x04\b\x06\x10\a\"\x7f\n" +
 	"\rDeadlockProbe\x12\x12\n" +
 	"\x04call\x18\x01 \x01(\tR\x04call\x12\x16\n" +
 	"\x06origin\x18\x02 \x01(\x06R\x06origin\x12\x14\n" +

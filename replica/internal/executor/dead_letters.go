@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 
@@ -29,6 +30,12 @@ func (a *ShardAdmin) DeadLetters(
 		return (tables.IsTimerTable(table) || tables.IsOutboxTable(table)) &&
 			(req.GetTable() == "" || req.GetTable() == table)
 	}
+	selects := func(row tables.Row) bool {
+		if req.GetInherited() {
+			return tables.IsOutboxTable(row.Table) && nested.DecodeCall(row.Value).GetInherited()
+		}
+		return row.IsIn(a.m.rows.Owned())
+	}
 	var last orderstate.OrderNum
 	var page []*pb.DeadLettersResponse
 	flush := func() error { // reports nothing that a failover can undo
@@ -39,12 +46,12 @@ func (a *ShardAdmin) DeadLetters(
 		return err
 	}
 	for row := range a.m.rows.All(match) {
-		if !slot.Covers(string(req.GetKey()), row.Key) || !row.IsIn(a.m.rows.Owned()) {
+		if !slot.Covers(string(req.GetKey()), row.Key) || !selects(row) {
 			continue
 		}
 		letter := describeDeadLetter(row)
 		if letter != nil && req.GetAction() != pb.DeadLetterAction_DEAD_LETTER_ACTION_UNSPECIFIED {
-			k, err := a.resolve(ctx, row, req.GetAction() == pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY)
+			k, err := a.resolve(ctx, row, req.GetAction() == pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, selects)
 			if err != nil {
 				return cmp.Or(flush(), err)
 			}
@@ -80,13 +87,15 @@ func describeDeadLetter(row tables.Row) *pb.DeadLettersResponse {
 
 // resolve orders the retry or the deletion of a dead letter, and returns that entry. It returns 0
 // if the row has changed or moved meanwhile.
-func (a *ShardAdmin) resolve(ctx context.Context, row tables.Row, retry bool) (_ orderstate.OrderNum, err error) {
+func (a *ShardAdmin) resolve(
+	ctx context.Context, row tables.Row, retry bool, selects func(tables.Row) bool,
+) (_ orderstate.OrderNum, err error) {
 	next := tables.Row{Table: row.Table, Key: row.Key}
 	switch {
 	case !retry:
 	case tables.IsOutboxTable(row.Table):
 		call := nested.DecodeCall(row.Value)
-		call.Dead, call.Code = false, 0
+		call.Dead, call.Code, call.Inherited = false, 0, false
 		next.Value, err = nested.EncodeCall(call)
 	default:
 		timer := tables.DecodeTimer(row.Value)
@@ -105,7 +114,7 @@ func (a *ShardAdmin) resolve(ctx context.Context, row tables.Row, retry bool) (_
 		return 0, err
 	}
 	defer a.m.app.locks.Release(lock)
-	if !a.m.rows.IsCurrent(row) {
+	if !selects(row) || !bytes.Equal(a.m.rows.Get(row.Table, row.Key), row.Value) {
 		return 0, nil
 	}
 	return callerLog{a.m}.Append(ctx, &pb.EffectResult{Writes: next.Writes()})

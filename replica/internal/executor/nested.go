@@ -39,7 +39,7 @@ func (m *Machine) Outbox() OutboxStatus {
 func (m *Machine) newSender(l *leader) *nested.Sender {
 	return m.caller.Lead(l.ctx, nested.Config{Log: callerLog{m}, Epoch: l.epoch, Last: m.Executed(),
 		Callees: &m.app.Callees, Logger: m.app.log, Clock: m.app.clock, Rows: m.rows,
-		NewSessions: m.app.sessionsPerEpoch || l.recovering, TurnsOnly: l.recovering})
+		NewSessions: m.app.sessionsPerEpoch, Recovering: l.recovering})
 }
 
 // callerLog implements nested.Log.

@@ -3,8 +3,6 @@ package executor
 import (
 	"context"
 
-	"google.golang.org/grpc/codes"
-
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -84,14 +82,14 @@ func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
 // BootstrapRows keeps a new group from repeating the calls that the previous owner of its rows may
 // have made before now, in Unix microseconds. The caller must hold the state lock.
 //
-// A call in the outbox becomes a dead letter unless it has a ticket, by which the callee can
-// deduplicate it. A restored group keeps the calls to its own service, whose state is restored too.
+// A call in the outbox becomes a dead letter unless it has a ticket. A restored group keeps the
+// calls to itself. A shard cannot know whether the others are restored too; see mover.Mover.Adopt.
 // Overdue timers still fire, because their writes are lost and their side effects keep their keys.
 func (m *Machine) BootstrapRows(now int64, restored bool) {
 	for row := range m.rows.All(tables.IsOutboxTable) {
-		call := nested.DecodeCall(row.Value)
-		if !call.GetDead() && !m.caller.HasTicket(row) && !(restored && m.app.isOwnService(call.GetTarget())) {
-			row.Value = nested.EncodeDead(call, codes.Unknown)
+		inCut := restored && m.app.isOwnService(nested.DecodeCall(row.Value).GetTarget())
+		if !inCut || m.app.owned() != nil {
+			row.Value = m.caller.Inherit(row, inCut)
 			_ = m.rows.Apply(row.Writes()) // the table is declared
 		}
 	}

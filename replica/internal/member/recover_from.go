@@ -21,7 +21,7 @@ const recoveryEpoch = math.MaxInt64
 // the side effects whose results are not in the log, under their original idempotency keys.
 //
 // It appends their results to the old journal. A recovery that is interrupted and repeated reads
-// them back; otherwise it would repeat a nested call in a new session, without deduplication.
+// them back; otherwise it would perform their side effects again.
 type GroupRecovery struct {
 	executor.EffectLog
 	m       *Member

@@ -311,7 +311,9 @@ func (s *Sender) finishBatch(
 		if res.Retryable && res.Err == nil {
 			res.Err = errHidden
 		}
-		if i == first {
+		if resend && m.call.GetInherited() { // the replaced group may have resent it with a new ticket
+			resend, res.Err = false, errInherited
+		} else if i == first {
 			delay, resend = s.backOff(m, res.Err)
 		}
 		entry.Caller.Closed, ended = append(entry.Caller.Closed, m.id().toProto()), ended || res.SessionEnded

@@ -36,7 +36,7 @@ func EncodeCall(call *pb.OneWayCall) ([]byte, error) {
 
 // EncodeDead makes a call that was encoded before a dead letter, and returns the value of its row.
 func EncodeDead(call *pb.OneWayCall, code codes.Code) []byte {
-	call.Dead, call.Code = true, uint32(code)
+	call.Dead, call.Code, call.Inherited = true, uint32(code), false
 	value, _ := proto.Marshal(call)
 	return value
 }
@@ -280,11 +280,24 @@ func (s *Sender) mayIssue(ids []CallID) bool {
 	return ok
 }
 
-// HasTicket reports whether the call in a row of the outbox has a ticket.
-func (c *Caller) HasTicket(row tables.Row) bool {
+// Inherit returns the new value of a row of the outbox, whose previous owner may have sent the
+// call. The call becomes a dead letter unless it has a ticket, by which the callee can deduplicate
+// it. If inCut is set, the callee may be restored to the same cut, so the dead letter is marked.
+func (c *Caller) Inherit(row tables.Row, inCut bool) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.tickets[CallID{row: row.Key}] != nil
+	switch call := DecodeCall(row.Value); {
+	case call.GetDead() && !call.GetInherited():
+		return row.Value
+	case call.GetDead(): // it was marked for an earlier cut
+		return EncodeDead(call, codes.Unknown)
+	default:
+		if call.Inherited = true; c.tickets[CallID{row: row.Key}] == nil {
+			call.Dead, call.Code, call.Inherited = true, uint32(codes.Unknown), inCut
+		}
+		value, _ := proto.Marshal(call) // it was encoded before
+		return value
+	}
 }
 
 // Backlog returns the numbers of calls and of dead letters in the outbox, and the age of the oldest

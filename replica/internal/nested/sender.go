@@ -48,8 +48,10 @@ type Config struct {
 	// failure can lose stable entries on all replicas. A new call could otherwise reuse the seqNum
 	// of a lost ticket, and receive that call's reply.
 	NewSessions bool
-	// TurnsOnly leaves the outbox and the idle sessions to a later primary.
-	TurnsOnly bool
+	// Recovering means that the Sender completes the turns of a lost group. It issues no tickets,
+	// because that group may have made the calls with tickets that are lost too. It leaves the
+	// outbox and the idle sessions to a later primary.
+	Recovering bool
 }
 
 // A Sender makes the nested calls of one primary. It is safe for concurrent use.
@@ -83,11 +85,11 @@ func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
 	}
 	for _, sess := range c.sessions {
 		sess.link = nil
-		if callee := cfg.Callees.find(sess.target); callee != nil && !cfg.TurnsOnly {
+		if callee := cfg.Callees.find(sess.target); callee != nil && !cfg.Recovering {
 			s.resume(sess, callee)
 		}
 	}
-	if !cfg.TurnsOnly {
+	if !cfg.Recovering {
 		s.inheritMessages()
 		go s.follow(cfg.Rows.Follow(tables.IsOutboxTable))
 	}
@@ -139,9 +141,6 @@ func (s *Sender) call(
 		}
 		return turn.EffectResult{Message: value, OneWay: err == nil, NoEffect: true}, err // a rollback discards it
 	}
-	if info.Inherited {
-		return turn.EffectResult{Err: errInherited}, nil
-	}
 	return s.sendTicketed(ctx, id, e, info, grant{})
 }
 
@@ -173,6 +172,11 @@ func (s *Sender) sendTicketed(
 	way := e.Call.Route()
 	for attempts := 0; attempts < maxSessionAttempts; {
 		if len(g.tickets) == 0 {
+			if info.Inherited || s.cfg.Recovering { // the handler's caller may be gone, so log the error
+				s.log.Warn("not sending a nested call that the replaced group may have made",
+					"target", e.Call.Callee().Name(), "method", e.Label, "order_num", id.Turn)
+				return turn.EffectResult{Err: errInherited}, nil
+			}
 			to, _, err := way.Locate(ctx)
 			if err == nil {
 				g, err = s.issue(route{callee: to}, open, id)
