@@ -60,8 +60,8 @@ func CheckKey(key string) error {
 	case len(key) > MaxKey:
 		return fmt.Errorf("key has %d bytes, the maximum is %d", len(key), MaxKey)
 	case strings.IndexByte(key, 0) >= 0:
-		return fmt.Errorf("key %q has a zero byte, with which understudy.Key marks a part that is empty, "+
-			"contains a slash or has an unsupported type", strings.Clone(key))
+		return fmt.Errorf("an argument of understudy.Key contains a slash, is empty or has an unsupported type, "+
+			"or the key has a zero byte, at the mark <!> in %q", strings.ReplaceAll(strings.Clone(key), "\x00", "<!>"))
 	case len(key) >= MaxSegments && segments(key) > MaxSegments:
 		return fmt.Errorf("key has %d segments, the maximum is %d", segments(key), MaxSegments)
 	}

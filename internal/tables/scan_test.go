@@ -289,6 +289,7 @@ func TestInvalidScanFailsTransaction(t *testing.T) {
 		`"ab" is not covered`:     {precondition, Query{Key: "ab"}},
 		"is not registered":       {precondition, Query{Key: "a", Index: &Index{"t", 1, []string{"kind"}}}},
 		"ends with a slash":       {invalid, Query{Key: "a/"}},
+		`<!> in "a/<!>b/c"`:       {invalid, Query{Key: Key("a", "b/c")}},
 		"has a zero byte":         {invalid, Query{Key: Key("a", "")}},
 		"the index has depth 1":   {invalid, Query{Key: "a/1", Index: x}},
 		"of type string":          {invalid, Query{Key: "a", Index: x, Equal: []any{"1"}}},
