@@ -235,8 +235,32 @@ func decodeRow(d *schema.Decoder, table string, stored *pb.InspectResponse_Row) 
 	var err error
 	if r.Value, err = d.JSON(table, stored.GetValue()); err != nil {
 		r.Value, r.ValueBase64, r.Error = nil, stored.GetValue(), err.Error()
+	} else if tables.IsTimerTable(table) {
+		r.Value = withTextKeys(r.Value)
 	}
 	return r
+}
+
+// withTextKeys converts the keys in a timer's JSON from base64 to text. If one is not UTF-8, it
+// renames the field to keysBase64 instead.
+func withTextKeys(timer json.RawMessage) json.RawMessage {
+	var fields map[string]json.RawMessage
+	var keys [][]byte
+	if json.Unmarshal(timer, &fields) != nil || json.Unmarshal(fields["keys"], &keys) != nil {
+		return timer
+	}
+	var text []string
+	for _, key := range keys {
+		text = append(text, string(key))
+	}
+	if utf8.ValidString(strings.Join(text, "/")) {
+		fields["keys"], _ = json.Marshal(text)
+	} else {
+		fields["keysBase64"] = fields["keys"]
+		delete(fields, "keys")
+	}
+	timer, _ = json.Marshal(fields) // the values are valid JSON
+	return timer
 }
 
 // scanRows passes up to limit of the rows that req selects to emit, or all if limit is 0, and

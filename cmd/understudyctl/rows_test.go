@@ -278,3 +278,16 @@ func TestCallWithTLSAndReadTimersWithoutTables(t *testing.T) {
 	want(exitOK, "", "snapshot save shop "+file)
 	want(exitOK, `"dueUs"`, "get --snapshot "+file+" understudy.timer.reminder #18446744073709551615")
 }
+
+func TestTimerKeysAreText(t *testing.T) {
+	t.Parallel()
+	for timer, want := range map[string]string{
+		`{"dueUs":"1"}`:                        `{"dueUs":"1"}`,
+		`{"dueUs":"1","keys":["YS9i","Yw=="]}`: `{"dueUs":"1","keys":["a/b","c"]}`,
+		`{"keys":["YS9i","/w=="]}`:             `{"keysBase64":["YS9i","/w=="]}`,
+	} {
+		if got := withTextKeys([]byte(timer)); string(got) != want {
+			t.Errorf("withTextKeys(%s) = %s, want %s", timer, got, want)
+		}
+	}
+}
