@@ -57,7 +57,7 @@ var contract = []testCase{
 	{"concurrent registrations have one winner", registerHasOneWinner},
 	{"concurrent displacements have one winner", displaceHasOneWinner},
 	{"name displaced", nameDisplaced},
-	{"name taken during a partition", nameTakenDuringPartition},
+	{"name taken during a partition and reclaimed", nameTakenDuringPartition},
 	{"same incarnation registers again", sameIncarnation},
 	{"close", closeRegistration},
 	{"close during a partition", closeDuringPartition},
@@ -658,6 +658,7 @@ func nameDisplaced(t *testing.T, h *harness) {
 
 func nameTakenDuringPartition(t *testing.T, h *harness) {
 	a := h.shortLeaseNode(t, "a", 1)
+	epoch := a.create()
 	a.Partition()
 	c := h.Client(t, group)
 	await(t, h.ctx, c, "a's expiry", alive(a.me, false))
@@ -669,6 +670,17 @@ func nameTakenDuringPartition(t *testing.T, h *harness) {
 	if s := a2.read(); !alive(a2.me, true)(s) {
 		t.Errorf("new incarnation is not registered after Heal: %+v", s)
 	}
+	// The earlier incarnation is still in sync, so it takes its name back.
+	again, err := a.Register(h.ctx, replica(a.me), a2.me)
+	if err != nil {
+		t.Fatalf("Register, displacing %v = %v", a2.me, err)
+	}
+	closeLater(t, again)
+	wantTaken(t, "Err of the duplicate", awaitLost(t, h.ctx, a2.self), replica(a.me))
+	if s := a.read(); !alive(a.me, true)(s) || !s.IsInSync(a.me) || s.Epoch != epoch {
+		t.Errorf("%v is not registered and in sync in epoch %d: %+v", a.me, epoch, s)
+	}
+	wantNotLost(t, again)
 }
 
 func sameIncarnation(t *testing.T, h *harness) {
