@@ -47,6 +47,30 @@ func TestDataLossRequiresDoubleFault(t *testing.T) {
 	}
 }
 
+func TestUnavailableRequiresAnOutage(t *testing.T) {
+	t.Parallel()
+	failed := ledger.Call{Code: codes.Unavailable, Start: 4, End: 6}
+	front := new(group)
+	g := &group{caller: front, ledgers: []*cluster.Ledger{{Calls: []ledger.Call{failed}}}}
+	p := phase{w: &world{groups: []*group{g}}}
+	for _, test := range []struct {
+		outage         outage
+		client, nested int // violations
+	}{
+		{outage{5, 9}, 0, 0},
+		{outage{0, 9}, 1, 1}, // the previous phase's outage does not count
+		{outage{1, 3}, 1, 0},
+		{outage{7, 9}, 1, 0},
+		{outage{6, 5}, 1, 1}, // a hung disk was repaired in time
+	} {
+		g.outage, front.history.NestedCalls = test.outage, append(front.history.NestedCalls, failed)
+		client, nested := p.failures(0), g.checkNestedCalls()
+		if len(client) != test.client || len(nested) != test.nested {
+			t.Errorf("%+v: got the violations %v and %v", test, client, nested)
+		}
+	}
+}
+
 func TestRewrittenHistoryIsDetected(t *testing.T) {
 	t.Parallel()
 	x := func(call uint64) ledger.Entry { return ledger.Entry{Client: "x", Call: call} }

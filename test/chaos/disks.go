@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
@@ -25,10 +26,11 @@ const diskSize = 256 << 20
 
 // diskFault tracks the faults injected into a replica's disk.
 type diskFault struct {
-	diskFaulty bool // a fault was injected in this phase
-	filler     *os.File
-	stopFill   chan struct{} // closed to stop keepFull; nil if it is not running
-	fillDone   chan struct{} // closed when keepFull has stopped
+	diskFaulty  bool          // a fault was injected in this phase
+	diskFailsAt time.Duration // from when that fault can fail the journal; 0 if it cannot
+	filler      *os.File
+	stopFill    chan struct{} // closed to stop keepFull; nil if it is not running
+	fillDone    chan struct{} // closed when keepFull has stopped
 }
 
 func (n *node) disk() string { return filepath.Join(n.w.dir, n.host+".disk") }
@@ -130,6 +132,7 @@ func killAll(_ context.Context, p *phase) (string, error) {
 	if p.w.etcdStale || !p.group.isDurable() {
 		return "", nil
 	}
+	p.group.outage.begin(process.Now())
 	var killed []string
 	for _, r := range p.group.replicas {
 		if r.isRunning() {
@@ -137,7 +140,7 @@ func killAll(_ context.Context, p *phase) (string, error) {
 			killed = append(killed, r.host)
 		}
 	}
-	p.replicaImpaired, p.group.down, p.group.wasDown = true, true, true
+	p.replicaImpaired = true
 	return strings.Join(killed, " "), nil
 }
 
@@ -178,21 +181,22 @@ func (p *phase) pickHealthyDisk() *node {
 // allowDiskFailure reports whether the group can survive r's exit, and if so marks r's disk faulty.
 func (p *phase) allowDiskFailure(ctx context.Context, r *node) bool {
 	r.diskFaulty = true
-	r.diskFaulty = p.allowLoss(ctx, r)
-	p.replicaImpaired = p.replicaImpaired || r.diskFaulty
+	if r.diskFaulty = p.allowLoss(ctx, r); r.diskFaulty {
+		p.replicaImpaired, r.diskFailsAt = true, process.Now()
+	}
 	return r.diskFaulty
 }
 
-// recordSoleDiskFailure marks the group as down if n has a faulty disk and is the only in-sync
+// recordSoleDiskFailure marks the group as down if n has a failing disk and is the only in-sync
 // replica. allowDiskFailure cannot foresee that n evicts the others in a partition.
 func (n *node) recordSoleDiskFailure(ctx context.Context) {
-	if !n.diskFaulty {
+	if n.diskFailsAt == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Second) // etcd may be down
 	defer cancel()
 	if s, err := n.group.read(ctx); err == nil && len(s.InSync) == 1 && s.InSync[0].Name == n.host {
-		n.group.down, n.group.wasDown = true, true
+		n.group.outage.begin(n.diskFailsAt)
 	}
 }
 
@@ -211,7 +215,9 @@ func injectDiskFault(d func(*phase) (ledger.Disk, string)) func(context.Context,
 		if r == nil || disk.Fails && !p.allowDiskFailure(ctx, r) {
 			return "", nil
 		}
-		r.diskFaulty, p.replicaImpaired = true, true
+		if r.diskFaulty, p.replicaImpaired = true, true; disk.Hangs {
+			r.diskFailsAt = process.Now() + hungDiskTimeout
+		}
 		return r.host + detail, r.command(ctx, ledger.Command{Do: ledger.DoDisk, Disk: &disk})
 	}
 }
@@ -221,11 +227,14 @@ func slowDisk(p *phase) (ledger.Disk, string) {
 	return ledger.Disk{Delay: delay}, fmt.Sprintf(", delay %v", delay)
 }
 
-// hungDisk returns a fault that blocks disk writes. It sometimes extends the phase beyond the 5 s
-// after which the replica counts as failed.
+// hungDiskTimeout is the time after which a replica with a hung disk counts as failed.
+const hungDiskTimeout = 5 * time.Second
+
+// hungDisk returns a fault that blocks disk writes. It sometimes extends the phase beyond
+// hungDiskTimeout.
 func hungDisk(p *phase) (ledger.Disk, string) {
 	if p.rng.IntN(3) == 0 {
-		p.hold = max(p.hold, time.Duration(5000+p.rng.IntN(3000))*time.Millisecond)
+		p.hold = max(p.hold, hungDiskTimeout+time.Duration(p.rng.IntN(3000))*time.Millisecond)
 	}
 	return ledger.Disk{Hangs: true}, ""
 }

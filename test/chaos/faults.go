@@ -212,7 +212,7 @@ func (p *phase) allowLoss(ctx context.Context, r *node) bool {
 		return n != r && n.process != nil && !n.diskFaulty && ok && s.IsInSync(now.Member)
 	})
 	if !others && r.group.isDurable() {
-		r.group.down, r.group.wasDown = true, true
+		r.group.outage.begin(process.Now())
 		return true
 	}
 	return others

@@ -3,6 +3,7 @@
 package chaos
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,12 +27,23 @@ type group struct {
 	caller            *group // the group whose handlers call this one, or nil
 	store             election.Election
 	inSync            election.State // etcd's record at the last successful checkHealthy
-	down, wasDown     bool           // all in-sync replicas died in this phase (down) or in any (wasDown)
+	outage            outage         // in this phase
+	nestedChecked     int            // how many of the caller's nested calls belong to earlier phases
 
 	ledgers []*cluster.Ledger // guarded by world.mu
 
 	verdict cluster.Verdict // result of the last checkHistory
 	history ledger.Dump     // the replicas' common state at the end of the last phase
+}
+
+// An outage lasts from the failure of a group's last in-sync replica until its phase has recovered.
+// There is none if from is 0 or later than to.
+type outage struct{ from, to time.Duration }
+
+func (o *outage) begin(at time.Duration) { o.from = min(cmp.Or(o.from, at), at) }
+
+func (o outage) overlaps(start, end time.Duration) bool {
+	return o.from != 0 && max(o.from, start) <= min(o.to, end)
 }
 
 // primary returns the running primary with the highest epoch.
@@ -179,9 +191,10 @@ func (g *group) checkNestedCalls() (violations []error) {
 		return nil
 	}
 	last, front := uint64(0), g.caller.name
-	for _, c := range g.caller.history.NestedCalls {
+	for i, c := range g.caller.history.NestedCalls {
+		excused := i < g.nestedChecked || g.outage.overlaps(0, math.MaxInt64) // the calls have no timestamps
 		switch {
-		case c.Code == codes.Unavailable && g.wasDown: // checkHistory verifies that it was not executed
+		case c.Code == codes.Unavailable && excused: // checkHistory verifies that it was not executed
 		case c.Code != codes.OK:
 			violations = append(violations, fmt.Errorf("nested call %d from %s failed: %v: %s", c.Call, front,
 				c.Code, c.Text))
@@ -191,5 +204,6 @@ func (g *group) checkNestedCalls() (violations []error) {
 		}
 		last = max(last, c.Position)
 	}
+	g.nestedChecked = len(g.caller.history.NestedCalls)
 	return violations[:min(len(violations), 5)]
 }

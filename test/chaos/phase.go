@@ -69,7 +69,7 @@ func (p *phase) run(ctx context.Context) error {
 	}
 	p.spared = true
 	for _, r := range p.w.replicas {
-		r.diskFaulty, r.group.down = false, false
+		r.diskFaulty, r.diskFailsAt, r.group.outage = false, 0, outage{}
 	}
 	if err := p.injectFaults(ctx); err != nil {
 		return err
@@ -78,6 +78,9 @@ func (p *phase) run(ctx context.Context) error {
 		return fmt.Errorf("%s: %w", p, err)
 	}
 	err := p.awaitRecovery(ctx)
+	for _, g := range p.w.groups {
+		g.outage.to = process.Now()
+	}
 	if err == nil {
 		err = p.verify(ctx, from, before)
 	}
@@ -340,7 +343,8 @@ func (p *phase) failures(from time.Duration) (violations []error) {
 				if c.End < from {
 					break
 				}
-				if c.Code == codes.OK || c.Code == codes.DataLoss && excused || c.Code == codes.Unavailable && g.down ||
+				if c.Code == codes.OK || c.Code == codes.DataLoss && excused ||
+					c.Code == codes.Unavailable && g.outage.overlaps(c.Start, c.End) ||
 					c.IsChat && p.isExpectedChatError(c.Code) {
 					continue
 				}
