@@ -33,6 +33,7 @@ func (c *groupConn) overflowClient(i int) *client.Client {
 	defer c.mu.Unlock()
 	if i == len(c.overflows) {
 		cl := client.New(c.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
+		cl.ShareBacklog(c.client)
 		c.overflows = append(c.overflows, cl)
 		c.startClient(c.ctx, cl)
 	}

@@ -27,14 +27,20 @@ func (b *retryBudget) take() bool {
 	return true
 }
 
-// awaitPushback waits as long as the primary has asked after rejecting c, and reports whether to
-// send the request again as a new call.
+// mayResend reports whether the primary has rejected c with a pushback, and the client may send the
+// request again as a new call.
 //
 // A forwarded call returns the pushback to its stock client, which has its own retry policy. The
 // seqNum of a call with a ticket cannot change, and its handler holds keys while it waits.
+func (c *call) mayResend() bool {
+	return c.pushback > 0 && !c.session.client.forwarding && c.SeqNum == 0 && !c.Nested
+}
+
+// awaitPushback waits as long as the primary has asked after rejecting c, and reports whether to
+// resend the request.
 func (c *call) awaitPushback(ctx context.Context) bool {
 	cl := c.session.client
-	if c.pushback == 0 || cl.forwarding || c.SeqNum != 0 || c.Nested {
+	if !c.mayResend() {
 		return false
 	}
 	backoff := Backoff{Base: c.pushback, Max: c.pushback, seed: jitterSeed(c.session.nonce, c.id())}

@@ -44,6 +44,9 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 		case verdictRetryOrdered:
 			mayRead = false
 		default:
+			if v == verdictRejected && c.awaitBacklog(ctx) {
+				continue
+			}
 			if v == verdictRejected && !pushedBack && c.awaitPushback(ctx) {
 				pushedBack = true // a second retry would keep the caller waiting for a likely rejection
 				continue
@@ -447,6 +450,7 @@ func (c *call) apply(v verdict) verdict {
 func (c *call) accept() {
 	c.session.client.keepalive.recordAnswer()
 	c.session.client.budget.recordSuccess()
+	c.session.client.backlog.recordSuccess()
 	if h := c.reply.header; h != nil && h.WaitMs > 0 && c.stream == nil && c.reply.err != nil {
 		c.beginSleep(time.Duration(h.WaitMs) * time.Millisecond)
 	}

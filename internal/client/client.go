@@ -39,6 +39,7 @@ type Client struct {
 	protocol     uint32 // newest supported version; see wire.Protocol
 	Counts       Counters
 	addrsChanged chan struct{}
+	backlog      *backlog // see ShareBacklog
 
 	mu               sync.Mutex // guards the fields below and all state reachable from them
 	group            group
@@ -183,8 +184,9 @@ type Request struct {
 	Retryable bool     // see Header.retryable
 	Sleeper   *Sleeper // nil unless the handler has asked the call to wait
 
-	prefixed bool    // Message already starts with the result of Prefix
-	stream   *Stream // nil for a unary call
+	prefixed   bool    // Message already starts with the result of Prefix
+	backlogged uint8   // how often the call has waited in the backlog
+	stream     *Stream // nil for a unary call
 }
 
 func (r *Request) notifyQueued() {
@@ -352,7 +354,7 @@ type Counters struct {
 func New(ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Prefix) *Client {
 	cl := &Client{ctx: ctx, log: log, elapsed: elapsed, prefix: prefix, protocol: wire.Protocol,
 		addrsChanged: make(chan struct{}, 1), changed: make(chan struct{}),
-		closedGracefully: map[election.Member]bool{}}
+		closedGracefully: map[election.Member]bool{}, backlog: newBacklog()}
 	if ctx.Value(forwardingKey{}) != nil {
 		cl.forwarding, cl.prefix = true, forwardedPrefix
 	}

@@ -53,7 +53,8 @@ func (c *call) classify(result *AttemptResult) verdict {
 		}
 		c.maybeExecuted = false
 		return verdictRejected
-	case h.RejectReason == pb.RejectReason_REJECT_REASON_PUSHBACK:
+	case h.RejectReason == pb.RejectReason_REJECT_REASON_PUSHBACK,
+		h.RejectReason == pb.RejectReason_REJECT_REASON_SHARE:
 		if maybeExecutedBefore && !c.isReadOnly() || c.OneWay != nil {
 			return verdictRetry
 		}

@@ -180,21 +180,24 @@ const (
 	RejectReason_REJECT_REASON_REPEAT_DENIED RejectReason = 8
 	// The primary lacks the time or the space for this attempt, and has not ordered it. See Header.wait_ms.
 	RejectReason_REJECT_REASON_PUSHBACK RejectReason = 9
+	// Like REJECT_REASON_PUSHBACK, but the attempt may fit as soon as another call of its user has ended.
+	RejectReason_REJECT_REASON_SHARE RejectReason = 10
 )
 
 // Enum value maps for RejectReason.
 var (
 	RejectReason_name = map[int32]string{
-		0: "REJECT_REASON_UNSPECIFIED",
-		1: "REJECT_REASON_NOT_PRIMARY",
-		2: "REJECT_REASON_UNKNOWN_SESSION",
-		3: "REJECT_REASON_ANSWERED",
-		4: "REJECT_REASON_RETRY_ORDERED",
-		5: "REJECT_REASON_EVICTED",
-		6: "REJECT_REASON_PROTOCOL",
-		7: "REJECT_REASON_UNDER_REPLICATED",
-		8: "REJECT_REASON_REPEAT_DENIED",
-		9: "REJECT_REASON_PUSHBACK",
+		0:  "REJECT_REASON_UNSPECIFIED",
+		1:  "REJECT_REASON_NOT_PRIMARY",
+		2:  "REJECT_REASON_UNKNOWN_SESSION",
+		3:  "REJECT_REASON_ANSWERED",
+		4:  "REJECT_REASON_RETRY_ORDERED",
+		5:  "REJECT_REASON_EVICTED",
+		6:  "REJECT_REASON_PROTOCOL",
+		7:  "REJECT_REASON_UNDER_REPLICATED",
+		8:  "REJECT_REASON_REPEAT_DENIED",
+		9:  "REJECT_REASON_PUSHBACK",
+		10: "REJECT_REASON_SHARE",
 	}
 	RejectReason_value = map[string]int32{
 		"REJECT_REASON_UNSPECIFIED":      0,
@@ -207,6 +210,7 @@ var (
 		"REJECT_REASON_UNDER_REPLICATED": 7,
 		"REJECT_REASON_REPEAT_DENIED":    8,
 		"REJECT_REASON_PUSHBACK":         9,
+		"REJECT_REASON_SHARE":            10,
 	}
 )
 
@@ -796,7 +800,7 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x11LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEVEL_REFLECTED\x10\x01\x12\x10\n" +
 	"\fLEVEL_DIRECT\x10\x02\x12\x10\n" +
-	"\fLEVEL_STABLE\x10\x03*\xc4\x02\n" +
+	"\fLEVEL_STABLE\x10\x03*\xdd\x02\n" +
 	"\fRejectReason\x12\x1d\n" +
 	"\x19REJECT_REASON_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19REJECT_REASON_NOT_PRIMARY\x10\x01\x12!\n" +
@@ -807,7 +811,9 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x16REJECT_REASON_PROTOCOL\x10\x06\x12\"\n" +
 	"\x1eREJECT_REASON_UNDER_REPLICATED\x10\a\x12\x1f\n" +
 	"\x1bREJECT_REASON_REPEAT_DENIED\x10\b\x12\x1a\n" +
-	"\x16REJECT_REASON_PUSHBACK\x10\tBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x16REJECT_REASON_PUSHBACK\x10\t\x12\x17\n" +
+	"\x13REJECT_REASON_SHARE\x10\n" +
+	"BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_header_proto_rawDescOnce sync.Once

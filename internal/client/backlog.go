@@ -1,0 +1,118 @@
+package client
+
+import (
+	"context"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+const (
+	// A burst is a series of newly rejected calls that ends with a pause of burstGap. Once it has
+	// lasted maxBurst it is an overload, and its further calls do not wait.
+	burstGap = time.Second
+	maxBurst = 5 * time.Second
+	// backlogStallTimeout ends the waits if no call completes. It outlasts a failover.
+	backlogStallTimeout = 2500 * time.Millisecond
+	// maxBacklogWaits stops the retries of a request that is too large for what other calls free.
+	maxBacklogWaits = 16
+)
+
+// A backlog holds the calls of a burst that have exceeded their user's share of the primary's
+// memory. Each call that completes frees memory, and lets the oldest waiting call retry. Every
+// fourth lets a second one retry, so that the calls in flight grow until they fill the share. If
+// none is in flight, one call per pushback retries. A backlog is safe for concurrent use.
+type backlog struct {
+	waiting atomic.Int32
+	freed   chan struct{} // unbuffered, so that its receivers form a queue
+	probe   chan struct{} // a semaphore for the call that waits only for its pushback
+
+	mu                  sync.Mutex // guards the fields below
+	completed           uint
+	began, last, stalls time.Time // the burst's first and last rejection, and the end of all waits
+}
+
+func newBacklog() *backlog {
+	return &backlog{freed: make(chan struct{}), probe: make(chan struct{}, 1)}
+}
+
+// ShareBacklog makes cl, which must not be in use yet, queue its calls with those of other.
+func (cl *Client) ShareBacklog(other *Client) { cl.backlog = other.backlog }
+
+func (b *backlog) recordSuccess() {
+	if b.waiting.Load() == 0 {
+		return
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.stalls = time.Now().Add(backlogStallTimeout)
+	notify(b.freed)
+	if b.completed++; b.completed%4 == 0 {
+		notify(b.freed)
+	}
+}
+
+// join records the first rejection of a call, and reports whether the call may wait.
+func (b *backlog) join() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	now := time.Now()
+	if now.Sub(b.last) > burstGap {
+		b.began, b.stalls = now, now.Add(backlogStallTimeout)
+	}
+	b.last = now
+	return now.Sub(b.began) < maxBurst
+}
+
+// wait reports whether a call may retry. It returns false after the timeout, if no call completes,
+// or if ctx or closed is done.
+func (b *backlog) wait(ctx context.Context, closed <-chan struct{}, timeout, pushback time.Duration) bool {
+	b.waiting.Add(1)
+	defer b.waiting.Add(-1)
+	var probed <-chan time.Time
+	for began := time.Now(); ; {
+		b.mu.Lock()
+		left := min(time.Until(b.stalls), timeout-time.Since(began))
+		b.mu.Unlock()
+		if left <= 0 {
+			return false
+		}
+		select {
+		case <-b.freed:
+			return true
+		case b.probe <- struct{}{}:
+			defer func() { <-b.probe }()
+			probed = time.After(pushback)
+		case <-probed:
+			return true
+		case <-time.After(left):
+		case <-ctx.Done():
+			return false
+		case <-closed:
+			return false
+		}
+	}
+}
+
+// awaitBacklog queues a rejected call if it has exceeded its user's share, and reports whether to
+// resend the request. A quarter of the call's time remains for that.
+func (c *call) awaitBacklog(ctx context.Context) bool {
+	cl := c.session.client
+	if !c.mayResend() || c.reply.header.RejectReason != pb.RejectReason_REJECT_REASON_SHARE ||
+		c.backlogged == maxBacklogWaits || c.backlogged == 0 && !cl.backlog.join() {
+		return false
+	}
+	c.backlogged++
+	timeout := time.Duration(math.MaxInt64)
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = time.Until(deadline) / 4 * 3
+	}
+	if !cl.backlog.wait(ctx, cl.ctx.Done(), timeout, c.pushback) {
+		return false
+	}
+	cl.Counts.Retries.Add(1)
+	return true
+}
