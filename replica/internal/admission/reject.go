@@ -1,6 +1,7 @@
 package admission
 
 import (
+	"errors"
 	"fmt"
 	"time"
 
@@ -19,19 +20,45 @@ const (
 	Reasons                // the number of reasons
 )
 
-// An Error rejects a call that has not been ordered. Its status code is ResourceExhausted.
+// An Error rejects a call that has not been ordered. Its status code is ResourceExhausted, unless
+// it is a result of Ambiguous.
 type Error struct {
 	Reason   Reason
 	Pushback time.Duration // how long the caller should wait before it retries
+	code     codes.Code
 	text     string
 }
 
 // Reject returns an *Error with a formatted message.
 func Reject(reason Reason, pushback time.Duration, format string, args ...any) error {
-	return &Error{reason, pushback, "understudy: " + fmt.Sprintf(format, args...)}
+	return &Error{reason, pushback, codes.ResourceExhausted, "understudy: " + fmt.Sprintf(format, args...)}
+}
+
+// Ambiguous converts the rejection of one attempt of a call that another attempt may execute,
+// because ResourceExhausted would promise that the call has no effect. The result has the given
+// code. Ambiguous returns errors with other codes unchanged.
+func Ambiguous(err error, code codes.Code) error {
+	if status.Code(err) != codes.ResourceExhausted {
+		return err
+	}
+	e := Error{Reason: Share, Pushback: SharePushback}
+	if cause, ok := errors.AsType[*Error](err); ok {
+		e = *cause
+	}
+	e.code, e.text = code, "understudy: another attempt with this idempotency key may be executed; retry with the "+
+		"same key; this attempt was rejected: "+status.Convert(err).Message()
+	return &e
 }
 
 func (e *Error) Error() string { return e.text }
 
 // GRPCStatus returns the status to send with the rejection.
-func (e *Error) GRPCStatus() *status.Status { return status.New(codes.ResourceExhausted, e.text) }
+func (e *Error) GRPCStatus() *status.Status { return status.New(e.code, e.text) }
+
+// A WaitError means that a call may be admitted after another call of its user has ended.
+type WaitError struct {
+	Freed     <-chan struct{} // signals that the call should ask again
+	Rejection error           // for a call that cannot wait any longer
+}
+
+func (e WaitError) Error() string { return e.Rejection.Error() }

@@ -9,7 +9,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // An Arrival describes how a request has reached this replica. It matters only if it waits.
@@ -63,13 +65,21 @@ func (t *Turn) principalSource(caller metadata.MD) metadata.MD {
 	return t.input.Caller
 }
 
-// IsRepeat reports whether a call with the same idempotency key has been ordered.
+// CountAttempt calls idempotency.Table.CountAttempt.
+func (m *Machine) CountAttempt(id idempotency.Hash, delta int) { m.idempotent.CountAttempt(id, delta) }
+
+// IsRepeat reports whether another attempt with the same idempotency key may be executed: it is in
+// progress here, it has been ordered, or another group owns the slot and has its record.
 func (t *Turn) IsRepeat() bool {
 	if t.idempotent == nil {
 		return false
 	}
 	isFirst := func(other *Turn) bool { return t.idempotent.HasSameKey(other.idempotent) }
-	return t.m.steps.contains(isFirst) || t.m.idempotent.Has(t.idempotent) // a turn stores its row before it ends
+	owned := t.m.app.owned()
+	// The checks follow an attempt's progress, so that it cannot slip between two of them.
+	return t.m.idempotent.Attempts(t.idempotent) > 1 || t.m.steps.contains(isFirst) ||
+		t.m.idempotent.Has(t.idempotent) || replies.IsMoved(t.m.app.checkSlot(owned, t.slotKeys())) ||
+		t.m.app.owned() != owned
 }
 
 // start waits until the turn's handler may use a processor. An entry that is in the log goes first.

@@ -177,6 +177,9 @@ func (t *Turn) park(ctx context.Context) wakeup {
 	if t.reply != nil && t.body != nil && fx.charged == 0 { // the first time
 		m.replies.Put(t.entry.Message(), t.principal, t.answeredUpTo, replies.Placeholder(t.entry.OrderNum))
 	}
+	if t.idempotent != nil && fx.account == nil {
+		m.idempotent.Park(t.idempotent)
+	}
 	t.chargeResults()
 	method, aborted := t.out.method, t.out.aborted
 	summary := t.summarize(true)
@@ -263,6 +266,9 @@ func (t *Turn) releaseResults() {
 	if fx := t.effects; fx != nil {
 		if fx.account != nil {
 			fx.account.Parked.Add(-fx.charged)
+		}
+		if fx.account != nil && t.idempotent != nil {
+			t.m.idempotent.Unpark(t.idempotent)
 		}
 		t.m.resultBytes.Add(-int64(fx.resultBytes))
 	}

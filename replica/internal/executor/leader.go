@@ -3,6 +3,7 @@ package executor
 import (
 	"context"
 	"errors"
+	"time"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
@@ -202,19 +203,31 @@ func (a attempt) order(ctx context.Context, result *pb.EffectResult) {
 	if ctx.Err() != nil {
 		return
 	}
-	m := a.t.m
 	result.Turn, result.EffectIndex = uint64(a.t.entry.OrderNum), uint64(a.p.number)
 	encoded := encodeResult(result, min(a.p.MaxBytes, max(a.freeQuota(), maxSmallResult)))
+	for errors.Is(a.orderEncoded(ctx, encoded), errNoSpace) {
+		select {
+		case <-time.After(noSpaceInterval):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// orderEncoded is like Machine.orderResult, but a large result first waits for space in the log.
+func (a attempt) orderEncoded(ctx context.Context, encoded []byte) error {
+	m := a.t.m
 	if len(encoded) > maxSmallResult && m.HasTables() { // concurrent turns were admitted for their requests only
 		select {
 		case a.leader.largeResult <- struct{}{}:
 			defer func() { <-a.leader.largeResult }()
 			m.log.AwaitLogSpace(ctx)
 		case <-ctx.Done():
-			return
+			return ctx.Err()
 		}
 	}
-	_, _ = m.orderResult(ctx, encoded)
+	_, err := m.orderResult(ctx, encoded)
+	return err
 }
 
 // maxSmallResult is the size up to which a result is exempt from the quota and the log's limit.
@@ -235,9 +248,11 @@ func (m *Machine) orderResult(ctx context.Context, encoded []byte) (orderstate.O
 			session = t.entry.Session
 		}
 		if err = errHandlerReturned; t != nil || r.turn() == 0 {
-			err = m.log.OrderEffect(ctx, session, encoded, func(k orderstate.OrderNum) {
-				s.orderNum = k
-				m.applyResult(t, s, r)
+			err = m.admitResult(ctx, t, func() error {
+				return m.log.OrderEffect(ctx, session, encoded, func(k orderstate.OrderNum) {
+					s.orderNum = k
+					m.applyResult(t, s, r)
+				})
 			})
 		}
 		if err == nil {

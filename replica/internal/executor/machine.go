@@ -57,8 +57,9 @@ type Machine struct {
 	caller     nested.Caller
 	stepped    timeSteps
 
-	stateQuota     atomic.Int64 // see SetStateQuota
-	expectedGrowth atomic.Int64 // of the state, from the open turns
+	stateQuota           atomic.Int64  // see SetStateQuota
+	expectedGrowth       atomic.Int64  // of the state, from the open turns
+	resuming, committing chan struct{} // semaphores; see admitResult
 
 	visible      visibility
 	shardUpdated atomic.Uint64          // the last entry with a ShardUpdate, or 0
@@ -78,6 +79,7 @@ func New(app *App, memory *budget.Budget) *Machine {
 		OrderResume: func(*Turn, DueFunc) error { return nil }, Waiters: waiters.New(app.tables),
 		app: app, Ledger: ledger, guard: noGuard{},
 		replies: replies.NewLog(ledger), rows: app.tables,
+		resuming: make(chan struct{}, maxResuming), committing: make(chan struct{}, maxResuming),
 	}
 	m.SetStateQuota(math.MaxInt)
 	m.dispatcher.m, m.streams = m, newStreams(m)

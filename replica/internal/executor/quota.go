@@ -1,10 +1,14 @@
 package executor
 
 import (
+	"context"
+	"errors"
 	"io"
+	"log/slog"
 	"math"
 	"runtime/metrics"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -76,6 +80,45 @@ func (m *Machine) usage() quota.Usage {
 	records := m.idempotent.Size()
 	return quota.Usage{Quota: m.StateQuota(), Size: m.rows.Footprint() + records, Records: records,
 		Expected: int(m.expectedGrowth.Load())}
+}
+
+// errNoSpace means that the result of a side effect must be ordered later.
+var errNoSpace = errors.New("the state has no space for the writes that may follow a side effect")
+
+const (
+	noSpaceInterval = time.Second // the pause after errNoSpace
+	maxResuming     = 8           // results that are ordered, but that their handlers have not received
+)
+
+// admitResult calls order, which orders the result of a side effect of t, or returns errNoSpace. t
+// may be nil. ctx must end when the handler receives the result.
+//
+// Only a few results may be on their way to handlers, so that each decision sees the writes of all
+// but the handlers that are running.
+func (m *Machine) admitResult(ctx context.Context, t *Turn, order func() error) error {
+	if t == nil || t.scope != scopeKeys || t.method == nil || !m.isLeading() { // a recovery must end all turns
+		return order()
+	}
+	semaphore := m.resuming
+	if t.runsAtPrimaryOnly() { // it holds a processor, for which the other turns may be waiting
+		semaphore = m.committing
+	}
+	select {
+	case semaphore <- struct{}{}:
+		defer func() { <-semaphore }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	if m.usage().DelaysResult(t.flags(), &t.method.growth) {
+		m.app.logThrottled(slog.LevelWarn, "state is far above its quota; calls wait after their side effects",
+			*t.name, "method", *t.name)
+		return errNoSpace
+	}
+	if err := order(); err != nil {
+		return err
+	}
+	<-ctx.Done()
+	return nil
 }
 
 // turnGrowth is a turn's part in the accounting of the state's size.

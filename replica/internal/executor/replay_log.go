@@ -8,15 +8,15 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protodelim"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
@@ -70,7 +70,7 @@ func (l *ReplayLog) checkLimit() error {
 	if l == nil || l.Size() < l.limit {
 		return nil
 	}
-	return status.Errorf(codes.ResourceExhausted, "understudy: the replay log has reached its limit of %d bytes; "+
+	return admission.Reject(admission.Quota, time.Second, "the replay log has reached its limit of %d bytes; "+
 		"restart the replicas one at a time with a higher limit in replica.LogReplay", l.limit)
 }
 

@@ -32,6 +32,16 @@ type Call struct {
 	isMessage      bool // see NewMessage; not part of a checkpoint
 }
 
+// KeyOf returns the hash of the principal and the idempotency key in a request's embedded metadata.
+// It reports whether there is such a key.
+func KeyOf(caller metadata.MD) (id Hash, ok bool) {
+	key := caller[wire.IdempotencyKey]
+	if len(key) == 0 {
+		return id, false
+	}
+	return hash(wire.Principal(caller), []byte(key[0])), true
+}
+
 // CheckKey validates the values of a request's idempotency-key metadata, if it has any.
 func CheckKey(values []string) error {
 	if len(values) > 1 || len(values) == 1 && (values[0] == "" || len(values[0]) > maxKey) {

@@ -82,16 +82,26 @@ type Table struct {
 	aged       int
 	youngBytes int
 	young      map[uint64]int // bytes by principal
+
+	parked      map[uint64]*parkedCalls // by principal; not replicated
+	totalParked int
+
+	attempts map[Hash]int // the unary attempts in progress at this replica, by Call.id
 }
 
 // NewTable returns an empty table.
 func NewTable(log Log) *Table {
-	return &Table{log: log, limit: maxBytes, maxRows: maxRows, byID: map[rowKey]*Row{}, young: map[uint64]int{}}
+	return &Table{log: log, limit: maxBytes, maxRows: maxRows, byID: map[rowKey]*Row{}, young: map[uint64]int{},
+		parked: map[uint64]*parkedCalls{}, attempts: map[Hash]int{}}
 }
 
 // Admit returns an *admission.Error if c has a new key and the rows that must be kept fill its
 // principal's share. Anonymous callers together may fill the table. now is the retention time in
-// microseconds, and maxBytes may lower the limit. The calls in progress may exceed it.
+// microseconds, and maxBytes may lower the limit.
+//
+// The rows of parked calls may exceed the limit by half. Their replies are not known yet, so each
+// counts as the largest. If that fills the principal's share, Admit returns an
+// admission.WaitError.
 func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -99,15 +109,63 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	for t.aged < t.settled && t.rows[t.aged].isOlder(minRetention, now) {
 		t.age()
 	}
-	own := t.young[c.principal]
-	u := admission.Usage{Capacity: min(t.limit, maxBytes), Own: own, Others: t.youngBytes - own, Users: len(t.young)}
-	fits := u.Fits(rowOverhead) && t.youngBytes < u.Capacity/2*3 // a reply can far exceed a minimum share
-	if t.byID[t.keyOf(c)] != nil || fits || c.principal == anonymous && t.youngBytes < u.Capacity {
+	if t.byID[t.keyOf(c)] != nil {
 		return nil
 	}
-	return admission.Reject(admission.Share, time.Second,
-		"idempotency key quota exceeded: in the last %v the principal stored %d bytes and the group %d of %d; "+
-			"retry later", minRetention, own, t.youngBytes, u.Capacity)
+	own, limit := t.young[c.principal], min(t.limit, maxBytes)
+	u := admission.Usage{Capacity: limit, Own: own, Others: t.youngBytes - own, Users: len(t.young)}
+	fits := u.Fits(rowOverhead) && t.youngBytes < limit/2*3 // a reply can far exceed a minimum share
+	if !fits && (c.principal != anonymous || t.youngBytes >= limit) {
+		return admission.Reject(admission.Share, time.Second,
+			"idempotency key quota exceeded: in the last %v the principal stored %d bytes and the group %d of %d; "+
+				"retry later", minRetention, own, t.youngBytes, limit)
+	}
+	p := t.parked[c.principal]
+	if p == nil {
+		return nil
+	}
+	const maxRow = rowOverhead + maxReply
+	u.Capacity, u.Own, u.Others = limit/2*3, own+p.count*maxRow, u.Others+(t.totalParked-p.count)*maxRow
+	if u.Fits(maxRow) {
+		return nil
+	}
+	return admission.WaitError{Freed: p.ended, Rejection: admission.Reject(admission.Share, time.Second,
+		"idempotency key quota exceeded: %d calls of the principal wait for side effects, and their replies "+
+			"could fill its share; retry later", p.count)}
+}
+
+// parkedCalls counts the calls of one principal between Park and Unpark.
+type parkedCalls struct {
+	count int
+	ended chan struct{} // each Unpark wakes one receiver, and the last one wakes all
+}
+
+// Park reserves space for the row of a call that has begun to wait for a side effect.
+func (t *Table) Park(c *Call) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.parked[c.principal] == nil {
+		t.parked[c.principal] = &parkedCalls{ended: make(chan struct{})}
+	}
+	t.parked[c.principal].count++
+	t.totalParked++
+}
+
+// Unpark undoes Park when the call has ended.
+func (t *Table) Unpark(c *Call) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	p := t.parked[c.principal]
+	t.totalParked--
+	if p.count--; p.count == 0 {
+		close(p.ended)
+		delete(t.parked, c.principal)
+		return
+	}
+	select {
+	case p.ended <- struct{}{}:
+	default:
+	}
 }
 
 // Size estimates the heap bytes of the rows. It may omit those of the latest calls.
@@ -115,6 +173,22 @@ func (t *Table) Size() int { return int(t.size.Load()) }
 
 // Has reports whether a row has c's key.
 func (t *Table) Has(c *Call) bool { return t.find(c) != nil }
+
+// CountAttempt adds delta to the number of attempts in progress for a result of KeyOf.
+func (t *Table) CountAttempt(id Hash, delta int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.attempts[id] += delta; t.attempts[id] == 0 {
+		delete(t.attempts, id)
+	}
+}
+
+// Attempts returns the number of attempts in progress with c's key.
+func (t *Table) Attempts(c *Call) int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.attempts[c.id]
+}
 
 // Get returns the row with c's key as of entry o, or nil.
 func (t *Table) Get(c *Call, o orderstate.OrderInfo) *Row {

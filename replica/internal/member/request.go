@@ -33,7 +33,7 @@ type Request struct {
 	stable    bool // at level Stable
 	stage     requestStage
 	noShed    bool // see wire.Header
-	throttled bool // it has waited for a peer to catch up
+	throttled bool // it has waited for a peer to catch up, or for a quota
 	MidStream bool // belongs to an open stream, so it waits for MinInSync instead of failing
 }
 
@@ -229,7 +229,8 @@ func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
 			r.noShed = true // the caller would conclude that its call was never executed
 			continue
 		}
-		if !errors.Is(err, errReplyQuota) {
+		full, isFull := err.(admission.WaitError)
+		if !isFull && !errors.Is(err, errReplyQuota) {
 			return nil, err
 		}
 		if waiting == nil { // one timeout covers all iterations
@@ -237,10 +238,37 @@ func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
 			waiting, cancel = withQuotaTimeout(ctx, r.primary.m.Timeouts().Reconcile())
 			defer cancel()
 		}
-		if err := r.awaitReplyQuota(ctx, waiting); err != nil {
+		if isFull {
+			err = r.awaitKeyQuota(ctx, waiting, full)
+		} else {
+			err = r.awaitReplyQuota(ctx, waiting)
+		}
+		if err != nil {
 			return nil, err
 		}
 	}
+}
+
+// awaitKeyQuota waits until the idempotency table may have room for the request, or waiting ends.
+func (r *Request) awaitKeyQuota(ctx, waiting context.Context, full admission.WaitError) error {
+	r.throttled = true
+	select {
+	case <-full.Freed:
+		return nil
+	case <-r.primary.Ctx.Done():
+	case <-waiting.Done():
+		if ctx.Err() == nil {
+			return full.Rejection
+		}
+	}
+	return WaitError(ctx)
+}
+
+// MayRepeat reports whether another attempt with the idempotency key of a rejected unary request
+// may be executed. It does so for any key of an unverified principal, whose keys are private.
+func (m *Member) MayRepeat(r *Request, claimed string, body *wire.Body) bool {
+	a := r.account.Load()
+	return a != nil && (a.Principal() != claimed || m.Executor.NewTurn(&orderstate.Message{Body: body}).IsRepeat())
 }
 
 // lock waits until t can begin.

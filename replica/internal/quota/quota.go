@@ -8,6 +8,8 @@
 //
 // A call cannot be refused once it has started a side effect or nested call. The reserve, a further
 // eighth of the quota, is for such calls, and for cleanup: calls that delete a row but also write.
+// What a call writes after its side effects can only be estimated. If the estimates were so low
+// that the state exceeds the quota by twice the reserve, the primary delays the remaining calls.
 package quota
 
 import (
@@ -65,6 +67,13 @@ func (u Usage) Decide(h *History) (f Flags) {
 		f |= NoReserve
 	}
 	return f | Exceeded
+}
+
+// DelaysResult reports whether a call that was ordered with f must wait for space before it
+// receives the result of a side effect. h is the history of its method.
+func (u Usage) DelaysResult(f Flags, h *History) bool {
+	const cannotGrow = NoEffects | NoReserve
+	return u.Size-u.Quota >= u.Quota/4 && h.growsAfterEffects.Load() && f&cannotGrow != cannotGrow
 }
 
 // RecordLimit returns the part of a quota that idempotency records may use. No call can delete

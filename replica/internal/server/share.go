@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
@@ -46,7 +47,17 @@ func (s *Server) arrive(rpc context.Context, size int) (admission.Charge, error)
 	if err != nil && !s.isStock(rpc) { // an earlier attempt may have been executed, so the client must retry
 		err = status.Error(codes.Unavailable, status.Convert(err).Message())
 	}
-	return charge, err
+	return charge, stockRejection(rpc, err)
+}
+
+// stockRejection returns the error with which an entry replica rejects a call. It cannot know
+// whether an idempotency key is new, so such a call's outcome is unknown; see forward.Call.Status.
+func stockRejection(rpc context.Context, err error) error {
+	if err != nil && len(metadata.ValueFromIncomingContext(rpc, wire.IdempotencyKey))+
+		len(metadata.ValueFromIncomingContext(rpc, wire.CallIDKey)) > 0 {
+		return admission.Ambiguous(err, codes.Unavailable)
+	}
+	return err
 }
 
 // expansion returns the memory that decoding will add to a request, or 0 if admission.Overhead

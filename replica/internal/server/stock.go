@@ -154,7 +154,7 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	c.arrived()
 	account := c.server.stockAccount(c.rpc, r.Principal)
 	if err := account.Admit(c.size); err != nil {
-		return nil, err
+		return nil, stockRejection(ctx, err)
 	}
 	if r.Principal == "" && account.Calls.Bytes() >= minQueuedApart {
 		r.Caller = withValues(r.Caller, wire.ConnectionKey, account.User.Name)

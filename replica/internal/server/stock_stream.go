@@ -61,7 +61,7 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 	s.endArrival(chain.Context())
 	size := stockCopies * rpcSize(chain.Context())
 	if err := c.account.Admit(size); err != nil {
-		return err
+		return stockRejection(chain.Context(), err)
 	}
 	c.account.Streams.Add(size)
 	defer c.account.Streams.Add(-size)

@@ -17,6 +17,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/waiters"
@@ -123,6 +124,9 @@ func (c *call) serveExpanding(ctx context.Context, m *member.Member, size int) (
 	}
 	release, err := m.Reserve(ctx, &c.header, wire.Principal(c.invocation.Caller), size)
 	if err != nil {
+		if len(c.invocation.Caller[wire.IdempotencyKey]) > 0 && !c.invocation.Method.ReadOnly {
+			err = c.ambiguous(err)
+		}
 		return c.respond(ctx, m, result{}, err)
 	}
 	defer release()
@@ -176,8 +180,37 @@ func (s *Server) interceptUnary(
 		return nil, err
 	}
 	m := s.member.Load()
+	key, hasKey := idempotency.KeyOf(c.invocation.Caller)
+	if hasKey = hasKey && m != nil && !c.invocation.Method.ReadOnly; hasKey {
+		m.Executor.CountAttempt(key, 1)
+		defer m.Executor.CountAttempt(key, -1)
+	}
 	res, err := c.process(ctx, m, req, next)
+	if hasKey && res.reply == nil && err != nil {
+		err = c.checkRejection(m, err)
+	}
 	return c.respond(ctx, m, res, err)
+}
+
+// checkRejection returns the error of an attempt that has an idempotency key and was not ordered.
+// It replaces the library's ResourceExhausted if another attempt may be executed.
+func (c *call) checkRejection(m *member.Member, err error) error {
+	if _, ok := errors.AsType[*admission.Error](err); !ok && c.req.Admitted() { // it may be an interceptor's
+		return err
+	}
+	body := &wire.Body{Method: c.invocation.Method.Name, Payload: c.request}
+	if !m.MayRepeat(&c.req, wire.Principal(c.invocation.Caller), body) {
+		return err
+	}
+	return c.ambiguous(err)
+}
+
+// ambiguous calls admission.Ambiguous with the code that means an unknown outcome to the caller.
+func (c *call) ambiguous(err error) error {
+	if c.carrier.config().forwarded { // see forward.Call.Status
+		return admission.Ambiguous(err, codes.Unavailable)
+	}
+	return admission.Ambiguous(err, codes.Unknown)
 }
 
 // process admits the request (FIG. 9). It passes every attempt down the chain to turn.
@@ -418,6 +451,9 @@ func (c *call) reject(ctx context.Context, m *member.Member, err error) error {
 	c.replyHeader = wire.Header{}
 	if e, ok := errors.AsType[*admission.Error](err); ok {
 		c.replyHeader.RejectReason = pb.RejectReason_REJECT_REASON_PUSHBACK
+		if e.Reason == admission.Share && e.Pushback == admission.SharePushback { // for memory, unlike keys
+			c.replyHeader.RejectReason = pb.RejectReason_REJECT_REASON_SHARE
+		}
 		c.replyHeader.WaitMs = uint32(e.Pushback.Milliseconds())
 		err = pushBack(m, e, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 	}
