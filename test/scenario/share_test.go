@@ -141,6 +141,9 @@ func (g *shareGroup) open(ctx context.Context, conn *grpc.ClientConn, method, ke
 func (g *shareGroup) check() {
 	g.t.Helper()
 	time.Sleep(time.Second)
+	if g.rejected.Load() == 0 {
+		time.Sleep(2500 * time.Millisecond) // the library's client first waits for another call to complete
+	}
 	var top replica.UserStatus
 	for i := range 2 {
 		s := g.Replica(i).Status()
