@@ -30,6 +30,7 @@ type pin struct {
 
 	// Guarded by DB.mu.
 	byOldest map[int]retained // by the number of the oldest pin that has the same rows
+	empty    map[rowID]bool   // the rows without bytes that retain has charged
 	total    retained
 	charged  int
 }
@@ -90,8 +91,26 @@ func (s *DB) retain(id rowID, old []byte) {
 	if newest < 0 || !has(newest) {
 		return
 	}
-	s.pins[newest].add(s.pins[sort.Search(newest, has)].number, retained{1, footprint(id, old)})
-	s.enforce(s.pins[newest].Allowance)
+	p := s.pins[newest]
+	if len(old) == 0 { // it has no address, so has also matches each later time that the row is like this
+		if p.empty[id] {
+			return
+		}
+		if p.empty == nil {
+			p.empty = map[rowID]bool{}
+		}
+		if old != nil || p.total.rows*nodeSize < p.treeSize() { // otherwise the charge cannot grow
+			p.empty[id] = true
+		}
+	}
+	p.add(s.pins[sort.Search(newest, has)].number, retained{1, footprint(id, old)})
+	s.enforce(p.Allowance)
+}
+
+// treeSize returns the memory of all B-tree nodes of p, in bytes.
+func (p *pin) treeSize() int {
+	v := p.view.Load()
+	return (v.rows.Len() + v.entries.Len()) * rowOverhead
 }
 
 func (p *pin) add(oldest int, r retained) {
@@ -100,8 +119,7 @@ func (p *pin) add(oldest int, r retained) {
 	}
 	p.byOldest[oldest] = retained{p.byOldest[oldest].rows + r.rows, p.byOldest[oldest].bytes + r.bytes}
 	p.total = retained{p.total.rows + r.rows, p.total.bytes + r.bytes}
-	v := p.view.Load()
-	size := p.total.bytes + min(p.total.rows*nodeSize, (v.rows.Len()+v.entries.Len())*rowOverhead)
+	size := p.total.bytes + min(p.total.rows*nodeSize, p.treeSize())
 	p.Account.Add(size - p.charged)
 	p.charged = size
 }
@@ -124,7 +142,7 @@ func (s *DB) expireIf(match func(*pin) bool) {
 		}
 		p.Account.Add(-p.charged)
 		p.view.Store(expiredView)
-		if p.byOldest, s.pins = nil, slices.Delete(s.pins, i, i+1); i > 0 {
+		if p.byOldest, p.empty, s.pins = nil, nil, slices.Delete(s.pins, i, i+1); i > 0 {
 			s.enforce(s.pins[i-1].Allowance)
 		}
 	}

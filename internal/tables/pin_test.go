@@ -70,6 +70,28 @@ func TestLongReadsAreChargedOnceForEachFormerRow(t *testing.T) {
 	}
 }
 
+func TestRowThatIsOftenEmptyIsChargedOnce(t *testing.T) {
+	s, a := filledStore(t, 1000, "t"), allowance(math.MaxInt)
+	change := func(f func(*Tx)) {
+		tx := s.Begin(nil)
+		f(tx)
+		must(t, s.Apply(tx.TakeWrites()))
+	}
+	change(func(tx *Tx) { tx.Put("t", "counter", text("")) })
+	defer s.BeginLongRead(nil, a).End()
+	first := 0
+	for i := range 10 {
+		change(func(tx *Tx) { tx.Put("t", "counter", text("1")); tx.Put("t", "lock", text("held")) })
+		change(func(tx *Tx) { tx.Put("t", "counter", text("")); tx.Delete("t", "lock") })
+		if i == 0 {
+			first = a.Account.Bytes()
+		}
+	}
+	if got := a.Account.Bytes(); got != first || first == 0 {
+		t.Errorf("the charge has grown from %d to %d bytes", first, got)
+	}
+}
+
 func TestOldestLongReadsOfAnAllowanceExpire(t *testing.T) {
 	s, a := newStore(t, "a", "b"), allowance(3e6)
 	putLarge(t, s, "a")
