@@ -120,12 +120,13 @@ func (s *Sizer) Expansion(b []byte) int {
 	if len(b) <= minExpanding || s == nil || len(s.fields) == 0 {
 		return 0
 	}
-	size, _ := s.measure(b, protowire.DefaultRecursionLimit)
-	return min(size, maxExpansion)
+	// A map's entry is a level here, but need not be one for the decoder.
+	size, _ := s.measure(b, 2*protowire.DefaultRecursionLimit)
+	return int(min(size, maxExpansion))
 }
 
 // measure returns the expansion of the fields up to the end of b or of a group, and what follows.
-func (s *Sizer) measure(b []byte, depth int) (size int, rest []byte) {
+func (s *Sizer) measure(b []byte, depth int) (size int64, rest []byte) {
 	for len(b) > 0 && depth >= 0 {
 		number, kind, n := protowire.ConsumeTag(b)
 		if n < 0 {
@@ -134,10 +135,10 @@ func (s *Sizer) measure(b []byte, depth int) (size int, rest []byte) {
 		if b = b[n:]; kind == protowire.EndGroupType {
 			return size, b
 		}
-		c, inner := s.fields[number], 0
+		c, inner := s.fields[number], int64(0)
 		if kind == protowire.StartGroupType && c.message != nil {
 			inner, b = c.message.measure(b, depth-1)
-			size += c.bytes + inner
+			size += int64(c.bytes) + inner
 			continue
 		}
 		if n = protowire.ConsumeFieldValue(number, kind, b); n < 0 {
@@ -148,10 +149,10 @@ func (s *Sizer) measure(b []byte, depth int) (size int, rest []byte) {
 			inner, _ = c.message.measure(content, depth-1)
 		} else if kind == protowire.BytesType && c.packed {
 			for _, x := range b[:n] {
-				inner += c.bytes * int(^x>>7) // the last byte of a varint
+				inner += int64(c.bytes) * int64(^x>>7) // the last byte of a varint
 			}
 		}
-		size, b = size+c.bytes+inner, b[n:]
+		size, b = size+int64(c.bytes)+inner, b[n:]
 	}
 	return size, nil
 }
