@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -16,6 +17,8 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
 )
 
 // The tests in this file are not parallel, because they measure the heap.
@@ -120,6 +123,28 @@ func TestMemoryLimitCoversDecodedRequests(t *testing.T) {
 			})
 		}
 	}
+}
+
+func TestOrderedCallThatIsTooLargeForTheNextPrimary(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, limit := shareService{make(chan struct{})}, 8*shareLimit
+		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			r.RegisterService(&shareDesc, s)
+			return nil
+		}, understudytest.Tables(rowTable), understudytest.EachReplica(func(string) []replica.Option {
+			defer func() { limit = shareLimit }()
+			return []replica.Option{replica.WithMemoryLimit(limit), replica.WithKey(shareHold, "name"),
+				replica.WithKey(shareFollow, "name"), replica.WithKey(shareCollect, "key")}
+		}))
+		conn, result := c.Dial("client"), make(chan error, 1)
+		go func() { result <- conn.Invoke(t.Context(), shareHold, expanding("k", 100_000), new(script)) }()
+		time.Sleep(time.Second)
+		c.Kill(0)
+		close(s.released)
+		if err := <-result; status.Code(err) != codes.Unknown {
+			t.Errorf("the executed call got %v, want Unknown", err)
+		}
+	})
 }
 
 // collect keeps the fields of all requests in its StreamState, and confirms each request.

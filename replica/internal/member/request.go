@@ -94,18 +94,23 @@ func (m *Member) Admit(
 }
 
 // Reserve charges bytes that a call needs before Admit, and rejects it as Admit would. release is
-// idempotent.
-func (m *Member) Reserve(ctx context.Context, h *wire.Header, claimed string, bytes int) (release func(), err error) {
+// idempotent. known reports whether another attempt of the call may be executed.
+func (m *Member) Reserve(
+	ctx context.Context, h *wire.Header, claimed string, bytes int,
+) (release func(), known bool, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	r := &Request{bytes: uint32(bytes)}
 	r.MessageID, r.AnsweredUpTo = h.Request()
-	_, err = r.enter(ctx, m, h, claimed)
+	pr, err := r.enter(ctx, m, h, claimed)
+	if err != nil {
+		return nil, false, err
+	}
 	return func() {
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		r.release()
-	}, err
+	}, r.SeqNum != 0 && pr.isKnown(r), nil
 }
 
 // enter checks the request's epoch and token, charges it to its user, waits until the

@@ -107,21 +107,39 @@ func (s *StreamingCall) AdmitInput(
 	return s.m.Admit(ctx, r, h, "", bytes)
 }
 
-// Grow admits and charges more bytes until the RPC ends, or releases them if negative.
-func (s *StreamingCall) Grow(bytes int) error {
+// Grow admits and charges more bytes for the input with header h, until the RPC ends.
+func (s *StreamingCall) Grow(h *wire.Header, bytes int) error {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
 	if s.Ctx.Err() != nil {
 		return ErrNotPrimary
 	}
-	if err := s.account.AdmitInput(max(bytes, 0)); err != nil && s.isNew {
+	if err := s.account.AdmitInput(bytes); err != nil {
+		var r Request
+		r.MessageID, r.AnsweredUpTo = h.Request()
+		if r.Session = s.Call.Session; !s.isNew && s.pr.isKnown(&r) {
+			return ErrNotPrimary // the input may have been executed, so make the client retry
+		}
 		return err
-	} else if err != nil {
-		return ErrNotPrimary // the input may have been executed, so make the client retry
 	}
+	s.add(bytes)
+	return nil
+}
+
+// Charge is like Grow, but does not check the share. It releases bytes if they are negative.
+func (s *StreamingCall) Charge(bytes int) {
+	s.m.mu.Lock()
+	if s.Ctx.Err() == nil {
+		s.add(bytes)
+	}
+	s.m.mu.Unlock()
+	s.m.ReclaimEarly()
+}
+
+// add changes the RPC's charge. It requires mu.
+func (s *StreamingCall) add(bytes int) {
 	s.bytes += bytes
 	s.charge.Set(&s.account.Streams, s.bytes)
-	return nil
 }
 
 // ChargeSend charges the bytes that a send holds while the client is not reading, or releases them

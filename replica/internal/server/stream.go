@@ -440,12 +440,20 @@ func (c *serverStream) RecvMsg(v any) error {
 	}
 }
 
-// read reads an input from gRPC.
+// read reads an input from gRPC, and admits it.
 func (c *serverStream) read() error {
+	if err := c.readInput(); err != nil {
+		return err
+	}
+	return c.chargeInput()
+}
+
+// readInput reads an input from gRPC. It fails only if the RPC has ended or the input is invalid.
+func (c *serverStream) readInput() error {
 	in, raw := &c.in, &c.in.raw
 	in.payload, in.message = nil, nil // an idle stream must not retain its last message
 	if c.charged > 0 && (c.method.ClientStreams || !c.method.ReadOnly) {
-		_ = c.member.Grow(-c.charged)
+		c.member.Charge(-c.charged)
 		c.charged = 0
 	}
 	raw.Init(nil)
@@ -472,10 +480,7 @@ func (c *serverStream) read() error {
 	if in.input, in.message, err = wire.ParseInput(in.payload); err != nil {
 		return errHeader(err)
 	}
-	if err := c.check(); err != nil {
-		return err
-	}
-	return c.chargeInput()
+	return c.check()
 }
 
 // chargeInput charges what an input holds outside the log, before it is decoded. The charge lasts
@@ -491,7 +496,7 @@ func (c *serverStream) chargeInput() (err error) {
 	if err != nil || size == 0 {
 		return err
 	}
-	if err = c.member.Grow(size); err == nil {
+	if err = c.member.Grow(&c.in.header, size); err == nil {
 		c.charged += size
 	}
 	return err

@@ -162,19 +162,22 @@ func (r *readOnlyStream) reportProgress() error {
 	return c.send(r.ctx, &executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Progress: p})
 }
 
-// LastDelivered implements turn.Streaming.
+// LastDelivered implements turn.Streaming. It charges the message without checking the share,
+// because after a rejection the handler would send the client's messages again.
 func (r *readOnlyStream) LastDelivered(m proto.Message) bool {
 	c := r.c
 	c.resumes = true
-	if c.header.Accepted == 0 || c.read() != nil {
+	if c.header.Accepted == 0 || c.readInput() != nil {
 		return false
 	}
-	if c.in.input.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.read() != nil {
+	if c.in.input.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.readInput() != nil {
 		return false // failed to read the input that follows the stream's empty opening message
 	}
 	if c.in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST {
 		return false
 	}
+	c.member.Charge(len(c.in.payload))
+	c.charged += len(c.in.payload)
 	return executor.Unmarshal(c.in.message, m) == nil
 }
 

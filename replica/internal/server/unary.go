@@ -104,25 +104,23 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if c.invocation.Caller, c.invocation.Message = caller, message; !s.onlyInterceptor.Load() {
 		c.setFlag(intercepted)
 	}
-	size, err := s.expansion(c.invocation.Method, message)
-	switch {
-	case err != nil:
-		return c.respond(ctx, s.member.Load(), result{}, err)
-	case size > 0 && c.carrier.size(ctx, size) > 0: // a local call is charged already
-		return c.serveExpanding(ctx, s.member.Load(), size)
+	size, tooLarge := s.expansion(c.invocation.Method, message)
+	if tooLarge != nil || size > 0 && c.carrier.size(ctx, size) > 0 { // a local call is charged already
+		return c.serveExpanding(ctx, s.member.Load(), size, tooLarge)
 	}
 	return c.invocation.Method.Invoke(ctx, message, runChain)
 }
 
 // serveExpanding charges a request's expansion while it is being decoded, which precedes admission.
-func (c *call) serveExpanding(ctx context.Context, m *member.Member, size int) (any, error) {
+// size and tooLarge are the results of Server.expansion.
+func (c *call) serveExpanding(ctx context.Context, m *member.Member, size int, tooLarge error) (any, error) {
 	if err := c.readHeader(ctx); err != nil {
 		return nil, err
 	}
 	if m == nil {
 		return c.respond(ctx, m, result{}, member.ErrNotPrimary)
 	}
-	release, err := m.Reserve(ctx, &c.header, wire.Principal(c.invocation.Caller), size)
+	release, known, err := m.Reserve(ctx, &c.header, wire.Principal(c.invocation.Caller), size)
 	if err != nil {
 		if len(c.invocation.Caller[wire.IdempotencyKey]) > 0 && !c.invocation.Method.ReadOnly {
 			err = c.ambiguous(err)
@@ -130,6 +128,12 @@ func (c *call) serveExpanding(ctx context.Context, m *member.Member, size int) (
 		return c.respond(ctx, m, result{}, err)
 	}
 	defer release()
+	if tooLarge != nil {
+		if known { // a primary with a higher limit has ordered it; the client would retry ResourceExhausted
+			tooLarge = errRepeatDenied(status.Error(codes.FailedPrecondition, status.Convert(tooLarge).Message()))
+		}
+		return c.respond(ctx, m, result{}, tooLarge)
+	}
 	c.setFlag(expands)
 	return c.invocation.Method.Invoke(ctx, c.invocation.Message,
 		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
