@@ -143,7 +143,8 @@ func txError(tx *tables.Tx, names effectNames, unrepeatable bool) error {
 	final := code == codes.FailedPrecondition || code == codes.ResourceExhausted && !errors.Is(err, errStateQuota)
 	if unrepeatable && (final || code == codes.Unavailable) || len(names) > 0 && final {
 		return status.Errorf(codes.Unknown,
-			"understudy: a table operation failed after a side effect or nested call, which is not rolled back: %v", err)
+			"understudy: a table operation failed after a side effect or nested call, which is not rolled back: %v",
+			err)
 	}
 	return err
 }
