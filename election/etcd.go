@@ -44,8 +44,8 @@ func WithLogger(log *slog.Logger) EtcdOption {
 // method returns an *InvalidError and Watch never sends.
 //
 // To tolerate a hung etcd member, a request is sent again if it takes more than 100 ms and twice
-// etcd's recent latency. At most one copy of a transaction commits; if that cannot be confirmed,
-// the outcome is unknown.
+// etcd's recent latency, or a third of its timeout. At most one copy of a transaction commits; if
+// that cannot be confirmed, the outcome is unknown.
 func NewEtcd(client *clientv3.Client, group string, opts ...EtcdOption) Election {
 	return openEtcd(func() *clientv3.Client { return client }, group, opts)
 }

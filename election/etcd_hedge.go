@@ -31,11 +31,10 @@ const (
 // use. It is safe for concurrent use, but may then lose an observation.
 type latencyEstimate struct{ nanos atomic.Int64 }
 
-// observe raises the estimate gradually and lowers it at once, so that one election in etcd does
+// observe at most doubles the estimate and lowers it at once, so that one election in etcd does
 // not delay later hedges.
 func (l *latencyEstimate) observe(took time.Duration) {
-	old := l.nanos.Load()
-	l.nanos.Store(min(int64(took), old+(int64(took)-old)/4))
+	l.nanos.Store(int64(min(took, l.hedgeDelay())))
 }
 
 // hedgeDelay returns the wait before the first hedge.
@@ -77,8 +76,10 @@ func hedge[T any](
 	defer close(returned)
 	outstanding := map[int]context.CancelFunc{}
 	oldest, limit := 0, attemptTimeout
+	delay := latency.hedgeDelay()
 	if deadline, ok := ctx.Deadline(); ok { // let the first attempt run until the deadline: etcd may only be slow
 		oldest, limit = 1, max(attemptTimeout, time.Until(deadline))
+		delay = max(hedgeDelay, min(delay, time.Until(deadline)/3)) // the estimate may be outdated
 	}
 	startAttempt := func() {
 		for ; len(outstanding) >= maxAttemptsInFlight; oldest++ {
@@ -107,7 +108,6 @@ func hedge[T any](
 		}()
 	}
 	startAttempt()
-	delay := latency.hedgeDelay()
 	timer := time.NewTimer(jitter(delay))
 	defer timer.Stop()
 	for {

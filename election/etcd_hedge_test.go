@@ -142,3 +142,22 @@ func TestHedgeAdaptsToSlowStore(t *testing.T) {
 		}
 	})
 }
+
+// A member often hangs just after etcd was slow, and a renewal has little more than a second.
+func TestHedgeAvoidsHungMemberAfterSlowPeriod(t *testing.T) {
+	for _, test := range []struct {
+		slowRequests  int
+		limit, within time.Duration
+	}{{1, time.Minute, 3 * hedgeDelay}, {10, time.Second, time.Second / 2}} {
+		synctest.Test(t, func(t *testing.T) {
+			var latency latencyEstimate
+			for range test.slowRequests {
+				latency.observe(4 * time.Second)
+			}
+			never, quick := fakeMember{after: -1}, fakeMember{after: time.Millisecond}
+			if _, _, took, err := runHedge(t, &latency, test.limit, never, quick); err != nil || took > test.within {
+				t.Errorf("%+v: hedge returned after %v with error %v", test, took, err)
+			}
+		})
+	}
+}
