@@ -154,6 +154,37 @@ func TestQuotaDelaysCallsThatGrowAfterTheirSideEffects(t *testing.T) {
 	}
 }
 
+// The deletion needs the keys of the delayed calls, and nothing else can free space.
+func TestDelayedCallsDoNotBlockDeletions(t *testing.T) {
+	const quota, burst = 1 << 20, 40
+	for _, method := range []string{rowsRun, rowsAll} {
+		t.Run(method, func(t *testing.T) {
+			withRows(t, func(t *testing.T, g *rowGroup) {
+				var calls sync.WaitGroup
+				defer calls.Wait()
+				var keys []string
+				for i := range burst {
+					keys = append(keys, fmt.Sprint(i))
+					calls.Go(func() {
+						if _, err := g.call(time.Minute, rowsRun, fmt.Sprint(i), "hold fill:50000"); err != nil {
+							t.Error(err)
+						}
+					})
+				}
+				time.Sleep(time.Second)
+				g.release()
+				time.Sleep(2 * time.Second)
+				if s := g.state(); s.Bytes > burst*50000 {
+					t.Errorf("no call is delayed: %+v", s)
+				}
+				g.want(method, strings.Join(keys, ","), "delete", "")
+				g.want(rowsRun, "a", "effect add:x", "x")
+				g.wantNoMismatch()
+			}, eachReplica(replica.WithStateQuota(quota)))
+		})
+	}
+}
+
 // With the smallest memory limit, a principal's share holds about 1,100 calls.
 func TestBurstAboveTheShareWaitsInTheClient(t *testing.T) {
 	withChores(t, func(g *choreGroup) {

@@ -93,6 +93,9 @@ const (
 // admitResult calls order, which orders the result of a side effect of t, or returns errNoSpace. t
 // may be nil. ctx must end when the handler receives the result.
 //
+// A turn is not delayed while others wait for its keys, because they may be the deletions, expiries
+// or moves that would free space. New calls of its method are refused before their side effects.
+//
 // Only a few results may be on their way to handlers, so that each decision sees the writes of all
 // but the handlers that are running.
 func (m *Machine) admitResult(ctx context.Context, t *Turn, order func() error) error {
@@ -109,7 +112,7 @@ func (m *Machine) admitResult(ctx context.Context, t *Turn, order func() error) 
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	if m.usage().DelaysResult(t.flags(), &t.method.growth) {
+	if m.usage().DelaysResult(t.flags(), &t.method.growth) && !m.app.locks.IsAwaited(&t.lock) {
 		m.app.logThrottled(slog.LevelWarn, "state is far above its quota; calls wait after their side effects",
 			*t.name, "method", *t.name)
 		return errNoSpace

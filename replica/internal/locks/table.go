@@ -148,6 +148,21 @@ func (t *Table) Len() (held, waiting int) {
 	return t.s.holders, waiting
 }
 
+// IsAwaited reports whether r holds keys, slots or a permit for which another request or a fence
+// waits.
+func (t *Table) IsAwaited(r *Request) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if r.state != holding {
+		return false
+	}
+	awaited := t.s.isFenced(r) || r.hasPermit && len(t.s.limits[r.Method].waiters) > 0
+	t.s.visit(r.keys(), func(n *node, isOwn bool) {
+		awaited = awaited || len(n.waiters) > 0 || isOwn && len(n.waitersWithin) > 0
+	})
+	return awaited
+}
+
 // Blocked describes a held key for which calls wait.
 type Blocked struct {
 	Key     string        // empty if the holder has all keys

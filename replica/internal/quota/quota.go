@@ -9,7 +9,8 @@
 // A call cannot be refused once it has started a side effect or nested call. The reserve, a further
 // eighth of the quota, is for such calls, and for cleanup: calls that delete a row but also write.
 // What a call writes after its side effects can only be estimated. If the estimates were so low
-// that the state exceeds the quota by twice the reserve, the primary delays the remaining calls.
+// that the state exceeds the quota by twice the reserve, the primary delays the remaining calls,
+// except those whose keys another call needs.
 package quota
 
 import (
