@@ -25,6 +25,8 @@ SLOW_E2E := ^Test(Etcd|Election(Etcd|Member|Under|Aband|Leaks)|IdleClient|Rollin
 # The packages in test/ that are CPU-bound. The race detector slows them about tenfold,
 # so make test-slow runs them without it.
 NO_RACE := stock scenario simulation modelcheck arch
+# The same for these tests of ./replica, which would take half of its time. make race covers them.
+NO_RACE_TESTS := ^Test(EveryWayApplies|StoppedBackupDoesNotDelay|RotatingCredentials)
 # Most scenarios run one at a time, so make test-slow runs these in a second process.
 LONG_SCENARIOS := PowerCut|Partitions|Memory
 
@@ -55,7 +57,8 @@ help: ## list the targets
 # binaries that the test builds. Only make race compiles client-go, which server imports, with the
 # race detector.
 test: ## test every public package and one failover of real processes; RACE=-race detects data races
-	@$(GOTEST) $(RACE) ./...
+	@$(GOTEST) $(RACE) $(if $(RACE),-skip '$(NO_RACE_TESTS)') ./...
+	@$(if $(RACE),$(GOTEST) -run '$(NO_RACE_TESTS)' ./replica)
 	@cd election/kubernetes && $(GOTEST) ./...
 	@cd journal/disk && $(GOTEST) $(RACE) ./...
 	@cd understudyotel && $(GOTEST) $(RACE) -count=1 ./...
