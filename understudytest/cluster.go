@@ -28,6 +28,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -89,7 +90,7 @@ type Cluster struct {
 type node struct {
 	host  string
 	state replica.Snapshotter
-	r     *replica.Replica // nil until the first Start
+	r     atomic.Pointer[replica.Replica] // nil until the first Start
 	link  *memory.Client
 	ended chan error // receives the result of Serve
 	dead  bool
@@ -258,7 +259,7 @@ func (c *Cluster) Start(i int) {
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	n.r = r
+	n.r.Store(r)
 	s := grpc.NewServer(append(interceptor.ServerOptions(r), c.server...)...)
 	n.state = release.Register(r.Registrar(s))
 	late.Snapshotter = n.state
@@ -303,7 +304,7 @@ func (c *Cluster) AddReplica() int {
 func (c *Cluster) Kill(i int) {
 	c.t.Helper()
 	n := c.nodes[i]
-	if n.r == nil {
+	if n.r.Load() == nil {
 		return
 	}
 	n.link.Partition()
@@ -334,7 +335,7 @@ const diskLatency = 200 * time.Microsecond
 // [Cluster.Reap] afterwards from the test's goroutine.
 func (c *Cluster) Crash(i int) {
 	n := c.nodes[i]
-	if n.r == nil {
+	if n.r.Load() == nil {
 		return
 	}
 	n.link.Partition()
@@ -374,7 +375,7 @@ func (c *Cluster) stop(i int, killed bool) {
 	if killed {
 		cancel() // skip the graceful shutdown
 	}
-	if err := n.r.Stop(ctx); err != nil && !errors.Is(err, replica.ErrLastInSync) && !killed {
+	if err := n.r.Load().Stop(ctx); err != nil && !errors.Is(err, replica.ErrLastInSync) && !killed {
 		c.t.Errorf("replica %d: Stop: %v", i, err)
 	}
 	if err := <-n.ended; err != nil && !killed {
@@ -391,7 +392,7 @@ func (c *Cluster) AwaitExit(i int) error {
 	n := c.started(i)
 	n.dead = true
 	err := <-n.ended
-	_ = n.r.Stop(context.Background())
+	_ = n.r.Load().Stop(context.Background())
 	if n.disk != nil {
 		n.disk.Crash()
 	}
@@ -401,7 +402,7 @@ func (c *Cluster) AwaitExit(i int) error {
 // started returns replica i, and fails the test if it was never started.
 func (c *Cluster) started(i int) *node {
 	n := c.nodes[i]
-	if n.r == nil {
+	if n.r.Load() == nil {
 		c.t.Helper()
 		c.t.Fatalf("replica %d was never started; call Start after AddReplica", i)
 	}
@@ -424,8 +425,9 @@ func (c *Cluster) View() election.State { return c.store.State(c.group) }
 // Monitor returns the monitor of the client most recently dialed from host.
 func (c *Cluster) Monitor(host string) *transport.Monitor { return c.monitors[host] }
 
-// Replica returns the most recently started instance of replica i.
-func (c *Cluster) Replica(i int) *replica.Replica { return c.started(i).r }
+// Replica returns the most recently started instance of replica i. Any goroutine may call it,
+// except during AddReplica.
+func (c *Cluster) Replica(i int) *replica.Replica { return c.started(i).r.Load() }
 
 // State returns the state of a replica's service, as Register returned it.
 func (c *Cluster) State(i int) replica.Snapshotter { return c.started(i).state }
@@ -458,7 +460,7 @@ func (c *Cluster) Primary() int {
 	var primary int
 	c.await("a primary", func() bool {
 		for i, n := range c.nodes {
-			if !n.dead && n.r.Status().Role == replica.RolePrimary {
+			if !n.dead && n.r.Load().Status().Role == replica.RolePrimary {
 				primary = i
 				return true
 			}
@@ -476,7 +478,7 @@ func (c *Cluster) AwaitInSync(n int) {
 		view, err := c.store.Client(c.group).Read(context.Background())
 		for _, node := range c.nodes {
 			if !node.dead && node.host == view.Primary.Name {
-				retained := node.r.Status().Retained
+				retained := node.r.Load().Status().Retained
 				view.InSync = slices.DeleteFunc(view.InSync, func(m election.Member) bool {
 					return slices.Contains(retained, m.Name)
 				})
@@ -487,7 +489,7 @@ func (c *Cluster) AwaitInSync(n int) {
 		}
 		return !slices.ContainsFunc(view.InSync, func(m election.Member) bool {
 			return !slices.ContainsFunc(c.nodes, func(n *node) bool {
-				return !n.dead && n.host == m.Name && n.r.Status().Role != replica.RoleJoining
+				return !n.dead && n.host == m.Name && n.r.Load().Status().Role != replica.RoleJoining
 			})
 		})
 	})
@@ -501,7 +503,7 @@ func (c *Cluster) SetMinInSync(n int) {
 		c.t.Fatal(err)
 	}
 	c.await("the new floor", func() bool {
-		return !slices.ContainsFunc(c.nodes, func(m *node) bool { return !m.dead && m.r.Status().MinInSync != n })
+		return !slices.ContainsFunc(c.nodes, func(m *node) bool { return !m.dead && m.r.Load().Status().MinInSync != n })
 	})
 }
 
@@ -511,12 +513,12 @@ func (c *Cluster) AwaitExecuted() {
 	c.t.Helper()
 	p := c.Primary()
 	c.await("the backups to execute", func() bool {
-		want := c.nodes[p].r.Status().Executed
+		want := c.nodes[p].r.Load().Status().Executed
 		return !slices.ContainsFunc(c.nodes, func(n *node) bool {
 			if n.dead {
 				return false
 			}
-			s := n.r.Status()
+			s := n.r.Load().Status()
 			return s.Executed != want && (s.Passive == nil || s.Passive.Checkpoint < max(want, 1))
 		})
 	})
@@ -532,10 +534,10 @@ func (c *Cluster) await(what string, cond func() bool) {
 		time.Sleep(time.Millisecond)
 	}
 	for i, n := range c.nodes {
-		if n.r == nil {
+		if n.r.Load() == nil {
 			c.t.Logf("replica %d: never started", i)
 		} else {
-			c.t.Logf("replica %d: dead %v, %+v", i, n.dead, n.r.Status())
+			c.t.Logf("replica %d: dead %v, %+v", i, n.dead, n.r.Load().Status())
 		}
 	}
 	c.t.Fatalf("timed out after one minute waiting for %s", what)

@@ -90,10 +90,10 @@ func (c *Cluster) launch(r Release, replicas ...int) (err error) {
 	for _, i := range replicas {
 		n := c.nodes[i]
 		c.await(n.host+" to be ready", func() bool {
-			s := n.r.Status()
+			s := n.r.Load().Status()
 			return s.NotReadyReason == "" || s.Quarantine != "" || len(n.ended) > 0
 		})
-		if reason := n.r.Status().Quarantine; len(n.ended) > 0 {
+		if reason := n.r.Load().Status().Quarantine; len(n.ended) > 0 {
 			err = errors.Join(err, c.AwaitExit(i))
 		} else if reason != "" {
 			err = errors.Join(err, fmt.Errorf("%s is quarantined: %s", n.host, reason))
@@ -102,7 +102,7 @@ func (c *Cluster) launch(r Release, replicas ...int) (err error) {
 	return err
 }
 
-func (n *node) isPrimary() bool { return !n.dead && n.r.Status().Role == replica.RolePrimary }
+func (n *node) isPrimary() bool { return !n.dead && n.r.Load().Status().Role == replica.RolePrimary }
 
 // Stop stops replica i gracefully, unless it has stopped already.
 func (c *Cluster) Stop(i int) {
