@@ -503,7 +503,8 @@ func (c *Cluster) SetMinInSync(n int) {
 		c.t.Fatal(err)
 	}
 	c.await("the new floor", func() bool {
-		return !slices.ContainsFunc(c.nodes, func(m *node) bool { return !m.dead && m.r.Load().Status().MinInSync != n })
+		differs := func(m *node) bool { return !m.dead && m.r.Load().Status().MinInSync != n }
+		return !slices.ContainsFunc(c.nodes, differs)
 	})
 }
 
