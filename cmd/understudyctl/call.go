@@ -78,7 +78,11 @@ applies: see --client-cert and --header.`,
 				ctx = metadata.NewOutgoingContext(ctx, parseHeaders(headers))
 				err = m.call(ctx, conn, requests, cmd.OutOrStdout(), transport.CallGroup(shard))
 				if s, ok := status.FromError(err); ok && err != nil {
-					return fmt.Errorf("%v: %s", s.Code(), oneLine(s.Message()))
+					hint := ""
+					if !clientTLS.isSet() && strings.Contains(s.Message(), "server preface") {
+						hint = "; if the client port uses TLS, set --client-ca, --client-cert and --client-key"
+					}
+					return fmt.Errorf("%v: %s%s", s.Code(), oneLine(s.Message()), hint)
 				}
 				return err
 			})

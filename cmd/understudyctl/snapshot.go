@@ -282,7 +282,7 @@ func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
 func (s *snapshotInfo) table(b *strings.Builder) {
 	align(b, [][]string{
 		{"group", fmt.Sprintf("%s (%s)", s.Group, s.ID)},
-		{"versions", cmp.Or(s.Versions, "-")},
+		{"version", cmp.Or(versionOf(s.Versions), "-")},
 		{"saved at", s.SavedAt.Format(time.RFC3339)},
 		{"last entry", fmt.Sprint(s.LastEntry)},
 		{"parked turns", fmt.Sprint(s.ParkedTurns)},

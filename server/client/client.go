@@ -69,7 +69,8 @@ func Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 	}
 	conn, err := Config(c).Dial(service, opts...)
 	if err != nil {
-		return nil, fmt.Errorf("%w\n(set each in the environment: -etcd is %s)", err, settings.Variable("etcd"))
+		return nil, fmt.Errorf("%w\n(set each in the environment: -etcd is %s; with understudyctl dev, set %s=true)",
+			err, settings.Variable("etcd"), settings.Variable("dev"))
 	}
 	return conn, nil
 }
