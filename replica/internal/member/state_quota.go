@@ -53,8 +53,14 @@ func (pr *Primary) recordStateQuotas() {
 			quotas[name] = bytes
 		}
 	}
-	for _, bs := range pr.Backups.streams {
-		update(bs.Member.Name, bs.stateQuota)
+	// A member's quota overrides that of a joiner with its name, which may be a former incarnation
+	// whose hello was delayed.
+	for _, isMember := range []bool{false, true} {
+		for _, bs := range pr.Backups.streams {
+			if bs.peer.IsMember() == isMember {
+				update(bs.Member.Name, bs.stateQuota)
+			}
+		}
 	}
 	if update(m.Self.Name, uint64(m.ownQuota)); !maps.Equal(quotas, old.GetStateQuotas()) {
 		m.Timeline.current.Store(
