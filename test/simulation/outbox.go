@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/journal"
 )
 
 // A Rejection is a period in which the second group fails the first group's one-way calls.
@@ -100,7 +101,9 @@ func (c *counts) recordOutboxFailure(r slog.Record) {
 func (v *verifier) checkOutbox() {
 	one, two := v.rec, v.rec.Second
 	for _, err := range one.Coverage.outboxFailures {
-		if strings.Contains(err, rejectionText) || !two.Loss.Possible {
+		// As in isPoison. The call becomes a dead letter, which reports its unknown outcome.
+		poison := strings.Contains(err, " crashed in succession") && two.Plan.Disks != journal.InMemory
+		if strings.Contains(err, rejectionText) || !two.Loss.Possible && !poison {
 			v.failf("outbox: a call failed: %s", err)
 		}
 	}
