@@ -21,6 +21,7 @@ type Comparison struct {
 	upTo    orderstate.OrderNum // the last compared entry, or 0
 	offset  Digest              // the peer's sum minus the local sum at upTo
 	pending *peerSums           // held until this replica has executed the same entries
+	newest  peerSums            // the single sum that follows pending, if any
 }
 
 // peerSums are a peer's running sums for consecutive entries that end at last.
@@ -88,7 +89,8 @@ func NewComparison(joiner bool) *Comparison { return &Comparison{joiner: joiner}
 func NewComparisonAfter(k orderstate.OrderNum) *Comparison { return &Comparison{upTo: k} }
 
 // Receive stores a peer's running digest sums, which end at entry last, for FindMismatch. Sums that
-// still await comparison are replaced only by a list of several sums, not by a single one.
+// still await comparison are replaced only by a list of several sums. A single one waits behind
+// them, because an idle peer does not send its last sum again.
 func (c *Comparison) Receive(last orderstate.OrderNum, sums []uint64) error {
 	if len(sums) == 0 {
 		return nil
@@ -97,7 +99,9 @@ func (c *Comparison) Receive(last orderstate.OrderNum, sums []uint64) error {
 		return fmt.Errorf("replica: invalid digests: %d sums for entries up to %d", len(sums), last)
 	}
 	if c.pending == nil || len(sums) > 1 {
-		c.pending = &peerSums{last, sums}
+		c.pending, c.newest = &peerSums{last, sums}, peerSums{}
+	} else {
+		c.newest = peerSums{last, sums}
 	}
 	return nil
 }
@@ -112,7 +116,9 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 	if t == nil || local.Last() < t.last {
 		return nil
 	}
-	c.pending = nil
+	if c.pending = nil; c.newest.sums != nil {
+		c.pending, c.newest = new(c.newest), peerSums{}
+	}
 	ours, ok := local.At(t.last)
 	if !ok || t.last < c.upTo {
 		return nil // the local sum is not kept, or the entry was already compared
