@@ -52,6 +52,8 @@ type Status struct {
 	Mismatches uint64       `json:"mismatches"` // comparisons that failed
 	Migrating  bool         `json:"migrating"`  // whether a declared migration is not done
 	PID        int          `json:"pid"`
+
+	NotReadyReason string `json:"not_ready_reason,omitempty"`
 }
 
 // failover is a new primary's report of its takeover, with wall-clock times.

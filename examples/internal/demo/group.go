@@ -94,6 +94,8 @@ func (v view) checkInSync() error {
 				primary.name, primary.status.Epoch)
 		case !slices.Contains(primary.status.InSync, r.name):
 			return fmt.Errorf("%s is not in-sync", r.name)
+		case r.status.NotReadyReason != "": // the store lists a joiner before the primary counts it
+			return fmt.Errorf("%s is not ready: %s", r.name, r.status.NotReadyReason)
 		}
 	}
 	return nil

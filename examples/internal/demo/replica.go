@@ -70,7 +70,7 @@ func (r *Replica) Status() Status {
 	if joined := r.replica.Load(); joined != nil {
 		now := joined.Status()
 		s.Role, s.Primary, s.Epoch, s.InSync = now.Role, now.Primary, now.Epoch, now.InSync
-		s.Executed, s.Stable = now.Executed, now.Stable
+		s.Executed, s.Stable, s.NotReadyReason = now.Executed, now.Stable, now.NotReadyReason
 		s.Compared, s.Mismatches = now.Compared, now.Mismatches
 		s.Migrating = slices.ContainsFunc(now.Migrations, func(m replica.MigrationStatus) bool { return !m.Done })
 	}
