@@ -45,7 +45,7 @@ func TestExpansionMatchesTheHeap(t *testing.T) {
 		if want, got := liveHeap()-before, sizer.Expansion(b); got < want*2/3 || got > want*3/2 {
 			t.Errorf("%s: Expansion = %d, want about %d", name, got, want)
 		}
-		// The count covers the whole process, so one run could include an allocation of the runtime.
+		// The count covers the whole process, so one run could include an unrelated allocation.
 		if allocs := testing.AllocsPerRun(20, func() { sizer.Expansion(b[:len(b)-1]) }); allocs != 0 {
 			t.Errorf("%s: Expansion made %v allocations", name, allocs)
 		}
