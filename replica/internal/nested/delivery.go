@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -306,6 +307,7 @@ func (s *Sender) finishBatch(
 	entry, ended := &pb.EffectResult{Caller: new(pb.CallerUpdate)}, false
 	first := slices.IndexFunc(results, func(res turn.EffectResult) bool { return res.Retryable })
 	var finished []*message
+	var deadLetters [][]any // the attributes of their log records
 	for i, res := range results {
 		m, resend := batch[i], res.NotExecuted || res.Retryable
 		if res.Retryable && res.Err == nil {
@@ -317,15 +319,21 @@ func (s *Sender) finishBatch(
 			delay, resend = s.backOff(m, res.Err)
 		}
 		entry.Caller.Closed, ended = append(entry.Caller.Closed, m.id().toProto()), ended || res.SessionEnded
-		if !resend {
-			entry.Writes, finished = append(entry.Writes, s.finalRow(m, res.Err).Writes()...), append(finished, m)
+		if resend {
+			continue
+		}
+		row := s.finalRow(m, res.Err)
+		entry.Writes, finished = append(entry.Writes, row.Writes()...), append(finished, m)
+		if row.Value != nil {
+			deadLetters = append(deadLetters, append(m.logAttrs(), "err", res.Err))
 		}
 	}
-	return delay, s.update(func() error {
+	var loggedBy orderstate.OrderNum
+	err = s.update(func() (err error) {
 		if ended {
 			s.addRetirement(entry.Caller, sess)
 		}
-		if _, err := s.appendEntry(entry); err != nil {
+		if loggedBy, err = s.appendEntry(entry); err != nil {
 			return err
 		}
 		for _, m := range finished {
@@ -333,6 +341,24 @@ func (s *Sender) finishBatch(
 		}
 		return nil
 	})
+	if err == nil && len(deadLetters) > 0 {
+		s.reportDeadLetters(loggedBy, deadLetters)
+	}
+	return delay, err
+}
+
+// reportDeadLetters logs the dead letters of entry k once it is stable. Until then this replica may
+// have been deposed without knowing it. Its calls then fail because its successor has completed
+// them, and the group never stores the dead letters.
+func (s *Sender) reportDeadLetters(k orderstate.OrderNum, deadLetters [][]any) {
+	stable := s.awaitStable(s.ctx, k) == nil
+	for _, attrs := range deadLetters {
+		if stable {
+			s.log.Error("outbox call failed and is a dead letter", attrs...)
+		} else {
+			s.log.Info("outbox call failed on a replica that is no longer the primary", attrs...)
+		}
+	}
 }
 
 // finalRow returns the row of a call that has ended with err.
@@ -342,7 +368,6 @@ func (s *Sender) finalRow(m *message, err error) tables.Row {
 		row.Value = nil
 	} else {
 		row.Value = EncodeDead(call, status.Code(err))
-		s.log.Error("outbox call failed and is a dead letter", append(m.logAttrs(), "err", err)...)
 	}
 	return row
 }
