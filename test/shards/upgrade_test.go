@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -157,7 +158,7 @@ func (c *cluster) readEveryKey(conn *grpc.ClientConn) {
 // shard and is now idle. The client runs in this process, and measureIdle returns it.
 func (c *cluster) measureIdle(groups []string) *grpc.ClientConn {
 	collect := command{CollectGarbage: true}
-	time.Sleep(2 * time.Second) // the replicas receive the shard map, and watch its groups
+	c.awaitWatches(len(groups) * len(replicaNames) * (len(groups) + 1)) // of the shard map and its groups
 	withoutClient, replicaWatches := readUsage(collect), c.countWatches()
 	conn := c.dial("bank")
 	c.readEveryKey(conn)
@@ -189,6 +190,16 @@ func (c *cluster) measureIdle(groups []string) *grpc.ClientConn {
 	report("etcd_idle_millicores", 1000*rate(etcdCPU))
 	report("etcd_resident_mib", etcd[etcdResident]/mib)
 	return conn
+}
+
+// awaitWatches waits until etcd has at least n watches.
+func (c *cluster) awaitWatches(n int) {
+	c.must(process.Poll(c.t.Context(), time.Minute, func() error {
+		if got := c.etcdMetrics()[etcdWatches]; got < float64(n) {
+			return fmt.Errorf("etcd has %v watches, want at least %d", got, n)
+		}
+		return nil
+	}))
 }
 
 // countWatches returns the median of several samples, because each watch is replaced periodically.
