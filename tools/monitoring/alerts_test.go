@@ -33,6 +33,11 @@ func healthy() map[string]string {
 		for use, values := range map[string]string{"log": "400x120", "replies": "100x120"} {
 			series[fmt.Sprintf("understudy_replica_memory_usage_bytes{%s,understudy_memory_use=%q}", of, use)] = values
 		}
+		// Rejections by the state quota have alerts of their own.
+		for cause, values := range map[string]string{"overload": "3x120", "share": "0x120", "quota": "0+50x120"} {
+			labels := fmt.Sprintf("{%s,understudy_rejection_cause=%q}", of, cause)
+			series["understudy_replica_rejections_total"+labels] = values
+		}
 		isPrimary := map[bool]string{true: "1x120", false: "0x120"}
 		series["understudy_replica_role{"+of+`,understudy_replica_role="primary"}`] = isPrimary[name == "a"]
 		series["understudy_replica_role{"+of+`,understudy_replica_role="backup"}`] = isPrimary[name != "a"]
@@ -47,6 +52,8 @@ func TestAlerts(t *testing.T) {
 		a         = `{understudy_group="g",understudy_replica_name="a"}`
 		isPrimary = `understudy_replica_role{understudy_group="g",understudy_replica_name="a",` +
 			`understudy_replica_role="primary"}`
+		shed = `understudy_replica_rejections_total{understudy_group="g",understudy_replica_name="a",` +
+			`understudy_rejection_cause="overload"}`
 	)
 	causes := map[string]map[string]string{
 		"":                            {},
@@ -62,7 +69,7 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyEtcdUnreachable":   {"understudy_replica_store_degraded" + a: "1x120"},
 		"UnderstudyFrequentEvictions": {"understudy_replica_evictions_total" + a: "0x90 4x30"},
 		"UnderstudySlowHandler":       {"understudy_replica_handler_time_seconds_total" + a: "0+5x120"},
-		"UnderstudyOverloaded":        {"understudy_replica_rejections_total" + a: "0+50x120"},
+		"UnderstudyOverloaded":        {shed: "0+50x120"},
 		"UnderstudySlowDisk":          {"understudy_replica_journal_sync_time_seconds_total" + a: "0+5x120"},
 		"UnderstudyJournalTooLarge":   {"understudy_replica_journal_size_bytes" + a: "2000x120"},
 		"UnderstudyOutboxStuck":       {"understudy_replica_outbox_age_seconds" + a: "0+10x120"},
