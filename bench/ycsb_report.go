@@ -133,6 +133,9 @@ func (p ycsbPanel) table() [][]string {
 	rows[0] = append(rows[0], "p50 at its lowest load, ms")
 	for _, curve := range ycsbCurves {
 		row, points := []string{curve.title}, p.Curves[curve.name]
+		if len(points) == 0 { // the panel was saved before the system was added or renamed
+			continue
+		}
 		for _, limit := range ycsbLimits {
 			cell := "-"
 			if rate := throughputAt(points, limit); rate > 0 {

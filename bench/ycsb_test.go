@@ -28,6 +28,14 @@ func TestThroughputAt(t *testing.T) {
 	}
 }
 
+// A saved panel may predate a system.
+func TestTableOmitsUnmeasuredSystems(t *testing.T) {
+	p := ycsbPanel{Curves: map[string][]ycsbPoint{"etcd": {{Offered: 1000, P99: time.Millisecond}}}}
+	if rows := p.table(); len(rows) != 2 {
+		t.Errorf("table = %q, want a header and one row", rows)
+	}
+}
+
 // stalledKV answers no call until resume is closed.
 type stalledKV struct {
 	kv.KVClient
