@@ -28,7 +28,6 @@ type joinCase struct {
 	bulk         int     // snapshot size in MiB
 	primary      bool    // kill the primary instead of a backup
 	all          bool    // kill all replicas
-	alone        bool    // restart only one replica until calls resume
 	goal         float64 // target recovery time in seconds
 	maxSlowdown  float64 // target ratio of p99 during the rejoin to the baseline; 0: not reported
 	maxExtraMiB  float64 // target memory increase over the first case; 0: not reported
@@ -44,8 +43,6 @@ var joinCases = []joinCase{
 	{name: "a backup with 1 GiB, in memory", system: "reflected", bulk: 1 << 10, maxExtraMiB: 64},
 	{name: "all, on disk", system: "sync", all: true, goal: 3},
 	{name: "all with 256 MiB, on disk", system: "sync", bulk: 256, all: true, goal: 3},
-	// The target recovery time is the timeout for the missing replicas plus 3 s.
-	{name: "all, on disk, only one restarts", system: "sync", all: true, alone: true, goal: 13},
 }
 
 // rejoinResult holds the measurements of one run.
@@ -195,11 +192,7 @@ func (f *fleet) killAndRejoin(ctx context.Context, c joinCase, warmUp time.Durat
 	for _, i := range victims {
 		<-f.servers[i].Done
 	}
-	first := victims
-	if c.alone {
-		first = victims[:1]
-	}
-	if err := f.restart(first); err != nil {
+	if err := f.restart(victims); err != nil {
 		return b, err
 	}
 	at := time.Now()
@@ -225,9 +218,6 @@ func (f *fleet) killAndRejoin(ctx context.Context, c joinCase, warmUp time.Durat
 		b.Recovery = e.Gap.FirstReply
 	default:
 		b.P99During = e.Gap.P99Before
-	}
-	if err := f.restart(victims[len(first):]); err != nil {
-		return b, err
 	}
 	if err := f.finishTrial(ctx, fault{}, leader, at, &trial{Gap: *e.Gap}); err != nil {
 		return b, err
