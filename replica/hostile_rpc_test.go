@@ -78,6 +78,9 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 			{"an unknown level", []string{marshal(func(h *pb.Header) {
 				h.Level = 99
 			})}, codes.InvalidArgument, "unknown level 99", 0},
+			{"a stock client's connection", []string{marshal(func(h *pb.Header) {
+				h.Connection = 1
+			})}, codes.InvalidArgument, "only a forwarding session", 0},
 			{"a level below 0", []string{marshal(func(h *pb.Header) {
 				h.Level = -1
 			})}, codes.InvalidArgument, "unknown level -1", 0},

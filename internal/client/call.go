@@ -204,7 +204,8 @@ func (c *call) prepareMux(l *Link) {
 		l.sender.reads = append(l.sender.reads, c)
 	} else {
 		f := c.retained.frame
-		f.TimeoutUs, f.After, f.NoShed = c.timeoutUs(), c.predecessor(), c.forbidsShedding()
+		f.TimeoutUs, f.After = c.timeoutUs(), c.predecessor()
+		f.NoShed, f.Connection = c.forbidsShedding(), c.connection()
 	}
 	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l, blocked: true}
 	c.wake = make(chan struct{}, 1)
@@ -232,7 +233,7 @@ func (c *call) prepareRPC(p *prepared) {
 	p.header = wire.Header{
 		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(c.seqNum), DestEpoch: c.attempt.epoch,
 		Outstanding: orderstate.SeqNum(c.outstanding), Level: c.level, Token: s.token,
-		After: wire.Distance(c.predecessor()), NoShed: c.forbidsShedding(),
+		After: wire.Distance(c.predecessor()), NoShed: c.forbidsShedding(), Connection: c.connection(),
 	}
 	if cl.callerEpoch == 0 { // nested calls omit HeldUpTo: the calling group's next primary may hold fewer entries
 		held := s.order.HeldUpTo()

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -25,7 +26,7 @@ type LocalReplica struct {
 
 type (
 	forwardingKey struct{}
-	prefixKey     struct{}
+	originKey     struct{}
 )
 
 // WithForwarding returns a context for New that makes the Client open forwarding sessions.
@@ -33,13 +34,34 @@ func WithForwarding(ctx context.Context) context.Context {
 	return context.WithValue(ctx, forwardingKey{}, true)
 }
 
-// WithPrefix returns a context for a forwarded call whose request is to begin with prefix.
-func WithPrefix(ctx context.Context, prefix []byte) context.Context {
-	return context.WithValue(ctx, prefixKey{}, prefix)
+// An Origin describes the stock client whose call a session forwards.
+type Origin struct {
+	Prefix     []byte // precedes the request; see wire.MetadataPrefix
+	Connection uint32 // see wire.Header
+}
+
+// WithOrigin returns a context for a forwarded call. o must not change afterwards.
+func WithOrigin(ctx context.Context, o *Origin) context.Context {
+	return context.WithValue(ctx, originKey{}, o)
+}
+
+// originOf returns the argument of WithOrigin, or the zero Origin.
+func originOf(ctx context.Context) Origin {
+	if o, ok := ctx.Value(originKey{}).(*Origin); ok {
+		return *o
+	}
+	return Origin{}
 }
 
 // forwardedPrefix is the Prefix of forwarding sessions.
 func forwardedPrefix(ctx context.Context, _ []string) []byte {
-	prefix, _ := ctx.Value(prefixKey{}).([]byte)
-	return prefix[:len(prefix):len(prefix)]
+	return slices.Clip(originOf(ctx).Prefix)
+}
+
+// connection returns the value of Header.connection.
+func (c *call) connection() uint32 {
+	if !c.session.client.forwarding {
+		return 0
+	}
+	return originOf(c.ctx).Connection
 }

@@ -9,9 +9,6 @@ const (
 	// FingerprintKey is the fingerprint of a forwarded request's canonical encoding. It is absent
 	// if the request has that encoding.
 	FingerprintKey = "understudy-fingerprint-bin"
-	// ConnectionKey names the connection of an anonymous stock client that has many calls pending.
-	// The primary queues those calls apart from the others of the entry replica.
-	ConnectionKey = "understudy-connection-bin"
 	// MessageKey marks a call from an outbox. Its value stays the same when the call is resent.
 	MessageKey = "understudy-message"
 )

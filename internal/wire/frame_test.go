@@ -26,7 +26,7 @@ func pattern(n int) []byte {
 
 func goodFrame(n int) *pb.Frame {
 	return &pb.Frame{Group: 9, Session: 1, SeqNum: 7, Outstanding: 3, Method: "/m", Message: pattern(n),
-		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, Relay: true, After: 1, ReadId: 2, NoShed: true}
+		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, Relay: true, After: 1, ReadId: 2, NoShed: true, Connection: 5}
 }
 
 func TestChunkedFrameRoundTrip(t *testing.T) {
@@ -87,8 +87,8 @@ func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 17 {
 		t.Errorf("AttachRequest has %d fields, want 17; update this test", fields)
 	}
-	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 13 {
-		t.Errorf("Frame has %d fields, want 13; update withoutMessage", fields)
+	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 14 {
+		t.Errorf("Frame has %d fields, want 14; update withoutMessage", fields)
 	}
 	more := goodFrame(minZeroCopy)
 	more.RemainingBytes = 8

@@ -66,7 +66,7 @@ type Header struct {
 	Relay, Moved          bool
 	Retryable, Granted    bool
 	HasQuorum, NoShed     bool
-	WaitMs                uint32
+	WaitMs, Connection    uint32
 	ReadNumber            uint64
 	Token                 uint64
 	*StreamFields         // nil for a unary call
@@ -123,6 +123,7 @@ const (
 	fieldWaitMs
 	fieldReadNumber
 	fieldNoShed
+	fieldConnection
 )
 
 const (
@@ -177,6 +178,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 	b = appendNumber(b, fieldGranted, protowire.EncodeBool(h.Granted))
 	b = appendNumber(b, fieldHasQuorum, protowire.EncodeBool(h.HasQuorum))
 	b = appendNumber(b, fieldNoShed, protowire.EncodeBool(h.NoShed))
+	b = appendNumber(b, fieldConnection, uint64(h.Connection))
 	b = appendNumber(b, fieldWaitMs, uint64(h.WaitMs))
 	b = appendNumber(b, fieldReadNumber, h.ReadNumber)
 	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
@@ -322,6 +324,8 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.HasQuorum = protowire.DecodeBool(v)
 	case fieldNoShed:
 		h.NoShed = protowire.DecodeBool(v)
+	case fieldConnection:
+		h.Connection = uint32(v)
 	case fieldWaitMs:
 		h.WaitMs = uint32(v)
 	case fieldReadNumber:

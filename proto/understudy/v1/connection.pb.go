@@ -751,7 +751,9 @@ type Frame struct {
 	// is at least 2^62, so that it differs from every seq_num.
 	ReadId uint64 `protobuf:"varint,12,opt,name=read_id,json=readId,proto3" json:"read_id,omitempty"`
 	// As in Header, for a multiplexed call.
-	NoShed        bool `protobuf:"varint,13,opt,name=no_shed,json=noShed,proto3" json:"no_shed,omitempty"`
+	NoShed bool `protobuf:"varint,13,opt,name=no_shed,json=noShed,proto3" json:"no_shed,omitempty"`
+	// As in Header, for a multiplexed call.
+	Connection    uint32 `protobuf:"varint,14,opt,name=connection,proto3" json:"connection,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -875,6 +877,13 @@ func (x *Frame) GetNoShed() bool {
 		return x.NoShed
 	}
 	return false
+}
+
+func (x *Frame) GetConnection() uint32 {
+	if x != nil {
+		return x.Connection
+	}
+	return 0
 }
 
 // OrderRequest asks the primary for the entries that a reply depends on, or for the stable point.
@@ -2143,7 +2152,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x03mac\x18\x04 \x01(\fR\x03mac\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x05 \x01(\x03R\n" +
-	"generation\"\xf6\x02\n" +
+	"generation\"\x96\x03\n" +
 	"\x05Frame\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x17\n" +
@@ -2159,7 +2168,10 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	" \x01(\bR\x05relay\x12\x14\n" +
 	"\x05after\x18\v \x01(\x04R\x05after\x12\x17\n" +
 	"\aread_id\x18\f \x01(\x04R\x06readId\x12\x17\n" +
-	"\ano_shed\x18\r \x01(\bR\x06noShed\"Z\n" +
+	"\ano_shed\x18\r \x01(\bR\x06noShed\x12\x1e\n" +
+	"\n" +
+	"connection\x18\x0e \x01(\rR\n" +
+	"connection\"Z\n" +
 	"\fOrderRequest\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +

@@ -323,7 +323,10 @@ type Header struct {
 	ReadNumber uint64 `protobuf:"varint,33,opt,name=read_number,json=readNumber,proto3" json:"read_number,omitempty"`
 	// Request: the primary must not shed this attempt. An earlier one may have been ordered, or the call is one-way and has
 	// no caller to return the error to, or it has used up a wake-up that another waiting call could have had.
-	NoShed        bool `protobuf:"varint,34,opt,name=no_shed,json=noShed,proto3" json:"no_shed,omitempty"`
+	NoShed bool `protobuf:"varint,34,opt,name=no_shed,json=noShed,proto3" json:"no_shed,omitempty"`
+	// Request of a forwarding session: a hash of the address of an anonymous stock client, or 0. The primary lets these
+	// clients take turns. Other sessions must not set it.
+	Connection    uint32 `protobuf:"varint,35,opt,name=connection,proto3" json:"connection,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -596,6 +599,13 @@ func (x *Header) GetNoShed() bool {
 	return false
 }
 
+func (x *Header) GetConnection() uint32 {
+	if x != nil {
+		return x.Connection
+	}
+	return 0
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -735,7 +745,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xde\b\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xfe\b\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -775,7 +785,10 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\await_ms\x18  \x01(\rR\x06waitMs\x12\x1f\n" +
 	"\vread_number\x18! \x01(\x04R\n" +
 	"readNumber\x12\x17\n" +
-	"\ano_shed\x18\" \x01(\bR\x06noShed\"\x80\x01\n" +
+	"\ano_shed\x18\" \x01(\bR\x06noShed\x12\x1e\n" +
+	"\n" +
+	"connection\x18# \x01(\rR\n" +
+	"connection\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +

@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"strconv"
 	"time"
 
 	"google.golang.org/grpc/metadata"
@@ -16,19 +17,21 @@ import (
 
 // An Arrival describes how a request has reached this replica. It matters only if it waits.
 type Arrival struct {
-	Session   orderstate.Session
-	At        time.Duration // on the App's clock
-	Sheddable bool
-	Delayed   bool // it has waited already
+	Session    orderstate.Session
+	At         time.Duration // on the App's clock
+	Connection uint32        // see wire.Header
+	Sheddable  bool
+	Delayed    bool // it has waited already
 }
 
 // describeCall returns the locks.Call for a request that has to wait. m may be nil.
 func (a *App) describeCall(ctx context.Context, m *Method, caller metadata.MD, from Arrival) *locks.Call {
-	user := admission.UserOf(wire.Principal(caller), uint64(from.Session)) // the server has verified it
-	if conn := caller[wire.ConnectionKey]; len(conn) > 0 {
-		user = admission.User{Kind: admission.Connection, Name: conn[0]}
+	c := &locks.Call{Sheddable: from.Sheddable}
+	if from.Connection != 0 {
+		c.User = admission.User{Kind: admission.Connection, Name: strconv.FormatUint(uint64(from.Connection), 10)}
+	} else {
+		c.User = admission.UserOf(wire.Principal(caller), uint64(from.Session)) // the server has verified it
 	}
-	c := &locks.Call{User: user, Sheddable: from.Sheddable}
 	if deadline, ok := ctx.Deadline(); ok && m != nil {
 		arrived := time.Now().Add(from.At - a.clock())
 		c.Expires = arrived.Add(admission.MaxDelay(deadline.Sub(arrived), time.Duration(m.runTime.Load())))

@@ -1,7 +1,6 @@
 package forward
 
 import (
-	"context"
 	"maps"
 	"net"
 	"sync"
@@ -9,7 +8,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/clock"
@@ -63,15 +61,13 @@ func (l listener) Accept() (net.Conn, error) {
 	}
 }
 
-// Admit records that an RPC is from a stock client, and rejects it if the replica is isolated.
-func (c *Conns) Admit(rpc context.Context) error {
+// Admit records a stock client's RPC from addr, and rejects it if the replica is isolated.
+func (c *Conns) Admit(addr string) error {
 	isolated := c.isolated.Load()
-	if p, ok := peer.FromContext(rpc); ok && p.Addr != nil {
-		if v, ok := c.accepted.Load(p.Addr.String()); ok { // absent if it came from another listener
-			conn := v.(*acceptedConn)
-			if conn.lastCall.Store(max(int64(c.clock()), 1)); isolated {
-				c.disconnect(conn)
-			}
+	if v, ok := c.accepted.Load(addr); ok { // absent if it came from another listener
+		conn := v.(*acceptedConn)
+		if conn.lastCall.Store(max(int64(c.clock()), 1)); isolated {
+			c.disconnect(conn)
 		}
 	}
 	if isolated {

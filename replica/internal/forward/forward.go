@@ -8,6 +8,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"hash/fnv"
 	"time"
 
 	"google.golang.org/grpc"
@@ -47,6 +48,7 @@ type Request struct {
 	Method    string
 	Group     string // for a method without keys; may be empty
 	Principal string
+	Anonymous string      // the address of a unary call's client, if it has no principal
 	Caller    metadata.MD // embedded in the request, for the handler
 	Metadata  metadata.MD // of the forwarded RPC
 	Retryable bool        // the call is read-only or has an idempotency key
@@ -71,16 +73,21 @@ type Call struct {
 	Request
 	f      *Forwarder
 	conn   *conn
-	prefix []byte // the encoding of Caller
+	origin client.Origin
 }
 
 // Begin assigns a call to a session.
 func (f *Forwarder) Begin(r Request) (c *Call, err error) {
 	c = &Call{Request: r, f: f}
 	if len(r.Caller) > 0 {
-		if c.prefix, err = wire.MetadataPrefix(r.Caller); err != nil {
+		if c.origin.Prefix, err = wire.MetadataPrefix(r.Caller); err != nil {
 			return nil, err
 		}
+	}
+	if r.Anonymous != "" {
+		h := fnv.New32a()
+		_, _ = h.Write([]byte(r.Anonymous))
+		c.origin.Connection = h.Sum32()
 	}
 	if c.conn, err = f.pool.acquire(r.owner()); err != nil {
 		return nil, err
@@ -109,7 +116,7 @@ func (c *Call) NewStream(ctx context.Context, desc *grpc.StreamDesc) (grpc.Clien
 // outgoing returns the context for the forwarded call. It drops any outgoing metadata that an
 // interceptor has added.
 func (c *Call) outgoing(ctx context.Context, md metadata.MD) context.Context {
-	return client.WithPrefix(metadata.NewOutgoingContext(ctx, md), c.prefix)
+	return client.WithOrigin(metadata.NewOutgoingContext(ctx, md), &c.origin)
 }
 
 // ReadIndex returns a stable entry of the replica's group that follows every write that was

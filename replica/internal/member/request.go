@@ -25,16 +25,17 @@ type Request struct {
 	// seqNum of 0 marks a read-only request.
 	orderstate.Message
 
-	received  time.Duration
-	primary   *Primary                          // set by Admit
-	account   atomic.Pointer[admission.Account] // of the user; set by Admit, and by Verified
-	bytes     uint32
-	charged   bool // bytes are charged to account
-	stable    bool // at level Stable
-	stage     requestStage
-	noShed    bool // see wire.Header
-	throttled bool // it has waited for a peer to catch up, or for a quota
-	MidStream bool // belongs to an open stream, so it waits for MinInSync instead of failing
+	received   time.Duration
+	primary    *Primary                          // set by Admit
+	account    atomic.Pointer[admission.Account] // of the user; set by Admit, and by Verified
+	bytes      uint32
+	connection uint32 // see wire.Header
+	charged    bool   // bytes are charged to account
+	stable     bool   // at level Stable
+	stage      requestStage
+	noShed     bool // see wire.Header
+	throttled  bool // it has waited for a peer to catch up, or for a quota
+	MidStream  bool // belongs to an open stream, so it waits for MinInSync instead of failing
 }
 
 type requestStage uint8
@@ -62,7 +63,7 @@ func (m *Member) Admit(
 		r.MessageID, r.AnsweredUpTo = id, answeredUpTo
 	}
 	r.release() // an interceptor may repeat the call
-	r.received, r.bytes = received, uint32(bytes)
+	r.received, r.bytes, r.connection = received, uint32(bytes), h.Connection
 	r.stable = h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable
 	r.noShed = h.NoShed || r.MidStream // flow control limits the inputs of a stream
 	pr, err := r.enter(ctx, m, h, claimed)
@@ -292,7 +293,8 @@ func (r *Request) lock(ctx context.Context, t *executor.Turn) error {
 }
 
 func (r *Request) arrival() executor.Arrival {
-	return executor.Arrival{Session: r.Session, At: r.received, Sheddable: !r.noShed, Delayed: r.throttled}
+	return executor.Arrival{Session: r.Session, At: r.received, Connection: r.connection,
+		Sheddable: !r.noShed, Delayed: r.throttled}
 }
 
 func isShed(err error) bool {

@@ -92,9 +92,9 @@ func (s *Server) endArrival(ctx context.Context) {
 }
 
 // stockAccount returns the account of a stock client's call with a verified principal.
-func (s *Server) stockAccount(rpc context.Context, principal string) *admission.Account {
+func (s *Server) stockAccount(conn admission.User, principal string) *admission.Account {
 	if principal == "" {
-		return s.ledger().Account(connectionOf(rpc))
+		return s.ledger().Account(conn)
 	}
 	return s.ledger().AccountOf(principal, 0, nil)
 }

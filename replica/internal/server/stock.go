@@ -37,11 +37,11 @@ func (s *Server) isStock(ctx context.Context) bool {
 }
 
 // admitStock authenticates a stock call, which has no session that could have been authenticated.
-func (s *Server) admitStock(ctx context.Context) error {
+func (s *Server) admitStock(ctx context.Context, conn admission.User) error {
 	if err := s.authenticate(ctx); err != nil {
 		return err
 	}
-	return s.config.Forwarder.Conns.Admit(ctx)
+	return s.config.Forwarder.Conns.Admit(conn.Name)
 }
 
 // describeStock collects what the handler needs to know about a stock call. ctx is the context
@@ -100,16 +100,14 @@ func (s *Server) serveStockUnary(
 	if err != nil {
 		return nil, err
 	}
-	c := &stockCall{server: s, request: request, chain: chain,
+	c := &stockCall{server: s, request: request, chain: chain, conn: connectionOf(rpc),
 		size:       overhead + expansion + stockCopies*len(request.Bytes),
 		invocation: executor.Invocation{Method: m, Message: request.Bytes}}
-	arrival, err := s.arrive(rpc, c.size)
-	if err != nil {
+	if c.arrival, err = s.arrive(rpc, c.size); err != nil {
 		return nil, err
 	}
-	c.arrived = sync.OnceFunc(arrival.Release)
-	defer c.arrived()
-	if err := s.admitStock(rpc); err != nil {
+	defer c.arrived.Do(c.arrival.Release)
+	if err := s.admitStock(rpc, c.conn); err != nil {
 		return nil, err
 	}
 	return m.Invoke(rpc, request.Bytes, c.runChain)
@@ -119,17 +117,15 @@ func (s *Server) serveStockUnary(
 // received and as forwarded.
 const stockCopies = 2
 
-// minQueuedApart is the size of a connection's pending calls from which further ones carry
-// wire.ConnectionKey. A few calls delay nobody, and are not worth the space in the log.
-const minQueuedApart = 4 * admission.Overhead
-
 // stockCall is a stock client's unary call as it passes through the interceptor chain.
 type stockCall struct {
 	server     *Server
 	rpc        context.Context // before the interceptors
 	request    *wire.Raw
-	size       int    // the memory that the call holds, in bytes
-	arrived    func() // releases the charge of Server.arrive
+	size       int // the memory that the call holds, in bytes
+	conn       admission.User
+	arrival    admission.Charge // of Server.arrive
+	arrived    sync.Once        // releases arrival
 	chain      grpc.UnaryServerInterceptor
 	invocation executor.Invocation
 }
@@ -151,13 +147,13 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.arrived()
-	account := c.server.stockAccount(c.rpc, r.Principal)
+	c.arrived.Do(c.arrival.Release)
+	account := c.server.stockAccount(c.conn, r.Principal)
 	if err := account.Admit(c.size); err != nil {
 		return nil, stockRejection(ctx, err)
 	}
-	if r.Principal == "" && account.Calls.Bytes() >= minQueuedApart {
-		r.Caller = withValues(r.Caller, wire.ConnectionKey, account.User.Name)
+	if r.Principal == "" {
+		r.Anonymous = c.conn.Name
 	}
 	account.Calls.Add(c.size)
 	defer account.Calls.Add(-c.size)

@@ -57,7 +57,8 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 	}
 	local := m.ReadOnly && grpcprobe.IsWrapped(chain) && s.routeRead(originalContext(chain.Context()), &r)
 	r.Streaming = !local
-	c := &stockStream{ServerStream: chain, server: s, method: m, account: s.stockAccount(chain.Context(), r.Principal)}
+	c := &stockStream{ServerStream: chain, server: s, method: m,
+		account: s.stockAccount(connectionOf(chain.Context()), r.Principal)}
 	s.endArrival(chain.Context())
 	size := stockCopies * rpcSize(chain.Context())
 	if err := c.account.Admit(size); err != nil {

@@ -44,7 +44,7 @@ func (s *Server) interceptStream(
 		err := s.arriveStock(ss.Context())
 		if err == nil {
 			defer s.endArrival(ss.Context())
-			err = s.admitStock(ss.Context())
+			err = s.admitStock(ss.Context(), connectionOf(ss.Context()))
 		}
 		if err == nil {
 			err = handler(srv, ss)

@@ -150,6 +150,9 @@ func (c *call) readHeader(ctx context.Context) error {
 	if err := wire.CheckRequest(&c.header); err != nil {
 		return errHeader(err)
 	}
+	if c.header.Connection != 0 && !c.carrier.config().forwarded { // it would give a client many turns
+		return errHeader(errors.New("only a forwarding session can name a connection"))
+	}
 	return nil
 }
 
