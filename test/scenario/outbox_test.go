@@ -298,18 +298,20 @@ func TestDeadCallsMoveAndAreRetriedOrDiscarded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var o outage
+		var log logRecorder
 		callee := receiverFaults["inner interceptor"](t, &o, understudytest.ClientOptions())
 		conn := callee.Dial("caller")
 		g := newFuncs(t, 1, func() funcs {
 			return funcs{"post": func(ctx context.Context, key string) error {
 				return conn.Invoke(ctx, methodPost, &rowScript{Name: "log", Oneofs: []string{key}}, new(emptypb.Empty))
 			}}
-		}, eachReplica(replica.WithCallees(conn)))
+		}, eachReplica(replica.WithCallees(conn)), log.option())
 		o.start(codes.InvalidArgument)
 		for _, key := range []string{"a", "b", "c"} {
 			g.want(funcsRun, key, "post", "")
 		}
 		time.Sleep(time.Second)
+		log.want(t, "level=ERROR", "outbox call failed and is a dead letter", "InvalidArgument")
 		o.Store(nil)
 		g.InitShards()
 		second := g.addShard("second")

@@ -107,6 +107,11 @@ func (v *verifier) checkOutbox() {
 			v.failf("outbox: a call failed: %s", err)
 		}
 	}
+	// A primary that loses its epoch may leave a dead letter without having logged its cause.
+	logged, mayFail := len(one.Coverage.outboxFailures), two.Loss.Possible || two.Plan.Disks != journal.InMemory
+	if one.DeadCalls > logged && !mayFail {
+		v.failf("outbox: %d calls are dead letters", one.DeadCalls)
+	}
 	arrived := map[string]int{} // 1-based index in the second group's ledger
 	for i, e := range two.Replicas[0].Ledger {
 		arrived[e.Request.ID] = i + 1

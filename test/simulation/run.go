@@ -45,6 +45,7 @@ type Record struct {
 	Disconnects    []disconnect
 	Loss           Loss
 	LeakedHandlers int // stream handlers still running after all callers finished
+	DeadCalls      int // the dead letters that the outboxes of all shards hold at the end
 	Virtual        time.Duration
 	Problems       []string // failures reported by the test cluster, such as timeouts
 	Trace          []TraceEvent
@@ -567,6 +568,13 @@ func (r *run) record(failures *failureRecorder) Record {
 		for i := range r.plan.Replicas {
 			rec.Replicas = append(rec.Replicas, r.dump(i))
 			r.coverage.replica(r.cluster.Replica(i).Status())
+		}
+		for _, g := range r.groups {
+			dead := 0
+			for i := range g.plan.Replicas {
+				dead = max(dead, g.cluster.Replica(i).Status().Outbox.Dead)
+			}
+			rec.DeadCalls += dead
 		}
 		// The extra entries of these plans would distort the count.
 		if p := r.plan; r.second == nil && p.Keys == nil && !p.Stock && p.RecordedPct == 0 && p.Replace == "" {
