@@ -55,9 +55,9 @@ help: ## list the targets
 
 # -count=1 marks tests whose inputs Go's test cache does not track: files in other modules, and
 # binaries that the test builds. Only make race compiles client-go, which server imports, with the
-# race detector.
+# race detector. By default the detector delays the exit of every test binary by a second.
 test: ## test every public package and one failover of real processes; RACE=-race detects data races
-	@$(GOTEST) $(RACE) $(if $(RACE),-skip '$(NO_RACE_TESTS)') ./...
+	@GORACE=atexit_sleep_ms=0 $(GOTEST) $(RACE) $(if $(RACE),-skip '$(NO_RACE_TESTS)') ./...
 	@$(if $(RACE),$(GOTEST) -run '$(NO_RACE_TESTS)' ./replica)
 	@cd election/kubernetes && $(GOTEST) ./...
 	@cd journal/disk && $(GOTEST) $(RACE) ./...
@@ -75,7 +75,7 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 	$(GOTEST) -count=1 -run '$(LONG_SCENARIOS)' ./scenario || status=1; \
 	wait $$! && exit $$status
 	@echo "test-slow: replica while the mode flaps"
-	@UNDERSTUDY_LOAD=flapping $(GOTEST) ./replica
+	@UNDERSTUDY_LOAD=flapping $(GOTEST) $(if $(QUICK),-skip '$(NO_RACE_TESTS)') ./replica
 	@cd test && UNDERSTUDY_LOAD=flapping $(GOTEST) -run 'Reads' ./scenario
 	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)$(if $(QUICK),|$(SLOW_E2E))' ./e2e/... ./chaos/...
 	@cd test && $(GOTEST) -race -count=1 $$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
@@ -84,8 +84,10 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 # To save time, check does not cross-compile, and lints neither packages that import the etcd server
 # nor the module server, whose dependencies have versions of their own.
 # It also collects garbage less often, and runs a smaller sample of the slow suites. The tests leave
-# a core idle for minutes, so the static checks run beside them, at the lowest priority.
+# a core idle for minutes, so the static checks run beside them, at the lowest priority. Those
+# include go vet, so go test does not repeat it.
 check: export GOGC ?= 400
+check: export TESTFLAGS += -vet=off
 check: ## run everything that CI runs: test with -race, lint, check-generated, check-install, test-slow
 	@log=$$(mktemp); trap 'rm -f "$$log"' EXIT; status=0; \
 	nice -n 19 $(MAKE) lint check-generated check-install PLATFORMS= LINTTAGS=noetcd \
