@@ -3,6 +3,7 @@ package server
 import (
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 
 	"google.golang.org/grpc/credentials"
@@ -39,9 +40,18 @@ func (c Config) loadCredentials() (portCredentials, error) {
 	if c.AnonymousClients {
 		auth = tls.VerifyClientCertIfGiven
 	}
-	return portCredentials{clients: clients.ServerCredentials(auth),
-		acceptPeers: peers.ServerCredentials(tls.RequireAndVerifyClientCert),
+	return portCredentials{clients: clients.ServerCredentials(auth, rejectObserver),
+		acceptPeers: peers.ServerCredentials(tls.RequireAndVerifyClientCert, nil),
 		dialPeers:   peers.ClientCredentials(c.Service)}, nil
+}
+
+// rejectObserver keeps read-only credentials off the client port, which by default trusts the same
+// CA as the peer port and allows every method.
+func rejectObserver(state tls.ConnectionState) error {
+	if chain := state.PeerCertificates; len(chain) > 0 && replica.DefaultPeerRole(chain[0]) == replica.PeerObserver {
+		return errors.New("an observer's certificate is not valid on the client port")
+	}
+	return nil
 }
 
 // peerRole is like replica.DefaultPeerRole, but gives the replicas of other services no role.

@@ -244,6 +244,30 @@ func TestPortsRequireTheRightCertificate(t *testing.T) {
 	}
 }
 
+// By default both ports trust one CA, so the client port can verify an observer's certificate.
+func TestObserverCertificateCannotCallTheService(t *testing.T) {
+	t.Parallel()
+	d := newDeployment(t)
+	closed, open := d.config("a"), d.config("b")
+	open.AnonymousClients = true
+	d.create("counter")
+	d.start(closed)
+	d.start(open)
+	d.awaitReady(closed, open)
+
+	observer := d.ca.Issue(t.TempDir(), "observer", "dashboard")
+	for _, c := range []server.Config{closed, open} {
+		if total, err := add(t.Context(), d.dialStock(c.Listen, observer), 1); status.Code(err) != codes.Unavailable {
+			t.Errorf("an observer's write at %s = %d, %v; want a failed handshake", c.Name, total, err)
+		}
+		_, err := pb.NewAdminClient(d.dialStock(c.Peers, observer)).Status(t.Context(),
+			&pb.StatusRequest{Group: "counter"})
+		check(t, err)
+	}
+	wantTotal(t, d.dialStock(closed.Listen, d.ca.Issue(t.TempDir(), "none", "app")), 1)
+	wantTotal(t, d.dialStock(closed.Listen, d.ca.Issue(t.TempDir(), "replica", "bank")), 2) // a nested call
+}
+
 func TestUnsafeConfigurationsAreRefused(t *testing.T) {
 	ca := certstest.NewCA(t)
 	valid, foreign := ca.Issue(t.TempDir(), "replica", "counter"), ca.Issue(t.TempDir(), "replica", "counter")

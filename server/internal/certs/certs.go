@@ -113,11 +113,14 @@ func (b bundle) verify(chain []*x509.Certificate, name string, usage x509.ExtKey
 	return err
 }
 
-// ServerCredentials returns credentials that authenticate clients as auth specifies.
-func (s *Source) ServerCredentials(auth tls.ClientAuthType) credentials.TransportCredentials {
+// ServerCredentials returns credentials that authenticate clients as auth specifies. verify may be
+// nil; see tls.Config.VerifyConnection.
+func (s *Source) ServerCredentials(
+	auth tls.ClientAuthType, verify func(tls.ConnectionState) error,
+) credentials.TransportCredentials {
 	return credentials.NewTLS(&tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		b := s.load()
-		return &tls.Config{Certificates: b.own, ClientCAs: b.cas, ClientAuth: auth,
+		return &tls.Config{Certificates: b.own, ClientCAs: b.cas, ClientAuth: auth, VerifyConnection: verify,
 			SessionTicketsDisabled: true}, nil // a resumed session would outlive its CA
 	}})
 }

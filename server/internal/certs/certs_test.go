@@ -34,7 +34,7 @@ func handshake(t *testing.T, client credentials.TransportCredentials, authority 
 		conn, err := lis.Accept()
 		if err == nil {
 			defer conn.Close()
-			_, _, err = server.ServerCredentials(tls.RequireAndVerifyClientCert).ServerHandshake(conn)
+			_, _, err = server.ServerCredentials(tls.RequireAndVerifyClientCert, nil).ServerHandshake(conn)
 		}
 		accepted <- err
 	}()
