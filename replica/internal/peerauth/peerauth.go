@@ -122,12 +122,32 @@ func summarize(req proto.Message) string {
 	return logs.Truncate(fmt.Sprint(m.Interface()))
 }
 
-// auditStream is a grpc.StreamServerInterceptor that logs the outcome of an admin call. It omits
-// the messages, which contain the state.
+// auditStream is a grpc.StreamServerInterceptor that logs the outcome of an admin call, and its
+// request if it has only one. It omits the messages of a client stream, which contain the state.
 func (g *Guard) auditStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+	if requiredRole(info.FullMethod) != Operator {
+		return next(srv, ss)
+	}
+	audited := &auditedStream{ServerStream: ss}
+	if !info.IsClientStream {
+		ss = audited
+	}
 	err := next(srv, ss)
-	if requiredRole(info.FullMethod) == Operator {
-		g.auditOutcome(ss.Context(), info.FullMethod, err)
+	g.auditOutcome(ss.Context(), info.FullMethod, err, audited.logArgs...)
+	return err
+}
+
+// auditedStream records the request of a server-streaming call.
+type auditedStream struct {
+	grpc.ServerStream
+	logArgs []any // nil until the request has arrived
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (s *auditedStream) RecvMsg(req any) error {
+	err := s.ServerStream.RecvMsg(req)
+	if err == nil {
+		s.logArgs = []any{"request", summarize(req.(proto.Message))}
 	}
 	return err
 }

@@ -269,6 +269,34 @@ func TestAdminCallsAreLoggedWithTheirCaller(t *testing.T) {
 	})
 }
 
+// One method lists, retries and discards dead letters, so only its request tells what was done.
+func TestAuditLogHasTheRequestOfAServerStream(t *testing.T) {
+	run(t, func(t *testing.T) {
+		ca := newAuthority(year)
+		g := newGroup(t, 1, ca.replicaConfig)
+		admin := pb.NewAdminClient(g.dialPeerPort(ca.config(ca.issue("ada", year, operatorUnit))))
+		letters, err := admin.DeadLetters(t.Context(), &pb.DeadLettersRequest{Group: g.Group(),
+			Action: pb.DeadLetterAction_DEAD_LETTER_ACTION_DISCARD, Key: []byte("order-7")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, _ = letters.Recv()
+		if len(g.log.lines("admin call ended", "CN=ada", "DISCARD", "order-7")) != 1 {
+			t.Errorf("the log lacks the request: %q", g.log.lines("admin call"))
+		}
+
+		restore, err := admin.RestoreSnapshot(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = restore.Send(&pb.RestoreSnapshotRequest{Group: g.Group(), Chunk: []byte("secret")})
+		_, _ = restore.CloseAndRecv()
+		if got := g.log.lines("secret"); len(got) > 0 {
+			t.Errorf("the log has a part of the state: %q", got)
+		}
+	})
+}
+
 func TestAnonymousCallersCannotFloodTheLog(t *testing.T) {
 	run(t, func(t *testing.T) {
 		ca := newAuthority(year)
