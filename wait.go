@@ -27,11 +27,14 @@ var ErrTimeout = turn.ErrTimeout
 // receives err if it still waits. A nil err stands for [ErrTimeout]. The caller's deadline applies
 // too. If timeout is not positive, RetryOnChange just returns err.
 //
-// Waiting works for read-only and primary-only methods, and for stock clients. Each attempt passes
-// through the server's interceptors, and at most one commits. A call whose wait has timed out does
-// not use up its idempotency key. Nested calls, one-way calls, timers and streams never wait, nor
-// does a writing handler that has started a side effect or nested call: they fail with err at once.
-// In a service without tables, which cannot roll back, the call fails with FailedPrecondition.
+// Waiting works for read-only and primary-only methods, and for stock clients. At most one attempt
+// commits. The server's interceptors see each attempt of a library client. A stock client's call is
+// one RPC, which they must admit before it waits. A call whose wait has timed out does not use up
+// its idempotency key.
+//
+// Nested calls, one-way calls, timers and streams never wait, nor does a writing handler that has
+// started a side effect or nested call: they fail with err at once. In a service without tables,
+// which cannot roll back, the call fails with FailedPrecondition.
 //
 // In a unit test, the result has the status of err, and wraps it.
 func RetryOnChange(err error, timeout time.Duration) error {

@@ -295,6 +295,47 @@ func TestRetryOnChangeWorksForEveryClientAndMethod(t *testing.T) {
 	}
 }
 
+// The interceptors see each attempt of a library client, but a stock client's call only once.
+func TestRetryOnChangeAppliesTheInterceptorsAfterAWait(t *testing.T) {
+	for name, tc := range map[string]struct {
+		stock        []int
+		load         fakeload.Func
+		afterRevoked string
+	}{
+		"RPC":              {nil, fakeload.Quiet, "PermissionDenied"},
+		"multiplexed":      {nil, fakeload.Busy, "PermissionDenied"},
+		"stock at primary": {[]int{0}, fakeload.Quiet, "redacted"},
+		"stock at backup":  {[]int{1}, fakeload.Busy, "redacted"},
+	} {
+		var revoked atomic.Bool
+		guard := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			if revoked.Load() && !strings.HasPrefix(req.(*jobRequest).GetTypeUrl(), "put") {
+				return nil, status.Error(codes.PermissionDenied, "revoked")
+			}
+			_, err := next(ctx, req)
+			return &script{Value: "redacted"}, err
+		}
+		t.Run(name, func(t *testing.T) {
+			withJobs(t, 2, func(t *testing.T, g *jobGroup) {
+				conn := g.conn
+				if tc.stock != nil {
+					conn = g.DialStock("stock", tc.stock)
+				}
+				for method, op := range map[string]string{jobsDo: "take", jobsPrimary: "take", jobsLook: "look"} {
+					for i, want := range []string{"redacted", tc.afterRevoked} {
+						key := fmt.Sprint(method[len("/test.Jobs/"):], i)
+						p := g.waiting(conn, method, key, op)
+						revoked.Store(i == 1)
+						g.put(key, "job")
+						g.want(p, want, promptly)
+						revoked.Store(false)
+					}
+				}
+			}, understudytest.Load(tc.load), understudytest.ServerOptions(grpc.ChainUnaryInterceptor(guard)))
+		})
+	}
+}
+
 func TestRetryOnChangeOutlastsTheDefaultTimeoutButNotADeadline(t *testing.T) {
 	withJobs(t, 1, func(t *testing.T, g *jobGroup) {
 		g.wantAt(g.call(t.Context(), g.conn, jobsDo, "q", "scribble", 100), "NotFound", 100*time.Second)
