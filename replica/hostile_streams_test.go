@@ -364,6 +364,11 @@ func TestInvalidStreamMessageFailsOnlyItsCall(t *testing.T) {
 			{"no seqNum", func(c *hostileCall) {
 				c.sendInput(0, wire.Input{Type: typeMessage, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
 			}, codes.InvalidArgument, "arrived on the RPC of call"},
+			{"a stock client's connection", func(c *hostileCall) {
+				s.seqNum++
+				in := wire.Input{Type: typeClose, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
+				c.sendWithHeader(&pb.Header{SeqNum: s.seqNum, Outstanding: s.seqNum, Connection: 1}, in.Wrap(nil))
+			}, codes.InvalidArgument, "only a forwarding session"},
 			{"no header", func(c *hostileCall) {
 				if err := c.stream.SendMsg([]byte("\x0a\x01x")); err != nil {
 					t.Error(err)

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -149,6 +150,15 @@ func (c *Config) checkMetadata(ctx context.Context, carried metadata.MD) error {
 					"call with metadata.AppendToOutgoingContext, because per-RPC credentials and interceptors after "+
 					"interceptor.DialOptions run too late; server interceptors must not change it", k)
 		}
+	}
+	return nil
+}
+
+// checkConnection rejects a library client's request that names a stock client's connection. The
+// client could otherwise take the turns of many callers.
+func (c *Config) checkConnection(h *wire.Header) error {
+	if h.Connection != 0 && !c.forwarded {
+		return errHeader(errors.New("only a forwarding session can name a connection"))
 	}
 	return nil
 }

@@ -564,6 +564,9 @@ func (c *serverStream) isUnwrapped() bool { return c.chain == grpc.ServerStream(
 // order orders an input and delivers it to the handler, unless it is a duplicate.
 func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 	h := &in.header
+	if err := c.server.config.checkConnection(h); err != nil {
+		return err
+	}
 	h.Session, h.Token, h.DestEpoch, h.Level = c.header.Session, c.header.Token, c.header.DestEpoch, c.header.Level
 	h.NoShed = c.header.NoShed
 	if len(in.payload) > wire.MaxMessage {

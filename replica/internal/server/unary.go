@@ -150,10 +150,7 @@ func (c *call) readHeader(ctx context.Context) error {
 	if err := wire.CheckRequest(&c.header); err != nil {
 		return errHeader(err)
 	}
-	if c.header.Connection != 0 && !c.carrier.config().forwarded { // it would give a client many turns
-		return errHeader(errors.New("only a forwarding session can name a connection"))
-	}
-	return nil
+	return c.carrier.config().checkConnection(&c.header)
 }
 
 // runChain runs the server's interceptors with call.turn as the innermost handler.
