@@ -17,7 +17,7 @@ import (
 // replace. They do not run on backups; use [replica.WithReplicatedUnaryInterceptor] for that.
 //
 // No interceptor may change the request, because backups execute the bytes that the client sent.
-// Replacing it fails the call, and modifying it in place makes the replicas diverge.
+// If one replaces or modifies it, the call fails with Internal and is not executed.
 func UnaryServerInterceptor(r *replica.Replica) grpc.UnaryServerInterceptor {
 	return r.UnaryServerInterceptor()
 }

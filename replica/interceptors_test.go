@@ -16,8 +16,11 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -196,12 +199,61 @@ func TestInterceptorMayNotReplaceRequest(t *testing.T) {
 				conn := c.Dial("client")
 				mustSend(t, conn, "first")
 				_, err := send(t.Context(), conn, "x")
-				wantStatus(t, "the call", err, codes.Internal, "replaced the request", "WithReplicatedUnaryInterceptor")
+				wantStatus(t, "the call", err, codes.Internal, "changed the request", "WithReplicatedUnaryInterceptor")
 				mustSend(t, conn, "second")
 				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "second")
 			})
 		})
 	}
+}
+
+// An interceptor that overwrites a field, such as the caller's name, must not fail silently.
+func TestInterceptorMayNotModifyRequest(t *testing.T) {
+	t.Parallel()
+	modify := onValue("x",
+		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			req.(*testpb.PingRequest).Value = "y"
+			return handler(ctx, req)
+		})
+	synctest.Test(t, func(t *testing.T) {
+		c := startPings(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(modify)),
+			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+		for _, conn := range []*grpc.ClientConn{c.Dial("client"), c.DialStock("stock", []int{1})} {
+			_, err := send(t.Context(), conn, "x")
+			wantStatus(t, "the call", err, codes.Internal, "changed the request")
+		}
+		// Another encoding of the same request is no change. This one sets the field twice.
+		twice := new(emptypb.Empty)
+		twice.ProtoReflect().SetUnknown([]byte("\x0a\x01x\x0a\x01z"))
+		err := c.Dial("other").Invoke(t.Context(), testpb.TestService_Ping_FullMethodName, twice, new(emptypb.Empty))
+		if err != nil {
+			t.Error(err)
+		}
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "z")
+	})
+}
+
+// resettingStream clears every message that it receives.
+type resettingStream struct{ grpc.ServerStream }
+
+func (s resettingStream) RecvMsg(m any) error {
+	defer proto.Reset(m.(proto.Message))
+	return s.ServerStream.RecvMsg(m)
+}
+
+func TestInterceptorMayNotModifyStreamMessage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		stream, _ := startChat(t, talk, understudytest.ServerOptions(grpc.ChainStreamInterceptor(
+			func(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+				return handler(srv, resettingStream{ss})
+			})))
+		if err := testservice.Send(stream, "many"); err != nil {
+			t.Fatal(err)
+		}
+		_, err := testservice.Receive(stream)
+		wantStatus(t, "the call", err, codes.Internal, "changed the request")
+	})
 }
 
 // Metadata that user code sets under the protocol's key is dropped, and callers never see that key.

@@ -23,9 +23,9 @@ import (
 var errInstalledTwice = status.Error(codes.Internal,
 	"understudy: a server interceptor is installed twice; interceptor.ServerOptions already includes both")
 
-func errRequestReplaced(method string) error {
+func errInterceptorChanged(method string) error {
 	return status.Errorf(codes.Internal,
-		"understudy: a server interceptor replaced the request of %s, but replicas execute the original; "+
+		"understudy: a server interceptor changed the request of %s, but replicas execute the original; "+
 			"install it with replica.WithReplicatedUnaryInterceptor", method)
 }
 

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -126,6 +127,7 @@ type stockCall struct {
 	conn       admission.User
 	arrival    admission.Charge // of Server.arrive
 	arrived    sync.Once        // releases arrival
+	compared   atomic.Bool      // like the flag of a call
 	chain      grpc.UnaryServerInterceptor
 	invocation executor.Invocation
 }
@@ -140,9 +142,11 @@ func (c *stockCall) runChain(
 // serve is the innermost link of the chain.
 func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	m := c.invocation.Method
-	if req != c.invocation.Req {
-		return nil, errRequestReplaced(m.Name)
+	if req != c.invocation.Req ||
+		!c.server.onlyInterceptor.Load() && !c.compared.Load() && !isUnchanged(req, c.request.Bytes) {
+		return nil, errInterceptorChanged(m.Name)
 	}
+	c.compared.Store(true)
 	r, err := c.server.describeStock(ctx, m)
 	if err != nil {
 		return nil, err

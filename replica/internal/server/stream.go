@@ -400,9 +400,13 @@ func (c *serverStream) receive() error {
 		return c.read()
 	}
 	c.peeked = false
-	err := c.chain.RecvMsg(c.method.NewRequest())
+	req := c.method.NewRequest()
+	err := c.chain.RecvMsg(req)
 	if errors.Is(err, io.EOF) && c.closed {
 		return nil
+	}
+	if err == nil && !isUnchanged(req, c.in.message) {
+		return errInterceptorChanged(c.method.Name)
 	}
 	return err
 }

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -73,6 +75,7 @@ const (
 	entered                 // interceptUnary is running
 	metadataSet             // the interceptors have the handler's header and trailer
 	expands                 // the decoded request must be charged; see Server.expansion
+	compared                // the request has passed isUnchanged, and now the handler may change it
 )
 
 // setFlag sets a bit of c.flags, and reports whether it was clear.
@@ -324,9 +327,11 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	switch {
 	case !c.req.Admitted():
 		return nil, errMissingInterceptor("Unary")
-	case req != c.invocation.Req:
-		return nil, errRequestReplaced(c.invocation.Method.Name)
+	case req != c.invocation.Req,
+		c.flags.Load()&(intercepted|compared) == intercepted && !isUnchanged(req, c.invocation.Message):
+		return nil, errInterceptorChanged(c.invocation.Method.Name)
 	}
+	c.setFlag(compared)
 	if err := c.carrier.config().authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
 		return nil, err
 	}
@@ -344,6 +349,18 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 		setMetadata(ctx, reply.Header, reply.Trailer)
 	}
 	return c.response(reply)
+}
+
+// isUnchanged reports whether a request still equals the bytes from which it was decoded. Replicas
+// execute those bytes, so they would ignore an interceptor's change or diverge.
+func isUnchanged(req any, original []byte) bool {
+	encoded, err := executor.Marshal(req)
+	if err != nil || bytes.Equal(encoded, original) {
+		return err == nil
+	}
+	m := req.(proto.Message) // the client may have chosen another encoding
+	decoded := m.ProtoReflect().New().Interface()
+	return proto.Unmarshal(original, decoded) == nil && proto.Equal(decoded, m)
 }
 
 // response returns the message or the error in reply. Interceptors get a copy that they may keep
