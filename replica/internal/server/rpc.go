@@ -88,6 +88,7 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 
 func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 	if s.isStock(ctx) {
+		growStack(0)
 		value, err := s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.carrier.size(ctx, 0), c.chain)
 		return value, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 	}
@@ -120,4 +121,13 @@ func (c *call) exitStatus() *status.Status {
 		return status.New(codes.Unavailable, st.Message())
 	}
 	return st
+}
+
+// growStack gives the goroutine the stack that forwarding a call needs. gRPC starts a goroutine
+// for each RPC, and Go adjusts every frame when it grows a stack, so growing is cheaper early.
+//
+//go:noinline
+func growStack(i uint8) byte {
+	var frame [10 << 10]byte
+	return frame[i] // a constant index would let the compiler remove the array
 }
