@@ -63,6 +63,33 @@ func TestPrimaryThatNoClientReachesHandsOver(t *testing.T) {
 	}
 }
 
+// A client reports a paused primary, and the backups relay that once they resume. The partition
+// stands for the pause, and for the time that the client then needs to reconnect.
+func TestReportsFromAPauseCauseNoHandover(t *testing.T) {
+	for wantHandovers, recovers := range []bool{true, false} {
+		var paused atomic.Int64
+		runFloor(t, fmt.Sprint("recovers=", recovers), 3, registerLedger, func(t *testing.T, g floorGroup) {
+			partition(g.Cluster, "client", "replica0")
+			write := g.write()
+			for g.Replica(0).Status().Unreachable == "" {
+				time.Sleep(10 * time.Millisecond)
+			}
+			paused.Store(int64(2 * time.Second))
+			if time.Sleep(700 * time.Millisecond); recovers {
+				healLink(g.Cluster, "client", "replica0")
+			}
+			g.wantCode(write, codes.OK)
+			time.Sleep(5 * time.Second)
+			if n := g.countHandovers(); n != wantHandovers {
+				t.Errorf("got %d handovers, want %d", n, wantHandovers)
+			}
+		}, understudytest.Clocks(func(string) func() time.Duration {
+			began := time.Now()
+			return func() time.Duration { return time.Hour + time.Since(began) + time.Duration(paused.Load()) }
+		}))
+	}
+}
+
 // Only a stock client that calls the primary itself shows that clients can reach it.
 func TestWorkingStockClientsOutweighABlockedClient(t *testing.T) {
 	for entry, wantHandovers := range []int{0, 1} {

@@ -75,7 +75,7 @@ func (pr *Primary) ProbeClients() (began time.Duration) {
 
 // BetterReached compares the blocked clients with those that have answered ProbeClients, and the
 // given number of stock clients that reach the primary. It returns the backups to hand over to,
-// best first, or the reason not to. Both are nil if no client is blocked any more.
+// best first, or the reason not to. Both are nil if no client is known to be blocked.
 func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []string, err error) {
 	m, tracker := pr.m, pr.Backups.tracker
 	m.mu.Lock()
@@ -89,6 +89,8 @@ func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []strin
 	switch names = tracker.BetterReached(reaching, now); {
 	case pr.isOver() || tracker.BlockedClients(now) == 0:
 		names = nil
+	case m.run.resumed != 0 && now < m.run.resumed+2*m.Timeouts().ClientAck():
+		names = nil // the reports may be about the pause, and their clients may still be reconnecting
 	case len(names) == 0:
 		err = fmt.Errorf("replica: handover: at least as many clients reach the primary (%d)", reaching)
 	case now < pr.blocked.holdUntil:

@@ -28,6 +28,7 @@ type runClock struct {
 	lastTick time.Duration // 0 until Tick is first called
 	lastRead time.Duration
 	paused   time.Duration // total duration of the detected pauses
+	resumed  time.Duration // the run time of the last pause that exceeded the failure timeout; 0 if none
 }
 
 // runTime returns the current run time. The caller must hold mu.
@@ -39,6 +40,9 @@ func (cm *common) runTimeAt(now time.Duration) time.Duration {
 	if late := now - c.lastTick - heartbeat; c.lastTick != 0 && late > heartbeat {
 		c.lastTick = now
 		c.paused += min(late, now-c.lastRead) // the run time never decreases
+		if late > cm.Timeouts().Failure() {
+			c.resumed = now - c.paused
+		}
 	}
 	c.lastRead = now
 	return now - c.paused
