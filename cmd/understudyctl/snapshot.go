@@ -243,7 +243,8 @@ func newProgressBar(w io.Writer, action string, size int64) io.WriteCloser {
 	}
 	return progressbar.NewOptions64(size, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(action),
 		progressbar.OptionShowBytes(true), progressbar.OptionShowCount(), progressbar.OptionClearOnFinish(),
-		progressbar.OptionThrottle(100*time.Millisecond))
+		progressbar.OptionThrottle(100*time.Millisecond),
+		progressbar.OptionSetSpinnerChangeInterval(0)) // in v3.19.1 its timer races with Write
 }
 
 // snapshotInfo summarizes a snapshot file.
