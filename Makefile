@@ -67,7 +67,8 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	@cd cmd/understudyvet && $(GOTEST) ./...
 	@cd test && $(GOTEST) $(RACE) -count=1 -run '$(FAILOVER_TEST)' ./e2e
 
-# e2e and chaos have real-time deadlines, so they do not run alongside the CPU-bound suites.
+# e2e and chaos have real-time deadlines, so they do not run alongside the CPU-bound suites. e2e
+# takes longest and mostly waits, so the other suites with real processes run beside it.
 test-slow: ## run the examples and a sample of each suite in test/, some with the race detector
 	@cd test; status=0; \
 	$(GOTEST) -count=1 -skip '$(LONG_SCENARIOS)' ./scenario & \
@@ -77,8 +78,8 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 	@echo "test-slow: replica while the mode flaps"
 	@UNDERSTUDY_LOAD=flapping $(GOTEST) $(if $(QUICK),-skip '$(NO_RACE_TESTS)') ./replica
 	@cd test && UNDERSTUDY_LOAD=flapping $(GOTEST) -run 'Reads' ./scenario
-	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)$(if $(QUICK),|$(SLOW_E2E))' ./e2e/... ./chaos/...
-	@cd test && $(GOTEST) -race -count=1 $$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
+	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)$(if $(QUICK),|$(SLOW_E2E))' ./e2e/... ./chaos/... \
+		$$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
 	@cd examples && $(GOTEST) ./...
 
 # To save time, check does not cross-compile, and lints neither packages that import the etcd server
