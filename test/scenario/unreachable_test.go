@@ -71,8 +71,10 @@ func TestReportsFromAPauseCauseNoHandover(t *testing.T) {
 		runFloor(t, fmt.Sprint("recovers=", recovers), 3, registerLedger, func(t *testing.T, g floorGroup) {
 			partition(g.Cluster, "client", "replica0")
 			write := g.write()
-			for g.Replica(0).Status().Unreachable == "" {
-				time.Sleep(10 * time.Millisecond)
+			for began := time.Now(); g.Replica(0).Status().Unreachable == ""; time.Sleep(10 * time.Millisecond) {
+				if time.Since(began) > 5*time.Second {
+					t.Fatal("the primary has received no report of the blocked client")
+				}
 			}
 			paused.Store(int64(2 * time.Second))
 			if time.Sleep(700 * time.Millisecond); recovers {
