@@ -226,7 +226,7 @@ func (s *soak) run(ctx context.Context) error {
 		s.idle = append(s.idle, conn)
 	}
 	for n := 1; s.length-time.Since(s.began) >= soakCycle/2; n++ {
-		if err := s.cycle(ctx, s.began.Add(time.Duration(n)*soakCycle)); err != nil {
+		if err := s.cycle(ctx, n); err != nil {
 			return err
 		}
 		fmt.Fprintf(s.progress, "%v: %d calls, %d failed; MiB per replica (total, library):%s\n",
@@ -235,8 +235,8 @@ func (s *soak) run(ctx context.Context) error {
 	return nil
 }
 
-// cycle injects each fault once, then sleeps until the cycle's end time.
-func (s *soak) cycle(ctx context.Context, end time.Time) error {
+// cycle injects each fault once, then sleeps until the end of cycle n.
+func (s *soak) cycle(ctx context.Context, n int) error {
 	pause := func(d time.Duration) {
 		select {
 		case <-time.After(d):
@@ -252,9 +252,10 @@ func (s *soak) cycle(ctx context.Context, end time.Time) error {
 	pause(3 * time.Second)
 
 	_, leader := s.members(ctx)
-	stuck := slices.IndexFunc(s.replicas[:3], func(r *soakReplica) bool { return r != leader })
+	backups := slices.DeleteFunc(slices.Clone(s.replicas[:3]), func(r *soakReplica) bool { return r == leader })
+	stuck := backups[n%len(backups)] // one that is evicted every minute serves probations of up to a whole cycle
 	for _, c := range []string{doHang, doResume} {
-		if _, err := s.replicas[stuck].child.request(ctx, command{Do: c}, requestTimeout); err != nil {
+		if _, err := stuck.child.request(ctx, command{Do: c}, requestTimeout); err != nil {
 			return err
 		}
 		pause(8 * time.Second)
@@ -281,7 +282,7 @@ func (s *soak) cycle(ctx context.Context, end time.Time) error {
 	if err := s.await(ctx, 3); err != nil {
 		return err
 	}
-	pause(time.Until(end))
+	pause(time.Until(s.began.Add(time.Duration(n) * soakCycle)))
 	return context.Cause(ctx)
 }
 
