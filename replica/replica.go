@@ -192,7 +192,8 @@ func (r *Replica) Reattach(ctx context.Context, without ...string) error {
 
 // Stop deregisters the replica, closes its streams, flushes pending replies, and waits until Serve
 // returns or ctx is done. A primary first spends up to 500 ms on a handover, so that no call fails.
-// If a backup is unreachable, choosing the successor takes up to one second more.
+// If a backup is unreachable, choosing the successor takes up to one second more. A backup
+// first tells the primary, for up to 500 ms, so that the primary does not wait for it.
 // If ctx is already done, the replica stops immediately, even if a graceful stop has begun, and the
 // group fails over as after a crash.
 //

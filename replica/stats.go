@@ -9,7 +9,7 @@ import (
 // Stats holds the measurements for a metrics exporter that are not part of [Status].
 type Stats struct {
 	// Evictions counts the failed backups that this process has removed from the in-sync set. It
-	// excludes those that had already deregistered.
+	// excludes those that stopped gracefully.
 	Evictions uint64
 	Handlers  map[string]HandlerStats // by full method name, without read-only methods
 	Journal   journal.Stats           // zero unless the journal is a [journal.StatsReporter]

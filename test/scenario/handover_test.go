@@ -333,3 +333,32 @@ func TestStopPrefersSuccessorThatClientsReach(t *testing.T) {
 		l.finish()
 	})
 }
+
+// A graceful stop does not count as a failure and does not delay calls, even if the store has not
+// recorded the replica's deregistration. A primary with stock clients hands over first, and then
+// stops as a backup of its successor.
+func TestGracefulStopIsNotAnEviction(t *testing.T) {
+	for name, stopped := range map[string]int{"primary": 0, "backup": 1} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose),
+					understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+				l := startLoad(t, c, 2, time.Millisecond)
+				time.Sleep(time.Second)
+				if stopped != c.Primary() { // a primary needs the store for its handover
+					c.Link(stopped).Partition()
+				}
+				began := time.Since(fakeStart)
+				c.Stop(stopped)
+				time.Sleep(time.Second)
+				if n := c.Replica(c.Primary()).Stats().Evictions; n != 0 {
+					t.Errorf("the primary counted %d evictions, want 0", n)
+				}
+				if took := l.longest(began); took > 20*time.Millisecond {
+					t.Errorf("a call took %v, want at most 20ms", took)
+				}
+				l.settle(allExcept(3, stopped))
+			})
+		})
+	}
+}

@@ -2040,7 +2040,9 @@ type PreVoteRequest struct {
 	Successor uint64 `protobuf:"varint,6,opt,name=successor,proto3" json:"successor,omitempty"`
 	// Other incarnations than this one ignore successor. If two replicas advertise the same address,
 	// one of them would otherwise ping itself without end.
-	Recipient     uint64 `protobuf:"varint,7,opt,name=recipient,proto3" json:"recipient,omitempty"`
+	Recipient uint64 `protobuf:"varint,7,opt,name=recipient,proto3" json:"recipient,omitempty"`
+	// The sender is about to stop. The primary evicts it as soon as its stream ends.
+	Leaving       bool `protobuf:"varint,8,opt,name=leaving,proto3" json:"leaving,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2122,6 +2124,13 @@ func (x *PreVoteRequest) GetRecipient() uint64 {
 		return x.Recipient
 	}
 	return 0
+}
+
+func (x *PreVoteRequest) GetLeaving() bool {
+	if x != nil {
+		return x.Leaving
+	}
+	return false
 }
 
 type PreVoteResponse struct {
@@ -3597,7 +3606,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\"I\n" +
 	"\rFetchResponse\x128\n" +
-	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"\x87\x02\n" +
+	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"\xa1\x02\n" +
 	"\x0ePreVoteRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12@\n" +
@@ -3605,7 +3614,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12)\n" +
 	"\x10fence_generation\x18\x05 \x01(\x03R\x0ffenceGeneration\x12\x1c\n" +
 	"\tsuccessor\x18\x06 \x01(\x04R\tsuccessor\x12\x1c\n" +
-	"\trecipient\x18\a \x01(\x04R\trecipient\"\xad\x03\n" +
+	"\trecipient\x18\a \x01(\x04R\trecipient\x12\x18\n" +
+	"\aleaving\x18\b \x01(\bR\aleaving\"\xad\x03\n" +
 	"\x0fPreVoteResponse\x12+\n" +
 	"\x11primary_connected\x18\x01 \x01(\bR\x10primaryConnected\x12-\n" +
 	"\x12acknowledged_epoch\x18\x02 \x01(\x04R\x11acknowledgedEpoch\x12 \n" +

@@ -74,7 +74,7 @@ func (b *Backups) CheckMembers() (failed []FailedMember) {
 	b.m.mu.Lock()
 	defer b.m.mu.Unlock()
 	b.appliedFloor = b.m.floor().Size()
-	r := b.tracker.CheckMembers(b.m.view, b.input())
+	r := b.tracker.CheckMembers(b.input())
 	b.apply(r)
 	for _, a := range r.Actions {
 		if a.Kind == membership.Evict {
@@ -109,7 +109,7 @@ func (b *Backups) FinishEviction(failed FailedMember) {
 	if b.apply(r); b.tracker.Peers.Get(failed.Member) != nil { // it was only revoked
 		return
 	}
-	if !errors.Is(failed.Cause, membership.ErrDeregistered) {
+	if !errors.Is(failed.Cause, membership.ErrLeft) {
 		m.Stats.Evictions.Add(1)
 	}
 	if probation > 0 {

@@ -30,6 +30,20 @@ func (m *Member) PreVoteRequest(epoch uint64) *pb.PreVoteRequest {
 		Incarnation: m.Self.Incarnation}
 }
 
+// LeaveRequest returns the primary of an in-sync backup, and the request that announces the
+// backup's stop to it. The request is nil for any other replica. connected reports whether the
+// backup has a stream to the primary.
+func (m *Member) LeaveRequest() (primary election.Replica, req *pb.PreVoteRequest, connected bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	primary, ok := m.view.Locate(m.knownPrimary)
+	if bk := m.backup(); ok && bk != nil && bk.inSync {
+		req = &pb.PreVoteRequest{Group: m.group, Epoch: uint64(m.role.epoch()), StoreVersion: m.storeVersion(),
+			Incarnation: m.Self.Incarnation, Leaving: true}
+	}
+	return primary, req, m.upstream.isConnected()
+}
+
 // PreVote reports whether this replica is, or is connected to, the primary of the requested epoch.
 func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	m.mu.Lock()
@@ -64,6 +78,10 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	case *Primary, *Takeover:
 		resp.PrimaryConnected = true
 		m.role.peers().RecordPing(req.GetIncarnation(), m.runTime())
+		if req.GetLeaving() {
+			m.role.peers().RecordLeaving(req.GetIncarnation())
+			m.notify(changes{state: true})
+		}
 	case *backup:
 		resp.PrimaryConnected = m.upstream.isConnected() && !m.shouldReplacePrimary()
 	}

@@ -256,10 +256,10 @@ func (pr *Primary) orderTurn(t *executor.Turn, order orderFunc) (ordered bool, e
 	return ordered, nil
 }
 
-// signalDepartures signals Backups.Departures if a member has deregistered.
+// signalDepartures signals Backups.Departures if a member has left.
 func (pr *Primary) signalDepartures() {
 	for _, p := range pr.peers() {
-		if p.HasLeft(pr.m.view) {
+		if p.HasLeft() {
 			signal(pr.Backups.Departures)
 		}
 	}

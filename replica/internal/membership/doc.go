@@ -10,7 +10,7 @@
 //
 // # Failure
 //
-// A member has failed if it has deregistered, has sent nothing within the failure timeout, has not
+// A member has failed if it has stopped, has sent nothing within the failure timeout, has not
 // reopened a broken stream in time, or sends heartbeats but has stopped executing or acknowledging.
 // [Tracker.CheckMembers] finds failed members, and normally evicts them. A member that is only
 // slow has not failed; [Tracker.Slow] reports it.

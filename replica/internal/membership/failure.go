@@ -21,7 +21,7 @@ const (
 // The causes of failure.
 var (
 	ErrHeartbeatTimeout = errors.New("replica: heartbeat timeout")
-	ErrDeregistered     = errors.New("replica: member left the group")
+	ErrLeft             = errors.New("replica: member left the group")
 	ErrExecutionStalled = errors.New(
 		"replica: execution stalled while another replica is ahead; a handler may be blocked")
 	ErrBacklogFull    = errors.New("replica: backlog of unexecuted requests exceeds the log limit")
@@ -39,11 +39,10 @@ type failures map[*Peer]error
 // until FinishEviction is called or the member recovers. The caller must carry out the Evict
 // actions of one result in one transaction, because the copies of the log were counted without all
 // of those members.
-func (tr *Tracker) CheckMembers(view record.State, in Input) (r Result) {
+func (tr *Tracker) CheckMembers(in Input) (r Result) {
 	failed := failures{}
 	for _, p := range tr.Peers {
-		p.trackRegistration(view, in.Now)
-		if err := tr.checkMember(p, view, in); err != nil {
+		if err := tr.checkMember(p, in); err != nil {
 			failed[p] = err
 		}
 	}
@@ -63,12 +62,12 @@ func (tr *Tracker) CheckMembers(view record.State, in Input) (r Result) {
 }
 
 // checkMember returns why an in-sync peer has failed, or nil.
-func (tr *Tracker) checkMember(p *Peer, view record.State, in Input) error {
+func (tr *Tracker) checkMember(p *Peer, in Input) error {
 	switch {
 	case p.stage != InSync: // an eviction must not overtake the write that adds the member
 		return nil
-	case p.HasLeft(view):
-		return ErrDeregistered
+	case p.HasLeft():
+		return ErrLeft
 	case in.Now > tr.deadline(p), !p.stream.open && p.retained:
 		return ErrHeartbeatTimeout
 	case tr.isReconnectingInVain(p, in.Now):
@@ -167,7 +166,7 @@ func (tr *Tracker) NeedsChecks(view record.State, in Input) bool {
 	return tr.draining != nil || tr.isLogNearlyFull(in) || tr.Peers.has(func(p *Peer) bool {
 		s := &p.stream
 		stalled := in.Now-s.progressAt > tr.timeouts.Stall()/2 && !p.standing.Has(Passive)
-		return !p.IsAvailable() || p.mayBeEvicted() || !isRegistered(view, p.Member) || p.unregisteredAt != 0 ||
+		return !p.IsAvailable() || p.mayBeEvicted() || !isRegistered(view, p.Member) || p.leaving ||
 			tr.isReconnectingInVain(p, in.Now) ||
 			!s.open || stalled || s.report.LogFull || s.report.Resyncing || s.ackTarget != 0 ||
 			tr.hasTooManyEntries(p, in) || tr.isLagging(p, in.Now)

@@ -33,10 +33,10 @@ type Peer struct {
 	echo     lease.Echo
 	stream   stream // zero while it is disconnected
 
-	lostAt         time.Duration // when its stream ended; 0 if it is connected or never was
-	pinged         bool          // it has pinged the primary since then
-	unregisteredAt time.Duration // since when it has been connected without a registration, or 0
-	reconnects     reconnects
+	lostAt     time.Duration // when its stream ended; 0 if it is connected or never was
+	pinged     bool          // it has pinged the primary since then
+	leaving    bool          // it has announced a graceful stop
+	reconnects reconnects
 
 	inEpoch         bool                // it has sent an acknowledgement in this epoch
 	held            orderstate.OrderNum // the last entry that it has acknowledged as held in memory
@@ -138,27 +138,8 @@ func isRegistered(view record.State, m record.Member) bool {
 	return ok && r.Member == m
 }
 
-// deregistrationGrace is how long a peer that stops may keep its stream after it has deregistered.
-const deregistrationGrace = 100 * time.Millisecond
-
-// HasLeft reports whether an in-sync peer has disconnected and deregistered, usually after a
-// graceful stop. That incarnation never returns. A peer that kept replicating without a
-// registration has only lost access to the store.
-func (p *Peer) HasLeft(view record.State) bool {
-	if p.unregisteredAt != 0 && p.lostAt-p.unregisteredAt > deregistrationGrace {
-		return false
-	}
-	return p.stage == InSync && !p.stream.open && p.lostAt != 0 && !isRegistered(view, p.Member) &&
-		view.IsInSync(p.Member)
-}
-
-func (p *Peer) trackRegistration(view record.State, now time.Duration) {
-	if isRegistered(view, p.Member) {
-		p.unregisteredAt = 0
-	} else if p.unregisteredAt == 0 && p.stream.open {
-		p.unregisteredAt = now
-	}
-}
+// HasLeft reports whether an in-sync peer has announced a graceful stop, and has then disconnected.
+func (p *Peer) HasLeft() bool { return p.stage == InSync && p.leaving && p.lostAt != 0 }
 
 // Peers holds the other replicas. A takeover starts with the in-sync ones, and then passes the set
 // to its Tracker.
@@ -251,6 +232,16 @@ func (ps Peers) RecordPing(incarnation uint64, now time.Duration) {
 	for _, p := range ps {
 		if p.Member.Incarnation == incarnation && p.lostAt != 0 && !p.pinged {
 			p.lostAt, p.pinged = now, true
+		}
+	}
+}
+
+// RecordLeaving records that a peer is about to stop, so that the primary does not wait for it to
+// reopen its stream.
+func (ps Peers) RecordLeaving(incarnation uint64) {
+	for _, p := range ps {
+		if p.Member.Incarnation == incarnation {
+			p.leaving = true
 		}
 	}
 }

@@ -23,7 +23,7 @@ func (g *group) write(behind ...orderstate.OrderNum) {
 }
 
 func (g *group) evictions() []Action {
-	return slices.DeleteFunc(g.CheckMembers(g.view, g.in).Actions, func(a Action) bool { return a.Kind != Evict })
+	return slices.DeleteFunc(g.CheckMembers(g.in).Actions, func(a Action) bool { return a.Kind != Evict })
 }
 
 func TestOnlyGrowingLagEvictsAMember(t *testing.T) {

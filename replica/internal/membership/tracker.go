@@ -273,7 +273,7 @@ func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duratio
 	if p == nil {
 		return r, 0
 	}
-	if p.process != 0 && !errors.Is(cause, ErrDeregistered) {
+	if p.process != 0 && !errors.Is(cause, ErrLeft) {
 		probation = tr.evictions.record(p.process, now, tr.timeouts.Probation(), errors.Is(cause, ErrFallingBehind))
 	}
 	tr.remove(p, &r)

@@ -18,8 +18,7 @@ const ms = time.Millisecond
 // group is a primary with in-sync, connected backups.
 type group struct {
 	*Tracker
-	in   Input
-	view record.State
+	in Input
 }
 
 func member(name string) record.Member { return record.Member{Name: name, Incarnation: 1} }
@@ -31,7 +30,6 @@ func newGroup(t *testing.T, f Floor, backups ...string) *group {
 	var ids []orderstate.Replica
 	for _, name := range backups {
 		ids = append(ids, peers.AddInSync(member(name)).ID)
-		g.view.Replicas = append(g.view.Replicas, record.Replica{Member: member(name)})
 	}
 	h, err := orderstate.NewHistory(0, 0, nil, nil)
 	if err != nil {
@@ -61,7 +59,7 @@ func (g *group) heartbeat(name string, r Report) Result {
 // check runs CheckMembers and describes the actions.
 func (g *group) check() string {
 	var all []string
-	for _, a := range g.CheckMembers(g.view, g.in).Actions {
+	for _, a := range g.CheckMembers(g.in).Actions {
 		verb := map[Kind]string{Evict: "evict", Retain: "retain", Resume: "resume", Expel: "expel",
 			Reset: "reset"}[a.Kind]
 		all = append(all, fmt.Sprint(verb, " ", a.Peer.Member.Name))

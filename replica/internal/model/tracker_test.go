@@ -6,7 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/lease"
@@ -231,13 +230,7 @@ func (c heartbeat) run(m *model, tr *tracker) outcome {
 type checkMembers struct{ facts }
 
 func (c checkMembers) run(m *model, tr *tracker) outcome {
-	var view record.State // a member that has deregistered fails as one that has timed out does
-	for _, p := range tr.Peers {
-		if p.HasStream() {
-			view.Replicas = append(view.Replicas, record.Replica{Member: p.Member})
-		}
-	}
-	return outcomeOf(tr.CheckMembers(view, m.input(c.facts)))
+	return outcomeOf(tr.CheckMembers(m.input(c.facts)))
 }
 
 type finishEviction struct {

@@ -250,3 +250,22 @@ func (in *incarnation) resign(mayWait func() bool) {
 	}
 	in.log.Info("handed over before stopping", "to", to.String())
 }
+
+// announceStop tells the primary that this backup is about to stop. The primary then evicts the
+// backup as soon as its stream ends, and does not count that as a failure. A replica that has just
+// handed over waits up to one step for its stream to the successor.
+func (in *incarnation) announceStop() {
+	step := in.m.Timeouts().Step()
+	ctx, cancel := context.WithTimeout(in.ctx, step)
+	defer cancel()
+	for {
+		primary, req, connected := in.m.LeaveRequest()
+		if req == nil {
+			return
+		}
+		r := in.poll(ctx, peer.Query{Request: req, Timeout: step}, primary)[0]
+		if !r.IsAlive() || r.PrimaryConnected && connected || closedWithin(stopPollInterval, ctx.Done()) {
+			return
+		}
+	}
+}

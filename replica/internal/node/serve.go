@@ -97,6 +97,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 				n.awaitSuccessor(in)
 			}
 			in.resign(n.stopMayWait)
+			in.announceStop()
 			in.checkpointAndEnd(n.stopContext(), n.stopMayWait, func() { end(reason) })
 			in.recordFinalWatermark(n.stopContext())
 		}
