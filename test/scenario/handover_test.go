@@ -362,3 +362,18 @@ func TestGracefulStopIsNotAnEviction(t *testing.T) {
 		})
 	}
 }
+
+// A backup that cannot announce its stop still meets the deadline of Stop.
+func TestStopDoesNotWaitForAHungPrimary(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 3, registerLedger)
+		c.Network().Pause("replica0")
+		defer c.Network().Resume("replica0")
+		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+		defer cancel()
+		if err := c.Replica(1).Stop(ctx); err != nil {
+			t.Errorf("Stop() = %v, want nil", err)
+		}
+		c.Reap(1)
+	})
+}

@@ -30,14 +30,14 @@ func (m *Member) PreVoteRequest(epoch uint64) *pb.PreVoteRequest {
 		Incarnation: m.Self.Incarnation}
 }
 
-// LeaveRequest returns the primary of an in-sync backup, and the request that announces the
-// backup's stop to it. The request is nil for any other replica. connected reports whether the
-// backup has a stream to the primary.
+// LeaveRequest returns the primary of a backup, and the request that announces the backup's stop to
+// it. The request is nil for any other replica. connected reports whether the backup has a stream
+// to the primary.
 func (m *Member) LeaveRequest() (primary election.Replica, req *pb.PreVoteRequest, connected bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	primary, ok := m.view.Locate(m.knownPrimary)
-	if bk := m.backup(); ok && bk != nil && bk.inSync {
+	if ok && m.backup() != nil {
 		req = &pb.PreVoteRequest{Group: m.group, Epoch: uint64(m.role.epoch()), StoreVersion: m.storeVersion(),
 			Incarnation: m.Self.Incarnation, Leaving: true}
 	}

@@ -252,18 +252,21 @@ func (in *incarnation) resign(mayWait func() bool) {
 }
 
 // announceStop tells the primary that this backup is about to stop. The primary then evicts the
-// backup as soon as its stream ends, and does not count that as a failure. A replica that has just
-// handed over waits up to one step for its stream to the successor.
-func (in *incarnation) announceStop() {
-	step := in.m.Timeouts().Step()
-	ctx, cancel := context.WithTimeout(in.ctx, step)
+// backup as soon as its stream ends, and does not count that as a failure. During a takeover it
+// first waits for its stream. It takes at most one step, and half of the time that stop has left.
+func (in *incarnation) announceStop(stop context.Context) {
+	limit := in.m.Timeouts().Step()
+	if deadline, ok := stop.Deadline(); ok {
+		limit = min(limit, time.Until(deadline)/2)
+	}
+	ctx, cancel := context.WithTimeout(in.ctx, limit)
 	defer cancel()
-	for {
+	for ctx.Err() == nil {
 		primary, req, connected := in.m.LeaveRequest()
 		if req == nil {
 			return
 		}
-		r := in.poll(ctx, peer.Query{Request: req, Timeout: step}, primary)[0]
+		r := in.poll(ctx, peer.Query{Request: req, Timeout: limit}, primary)[0]
 		if !r.IsAlive() || r.PrimaryConnected && connected || closedWithin(stopPollInterval, ctx.Done()) {
 			return
 		}

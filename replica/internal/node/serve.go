@@ -97,8 +97,10 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 				n.awaitSuccessor(in)
 			}
 			in.resign(n.stopMayWait)
-			in.announceStop()
-			in.checkpointAndEnd(n.stopContext(), n.stopMayWait, func() { end(reason) })
+			in.checkpointAndEnd(n.stopContext(), n.stopMayWait, func() {
+				in.announceStop(n.stopContext()) // last, because a new primary would not know of it
+				end(reason)
+			})
 			in.recordFinalWatermark(n.stopContext())
 		}
 		end(reason)
