@@ -260,7 +260,7 @@ bench-compare: ## compare the Go benchmarks with BASE=<commit> (HEAD) using benc
 	@BENCHTIME=$(BENCHTIME) tools/bench-compare.sh $(BENCHSTAT)
 
 .PHONY: bench-defaults bench-readme bench-restart
-bench-defaults: ## print the default configuration's ratios to hashicorp/raft as name=value lines (5 minutes)
+bench-defaults: ## print the default configuration's ratios to hashicorp/raft as name=value lines (9 minutes)
 	@go -C bench run ./slowdisk
 	@go -C bench run . defaults $(BENCHFLAGS)
 

@@ -23,6 +23,7 @@ createGroups: true
 replicas: 3
 
 # How long a stopping pod keeps serving stock clients, until every node has removed it from the Service.
+# At most 22s, because a graceful stop is limited to 25 s.
 drainDelay: 5s
 
 tls:
@@ -38,7 +39,7 @@ journal:
   size: 10Gi
   storageClassName: ""
 
-# Allow for twice the state size during snapshot and restore, plus up to 256 MiB of log. Set no CPU
+# The state quota is about a fifth of the memory limit; see docs/operations/sizing.md. Set no CPU
 # limit: half a second of throttling looks like a failure.
 resources:
   requests:
