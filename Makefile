@@ -26,9 +26,11 @@ SLOW_E2E := ^Test(Etcd|Election(Etcd|Member|Under|Aband|Leaks)|IdleClient|Rollin
 # so make test-slow runs them without it.
 NO_RACE := stock scenario simulation modelcheck arch
 # The same for these tests of ./replica, which would take half of its time. make race covers them.
-NO_RACE_TESTS := ^Test(EveryWayApplies|StoppedBackupDoesNotDelay|RotatingCredentials)
+NO_RACE_TESTS := ^Test(EveryWayApplies|StoppedBackupDoesNotDelay|RotatingCredentials|DeliveredReplies|StreamsPerSession)
 # Most scenarios run one at a time, so make test-slow runs these in a second process.
 LONG_SCENARIOS := PowerCut|Partitions|Memory
+# The scenarios that make check omits. Each takes 20 to 40 s of CPU, and shorter ones cover the same features.
+SLOW_SCENARIOS := ^Test(PassiveBackupsTakeOver|PassiveReplicasSurvivePowerCut|PowerCutWithAsync|WallClockJumpDoes|SlowStoreDelays)
 
 RACE       ?=
 TESTFLAGS  ?= -timeout 15m
@@ -71,12 +73,12 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 # takes longest and mostly waits, so the other suites with real processes run beside it.
 test-slow: ## run the examples and a sample of each suite in test/, some with the race detector
 	@cd test; status=0; \
-	$(GOTEST) -count=1 -skip '$(LONG_SCENARIOS)' ./scenario & \
+	$(GOTEST) -count=1 -skip '$(LONG_SCENARIOS)$(if $(QUICK),|$(SLOW_SCENARIOS))' ./scenario & \
 	$(GOTEST) -count=1 $(patsubst %,./%/...,$(filter-out scenario,$(NO_RACE))) || status=1; \
-	$(GOTEST) -count=1 -run '$(LONG_SCENARIOS)' ./scenario || status=1; \
+	$(GOTEST) -count=1 -run '$(LONG_SCENARIOS)' $(if $(QUICK),-skip '$(SLOW_SCENARIOS)') ./scenario || status=1; \
 	wait $$! && exit $$status
-	@echo "test-slow: replica while the mode flaps"
-	@UNDERSTUDY_LOAD=flapping $(GOTEST) $(if $(QUICK),-skip '$(NO_RACE_TESTS)') ./replica
+	@echo "test-slow: tests while the mode flaps"
+	@$(if $(QUICK),,UNDERSTUDY_LOAD=flapping $(GOTEST) ./replica)
 	@cd test && UNDERSTUDY_LOAD=flapping $(GOTEST) -run 'Reads' ./scenario
 	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)$(if $(QUICK),|$(SLOW_E2E))' ./e2e/... ./chaos/... \
 		$$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
