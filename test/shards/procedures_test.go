@@ -9,7 +9,9 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
@@ -72,7 +74,10 @@ func TestProcedures(t *testing.T) {
 	c.want(0, "0 of them without data, and delete 1 outdated", "shards adopt bank bank.s1 --yes")
 	c.want(0, "", "shards list bank")
 	c.awaitInSync("bank.s1")
-	conn = c.dial("bank") // a client that used the old group refuses its successor
+	// The running client learns that the restore has discarded its write, and then continues.
+	if _, err := call(conn, methodGet, "alice", ""); status.Code(err) != codes.DataLoss {
+		t.Errorf("the first call after the restore returned %v, want DataLoss", err)
+	}
 	wantRow(methodGet, "alice", "", "saved")
 	wantRow(methodGet, "bob", "", "newer")
 
