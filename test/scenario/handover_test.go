@@ -12,6 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
@@ -338,10 +339,20 @@ func TestStopPrefersSuccessorThatClientsReach(t *testing.T) {
 // recorded the replica's deregistration. A primary with stock clients hands over first, and then
 // stops as a backup of its successor.
 func TestGracefulStopIsNotAnEviction(t *testing.T) {
-	for name, stopped := range map[string]int{"primary": 0, "backup": 1} {
+	for name, tc := range map[string]struct {
+		stopped int
+		option  understudytest.Option
+	}{
+		"primary":            {0, passive(0)},
+		"backup":             {1, passive(0)},
+		"passive backup":     {1, passive(1 << 1)},
+		"primary with disks": {0, understudytest.Journals(disks.Sync)},
+		"backup with disks":  {1, understudytest.Journals(disks.Sync)},
+	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose),
+				stopped := tc.stopped
+				c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose), tc.option,
 					understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
 				l := startLoad(t, c, 2, time.Millisecond)
 				time.Sleep(time.Second)
