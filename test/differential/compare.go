@@ -1,0 +1,225 @@
+package differential
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// An oracle is the two runs of a script on plain gRPC.
+type oracle struct{ narrow, wide record }
+
+// isDefined reports whether the clients of both runs have observed the same.
+func (o oracle) isDefined() bool {
+	return slices.EqualFunc(o.narrow.outcomes, o.wide.outcomes, func(a, b []outcome) bool {
+		return slices.EqualFunc(a, b, func(a, b outcome) bool { return slices.Equal(a.texts(), b.texts()) })
+	})
+}
+
+func (o outcome) texts() []string {
+	var texts []string
+	for _, e := range o.events {
+		texts = append(texts, e.text)
+	}
+	return texts
+}
+
+func (o outcome) messages() []string {
+	return slices.DeleteFunc(o.texts(), func(text string) bool { return !strings.HasPrefix(text, "message ") })
+}
+
+// A comparison holds a group's run of a script against the oracle.
+type comparison struct {
+	script Script
+	oracle oracle
+	got    record
+
+	differences []string
+	excused     []Difference // one for each call that needed it
+}
+
+func compare(s Script, o oracle, got record) *comparison {
+	c := &comparison{script: s, oracle: o, got: got}
+	for i := range got.outcomes {
+		excusedBefore := len(c.excused)
+		differencesBefore := len(c.differences)
+		for copy := 0; copy < s.Calls[i].Copies && len(c.differences) == differencesBefore; copy++ {
+			c.compareClient(i, copy)
+		}
+		c.compareReplicas(i)
+		if len(c.excused) > excusedBefore {
+			c.checkSuccesses(i)
+		} else if len(c.differences) == differencesBefore {
+			c.compareHandlers(i)
+		}
+	}
+	c.differences = append(c.differences, got.leftovers...)
+	return c
+}
+
+func (c *comparison) failf(format string, args ...any) {
+	c.differences = append(c.differences, fmt.Sprintf(format, args...))
+}
+
+func (c *comparison) compareClient(i, copy int) {
+	narrow, wide := c.oracle.narrow.outcomes[i][copy], c.oracle.wide.outcomes[i][copy]
+	got := c.got.outcomes[i][copy]
+	if !slices.Equal(got.texts(), narrow.texts()) {
+		if d, ok := c.excuse(i, copy, narrow, got); ok {
+			c.excused = append(c.excused, d)
+			return
+		}
+		n := commonPrefix(got.texts(), narrow.texts())
+		c.failf("client of call %d.%d, event %d:\n\tgRPC:  %v\n\tgroup: %v", i, copy, n, narrow.at(n), got.at(n))
+		return
+	}
+	slack := c.script.slack(c.script.Calls[i])
+	for n, e := range got.events {
+		earliest := min(narrow.events[n].at, wide.events[n].at)
+		if e.at > narrow.events[n].at+slack || e.at < earliest-tick/4 {
+			c.failf("timing of call %d.%d, event %d, with a slack of %v:\n\tgRPC:  %v\n\tgroup: %v",
+				i, copy, n, slack, narrow.at(n), got.at(n))
+			return
+		}
+	}
+}
+
+func commonPrefix(a, b []string) int {
+	n := 0
+	for n < len(a) && n < len(b) && a[n] == b[n] {
+		n++
+	}
+	return n
+}
+
+func (o outcome) at(n int) string {
+	if n >= len(o.events) {
+		return "nothing"
+	}
+	e := o.events[n]
+	return fmt.Sprintf("%s at %v %.300s", e.text, e.at, e.note)
+}
+
+// slack returns the delay that replication explains. It is far below a tick, and for a small call
+// below the library's timers, unless the primary is killed or memory is short.
+func (s Script) slack(c Call) time.Duration {
+	const roundTrip = time.Millisecond // of a replicated message, with some margin
+	const failover = 150 * time.Millisecond
+	slack := 10*time.Millisecond + time.Duration(c.usage().messages)*roundTrip
+	for _, other := range s.Calls { // they share the connections' windows, and maybe a key
+		slack += time.Duration(other.Copies*(1+other.usage().bytes/(32*KiB))) * roundTrip
+	}
+	if s.Kill > 0 {
+		slack += failover
+		if c.Kind == Unary || c.Class == ReadOnly { // see restart
+			slack += usageOf(c.Handler).paused
+		}
+	}
+	if s.isOverload() {
+		slack += 10 * time.Second
+	}
+	return slack
+}
+
+// excuse returns the inherent difference that explains why a call has failed on the group. What
+// the client received before must still be right.
+func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
+	s, call := c.script, c.script.Calls[i]
+	received := got.messages()
+	if isFromScript(got.err) || commonPrefix(received, want.messages()) < len(received) {
+		return Difference{}, false
+	}
+	start := call.Start + time.Duration(copy)*call.Interval
+	wasOpenAtKill := s.Kill > 0 && start <= s.Kill+time.Millisecond
+	switch status.Code(got.err) {
+	case codes.Unavailable:
+		if s.Way == StockPrimary {
+			return entryReplica, wasOpenAtKill
+		}
+		return restart, wasOpenAtKill && call.Class == ReadOnly && call.Kind.clientStreams()
+	case codes.ResourceExhausted:
+		return overload, s.isOverload() || s.isQueue()
+	}
+	return Difference{}, false
+}
+
+// compareReplicas checks that all replicas have executed the same.
+func (c *comparison) compareReplicas(i int) {
+	first := c.got.servers[0]
+	for _, other := range c.got.servers[1:] {
+		if other.successes[i] != first.successes[i] {
+			c.failf("replicas count %d and %d successes of call %d", first.successes[i], other.successes[i], i)
+		}
+		if c.script.Calls[i].Class == Ordered && !slices.Equal(first.runs[i], other.runs[i]) {
+			c.failf("two replicas have run call %d differently:%s", i, contrast(first.runs[i], other.runs[i]))
+		}
+	}
+}
+
+// checkSuccesses checks the state after some copies of a write have failed for an inherent reason.
+// Each acknowledged copy must have had its effect once, and a rejected one none.
+func (c *comparison) checkSuccesses(i int) {
+	call := c.script.Calls[i]
+	if call.Kind != Unary || call.Class == ReadOnly {
+		return
+	}
+	var least, most int64
+	for copy, got := range c.got.outcomes[i] {
+		want := c.oracle.narrow.outcomes[i][copy]
+		wasShed := status.Code(got.err) == codes.ResourceExhausted && status.Code(want.err) != codes.ResourceExhausted
+		if got.err == nil {
+			least++
+		}
+		if !wasShed {
+			most++
+		}
+	}
+	if n := c.got.servers[0].successes[i]; n < least || n > most {
+		c.failf("call %d has had its effect %d times, but the clients' results allow %d to %d", i, n, least, most)
+	}
+}
+
+// compareHandlers compares what the handlers of call i have observed, as far as gRPC defines it.
+func (c *comparison) compareHandlers(i int) {
+	narrow, wide := c.oracle.narrow.servers[0], c.oracle.wide.servers[0]
+	got := c.got.servers[0]
+	if want := narrow.successes[i]; want == wide.successes[i] && want != got.successes[i] {
+		c.failf("call %d has had its effect %d times, and on plain gRPC %d times", i, got.successes[i], want)
+	}
+	call := c.script.Calls[i]
+	if !slices.Equal(narrow.runs[i], wide.runs[i]) || call.Kind != Unary && c.endedAbruptly(i) {
+		return
+	}
+	runs := got.runs[i]
+	if call.Class != Ordered {
+		if c.script.Kill > 0 { // see restart
+			return
+		}
+		for _, other := range c.got.servers[1:] {
+			runs = slices.Sorted(slices.Values(slices.Concat(runs, other.runs[i])))
+		}
+	}
+	if !slices.Equal(runs, narrow.runs[i]) {
+		c.failf("handler of call %d, on gRPC and on the group:%s", i, contrast(narrow.runs[i], runs))
+	}
+}
+
+// endedAbruptly reports whether gRPC or a validator has failed call i. The handler of a stream may
+// then have got to any of its steps.
+func (c *comparison) endedAbruptly(i int) bool {
+	return c.script.Calls[i].Invalid || slices.ContainsFunc(c.got.outcomes[i], func(o outcome) bool {
+		return !isFromScript(o.err) && !isInterruption(o.err)
+	})
+}
+
+// contrast shows the first lines in which two lists of a handler's runs differ.
+func contrast(a, b []string) string {
+	linesA := strings.Split(strings.Join(a, "\nnext run\n")+"\nend", "\n")
+	linesB := strings.Split(strings.Join(b, "\nnext run\n")+"\nend", "\n")
+	n := min(commonPrefix(linesA, linesB), len(linesA)-1, len(linesB)-1)
+	return fmt.Sprintf("\n\t%d runs, line %d: %s\n\t%d runs, line %d: %s", len(a), n, linesA[n], len(b), n, linesB[n])
+}

@@ -1,0 +1,26 @@
+// Package differential checks that a group behaves like a plain gRPC server.
+//
+// A [Script] says what a client and a handler do: the messages that they send, their pauses, their
+// metadata, their interceptors and their limits. [Generate] draws one from a seed. The suite runs it
+// in fake time on plain grpc-go and on a group of three replicas, and compares what both sides
+// observe. A hang or an unexplained delay is a difference, and so is a budget that does not return
+// to its idle value.
+//
+// gRPC leaves some outcomes open, such as the number of messages that a sender gets rid of before
+// it blocks. The suite therefore runs each script on plain gRPC twice: with the smallest
+// flow-control windows on a fast network, and with huge windows on a slow one. If the two clients
+// observe different things, gRPC does not define the script's outcome, and the suite draws another
+// script for the seed.
+//
+// The differences that replication makes inevitable are listed in [Inherent].
+//
+//	script.go        what a script can express
+//	generate.go      scripts from seeds
+//	client.go        the client's half of a script
+//	service.go       the handlers' half
+//	interceptors.go  the interceptors that a script can name
+//	run.go           a script on plain gRPC, and on a group
+//	compare.go       the differences between two runs
+//	inherent.go      the differences that are allowed
+//	shrink.go        a smaller script that still fails
+package differential

@@ -1,0 +1,348 @@
+package differential
+
+import (
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/understudy-rpc/understudy/test/harness/sizes"
+)
+
+// Generate returns the script of a seed. Each attempt gives another, for use when gRPC does not
+// define the outcome of the previous one.
+func Generate(seed uint64, attempt int) Script {
+	g := &generator{Rand: rand.New(rand.NewPCG(seed, uint64(attempt)))}
+	for !g.script.isValid() {
+		g.drawCalls()
+	}
+	g.drawOptions()
+	return g.script
+}
+
+// A generator draws a simple script, and then adds the options that keep it valid.
+type generator struct {
+	*rand.Rand
+	script Script
+}
+
+func pick[T any](g *generator, choices ...T) T { return choices[g.IntN(len(choices))] }
+
+func (g *generator) percent(p int) bool { return g.IntN(100) < p }
+
+func (g *generator) size() int { return sizes.Draw(g.Rand) }
+
+// maybe applies change with a probability of p percent, unless that makes the script invalid.
+func (g *generator) maybe(p int, change func(*Script)) {
+	if !g.percent(p) {
+		return
+	}
+	changed := g.script.clone()
+	change(&changed)
+	if changed.isValid() {
+		g.script = changed
+	}
+}
+
+func (g *generator) drawCalls() {
+	g.script = Script{
+		Way:      pick(g, Quiet, Quiet, Busy, Crowded, Flapping, StockPrimary, StockBackup, StockBusy),
+		Tables:   g.percent(50),
+		Journals: g.percent(10),
+		Cold:     g.percent(10),
+	}
+	switch p := g.IntN(1000); {
+	case p < 8:
+		g.drawQueue()
+	case p < 25:
+		g.drawBurst()
+	default:
+		for range pick(g, 1, 1, 2, maxCalls) {
+			c := g.call(pick(g, Unary, Unary, Upload, Download, Bidi, Bidi))
+			c.Start = time.Duration(pick(g, 0, 0, 0, 1)) * tick
+			if c.usage().bytes < 100*KiB {
+				c.Copies = pick(g, 1, 1, 1, 1, 2, 5)
+			}
+			g.script.Calls = append(g.script.Calls, c)
+		}
+	}
+}
+
+// drawQueue draws a slow write, and large writes that expire or are canceled behind it.
+func (g *generator) drawQueue() {
+	s := &g.script
+	slow := Call{Kind: Unary, Class: Ordered, Copies: 1, Handler: []Step{{Op: Pause, Count: 8}}}
+	if s.Tables {
+		slow.Key = pick(g, NoKey, SharedKey)
+	}
+	waiting := Call{Kind: Unary, Class: Ordered, Key: slow.Key, Start: tick, Interval: 30 * time.Millisecond}
+	waiting.Request = sizes.Near(g.Rand, pick(g, 64*KiB, 256*KiB, 512*KiB))
+	waiting.Copies = 10 + g.IntN(60)
+	if g.percent(50) {
+		waiting.Timeout = 25 * time.Millisecond
+	} else {
+		waiting.Cancel = 25 * time.Millisecond
+	}
+	s.SmallMemory = g.percent(70)
+	s.Calls = []Call{slow, waiting}
+}
+
+// drawBurst draws many simultaneous calls, which need from 1 MiB to more than the memory limit.
+func (g *generator) drawBurst() {
+	s := &g.script
+	c := g.call(pick(g, Unary, Unary, Unary, Upload, Download, Bidi))
+	if c.Kind == Unary {
+		size := sizes.Near(g.Rand, pick(g, 1*KiB, 32*KiB, 64*KiB, 128*KiB, 512*KiB))
+		*pick(g, &c.Request, &c.Reply, &c.Reply) = size
+	}
+	u := c.usage()
+	total := pick(g, 1*MiB, 4*MiB, 10*MiB, 20*MiB)
+	c.Copies = max(2, min(total/(u.bytes+8*KiB*u.messages), 1100))
+	s.SmallMemory = g.percent(70)
+	s.Calls = []Call{c}
+}
+
+func (g *generator) call(kind Kind) Call {
+	c := Call{Kind: kind, Class: pick(g, Ordered, Ordered, ReadOnly), Copies: 1}
+	if g.script.Tables {
+		c.Key = pick(g, OwnKey, OwnKey, SharedKey)
+		if (kind == Unary || c.Class == ReadOnly) && g.percent(30) {
+			c.Key = NoKey
+		}
+		if kind == Unary && g.percent(25) {
+			c.Class = PrimaryOnly
+		}
+	}
+	if !kind.clientStreams() {
+		c.Request = g.size()
+	}
+	if !kind.serverStreams() {
+		c.Reply = g.size()
+	}
+	switch kind {
+	case Unary:
+		c.Handler = g.metadataSteps()
+		if g.percent(20) {
+			c.Handler = append(c.Handler, g.pause()) // last, because a write outlives a cancellation
+		}
+	case Upload:
+		c.Client = g.withHeader(g.closed(g.steps(g.send, g.send, g.send, g.pause)))
+		c.Handler = g.withMetadata(g.drained(g.steps(g.recv, g.pause)))
+	case Download:
+		c.Client = g.withHeader(g.steps(g.recv, g.pause))
+		c.Handler = g.withMetadata(g.steps(g.send, g.send, g.send, g.pause))
+	case Bidi:
+		c.Client, c.Handler = g.conversation()
+	}
+	if g.percent(25) {
+		c.Result = g.result()
+	}
+	return c
+}
+
+// conversation returns the two sides of a bidirectional stream.
+func (g *generator) conversation() (client, handler []Step) {
+	sends := func() []Step { return g.steps(g.send, g.send, g.send, g.pause) }
+	receives := func() []Step { return g.steps(g.recv, g.pause) }
+	switch g.IntN(5) {
+	case 0: // the sides take turns
+		for range 1 + g.IntN(4) {
+			request, response := g.send(), g.send()
+			client = append(client, request, Step{Op: Recv, Count: response.Count})
+			handler = append(handler, Step{Op: Recv, Count: request.Count}, response)
+		}
+		return g.withHeader(g.closed(client)), g.withMetadata(g.drained(handler))
+	case 1: // the client sends everything before it reads, and the handler does both at once
+		client = append(g.closed(sends()), receives()...)
+	case 2: // both sides do both at once
+		client = append([]Step{{Op: Go, Steps: g.closed(sends())}}, g.withHeader(receives())...)
+	case 3: // the client does both at once, and the handler anything
+		client = append([]Step{{Op: Go, Steps: g.closed(sends())}}, g.withHeader(receives())...)
+		return client, g.withMetadata(g.drained(g.steps(g.send, g.send, g.recv, g.pause)))
+	default: // both sides do anything, and may deadlock
+		client = g.withHeader(g.closed(g.steps(g.send, g.send, g.recv, g.pause)))
+		return client, g.withMetadata(g.drained(g.steps(g.send, g.send, g.recv, g.pause)))
+	}
+	handler = append(g.metadataSteps(), Step{Op: Go, Steps: sends()})
+	return client, append(handler, g.drained(receives())...)
+}
+
+// steps returns up to five steps, each from one of the given functions.
+func (g *generator) steps(kinds ...func() Step) []Step {
+	var steps []Step
+	for range pick(g, 0, 1, 2, 2, 3, 3, 5) {
+		steps = append(steps, pick(g, kinds...)())
+	}
+	return steps
+}
+
+// count returns a number of messages, now and then next to a power of two.
+func (g *generator) count() int {
+	switch p := g.IntN(1000); {
+	case p < 850:
+		return pick(g, 1, 1, 1, 2, 3)
+	case p < 985:
+		return pick(g, 8, 16, 32, 64) - 1 + g.IntN(3)
+	case p < 999:
+		return pick(g, 128, 256, 512, 1024) - 1 + g.IntN(3)
+	}
+	return 4096 - 1 + g.IntN(3)
+}
+
+func (g *generator) send() Step {
+	size := g.size()
+	return Step{Op: Send, Size: size, Count: min(g.count(), max(1, 512*KiB/(size+1)))}
+}
+
+func (g *generator) recv() Step { return Step{Op: Recv, Count: g.count()} }
+
+// pause returns a pause, which rarely outlasts the timeouts of streams (3 s) and of sessions (30 s).
+func (g *generator) pause() Step {
+	switch p := g.IntN(100); {
+	case p < 88:
+		return Step{Op: Pause, Count: pick(g, 1, 1, 2)}
+	case p < 99:
+		return Step{Op: Pause, Count: pick(g, 4, 9, 14)}
+	}
+	return Step{Op: Pause, Count: 80}
+}
+
+// closed usually appends CloseSend. It may also omit it, or put it too early.
+func (g *generator) closed(steps []Step) []Step {
+	switch p := g.IntN(100); {
+	case p < 88:
+		return append(steps, Step{Op: CloseSend})
+	case p < 92 && !hasOp(steps, Recv):
+		return g.insert(steps, Step{Op: CloseSend})
+	}
+	return steps
+}
+
+// drained usually makes a handler receive all remaining messages.
+func (g *generator) drained(steps []Step) []Step {
+	if g.percent(80) {
+		return append(steps, Step{Op: Drain})
+	}
+	return steps
+}
+
+func (g *generator) insert(steps []Step, step Step) []Step {
+	return slices.Insert(steps, g.IntN(len(steps)+1), step)
+}
+
+func (g *generator) withHeader(steps []Step) []Step {
+	if g.percent(15) {
+		return g.insert(steps, Step{Op: Header})
+	}
+	return steps
+}
+
+func (g *generator) metadataSteps() []Step {
+	var steps []Step
+	for range pick(g, 0, 0, 0, 1, 2, 3) {
+		size := pick(g, 0, 10, 10, 100, min(g.size(), 70*KiB))
+		steps = append(steps, Step{Op: pick(g, SetHeader, SendHeader, SetTrailer), Size: size})
+	}
+	return steps
+}
+
+func (g *generator) withMetadata(steps []Step) []Step {
+	for _, step := range g.metadataSteps() {
+		steps = g.insert(steps, step)
+	}
+	return steps
+}
+
+func (g *generator) result() Result {
+	r := Result{Length: pick(g, 0, 0, 100, min(g.size(), 70*KiB))}
+	if g.percent(10) {
+		r.Plain = true
+		return r
+	}
+	r.Code = uint32(pick(g, codes.NotFound, codes.Aborted, codes.Unavailable, codes.ResourceExhausted, codes.Internal,
+		codes.Canceled, codes.DeadlineExceeded, codes.Unauthenticated, codes.Unimplemented, codes.DataLoss, 99))
+	r.Details = g.percent(40)
+	return r
+}
+
+func (g *generator) drawOptions() {
+	for _, name := range slices.Sorted(maps.Keys(serverInterceptors)) {
+		g.maybe(6, func(s *Script) {
+			s.ServerInterceptors = slices.Insert(s.ServerInterceptors, g.IntN(len(s.ServerInterceptors)+1), name)
+		})
+	}
+	g.maybe(20, func(s *Script) { s.OuterServer = len(s.ServerInterceptors) > 0 })
+	g.maybe(20, func(s *Script) {
+		s.ClientInterceptor = pick(g, append(slices.Sorted(maps.Keys(clientInterceptors)), "retry")...)
+		s.InnerClient = g.percent(40)
+	})
+	g.maybe(3, g.addServerLimit)
+	for i := range g.script.Calls {
+		g.drawCallOptions(i)
+	}
+	g.maybe(30, func(s *Script) {
+		ticks := s.Calls[0].Start/tick + time.Duration(g.IntN(int(s.Calls[0].usage().paused/tick)+1))
+		s.Kill = ticks*tick + time.Duration(1+g.IntN(pick(g, 500, 2000, 10_000)))*time.Microsecond
+	})
+}
+
+func (g *generator) drawCallOptions(i int) {
+	maybe := func(p int, change func(*Call)) { g.maybe(p, func(s *Script) { change(&s.Calls[i]) }) }
+	s := g.script
+	isCheap := s.Calls[i].Copies*s.Calls[i].usage().bytes < 2*MiB
+	if !s.isQueue() {
+		maybe(15, func(c *Call) { c.Timeout = g.interruption(*c) })
+		maybe(10, func(c *Call) {
+			if c.Timeout == 0 {
+				c.Cancel = g.interruption(*c)
+			}
+		})
+	}
+	maybe(20, func(c *Call) { c.Metadata = pick(g, 1, 10, 10, 1*KiB, 8*KiB) })
+	maybe(12, func(c *Call) { c.Compress = isCheap })
+	maybe(50, func(c *Call) { c.Repetitive = c.Compress || s.has("compress") })
+	maybe(20, func(c *Call) { c.BadToken = s.has("auth") || s.has("ratelimit") })
+	maybe(30, func(c *Call) {
+		c.Invalid = s.has("validator") || s.has("protovalidate") || s.ClientInterceptor == "validator"
+	})
+	maybe(10, func(c *Call) { c.Result.Panic = true })
+	maybe(8, func(c *Call) { c.MaxSend = g.limitNear(max(c.Request, usageOf(c.Client).largest)) })
+	maybe(8, func(c *Call) { c.MaxRecv = g.limitNear(max(c.Reply, usageOf(c.Handler).largest)) })
+}
+
+// interruption returns a time between two ticks, usually before the call has ended.
+func (g *generator) interruption(c Call) time.Duration {
+	return time.Duration(g.IntN(int(c.usage().paused/tick)+1))*tick + tick/2
+}
+
+func (g *generator) limitNear(size int) int { return max(1, size+pick(g, -1, -1, 0, 0, 1, -size/2)) }
+
+// addServerLimit sets the lowest limit that a replica allows, and gives one message about that
+// size. See minimumLimits.
+func (g *generator) addServerLimit(s *Script) {
+	c := &s.Calls[0]
+	if c.Copies > 1 {
+		return
+	}
+	size := MiB + pick(g, -1, 0, 1, -5)
+	if g.percent(50) {
+		s.MaxRecv = MiB
+		resize(c.Kind.clientStreams(), &c.Request, c.Client, size)
+	} else {
+		s.MaxSend = MiB
+		resize(c.Kind.serverStreams(), &c.Reply, c.Handler, size)
+	}
+}
+
+// resize sets the size of a side's only message, or of the first in its steps.
+func resize(streams bool, only *int, steps []Step, size int) {
+	if !streams {
+		*only = size
+		return
+	}
+	if i := slices.IndexFunc(steps, func(step Step) bool { return step.Op == Send && step.Count < 4 }); i >= 0 {
+		steps[i].Size = size
+	}
+}

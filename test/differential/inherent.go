@@ -1,0 +1,203 @@
+package differential
+
+import (
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy/test/harness/sizes"
+)
+
+// A Difference is a way in which a group cannot behave like a single gRPC server.
+type Difference struct {
+	What, Why string
+}
+
+// Inherent lists all differences that the suite allows. The documentation has the same list. The
+// suite either excuses such a difference when it compares two runs, or avoids it in its scripts.
+var Inherent = []Difference{
+	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
+	defaultTimeout, minimumLimits,
+}
+
+var (
+	replicatedContext = Difference{
+		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of interceptors.",
+		"Backups run the handler without the RPC.",
+	}
+	writesComplete = Difference{
+		"A unary write that has started runs to its end, even if the client cancels it. " +
+			"A primary-only one ends at its deadline.",
+		"All replicas must reach the same state.",
+	}
+	writesTakeTurns = Difference{
+		"A slow unary handler delays the calls that need its keys.",
+		"The log has one order.",
+	}
+	readAhead = Difference{
+		"Server interceptors and size limits check a message of an ordered stream when it arrives, " +
+			"not when the handler receives it.",
+		"No replica may log a message that the primary would reject.",
+	}
+	attempts = Difference{
+		"After a failover, server interceptors see a call again. " +
+			"Client interceptors after Understudy's see attempts, which never run a write twice.",
+		"Each attempt is an RPC.",
+	}
+	restart = Difference{
+		"After a failover, a read-only or primary-only handler and an unfinished side effect start again. " +
+			"A read-only stream that cannot resume fails with `Unavailable`.",
+		"They ran only on the lost primary.",
+	}
+	entryReplica = Difference{
+		"A stock client's open calls fail when its entry replica dies.",
+		"Its connection breaks, as it does with any server.",
+	}
+	overload = Difference{
+		"Near the memory limit, or if it would finish too late, a call waits or fails with `ResourceExhausted`.",
+		"A load that exhausts one replica would exhaust them all.",
+	}
+	defaultTimeout = Difference{
+		"A unary call without a deadline fails after 30 s.",
+		"It would otherwise wait forever for a group that is down.",
+	}
+	minimumLimits = Difference{
+		"`Serve` rejects a server whose message size limits are below 1 MiB.",
+		"The library's own messages pass through the same server.",
+	}
+)
+
+// isValid reports whether s is a program that a group accepts, that gRPC gives a meaning, and that
+// avoids the inherent differences which compare does not excuse.
+func (s Script) isValid() bool {
+	if len(s.Calls) == 0 || len(s.Calls) > maxCalls {
+		return false
+	}
+	if s.Kill > 0 && s.has("single-use token") { // see attempts
+		return false
+	}
+	for i, c := range s.Calls {
+		if !s.isDeclarable(c) || s.hasRace(c) || s.dependsOnReadAhead(c) || s.dependsOnRestart(c) {
+			return false
+		}
+		if s.dependsOnTurns(i) {
+			return false
+		}
+		if s.ClientInterceptor == "retry" && s.InnerClient && c.Result.Code == uint32(retriedCode) { // see attempts
+			return false
+		}
+		if c.Result.Panic && !s.has("recovery") {
+			return false
+		}
+	}
+	return true
+}
+
+func (s Script) has(interceptor string) bool {
+	return slices.Contains(s.ServerInterceptors, interceptor)
+}
+
+// isDeclarable reports whether a replica accepts the options of c's method.
+func (s Script) isDeclarable(c Call) bool {
+	switch {
+	case c.Copies < 1:
+		return false
+	case c.Class == PrimaryOnly:
+		return s.Tables && c.Kind == Unary
+	case c.Key != NoKey:
+		return s.Tables
+	}
+	return !s.Tables || c.Kind == Unary || c.Class == ReadOnly
+}
+
+func hasOp(steps []Step, op Op) bool {
+	return slices.ContainsFunc(steps, func(step Step) bool { return step.Op == op || hasOp(step.Steps, op) })
+}
+
+// hasRace reports whether gRPC may fail c at a moment when messages are on their way in the other
+// direction. Which of them arrive is then a matter of microseconds.
+func (s Script) hasRace(c Call) bool {
+	concurrent := hasOp(c.Client, Go) || hasOp(c.Handler, Go)
+	sent := usageOf(c.Client).largest
+	return concurrent && (c.MaxSend > 0 || c.Invalid || s.mayExceedMaxRecv(sent))
+}
+
+// mayExceedMaxRecv allows for the growth of a message in compression.
+func (s Script) mayExceedMaxRecv(size int) bool {
+	limit := sizes.DefaultLimit
+	if s.MaxRecv > 0 {
+		limit = s.MaxRecv
+	}
+	return size+size/1000 > limit
+}
+
+// dependsOnReadAhead reports whether the server may reject a message of c while the handler is
+// doing something other than receiving it. See readAhead.
+func (s Script) dependsOnReadAhead(c Call) bool {
+	if !c.Kind.clientStreams() || !c.Invalid && !s.mayExceedMaxRecv(usageOf(c.Client).largest) {
+		return false
+	}
+	return len(c.Handler) == 0 || c.Handler[0].Op != Drain
+}
+
+// dependsOnRestart reports whether a second run of c's handler could change the outcome. See
+// restart.
+func (s Script) dependsOnRestart(c Call) bool {
+	if s.Kill == 0 || c.Kind != Unary && c.Class == Ordered {
+		return false
+	}
+	if hasOp(c.Handler, Pause) && (c.Timeout > 0 || c.Cancel > 0) {
+		return true
+	}
+	unnumbered := 0
+	for _, step := range c.Handler {
+		if step.Op == Send && step.Size < minNumbered {
+			unnumbered += step.Count
+		}
+	}
+	return c.Kind == Download && unnumbered > 1 // the handler could not tell where to resume
+}
+
+// maxUnaryPause keeps a unary call below the default timeout, even if it is retried. See
+// defaultTimeout.
+const maxUnaryPause = 8 * time.Second
+
+// dependsOnTurns reports whether call i is a slow unary call that delays others in a way that the
+// plain server does not imitate. See writesTakeTurns.
+func (s Script) dependsOnTurns(i int) bool {
+	c := s.Calls[i]
+	paused := usageOf(c.Handler).paused
+	switch {
+	case c.Kind != Unary || paused == 0:
+		return false
+	case paused > maxUnaryPause:
+		return true
+	case s.isQueue():
+		return false
+	case len(s.Calls) == 1 && c.Copies == 1:
+		return false
+	}
+	return slices.ContainsFunc(s.Calls, func(other Call) bool { return other.Key != OwnKey })
+}
+
+// isQueue reports whether s has one slow write, and later writes that wait for its key.
+func (s Script) isQueue() bool {
+	if len(s.Calls) != 2 || s.Kill > 0 {
+		return false
+	}
+	slow, waiting := s.Calls[0], s.Calls[1]
+	areWrites := slow.Kind == Unary && waiting.Kind == Unary && slow.Class != ReadOnly && waiting.Class != ReadOnly
+	shareKey := slow.Key == waiting.Key && slow.Key != OwnKey
+	return areWrites && shareKey && slow.Copies == 1 && hasOp(slow.Handler, Pause) &&
+		!hasOp(waiting.Handler, Pause) && slow.Start < waiting.Start
+}
+
+// isOverload reports whether the calls of s together need a large part of a replica's memory.
+func (s Script) isOverload() bool {
+	const overhead = 16 * KiB // of a call or a stream
+	total := 0
+	for _, c := range s.Calls {
+		u := c.usage()
+		total += c.Copies * (overhead + min(u.bytes, 2*u.largest+256*KiB))
+	}
+	return total > s.memoryLimit()/8
+}

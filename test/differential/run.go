@@ -1,0 +1,278 @@
+package differential
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// A record is what one run of a script has observed.
+type record struct {
+	outcomes [][]outcome  // by call and copy
+	servers  []serverView // of the plain server, or of each replica that is still running
+	// The remaining fields are set only for a group.
+	leftovers   []string // what has not returned to its idle state
+	multiplexed uint64   // calls
+}
+
+// A network is the environment of a run on plain gRPC.
+type network struct {
+	window  int32 // of each stream, in both directions
+	latency time.Duration
+}
+
+// Between them, these two networks have every buffering and latency that a script may meet.
+var (
+	narrow = network{window: 64 * KiB}
+	wide   = network{window: 256 * MiB, latency: 2 * time.Millisecond}
+)
+
+// settleTimeout limits the wait for handlers to return and for budgets to empty, after the last
+// call. It exceeds the session timeout.
+const settleTimeout = time.Minute
+
+// runPlain runs s on a plain gRPC server.
+func runPlain(t *testing.T, s Script, n network) (rec record) {
+	synctest.Test(t, func(t *testing.T) {
+		net := simnet.New()
+		net.Slow(simnet.Link{From: "client", To: "server"}, n.latency)
+		net.Slow(simnet.Link{From: "server", To: "client"}, n.latency)
+		lis, err := net.Listen("server")
+		if err != nil {
+			t.Fatal(err)
+		}
+		server := grpc.NewServer(append(s.serverOptions(),
+			grpc.StaticStreamWindowSize(n.window), grpc.StaticConnWindowSize(wide.window))...)
+		svc := newService(s, false)
+		svc.register(server)
+		go func() { _ = server.Serve(lis) }()
+		defer time.Sleep(time.Second) // lets the ends of the connection close
+		defer server.Stop()
+
+		conn, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(s.dialOptions(),
+			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(net.Dialer("client")),
+			grpc.WithStaticStreamWindowSize(n.window), grpc.WithStaticConnWindowSize(wide.window))...)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+
+		cl := &client{script: s, conn: conn}
+		if err := cl.warmUp(t.Context()); err != nil {
+			t.Fatalf("%v\n%v", err, s)
+		}
+		rec.outcomes = cl.run(t.Context())
+		time.Sleep(settleTimeout)
+		rec.servers = []serverView{svc.view(t.Context())}
+	})
+	return rec
+}
+
+// echo makes a write that is not part of the script.
+func echo(ctx context.Context, conn grpc.ClientConnInterface, size int) error {
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	request := pad(&message{Sequence: 1}, size, false)
+	reply := new(message)
+	if err := conn.Invoke(ctx, echoMethod, request, reply, grpc.WaitForReady(true)); err != nil {
+		return err
+	}
+	if !proto.Equal(request, reply) {
+		return fmt.Errorf("sent %s, received %s", describe(request), describe(reply))
+	}
+	return nil
+}
+
+var loads = map[Way]fakeload.Func{
+	Quiet:        fakeload.Quiet,
+	Busy:         fakeload.Busy,
+	Crowded:      fakeload.Crowded,
+	Flapping:     fakeload.Flapping(700 * time.Microsecond),
+	StockPrimary: fakeload.Quiet,
+	StockBackup:  fakeload.Quiet,
+	StockBusy:    fakeload.Crowded,
+}
+
+func (s Script) memoryLimit() int {
+	if s.SmallMemory {
+		return 16 * MiB
+	}
+	return 128 * MiB
+}
+
+// A group is the three replicas that run a script. Replica 0 is the first primary.
+type group struct {
+	*understudytest.Cluster
+	script   Script
+	services []*service
+	running  []int
+}
+
+// runGroup runs s on a group.
+func runGroup(t *testing.T, s Script, log *slog.Logger) (rec record) {
+	synctest.Test(t, func(t *testing.T) {
+		g := startGroup(t, s, log)
+		conn := g.dial()
+		cl := &client{script: s, conn: conn}
+		if err := cl.warmUp(t.Context()); err != nil {
+			rec.leftovers = []string{err.Error()}
+			return
+		}
+		warmUps := g.Replica(0).Status().Multiplexed
+
+		done := make(chan struct{})
+		go func() {
+			defer close(done)
+			rec.outcomes = cl.run(t.Context())
+		}()
+		if s.Kill > 0 {
+			time.Sleep(s.Kill)
+			g.Kill(0)
+			g.running = g.running[1:]
+		}
+		<-done
+		rec.multiplexed = g.Replica(0).Status().Multiplexed - warmUps
+
+		rec.leftovers = g.settle(t.Context(), conn)
+		for _, i := range g.running {
+			ctx, cancel := context.WithCancel(t.Context())
+			rec.servers = append(rec.servers, g.services[i].view(g.Replica(i).ReadContext(ctx)))
+			cancel()
+		}
+	})
+	return rec
+}
+
+func startGroup(t *testing.T, s Script, log *slog.Logger) *group {
+	g := &group{script: s, running: []int{0, 1, 2}}
+	replicaOpts := append(s.methodOptions(), replica.WithMemoryLimit(s.memoryLimit()))
+	if s.Way.isStock() {
+		replicaOpts = append(replicaOpts, replica.WithStockClients(replica.Anonymous))
+	}
+	opts := []understudytest.Option{
+		understudytest.Logger(log),
+		understudytest.Load(loads[s.Way]),
+		understudytest.ServerOptions(s.serverOptions()...),
+		understudytest.ReplicaOptions(replicaOpts...),
+	}
+	if s.Tables {
+		opts = append(opts, understudytest.Tables(successes))
+	}
+	if s.Journals {
+		opts = append(opts, understudytest.Journals(journal.Sync))
+	}
+	g.Cluster = understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		svc := newService(s, true)
+		svc.register(r)
+		g.services = append(g.services, svc)
+		if s.Tables {
+			return nil
+		}
+		return svc
+	}, opts...)
+	return g
+}
+
+func (g *group) dial() *grpc.ClientConn {
+	opts := g.script.dialOptions()
+	switch g.script.Way {
+	case StockPrimary:
+		return g.DialStock("client", []int{0, 1, 2}, opts...)
+	case StockBackup, StockBusy:
+		return g.DialStock("client", []int{2}, opts...)
+	}
+	return g.Dial("client", opts...)
+}
+
+// settle waits until the group is idle, checks that the connection still works, and waits again.
+// It returns what is wrong then.
+func (g *group) settle(ctx context.Context, conn *grpc.ClientConn) []string {
+	if problems := g.awaitIdle(); len(problems) > 0 {
+		return problems
+	}
+	size := 0
+	for _, c := range g.script.Calls {
+		size = max(size, min(c.usage().largest, 512*KiB))
+	}
+	if err := echo(ctx, conn, size); err != nil {
+		return []string{fmt.Sprintf("a fresh call of %d bytes failed: %v", size, err)}
+	}
+	return g.awaitIdle()
+}
+
+func (g *group) awaitIdle() []string {
+	began := time.Now()
+	for delay := 20 * time.Millisecond; ; delay *= 2 {
+		time.Sleep(delay)
+		problems := g.leftovers()
+		if len(problems) == 0 || time.Since(began) > settleTimeout {
+			return problems
+		}
+	}
+}
+
+// maxUnreported is the memory of the replies that an idle session may leave at a replica. A client
+// reports that it has small replies only with its next call.
+const maxUnreported = 8 * KiB
+
+// leftovers returns the ways in which the group and its client differ from idle ones.
+func (g *group) leftovers() []string {
+	var problems []string
+	if m := g.Monitor("client"); m != nil && m.Stats().Retained+int(m.Stats().Malformed+m.Stats().Lost) > 0 {
+		problems = append(problems, fmt.Sprintf("the client is not idle: %+v", m.Stats()))
+	}
+	first := g.Replica(g.running[0]).Status()
+	for _, i := range g.running {
+		st := g.Replica(i).Status()
+		report := func(format string, args ...any) {
+			problems = append(problems, st.Name+" "+fmt.Sprintf(format, args...))
+		}
+		if m := st.Memory; m.Used() > m.Sessions+m.Replies || m.Replies > st.Sessions*maxUnreported {
+			report("holds memory: %+v", st.Memory)
+		}
+		if st.Executed != first.Executed || st.Executed != st.Ordered {
+			report("has executed %d of %d entries, and %s %d", st.Executed, st.Ordered, first.Name, first.Executed)
+		}
+		if events := st.Events[min(3, len(st.Events)):]; !g.expects(events) || len(st.InSync) != len(g.running) {
+			report("has the in-sync set %v, after the events %+v", st.InSync, events)
+		}
+		if st.Mismatches > 0 {
+			report("differs from the primary: %+v", st.FirstMismatch)
+		}
+		if len(st.BlockedKeys) > 0 {
+			report("has blocked keys: %+v", st.BlockedKeys)
+		}
+		svc := g.services[i]
+		svc.mu.Lock()
+		if svc.running > 0 {
+			report("still runs %d handlers", svc.running)
+		}
+		svc.mu.Unlock()
+	}
+	return problems
+}
+
+// expects reports whether the script explains the events that followed the start of the replicas.
+func (g *group) expects(events []replica.Event) bool {
+	if g.script.Kill == 0 {
+		return len(events) == 0
+	}
+	events = slices.DeleteFunc(slices.Clone(events), func(e replica.Event) bool {
+		return e.Kind == replica.EventEviction && e.Replica == "replica0"
+	})
+	return len(events) == 1 && events[0].Kind == replica.EventFailover
+}

@@ -1,0 +1,249 @@
+package differential
+
+import (
+	"encoding/json"
+	"fmt"
+	"slices"
+	"time"
+)
+
+// Sizes, in bytes.
+const (
+	KiB = 1 << 10
+	MiB = 1 << 20
+)
+
+// Pauses last whole ticks, and calls are canceled between two ticks. Both sides are then blocked,
+// so the latency of replication cannot decide what a cancellation interrupts.
+const tick = 400 * time.Millisecond
+
+// Script is a program for a client and a server, with the configuration of both.
+type Script struct {
+	// These fields apply only to the run on a group.
+	Way         Way
+	Kill        time.Duration `json:",omitempty"` // when the primary is killed; 0 for never
+	Tables      bool          `json:",omitempty"`
+	Journals    bool          `json:",omitempty"`
+	SmallMemory bool          `json:",omitempty"` // the replicas have the lowest memory limit
+
+	Cold    bool `json:",omitempty"` // no call precedes the script
+	MaxRecv int  `json:",omitempty"` // grpc.MaxRecvMsgSize; 0 for the default
+	MaxSend int  `json:",omitempty"` // grpc.MaxSendMsgSize; 0 for the default
+
+	// ServerInterceptors are keys of serverInterceptors. With OuterServer, the first is installed
+	// by grpc.UnaryInterceptor and grpc.StreamInterceptor, which run before all chained ones.
+	ServerInterceptors []string `json:",omitempty"`
+	OuterServer        bool     `json:",omitempty"`
+	// ClientInterceptor is a key of clientInterceptors. It runs before the library's interceptors,
+	// or with InnerClient after them.
+	ClientInterceptor string `json:",omitempty"`
+	InnerClient       bool   `json:",omitempty"`
+
+	Calls []Call // at most maxCalls; they share one connection
+}
+
+const maxCalls = 3
+
+// Way is how the client reaches a group.
+type Way string
+
+// The library's client in each load mode, and a stock client at each kind of replica.
+const (
+	Quiet        Way = "quiet"
+	Busy         Way = "busy"
+	Crowded      Way = "crowded"
+	Flapping     Way = "flapping"
+	StockPrimary Way = "stock at the primary"
+	StockBackup  Way = "stock at a backup"
+	StockBusy    Way = "stock at a backup, busy"
+)
+
+func (w Way) isStock() bool { return w == StockPrimary || w == StockBackup || w == StockBusy }
+
+// Kind tells which sides of a call stream.
+type Kind string
+
+// The four kinds of gRPC method.
+const (
+	Unary    Kind = "Unary"
+	Upload   Kind = "Upload"
+	Download Kind = "Download"
+	Bidi     Kind = "Bidi"
+)
+
+func (k Kind) clientStreams() bool { return k == Upload || k == Bidi }
+func (k Kind) serverStreams() bool { return k == Download || k == Bidi }
+
+// Class tells where a group runs a handler.
+type Class string
+
+// The classes. Only a unary method of a service with tables is primary-only.
+const (
+	Ordered     Class = "Ordered"
+	ReadOnly    Class = "ReadOnly"
+	PrimaryOnly Class = "PrimaryOnly"
+)
+
+// Key tells which key a call has. It is NoKey in a service without tables.
+type Key string
+
+// The choices of a key.
+const (
+	NoKey     Key = ""
+	OwnKey    Key = "own"    // each copy of the call has its own
+	SharedKey Key = "shared" // one key for the whole script
+)
+
+// Call is one call, or a burst of equal ones.
+type Call struct {
+	Kind  Kind
+	Class Class
+	Key   Key `json:",omitempty"`
+
+	Start    time.Duration `json:",omitempty"`
+	Copies   int           // at least 1
+	Interval time.Duration `json:",omitempty"` // between the starts of the copies
+	Timeout  time.Duration `json:",omitempty"` // 0 for no deadline
+	Cancel   time.Duration `json:",omitempty"` // after the start; 0 for never
+
+	Metadata   int  `json:",omitempty"` // the size of a replicated metadata value; 0 for none
+	BadToken   bool `json:",omitempty"` // makes the interceptors "auth" and "ratelimit" reject
+	Compress   bool `json:",omitempty"`
+	Repetitive bool `json:",omitempty"` // the padding of messages compresses well
+	MaxRecv    int  `json:",omitempty"` // grpc.MaxCallRecvMsgSize; 0 for the default
+	MaxSend    int  `json:",omitempty"` // grpc.MaxCallSendMsgSize; 0 for the default
+
+	// Request is the size of the request unless the client streams, and Reply is the size of the
+	// response unless the server streams.
+	Request int  `json:",omitempty"`
+	Reply   int  `json:",omitempty"`
+	Invalid bool `json:",omitempty"` // validators reject the first request
+
+	// After its steps, the client of a stream receives until the call ends. After its steps, the
+	// handler returns Result.
+	Client  []Step `json:",omitempty"`
+	Handler []Step `json:",omitempty"`
+	Result  Result `json:",omitzero"`
+}
+
+// Result is what a handler returns. The zero value is success.
+type Result struct {
+	Code    uint32 `json:",omitempty"`
+	Length  int    `json:",omitempty"` // of the text that is appended to the status message
+	Details bool   `json:",omitempty"`
+	Plain   bool   `json:",omitempty"` // an error that is not a status
+	Panic   bool   `json:",omitempty"` // requires the interceptor "recovery"
+}
+
+// Op is the operation of a step.
+type Op string
+
+// The operations of both sides.
+const (
+	Send  Op = "send"  // Count messages of Size bytes
+	Recv  Op = "recv"  // Count messages
+	Drain Op = "drain" // receives until the other side has finished
+	Pause Op = "pause" // for Count ticks
+	Go    Op = "go"    // starts Steps in a goroutine
+)
+
+// The operations of a client.
+const (
+	CloseSend Op = "close send"
+	Header    Op = "header"
+)
+
+// The operations of a handler. The metadata has a value of Size bytes.
+const (
+	SetHeader  Op = "set header"
+	SendHeader Op = "send header"
+	SetTrailer Op = "set trailer"
+)
+
+// Step is one instruction for a client or a handler.
+type Step struct {
+	Op    Op
+	Size  int    `json:",omitempty"`
+	Count int    `json:",omitempty"`
+	Steps []Step `json:",omitempty"`
+}
+
+// String returns s as JSON, which is the format of the files in testdata.
+func (s Script) String() string {
+	text, err := json.Marshal(s)
+	if err != nil {
+		return err.Error()
+	}
+	return string(text)
+}
+
+func (s Script) clone() Script {
+	s.ServerInterceptors = slices.Clone(s.ServerInterceptors)
+	s.Calls = slices.Clone(s.Calls)
+	for i := range s.Calls {
+		c := &s.Calls[i]
+		c.Client = cloneSteps(c.Client)
+		c.Handler = cloneSteps(c.Handler)
+	}
+	return s
+}
+
+func cloneSteps(steps []Step) []Step {
+	steps = slices.Clone(steps)
+	for i := range steps {
+		steps[i].Steps = cloneSteps(steps[i].Steps)
+	}
+	return steps
+}
+
+// key returns the key of a copy of call i, or "" if it has none.
+func (c Call) key(i, copy int) string {
+	if c.Key == OwnKey {
+		return fmt.Sprintf("k%d.%d", i, copy)
+	}
+	return string(c.Key)
+}
+
+// usage sums up what steps do.
+type usage struct {
+	messages, bytes int
+	largest         int
+	paused          time.Duration
+}
+
+func (u *usage) addMessages(count, size int) {
+	u.messages += count
+	u.bytes += count * size
+	u.largest = max(u.largest, size)
+}
+
+func (u *usage) addSteps(steps []Step) {
+	for _, step := range steps {
+		switch step.Op {
+		case Send:
+			u.addMessages(step.Count, step.Size)
+		case Pause:
+			u.paused += time.Duration(step.Count) * tick
+		case Go:
+			u.addSteps(step.Steps)
+		case SetHeader, SendHeader, SetTrailer:
+			u.bytes += step.Size
+		}
+	}
+}
+
+func usageOf(steps []Step) usage {
+	var u usage
+	u.addSteps(steps)
+	return u
+}
+
+// usage returns the usage of one copy of the call, on both sides.
+func (c Call) usage() usage {
+	u := usage{bytes: c.Metadata}
+	u.addMessages(1, c.Request)
+	u.addMessages(1, c.Reply)
+	u.addSteps(c.Client)
+	u.addSteps(c.Handler)
+	return u
+}
