@@ -247,6 +247,20 @@ func (b *Backup) release() error {
 	}
 }
 
+// Discard drops an unordered message that its client no longer retains. It keeps a message that is
+// ordered or announced.
+func (b *Backup) Discard(id MessageID) {
+	s := b.h.sessions.open(id.Session)
+	if s == nil {
+		return
+	}
+	k, held := s.calls[id.SeqNum]
+	if held && k == 0 && !b.IsAnnounced(b.h.messages.held[id]) {
+		b.h.messages.drop(s, id)
+		delete(s.calls, id.SeqNum)
+	}
+}
+
 // resolveEarly handles the messages that arrived for session n before log entry n, which may open
 // that session. If it does, they are assigned to the session. Otherwise they are discarded, except
 // for the entry's own message if the entry is the result of a side effect.

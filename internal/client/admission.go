@@ -69,7 +69,8 @@ func (t *waiter) acquire(s *session, size int, kind requestKind) (until admissio
 	}
 	until = admissionWait{ready: t.wake, changed: s.ended, full: true}
 	if s.admissionQueue[0] == t.wake && kind != kindRead && s.frames.isFull(size) {
-		s.sendOrderRequest(&pb.OrderRequest{Epoch: uint64(s.order.Epoch()), Stable: true})
+		s.requestStable()
+		s.client.expectAnswer() // no attempt can start that would reveal an unreachable primary
 		until.after = orderRequestInterval
 	}
 	return until

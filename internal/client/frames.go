@@ -23,8 +23,8 @@ const (
 //
 //	accepted   when its orderNum is stable
 //	rejected   immediately
-//	abandoned  when every required backup has acknowledged the frame, or when a later
-//	           request whose low-water mark covers it is stable
+//	abandoned  when the primary has settled it, or when a later request whose low-water
+//	           mark covers it is stable
 type retained struct {
 	frame      *pb.Frame // nil once released
 	call       *call     // nil once the call has ended or, for a stream input, once it is ordered
@@ -138,7 +138,7 @@ func (f *frames) end(r *retained, outcome callOutcome, order, stable orderstate.
 		heap.Push(&f.accepted, r)
 	}
 	f.advance()
-	f.sweep(stable, nil)
+	f.sweep(stable)
 }
 
 // advance moves the low-water mark past the calls that have ended.
@@ -153,10 +153,11 @@ func (f *frames) advance() {
 	}
 }
 
-// takeCompleted returns a report of the completed calls and marks them as reported.
-func (f *frames) takeCompleted() *pb.CompletedCalls {
+// completed returns the set of calls that have ended.
+func (f *frames) completed() *pb.CompletedCalls {
 	e := &pb.CompletedCalls{UpTo: f.lowWater}
-	for i, r := range f.from(f.lowWater + 1) {
+	above := f.from(f.lowWater + 1)
+	for i, r := range above[:min(len(above), maxOutstanding)] {
 		if r.call != nil {
 			continue
 		}
@@ -164,36 +165,50 @@ func (f *frames) takeCompleted() *pb.CompletedCalls {
 			e.Above = append(e.Above, 0)
 		}
 		e.Above[i/8] |= 1 << (i % 8)
-		r.replyBytes = 0
 	}
-	f.unreported, f.belowLowWater = 0, 0
 	return e
 }
 
-// sweep releases the requests that are no longer needed. acknowledged, if not nil, returns the
-// seqNum up to which every required backup has acknowledged frames.
-func (f *frames) sweep(stable orderstate.OrderNum, acknowledged func() uint64) {
+// takeCompleted returns a report of the completed calls and marks them as reported.
+func (f *frames) takeCompleted() *pb.CompletedCalls {
+	for _, r := range f.from(f.lowWater + 1) {
+		if r.call == nil {
+			r.replyBytes = 0
+		}
+	}
+	f.unreported, f.belowLowWater = 0, 0
+	return f.completed()
+}
+
+// sweep releases the requests that the stable point has made unnecessary.
+func (f *frames) sweep(stable orderstate.OrderNum) {
 	for len(f.accepted) > 0 && f.accepted[0].order <= stable {
 		r := heap.Pop(&f.accepted).(*retained)
 		f.settled = max(f.settled, r.lowWater)
 		f.release(r)
 	}
-	if len(f.abandoned) > 0 {
-		upTo := f.settled
-		if acknowledged != nil {
-			upTo = max(upTo, acknowledged())
+	f.releaseAbandoned(func(seqNum uint64) bool { return seqNum <= f.settled })
+}
+
+// releaseAbandoned releases the abandoned requests that are settled, and returns their seqNums.
+func (f *frames) releaseAbandoned(isSettled func(seqNum uint64) bool) (released []uint64) {
+	kept := f.abandoned[:0]
+	for _, r := range f.abandoned {
+		if isSettled(r.frame.SeqNum) {
+			released = append(released, r.frame.SeqNum)
+			f.release(r)
+		} else {
+			kept = append(kept, r)
 		}
-		kept := f.abandoned[:0]
-		for _, r := range f.abandoned {
-			if r.frame.SeqNum <= upTo {
-				f.release(r)
-			} else {
-				kept = append(kept, r)
-			}
-		}
-		clear(f.abandoned[len(kept):])
-		f.abandoned = kept
 	}
+	clear(f.abandoned[len(kept):])
+	f.abandoned = kept
+	f.trim()
+	return released
+}
+
+// trim removes the released requests from the start of the list.
+func (f *frames) trim() {
 	n := 0
 	for n < len(f.list) && f.list[n].frame == nil {
 		f.list[n] = nil

@@ -19,30 +19,30 @@ func TestFramesAreReleasedWhenNoLongerNeeded(t *testing.T) {
 		do   func(f *frames, r []*retained) // r has seqNums 1 to 4, all in flight
 		want string
 	}{
-		{"in flight", func(f *frames, r []*retained) { f.sweep(99, func() uint64 { return 4 }) }, "[1 2 3 4] 0"},
+		{"in flight", func(f *frames, r []*retained) { f.sweep(99) }, "[1 2 3 4] 0"},
 		{"accepted, not stable", func(f *frames, r []*retained) { f.end(r[0], endAccepted, 10, 9) }, "[1 2 3 4] 1"},
 		{"accepted, stable already", func(f *frames, r []*retained) { f.end(r[0], endAccepted, 10, 10) }, "[2 3 4] 1"},
 		{"accepted, stable later", func(f *frames, r []*retained) {
 			f.end(r[0], endAccepted, 10, 9)
-			f.sweep(10, nil)
+			f.sweep(10)
 		}, "[2 3 4] 1"},
 		{"accepted out of order", func(f *frames, r []*retained) {
 			f.end(r[2], endAccepted, 12, 9)
 			f.end(r[1], endAccepted, 11, 9)
-			f.sweep(11, nil)
+			f.sweep(11)
 		}, "[1 3 4] 0"},
 		{"rejected", func(f *frames, r []*retained) { f.end(r[1], endRejected, none, 0) }, "[1 3 4] 0"},
 		{"accepted without an orderNum", func(f *frames, r []*retained) {
 			f.end(r[0], endAccepted, none, 0)
 		}, "[2 3 4] 1"},
 		{"abandoned", func(f *frames, r []*retained) { f.end(r[0], endAbandoned, none, 99) }, "[1 2 3 4] 1"},
-		{"abandoned, not acknowledged by all", func(f *frames, r []*retained) {
+		{"abandoned, not settled", func(f *frames, r []*retained) {
 			f.end(r[1], endAbandoned, none, 0)
-			f.sweep(99, func() uint64 { return 1 })
+			f.releaseAbandoned(func(q uint64) bool { return q != 2 })
 		}, "[1 2 3 4] 0"},
-		{"abandoned, acknowledged by all", func(f *frames, r []*retained) {
+		{"abandoned, settled", func(f *frames, r []*retained) {
 			f.end(r[1], endAbandoned, none, 0)
-			f.sweep(0, func() uint64 { return 2 })
+			f.releaseAbandoned(func(uint64) bool { return true })
 		}, "[1 3 4] 0"},
 		{"abandoned, covered by an accepted request", func(f *frames, r []*retained) {
 			f.end(r[0], endAbandoned, none, 0)
@@ -101,7 +101,7 @@ func TestFrameAccountingUnderRandomOperations(t *testing.T) {
 			}
 		default:
 			stable += orderstate.OrderNum(rng.IntN(int(order-stable) + 1))
-			f.sweep(stable, nil)
+			f.sweep(stable)
 		}
 		bytes, seen := 0, 0
 		for i, r := range f.list {

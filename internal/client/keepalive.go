@@ -31,11 +31,22 @@ func (cl *Client) keepaliveInterval() time.Duration { return cl.group.timeouts.K
 // recordAnswer records that the primary has answered, or that it was replaced.
 func (ka *keepalive) recordAnswer() { ka.awaiting, ka.unanswered = false, 0 }
 
-// startKeepalive records the start of an attempt and makes sure that the timer is running.
+// startKeepalive records the start of an attempt.
 func (c *call) startKeepalive() {
 	cl := c.session.client
+	c.attempt.startCheck = cl.keepalive.checks
+	cl.expectAnswer()
+}
+
+// expectAnswer records that a call waits for the primary, and makes sure that the timer is running.
+func (cl *Client) expectAnswer() {
+	cl.keepalive.attempted = true
+	cl.keepalive.awaiting = true
+	cl.armKeepalive()
+}
+
+func (cl *Client) armKeepalive() {
 	ka := &cl.keepalive
-	c.attempt.startCheck, ka.attempted, ka.awaiting = ka.checks, true, true
 	if ka.running {
 		return
 	}
@@ -47,7 +58,8 @@ func (c *call) startKeepalive() {
 	}
 }
 
-// checkKeepalive is the timer's callback. It re-arms the timer while calls or pings are pending.
+// checkKeepalive is the timer's callback. It re-arms the timer while calls, pings or abandoned
+// requests are pending.
 func (cl *Client) checkKeepalive() {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -75,7 +87,11 @@ func (cl *Client) checkKeepalive() {
 	if active && ka.unanswered >= unreachableChecks {
 		s.reportUnreachable()
 	}
-	ka.running = active || s.frames.needsPing
+	unsettled := len(s.frames.abandoned) > 0
+	if unsettled {
+		s.requestStable()
+	}
+	ka.running = active || unsettled || s.frames.needsPing
 	for _, l := range cl.links {
 		// A ping would wait behind a backup's unacknowledged frames, which have their own timeout.
 		l.checkPing(all || l.isPrimary() && (late || silent) || silent && l.cursor.sent <= l.cursor.acked)

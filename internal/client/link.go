@@ -72,7 +72,8 @@ func (l *Link) Take() []*pb.AttachRequest {
 	out.witness = 0
 	out.orderRequest, out.completed, out.ping, out.tick, out.streams, out.cancelled = nil, nil, false, false, false, nil
 	if len(msgs) == 0 && ackEpoch == 0 && orderReq == nil && completed == nil && !ping && !tick && !streams &&
-		len(cancelled) == 0 && witness == 0 && unreachable == 0 && len(out.probes) == 0 {
+		len(cancelled) == 0 && witness == 0 && unreachable == 0 && len(out.probes) == 0 &&
+		len(out.discarded) == 0 {
 		return nil
 	}
 	if len(msgs) == 0 {
@@ -91,6 +92,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 	last.AcknowledgedEpoch, last.OrderRequest, last.Completed, last.Ping = uint64(ackEpoch), orderReq, completed, ping
 	last.Cancelled, last.Witness, last.UnreachablePrimary = cancelled, witness, unreachable
 	last.DeadlockProbes, out.probes = out.probes, nil
+	last.Discarded, out.discarded = out.discarded, nil
 	// A tick is a numbered message from whose arrival the primary counts the lease that it reports.
 	// A new primary has none yet, so one accompanies each epoch acknowledgement.
 	if tick || ackEpoch != 0 || multiplexed && l.client.elapsed()-out.lastTick >= tickInterval {
@@ -133,7 +135,7 @@ func (l *Link) startAckTimer() {
 	c.awaitingAck = true
 }
 
-// handleAck records that the replica holds the frames up to a seqNum.
+// handleAck records that the replica has received the frames up to a seqNum.
 func (l *Link) handleAck(upTo uint64) {
 	if upTo <= l.cursor.acked {
 		return

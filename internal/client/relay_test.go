@@ -47,7 +47,7 @@ func TestRelayedRequestFallsBackToFanOut(t *testing.T) {
 		want []uint64 // seqNums sent to backup b
 	}{
 		"no failure":     {func(*testing.T, *call, *Link) {}, nil},
-		"call abandoned": {func(_ *testing.T, c *call, _ *Link) { c.end(endAbandoned) }, []uint64{1}},
+		"call abandoned": {func(_ *testing.T, c *call, _ *Link) { c.end(endAbandoned) }, nil},
 		"call rejected":  {func(_ *testing.T, c *call, _ *Link) { c.end(endRejected) }, nil},
 		"primary changes": {func(_ *testing.T, c *call, b *Link) {
 			c.session.client.mu.Lock()

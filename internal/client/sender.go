@@ -25,6 +25,7 @@ type sender struct {
 	lastTick     time.Duration      // when the last tick was sent
 	streams      bool               // send the list of open streaming calls
 	cancelled    []uint64           // IDs of canceled multiplexed calls
+	discarded    []uint64           // seqNums of frames that the backup need not keep
 	reads        []*call            // multiplexed read-only calls that have not been sent
 	probes       []*pb.DeadlockProbe
 }
@@ -45,6 +46,16 @@ func (s *sender) flush() {
 func (s *sender) reportCompleted(completed *pb.CompletedCalls) {
 	s.completed = completed
 	s.notify()
+}
+
+// discard queues a seqNum for AttachRequest.discarded, unless the stream is too far behind.
+func (s *sender) discard(seqNum uint64) {
+	if len(s.discarded) < maxOutstanding {
+		s.discarded = append(s.discarded, seqNum)
+	}
+	if len(s.discarded) == 1 {
+		s.notify()
+	}
 }
 
 // requestOrder sends q immediately. A pending request for order entries is not replaced, because

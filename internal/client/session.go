@@ -97,29 +97,11 @@ func (s *session) announce(run orderstate.Announcement) error {
 func (s *session) advance() {
 	notify(s.closing)
 	bytes := s.frames.bytes
-	s.frames.sweep(s.order.Stable(), s.framesAcked)
+	s.frames.sweep(s.order.Stable())
 	if s.frames.bytes < bytes {
 		s.wakeNext()
 	}
 	s.recheckHeld()
-}
-
-// framesAcked returns the seqNum up to which every required backup has acknowledged frames. It
-// returns 0 if the required set is unknown or one of its members has no stream.
-func (s *session) framesAcked() uint64 {
-	number, members := s.order.Required()
-	if number == 0 {
-		return 0
-	}
-	held := s.frames.next() - 1
-	for _, m := range members {
-		i := slices.IndexFunc(s.client.links, func(l *Link) bool { return l.up && l.session == s && l.peer.id == m })
-		if i < 0 {
-			return 0
-		}
-		held = min(held, s.client.links[i].cursor.acked)
-	}
-	return held
 }
 
 // end ends the session and starts to open a new one.
@@ -205,11 +187,19 @@ func (s *session) requestOrder(order orderstate.OrderNum, heldAt, now time.Durat
 	}
 }
 
+// requestStable asks the primary for the stable point, and to settle the abandoned requests.
+func (s *session) requestStable() {
+	s.sendOrderRequest(&pb.OrderRequest{Epoch: uint64(s.order.Epoch()), Stable: true})
+}
+
 // sendOrderRequest queues q for the primary. It returns false if the session has no stream to it.
 func (s *session) sendOrderRequest(q *pb.OrderRequest) bool {
 	l := s.client.primaryLink()
 	if l == nil || l.session != s {
 		return false
+	}
+	if q.Stable && len(s.frames.abandoned) > 0 {
+		q.Settle = s.frames.completed()
 	}
 	l.sender.requestOrder(q)
 	return true
@@ -262,12 +252,34 @@ func (c *call) endLocked(outcome callOutcome) {
 	s.wakeNext()
 }
 
-// endRequest records how a request ended. An abandoned one is retained until every replica has it.
+// endRequest records how a request ended.
 func (s *session) endRequest(r *retained, outcome callOutcome, order orderstate.OrderNum) {
-	if outcome == endAbandoned {
-		s.fanOut(r.frame.SeqNum, false)
+	switch {
+	case outcome == endAbandoned:
+		s.client.armKeepalive() // which asks the primary to settle the request
+	case outcome == endRejected || order == 0:
+		s.discardAtBackups(r.frame.SeqNum)
 	}
 	s.frames.end(r, outcome, order, s.order.Stable())
+}
+
+// settle releases the abandoned requests among calls (the settlement rule).
+func (s *session) settle(calls *pb.CompletedCalls) {
+	isSettled := func(seqNum uint64) bool { return wire.IsCompleted(calls, seqNum) }
+	for _, seqNum := range s.frames.releaseAbandoned(isSettled) {
+		s.discardAtBackups(seqNum)
+	}
+	s.wakeNext()
+}
+
+// discardAtBackups lets the backups free their copies of a request that no takeover can need. They
+// would otherwise keep them until the primary orders a request with a higher low-water mark.
+func (s *session) discardAtBackups(seqNum uint64) {
+	for _, l := range s.client.links {
+		if l.up && l.session == s && !l.isPrimary() && seqNum <= l.cursor.sent {
+			l.sender.discard(seqNum)
+		}
+	}
 }
 
 // clearPoison removes the call from the session's list of calls suspected of crashing primaries.

@@ -193,6 +193,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 			clear(l.grants) // the primary is no longer busy
 		}
 	}
+	if msg.Settled != nil {
+		s.settle(msg.Settled)
+	}
 	s.advance()
 	l.handleReplies(s, msg.Replies)
 	for _, id := range msg.Woken {
@@ -252,6 +255,7 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	l.began, l.relays, l.grants = cl.elapsed(), false, map[string]grant{}
 	l.cursor.acked, l.cursor.sent = 0, 0
 	out := &l.sender
+	out.discarded = nil // they may belong to an earlier session
 	out.orderRequest, out.queued, out.ping, out.completed = nil, 0, false, s.report.last
 	l.reflect(true)
 	if l.isPrimary() {

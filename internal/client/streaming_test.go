@@ -259,8 +259,8 @@ func TestLostStreamOpeningIsRetriedUntilEpochStartIsKnown(t *testing.T) {
 }
 
 // The primary forwards a low-rate stream's messages to the backups. If the call is canceled, the
-// client sends the unacknowledged ones to the backups itself.
-func TestAbandonedStreamFansOutRelayedInputs(t *testing.T) {
+// client retains the unacknowledged ones for a takeover, until the primary has settled them.
+func TestAbandonedStreamRetainsRelayedInputs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cl, a := newOpenClient(t)
@@ -274,8 +274,13 @@ func TestAbandonedStreamFansOutRelayedInputs(t *testing.T) {
 			t.Errorf("%d inputs relayed, frames to b = %v; want 3 and none", p.relayed, early)
 		}
 		abandon()
-		if got := framesTo(b); !slices.Equal(got, []uint64{1, 2, 3}) {
-			t.Errorf("frames to b after cancellation = %v, want [1 2 3]", got)
+		if err := a.Receive(&pb.AttachResponse{Settled: &pb.CompletedCalls{UpTo: 1}}); err != nil {
+			t.Fatal(err)
+		}
+		b.End(StreamEnd{})
+		sendWelcome(t, b)
+		if got := framesTo(b); !slices.Equal(got, []uint64{2, 3}) {
+			t.Errorf("frames on a new stream to b = %v, want [2 3]", got)
 		}
 	})
 }

@@ -206,3 +206,12 @@ func FrameMessage(f *pb.Frame) (orderstate.MessageID, orderstate.SeqNum) {
 	return orderstate.MessageID{Session: orderstate.Session(f.GetSession()), SeqNum: orderstate.SeqNum(f.GetSeqNum())},
 		orderstate.SeqNum(f.GetSeqNum() - f.GetOutstanding())
 }
+
+// IsCompleted reports whether calls, which may be nil, contains a seqNum. It never contains 0.
+func IsCompleted(calls *pb.CompletedCalls, seqNum uint64) bool {
+	if seqNum <= calls.GetUpTo() {
+		return seqNum > 0
+	}
+	i, above := seqNum-calls.GetUpTo()-1, calls.GetAbove()
+	return i/8 < uint64(len(above)) && above[i/8]&(1<<(i%8)) != 0
+}

@@ -189,8 +189,11 @@ type AttachRequest struct {
 	// The incarnation of a primary that has answered neither calls nor pings for some time. The client repeats this
 	// while it has calls in flight, after the frames of those calls.
 	UnreachablePrimary uint64 `protobuf:"fixed64,17,opt,name=unreachable_primary,json=unreachablePrimary,proto3" json:"unreachable_primary,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The seq_nums of earlier frames that no takeover can need: they were rejected or settled. A backup discards those
+	// that are not ordered. At most 8,192.
+	Discarded     []uint64 `protobuf:"varint,18,rep,packed,name=discarded,proto3" json:"discarded,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AttachRequest) Reset() {
@@ -340,6 +343,13 @@ func (x *AttachRequest) GetUnreachablePrimary() uint64 {
 		return x.UnreachablePrimary
 	}
 	return 0
+}
+
+func (x *AttachRequest) GetDiscarded() []uint64 {
+	if x != nil {
+		return x.Discarded
+	}
+	return nil
 }
 
 // CallMetadata is the gRPC metadata of a multiplexed call, for the server's interceptors.
@@ -893,7 +903,10 @@ type OrderRequest struct {
 	// The client needs the entries after this order number.
 	HeldUpTo uint64 `protobuf:"varint,2,opt,name=held_up_to,json=heldUpTo,proto3" json:"held_up_to,omitempty"`
 	// The client needs only the stable point, so that it can free its retry buffer.
-	Stable        bool `protobuf:"varint,3,opt,name=stable,proto3" json:"stable,omitempty"`
+	Stable bool `protobuf:"varint,3,opt,name=stable,proto3" json:"stable,omitempty"`
+	// With `stable`: the calls that have ended, if the client still retains abandoned ones among them. The primary
+	// orders none of them from now on, and answers with AttachResponse.settled.
+	Settle        *CompletedCalls `protobuf:"bytes,4,opt,name=settle,proto3" json:"settle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -949,12 +962,20 @@ func (x *OrderRequest) GetStable() bool {
 	return false
 }
 
+func (x *OrderRequest) GetSettle() *CompletedCalls {
+	if x != nil {
+		return x.Settle
+	}
+	return nil
+}
+
 // AttachResponse is a message from a replica to a client.
 type AttachResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message only: the session is open at this replica.
 	Welcome *Welcome `protobuf:"bytes,1,opt,name=welcome,proto3" json:"welcome,omitempty"`
-	// Cumulative acknowledgement: the replica holds all frames sent to it up to this seq_num.
+	// Cumulative acknowledgement: the frames up to this seq_num have arrived. It shows only that the stream works,
+	// because a backup drops the frames that exceed the session's quota.
 	FramesUpTo uint64 `protobuf:"varint,2,opt,name=frames_up_to,json=framesUpTo,proto3" json:"frames_up_to,omitempty"`
 	// The replica holds all entries and their messages up to this point.
 	Acknowledgement *Acknowledgement `protobuf:"bytes,3,opt,name=acknowledgement,proto3" json:"acknowledgement,omitempty"`
@@ -990,7 +1011,9 @@ type AttachResponse struct {
 	// is ...". Empty once there is none.
 	Fault *string `protobuf:"bytes,17,opt,name=fault,proto3,oneof" json:"fault,omitempty"`
 	// The IDs of waiting calls that are worth repeating; see Header.wait_ms. An ID can precede the call's reply.
-	Woken         []uint64 `protobuf:"varint,19,rep,packed,name=woken,proto3" json:"woken,omitempty"`
+	Woken []uint64 `protobuf:"varint,19,rep,packed,name=woken,proto3" json:"woken,omitempty"`
+	// An earlier OrderRequest.settle. Each of these calls is stable, or will never be ordered.
+	Settled       *CompletedCalls `protobuf:"bytes,20,opt,name=settled,proto3" json:"settled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1154,6 +1177,13 @@ func (x *AttachResponse) GetFault() string {
 func (x *AttachResponse) GetWoken() []uint64 {
 	if x != nil {
 		return x.Woken
+	}
+	return nil
+}
+
+func (x *AttachResponse) GetSettled() *CompletedCalls {
+	if x != nil {
+		return x.Settled
 	}
 	return nil
 }
@@ -2098,7 +2128,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06cached\x18\x03 \x01(\bR\x06cached\x12\x14\n" +
-	"\x05slots\x18\x04 \x01(\tR\x05slots\"\x81\x06\n" +
+	"\x05slots\x18\x04 \x01(\tR\x05slots\"\x9f\x06\n" +
 	"\rAttachRequest\x12*\n" +
 	"\x05hello\x18\x01 \x01(\v2\x14.understudy.v1.HelloR\x05hello\x12,\n" +
 	"\x06frames\x18\x02 \x03(\v2\x14.understudy.v1.FrameR\x06frames\x12:\n" +
@@ -2120,7 +2150,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\bmetadata\x18\x0e \x03(\v2\x1b.understudy.v1.CallMetadataR\bmetadata\x12\x18\n" +
 	"\awitness\x18\x0f \x01(\x04R\awitness\x12E\n" +
 	"\x0fdeadlock_probes\x18\x10 \x03(\v2\x1c.understudy.v1.DeadlockProbeR\x0edeadlockProbes\x12/\n" +
-	"\x13unreachable_primary\x18\x11 \x01(\x06R\x12unreachablePrimary\"_\n" +
+	"\x13unreachable_primary\x18\x11 \x01(\x06R\x12unreachablePrimary\x12\x1c\n" +
+	"\tdiscarded\x18\x12 \x03(\x04R\tdiscarded\"_\n" +
 	"\fCallMetadata\x12\x17\n" +
 	"\acall_id\x18\x01 \x01(\x04R\x06callId\x126\n" +
 	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"P\n" +
@@ -2171,12 +2202,13 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\ano_shed\x18\r \x01(\bR\x06noShed\x12\x1e\n" +
 	"\n" +
 	"connection\x18\x0e \x01(\rR\n" +
-	"connection\"Z\n" +
+	"connection\"\x91\x01\n" +
 	"\fOrderRequest\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
-	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xe4\x06\n" +
+	"\x06stable\x18\x03 \x01(\bR\x06stable\x125\n" +
+	"\x06settle\x18\x04 \x01(\v2\x1d.understudy.v1.CompletedCallsR\x06settle\"\x9d\a\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -2199,7 +2231,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\rlease_expired\x18\x0f \x01(\bR\fleaseExpired\x12&\n" +
 	"\fslow_handler\x18\x10 \x01(\tH\x01R\vslowHandler\x88\x01\x01\x12\x19\n" +
 	"\x05fault\x18\x11 \x01(\tH\x02R\x05fault\x88\x01\x01\x12\x14\n" +
-	"\x05woken\x18\x13 \x03(\x04R\x05wokenB\b\n" +
+	"\x05woken\x18\x13 \x03(\x04R\x05woken\x127\n" +
+	"\asettled\x18\x14 \x01(\v2\x1d.understudy.v1.CompletedCallsR\asettledB\b\n" +
 	"\x06_relayB\x0f\n" +
 	"\r_slow_handlerB\b\n" +
 	"\x06_fault\"Y\n" +
@@ -2342,37 +2375,39 @@ var file_understudy_v1_connection_proto_depIdxs = []int32{
 	24, // 8: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
 	7,  // 9: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
 	25, // 10: understudy.v1.Frame.level:type_name -> understudy.v1.Level
-	14, // 11: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
-	17, // 12: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	18, // 13: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
-	19, // 14: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	21, // 15: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
-	22, // 16: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
-	7,  // 17: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
-	12, // 18: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
-	11, // 19: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
-	26, // 20: understudy.v1.Replies.common:type_name -> understudy.v1.Header
-	13, // 21: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
-	27, // 22: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
-	24, // 23: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
-	24, // 24: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
-	25, // 25: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
-	18, // 26: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
-	19, // 27: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
-	21, // 28: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
-	16, // 29: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
-	15, // 30: understudy.v1.Welcome.methods:type_name -> understudy.v1.MethodOptions
-	20, // 31: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
-	25, // 32: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
-	2,  // 33: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
-	0,  // 34: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
-	10, // 35: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
-	1,  // 36: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
-	35, // [35:37] is the sub-list for method output_type
-	33, // [33:35] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	5,  // 11: understudy.v1.OrderRequest.settle:type_name -> understudy.v1.CompletedCalls
+	14, // 12: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
+	17, // 13: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	18, // 14: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
+	19, // 15: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	21, // 16: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
+	22, // 17: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
+	7,  // 18: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
+	12, // 19: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
+	11, // 20: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
+	5,  // 21: understudy.v1.AttachResponse.settled:type_name -> understudy.v1.CompletedCalls
+	26, // 22: understudy.v1.Replies.common:type_name -> understudy.v1.Header
+	13, // 23: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
+	27, // 24: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
+	24, // 25: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
+	24, // 26: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
+	25, // 27: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
+	18, // 28: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
+	19, // 29: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
+	21, // 30: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
+	16, // 31: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
+	15, // 32: understudy.v1.Welcome.methods:type_name -> understudy.v1.MethodOptions
+	20, // 33: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
+	25, // 34: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
+	2,  // 35: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
+	0,  // 36: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
+	10, // 37: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
+	1,  // 38: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
+	37, // [37:39] is the sub-list for method output_type
+	35, // [35:37] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_connection_proto_init() }

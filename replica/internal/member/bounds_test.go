@@ -124,9 +124,9 @@ func TestAnnouncedFrameIsKept(t *testing.T) {
 	}
 }
 
-// A client discards an abandoned call's frame once every backup has acknowledged it. A backup must
-// therefore not acknowledge a dropped frame or any later one.
-func TestDroppedFramesAreNotAcknowledged(t *testing.T) {
+// A client reconnects if its frames are not acknowledged, which would not help a backup that is at
+// its quota.
+func TestDroppedFramesAreAcknowledged(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
 	cs := &ClientStream{m: m, bound: true, session: 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
@@ -145,8 +145,8 @@ func TestDroppedFramesAreNotAcknowledged(t *testing.T) {
 	send(2, 1000)
 	send(3, 10)
 	held, dropped := m.backup().state.History().MessageCount(), m.Stats.Dropped.Load()
-	if acked := cs.Next().GetFramesUpTo(); held != 3 || dropped != 1 || acked != 1 {
-		t.Errorf("%d frames logged, %d dropped, acknowledged up to %d; want 3, 1, 1", held, dropped, acked)
+	if acked := cs.Next().GetFramesUpTo(); held != 3 || dropped != 1 || acked != 3 {
+		t.Errorf("%d frames logged, %d dropped, acknowledged up to %d; want 3, 1, 3", held, dropped, acked)
 	}
 }
 
@@ -193,8 +193,9 @@ func TestPartialFramesAreBounded(t *testing.T) {
 	begin(3, 2, nil, 0)
 	send(4, &pb.Frame{Message: make([]byte, 1)})
 	check("completed frames", 3*(large-1), 2, 3)
-	if streams[3].assembler.Buffered() != 0 || streams[3].Next() != nil || streams[4].Next().GetFramesUpTo() != 1 {
-		t.Error("want no buffer or acknowledgement on stream 3, which dropped a frame, and an acknowledgement on 4")
+	if streams[3].assembler.Buffered() != 0 || streams[3].Next().GetFramesUpTo() != 2 ||
+		streams[4].Next().GetFramesUpTo() != 1 {
+		t.Error("want no buffer on stream 3, which dropped a frame, and acknowledgements on streams 3 and 4")
 	}
 	streams[2].Detach()
 	send(0, &pb.Frame{Message: make([]byte, 1)})

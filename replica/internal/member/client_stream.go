@@ -50,8 +50,12 @@ func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assem
 	if err != nil {
 		return b, err
 	}
-	if n := len(req.GetCompleted().GetAbove()); n > maxOutstanding/8 {
-		return b, fmt.Errorf("completed-calls bitmap has %d bytes; the limit is %d", n, maxOutstanding/8)
+	bitmap := max(len(req.GetCompleted().GetAbove()), len(req.GetOrderRequest().GetSettle().GetAbove()))
+	if bitmap > maxOutstanding/8 {
+		return b, fmt.Errorf("completed-calls bitmap has %d bytes; the limit is %d", bitmap, maxOutstanding/8)
+	}
+	if n := len(req.GetDiscarded()); n > maxOutstanding {
+		return b, fmt.Errorf("message discards %d frames; the limit is %d", n, maxOutstanding)
 	}
 	if n := len(req.GetDeadlockProbes()); n > wire.MaxDeadlockProbes {
 		return b, fmt.Errorf("message has %d deadlock probes; the limit is %d", n, wire.MaxDeadlockProbes)
@@ -99,11 +103,10 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 		if msg.Session != cs.session {
 			return fmt.Errorf("received a frame of session %d on the stream of session %d", msg.Session, cs.session)
 		}
-		cs.dropped = !cs.logFrame(msg) || cs.dropped
-		if !cs.dropped {
-			cs.frames = max(cs.frames, msg.SeqNum)
-		}
+		cs.logFrame(msg)
+		cs.frames = max(cs.frames, msg.SeqNum)
 	}
+	cs.discardFrames(req.GetDiscarded())
 	if cs.frames-cs.framesAcked >= maxUnackedFrames {
 		signal(cs.out.wake)
 	}
@@ -256,7 +259,9 @@ func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 	}
 	p := pr.state
 	if w.GetStable() {
-		if cs.sendStable(p); p.Stable() < p.Last() {
+		cs.beginSettlement(p, w.GetSettle())
+		cs.sendStable(p)
+		if p.Stable() < p.Last() {
 			pr.stableWaiters[cs] = struct{}{}
 			cs.m.notify(changes{Changes: orderstate.Changes{Push: true}})
 			pr.m.wakeBackups() // to request acknowledgements

@@ -62,13 +62,13 @@ type ClientStream struct {
 	session orderstate.Session // 0 for a new session, until the stream is bound
 	out     sendQueue[pb.AttachResponse]
 
-	frames        orderstate.SeqNum // highest request seqNum that this replica may acknowledge to the client
+	frames        orderstate.SeqNum // highest seqNum that was received, even if its frame was dropped
 	newest        orderstate.SeqNum // highest complete frame received
 	activeAt      time.Duration     // when the stream was bound, or the primary last received a unary RPC
 	lastFrameAt   time.Duration     // when new request data last arrived
 	fetchingSince time.Duration     // run time when this backup began to fetch the session's requests, or 0
 	lastRelayAt   time.Duration     // when the primary last relayed a request of the session, or 0
-	dropped       bool              // a frame was dropped, so later ones must not be acknowledged
+	dropped       bool              // a frame was dropped
 	partial       int               // bytes buffered for an incomplete frame
 
 	waiters   *waiters.Client // nil until a call waits
@@ -90,6 +90,7 @@ type ClientStream struct {
 	completed    *pb.CompletedCalls // the client's latest report; nil once it is applied
 	completedAt  time.Duration      // when a report was last applied
 	framesAcked  orderstate.SeqNum
+	settlement   settlement // pending at the primary
 
 	lastOrder  orderstate.OrderNum // highest order number in a reply to this client
 	stableSent orderstate.OrderNum
@@ -195,6 +196,7 @@ type sessionInfo struct {
 	callerEpoch uint64 // highest ClientStream.callerEpoch seen
 	// relayFrom is the first request that the primary must relay to the backups, or 0 if none.
 	relayFrom orderstate.SeqNum
+	settled   *pb.CompletedCalls // the calls that the primary must no longer order; may be nil
 }
 
 // streamRPC is an RPC that carries a streaming call.
@@ -212,6 +214,7 @@ func (cs *ClientStream) sendStable(p *orderstate.Primary) {
 	out := cs.out.enqueue()
 	out.Stable, out.StableEpoch = uint64(p.Stable()), uint64(p.Epoch())
 	cs.stableSent = p.Stable()
+	cs.confirmSettlement(p)
 }
 
 // setOpenStreams records which streaming calls a client still has open, and frees the buffered

@@ -66,6 +66,7 @@ func (cs *ClientStream) accountPartial(frames *wire.Assembler) {
 	asked := t != nil && t.resending[cs.session] && m.clients.partial+held <= m.Memory.LogLimit()
 	if !asked && !cs.fitsFrame(m.role.history().Usage(cs.session).WaitingBytes, held) {
 		cs.recordDrop(held)
+		cs.frames = max(cs.frames, frames.PendingSeqNum())
 		frames.Drop()
 		return
 	}

@@ -330,6 +330,9 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 	if pr.isOver() || !pr.serving || r.stage == requestDropped {
 		return ErrNotPrimary
 	}
+	if pr.isSettled(r.MessageID) {
+		return verdictError(orderstate.Answered)
+	}
 	now := pr.now()
 	if err := t.Check(now); err != nil && r.stage == requestPending {
 		return err

@@ -187,6 +187,9 @@ func (s *sessionInfo) fenceCaller(cs *ClientStream) error {
 		return status.Error(codes.FailedPrecondition,
 			"understudy: the calling replica is no longer the primary of its group")
 	}
+	if cs.callerEpoch > s.callerEpoch { // the new primary resends the calls that its predecessor has abandoned
+		s.settled = nil
+	}
 	s.callerEpoch = cs.callerEpoch
 	return nil
 }

@@ -1,0 +1,56 @@
+package member
+
+import (
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A client does not know whether a request that it has abandoned was ordered, so it retains the
+// request for a takeover. The primary settles such requests (the settlement rule): it orders none
+// of them any more, and confirms that once all entries up to that moment are stable.
+
+// settlement is a client's request to settle calls. The zero value is none.
+type settlement struct {
+	calls *pb.CompletedCalls
+	last  orderstate.OrderNum // none of the calls has a later entry
+}
+
+// beginSettlement stops p from ordering calls, which may be nil. It ignores them while an earlier
+// settlement is pending, which could otherwise be postponed indefinitely. The client asks again.
+func (cs *ClientStream) beginSettlement(p *orderstate.Primary, calls *pb.CompletedCalls) {
+	cs.confirmSettlement(p)
+	info := cs.m.clients.known[cs.session]
+	if calls == nil || info == nil || cs.settlement.calls != nil {
+		return
+	}
+	info.settled = calls
+	cs.settlement = settlement{calls: calls, last: p.Last()}
+}
+
+// confirmSettlement answers the pending settlement, if its entries are stable.
+func (cs *ClientStream) confirmSettlement(p *orderstate.Primary) {
+	if cs.settlement.calls != nil && p.Stable() >= cs.settlement.last {
+		cs.out.enqueue().Settled = cs.settlement.calls
+		cs.settlement = settlement{}
+	}
+}
+
+// isSettled reports whether a request is not ordered, and must not be.
+func (pr *Primary) isSettled(id orderstate.MessageID) bool {
+	info := pr.m.clients.known[id.Session]
+	return info != nil && wire.IsCompleted(info.settled, uint64(id.SeqNum)) &&
+		pr.state.Classify(id, 0) == orderstate.Fresh
+}
+
+// discardFrames frees a backup's copies of requests that the client no longer retains.
+func (cs *ClientStream) discardFrames(seqNums []uint64) {
+	bk := cs.m.backup()
+	if bk == nil || len(seqNums) == 0 {
+		return
+	}
+	for _, q := range seqNums {
+		bk.state.Discard(orderstate.MessageID{Session: cs.session, SeqNum: orderstate.SeqNum(q)})
+	}
+	cs.m.clients.updateBudget()
+}
