@@ -35,19 +35,20 @@ func TestStoredFormat(t *testing.T) {
 
 func TestEveryFieldIsStored(t *testing.T) {
 	t.Parallel()
+	proof := record.Proof{Holder: "c", Group: math.MaxUint64, Epoch: 7, OrderNum: math.MaxUint64}
 	full := record.Replica{Member: record.Member{Name: "c", Incarnation: math.MaxUint64}, Addr: "c:1", PeerAddr: "c:2",
-		Host: "h", RecoveredFrom: 3, Durability: "sync",
+		Host: "h", RecoveredFrom: 3, Durability: "sync", Proof: proof,
 		Passive: true, Versions: `2 "quoted",1`, Protocol: 4}
 	want := running()
 	want.Group = record.Group{ID: math.MaxUint64, Protocol: 1, Level: "stable", FailureTimeout: time.Second,
 		Durability: "sync", Replaces: "a,b", Recovered: true, Reserved: true, Development: true, Forced: true,
-		MinInSync: 2, FloorLowered: true}
+		MinInSync: 2, FloorLowered: true, Proof: proof, LossAcceptedBefore: 5}
 	want.MayCreate = true
 	want.InSync[2], want.Unregistered[0] = full.Member, full
 	want.FirstOrderNum, want.Skipped = math.MaxUint64, []string{"call-1-0123abcd"}
 	want.Watermark = record.Watermark{Member: full.Member, OrderNum: math.MaxUint64}
 	want.ShardMap = record.ShardMap{Version: 1, Groups: []string{"g"}, Owners: make([]uint8, record.Slots)}
-	for _, v := range []any{want, want.Group, full} {
+	for _, v := range []any{want, want.Group, full, proof} {
 		for field, value := range reflect.ValueOf(v).Fields() {
 			if value.IsZero() && field.Name != "StoreError" {
 				t.Fatalf("add the field %s to this test", field.Name)

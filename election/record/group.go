@@ -46,6 +46,12 @@ type Group struct {
 	// Forced reports whether a forced recovery is incomplete. The log may then lack acknowledged
 	// entries, so a primary must suspend the group's slots before it serves.
 	Forced bool `json:"forced,omitempty"`
+	// Proof is the latest proof whose entry an elected replica's log has lacked, or is zero. No
+	// replica serves without that entry. Configure can replace it.
+	Proof Proof `json:"proof,omitzero"`
+	// LossAcceptedBefore is the epoch of the last forced recovery, or 0. An operator has accepted
+	// the loss of entries from earlier epochs, so their proofs are void. See AcceptLoss.
+	LossAcceptedBefore uint64 `json:"lossAcceptedBefore,omitempty"`
 }
 
 // A Setting is a change of a Group that [Configure] applies.
@@ -101,7 +107,7 @@ func (g Group) Validate() error {
 	if g.MinInSync < 0 {
 		return &InvalidError{Field: "floor", Reason: "is negative"}
 	}
-	if err := g.validateSettings(); err != nil {
+	if err := cmp.Or(g.validateSettings(), g.Proof.validate()); err != nil {
 		return err
 	}
 	if err := ValidText("durability", g.Durability, maxName); err != nil || g.Replaces == "" {

@@ -48,6 +48,8 @@ type Replica struct {
 	// RecoveredFrom is the earlier incarnation whose state the replica recovered from disk, or 0.
 	// The replica inherits that incarnation's eligibility for election.
 	RecoveredFrom uint64 `json:"recoveredFrom,string,omitempty"`
+	// Proof is that of the replica's journal when the replica started, or is zero.
+	Proof Proof `json:"proof,omitzero"`
 	// Passive is set if the replica does not execute requests as a backup. Such a replica is
 	// elected only as a last resort.
 	Passive bool `json:"passive,omitempty"`
@@ -80,6 +82,9 @@ func (r Replica) Validate() error {
 		return &InvalidError{Field: "address", Reason: "is empty"}
 	}
 	if err := ValidText("address", r.Addr, maxAddr); err != nil {
+		return err
+	}
+	if err := r.Proof.validate(); err != nil {
 		return err
 	}
 	if err := ValidText("host", r.Host, maxName); err != nil {

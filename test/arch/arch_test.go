@@ -128,7 +128,7 @@ var layers = []layer{
 	{"internal/inspect", []string{"proto", "internal/tables"}, "replicas and understudyctl read rows in the same way"},
 	{"internal/method", []string{"proto", "internal/tables"}, "it only interprets options and requests"},
 	{"replica/internal/peerauth", []string{"proto"}, "it decides by certificate and method name alone"},
-	{"replica/internal/lifecycle", []string{"election/record", "replica/internal/membership"},
+	{"replica/internal/lifecycle", []string{"election/record", "orderstate", "replica/internal/membership"},
 		"it only decides; package node performs the actions"},
 	{"replica/internal/peer", []string{"election/record", "proto", "internal/wire"},
 		"it connects to other replicas, whatever this one's role"},

@@ -1,9 +1,10 @@
 // Package lifecycle decides what a replica does next when it is not simply a primary or a backup.
-// It has three decisions:
+// It has four decisions:
 //
 //   - [Start]: whether a starting replica creates the group, recovers its journal or joins.
 //   - [Candidate]: whether a backup that has lost its primary runs for election.
 //   - [PeerWait]: how long an elected replica waits for a peer before it continues without it.
+//   - [Rollback]: whether an elected replica may serve, given what other journals prove.
 //
 // The package is pure: it uses no clock, lock, goroutine or I/O. Each decision is a struct of
 // inputs, whose method Next returns an action. Package node performs the action, updates the

@@ -2,6 +2,7 @@ package lifecycle
 
 import (
 	"math"
+	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election/record"
@@ -24,6 +25,10 @@ type PeerWait struct {
 	// Compared is set once a peer has shown a log that is not known to be incomplete, or once every
 	// peer has shown its log or was abandoned.
 	Compared bool
+	// Logs holds this replica's log as of its election, and those that peers have shown. HasUnseen
+	// is set while a peer has neither shown its log nor been abandoned.
+	Logs      []Log
+	HasUnseen bool
 
 	View      record.State
 	Plan      Plan
@@ -72,7 +77,7 @@ func (w PeerWait) Next() PeerAction {
 		return StepDown
 	case w.Waited > timeout && w.Awaited && consented && !w.Forced:
 		return Force
-	case w.Behind && (!w.NeedsSecondJournal() || w.Waited > timeout):
+	case w.Behind && (!w.NeedsSecondJournal() && !w.NeedsAllJournals() || w.Waited > timeout):
 		return EvictPeer
 	case w.Waited > timeout:
 		return GiveUpPeer
@@ -95,6 +100,15 @@ func (w PeerWait) NeedsSecondJournal() bool {
 	return w.Recovering && !w.Compared && !w.Complete && !w.Plan.WithoutAny && needsSecondJournal(w.View)
 }
 
+// NeedsAllJournals reports whether an in-sync journal has lost stable entries, and another has yet
+// to be compared (the rollback proof rule). The journals seen so far may then all lack the last
+// writes: they may be from the slowest disk, or from other volumes that were rolled back. The stale
+// peer stays in-sync meanwhile, so that a later takeover finds the same evidence.
+func (w PeerWait) NeedsAllJournals() bool {
+	isStale := func(l Log) bool { return len(l.Missing(w.View)) > 0 }
+	return w.Recovering && w.HasUnseen && !w.Complete && !w.Plan.WithoutAny && slices.ContainsFunc(w.Logs, isStale)
+}
+
 func needsSecondJournal(view record.State) bool {
 	return view.Group.JournalsMayLag() && len(view.InSync) > 2
 }
@@ -107,7 +121,7 @@ func (w PeerWait) Timeout() time.Duration {
 	switch {
 	case !w.Recovering, w.Plan.abandons(w.Peer.Name):
 		return w.Timeouts.Failure()
-	case w.LogIncomplete, w.NeedsSecondJournal():
+	case w.LogIncomplete, w.NeedsSecondJournal(), w.NeedsAllJournals():
 		return Forever
 	case registered && !r.Is(w.Peer): // it has restarted without its journal
 		return w.Timeouts.Failure()

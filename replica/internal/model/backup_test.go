@@ -28,7 +28,10 @@ func (w *world) poll(i uint8, epoch uint64, asked ...record.Replica) (p lifecycl
 	return p
 }
 
-func (w *world) isIncomplete(i uint8) bool { return w.distrustsJournals && w.replicas[i].recovering }
+func (w *world) isIncomplete(i uint8) bool {
+	r := &w.replicas[i]
+	return r.recovering && (w.distrustsJournals || len(r.log.expand().Missing(w.view(w.store))) > 0)
+}
 
 func (w *world) standing(i uint8) membership.Standing {
 	return membership.LogIncomplete.If(w.replicas[i].role == backup && w.isIncomplete(i))
@@ -49,6 +52,7 @@ func (w *world) start(i uint8) lifecycle.Start {
 func (w *world) restart(i uint8) {
 	r, decision := &w.replicas[i], w.start(i).Next()
 	r.role, r.incarnation = joining, w.unusedIncarnation(i)
+	r.proof = r.disk.stable
 	if decision.Action == lifecycle.StartRecover {
 		r.role, r.recoveredFrom, r.recovering = backup, uint8(decision.InSync.Incarnation), true
 		r.log, r.acknowledged, r.follows = r.disk.log, w.store.epoch, w.store.primaryMember()
@@ -99,9 +103,9 @@ func (w *world) joinerSteps(i uint8) {
 // restore installs the primary's snapshot, unless a handler blocks it. See node.resetJournal.
 func (w *world) restore(i uint8) {
 	r := &w.replicas[i]
-	if p := r.follows.index; !w.inTurn(p) {
+	if p := r.follows.index; !w.inTurn(p) && w.checkJoin(i, p) {
 		r.role, r.log, r.acknowledged = backup, w.replicas[p].log, w.replicas[p].acknowledged
-		r.disk = journal{r.log, r.log.writes, setOf(r.incarnation, w.store.inSync[i])}
+		r.disk = journal{r.log, r.log.writes, 0, setOf(r.incarnation, w.store.inSync[i])}
 	}
 }
 

@@ -10,7 +10,8 @@
 //
 // A [scope] bounds the replicas, the writes and the faults. The group runs at Stable with synced
 // journals. A fault is a crash, a power failure of all replicas, a partition of the replicas and
-// the client, or the loss of one disk or one machine. Replicas restart from their journals.
+// the client, the loss of one disk or one machine, or the rollback of one volume. Replicas restart
+// from their journals.
 //
 // In every reachable state the tests check that
 //
@@ -23,6 +24,11 @@
 //   - a former primary has no lease while its successor serves;
 //   - a primary that the client reaches is deposed only if it is below the floor;
 //   - without further faults, the group can acknowledge all writes.
+//
+// After a rollback, the checks of the copies give way to these: no epoch starts without an
+// acknowledged write while a running replica's journal proves the rollback, no primary replies
+// while it lacks a stable write of such a journal, and no joiner overwrites one. The group may then
+// wait for an operator, but only if no intact replica can be elected.
 //
 // TestReattach explores a second state space, in which the store is lost instead; see
 // [reattachState].

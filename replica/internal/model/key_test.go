@@ -35,7 +35,7 @@ func (rn *renaming) member(m member) member {
 }
 
 func (rn *renaming) registration(i uint8, r registration) registration {
-	return registration{rn.incarnation(i, r.incarnation), rn.incarnation(i, r.recoveredFrom)}
+	return registration{rn.incarnation(i, r.incarnation), rn.incarnation(i, r.recoveredFrom), r.proof}
 }
 
 func (rn *renaming) set(i uint8, set incarnations) (renamed incarnations) {
@@ -92,6 +92,7 @@ func (m *model) key(s state) state {
 		r.follows, r.electedAt = rn.member(r.follows), tick(bit(r.role > backup && !r.serving && r.electedAt < s.now))
 		for k, j := range order[:m.size] {
 			r.peers[k], r.targets[k], r.evictions[k] = from.peers[j], from.targets[j], rn.set(j, from.evictions[j])
+			r.shown[k] = from.shown[j]
 			r.peers[k].incarnation = rn.incarnation(j, r.peers[k].incarnation)
 		}
 	}

@@ -13,6 +13,7 @@ const (
 	power
 	partition
 	diskLoss // of a replica that is down, with or without its machine; at most once
+	rollback // of the volume of a replica that is down, to before the first write; at most once
 
 	anyFault = crash | power | partition | diskLoss
 )
@@ -36,8 +37,8 @@ type scope struct {
 	distrustsJournals bool // a recovered log counts as incomplete, as it does below Stable
 }
 
-func (sc scope) hasPartitions() bool {
-	return slices.ContainsFunc(sc.faults, func(f fault) bool { return f&partition != 0 })
+func (sc scope) allows(kind fault) bool {
+	return slices.ContainsFunc(sc.faults, func(f fault) bool { return f&kind != 0 })
 }
 
 var scopes = []scope{
@@ -52,6 +53,8 @@ var scopes = []scope{
 	{name: "power", size: 3, minInSync: 2, faults: []fault{power, diskLoss}, writes: 1, slowDisks: true},
 	{name: "slow", size: 3, minInSync: 2, faults: []fault{crash}, writes: 1, slowDisks: true, evictsSlowDisk: true},
 	{name: "slowcut", size: 3, minInSync: 2, faults: []fault{partition}, writes: 1, slowDisks: true},
+	{name: "rollback", size: 3, minInSync: 2, faults: []fault{power, rollback}, writes: 2, slowDisks: true},
+	{name: "evicted", size: 2, minInSync: 1, faults: []fault{crash, crash, rollback, crash}, writes: 2, expiry: true},
 }
 
 var largeScopes = []scope{

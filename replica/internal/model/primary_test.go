@@ -35,6 +35,10 @@ func (w *world) isConfirmed(i uint8) bool {
 // serve does all that primary i may do for its client. See pendingOutput.release.
 func (w *world) serve(i uint8) {
 	r := &w.replicas[i]
+	if w.isRefuted(i) {
+		return
+	}
+	defer w.learnStable(i)
 	if !r.serving && w.tracker(i).order.ReadyToServe() {
 		r.serving, w.served = true, max(w.served, r.acknowledged)
 		if w.count(func(_ uint8, other *replica) bool { return other.role > backup }) > 1 {
@@ -55,6 +59,7 @@ func (w *world) serve(i uint8) {
 		upTo := r.log.writes & (2<<k - 1)
 		if r.serving && w.hasLease(i) && !w.inTurn(i) && !w.acknowledged.has(upTo) &&
 			tr.Quorum() >= upTo.last() && tr.MayReply(upTo.last(), true, w.floor()) {
+			w.checkReply(i)
 			w.acknowledge(tr, upTo)
 		}
 	}
@@ -72,7 +77,7 @@ func (w *world) acknowledge(tr *tracker, upTo writes) {
 			copies++
 		}
 	}
-	if w.diskLost { // perhaps after its acknowledgement
+	if w.diskLost || w.rolledBack != 0 { // perhaps after its acknowledgement
 		copies++
 	}
 	if copies < w.minInSync {
@@ -156,7 +161,7 @@ func (w *world) admit(i uint8, m member) {
 	w.apply(i, beginAdd{m})
 	if w.store.commit(record.AddInSync(w.view(w.store), uint64(r.acknowledged), m.expand())) != nil {
 		w.stop(i)
-	} else if !w.hasPartitions() { // without them, nothing depends on when the primary learns the result
+	} else if !w.allows(partition) { // without them, nothing depends on when the primary learns the result
 		w.apply(i, finishAdd{m})
 	}
 }

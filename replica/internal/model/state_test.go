@@ -37,11 +37,14 @@ func setOf(all ...uint8) (set incarnations) {
 func (set incarnations) has(n uint8) bool { return set&setOf(n) != 0 }
 
 // A registration is a compact record.Replica.
-type registration struct{ incarnation, recoveredFrom uint8 }
+type registration struct {
+	incarnation, recoveredFrom uint8
+	proof                      writes
+}
 
 func (r registration) expand(i uint8) record.Replica {
 	return record.Replica{Member: member{i, r.incarnation}.expand(), RecoveredFrom: uint64(r.recoveredFrom),
-		Addr: names[i], Durability: "sync"}
+		Addr: names[i], Durability: "sync", Proof: r.proof.proof()}
 }
 
 // A store is a compact record.State.
@@ -49,11 +52,13 @@ type store struct {
 	primary, epoch uint8
 	inSync         [maxReplicas]uint8
 	registered     [maxReplicas]registration
+	proof          writes
 }
 
 func (s store) primaryMember() member { return member{s.primary, s.inSync[s.primary]} }
 
 func (s store) expand(g record.Group) record.State {
+	g.Proof = s.proof.proof()
 	view := record.State{Revision: int64(s.epoch), Group: g, Primary: s.primaryMember().expand(),
 		Epoch: uint64(s.epoch), InSyncRevision: 1}
 	for i := range uint8(maxReplicas) {
@@ -99,6 +104,7 @@ type log struct {
 type journal struct {
 	log
 	checkpoint writes
+	stable     writes // tracked only if the scope has a rollback
 	owners     incarnations
 }
 
@@ -148,8 +154,9 @@ type replica struct {
 
 	// These fields describe a replica that was elected.
 	electedAt tick
-	compared  bool              // a peer has shown its log
-	peers     [maxReplicas]peer // in a primary, only those that have yet to receive Prepare
+	compared  bool                  // a peer has shown its log
+	shown     [maxReplicas]shownLog // including its own; tracked only if the scope has a rollback
+	peers     [maxReplicas]peer     // in a primary, only those that have yet to receive Prepare
 
 	// These fields describe a primary.
 	tracker   trackerID
@@ -170,6 +177,9 @@ type state struct {
 	faults    uint8
 	elections uint8 // counted only if the scope limits them
 	diskLost  bool
+
+	rolledBack writes // what the volume has lost
+	undetected bool   // an epoch has started while no journal proved the rollback
 
 	next                 writes // the client's next write
 	acknowledged, effect writes
@@ -204,7 +214,7 @@ func (s *state) normalize() {
 		}
 		r.disk.owners &= setOf(s.store.inSync[i], s.store.registered[i].incarnation, r.recoveredFrom)
 		if r.disk.owners == 0 && r.role < backup {
-			r.disk = journal{}
+			r.disk = journal{stable: r.disk.stable}
 		}
 		epochs = append(epochs, &r.acknowledged, &r.campaign, &r.log.epoch, &r.disk.epoch)
 	}

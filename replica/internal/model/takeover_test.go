@@ -17,6 +17,7 @@ func (w *world) elect(i uint8) {
 		return
 	}
 	r.role, r.acknowledged, r.follows, r.electedAt = takingOver, w.store.epoch, member{}, w.now
+	r.noteLog(i, r.log, w.allows(rollback))
 	for j, n := range w.store.inSync {
 		if j != int(i) {
 			r.peers[j].incarnation = n
@@ -55,6 +56,7 @@ func (w *world) prepareOrEvict(i, j uint8) {
 	r, p := &w.replicas[i], &w.replicas[i].peers[j]
 	responded := w.prepare(i, j)
 	r.compared = r.compared || responded && r.recovering
+	r.noteLog(j, w.replicas[j].log, responded && w.allows(rollback))
 	if responded && w.replicas[j].log.has(r.disk.checkpoint) {
 		w.merge(i, j)
 		return
@@ -63,6 +65,7 @@ func (w *world) prepareOrEvict(i, j uint8) {
 	wait := lifecycle.PeerWait{Peer: m, Behind: responded, Waited: lifecycle.Forever, Epoch: uint64(r.acknowledged),
 		Acknowledged: uint64(r.acknowledged), Awaited: p.state == awaited, Recovering: r.recovering,
 		LogIncomplete: w.isIncomplete(i), Compared: r.compared, View: view, MinInSync: w.minInSync}
+	wait.Logs, wait.HasUnseen = r.shownLogs()
 	var err error
 	switch action := wait.Next(); action {
 	case lifecycle.AdoptPeer:
@@ -103,9 +106,10 @@ func (w *world) merge(i, j uint8) {
 
 func (w *world) completeTakeover(i uint8) {
 	r := &w.replicas[i]
-	if r.acknowledged == w.store.epoch && !r.log.has(w.acknowledged|w.effect) {
-		w.violation = "a new primary lacks a write"
+	if r.acknowledged == w.store.epoch {
+		w.checkStart(i)
 	}
+	r.shown = [maxReplicas]shownLog{}
 	r.role, r.follows, r.recovering, r.compared, r.log.epoch = primary, member{}, false, false, r.acknowledged
 	w.apply(i, begin{r.peers, r.disk.checkpoint.last(), r.log.last(), r.electedAt})
 	for j, p := range r.peers {

@@ -79,6 +79,7 @@ func (m *model) steps(from state, visit func(step, state)) {
 			w.faultSteps(i)
 		}
 		w.repairSteps(i)
+		w.proofSteps(i)
 		switch w.replicas[i].role {
 		case down:
 			w.try(step{actor: i, name: "restart"}, func() { w.restart(i) })
@@ -119,7 +120,7 @@ func (w *world) settle() {
 			w.campaign(i, 0) // it finds that it was evicted
 		}
 		if r.role == takingOver && !slices.ContainsFunc(r.peers[:], peer.isAwaited) {
-			w.completeTakeover(i)
+			w.finishCollecting(i)
 		}
 	}
 	for i := range w.size {
@@ -149,6 +150,9 @@ func (w *world) faultSteps(i uint8) {
 		if w.minInSync < int(w.size) {
 			inject(diskLoss, "lose machine", func() { w.diskLost, w.replicas[i] = true, replica{role: destroyed} })
 		}
+	}
+	if r := &w.replicas[i]; r.role == down && w.rolledBack == 0 && r.disk.writes != 0 {
+		inject(rollback, "roll back the volume", func() { w.rollBack(i) })
 	}
 	if w.reachesClient(i) {
 		inject(partition, "lose contact with the client's side", func() { w.partition(w.cutOff | 1<<i) })
@@ -215,6 +219,9 @@ func (w *world) sync(i uint8) {
 	if r.role < backup || r.disk.log == r.log {
 		return
 	}
+	if r.role == takingOver && w.rolledBack != 0 { // it fetches the requests only after all answers
+		return
+	}
 	if r.disk.log = r.log; r.role == primary {
 		w.apply(i, setDurable{r.log.last()})
 	} else if r.connected {
@@ -236,6 +243,7 @@ func (w *world) check() {
 	members := w.count(func(i uint8, _ *replica) bool { return w.store.inSync[i] != 0 })
 	lagging := w.count(func(i uint8, r *replica) bool { return w.isEligible(i) && !r.disk.has(w.acknowledged) })
 	switch {
+	case w.rolledBack != 0: // see checkStart, checkJoin and checkReply
 	case lagging > 1, lagging > 0 && (members < 3 || members <= w.minInSync || !w.group.JournalsMayLag()),
 		w.count(func(i uint8, r *replica) bool { return w.isEligible(i) && !r.disk.has(w.effect) }) > 0:
 		w.violation = "too many eligible journals lack a write"
@@ -255,11 +263,14 @@ func (w *world) check() {
 	}
 }
 
-// isFinal reports whether the group has acknowledged all writes and accepts more, or has lost its
-// eligible replicas in a way that check permits.
+// isFinal reports whether the group has acknowledged all writes and accepts more, has lost its
+// eligible replicas in a way that check permits, or needs an operator after a rollback.
 func (m *model) isFinal(s state) bool {
 	w, i := &world{model: m, state: s}, s.store.primary
 	r := &w.replicas[i]
+	if w.awaitsOperator(i) {
+		return true
+	}
 	return r.serving && r.acknowledged == s.store.epoch && s.next == 1<<m.writes && s.acknowledged.has(r.log.writes) &&
 		!w.tracker(i).IsBelow(m.floor()) ||
 		w.count(func(i uint8, _ *replica) bool { return w.isEligible(i) }) == 0

@@ -98,6 +98,15 @@ var lifecyclePatches = []patch{
 		"TestFormerPrimaryThatIsCutOffWithItsClientStaysDeposed", []edit{
 			{lifecycle + "/prevote.go", "restarted := nameHeld", `v.Recovering = v.Recovering && !MUTANT`}}},
 
+	{"lifecycle: D10 rollback proof: a stale journal is no second journal", model, inScope("rollback"), []edit{
+		{lifecycle + "/peerwait.go", "isStale := func(", `if MUTANT { return false }`}}},
+	{"lifecycle: D10 rollback proof: the journal of an evicted replica counts", model, inScope("evicted"), []edit{
+		{lifecycle + "/rollback.go", "if refutes(r.Proof,", `if MUTANT && !view.Eligible(r) { continue }`}}},
+	{"lifecycle: D10 rollback proof: a serving primary stops", model, inScope("evicted"), []edit{
+		{lifecycle + "/rollback.go", "deposed := r.View", `if MUTANT && !r.TakingOver { missing = nil }`}}},
+	{"lifecycle: D10 rollback proof: a joiner keeps its stable entries", model, inScope("evicted"), []edit{
+		{lifecycle + "/rollback.go", "return !refutes(p,", `if MUTANT { return true }`}}},
+
 	{"lifecycle: reattach: members are fenced", model, "TestReattach", []edit{
 		{storeguard + "/fence.go", "g.fence = max(", `if MUTANT { return previous }`}}},
 	{"lifecycle: reattach: the fence is checked when a read returns", model, "TestReattach", []edit{
