@@ -160,7 +160,8 @@ func WithJournal(j journal.Journal) Option {
 
 // WithForceRecovery lets a group resume after all replicas have stopped, even if some do not return
 // with their journals within 10 s. Writes that only those journals hold are lost, and clients that
-// observed them receive DataLoss. It corresponds to understudyctl force-recover.
+// observed them receive DataLoss. The group also resumes if the journal of an evicted replica
+// proves that it has lost writes. The option corresponds to understudyctl force-recover.
 //
 // At level Stable with disk.Sync it is needed only if the journal is a copy, is known to be stale,
 // or is the only one left of three or more, because replies do not wait for the slowest disk.

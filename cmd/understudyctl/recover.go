@@ -27,11 +27,12 @@ REPLICA. Writes that only REPLICA held are permanently lost, and clients that ob
 DataLoss. If REPLICA returns, it joins as a new replica.
 
 At level Stable with disk.Sync any two journals hold all acknowledged writes, so this command is
-normally needed only if a single one of three or more is left. If etcd is lost but disks are left,
-use snapshot restore with the newest: see inspect. Only if no disk is left, see replace-group.
+normally needed only if a single one of three or more is left, or if one is stale. If etcd is lost
+but disks are left, use snapshot restore with the newest: see inspect. Only if no disk is left, see
+replace-group.
 
-If the only in-sync replica refuses to serve because its journal is stale, --accept-stale resumes
-from that journal. The missing writes are permanently lost.
+If the group refuses to serve because its journals are stale, --accept-stale resumes from them. The
+missing writes are lost. A replica that still has them sets its journal aside, and joins.
 
 This command requires an operator certificate: see --peers-cert.`,
 		Example:           `  understudyctl force-recover greeter --without c`,
@@ -65,7 +66,7 @@ This command requires an operator certificate: see --peers-cert.`,
 		},
 	}
 	cmd.Flags().StringSliceVar(&without, "without", nil, "`names` of the replicas whose disks are lost")
-	cmd.Flags().BoolVar(&acceptStale, "accept-stale", false, "resume from the only in-sync replica's stale journal")
+	cmd.Flags().BoolVar(&acceptStale, "accept-stale", false, "resume from journals that lack acknowledged writes")
 	return cmd
 }
 
@@ -76,6 +77,9 @@ func (g *group) forceRecover(ctx context.Context, w io.Writer, r election.Replic
 		switch resp, err := c.ForceRecover(ctx, req); {
 		case err != nil:
 			return err
+		case len(resp.GetMissing()) > 0 && req.GetAcceptStale():
+			fmt.Fprintf(w, "%s accepts the loss, but still waits for %s\n", r.Name,
+				strings.Join(resp.GetMissing(), ", "))
 		case len(resp.GetMissing()) > 0:
 			fmt.Fprintf(w, "%s continues without %s, but still waits for %s\n", r.Name, req.GetReplica(),
 				strings.Join(resp.GetMissing(), ", "))

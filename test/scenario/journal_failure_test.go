@@ -396,3 +396,55 @@ func TestReplicaWithFailedJournalOutlivesARecoveryFromTheSlowestDisk(t *testing.
 		})
 	}
 }
+
+func TestPrimaryWithHungDiskAdmitsItsReplacement(t *testing.T) {
+	for _, durability := range []disks.Durability{disks.Sync, disks.Async} {
+		for _, floor := range []int{1, 2} {
+			t.Run(fmt.Sprint(durability, floor), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					g := newDiskGroup(t, durability, replica.WithMinInSync(floor))
+					conn := g.Dial("client")
+					g.wantAdd(conn, 1)
+					time.Sleep(time.Second)
+					g.disk(0).Hang(true)
+					ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+					defer cancel()
+					_, _ = add(ctx, conn, "y") // its outcome does not matter
+					g.Kill(1)
+					g.Kill(2)
+					time.Sleep(10 * time.Second)
+					if reason := g.Replica(0).Status().NotReadyReason; !strings.Contains(reason, "the disk hangs") {
+						t.Errorf("the primary reports %q, want it not to be ready because of its disk", reason)
+					}
+					g.Start(1)
+					g.Start(2)
+					time.Sleep(5 * time.Second) // calls fail until the primary is replaced
+					g.wantAdd(g.Dial("another"), 2)
+				})
+			})
+		}
+	}
+}
+
+func TestLonePrimaryRefusesWritesOnlyWhileItsDiskHangs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newDiskGroup(t, disks.Sync, replica.WithMinInSync(1))
+		conn := g.Dial("client")
+		g.Kill(1)
+		g.Kill(2)
+		g.wantAdd(conn, 1)
+		g.disk(0).Hang(true)
+		for _, want := range []string{"deadline", "journal has failed"} {
+			ctx, cancel := context.WithTimeout(t.Context(), 7*time.Second)
+			_, err := add(ctx, conn, "y")
+			cancel()
+			wantOutcome(t, err, want)
+		}
+		g.disk(0).Hang(false)
+		time.Sleep(time.Second)
+		if reason := g.Replica(0).Status().NotReadyReason; reason != "" {
+			t.Errorf("the primary is not ready: %s", reason)
+		}
+		g.wantAdd(conn, 2)
+	})
+}

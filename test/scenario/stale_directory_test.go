@@ -204,7 +204,8 @@ func TestStaleReplicaWaitsForPeerThatFailsAgain(t *testing.T) {
 }
 
 // A replica whose volume was rolled back cannot detect that, and serves if it stays alone. The
-// intact journals must then survive, also if the group has moved far beyond their last entry.
+// intact journals must survive an operator's consent to the loss, also if the group has moved far
+// beyond their last entry.
 func TestJournalAheadIsSetAside(t *testing.T) {
 	for _, checkpoint := range []bool{false, true} {
 		t.Run(fmt.Sprint("checkpoint=", checkpoint), func(t *testing.T) {
@@ -215,7 +216,9 @@ func TestJournalAheadIsSetAside(t *testing.T) {
 				c.boot(15*time.Second, 2)
 
 				c.disks[0].Fill(true)
-				c.boot(time.Second, 0)
+				c.boot(5*time.Second, 0)
+				c.acceptStale()
+				time.Sleep(time.Second)
 				c.log.want(t, "cannot set aside")
 				if inSync := c.View().InSync; len(inSync) != 1 {
 					t.Fatalf("in-sync set = %v, want replica 0 excluded until its journal is set aside", inSync)

@@ -36,8 +36,9 @@ func (r *run) admin(
 	return f(ctx, pb.NewAdminClient(conn))
 }
 
-// watchLostDisks runs force-recover whenever the primary waits for a disk that is lost, until ctx
-// ends. replica.WithForceRecovery cannot help a replica that started before the loss.
+// watchLostDisks runs force-recover whenever the primary waits for a disk that is lost, or for
+// writes that a damaged disk has lost, until ctx ends. replica.WithForceRecovery cannot help a
+// replica that started before the loss.
 func (n *nemesis) watchLostDisks(ctx context.Context) {
 	if n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() {
 		return
@@ -49,6 +50,9 @@ func (n *nemesis) watchLostDisks(ctx context.Context) {
 		case <-time.After(operatorInterval):
 		}
 		view := n.view()
+		if primary, ok := view.Locate(view.Primary); ok && !view.Group.Proof.IsZero() && n.loss().Damaged {
+			_ = n.r.admin(ctx, primary, operatorInterval, n.acceptStale) // the next round retries
+		}
 		for _, m := range view.InSync {
 			if primary, ok := view.Locate(view.Primary); ok && n.hasLostDisk(m) {
 				_ = n.r.admin(ctx, primary, operatorInterval, func(ctx context.Context, c pb.AdminClient) error {
@@ -80,5 +84,18 @@ func (n *nemesis) forceRecovery(ctx context.Context, c pb.AdminClient, without s
 	n.r.trace("force  recovery without %s", without)
 	n.r.coverage.add(forcedByCommand, 1)
 	_, err = c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: name, Replica: without})
+	return err
+}
+
+// acceptStale consents to the loss of writes that only the journal of an evicted replica still has,
+// but only if the replica's status asks for that.
+func (n *nemesis) acceptStale(ctx context.Context, c pb.AdminClient) error {
+	name := n.r.cluster.Group()
+	s, err := c.Status(ctx, &pb.StatusRequest{Group: name})
+	if err != nil || !strings.Contains(s.GetReplica().GetNotReadyReason(), "--accept-stale") {
+		return err
+	}
+	n.r.trace("force  recovery from stale journals")
+	_, err = c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: name, AcceptStale: true})
 	return err
 }

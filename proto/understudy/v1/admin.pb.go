@@ -624,7 +624,8 @@ type ForceRecoverRequest struct {
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The name of the replica whose disk is lost.
 	Replica string `protobuf:"bytes,2,opt,name=replica,proto3" json:"replica,omitempty"`
-	// Instead, resume from this replica's journal although it ends below its watermark.
+	// Instead, resume from this replica's log although it ends below its watermark, or lacks a stable
+	// entry of another journal.
 	AcceptStale   bool `protobuf:"varint,3,opt,name=accept_stale,json=acceptStale,proto3" json:"accept_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -40,7 +40,7 @@ type JournalRecord struct {
 	RecoveryResult *RecoveryResult `protobuf:"bytes,7,opt,name=recovery_result,json=recoveryResult,proto3" json:"recovery_result,omitempty"`
 	// The declared version of the replica that logged this record's entries.
 	Version string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
-	// The replica's stable point when it wrote this record's entries.
+	// The replica's stable point when it wrote this record, which may have no entries.
 	Stable        uint64 `protobuf:"varint,10,opt,name=stable,proto3" json:"stable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

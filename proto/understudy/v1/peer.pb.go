@@ -2502,7 +2502,9 @@ func (x *FetchCheckpointResponse) GetBlockingMethod() string {
 type CheckpointHeader struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The last order number that the checkpoint includes.
-	Executed uint64          `protobuf:"varint,1,opt,name=executed,proto3" json:"executed,omitempty"`
+	Executed uint64 `protobuf:"varint,1,opt,name=executed,proto3" json:"executed,omitempty"`
+	// The entries up to this one were known to be stable. A joiner's checkpoint can include later ones.
+	Stable   uint64          `protobuf:"varint,28,opt,name=stable,proto3" json:"stable,omitempty"`
 	Starts   []*Start        `protobuf:"bytes,2,rep,name=starts,proto3" json:"starts,omitempty"`
 	Sessions []*SessionState `protobuf:"bytes,3,rep,name=sessions,proto3" json:"sessions,omitempty"`
 	Replies  []*LoggedReply  `protobuf:"bytes,4,rep,name=replies,proto3" json:"replies,omitempty"`
@@ -2566,6 +2568,13 @@ func (*CheckpointHeader) Descriptor() ([]byte, []int) {
 func (x *CheckpointHeader) GetExecuted() uint64 {
 	if x != nil {
 		return x.Executed
+	}
+	return 0
+}
+
+func (x *CheckpointHeader) GetStable() uint64 {
+	if x != nil {
+		return x.Stable
 	}
 	return 0
 }
@@ -3644,9 +3653,10 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
 	"\x17FetchCheckpointResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
-	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xc5\x06\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xdd\x06\n" +
 	"\x10CheckpointHeader\x12\x1a\n" +
-	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
+	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12\x16\n" +
+	"\x06stable\x18\x1c \x01(\x04R\x06stable\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
 	"\bsessions\x18\x03 \x03(\v2\x1b.understudy.v1.SessionStateR\bsessions\x124\n" +
 	"\areplies\x18\x04 \x03(\v2\x1a.understudy.v1.LoggedReplyR\areplies\x12\x1b\n" +

@@ -32,7 +32,8 @@ type replicatedTable interface {
 // ProtocolState is the replication protocol's state as of an executed entry.
 type ProtocolState struct {
 	Executed orderstate.OrderNum
-	LastTime int64 // orderstate.History.TimeAt
+	Stable   orderstate.OrderNum // at most Executed; not set by ReadHeader
+	LastTime int64               // orderstate.History.TimeAt
 	Starts   []orderstate.Start
 	Sessions []orderstate.SessionState
 	Absent   map[orderstate.Session]time.Duration // how long each client has been disconnected, or 0
@@ -43,7 +44,7 @@ type ProtocolState struct {
 // toProto returns a header that lists each ordered request as a reply without content.
 func (p ProtocolState) toProto() *pb.CheckpointHeader {
 	h := &pb.CheckpointHeader{Executed: uint64(p.Executed), LastTime: p.LastTime, Starts: wire.StartsToProto(p.Starts),
-		StoreVersion: p.Store}
+		StoreVersion: p.Store, Stable: uint64(p.Stable)}
 	for _, s := range p.Sessions {
 		h.Sessions = append(h.Sessions, &pb.SessionState{
 			Session: uint64(s.Session), Nonce: s.Nonce[:], AnsweredUpTo: uint64(s.AnsweredUpTo),

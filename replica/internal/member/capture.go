@@ -262,6 +262,7 @@ func (m *Member) executedProtocolState() executor.ProtocolState {
 	past := executor.ProtocolState{
 		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.storeVersion(),
 		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.clients.absent)),
+		Stable: min(m.role.stable(), executed),
 	}
 	now := m.runTime()
 	for s, since := range m.clients.absent {

@@ -84,6 +84,9 @@ func (r *Request) checkRead(pr *Primary) error {
 
 // checkOpen rejects a new session while its first entry cannot be committed.
 func (b *Backups) checkOpen() error {
+	if b.pr.refuted {
+		return b.m.faultError()
+	}
 	if b.m.refusesWrites {
 		return errJournalFailed
 	}

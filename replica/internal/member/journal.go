@@ -29,7 +29,7 @@ func (m *Member) scheduleJournal(alone bool) {
 	switch unwritten := m.Journal.HasUnwritten(h); {
 	case unwritten && (alone || m.Journal.IsUrgent(h)):
 		m.flushJournal()
-	case unwritten || m.hasUnwrittenChecksums():
+	case unwritten || m.hasUnwrittenChecksums() || m.Journal.LacksStable(m.role.stable()):
 		signal(m.signals.journal)
 	}
 }
@@ -101,6 +101,10 @@ func (m *Member) SetDurable(upTo uint64) {
 	if m.writeBegan = 0; m.ctx.Err() != nil {
 		return
 	}
+	if m.diskHangs {
+		m.diskHangs = false
+		m.setJournalFailed(false, false)
+	}
 	ch, now := orderstate.Changes{}, m.Journal.Durable()
 	if pr := m.primary(); pr != nil {
 		ch = pr.state.SetDurable(now.Epoch, now.Last)
@@ -121,19 +125,19 @@ func (m *Member) SetDurable(upTo uint64) {
 // may delay FlushJournal to batch it.
 func (m *Member) JournalDue() <-chan struct{} { return m.signals.journal }
 
-// FlushJournal writes pending entries and checksums.
+// FlushJournal writes pending entries, checksums and the stable point.
 func (m *Member) FlushJournal() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.ctx.Err() == nil {
 		m.flushJournal()
 		m.writeChecksums()
+		m.Journal.WriteStable(m.role.stable())
 	}
 }
 
-// CheckDiskStall reports whether a journal write has stalled, unless this is a primary with no
-// backup. It ends the incarnation of a primary whose disk keeps falling behind: a handover would
-// block calls until that disk has caught up.
+// CheckDiskStall reports whether a journal write has stalled. It ends the incarnation of a primary
+// whose disk keeps falling behind: a handover would block calls until that disk has caught up.
 func (m *Member) CheckDiskStall() (stalled bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -141,7 +145,12 @@ func (m *Member) CheckDiskStall() (stalled bool) {
 	if pr != nil && !m.journalFailed && pr.Backups.tracker.IsPrimaryFallingBehind(m.floor(), m.runTime()) {
 		m.end(membership.ErrFallingBehind)
 	}
-	return !m.journalFailed && m.writeExceeds(m.runTime(), m.Timeouts().Stall()) && (pr == nil || !pr.Backups.isLast())
+	return m.isDiskStalled()
+}
+
+// isDiskStalled reports whether a write has timed out, and may still complete.
+func (m *Member) isDiskStalled() bool {
+	return (!m.journalFailed || m.diskHangs) && m.writeExceeds(m.runTime(), m.Timeouts().Stall())
 }
 
 // CheckpointDue returns the end of the journal, and whether the journal needs a new checkpoint.
@@ -152,11 +161,11 @@ func (m *Member) CheckpointDue() (wal.Position, bool) {
 	return w.End(), w.CheckpointDue(m.primary() != nil) && m.role.stable() > w.CheckpointAt()
 }
 
-// JournalHas reports whether the journal's log contains entry k.
+// JournalHas reports whether the journal's log contains entry k, and can be read.
 func (m *Member) JournalHas(k orderstate.OrderNum) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.Journal.Has(k)
+	return !m.journalFailed && m.Journal.Has(k)
 }
 
 // CheckpointOptions returns the options to capture a checkpoint that replaces the journal up to at.

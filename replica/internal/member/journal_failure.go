@@ -20,9 +20,37 @@ var errJournalFailed = &RejectedError{pb.RejectReason_REJECT_REASON_UNDER_REPLIC
 func (m *Member) SetJournalFailed(refuse bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.journalFailed, m.refusesWrites = true, refuse
+	m.diskHangs = false
+	m.setJournalFailed(true, refuse)
+}
+
+// SetDiskHung is like SetJournalFailed with refuse set, but only until the stalled write completes.
+// It reports whether the write is still stalled, and does nothing otherwise.
+func (m *Member) SetDiskHung() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if !m.isDiskStalled() {
+		return false
+	}
+	if !m.diskHangs {
+		m.diskHangs = true
+		m.setJournalFailed(true, true)
+	}
+	return true
+}
+
+func (m *Member) setJournalFailed(failed, refuse bool) {
+	m.journalFailed = failed
+	m.refusesWrites = refuse
 	m.upstream.scheduleAck()
 	m.notify(changes{state: true})
+}
+
+// HasJournalFailed reports whether the journal has failed, or its disk hangs.
+func (m *Member) HasJournalFailed() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.journalFailed
 }
 
 // LeavePrimary closes the replication stream, if there is one.

@@ -44,6 +44,7 @@ type Member struct {
 	writeBegan       time.Duration      // when the journal record in flight was written; 0 if there is none
 	journalFailed    bool               // see SetJournalFailed
 	refusesWrites    bool               // see SetJournalFailed
+	diskHangs        bool               // see SetDiskHung
 	clients          clients
 	held             heldReplies
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
@@ -78,6 +79,7 @@ func (m *Member) Close() {
 		m.writeRecord(h)
 	}
 	m.writeChecksums()
+	m.Journal.WriteStable(m.role.stable())
 	m.Journal.Close()
 	m.role = stopped{m.role}
 	m.Executor.Close()

@@ -46,6 +46,7 @@ type Primary struct {
 	suspendedAt  orderstate.OrderNum    // the end of the log when suspendSlots returned
 	starting     *pb.Migration          // see announceMigration
 	withheld     bool                   // only the quarantine keeps it from starting
+	refuted      bool                   // a proof shows that its log lacks stable entries
 	steady       *clock.Steady          // provides the timestamps of entries
 	steppedAt    orderstate.OrderNum    // the last entry that stepped the group's time
 	push         chan struct{}          // capacity 1; signalled when SendNull is due

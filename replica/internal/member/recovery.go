@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -229,7 +230,7 @@ func (rec *Recovery) AwaitPeers(ctx context.Context) {
 func (bk *backup) mayBeIncomplete() bool { return bk.mayLackWrites(bk.isBehind()) }
 
 func (bk *backup) mayLackWrites(behind bool) bool {
-	stale := bk.staleness.Copied || behind
+	stale := bk.staleness.Copied || behind || bk.isRefuted()
 	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.Durability == "sync"
 	return bk.recovering && (bk.m.level() != understudy.Stable || !synced || stale) && !bk.m.Plan.WithoutAny
 }
@@ -239,6 +240,9 @@ func (bk *backup) mayLackWrites(behind bool) bool {
 func (m *Member) ForceRecover(name string) (missing []string, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if p := m.unobtainableProof(); !p.IsZero() { // the operator has not consented to that loss
+		return nil, fmt.Errorf("replica: force recovery: this replica is %s; %s", describeProof(p), ProofRemedy)
+	}
 	t := m.takeover()
 	if t == nil || !t.needsJournals() {
 		return nil, errors.New("replica: force recovery: this replica is not waiting for any peer")
@@ -252,6 +256,16 @@ func (m *Member) ForceRecover(name string) (missing []string, err error) {
 	return t.missingJournals(), nil
 }
 
+// MissingJournals returns the replicas for which a takeover waits until ForceRecover names them.
+func (m *Member) MissingJournals() []string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if t := m.takeover(); t != nil {
+		return t.missingJournals()
+	}
+	return nil
+}
+
 // hasCompared returns lifecycle.PeerWait.Compared.
 func (t *Takeover) hasCompared() bool {
 	for _, trusted := range t.shown {
@@ -259,18 +273,23 @@ func (t *Takeover) hasCompared() bool {
 			return true
 		}
 	}
+	return !t.hasUnseen()
+}
+
+// hasUnseen returns lifecycle.PeerWait.HasUnseen.
+func (t *Takeover) hasUnseen() bool {
 	for _, p := range t.members {
 		if _, ok := t.shown[p.Member]; !ok && !slices.Contains(t.plan.Without, p.Member.Name) {
-			return false
+			return true
 		}
 	}
-	return true
+	return false
 }
 
 // needsJournals reports whether the takeover waits for a peer's journal without a timeout.
 func (t *Takeover) needsJournals() bool {
 	w := t.peerWait(election.Member{})
-	return w.LogIncomplete || w.NeedsSecondJournal()
+	return w.LogIncomplete || w.NeedsSecondJournal() || w.NeedsAllJournals()
 }
 
 // missingJournals returns the sorted names of the peers that have not returned with their journals,
@@ -282,6 +301,20 @@ func (t *Takeover) missingJournals() (names []string) {
 	for _, p := range t.members {
 		r, ok := t.m.view.Replica(p.Member.Name)
 		if (!ok || !r.Is(p.Member)) && !slices.Contains(t.plan.Without, p.Member.Name) {
+			names = append(names, p.Member.Name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
+// absentPeers is like missingJournals, but includes the peers for which the takeover waits because
+// too few replicas are running.
+func (t *Takeover) absentPeers() (names []string) {
+	for _, p := range t.members {
+		r, ok := t.m.view.Replica(p.Member.Name)
+		w := t.peerWait(p.Member)
+		if (!ok || !r.Is(p.Member)) && w.Awaited && w.Timeout() == lifecycle.Forever {
 			names = append(names, p.Member.Name)
 		}
 	}
@@ -301,14 +334,18 @@ func (t *Takeover) peerWait(peer election.Member) lifecycle.PeerWait {
 	return lifecycle.PeerWait{Peer: peer, Epoch: uint64(t.election.Epoch), Acknowledged: uint64(m.role.epoch()),
 		Complete: t.isOver(), Awaited: !t.isOver() && p != nil && !p.IsRetained(),
 		Recovering: t.former.recovering, LogIncomplete: t.former.mayBeIncomplete(), Compared: t.hasCompared(),
+		Logs: slices.Collect(maps.Values(t.logs)), HasUnseen: t.hasUnseen(),
 		View: m.view, Plan: t.plan, MinInSync: m.minInSync, Timeouts: m.Timeouts()}
 }
 
-// MarkForced records that the takeover continues only with an operator's consent.
-func (t *Takeover) MarkForced() {
-	t.m.mu.Lock()
-	defer t.m.mu.Unlock()
-	t.forced = true
+// MarkForced records that the takeover in progress, if any, continues only with an operator's
+// consent.
+func (m *Member) MarkForced() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if t := m.takeover(); t != nil {
+		t.forced = true
+	}
 }
 
 // Adopt makes the takeover wait for recovered, which has replaced peer in the store's in-sync set.

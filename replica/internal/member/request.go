@@ -149,6 +149,9 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header, claimed 
 // classify determines whether a request is new. If so, it waits for MinInSync and for log space.
 func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict, error) {
 	m, p, id := pr.m, pr.state, r.MessageID
+	if pr.refuted {
+		return 0, ErrNotPrimary
+	}
 	if id.SeqNum == 0 {
 		if !p.History().Known(id.Session) || !pr.isEstablished(id.Session) {
 			return orderstate.Unknown, nil

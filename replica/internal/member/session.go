@@ -114,7 +114,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 		}
 		if m.Clock()-began > cs.m.Timeouts().Reconcile() { // free the slot; the session may never be opened
 			return cmp.Or(m.faultError(),
-				status.Error(codes.Unavailable, "understudy: this replica does not know the session yet; reconnect"))
+				status.Error(codes.Unavailable, "understudy: this replica does not know the session yet"))
 		}
 		if err := cl.awaitSession(ctx, cs.nonce); err != nil {
 			return err

@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 )
 
 // A replica that recovers from an older copy of its journal is in the in-sync set, but has only a
@@ -58,6 +59,11 @@ func (bk *backup) isBehind() bool {
 	return last < b.Stable && orderstate.EpochAt(bk.history().Starts(), last+1) < b.Epoch
 }
 
+// isRefuted reports whether a proof shows that the recovered log lacks stable entries.
+func (bk *backup) isRefuted() bool {
+	return bk.recovering && bk.history() != nil && len(logOf(bk.history()).Missing(bk.m.view)) > 0
+}
+
 // logBase returns the order number up to which this replica no longer sends entries to its peers.
 // After a restart the stable point is unknown, but the checkpoint contains only stable entries.
 func (bk *backup) logBase() orderstate.OrderNum { return max(bk.stable(), bk.history().CompactedTo()) }
@@ -72,6 +78,10 @@ type peerLog struct {
 // gap. If this replica is the one behind, its incarnation ends. Only the first part of an answer
 // has the fields that are compared.
 func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) error {
+	starts := wire.StartsFromProto(resp.GetStarts())
+	if next := resp.GetNextOrderNum(); next != 0 {
+		t.logs[peer] = lifecycle.Log{Starts: starts, Last: orderstate.OrderNum(next - 1)}
+	}
 	// A member that never restarted has every acknowledged write, even if it was unreachable and a
 	// joiner's checkpoint is ahead. Abandoning the takeover would discard its state.
 	if base := t.unobtainable(resp); t.former.recovering && base > t.state.Last() {
@@ -86,7 +96,7 @@ func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) e
 	if base := t.former.logBase(); last < base {
 		return fmt.Errorf("%w: %d to %d", ErrPeerBehind, last+1, base)
 	}
-	log := peerLog{orderstate.EpochAt(wire.StartsFromProto(resp.GetStarts()), last), last}
+	log := peerLog{orderstate.EpochAt(starts, last), last}
 	if !slices.Contains(t.peerLogs, log) {
 		t.peerLogs = append(t.peerLogs, log)
 	}
@@ -102,12 +112,15 @@ func (t *Takeover) unobtainable(resp *pb.PrepareResponse) orderstate.OrderNum {
 	return orderstate.OrderNum(resp.GetCompactedTo())
 }
 
-// checkFetched returns an error if a recovering replica would start its epoch without entries that
-// a peer has in its log: the peer failed after its answer, before it sent the requests. The
-// takeover must then start over and wait for that peer.
-func (t *Takeover) checkFetched() error {
+// checkCollected returns an error if a recovering replica would start its epoch without entries
+// that a peer may have. Either the peer failed after its answer, before it sent the requests, or a
+// proof arrived after the wait for the peer. The takeover must then start over and wait for it.
+func (t *Takeover) checkCollected() error {
 	if !t.former.recovering {
 		return nil
+	}
+	if t.peerWait(election.Member{}).NeedsAllJournals() {
+		return errors.New("replica: takeover: an in-sync journal is stale, and a silent peer may be intact")
 	}
 	next := t.state.NextOrderNum()
 	for _, log := range t.peerLogs {

@@ -1,6 +1,8 @@
 package member
 
 import (
+	"strings"
+
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -38,25 +40,43 @@ func (m *Member) SetNeverPrimary(never bool) {
 	m.upstream.scheduleAck()
 }
 
-// AnnounceFault sends clients the replica's faults if it has any, or if it had some at the previous
-// call. It returns them for the next call.
-func (m *Member) AnnounceFault(previous membership.Standing) membership.Standing {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	faults := m.standing().Faults()
-	if faults|previous != 0 {
-		for _, cs := range m.clients.bySession {
-			cs.out.enqueue().Fault = new(faults.String())
+// fault completes the sentence "The replica is ..." with the reason why it cannot serve without an
+// operator. It returns "" if there is none. A serving primary can have one.
+func (m *Member) fault() string {
+	if p := m.unobtainableProof(); !p.IsZero() {
+		return describeProof(p)
+	}
+	if t := m.takeover(); t != nil {
+		if names := t.absentPeers(); len(names) > 0 {
+			return "waiting for an operator to start the in-sync replicas whose journals may be newer: " +
+				strings.Join(names, ", ")
 		}
 	}
-	return faults
+	return m.standing().Faults().String()
+}
+
+// AnnounceFault sends clients the replica's fault if it has one, or if it had one at the previous
+// call. It returns the fault for the next call.
+func (m *Member) AnnounceFault(previous string) string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	fault := m.fault()
+	if fault != "" || previous != "" {
+		for _, cs := range m.clients.bySession {
+			cs.out.enqueue().Fault = &fault
+		}
+	}
+	return fault
 }
 
 // faultError returns the error for a client that gets no stream from a replica with a fault. It
-// returns nil if the replica has none, or is a serving primary.
+// returns nil if the replica has none, or is a primary that serves despite it.
 func (m *Member) faultError() error {
-	if faults := m.standing().Faults(); faults != 0 && m.servingPrimary() == nil {
-		return status.Errorf(codes.Unavailable, "understudy: this replica is %v (see understudyctl status)", faults)
+	if pr := m.servingPrimary(); pr != nil && !pr.refuted {
+		return nil
+	}
+	if fault := m.fault(); fault != "" {
+		return status.Errorf(codes.Unavailable, "understudy: this replica is %s (see understudyctl status)", fault)
 	}
 	return nil
 }

@@ -171,6 +171,9 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
+	case m.diskHangs && m.ctx.Err() == nil:
+		return "its journal has failed: the disk hangs; it keeps its state in memory until the disk responds " +
+			"or another replica can serve", false
 	case m.journalFailed && m.ctx.Err() == nil:
 		return "its journal has failed; it keeps its state in memory until another replica can serve", false
 	case m.storeErr != nil && !m.isServing():
@@ -180,6 +183,9 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 	}
 	if reason := m.Quarantine.Reason(); reason != "" {
 		return "it is quarantined: " + reason, !m.role.wasInSync()
+	}
+	if p := m.unobtainableProof(); !p.IsZero() {
+		return "it is " + describeProof(p) + "; " + ProofRemedy, false
 	}
 	switch role := m.role.(type) {
 	case stopped:

@@ -27,13 +27,15 @@ type Takeover struct {
 	former    *backup // holds the log
 	election  Election
 	state     *orderstate.Takeover
-	members   membership.Peers            // in-sync, and not evicted
-	peerLogs  []peerLog                   // of the peers that have answered
-	plan      lifecycle.Plan              // the member's, with the names passed to ForceRecover
-	shown     map[election.Member]bool    // peers that have shown their logs; false if known to be incomplete
-	forced    bool                        // see MarkForced
-	resending map[orderstate.Session]bool // sessions asked to resend their requests; false once done
-	awaited   int                         // session acknowledgements left before Reconcile is woken
+	members   membership.Peers                  // in-sync, and not evicted
+	peerLogs  []peerLog                         // of the peers that have answered
+	plan      lifecycle.Plan                    // the member's, with the names passed to ForceRecover
+	shown     map[election.Member]bool          // peers that have shown their logs; false if known to be incomplete
+	logs      map[election.Member]lifecycle.Log // see lifecycle.PeerWait.Logs
+	collected bool                              // see lifecycle.Rollback.Collected
+	forced    bool                              // see MarkForced
+	resending map[orderstate.Session]bool       // sessions asked to resend their requests; false once done
+	awaited   int                               // session acknowledgements left before Reconcile is woken
 }
 
 // Election describes the election that this replica has won.
@@ -95,7 +97,8 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 		return nil, nil, context.Cause(m.ctx)
 	}
 	t := &Takeover{m: m, former: bk, election: e, plan: m.Plan, members: membership.Peers{},
-		resending: map[orderstate.Session]bool{}, shown: map[election.Member]bool{}}
+		resending: map[orderstate.Session]bool{}, shown: map[election.Member]bool{},
+		logs: map[election.Member]lifecycle.Log{m.Self: logOf(bk.history())}}
 	var peers []election.Member
 	var ids []orderstate.Replica
 	for _, other := range e.View.InSync { // includes the former primary after a handover
@@ -211,8 +214,9 @@ func (t *Takeover) FinishEviction(peer election.Member) {
 }
 
 // Reconcile waits for peers and clients (the takeover wait rule) and makes this replica the
-// primary. If ordered requests are missing, it returns their IDs instead. The caller must fetch
-// them from the peers (¶47) and call Reconcile again with those IDs.
+// primary. It also waits while the log lacks a stable entry (the rollback proof rule). If ordered
+// requests are missing, it returns their IDs instead. The caller must fetch them from the peers
+// (¶47) and call Reconcile again with those IDs.
 func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 	pr *Primary, missing []orderstate.MessageID, err error,
 ) {
@@ -235,11 +239,17 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 				return nil, missing, nil
 			}
 		}
-		if len(peers) == 0 && wait == 0 && !t.requestResend() {
-			break
+		t.collected = len(peers) == 0 && wait == 0 && !t.requestResend()
+		if t.collected {
+			if err := t.checkCollected(); err != nil {
+				return nil, nil, err
+			}
+			if !t.m.lacksStableEntries() {
+				break
+			}
 		}
 		fetchFailed = false
-		if len(peers) > 0 {
+		if len(peers) > 0 || t.collected {
 			_ = t.m.awaitSignal(t.m.ctx, t.m.signals.changed, nil)
 		} else {
 			_ = t.m.awaitChange(t.m.ctx, max(wait, time.Millisecond))
@@ -315,9 +325,6 @@ func (t *Takeover) markAcknowledged(sessions []orderstate.Session) {
 
 // complete determines where the new epoch starts, and switches to the primary role.
 func (t *Takeover) complete() (*Primary, error) {
-	if err := t.checkFetched(); err != nil {
-		return nil, err
-	}
 	primary, tail, err := t.state.Complete(t.m.pendingMax())
 	if err != nil {
 		return nil, err

@@ -25,6 +25,9 @@ func (m *Member) ObserveView(view election.State) {
 		if view.Primary == m.Self && m.upstream != nil && orderstate.Epoch(view.Epoch) > m.role.epoch() {
 			m.upstream.cancel(errPrimary)
 		}
+		if pr := m.primary(); pr != nil {
+			pr.refuted = m.lacksStableEntries()
+		}
 	}
 	if m.group != 0 && !m.view.Group.IsZero() && m.view.Group.ID != m.group {
 		m.end(fmt.Errorf("%w: group %x by %x", errReplaced, m.group, m.view.Group.ID))

@@ -188,7 +188,7 @@ func (c *campaign) elect() (*electionResult, error) {
 		return nil, c.pause(nil)
 	}
 	if in.acceptedStale.Load() && in.m.IsRecovering() { // the election makes the watermark obsolete
-		if err := in.setForced(c.ctx, orderstate.Epoch(view.Epoch), true); err != nil {
+		if err := in.acceptLoss(c.ctx, view.Epoch, view.Epoch+1); err != nil {
 			return nil, c.pause(err)
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/schema"
@@ -45,6 +46,7 @@ type incarnation struct {
 	reg           atomic.Pointer[election.Registration]
 	recovery      *member.Recovery // set if the journal of in-sync incarnation recoveredFrom was restored
 	recoveredFrom uint64
+	proof         record.Proof // of the journal at the start; constant once registered
 	peers         *peer.Pool
 
 	stager *transfer.Stager

@@ -28,6 +28,10 @@ func (in *incarnation) fetchState(
 		return nil, err
 	}
 	log := wal.Read(contents, timer.Reset)
+	if err := in.checkJoin(ctx, log, start); err != nil {
+		log.Close()
+		return nil, err
+	}
 	diverged := compareJournal(log, start)
 	if err = errJournalAhead; diverged.entries == 0 {
 		state, err = in.catchUp(ctx, timer, log, w, start)

@@ -193,19 +193,27 @@ func (in *incarnation) outliveJournal(cause error) {
 	in.m.SetJournalFailed(false)
 	for in.pause(journalFailureDelay) == nil {
 		in.m.LeavePrimary(cause) // it can acknowledge nothing, so calls and joiners must not wait for it
-		if view, err := in.n.store.ReadOnce(in.ctx); err == nil && in.canPeerServe(view) {
+		if in.canPeerServe() {
 			return
 		}
 		in.m.SetJournalFailed(true)
-		in.log.RateLimited(in.n.clock(), slog.LevelError,
-			"journal has failed and no other replica can serve; keeping the state in memory and refusing writes",
-			"err", cause,
-			"remedy", "before you stop this replica, run understudyctl snapshot save --from "+in.n.peerAddr)
+		in.logLastCopy(cause)
 	}
 }
 
-// canPeerServe asks the other eligible replicas of view whether one of them can serve the group.
-func (in *incarnation) canPeerServe(view election.State) bool {
+func (in *incarnation) logLastCopy(cause error) {
+	in.log.RateLimited(in.n.clock(), slog.LevelError,
+		"journal has failed and no other replica can serve; keeping the state in memory and refusing writes",
+		"err", cause,
+		"remedy", "before you stop this replica, run understudyctl snapshot save --from "+in.n.peerAddr)
+}
+
+// canPeerServe asks the other eligible replicas whether one of them can serve the group.
+func (in *incarnation) canPeerServe() bool {
+	view, err := in.n.store.ReadOnce(in.ctx)
+	if err != nil {
+		return false
+	}
 	peers := slices.DeleteFunc(in.others(view.Replicas), func(r election.Replica) bool { return !view.Eligible(r) })
 	return in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), peers...).CanServe()
 }
@@ -218,18 +226,24 @@ func (in *incarnation) hasJournalFailed() bool { return in.journalErr.Load() != 
 // eviction, because it is admitted only once all members have acknowledged the log.
 func (in *incarnation) mustKeepMembers() bool {
 	view := in.m.View()
-	return in.hasJournalFailed() &&
+	return (in.hasJournalFailed() || in.m.HasJournalFailed()) &&
 		!slices.ContainsFunc(view.Replicas, func(r election.Replica) bool { return !view.IsInSync(r.Member) })
 }
 
 var errDiskStalled = errors.New("replica: journal write timed out: the disk is stalled")
 
 // diskWatchdog ends the incarnation if its disk has stalled and another replica can serve. If none
-// can, the disks may all be about to fail, and this replica's memory may hold the last copy.
+// can, this replica's memory may hold the last copy, and its journal counts as failed until the
+// write completes. A primary then admits joiners without waiting for its own disk.
 func (in *incarnation) diskWatchdog() {
 	for in.awaitTick(member.PollInterval) == nil {
-		if in.m.CheckDiskStall() && in.canPeerServe(in.m.View()) {
+		switch {
+		case !in.m.CheckDiskStall():
+		case in.canPeerServe():
 			in.end(errDiskStalled)
+		case in.m.SetDiskHung():
+			in.logLastCopy(errDiskStalled)
+			_ = in.pause(journalFailureDelay) // spare the store; awaitTick returns the error
 		}
 	}
 }
@@ -256,7 +270,7 @@ func compareJournal(log *wal.Log, start *pb.EpochStart) (d divergence) {
 }
 
 // setAsideIfAhead preserves the journal unless the group is known to have all its entries. It must
-// succeed before the journal is overwritten.
+// succeed before the journal is overwritten, and must follow checkJoin.
 func (in *incarnation) setAsideIfAhead(d divergence) error {
 	if d.entries == 0 && d.unknown == nil {
 		return nil
@@ -282,7 +296,7 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	default:
 		in.log.Error("journal is ahead of the group and was set aside",
 			"location", location, "entries", d.entries, "last", d.last,
-			"remedy", "acknowledged writes are missing; pass the copy to understudyctl snapshot restore")
+			"remedy", "the loss was accepted; to undo that, pass the copy to understudyctl snapshot restore")
 	}
 	return nil
 }

@@ -8,19 +8,20 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-// openJournal loads the quarantine from the replica's own journal, and recovers the journal if
-// step says so. It must be called before register.
+// openJournal loads the quarantine and the proof from the replica's own journal, and recovers the
+// journal if step says so. It must be called before register.
 func (in *incarnation) openJournal(view election.State, contents journal.Contents, step lifecycle.StartStep) error {
 	log := wal.Read(contents, func() {})
 	defer log.Close()
-	if in.m.LoadQuarantine(log); step.Action != lifecycle.StartRecover {
+	in.proof = in.proofOf(log)
+	in.m.LoadQuarantine(log)
+	if step.Action != lifecycle.StartRecover {
 		return nil
 	}
 	return in.recoverOwnJournal(view, log, step.InSync)
@@ -125,7 +126,10 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverRequest) (missing []string, err error) {
 	if req.GetAcceptStale() {
 		if !in.staleJournal.Load() {
-			return nil, errors.New("replica: force recovery: this replica has not rejected its journal as stale")
+			if err := in.acceptMissing(ctx, in.m.Rollback()); err != nil {
+				return nil, err
+			}
+			return in.m.MissingJournals(), nil
 		}
 		in.log.Warn("operator forced recovery from a stale journal; later writes are lost")
 		return nil, in.n.restartWith(ctx, in.m.View().Group.ID, &startPlan{Plan: lifecycle.Plan{AcceptStale: true}})
@@ -136,19 +140,30 @@ func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverReq
 	return missing, err
 }
 
-// setForced writes election.Group.Forced and reads it back, so that a repair of the store keeps it.
-// It retries until ctx is done or the store has another epoch.
-func (in *incarnation) setForced(ctx context.Context, epoch orderstate.Epoch, forced bool) error {
+// acceptLoss marks the recovery as forced, and voids the proofs of entries that were ordered before
+// the epoch before. See configure for epoch and for errors.
+func (in *incarnation) acceptLoss(ctx context.Context, epoch, before uint64) error {
+	return in.configure(ctx, epoch, record.AcceptLoss(before), func(g election.Group) bool {
+		return g.Forced && g.LossAcceptedBefore >= before
+	})
+}
+
+// configure applies a setting and reads it back, so that a repair of the store keeps it. It retries
+// until ctx is done or the store has another epoch.
+func (in *incarnation) configure(
+	ctx context.Context, epoch uint64, setting record.Setting, isApplied func(election.Group) bool,
+) error {
 	for written := false; ; {
 		view, err := in.n.store.ReadOnce(ctx)
 		switch {
 		case err != nil:
-		case view.Epoch != uint64(epoch):
+		case view.Epoch != epoch:
 			return election.ErrDeposed
-		case written && view.Group.Forced == forced:
+		case written && isApplied(view.Group):
+			in.m.ObserveView(view)
 			return nil
 		default:
-			err = in.n.store.Configure(ctx, view, record.Forced(forced))
+			err = in.n.store.Configure(ctx, view, setting)
 			written = err == nil
 		}
 		if err != nil && closedWithin(member.RetryInterval, ctx.Done()) {
@@ -160,7 +175,11 @@ func (in *incarnation) setForced(ctx context.Context, epoch orderstate.Epoch, fo
 // finishForcedRecovery clears election.Group.Forced once no successor needs it. If the epoch ends
 // first, the successor suspends the slots again.
 func (p *primaryLoop) finishForcedRecovery() {
-	if p.primary.AwaitSuspended() == nil && p.in.setForced(p.primary.Ctx, p.primary.Epoch, false) == nil {
+	if p.primary.AwaitSuspended() != nil {
+		return
+	}
+	isCleared := func(g election.Group) bool { return !g.Forced }
+	if p.in.configure(p.primary.Ctx, uint64(p.primary.Epoch), record.Forced(false), isCleared) == nil {
 		p.primary.ClearForced()
 	}
 }

@@ -55,6 +55,7 @@ func (in *incarnation) run() error {
 	in.spawn(in.watchdog)
 	in.spawn(in.lazyUpdateLoop)
 	in.spawn(in.resolveMismatches)
+	in.spawn(in.proofLoop)
 	if in.n.config.Standby != member.SemiActive {
 		in.spawn(in.refreshLoop)
 	}

@@ -81,8 +81,9 @@ func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member
 			}
 			w.AdoptionFailed = true
 		case lifecycle.Force:
-			to.t.MarkForced()
-			if w.Forced = to.in.setForced(to.in.ctx, to.epoch, true) == nil; !w.Forced {
+			to.in.m.MarkForced()
+			w.Forced = to.in.acceptLoss(to.in.ctx, w.Epoch, w.Epoch) == nil
+			if !w.Forced {
 				to.in.end(member.ErrDeposed)
 				return next
 			}

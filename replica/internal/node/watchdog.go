@@ -6,7 +6,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
 )
 
 // stuckTurnThreshold is how long a handler may block the replica before readiness fails.
@@ -28,11 +27,11 @@ func (in *incarnation) watchdog() {
 	pollTurn := in.n.app.WatchTurns()
 	var previous slowHandler
 	var blocked time.Duration // counted in ticks, so that a pause of the process does not add to it
-	var faults membership.Standing
+	var fault string
 	state := quotaWatch{in: in}
 	for in.awaitTick(slowTurnThreshold) == nil {
 		state.tick()
-		faults = in.m.AnnounceFault(faults)
+		fault = in.m.AnnounceFault(fault)
 		slow := in.logSlowHandlers(pollTurn)
 		if slow.method != "" || previous.method != "" {
 			in.m.AnnounceSlowHandler(slow.method)

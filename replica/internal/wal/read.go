@@ -58,6 +58,7 @@ func Read(c journal.Contents, progress func()) *Log {
 			l.Last = max(l.Last, lastOf(run))
 		}
 	}
+	l.Stable = min(l.Stable, l.Last) // a record may hold only a part of the stable entries
 	return l
 }
 
@@ -74,7 +75,7 @@ func (l *Log) openCheckpoint(progress func()) error {
 	watched.progress = func() {} // Base may outlive the caller's timer
 	h := l.Base.Header
 	l.File, l.Starts, l.Last = file, wire.StartsFromProto(h.GetStarts()), orderstate.OrderNum(h.GetExecuted())
-	l.Stable = l.Last
+	l.Stable = orderstate.OrderNum(h.GetStable())
 	return nil
 }
 

@@ -40,6 +40,7 @@ type Writer struct {
 
 	starts      []orderstate.Start  // the known epoch starts at the last write
 	checksummed orderstate.OrderNum // the journal has the known checksums up to this entry
+	stable      orderstate.OrderNum // the stable point as last written
 	quarantine  *pb.Quarantine      // as last written
 }
 
@@ -154,6 +155,7 @@ func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal) error {
 		w.written.Epoch, w.starts = max(w.written.Epoch, starts[len(starts)-1].Epoch), slices.Clone(h.Starts())
 	}
 	w.written.Last = b.Last
+	w.stable = b.Stable
 	w.urgent, w.held, w.inFlight = w.HasUnwritten(h), h.Logged(), true
 	w.number = w.appendToLog(record, h, b.Entries)
 	if b.Sync {
@@ -185,6 +187,21 @@ func (w *Writer) LacksChecksums() bool { return w.isOpen() && w.checksummed < w.
 // that record, and it does not delay the next one.
 func (w *Writer) WriteChecksums(c *pb.Checksums) {
 	w.appendToLog(&pb.JournalRecord{Checksums: c}, nil, nil)
+}
+
+// LacksStable reports whether all written entries are stable, but the journal does not show that.
+func (w *Writer) LacksStable(stable orderstate.OrderNum) bool {
+	return w.isOpen() && w.stable < w.written.Last && w.written.Last <= stable
+}
+
+// WriteStable appends the stable point in a record of its own, if LacksStable. A record of entries
+// has only an earlier one, so the journal could not prove the last writes before a pause. Nothing
+// waits for that record.
+func (w *Writer) WriteStable(stable orderstate.OrderNum) {
+	if w.LacksStable(stable) {
+		w.stable = stable
+		w.appendToLog(&pb.JournalRecord{Stable: uint64(stable)}, nil, nil)
+	}
 }
 
 // Copy appends a record from a peer's journal. It must precede StartAt.

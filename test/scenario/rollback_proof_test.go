@@ -1,0 +1,293 @@
+package scenario
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	disks "github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// wantStopped checks that the group answers neither writes nor reads on conn, and that it tells the
+// caller why.
+func (c *rollbackCluster) wantStopped(conn *grpc.ClientConn) {
+	c.t.Helper()
+	write := func(ctx context.Context) (int64, error) { return add(ctx, conn, "x") }
+	read := func(ctx context.Context) (int64, error) { return get(ctx, conn) }
+	for _, call := range []func(context.Context) (int64, error){read, write} {
+		ctx, cancel := context.WithTimeout(c.t.Context(), 8*time.Second)
+		n, err := call(ctx)
+		cancel()
+		if err == nil {
+			c.t.Fatalf("the group returned %d after %d acknowledged writes, want it to wait", n, c.count)
+		}
+		if text := err.Error(); !strings.Contains(text, "waiting for an operator") ||
+			strings.Contains(text, "reconnect") {
+			c.t.Errorf("got error %q, want it to say that the group waits for an operator", err)
+		}
+	}
+	_ = conn.Close()
+	for i, d := range c.disks {
+		if len(d.Aside()) > 0 {
+			c.t.Errorf("replica %d has set its journal aside without an operator", i)
+		}
+	}
+}
+
+// force sends req to the elected replica.
+func (c *rollbackCluster) force(req *pb.ForceRecoverRequest) error {
+	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
+	defer cancel()
+	name := c.View().Primary.Name
+	req.Group = "test"
+	_, err := adminOf(c.t, c.Cluster, int(name[len(name)-1]-'0')).ForceRecover(ctx, req)
+	return err
+}
+
+func (c *rollbackCluster) acceptStale() {
+	c.t.Helper()
+	wantOutcome(c.t, c.force(&pb.ForceRecoverRequest{AcceptStale: true}), "")
+}
+
+// rollBackBesideSlowestDisk causes an outage after which only replica 0 has the last write. The
+// volume of replica 1 lacks five more, which the journal of replica 2 proves.
+func (c *rollbackCluster) rollBackBesideSlowestDisk(checkpoint bool) {
+	old := c.disks[1].Snapshot()
+	c.write(5)
+	if checkpoint {
+		c.checkpoint()
+	}
+	conn := c.Dial("last")
+	_, err := get(c.t.Context(), conn)
+	wantOutcome(c.t, err, "")
+	time.Sleep(300 * time.Millisecond)
+	c.disks[2].Hang(true)
+	_, err = add(c.t.Context(), conn, "x")
+	wantOutcome(c.t, err, "")
+	c.count++
+	c.Network().Kill("last")
+	_ = conn.Close()
+	c.outage()
+	c.disks[2].Hang(false)
+	c.disks[1] = old
+}
+
+func TestRolledBackVolumeIsNoSecondJournal(t *testing.T) {
+	for _, checkpoint := range []bool{false, true} {
+		for _, order := range [][]int{{1, 2}, {2, 1}} {
+			t.Run(fmt.Sprint("checkpoint=", checkpoint, order), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithMinInSync(2))
+					c.rollBackBesideSlowestDisk(checkpoint)
+					c.boot(7*time.Second, order...)
+					c.wantStopped(c.Dial("caller"))
+					c.Kill(2) // the next takeover must find the same evidence
+					c.boot(15*time.Second, 2)
+					c.wantStopped(c.Dial("caller"))
+					c.Start(0)
+					c.checkIntact()
+				})
+			})
+		}
+	}
+}
+
+func TestForcedRecoveryIsNotStoppedByTheAbandonedJournal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithMinInSync(2))
+		first := c.disks[1].Snapshot()
+		c.write(2)
+		second := c.disks[2].Snapshot()
+		c.write(2)
+		c.outage()
+		c.disks[1] = first
+		c.disks[2] = second
+		c.boot(7*time.Second, 1, 2)
+		c.wantStopped(c.Dial("caller"))
+		wantOutcome(t, c.force(&pb.ForceRecoverRequest{Replica: "replica0"}), "")
+		c.count -= 2
+		c.write(1)
+		c.boot(5*time.Second, 0)
+		c.AwaitInSync(3)
+		c.write(1)
+		c.log.want(t, "level=ERROR", "journal is ahead", "replica=replica0")
+	})
+}
+
+// rollBackBesideEvicted causes an outage after which replica 1 lacks six writes. Replica 2, which
+// was evicted, has five of them.
+func (c *rollbackCluster) rollBackBesideEvicted() {
+	old := c.disks[1].Snapshot()
+	c.write(5)
+	c.Kill(2)
+	c.AwaitInSync(2)
+	c.write(1)
+	c.outage()
+	c.disks[1] = old
+}
+
+func TestEvictedJournalStopsTheGroupUntilTheIntactReplicaReturns(t *testing.T) {
+	for name, tc := range map[string]struct {
+		durability disks.Durability
+		option     replica.Option
+	}{
+		"default":  {disks.Sync, replica.WithMinInSync(2)},
+		"no floor": {disks.Sync, replica.WithMinInSync(1)},
+		"async":    {disks.Async, replica.WithMinInSync(2)},
+		"cold":     {disks.Sync, replica.WithPassive(replica.Cold)},
+	} {
+		for _, order := range [][]int{{1, 2}, {2, 1}} {
+			t.Run(fmt.Sprint(name, order), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					c := newRollbackCluster(t, understudy.Stable, tc.durability, tc.option)
+					c.rollBackBesideEvicted()
+					c.boot(4*time.Second, order...)
+					c.wantStopped(c.Dial("caller"))
+					wantOutcome(t, c.force(&pb.ForceRecoverRequest{Replica: "replica0"}), "the journal of replica2")
+
+					c.Kill(2) // the proof outlives its holder and the takeover
+					c.Kill(1)
+					c.boot(15*time.Second, 1)
+					c.wantStopped(c.Dial("caller"))
+					c.boot(time.Second, 0, 2)
+					c.checkIntact()
+				})
+			})
+		}
+	}
+}
+
+// The lost write is the last one before a pause, so no record of entries shows that it was stable.
+func TestProofStopsAServingGroupUntilAnOperatorConsents(t *testing.T) {
+	for _, stale := range [][]int{{1}, {1, 2}} {
+		t.Run(fmt.Sprint(stale), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithMinInSync(len(stale)))
+				conn := c.Dial("last")
+				_, err := get(t.Context(), conn)
+				wantOutcome(t, err, "")
+				time.Sleep(300 * time.Millisecond)
+				restored := c.disks
+				for _, i := range stale {
+					restored[i] = c.disks[i].Snapshot()
+				}
+				_, err = add(t.Context(), conn, "x")
+				wantOutcome(t, err, "")
+				c.Network().Kill("last")
+				_ = conn.Close()
+				time.Sleep(300 * time.Millisecond)
+				c.outage()
+				c.disks = restored
+				c.boot(15*time.Second, stale...)
+				c.write(4)
+
+				conn = c.Dial("caller")
+				_, err = get(t.Context(), conn)
+				wantOutcome(t, err, "")
+				c.boot(time.Second, 0)
+				c.wantStopped(conn)
+				c.log.want(t, "level=ERROR", "refusing to serve", "holder=replica0")
+				c.acceptStale()
+				c.AwaitInSync(len(stale) + 1)
+				c.write(1)
+				if n := len(c.disks[0].Aside()); n != 1 {
+					t.Errorf("replica 0 has set aside %d journals, want 1", n)
+				}
+			})
+		})
+	}
+}
+
+func TestStoppedGroupIsRestoredFromTheProofsJournal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackCluster(t, understudy.Stable, disks.Sync)
+		c.rollBackBesideEvicted()
+		c.boot(time.Second, 2, 1)
+		c.wantStopped(c.Dial("caller"))
+		c.outage()
+
+		old := c.disks[2].Snapshot()
+		t.Cleanup(old.Crash)
+		c.disks[1].Crash()
+		c.disks[1] = fakedisk.New(disks.Sync, 0)
+		c.options = []replica.Option{replica.WithRecoverFrom(old.Open())}
+		c.boot(5*time.Second, 1)
+		c.count--
+		c.write(1)
+	})
+}
+
+func TestWithForceRecoveryConsentsToAProof(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithForceRecovery())
+		c.rollBackBesideEvicted()
+		c.disks[0].Crash()
+		c.disks[0] = fakedisk.New(disks.Sync, 0)
+		c.boot(time.Second, 0, 2, 1)
+		c.AwaitInSync(3)
+		c.count -= 6
+		c.write(1)
+	})
+}
+
+func TestJournalAheadByUnstableEntriesRejoinsByItself(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackCluster(t, understudy.Stable, disks.Sync)
+		conn := c.Dial("lost")
+		_, err := get(t.Context(), conn)
+		wantOutcome(t, err, "")
+		time.Sleep(300 * time.Millisecond)
+		links := []simnet.Link{{From: "replica0", To: "replica1"}, {From: "replica0", To: "replica2"},
+			{From: "lost", To: "replica1"}, {From: "lost", To: "replica2"}}
+		for _, l := range links {
+			c.Network().Partition(l)
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		if _, err := add(ctx, conn, "x"); err == nil {
+			t.Fatal("a write succeeded without the backups")
+		}
+		c.Network().Kill("lost")
+		_ = conn.Close()
+		c.Kill(0)
+		for _, l := range links {
+			c.Network().Heal(l)
+		}
+		c.write(1)
+		c.boot(5*time.Second, 0)
+		c.AwaitInSync(3)
+		c.write(1)
+		c.log.want(t, "in flight at a failover")
+	})
+}
+
+func TestCallersLearnThatARecoveryWaitsForAnOperator(t *testing.T) {
+	for _, inSync := range []int{2, 3} { // too few replicas are running, or a second journal is missing
+		t.Run(fmt.Sprint(inSync), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithMinInSync(2))
+				if inSync == 2 {
+					c.Kill(2)
+					c.AwaitInSync(2)
+				}
+				conn := c.Dial("old")
+				_, err := get(t.Context(), conn)
+				wantOutcome(t, err, "")
+				c.outage()
+				c.boot(5*time.Second, 1)
+				c.wantStopped(conn)
+				c.wantStopped(c.Dial("new"))
+			})
+		})
+	}
+}
