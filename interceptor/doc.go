@@ -13,7 +13,7 @@
 //	  before DialOptions                      each call once
 //	  after DialOptions                       each attempt, and the session streams
 //	server
-//	  before ServerOptions                    each attempt; stream messages are encoded
+//	  before ServerOptions                    each attempt, and the session streams
 //	  after ServerOptions                     each attempt that the primary admits
 //	  replica.WithReplicatedUnaryInterceptor  each execution, on every replica
 //
@@ -21,8 +21,8 @@
 // change the request, because backups execute the bytes that the client sent, or drop the
 // understudy-bin metadata, which carries the order information.
 //
-// A streaming call uses a new RPC after each failover or reconnect. An interceptor after
-// ServerOptions sees each of these RPCs, so a message in flight during a failover may be seen on
-// two servers. An interceptor after DialOptions also sees each RPC, but with encoded messages
-// interleaved with protocol messages.
+// A streaming call uses a new RPC after each failover or reconnect. A server interceptor in either
+// position sees each of these RPCs that the primary admits, with the application's messages, so a
+// message in flight during a failover may be seen on two servers. An interceptor after DialOptions
+// also sees each RPC, but with encoded messages interleaved with protocol messages.
 package interceptor

@@ -336,7 +336,7 @@ func TestInvalidStreamMessageFailsOnlyItsCall(t *testing.T) {
 			{"more than a window", func(c *hostileCall) {
 				c.sendNext(typeMessage, "wait")
 				for range 3 {
-					c.sendNext(typeMessage, strings.Repeat("x", wire.Window/2))
+					c.sendNext(typeMessage, strings.Repeat("x", wire.WindowSize/2))
 				}
 			}, codes.ResourceExhausted, "flow control window"},
 			{"a message after the half-close", func(c *hostileCall) {

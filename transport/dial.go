@@ -96,7 +96,7 @@ func (c *serviceConn) preventIdle() {
 	select {
 	case <-c.lifecycle.bound:
 		ctx := (&route.Choice{Wait: true}).WithParent(c.lifecycle.ctx)
-		_, _ = pb.NewConnectionClient(c.lifecycle.clientConn()).Attach(ctx, grpc.WaitForReady(true))
+		_, _ = pb.NewConnectionClient(c.lifecycle.clientConn()).Attach(ctx, noStreamRetries, grpc.WaitForReady(true))
 	case <-c.lifecycle.ctx.Done():
 	}
 }

@@ -162,7 +162,7 @@ func (s *seedStore) open(ctx context.Context, name string) (pb.Connection_ViewCl
 func (c *serviceConn) openView(
 	ctx context.Context, to *route.Choice, req *pb.ViewRequest,
 ) (pb.Connection_ViewClient, error) {
-	stream, err := pb.NewConnectionClient(c.lifecycle.clientConn()).View(to.WithParent(ctx),
+	stream, err := pb.NewConnectionClient(c.lifecycle.clientConn()).View(to.WithParent(ctx), noStreamRetries,
 		grpc.MaxCallRecvMsgSize(groupview.MaxSize), grpc.MaxCallSendMsgSize(groupview.MaxSize),
 		grpc.CallContentSubtype(wire.CodecName), grpc.ForceCodecV2(wire.Codec{}))
 	if err == nil {

@@ -43,6 +43,11 @@ func statusRejected(reason error) error {
 		status.Convert(reason).Message())
 }
 
+func statusSessionUnsupported(err error) error {
+	return status.Errorf(codes.FailedPrecondition, "understudy: a client interceptor refuses session streams: %s; "+
+		"make it skip the service understudy.v1.Connection", status.Convert(err).Message())
+}
+
 func statusDenied(err error) error {
 	return status.Errorf(codes.FailedPrecondition, "understudy: the store rejects this client's credentials; nothing "+
 		"was sent; check the user, password and role (transport.WithEtcd), or RBAC (%v)", err)

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/grpc-ecosystem/go-grpc-middleware/v2/interceptors/retry"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
@@ -30,6 +31,10 @@ const (
 	// closeTimeout limits each other step of closing a connection.
 	closeTimeout = 100 * time.Millisecond
 )
+
+// noStreamRetries is an option of every stream that the library opens. They are all bidirectional,
+// so go-grpc-middleware's retry interceptor would refuse them. The library retries them itself.
+var noStreamRetries grpc.CallOption = retry.Disable()
 
 // maintainStream keeps a stream to one replica, reconnecting with backoff until l.Ctx ends.
 func (c *groupConn) maintainStream(l *client.Link) {
@@ -63,6 +68,7 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 	hello := l.Begin(cancel)
 	var sender sync.WaitGroup
 	var refusal pb.RejectReason // from the replica's trailer; a bare status could come from a proxy
+	unsupported := false        // by a client interceptor
 	defer func() {
 		cancel()
 		sender.Wait()
@@ -70,20 +76,25 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 		if renew {
 			l.Reconnect()
 		}
+		rejected := unsupported || refusal == pb.RejectReason_REJECT_REASON_PROTOCOL || isRejection(err) && !renew
 		l.End(client.StreamEnd{
 			Err: err, Graceful: refusal == pb.RejectReason_REJECT_REASON_NOT_PRIMARY,
 			SessionUnknown: refusal == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION && hello.Session != 0,
-			Rejected:       refusal == pb.RejectReason_REJECT_REASON_PROTOCOL || isRejection(err) && !renew,
+			Rejected:       rejected,
 
 			UnderReplicated: refusal == pb.RejectReason_REJECT_REASON_UNDER_REPLICATED,
 		})
 	}()
 
 	to := &route.Choice{Group: c.id, Replica: l.Name, Wait: true}
-	stream, err := pb.NewConnectionClient(c.lifecycle.conn).Attach(to.WithParent(ctx),
+	stream, err := pb.NewConnectionClient(c.lifecycle.conn).Attach(to.WithParent(ctx), noStreamRetries,
 		grpc.MaxCallRecvMsgSize(maxStreamMessage),
 		grpc.MaxCallSendMsgSize(maxStreamMessage), grpc.CallContentSubtype(wire.CodecName),
 		grpc.ForceCodecV2(wire.Codec{}))
+	if status.Code(err) == codes.Unimplemented && !to.Picked() {
+		unsupported = true
+		return false, statusSessionUnsupported(err)
+	}
 	if err != nil {
 		return false, err
 	}

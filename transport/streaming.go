@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -24,16 +25,17 @@ import (
 // streamingCall is a grpc.ClientStream that survives failovers. Each attempt is a separate gRPC
 // stream. One goroutine per call makes the attempts and receives their messages.
 type streamingCall struct {
-	c        *serviceConn
-	ctx      context.Context // the caller's context, with the call's timeouts
-	cancel   context.CancelCauseFunc
-	desc     *grpc.StreamDesc
-	conn     *grpc.ClientConn
-	streamer grpc.Streamer
-	opts     []grpc.CallOption // for each attempt
-	finish   []func(error)     // run once when the call ends
-	limits   limits
-	timeout  *time.Timer // default timeout; nil if it does not apply
+	c          *serviceConn
+	ctx        context.Context // the caller's context, with the call's timeouts
+	cancel     context.CancelCauseFunc
+	desc       *grpc.StreamDesc
+	conn       *grpc.ClientConn
+	streamer   grpc.Streamer
+	opts       []grpc.CallOption // for each attempt
+	finish     []func(error)     // run once when the call ends
+	limits     limits
+	compressor encoding.Compressor // nil if the call is not compressed
+	timeout    *time.Timer         // default timeout; nil if it does not apply
 
 	request          client.Request
 	to               destination
@@ -83,11 +85,13 @@ func (l *leg) send(f func(*client.Stream) error) (*leg, error) {
 type recvState struct {
 	served            chan struct{} // closed when a replica first serves the call
 	interceptorHeader metadata.MD   // set by server interceptors; immutable once served is closed
+	headerIsFinal     bool          // one of them has sent it; see wire.FinalHeader
 	headerReady       chan struct{}
 	header            metadata.MD    // interceptorHeader plus the handler's; immutable after headerReady
 	headerDests       []*metadata.MD // from grpc.Header options; filled before headerReady is closed
 	next              [][]byte       // a message that Header read ahead
 	replied           bool           // the only response of a client-streaming method was received
+	recvErr           error          // why a message could not be received; later calls return it too
 	finished          chan struct{}  // closed after the finish callbacks have run
 }
 
@@ -122,7 +126,7 @@ func (c *serviceConn) newStream(
 	}
 	if err != nil {
 		s.end(err)
-		return nil, err
+		return nil, s.statusOf(err)
 	}
 	if !desc.ClientStreams {
 		context.AfterFunc(s.ctx, func() { s.failBeforeStart(statusCanceled(s.ctx, false, "nothing was sent yet")) })
@@ -143,8 +147,9 @@ func (s *streamingCall) configure(opts []grpc.CallOption) error {
 		}
 	}
 	s.takeOptions(opts)
-	s.opts = append(s.opts, grpc.ForceCodecV2(protocodec.Codec{}))
+	s.opts = append(s.opts, grpc.ForceCodecV2(protocodec.Codec{}), noStreamRetries)
 	s.limits = limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
+	s.compressor = compressorOf(opts)
 	switch {
 	case hasCustomCodec(opts):
 		return statusCodec(s.request.Method)
@@ -196,8 +201,7 @@ func (s *streamingCall) begin(message []byte) error {
 	s.request.Message, s.to.message = message, message
 	l, err := s.open()
 	if err != nil {
-		err = s.statusOf(err)
-		s.failed = err
+		s.failed = s.statusOf(err)
 		close(s.begun)
 		return err
 	}
@@ -321,10 +325,17 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 		return client.AttemptResult{Err: err, Failure: failureOf(err), Sent: to.Picked()}
 	}
 	s.leg.SetCarrier(&carrier{call: s, stream: stream, separateBody: h.BodyFollows})
+	if s.desc.ClientStreams {
+		go s.leg.Flush() // the primary may read the inputs only once this goroutine reads the outputs
+	} else {
+		s.leg.Flush()
+	}
 	if header, err := stream.Header(); err == nil && header != nil { // a serving replica sends it immediately
 		select {
 		case <-s.served:
 		default:
+			_, s.headerIsFinal = header[wire.HeaderKey]
+			delete(header, wire.HeaderKey)
 			s.interceptorHeader = header
 			close(s.served)
 		}
@@ -440,21 +451,23 @@ func (s *streamingCall) Context() context.Context { return s.ctx }
 // SendMsg implements grpc.ClientStream. After the call ends it returns io.EOF, and RecvMsg returns
 // the status.
 func (s *streamingCall) SendMsg(v any) error {
-	if s.ctx.Err() != nil && s.desc.ClientStreams {
-		return io.EOF
+	if s.closed {
+		return s.abort(status.Error(codes.Internal, "understudy: SendMsg was called after CloseSend"))
 	}
 	m := messageOf(v)
 	if m == nil && v != nil { // as in gRPC, nil is an empty message
 		return s.abort(statusMarshal(errors.New("not a protobuf message")))
 	}
 	message, err := wire.MarshalInput(m)
-	switch {
+	switch size := wireSize(message, s.compressor, s.limits.send); {
 	case err != nil:
 		return s.abort(statusMarshal(err))
-	case len(message) > min(s.limits.send, wire.MaxMessage):
-		return s.abort(statusTooLarge(len(message), min(s.limits.send, wire.MaxMessage)))
-	case s.closed:
-		return s.abort(status.Error(codes.Internal, "understudy: SendMsg was called after CloseSend"))
+	case size > s.limits.send:
+		return s.abort(statusTooLarge(size, s.limits.send))
+	case len(message) > wire.MaxMessage:
+		return s.abort(statusTooLarge(len(message), wire.MaxMessage))
+	case s.desc.ClientStreams && s.ctx.Err() != nil:
+		return io.EOF
 	case s.desc.ClientStreams:
 		s.sendLeg, err = s.sendLeg.send(func(st *client.Stream) error { return st.Send(s.ctx, message) })
 		if err != nil {
@@ -468,11 +481,15 @@ func (s *streamingCall) SendMsg(v any) error {
 		return s.abort(status.Errorf(codes.Internal,
 			"understudy: %s takes one message; call SendMsg exactly once", s.request.Method))
 	}
-	if err := s.begin(message); err != nil {
-		s.end(err)
-		return err
+	err = s.begin(message)
+	if err == nil {
+		return nil
 	}
-	return nil
+	s.end(err)
+	if e, ok := err.(*client.Error); ok && e.Kind == client.TooLarge {
+		return nil // as in gRPC, RecvMsg reports the server's limit
+	}
+	return s.failed
 }
 
 // abort ends the call with a local error, as gRPC does, and returns that error.
@@ -494,20 +511,44 @@ func (s *streamingCall) CloseSend() error {
 }
 
 // Header implements grpc.ClientStream. It waits for the handler's first output, which a concurrent
-// RecvMsg may read. Errors are left for RecvMsg to return.
+// RecvMsg may read. It returns nil if the call ends without a header, and leaves errors to RecvMsg.
 func (s *streamingCall) Header() (metadata.MD, error) {
 	select {
+	case <-s.served:
+	case <-s.finished:
+	}
+	if s.isServed() && s.headerIsFinal {
+		return s.interceptorHeader.Copy(), nil
+	}
+	select {
 	case <-s.headerReady:
-		return s.header, nil
 	case s.receiving <- struct{}{}:
+		s.readHeader()
+		<-s.receiving
 	}
-	defer func() { <-s.receiving }()
-	if !s.hasHeader() {
-		if message, isMessage, _ := s.recvOutput(); isMessage {
-			s.next = append(s.next, message)
-		}
+	if s.header == nil {
+		return nil, nil
 	}
-	return s.header, nil
+	return s.header.Copy(), nil
+}
+
+// readHeader reads the first output, unless that was done before. The caller holds s.receiving.
+func (s *streamingCall) readHeader() {
+	if s.hasHeader() {
+		return
+	}
+	if message, isMessage, _ := s.recvOutput(); isMessage {
+		s.next = append(s.next, message)
+	}
+}
+
+func (s *streamingCall) isServed() bool {
+	select {
+	case <-s.served:
+		return true
+	default:
+		return false
+	}
 }
 
 func (s *streamingCall) hasHeader() bool {
@@ -528,54 +569,66 @@ func (s *streamingCall) Trailer() metadata.MD {
 
 // RecvMsg implements grpc.ClientStream.
 func (s *streamingCall) RecvMsg(v any) error {
-	message, err := s.receiveMessage()
+	s.receiving <- struct{}{}
+	defer func() { <-s.receiving }()
+	if s.replied {
+		return io.EOF
+	}
+	err := s.decodeNext(v)
+	if s.desc.ServerStreams {
+		return err
+	}
+	if errors.Is(err, io.EOF) {
+		return status.Errorf(codes.Internal,
+			"understudy: %s has sent no message; expected exactly one response", s.request.Method)
+	}
 	if err != nil {
 		return err
 	}
-	if len(message) > s.limits.receive {
-		return s.abort(status.Errorf(codes.ResourceExhausted,
-			"understudy: a message has %d bytes; the receive limit is %d", len(message), s.limits.receive))
+	// Wait for the status, because the caller does not call RecvMsg again.
+	s.replied = true
+	switch err := s.decodeNext(v); {
+	case err == nil:
+		return s.abort(status.Errorf(codes.Internal,
+			"understudy: %s has sent more than one message; expected exactly one response",
+			s.request.Method))
+	case errors.Is(err, io.EOF):
+		return nil
+	default:
+		return err
 	}
-	m := messageOf(v)
-	if m == nil {
-		return s.abort(statusUnmarshal(errors.New("the destination is not a protobuf message")))
+}
+
+// decodeNext decodes the next message into v. The caller holds s.receiving.
+func (s *streamingCall) decodeNext(v any) error {
+	if s.recvErr != nil {
+		return s.recvErr
 	}
-	if err := proto.Unmarshal(message, m); err != nil {
-		return s.abort(statusUnmarshal(err))
+	message, err := s.nextMessage()
+	if err != nil {
+		return err
+	}
+	s.recvErr = s.decode(message, v)
+	if s.recvErr != nil {
+		return s.abort(s.recvErr)
 	}
 	return nil
 }
 
-// receiveMessage returns the next message. For a method with a single response it also waits for
-// the status, because the caller does not call RecvMsg again.
-func (s *streamingCall) receiveMessage() (message []byte, err error) {
-	s.receiving <- struct{}{}
-	defer func() { <-s.receiving }()
-	if s.replied {
-		return nil, io.EOF
+// decode applies the receive limit to a message, and unmarshals it into v.
+func (s *streamingCall) decode(message []byte, v any) error {
+	if size := max(len(message), wireSize(message, s.compressor, s.limits.receive)); size > s.limits.receive {
+		return status.Errorf(codes.ResourceExhausted,
+			"understudy: a message has %d bytes; the receive limit is %d", size, s.limits.receive)
 	}
-	message, err = s.nextMessage()
-	if s.desc.ServerStreams {
-		return message, err
+	m := messageOf(v)
+	if m == nil {
+		return statusUnmarshal(errors.New("the destination is not a protobuf message"))
 	}
-	s.replied = err == nil
-	if errors.Is(err, io.EOF) {
-		return nil, status.Errorf(codes.Internal,
-			"understudy: %s has sent no message; expected exactly one response", s.request.Method)
+	if err := proto.Unmarshal(message, m); err != nil {
+		return statusUnmarshal(err)
 	}
-	if err != nil {
-		return nil, err
-	}
-	switch _, err = s.nextMessage(); {
-	case err == nil:
-		return nil, s.abort(status.Errorf(codes.Internal,
-			"understudy: %s has sent more than one message; expected exactly one response",
-			s.request.Method))
-	case errors.Is(err, io.EOF):
-		return message, nil
-	default:
-		return nil, err
-	}
+	return nil
 }
 
 // nextMessage returns the next message, or io.EOF after success. The caller holds s.receiving.
@@ -597,12 +650,11 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 	part, message, err := s.awaitOutput()
 	isHeader := err == nil && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER
 	if !s.hasHeader() { // ignore the repeated header of a restarted read-only call
-		select {
-		case <-s.served:
+		// gRPC sends no header before the status if it has nothing but the content type.
+		if s.isServed() && (err == nil || s.headerIsFinal || hasUserKeys(s.interceptorHeader)) {
 			s.header = s.interceptorHeader
-		default:
 		}
-		if isHeader {
+		if isHeader && !s.headerIsFinal {
 			var handlers metadata.MD
 			handlers, err = wire.UnmarshalMetadata(message)
 			s.header = metadata.Join(s.header, handlers)
@@ -619,6 +671,16 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 		<-s.finished
 	}
 	return message, err == nil && !isHeader, err
+}
+
+// hasUserKeys reports whether a header has keys besides those that gRPC adds.
+func hasUserKeys(header metadata.MD) bool {
+	for key := range header {
+		if key != "content-type" && key != "grpc-accept-encoding" {
+			return true
+		}
+	}
+	return false
 }
 
 // awaitOutput waits for the call to begin and returns its next output.

@@ -136,7 +136,7 @@ func TestSlowGuestReceivesAllLines(t *testing.T) {
 		ada := c.join("ada")
 		ada.expect("ada joined")
 		long := strings.Repeat("x", 1000)
-		for i := range 200 { // three flow-control windows of data
+		for i := range 200 { // more than a flow-control window
 			ada.send(fmt.Sprint(i, long))
 			ada.expect(fmt.Sprint("ada: ", i, long))
 			if i%50 == 49 {
@@ -157,7 +157,7 @@ func TestStalledGuestIsDisconnected(t *testing.T) {
 		ada := c.join("ada")
 		ada.expect("ada joined")
 		text := strings.Repeat("x", 500)
-		for range maxPending + 200 { // the extra lines fill the flow-control window
+		for range maxPending + 400 { // the extra lines fill the flow-control window
 			ada.send(text)
 			ada.expect("ada: " + text)
 		}
@@ -166,8 +166,8 @@ func TestStalledGuestIsDisconnected(t *testing.T) {
 		for ; err == nil; received++ {
 			_, err = slow.stream.Recv()
 		}
-		if status.Code(err) != codes.ResourceExhausted || received > 200 {
-			t.Errorf("received %d lines, then %v; want at most 200, then ResourceExhausted", received, err)
+		if status.Code(err) != codes.ResourceExhausted || received > 400 {
+			t.Errorf("received %d lines, then %v; want at most 400, then ResourceExhausted", received, err)
 		}
 		ada.expect("slow disconnected")
 	})

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"math"
 	"slices"
 	"time"
 
@@ -46,10 +47,18 @@ func (cl *Client) checkSize(size int) error {
 	if size <= wire.MaxInMessage { // every primary accepts this size
 		return nil
 	}
-	if l := cl.primaryLink(); l != nil && l.peer.maxRequest > 0 && uint64(size) > l.peer.maxRequest {
-		return errTooLarge(size, l.peer.maxRequest)
+	if limit := cl.maxRequest(); size > limit {
+		return errTooLarge(size, uint64(limit))
 	}
 	return nil
+}
+
+// maxRequest returns the primary's limit on the size of a message, or math.MaxInt if it is unknown.
+func (cl *Client) maxRequest() int {
+	if l := cl.primaryLink(); l != nil && l.peer.maxRequest > 0 {
+		return int(min(l.peer.maxRequest, math.MaxInt))
+	}
+	return math.MaxInt
 }
 
 // acquire returns the zero admissionWait if a request of size bytes may be sent now. If the session

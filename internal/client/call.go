@@ -98,6 +98,8 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 		switch {
 		case r.Nested:
 			until, err = cl.admitNested(len(r.Message))
+		case r.stream != nil:
+			until, err = cl.admit(r.stream.requestSize, r.MaybeExecuted)
 		case r.OneWay == nil:
 			until, err = cl.admit(len(r.Message), r.MaybeExecuted)
 		case cl.oneWay.mayEnter(r.OneWay, s):
@@ -414,7 +416,7 @@ func (c *call) decide(now time.Duration) verdict {
 	if c.reply.ticked {
 		left -= left / driftDivisor // allow for clock drift since the tick was sent
 	}
-	if (left > 0 || h.OrderNum > 0) && now-c.reply.sent >= left && !c.stream.outlastsLease(h) {
+	if (left > 0 || h.OrderNum > 0) && now-c.reply.sent >= left {
 		s.client.Counts.Expired.Add(1)
 		return verdictRetry
 	}

@@ -23,7 +23,8 @@ func (c *call) classify(result *AttemptResult) verdict {
 	s, h := c.session, c.reply.header
 	headerless := h == nil || h.SourceEpoch == 0 && h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED
 	// Ignore the header if the handler succeeded but receiving failed, for example on a size limit.
-	if headerless || h.OrderNum > 0 && h.Code == 0 && c.reply.err != nil {
+	// On a stream, a missing output shows the same. A retry would fail on that output again.
+	if headerless || h.OrderNum > 0 && c.reply.err != nil && (h.Code == 0 || c.stream.lacksOutputBefore(h)) {
 		c.reply.header = nil
 		return c.classifyHeaderless(result)
 	}
@@ -83,7 +84,7 @@ func (c *call) classify(result *AttemptResult) verdict {
 		}
 		c.reply.err = errReplyDiscarded(s.number, c.seqNum)
 		return verdictUnknown
-	case c.stream != nil && h.OrderNum > 0 && h.Number != c.stream.accepted+1: // an earlier output is missing
+	case h.OrderNum > 0 && c.stream.lacksOutputBefore(h):
 		return verdictRetry
 	case h.OrderNum == 0 && c.reply.err != nil && c.isRetryable(result.Failure):
 		return verdictRetry

@@ -73,8 +73,8 @@ func (cl *Client) AwaitTurn(o *OneWay, waiting func()) {
 func (st *Stream) Unreceived() (messages [][]byte, closed, ok bool) {
 	st.client.mu.Lock()
 	defer st.client.mu.Unlock()
-	const afterOpening = 2
-	if st.accepted > 0 || st.lowest > afterOpening {
+	const opening = 1
+	if st.accepted > 0 || st.received > opening {
 		return nil, false, false
 	}
 	for _, sent := range st.inputs {

@@ -6,6 +6,7 @@ import (
 	"io"
 	"math"
 	"slices"
+	"sort"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -20,11 +21,11 @@ import (
 //
 // Send, Close and Receive may be called concurrently, each by one goroutine at a time.
 type Stream struct {
-	client   *Client
-	request  Request
-	readable chan struct{} // capacity 1; wakes Receive
-	writable chan struct{} // capacity 1; wakes Send
-	drained  chan struct{} // capacity 1; the caller consumed an output of a read-only call
+	client      *Client
+	request     Request
+	requestSize int           // of request.Message without its wire.Input
+	readable    chan struct{} // capacity 1; wakes Receive
+	writable    chan struct{} // capacity 1; wakes Send
 
 	// Guarded by Client.mu. call is nil until the call is admitted.
 	call    *call
@@ -32,7 +33,7 @@ type Stream struct {
 	ended   bool     // no more inputs may be added
 	endErr  error    // set when Run returns; io.EOF if the handler returned nil
 	carrier Carrier
-	sending bool        // a goroutine is in flush, and owns header
+	sending bool        // a goroutine is in Flush, and owns header
 	header  wire.Header // reused for each input
 
 	sendState
@@ -41,38 +42,43 @@ type Stream struct {
 
 // sendState tracks a streaming call's inputs, which are numbered from 1.
 type sendState struct {
-	inputs   []input // not yet known to have reached the handler
-	lowest   uint64  // number of inputs[0]
-	ordered  uint64  // last input known to be ordered
-	sent     uint64  // last input sent on the current attempt
-	received uint64  // last input that the handler has received
-	closed   bool    // Close was called
-	waiting  int     // flow-control window used by inputs, in bytes
+	inputs   []input     // not yet known to have reached the handler, by number
+	newest   uint64      // last input
+	ordered  uint64      // last input known to be ordered
+	sent     uint64      // last input sent on the current attempt
+	received uint64      // last input that the handler has received
+	closed   bool        // Close was called
+	window   wire.Window // of inputs
 }
 
 // recvState tracks a streaming call's outputs.
 type recvState struct {
-	accepted   uint64   // number of the last accepted output
-	arrived    output   // the output that is pending acceptance
-	last       []byte   // last message of a resumable read-only call; otherwise nil
-	resumable  bool     // the handler called understudy.LastDelivered
-	paused     bool     // the caller has delayed this attempt's outputs by not reading
-	outputs    []output // accepted but not yet consumed by the caller
-	totalBytes int      // size of all accepted outputs
-	taken      uint64   // number of the last consumed output
-	windowUsed int      // bytes consumed but not yet credited; for a read-only call, bytes not consumed
+	accepted   uint64      // number of the last accepted output
+	arrived    output      // the output that is pending acceptance
+	last       []byte      // last message of a resumable read-only call, if hasLast is set
+	hasLast    bool        // last may be empty
+	resumable  bool        // the handler called understudy.LastDelivered
+	outputs    []output    // accepted but not yet consumed by the caller
+	totalBytes int         // size of all accepted outputs
+	taken      uint64      // number of the last consumed output
+	consumed   wire.Window // of the outputs consumed since the last credit
+	creditDue  bool        // Flush must send the credit of a read-only call
 }
 
 // input is a message from the caller.
 type input struct {
+	number   uint64
 	retained *retained // nil once the input is ordered
 	frame    *pb.Frame
-	size     int // cost in the flow-control window; 0 for a control message
+	cost     int // in the window; 0 for a control message
+	isCredit bool
 }
 
 // output is a message from the handler.
 type output struct {
 	part    pb.StreamMessageType
+	cost    uint32 // in the window
+	number  uint64 // 0 for the header metadata of a read-only call
 	message []byte
 }
 
@@ -99,11 +105,11 @@ var ErrEnded = errors.New("the streaming call has ended")
 // streaming, r holds the only request message. The errors are those of Call.
 func (cl *Client) Stream(ctx context.Context, r *Request) (*Stream, error) {
 	st := &Stream{client: cl, request: *r, readable: make(chan struct{}, 1), writable: make(chan struct{}, 1),
-		drained: make(chan struct{}, 1), header: wire.Header{StreamFields: new(wire.StreamFields)},
-		sendState: sendState{lowest: 1}}
+		header: wire.Header{StreamFields: new(wire.StreamFields)}, sendState: sendState{newest: 1}}
 	opening := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
 	st.request.Message = opening.Wrap(r.Message)
 	st.request.stream = st
+	st.requestSize = len(r.Message)
 	if _, err := cl.begin(ctx, &st.request, true, &st.first); err != nil {
 		return nil, err
 	}
@@ -117,12 +123,12 @@ func (st *Stream) bind(c *call) {
 	calls := &c.session.calls
 	if c.isReadOnly() {
 		calls.reads[c] = struct{}{}
-		st.inputs = append(st.inputs, input{frame: &pb.Frame{Message: c.Message}})
+		st.inputs = append(st.inputs, input{number: 1, frame: &pb.Frame{Message: c.Message}})
 		c.session.refreshTick()
 		return
 	}
 	calls.open[c.seqNum], calls.used = c, true
-	st.inputs = append(st.inputs, input{retained: c.retained, frame: c.retained.frame})
+	st.inputs = append(st.inputs, input{number: 1, retained: c.retained, frame: c.retained.frame})
 	c.session.refreshTick()
 }
 
@@ -147,16 +153,18 @@ func (st *Stream) Run(a Attempt) error {
 	return err
 }
 
-// SetCarrier switches to a new attempt's stream and resends the inputs not known to be ordered.
+// SetCarrier switches to a new attempt's stream. The next Flush resends the inputs not known to be
+// ordered.
 func (st *Stream) SetCarrier(c Carrier) {
 	st.client.mu.Lock()
-	st.carrier, st.sent, st.paused = c, max(st.ordered, st.lowest-1), false
-	st.client.mu.Unlock()
-	st.flush()
+	defer st.client.mu.Unlock()
+	st.carrier = c
+	st.sent = st.ordered
 }
 
-// flush sends the pending inputs on the current attempt, unless another goroutine is doing so.
-func (st *Stream) flush() {
+// Flush sends the pending inputs on the current attempt, unless another goroutine is doing so. It
+// blocks while the primary is not reading.
+func (st *Stream) Flush() {
 	st.client.mu.Lock()
 	defer st.client.mu.Unlock()
 	if st.sending {
@@ -164,24 +172,13 @@ func (st *Stream) flush() {
 	}
 	st.sending = true
 	defer func() { st.sending = false }()
-	for st.carrier != nil && st.sent < st.newest() {
-		c, next := st.carrier, max(st.sent+1, st.lowest)
-		in := &st.inputs[next-st.lowest]
-		st.sent = next
-		s := st.call.session
-		held := s.order.HeldUpTo()
-		st.header = wire.Header{SeqNum: orderstate.SeqNum(in.frame.SeqNum),
-			Outstanding: orderstate.SeqNum(in.frame.Outstanding),
-			HeldUpTo:    held, DestOrderInfo: s.envelopes(held), StreamFields: st.header.StreamFields,
-			Relay: s.frames.isRelayed(in.frame.SeqNum)}
-		message, last := in.frame.Message, st.resumeMessage(next)
-		st.client.mu.Unlock()
-		err := c.Send(&st.header, message)
-		if err == nil && last != nil {
-			err = c.Send(&wire.Header{StreamFields: new(wire.StreamFields)}, last)
+	for st.carrier != nil {
+		message, last := st.prepareNext()
+		if message == nil {
+			return
 		}
-		st.client.mu.Lock()
-		switch {
+		c := st.carrier
+		switch err := st.sendUnlocked(c, message, last); {
 		case err == nil || st.carrier != c:
 		case errors.Is(err, io.EOF): // stop sending but keep receiving: the handler may have returned
 			st.sent = math.MaxUint64
@@ -192,18 +189,54 @@ func (st *Stream) flush() {
 	}
 }
 
-// resumeMessage returns the last response received on a read-only stream, encoded so that a new
-// primary's handler can continue after it. It is sent after input 1; other inputs yield nil.
-func (st *Stream) resumeMessage(input uint64) []byte {
-	if input != 1 || !st.call.isReadOnly() || st.accepted == 0 {
-		return nil
+// prepareNext returns the next input to send, or nil, and builds its header. last is nil unless a
+// read-only call resumes: it follows the opening, so that the handler can continue after it.
+//
+// The credits of a read-only call are not numbered or resent, because each attempt has a new
+// handler with an empty window.
+func (st *Stream) prepareNext() (message, last []byte) {
+	pending := st.inputs[st.indexAfter(st.sent):]
+	if len(pending) == 0 {
+		if !st.creditDue {
+			return nil, nil
+		}
+		st.creditDue = false
+		st.header = wire.Header{StreamFields: st.header.StreamFields}
+		return st.unnumbered(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, nil), nil
 	}
-	in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST, Stream: 1, Number: 2}
-	return in.Wrap(st.last)
+	in, s := &pending[0], st.call.session
+	st.sent = in.number
+	held := s.order.HeldUpTo()
+	st.header = wire.Header{SeqNum: orderstate.SeqNum(in.frame.SeqNum),
+		Outstanding: orderstate.SeqNum(in.frame.Outstanding),
+		HeldUpTo:    held, DestOrderInfo: s.envelopes(held), StreamFields: st.header.StreamFields,
+		Relay: s.frames.isRelayed(in.frame.SeqNum)}
+	if in.number == 1 && st.call.isReadOnly() && st.accepted > 0 {
+		last = st.unnumbered(pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST, st.last)
+	}
+	return in.frame.Message, last
 }
 
-// newest returns the number of the last input.
-func (st *Stream) newest() uint64 { return st.lowest + uint64(len(st.inputs)) - 1 }
+// unnumbered encodes a control input of a read-only call.
+func (st *Stream) unnumbered(part pb.StreamMessageType, message []byte) []byte {
+	in := wire.Input{Type: part, Stream: 1, Number: 2, Accepted: st.taken}
+	return in.Wrap(message)
+}
+
+// sendUnlocked sends the results of prepareNext. It releases the lock meanwhile.
+func (st *Stream) sendUnlocked(c Carrier, message, last []byte) error {
+	st.client.mu.Unlock()
+	defer st.client.mu.Lock()
+	if err := c.Send(&st.header, message); err != nil || last == nil {
+		return err
+	}
+	return c.Send(&wire.Header{StreamFields: new(wire.StreamFields)}, last)
+}
+
+// indexAfter returns the index of the first input with a higher number, or len(st.inputs).
+func (st *Stream) indexAfter(number uint64) int {
+	return sort.Search(len(st.inputs), func(i int) bool { return st.inputs[i].number > number })
+}
 
 // Send sends a message. It blocks while the flow-control window or the session is full. It returns
 // ErrEnded if the call has ended, or the cause of ctx.
@@ -236,12 +269,14 @@ func (st *Stream) Send(ctx context.Context, message []byte) error {
 // trySend sends a message if there is capacity. Otherwise it returns the events to wait for.
 func (st *Stream) trySend(p *waiter, message []byte) (until admissionWait, err error) {
 	st.client.mu.Lock()
-	size := wire.WindowCost(len(message))
+	if st.client.checkSize(len(message)) != nil {
+		message = wire.Oversized(len(message), st.client.maxRequest())
+	}
 	switch {
 	case st.ended:
 		err = ErrEnded
-	case st.waiting > 0 && st.waiting+size > wire.Window && (!st.call.isReadOnly() || st.waiting >= wire.Window/4):
-		until.ready = st.writable // the window is full; a read-only handler frees it only a quarter at a time
+	case st.window.IsFull():
+		until.ready = st.writable
 	default:
 		kind := kindCall
 		if slices.Contains(st.call.session.poison, st.call) {
@@ -250,31 +285,33 @@ func (st *Stream) trySend(p *waiter, message []byte) (until admissionWait, err e
 		if until = p.acquire(st.call.session, len(message), kind); until.full {
 			break
 		}
-		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, size)
+		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, wire.WindowCost(len(message)))
 		p.release()
 		*p = waiter{}
 	}
 	st.client.mu.Unlock()
 	if err == nil && until.ready == nil {
-		st.flush()
+		st.Flush()
 	}
 	return until, err
 }
 
-// addInput queues a message to the handler. For flow control, the message also reports how many of
-// the handler's messages the caller has consumed.
-func (st *Stream) addInput(part pb.StreamMessageType, message []byte, size int) {
-	in := wire.Input{Type: part, Stream: orderstate.SeqNum(max(st.call.seqNum, 1)), Number: st.newest() + 1,
+// addInput queues a message to the handler. Every input is also a credit for the outputs that the
+// caller has consumed.
+func (st *Stream) addInput(part pb.StreamMessageType, message []byte, cost int) {
+	st.newest++
+	in := wire.Input{Type: part, Stream: orderstate.SeqNum(max(st.call.seqNum, 1)), Number: st.newest,
 		Accepted: st.taken}
 	payload := in.Wrap(message)
-	st.waiting += size
+	st.window.Used += cost
+	st.consumed = wire.Window{}
 	if st.call.isReadOnly() {
-		st.inputs = append(st.inputs, input{frame: &pb.Frame{Message: payload}, size: size})
+		st.inputs = append(st.inputs, input{number: in.Number, frame: &pb.Frame{Message: payload}, cost: cost})
 		return
 	}
-	st.windowUsed = 0
 	r := st.call.enqueue("", payload)
-	st.inputs = append(st.inputs, input{retained: r, frame: r.frame, size: size})
+	st.inputs = append(st.inputs, input{number: in.Number, retained: r, frame: r.frame, cost: cost,
+		isCredit: part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT})
 	if st.ordered == in.Number-1 { // the stream was idle, so the keepalive timeout starts now
 		st.call.attempt.startCheck = st.client.keepalive.checks
 	}
@@ -294,7 +331,7 @@ func (st *Stream) addControl(part pb.StreamMessageType) {
 func (st *Stream) sendControl(part pb.StreamMessageType) {
 	cl, s := st.client, st.call.session
 	var p waiter
-	defer st.flush()
+	defer st.Flush()
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	defer p.release()
@@ -321,7 +358,7 @@ func (st *Stream) Close() (err error) {
 		st.addControl(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE)
 	}
 	st.client.mu.Unlock()
-	st.flush()
+	st.Flush()
 	return err
 }
 
@@ -333,7 +370,6 @@ func (st *Stream) HandleOutput(h *wire.Header, message []byte, from string) bool
 		v = st.call.await()
 	}
 	if v == verdictAccept {
-		st.awaitReader()
 		return true
 	}
 	st.client.mu.Lock()
@@ -343,37 +379,16 @@ func (st *Stream) HandleOutput(h *wire.Header, message []byte, from string) bool
 	return false
 }
 
-// awaitReader blocks while a read-only stream's buffer of unread responses is full. Such streams
-// rely on gRPC's flow control, so pausing the receive loop is what slows the handler down.
-func (st *Stream) awaitReader() {
-	for st.isFull() {
-		select {
-		case <-st.drained:
-		case <-st.call.ctx.Done():
-			return
-		}
-	}
-}
-
-func (st *Stream) isFull() bool {
-	st.client.mu.Lock()
-	defer st.client.mu.Unlock()
-	full := st.call.isReadOnly() && st.windowUsed > wire.Window
-	st.paused = st.paused || full
-	return full
-}
-
-// outlastsLease reports whether output h is valid without a lease (the output lease rule). No
-// takeover loses a stable entry, and an earlier output has shown that the primary was current after
-// the call's only request.
-func (st *Stream) outlastsLease(h *wire.Header) bool {
-	return st != nil && st.paused && st.newest() == 1 && h.OrderNum <= st.call.session.order.Stable()
+// lacksOutputBefore reports whether st is not nil, and has not accepted all outputs before the
+// final output h.
+func (st *Stream) lacksOutputBefore(h *wire.Header) bool {
+	return st != nil && h.Number != st.accepted+1
 }
 
 // canResume reports whether a read-only call can continue at another primary: from the start if it
 // has had no output, or after the last message if its handler supports that.
 func (st *Stream) canResume() bool {
-	return st.lowest == 1 && (st.accepted == 0 || st.last != nil && len(st.inputs) == 1)
+	return st.received == 0 && (st.accepted == 0 || st.hasLast && st.newest == 1)
 }
 
 // classify stores the order entries that accompany a handler's message (FIG. 9), and decides
@@ -403,7 +418,7 @@ func (st *Stream) classify(h *wire.Header, message []byte, from string) verdict 
 	}
 	s.order.LearnStable(h.SourceEpoch, h.Stable)
 	s.advance()
-	st.arrived = output{h.Type, message}
+	st.arrived = output{part: h.Type, cost: uint32(h.WindowCost), number: h.Number, message: message}
 	c.reply = reply{header: h, sent: cl.ticks.sentAt(h.Tick), ticked: true, size: len(message)}
 	return c.apply(c.decide(cl.elapsed()))
 }
@@ -418,12 +433,10 @@ func (st *Stream) acceptOutput(h *wire.Header) bool {
 		st.accepted = max(st.accepted, h.Number)
 		st.outputs = append(st.outputs, st.arrived)
 		st.totalBytes += len(st.arrived.message)
-		if st.call.isReadOnly() {
-			st.windowUsed += wire.WindowCost(len(st.arrived.message))
-		}
 		st.resumable = st.resumable || h.Resumable
 		if st.resumable && st.arrived.part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
 			st.last = st.arrived.message
+			st.hasLast = true
 		}
 		notify(st.readable)
 	}
@@ -442,13 +455,17 @@ func (st *Stream) isNextOutput(number uint64) bool {
 // complete like unary calls, and those that the handler has read free flow-control capacity.
 func (st *Stream) applyProgress(h *wire.Header) {
 	s := st.call.session
-	if upTo := min(h.Accepted, st.newest()); upTo > st.ordered {
-		for n := max(st.ordered+1, st.lowest); n <= upTo; n++ {
-			if in := &st.inputs[n-st.lowest]; in.retained != nil {
+	if upTo := min(h.Accepted, st.newest); upTo > st.ordered {
+		from, to := st.indexAfter(st.ordered), st.indexAfter(upTo)
+		for i := from; i < to; i++ {
+			if in := &st.inputs[i]; in.retained != nil {
 				s.frames.end(in.retained, endAccepted, h.OrderNum, s.order.Stable())
 				in.retained = nil
 			}
 		}
+		// The handler never receives a credit, so a long download would accumulate them.
+		kept := slices.DeleteFunc(st.inputs[from:], func(in input) bool { return in.isCredit && in.number <= upTo })
+		st.inputs = st.inputs[:from+len(kept)]
 		st.ordered = upTo
 		st.call.crashes = nil // the primary survived these messages, so stop suspecting the call of crashing it
 		if len(s.poison) > 0 {
@@ -459,22 +476,21 @@ func (st *Stream) applyProgress(h *wire.Header) {
 	}
 	if upTo := min(h.Received, st.ordered); upTo > st.received {
 		st.received = upTo
-		for len(st.inputs) > 0 && st.lowest <= upTo {
-			st.waiting -= st.inputs[0].size
+		for len(st.inputs) > 0 && st.inputs[0].number <= upTo {
+			st.window.Used -= st.inputs[0].cost
 			st.inputs[0] = input{}
 			if len(st.inputs) == 1 && cap(st.inputs) == 1 { // reuse the array to avoid an allocation
 				st.inputs = st.inputs[:0]
 			} else {
 				st.inputs = st.inputs[1:]
 			}
-			st.lowest++
 		}
 		notify(st.writable)
 	}
 }
 
 // isIdle reports whether no input is waiting to be ordered.
-func (st *Stream) isIdle() bool { return st.ordered == st.newest() || st.call.isReadOnly() }
+func (st *Stream) isIdle() bool { return st.ordered == st.newest || st.call.isReadOnly() }
 
 // finish removes the call from its session. Unacknowledged inputs may or may not be ordered.
 func (st *Stream) finish(outcome callOutcome) {
@@ -528,15 +544,16 @@ func (s *session) openStreams() *pb.OpenStreams {
 func (st *Stream) Receive() (part pb.StreamMessageType, message []byte, err error) {
 	for {
 		o, ok, err := st.take()
-		if ok || err != nil {
+		switch {
+		case !ok && err == nil:
+			<-st.readable // Run also signals this when the call's context ends
+		case o.part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_DROPPED:
 			return o.part, o.message, err
 		}
-		<-st.readable // Run also signals this when the call's context ends
 	}
 }
 
-// take dequeues the handler's next message. It sends a flow-control update each time the caller has
-// consumed half a window.
+// take dequeues the handler's next message. It sends a credit if the window needs one.
 func (st *Stream) take() (o output, ok bool, err error) {
 	st.client.mu.Lock()
 	if len(st.outputs) == 0 {
@@ -550,22 +567,20 @@ func (st *Stream) take() (o output, ok bool, err error) {
 	} else {
 		st.outputs = st.outputs[1:]
 	}
-	st.taken++
-	if st.call.isReadOnly() {
-		st.windowUsed -= wire.WindowCost(len(o.message))
-		notify(st.drained)
-		st.client.mu.Unlock()
-		return o, true, nil
-	}
-	st.windowUsed += wire.WindowCost(len(o.message))
-	credits := st.windowUsed >= wire.Window/2 && !st.ended
+	st.taken = max(st.taken, o.number)
+	st.consumed.Used += int(o.cost)
+	credits := st.consumed.NeedsCredit() && !st.ended
 	if credits {
-		st.windowUsed = 0
-		st.addControl(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT)
+		st.consumed = wire.Window{}
+		if st.call.isReadOnly() {
+			st.creditDue = true
+		} else {
+			st.addControl(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT)
+		}
 	}
 	st.client.mu.Unlock()
 	if credits {
-		st.flush()
+		st.Flush()
 	}
 	return o, true, nil
 }

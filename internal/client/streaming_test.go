@@ -28,6 +28,7 @@ func (p *fakePrimary) Invoke(ctx context.Context, _ string, _ wire.Header) Attem
 	p.attempts++
 	p.got = nil
 	p.st.SetCarrier(p)
+	p.st.Flush()
 	<-ctx.Done()
 	return AttemptResult{Err: context.Canceled, Failure: FailureCanceled, Sent: true}
 }
@@ -285,19 +286,20 @@ func TestAbandonedStreamRetainsRelayedInputs(t *testing.T) {
 	})
 }
 
-// Sending on a read-only stream must not reset the count of unread response bytes, which limits how
-// much the client buffers.
-func TestReadOnlyInputKeepsOutputWindow(t *testing.T) {
+func TestOrderedCreditsAreDiscarded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cl, _ := newOpenClient(t)
-		st, err := cl.Stream(t.Context(), &Request{Method: "/a/b", ReadOnly: true})
-		if err != nil {
-			t.Fatal(err)
+		p := &fakePrimary{failAfter: 10}
+		startStream(t, cl, p)
+		cl.mu.Lock()
+		defer cl.mu.Unlock()
+		for range 5 {
+			p.st.addControl(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT)
 		}
-		st.windowUsed = wire.Window + 1
-		if err := st.Send(t.Context(), nil); err != nil || !st.isFull() {
-			t.Errorf("Send = %v, isFull = %t; want nil, true", err, st.isFull())
+		p.st.applyProgress(&wire.Header{OrderNum: 8, StreamFields: &wire.StreamFields{Accepted: 7, Received: 1}})
+		if n := len(p.st.inputs); n != 3 {
+			t.Errorf("the stream holds %d inputs, want two unread messages and one unordered credit", n)
 		}
 	})
 }
@@ -325,6 +327,38 @@ func TestBlockedSendRepeatsOrderRequest(t *testing.T) {
 			l.sender.orderRequest = nil
 			cl.mu.Unlock()
 			time.Sleep(orderRequestInterval)
+		}
+	})
+}
+
+// stalledCarrier blocks in Send until it is closed.
+type stalledCarrier chan struct{}
+
+// Send implements Carrier.
+func (c stalledCarrier) Send(*wire.Header, []byte) error {
+	<-c
+	return errors.New("the stream has failed")
+}
+
+// While a sender is stalled on a failed attempt, the next attempt may acknowledge all inputs.
+func TestSenderMayStallAcrossAReconnect(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, _ := newOpenClient(t)
+		p := &fakePrimary{failAfter: 10}
+		startStream(t, cl, p)
+		stalled, next := make(stalledCarrier), new(fakePrimary)
+		p.st.SetCarrier(stalled)
+		go p.st.Flush()
+		synctest.Wait()
+		p.st.SetCarrier(next)
+		cl.mu.Lock()
+		p.st.applyProgress(&wire.Header{OrderNum: 4, StreamFields: &wire.StreamFields{Accepted: 3, Received: 3}})
+		cl.mu.Unlock()
+		close(stalled)
+		synctest.Wait()
+		if err := p.st.Send(t.Context(), nil); err != nil || !slices.Equal(next.got, []orderstate.SeqNum{4}) {
+			t.Errorf("Send = %v, and the new attempt carried %v; want nil and [4]", err, next.got)
 		}
 	})
 }

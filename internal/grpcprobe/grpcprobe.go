@@ -1,4 +1,4 @@
-// Package grpcprobe reads by reflection what grpc-go does not export. If a new version of grpc-go
+// Package grpcprobe reaches by reflection what grpc-go does not export. If a new version of grpc-go
 // renames something, the probe logs a warning and returns a conservative result.
 package grpcprobe
 
@@ -92,6 +92,23 @@ func interceptor[T any](p *Prober, s *grpc.Server, name string) (none T) {
 	}
 	p.warn("Server.opts."+name, "passive replicas reject reads that need context values")
 	return none
+}
+
+// WrapStreamInterceptors replaces the chained stream interceptors of s with the result of wrap.
+// gRPC has no option for that: it runs the argument of grpc.StreamInterceptor first, and accepts
+// only one. The function does nothing if the chain is empty, consists of own, or cannot be found.
+// Like RegisterService, it must be called before s serves.
+//
+// It is the only function of this package that writes to a private field.
+func WrapStreamInterceptors(
+	s *grpc.Server, own grpc.StreamServerInterceptor,
+	wrap func(grpc.StreamServerInterceptor) grpc.StreamServerInterceptor,
+) {
+	v := field(s, "opts.streamInt")
+	if !v.IsValid() || v.Type() != reflect.TypeOf(own) || v.IsNil() || v.Pointer() == reflect.ValueOf(own).Pointer() {
+		return
+	}
+	v.Set(reflect.ValueOf(wrap(v.Interface().(grpc.StreamServerInterceptor))))
 }
 
 // Transport describes what gRPC does for each RPC outside the interceptors, and would therefore

@@ -138,10 +138,13 @@ func FromContext(ctx context.Context) *Turn {
 // Method implements grpc.ServerTransportStream.
 func (t *Turn) Method() string { return t.method }
 
+// ErrHeaderSent is the error with which gRPC rejects a change of a header that was sent.
+var ErrHeaderSent = status.Error(codes.Internal, "transport: SendHeader called multiple times")
+
 // SetHeader implements grpc.ServerTransportStream. It validates and records md.
 func (t *Turn) SetHeader(md metadata.MD) error {
-	if t.stream != nil && t.stream.HeaderSent() {
-		return status.Error(codes.Internal, "understudy: header already sent")
+	if len(md) > 0 && t.stream != nil && t.stream.HeaderSent() {
+		return ErrHeaderSent
 	}
 	if err := CheckMetadata(md); err != nil {
 		return err

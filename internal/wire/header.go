@@ -80,7 +80,7 @@ type StreamFields struct {
 	Type                       pb.StreamMessageType
 	Stream                     orderstate.SeqNum
 	Number, Accepted, Received uint64
-	Tick                       uint64
+	Tick, WindowCost           uint64
 	BodyFollows, Resumable     bool
 }
 
@@ -124,6 +124,7 @@ const (
 	fieldReadNumber
 	fieldNoShed
 	fieldConnection
+	fieldWindowCost
 )
 
 const (
@@ -169,6 +170,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 		b = appendNumber(b, fieldAccepted, s.Accepted)
 		b = appendNumber(b, fieldReceived, s.Received)
 		b = appendNumber(b, fieldTick, s.Tick)
+		b = appendNumber(b, fieldWindowCost, s.WindowCost)
 		b = appendNumber(b, fieldBodyFollows, protowire.EncodeBool(s.BodyFollows))
 		b = appendNumber(b, fieldResumable, protowire.EncodeBool(s.Resumable))
 	}
@@ -198,7 +200,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldReadNumber * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldWindowCost * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -352,6 +354,8 @@ func (s *StreamFields) set(field protowire.Number, v uint64) {
 		s.Received = v
 	case fieldTick:
 		s.Tick = v
+	case fieldWindowCost:
+		s.WindowCost = v
 	case fieldBodyFollows:
 		s.BodyFollows = protowire.DecodeBool(v)
 	case fieldResumable:

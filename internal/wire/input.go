@@ -1,8 +1,10 @@
 package wire
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
+	"slices"
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -75,9 +77,24 @@ func ParseInput(b []byte) (in Input, message []byte, err error) {
 	return in, message, nil
 }
 
-// Window is the flow-control window of a streaming call, in bytes per direction. A larger message
-// is sent only when nothing else is in flight.
-const Window = 64 << 10
+// oversizedTag starts the result of Oversized, as a field with the third-highest valid number.
+var oversizedTag = protowire.AppendTag(nil, headerField-2, protowire.VarintType)
 
-// WindowCost returns how much of the Window a message of the given size uses.
-func WindowCost(size int) int { return size + 64 }
+// Oversized returns what a client sends in place of a message that exceeds the server's receive
+// limit. gRPC would fail the call when the message arrives, but the limit must take effect when the
+// handler receives it: after the earlier messages, and at the same point on every replica.
+func Oversized(size, limit int) []byte {
+	b := protowire.AppendVarint(slices.Clone(oversizedTag), uint64(size))
+	return protowire.AppendVarint(append(b, oversizedTag...), uint64(limit))
+}
+
+// ParseOversized returns the arguments of Oversized, and whether message is its result.
+func ParseOversized(message []byte) (size, limit uint64, ok bool) {
+	rest, ok := bytes.CutPrefix(message, oversizedTag)
+	if !ok {
+		return 0, 0, false
+	}
+	size, n := protowire.ConsumeVarint(rest)
+	limit, _ = protowire.ConsumeVarint(bytes.TrimPrefix(rest[max(n, 0):], oversizedTag))
+	return size, limit, true
+}

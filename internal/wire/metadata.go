@@ -41,6 +41,10 @@ func MetadataFromProto(es []*pb.MetadataEntry) metadata.MD {
 	return md
 }
 
+// FinalHeader returns the metadata that marks the gRPC header of a stream as one that a server
+// interceptor has sent. The client then does not wait for the handler's header.
+func FinalHeader() metadata.MD { return metadata.Pairs(HeaderKey, "") }
+
 // metadataTag starts a request that embeds caller metadata, as a field with the second-highest
 // valid number. Embedding replicates the metadata, so handlers on all replicas see the same.
 var metadataTag = string(protowire.AppendTag(nil, headerField-1, protowire.BytesType))

@@ -308,10 +308,10 @@ func TestStreamsResumeAboveTheShare(t *testing.T) {
 		defer cancel()
 		conn := g.Dial("anonymous")
 		first, _ := g.open(ctx, conn, shareFollow, "first")
-		for i := range 135 { // fills the share
+		for i := range 47 { // fills the share
 			_, _ = g.open(ctx, conn, shareFollow, fmt.Sprint(i))
 		}
-		for i, other := 0, g.Dial("other"); i < 30; i++ { // reduces it
+		for i, other := 0, g.Dial("other"); i < 10; i++ { // reduces it
 			_, _ = g.open(ctx, other, shareFollow, fmt.Sprint(i))
 		}
 		if err := conn.Invoke(ctx, shareHold, &shareRequest{Name: "k"}, new(script)); err == nil {

@@ -46,7 +46,7 @@ func newOutput(index int, e Entry) Output {
 }
 
 // padding enlarges outputs so that they quickly fill the flow control window.
-var padding = strings.Repeat("y", 1000)
+var padding = strings.Repeat("y", 2500)
 
 const streamService = "simulation.Streams"
 

@@ -45,6 +45,8 @@ const (
 	StreamMessageType_STREAM_MESSAGE_TYPE_END StreamMessageType = 7
 	// Input: the last message delivered to the caller, for a read-only handler that resumes.
 	StreamMessageType_STREAM_MESSAGE_TYPE_LAST StreamMessageType = 8
+	// Output: takes the number and window_cost of a message that a server interceptor has dropped.
+	StreamMessageType_STREAM_MESSAGE_TYPE_DROPPED StreamMessageType = 9
 )
 
 // Enum value maps for StreamMessageType.
@@ -59,6 +61,7 @@ var (
 		6: "STREAM_MESSAGE_TYPE_PROGRESS",
 		7: "STREAM_MESSAGE_TYPE_END",
 		8: "STREAM_MESSAGE_TYPE_LAST",
+		9: "STREAM_MESSAGE_TYPE_DROPPED",
 	}
 	StreamMessageType_value = map[string]int32{
 		"STREAM_MESSAGE_TYPE_UNSPECIFIED": 0,
@@ -70,6 +73,7 @@ var (
 		"STREAM_MESSAGE_TYPE_PROGRESS":    6,
 		"STREAM_MESSAGE_TYPE_END":         7,
 		"STREAM_MESSAGE_TYPE_LAST":        8,
+		"STREAM_MESSAGE_TYPE_DROPPED":     9,
 	}
 )
 
@@ -326,7 +330,10 @@ type Header struct {
 	NoShed bool `protobuf:"varint,34,opt,name=no_shed,json=noShed,proto3" json:"no_shed,omitempty"`
 	// Request of a forwarding session: a hash of the address of an anonymous stock client, or 0. The primary lets these
 	// clients take turns. Other sessions must not set it.
-	Connection    uint32 `protobuf:"varint,35,opt,name=connection,proto3" json:"connection,omitempty"`
+	Connection uint32 `protobuf:"varint,35,opt,name=connection,proto3" json:"connection,omitempty"`
+	// Output: how much of the flow-control window the handler's message uses. The client cannot tell from the payload,
+	// because a server interceptor may have changed that.
+	WindowCost    uint64 `protobuf:"varint,36,opt,name=window_cost,json=windowCost,proto3" json:"window_cost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -606,6 +613,13 @@ func (x *Header) GetConnection() uint32 {
 	return 0
 }
 
+func (x *Header) GetWindowCost() uint64 {
+	if x != nil {
+		return x.WindowCost
+	}
+	return 0
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -745,7 +759,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xfe\b\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\x9f\t\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -788,7 +802,9 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\ano_shed\x18\" \x01(\bR\x06noShed\x12\x1e\n" +
 	"\n" +
 	"connection\x18# \x01(\rR\n" +
-	"connection\"\x80\x01\n" +
+	"connection\x12\x1f\n" +
+	"\vwindow_cost\x18$ \x01(\x04R\n" +
+	"windowCost\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +
@@ -798,7 +814,7 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x06sealed\x18\x05 \x01(\fR\x06sealed\"9\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
-	"\x06values\x18\x02 \x03(\fR\x06values*\xb3\x02\n" +
+	"\x06values\x18\x02 \x03(\fR\x06values*\xd4\x02\n" +
 	"\x11StreamMessageType\x12#\n" +
 	"\x1fSTREAM_MESSAGE_TYPE_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18STREAM_MESSAGE_TYPE_OPEN\x10\x01\x12\x1f\n" +
@@ -808,7 +824,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x1aSTREAM_MESSAGE_TYPE_HEADER\x10\x05\x12 \n" +
 	"\x1cSTREAM_MESSAGE_TYPE_PROGRESS\x10\x06\x12\x1b\n" +
 	"\x17STREAM_MESSAGE_TYPE_END\x10\a\x12\x1c\n" +
-	"\x18STREAM_MESSAGE_TYPE_LAST\x10\b*W\n" +
+	"\x18STREAM_MESSAGE_TYPE_LAST\x10\b\x12\x1f\n" +
+	"\x1bSTREAM_MESSAGE_TYPE_DROPPED\x10\t*W\n" +
 	"\x05Level\x12\x15\n" +
 	"\x11LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEVEL_REFLECTED\x10\x01\x12\x10\n" +

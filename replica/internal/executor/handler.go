@@ -129,6 +129,9 @@ func (h handler) SendHeader(md metadata.MD) error {
 	if h.st.runtime.isForeignCaller() || h.commitCurrent() == nil {
 		return errNoTurn
 	}
+	if h.HeaderSent() {
+		return turn.ErrHeaderSent
+	}
 	if err := h.SetHeader(md); err != nil || h.st.resume.active { // a resuming handler already sent it
 		return err
 	}
@@ -140,9 +143,18 @@ func (h handler) SendHeader(md metadata.MD) error {
 // SetTrailer implements grpc.ServerStream.
 func (h handler) SetTrailer(md metadata.MD) { _ = h.st.turn.SetTrailer(md) }
 
-// canSend reports whether message fits the send window and no earlier sender is blocked.
-func (st *Stream) canSend(message []byte) bool {
-	return len(st.writers) == 0 && st.out.fits(message) || disabled(ruleWindow)
+// canSend reports whether the send window has room and no earlier sender is blocked.
+func (st *Stream) canSend() bool {
+	return len(st.writers) == 0 && !st.out.isFull() || disabled(ruleWindow)
+}
+
+// fail aborts the call unless err is nil, and returns err. As in gRPC, a message that cannot be
+// sent or received ends the call, whatever the handler does next.
+func (st *Stream) fail(err error) error {
+	if err != nil {
+		st.abort(err)
+	}
+	return err
 }
 
 // SendMsg implements grpc.ServerStream and the stream flow control rule. If the window is full, the
@@ -159,9 +171,9 @@ func (h handler) SendMsg(v any) error {
 	message, err := Marshal(v)
 	switch {
 	case err != nil:
-		return replies.MarshalError(st.Method.Name, err)
+		return st.fail(replies.MarshalError(st.Method.Name, err))
 	case len(message) > wire.MaxMessage:
-		return replies.TooLarge(st.Method.Name, len(message)).Err()
+		return st.fail(replies.TooLarge(st.Method.Name, len(message)).Err())
 	}
 	canonical := wire.Canonical(v.(proto.Message), message)
 	for owner := c.owner.(*Stream); st.abortErr == nil; {
@@ -171,7 +183,7 @@ func (h handler) SendMsg(v any) error {
 			return errStreamEnded
 		case owner.refused: // the message may announce the dropped writes
 			return errStateQuota
-		case !owner.resume.active && st.canSend(message):
+		case !owner.resume.active && st.canSend():
 			st.flushHeader(false)
 			o := st.newOutput()
 			o.Type, o.Message, o.canonical = pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, canonical
@@ -214,7 +226,7 @@ func (h handler) RecvMsg(v any) error {
 			if st.resume.state != nil {
 				st.resume.untilMeasured -= len(q.message) + st.Method.Expansion(q.message)
 			}
-			return Unmarshal(q.message, v)
+			return st.fail(UnmarshalInput(q.message, v))
 		case st.in.closed:
 			return io.EOF
 		}
@@ -226,6 +238,16 @@ func (h handler) RecvMsg(v any) error {
 		}
 	}
 	return st.abortErr
+}
+
+// UnmarshalInput decodes a client's message of a streaming call, which may be the result of
+// wire.Oversized.
+func UnmarshalInput(message []byte, v any) error {
+	if size, limit, ok := wire.ParseOversized(message); ok {
+		return status.Errorf(codes.ResourceExhausted, // the text is that of gRPC
+			"grpc: received message larger than max (%d vs. %d)", size, limit)
+	}
+	return Unmarshal(message, v)
 }
 
 // HeaderSent implements turn.Streaming.

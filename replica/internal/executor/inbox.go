@@ -9,7 +9,8 @@ import (
 // turn.
 type inbox struct {
 	queue   []queued
-	size    int             // flow control cost of queue
+	window  wire.Window     // of queue
+	size    int             // QueuedSize of queue
 	account *budget.Account // charged with size
 	closed  bool            // no more messages are accepted
 	reader  *coroutine      // blocked in Recv, or nil
@@ -21,15 +22,14 @@ type queued struct {
 	message []byte
 }
 
-// fits reports whether message is within the client's flow control window.
-func (in *inbox) fits(message []byte) bool {
-	return len(in.queue) == 0 || in.size+wire.WindowCost(len(message)) <= wire.Window
-}
+// QueuedSize returns the memory that a message holds in the queue of a stream, in bytes.
+func QueuedSize(message []byte) int { return len(message) + 128 }
 
 func (in *inbox) put(number uint64, message []byte) {
 	in.queue = append(in.queue, queued{number, message})
-	in.size += wire.WindowCost(len(message))
-	in.account.Add(wire.WindowCost(len(message)))
+	in.window.Used += wire.WindowCost(len(message))
+	in.size += QueuedSize(message)
+	in.account.Add(QueuedSize(message))
 }
 
 func (in *inbox) take() queued {
@@ -43,8 +43,9 @@ func (in *inbox) take() queued {
 	default:
 		in.queue = in.queue[:0]
 	}
-	in.size -= wire.WindowCost(len(next.message))
-	in.account.Add(-wire.WindowCost(len(next.message)))
+	in.window.Used -= wire.WindowCost(len(next.message))
+	in.size -= QueuedSize(next.message)
+	in.account.Add(-QueuedSize(next.message))
 	return next
 }
 

@@ -150,7 +150,7 @@ func countdown(_ *chatState, stream grpc.ServerStream) error {
 		rest.Value = int64(len(request))
 	}
 	for ; err == nil && rest.Value > 0; rest.Value-- {
-		err = send(stream, fmt.Sprint(request, rest.Value, strings.Repeat(" ", wire.Window/2)))
+		err = send(stream, fmt.Sprint(request, rest.Value, strings.Repeat(" ", wire.WindowSize)))
 	}
 	return err
 }
@@ -200,7 +200,7 @@ func TestResumedHandlerPassesSatisfiedWait(t *testing.T) {
 	s := newScript(t, true, watch)
 	a := s.open(1, "")
 	for i := range 3 {
-		s.state.lines = append(s.state.lines, fmt.Sprint(i, strings.Repeat("x", wire.Window/2)))
+		s.state.lines = append(s.state.lines, fmt.Sprint(i, strings.Repeat("x", wire.WindowSize)))
 	}
 	s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 	joiner, err := s.join(watch)
@@ -320,7 +320,7 @@ func TestInvalidStreamStateFailsJoin(t *testing.T) {
 // Coroutines blocked in Send resume in the order in which they blocked, not in start order.
 func TestRestorePreservesOrderOfBlockedSenders(t *testing.T) {
 	t.Parallel()
-	half := strings.Repeat(" ", wire.Window/2+100)
+	half := strings.Repeat(" ", wire.WindowSize+100)
 	twoWriters := func(r *chatState, stream grpc.ServerStream) error {
 		ctx, state := stream.Context(), new(wrapperspb.StringValue) // lines sent per writer
 		understudy.StreamState(ctx, state)

@@ -1,7 +1,6 @@
 package executor
 
 import (
-	"slices"
 	"sync"
 
 	"google.golang.org/grpc/metadata"
@@ -34,6 +33,14 @@ type Output struct {
 	canonical []byte // if not nil, replaces Message in the digest
 }
 
+// WindowCost returns how much of the flow control window o uses.
+func (o *Output) WindowCost() int {
+	if o.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
+		return 0
+	}
+	return wire.WindowCost(len(o.Message))
+}
+
 // Sender transmits a stream's outputs to the client. Wake signals new output or progress.
 type Sender interface{ Wake() }
 
@@ -47,7 +54,8 @@ type sendQueue struct {
 	Progress
 	acked      uint64          // the last output that the client acknowledged
 	outputs    []Output        // unacknowledged, including the final status
-	size       int             // flow control cost of outputs
+	window     wire.Window     // of outputs
+	size       int             // QueuedSize of outputs
 	account    *budget.Account // charged with size
 	headerSent bool            // header metadata can no longer be set
 	ended      bool            // the handler has returned
@@ -75,9 +83,20 @@ func (out *sendQueue) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, f
 func (out *sendQueue) discardUpTo(upTo uint64) {
 	n := int(upTo - out.acked)
 	for _, o := range out.outputs[:n] {
-		out.addSize(-wire.WindowCost(len(o.Message)))
+		out.window.Used -= o.WindowCost()
+		out.addSize(-QueuedSize(o.Message))
 	}
-	out.outputs, out.acked = slices.Delete(out.outputs, 0, n), upTo
+	out.acked = upTo
+	clear(out.outputs[:n])
+	const maxIdleCapacity = 16
+	switch {
+	case n < len(out.outputs):
+		out.outputs = out.outputs[n:]
+	case cap(out.outputs) > maxIdleCapacity: // release the array after a burst
+		out.outputs = nil
+	default:
+		out.outputs = out.outputs[:0]
+	}
 }
 
 // markReceived records that the handler has received q.
@@ -88,11 +107,11 @@ func (out *sendQueue) markReceived(q queued) {
 	out.Bytes += uint64(wire.WindowCost(len(q.message)))
 }
 
-// fits reports whether message fits the send window.
-func (out *sendQueue) fits(message []byte) bool {
+// isFull reports whether the next message must wait for a credit.
+func (out *sendQueue) isFull() bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	return out.size == 0 || out.size+wire.WindowCost(len(message)) <= wire.Window
+	return out.window.IsFull()
 }
 
 // putHeader emits the header, at most once. An empty header is omitted unless force is set.
@@ -123,7 +142,8 @@ func (out *sendQueue) add(o Output) {
 		message, o.canonical = o.canonical, nil
 	}
 	out.outputs = append(out.outputs, o)
-	out.addSize(wire.WindowCost(len(o.Message)))
+	out.window.Used += o.WindowCost()
+	out.addSize(QueuedSize(o.Message))
 	out.runtime.current.out.addOutput(out.openedAt, o.Number, o.Type, message, o.End)
 	out.ended = out.ended || o.End != nil
 }

@@ -178,8 +178,8 @@ func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []
 	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE:
 		st.in.closed = true
 		st.wakeReader()
-	case !st.in.fits(message):
-		st.abort(errWindowExceeded)
+	case st.in.window.IsFull():
+		st.abort(ErrWindowExceeded)
 	case disabled(ruleQueue) && st.in.reader == nil: // mutant: drop the message instead of queueing it
 	default:
 		st.in.put(in.Number, message)
@@ -187,13 +187,15 @@ func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []
 	}
 }
 
+// ErrWindowExceeded ends a call whose client has sent a message although its window was full.
+var ErrWindowExceeded = status.Error(codes.ResourceExhausted,
+	"understudy: client exceeded the stream's flow control window")
+
 var (
 	errBadSequence = status.Error(codes.InvalidArgument,
 		"understudy: client skipped a stream message or acknowledged one that was never sent")
 	errSendAfterClose = status.Error(codes.InvalidArgument, "understudy: client sent a message after CloseSend")
-	errWindowExceeded = status.Error(codes.ResourceExhausted,
-		"understudy: client exceeded the stream's flow control window")
-	errSlowReader = status.Error(codes.ResourceExhausted,
+	errSlowReader     = status.Error(codes.ResourceExhausted,
 		"understudy: client reads too slowly for the messages that other handlers send to its stream")
 	errStreamEnded = status.Error(codes.Unavailable, "understudy: the streaming call has ended")
 )

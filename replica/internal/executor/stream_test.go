@@ -292,7 +292,7 @@ func TestDrainStreamsCancelsBlockedHandlers(t *testing.T) {
 		},
 		"Send": func(stream grpc.ServerStream) (err error) {
 			for err == nil {
-				err = send(stream, strings.Repeat("x", wire.Window/2))
+				err = send(stream, strings.Repeat("x", wire.WindowSize))
 			}
 			return err
 		},
@@ -397,7 +397,7 @@ func TestGoroutineStartedWithGoCanSendOnStream(t *testing.T) {
 // A full window blocks the stream's own handler. A send by another handler aborts the stream.
 func TestSlowReaderBlocksOnlyItsOwnStream(t *testing.T) {
 	t.Parallel()
-	half := strings.Repeat("x", wire.Window/2)
+	full := strings.Repeat("x", wire.WindowSize)
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
 		r.members[understudy.StreamID(stream.Context())] = stream
 		for {
@@ -407,13 +407,13 @@ func TestSlowReaderBlocksOnlyItsOwnStream(t *testing.T) {
 				return err
 			case line == "all":
 				for _, id := range []uint64{3, 4} {
-					if err := send(r.members[id], half); err != nil && id == 3 {
+					if err := send(r.members[id], full); err != nil && id == 3 {
 						return err
 					}
 				}
 			default:
 				for i := range 3 {
-					if err := send(stream, half); err != nil {
+					if err := send(stream, full); err != nil {
 						return err
 					}
 					r.lines = append(r.lines, fmt.Sprint(line, i))
@@ -439,8 +439,8 @@ func TestSlowReaderBlocksOnlyItsOwnStream(t *testing.T) {
 	if got := s.received(b); !strings.HasSuffix(got, "ResourceExhausted") {
 		t.Errorf("slow reader's output ends in %q, want ResourceExhausted", got[max(0, len(got)-40):])
 	}
-	if got := s.received(a); len(got) != len(half) {
-		t.Errorf("a received %d bytes, want half a window", len(got))
+	if got := s.received(a); len(got) != len(full) {
+		t.Errorf("a received %d bytes, want one window", len(got))
 	}
 }
 
@@ -549,7 +549,7 @@ func TestSendDoesNotOvertakeBlockedSend(t *testing.T) {
 			}
 			for _, size := range []int{2, 3} { // the second round of sends overflows the window
 				if line == "a" {
-					err = errors.Join(err, send(stream, strings.Repeat("a", size*wire.Window/6)))
+					err = errors.Join(err, send(stream, strings.Repeat("a", size*wire.WindowSize/3)))
 				}
 			}
 			if line == "b" {

@@ -31,8 +31,11 @@ type Config struct {
 	ServeLocal func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header)
 }
 
-// connWindow is the flow control window of a connection to a peer, in bytes.
-const connWindow = 16 << 20
+// The HTTP/2 flow control windows of a stream and of a connection to a peer, in bytes.
+const (
+	streamWindow = 64 << 10
+	connWindow   = 16 << 20
+)
 
 func (c Config) dial(draining <-chan struct{}) (*grpc.ClientConn, error) {
 	store := client.ForwardingStore{Store: peerStores{c.Store, c},
@@ -42,7 +45,7 @@ func (c Config) dial(draining <-chan struct{}) (*grpc.ClientConn, error) {
 	return grpc.NewClient("replicated:///"+c.Service, append(opts,
 		grpc.WithTransportCredentials(peerCreds{c.Creds}), grpc.WithContextDialer(c.dialPeer),
 		// gRPC's default grows the window of a stream, and so what an unread one holds, to 16 MiB.
-		grpc.WithStaticStreamWindowSize(wire.Window), grpc.WithStaticConnWindowSize(connWindow),
+		grpc.WithStaticStreamWindowSize(streamWindow), grpc.WithStaticConnWindowSize(connWindow),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))...)
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -24,6 +25,9 @@ func (s *Server) Registrar(gs grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 	if !connected && (registered != nil || !s.connected) {
 		gs.RegisterService(&pb.Connection_ServiceDesc, s)
 		s.connected = true
+		if server, ok := gs.(*grpc.Server); ok {
+			grpcprobe.WrapStreamInterceptors(server, s.interceptStream, s.decodeBefore)
+		}
 	}
 	return g
 }

@@ -29,8 +29,8 @@ func rpcSize(rpc context.Context) int {
 }
 
 // sendSize returns the memory that a send holds while the receiver is not reading: the message, and
-// the window before it. gRPC's pool rounds the buffers for that up to about twice their size.
-func sendSize(message int) int { return 2*wire.Window + message }
+// the 64 KiB that gRPC queues before it. gRPC's pool rounds those up to about twice their size.
+func sendSize(message int) int { return 128<<10 + message }
 
 // connectionOf returns the user that stands for an RPC's connection.
 func connectionOf(rpc context.Context) admission.User {

@@ -213,9 +213,8 @@ func (c *stockStream) run(f func() error, end func(error)) {
 
 // copyReplies sends the primary's messages to the client, and returns the call's status.
 func (c *stockStream) copyReplies(primary grpc.ClientStream) error {
-	header, _ := primary.Header()
-	if header = handlerMetadata(header); len(header) > 0 || primary.Context().Err() == nil {
-		_ = c.SendHeader(header) // fails if an interceptor has sent it
+	if header, _ := primary.Header(); header != nil {
+		_ = c.SendHeader(handlerMetadata(header)) // fails if an interceptor has sent it
 	}
 	for {
 		reply := c.method.NewReply()

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -39,7 +40,7 @@ func (s *Server) interceptStream(
 	if m := s.app.Method(info.FullMethod); m != nil {
 		info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams // Registrar set both to true
 		if !s.isStock(ss.Context()) {
-			return s.handleStream(srv, ss, m, handler)
+			return s.interceptLibraryStream(srv, ss, m, handler)
 		}
 		err := s.arriveStock(ss.Context())
 		if err == nil {
@@ -52,6 +53,49 @@ func (s *Server) interceptStream(
 		return pushBack(s.member.Load(), err, ss.SetTrailer)
 	}
 	return handler(srv, ss)
+}
+
+// interceptLibraryStream continues the chain for a library client's streaming call. It decodes the
+// call, unless decodeBefore has done so.
+func (s *Server) interceptLibraryStream(
+	srv any, ss grpc.ServerStream, m *executor.Method, handler grpc.StreamHandler,
+) error {
+	c, _ := ss.Context().Value(serverStreamKey{}).(*serverStream)
+	switch {
+	case c == nil && grpcprobe.IsWrapped(ss): // the wrapper may check messages, and would see only encoded ones
+		return errWrappedStream
+	case c == nil:
+		return s.handleStream(srv, ss, m, func(srv any, c grpc.ServerStream) error {
+			c.(*serverStream).intercepted = true
+			return handler(srv, c)
+		})
+	case c.intercepted:
+		return errInstalledTwice
+	}
+	c.intercepted = true
+	return handler(srv, ss)
+}
+
+var errWrappedStream = status.Error(codes.FailedPrecondition, "understudy: an earlier interceptor wraps the "+
+	"stream; it would see encoded messages, so list it after Understudy's in grpc.ChainStreamInterceptor")
+
+// decodeBefore returns an interceptor that decodes a library client's streaming call and then runs
+// chain, which has all of the server's interceptors. Those that precede ours thus see the
+// application's messages too. Otherwise their checks would pass silently.
+func (s *Server) decodeBefore(chain grpc.StreamServerInterceptor) grpc.StreamServerInterceptor {
+	return func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+		m := s.app.Method(info.FullMethod)
+		if m == nil {
+			return chain(srv, ss, info, handler)
+		}
+		info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams
+		if s.isStock(ss.Context()) {
+			return chain(srv, ss, info, handler)
+		}
+		return s.handleStream(srv, ss, m, func(srv any, c grpc.ServerStream) error {
+			return chain(srv, c, info, handler)
+		})
+	}
 }
 
 // serverStream is one RPC that carries a streaming call between the client and the primary. After a
@@ -72,7 +116,9 @@ type serverStream struct {
 	chain  grpc.ServerStream // this stream as wrapped by the interceptors
 	member *member.StreamingCall
 
-	resumed *executor.Stream // the call, if it had started when this RPC was admitted
+	resumed     *executor.Stream // the call, if it had started when this RPC was admitted
+	intercepted bool             // the chain has reached our interceptor
+	headerSent  atomic.Bool      // an interceptor has sent the header, so the handler's is not delivered
 
 	// Owned by recvLoop.
 	in       streamInput
@@ -82,7 +128,8 @@ type serverStream struct {
 	charged  int            // see chargeInput
 	peeked   bool           // an interceptor received in before it admitted the RPC; in is not ordered yet
 
-	resumes bool // a read-only handler has called LastDelivered
+	readOnlyState
+
 	endSent bool // the call's final status is in the trailer
 
 	recvErr chan error    // capacity 1; the result of recvLoop
@@ -115,6 +162,7 @@ type streamOutput struct {
 	header   wire.Header
 	streamed wire.StreamFields // storage for the header's stream fields
 	message  []byte
+	written  bool // the interceptors have passed it on
 }
 
 // maxEarlyInputs bounds serverStream.early. A client sends the opening message, or resends the few
@@ -138,9 +186,6 @@ func (s *Server) handleStream(srv any, ss grpc.ServerStream, m *executor.Method,
 
 // admit validates the RPC's header and waits until the primary is serving.
 func (c *serverStream) admit() error {
-	if c.ServerStream.Context().Value(serverStreamKey{}) != nil {
-		return errInstalledTwice
-	}
 	if err := readHeader(c.ServerStream.Context(), c.method.Name, &c.header); err != nil {
 		return err
 	}
@@ -157,6 +202,10 @@ func (c *serverStream) admit() error {
 	rpc := c.ServerStream.Context()
 	if c.member, err = c.m.AdmitStream(rpc, &c.header, rpcSize(rpc)); err != nil {
 		return err
+	}
+	if c.method.ReadOnly {
+		c.queue = newReadQueue(c.member.ChargeSend)
+		c.failed = make(chan struct{})
 	}
 	c.sent, c.resumed = c.header.Accepted, c.m.Executor.Stream(c.member.Call)
 	if c.resumed != nil && c.resumed.Method != c.method {
@@ -247,6 +296,9 @@ func (c *serverStream) serve() (err error) {
 	}
 	go c.recvLoop(ctx) // exits when gRPC cancels the RPC after serve returns
 	var later <-chan time.Time
+	if c.resumed != nil { // the credit for which the client waits may have been lost with the last RPC
+		later = time.After(0)
+	}
 	for {
 		select {
 		case <-c.wake:
@@ -379,7 +431,7 @@ func (c *serverStream) handleInputs(ctx context.Context) error {
 			signal(c.wake)
 			continue
 		}
-		end, unreported, err := c.flush(ctx, false)
+		end, unreported, err := c.flush(ctx, len(c.in.payload) > wire.MaxInMessage) // frees the retry buffer
 		c.unlock()
 		switch {
 		case err != nil:
@@ -413,6 +465,9 @@ func (c *serverStream) receive() error {
 
 // RecvMsg implements grpc.ServerStream for interceptors. It handles protocol messages internally.
 func (c *serverStream) RecvMsg(v any) error {
+	if c.method.ReadOnly {
+		return c.recvReadOnly(v)
+	}
 	if c.resumed != nil && !c.method.ClientStreams && !c.replayed {
 		c.replayed = true
 		return executor.Unmarshal(c.resumed.Request(), v)
@@ -422,14 +477,15 @@ func (c *serverStream) RecvMsg(v any) error {
 			return err
 		}
 		c.peeked = c.chain == nil
+		_, _, oversized := wire.ParseOversized(c.in.message)
 		switch part := c.in.input.Type; {
+		case oversized && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE && !c.peeked:
+			// Order it, so that it fails the handler's Recv.
 		case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE:
 			return io.EOF
 		case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE,
 			part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && !c.method.ClientStreams:
-			return executor.Unmarshal(c.in.message, v)
-		case c.method.ReadOnly: // inputs of a read-only call are not ordered
-			continue
+			return executor.UnmarshalInput(c.in.message, v)
 		case c.chain == nil: // an interceptor reads ahead, and may still reject the RPC
 			if len(c.early) == maxEarlyInputs {
 				return errHeader(errUnexpectedMessage(c.member.Call.SeqNum, part))
@@ -446,20 +502,17 @@ func (c *serverStream) RecvMsg(v any) error {
 
 // read reads an input from gRPC, and admits it.
 func (c *serverStream) read() error {
+	c.releaseInput()
 	if err := c.readInput(); err != nil {
 		return err
 	}
-	return c.chargeInput()
+	return c.chargeInput(&c.in.header, c.in.message)
 }
 
 // readInput reads an input from gRPC. It fails only if the RPC has ended or the input is invalid.
 func (c *serverStream) readInput() error {
 	in, raw := &c.in, &c.in.raw
 	in.payload, in.message = nil, nil // an idle stream must not retain its last message
-	if c.charged > 0 && (c.method.ClientStreams || !c.method.ReadOnly) {
-		c.member.Charge(-c.charged)
-		c.charged = 0
-	}
 	raw.Init(nil)
 	in.header.StreamFields = &in.streamed
 	raw.Header = &in.header
@@ -487,23 +540,28 @@ func (c *serverStream) readInput() error {
 	return c.check()
 }
 
-// chargeInput charges what an input holds outside the log, before it is decoded. The charge lasts
-// until the next read, or as long as the handler of a read-only call with a single request.
-func (c *serverStream) chargeInput() (err error) {
-	size := 0
-	if c.in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST { // that holds a reply
-		size, err = c.server.expansion(c.method, c.in.message)
-	}
-	if c.method.ReadOnly && len(c.in.payload) > admission.Overhead/2 {
-		size += len(c.in.payload)
+// chargeInput charges what a message holds outside the log and the queues, before it is decoded. h
+// identifies its input. The charge lasts until releaseInput or the end of the RPC.
+func (c *serverStream) chargeInput(h *wire.Header, message []byte) error {
+	size, err := c.server.expansion(c.method, message)
+	if c.method.ReadOnly && len(message) > admission.Overhead/2 {
+		size += len(message)
 	}
 	if err != nil || size == 0 {
 		return err
 	}
-	if err = c.member.Grow(&c.in.header, size); err == nil {
+	if err = c.member.Grow(h, size); err == nil {
 		c.charged += size
 	}
 	return err
+}
+
+// releaseInput ends the charges of chargeInput.
+func (c *serverStream) releaseInput() {
+	if c.charged > 0 {
+		c.member.Charge(-c.charged)
+		c.charged = 0
+	}
 }
 
 // readRaw reads one gRPC message. EOF is an error, because clients send CloseSend as an input.
@@ -625,16 +683,15 @@ func (c *serverStream) deliver(ctx context.Context, r *member.Request, in *strea
 	return nil
 }
 
-// The server sends a standalone flow-control update when the client input that it has processed but
-// not yet acknowledged reaches this age, message count or size.
+// The server acknowledges the inputs of an ordered call, so that the client can stop retaining
+// them, when they reach this age or number. A credit never waits for that.
 const (
 	progressDelay  = 250 * time.Millisecond
 	progressInputs = 16
-	progressBytes  = wire.Window / 4
 )
 
 // flush sends the call's pending outputs. It returns the final output instead of sending it.
-// unreported means that a small flow-control update was deferred; late forces it to be sent. The
+// unreported means that an acknowledgement was deferred; late forces it to be sent. The
 // caller must hold the send lock.
 func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Output, unreported bool, err error) {
 	call := c.call.Load()
@@ -650,11 +707,11 @@ func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Outp
 			last := o // keeps o from escaping to the heap
 			return &last, false, nil
 		case o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS:
-			inputs, bytes := o.Inputs-c.reported.Inputs, o.Bytes-c.reported.Bytes
-			if inputs == 0 && bytes == 0 {
+			inputs, consumed := o.Inputs-c.reported.Inputs, wire.Window{Used: int(o.Bytes - c.reported.Bytes)}
+			if inputs == 0 && o.Received == c.reported.Received {
 				return nil, false, nil
 			}
-			if !late && inputs < progressInputs && bytes < progressBytes {
+			if !late && inputs < progressInputs && !consumed.NeedsCredit() {
 				return nil, true, nil
 			}
 		}
@@ -669,7 +726,7 @@ func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Outp
 // release waits until an output may be sent, and builds its header. It requires the send lock.
 func (c *serverStream) release(ctx context.Context, o *executor.Output) error {
 	c.out.streamed = wire.StreamFields{Type: o.Type, Number: o.Number, Accepted: o.Inputs, Received: o.Received,
-		Resumable: c.resumes}
+		WindowCost: uint64(o.WindowCost()), Resumable: c.resumes.Load()}
 	c.out.header = wire.Header{OrderNum: o.OrderNum, StreamFields: &c.out.streamed}
 	return c.member.Release(ctx, &c.out.header, o.OtherSession)
 }
@@ -682,6 +739,7 @@ func (c *serverStream) send(ctx context.Context, o *executor.Output) (err error)
 	}
 	out := &c.out
 	out.message = o.Message
+	out.written = false
 	if o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER && !c.isUnwrapped() {
 		if out.message, err = c.filterHeader(o.Message); err != nil {
 			return err
@@ -694,7 +752,12 @@ func (c *serverStream) send(ctx context.Context, o *executor.Output) (err error)
 	if err := proto.Unmarshal(o.Message, reply); err != nil {
 		return status.Errorf(codes.Internal, "understudy: cannot unmarshal a response of %s", c.method.Name)
 	}
-	return c.chain.SendMsg(reply)
+	if err := c.chain.SendMsg(reply); err != nil || out.written {
+		return err
+	}
+	out.streamed.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_DROPPED // the client still has to credit it
+	out.message = nil
+	return c.write()
 }
 
 // SendMsg implements grpc.ServerStream for interceptors, which may have changed or replaced v.
@@ -702,6 +765,7 @@ func (c *serverStream) SendMsg(v any) (err error) {
 	if c.out.message, err = executor.Marshal(v); err != nil {
 		return err
 	}
+	c.out.written = true
 	return c.write()
 }
 
@@ -747,7 +811,11 @@ func (c *serverStream) SendHeader(md metadata.MD) error {
 	if c.collectHeader(md) {
 		return nil
 	}
-	return c.ServerStream.SendHeader(md)
+	err := c.ServerStream.SendHeader(metadata.Join(md, wire.FinalHeader()))
+	if err == nil {
+		c.headerSent.Store(true)
+	}
+	return err
 }
 
 // write passes the current output to gRPC. A large message is sent separately from its header, so

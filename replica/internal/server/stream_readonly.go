@@ -18,6 +18,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // readOnlyStream is the handler's end of a read-only streaming call. The handler runs only at the
@@ -33,6 +34,19 @@ type readOnlyStream struct {
 	headerSent atomic.Bool
 }
 
+// readOnlyState is the part of a serverStream that only a read-only call uses.
+type readOnlyState struct {
+	queue      *readQueue
+	handlerCtx context.Context       // set before the handler starts
+	failure    atomic.Pointer[error] // see fail
+	failed     chan struct{}         // closed after failure is set
+	resumes    atomic.Bool           // the handler has called LastDelivered
+
+	// Owned by the goroutine that calls RecvMsg.
+	consumed wire.Window // of the requests that were received since the last credit
+	received uint64      // the last of them
+}
+
 // serveReadOnly runs the handler of a read-only streaming call.
 func (c *serverStream) serveReadOnly(caller metadata.MD) error {
 	ctx, cancel := context.WithCancelCause(c.ServerStream.Context())
@@ -43,24 +57,116 @@ func (c *serverStream) serveReadOnly(caller metadata.MD) error {
 		return err
 	}
 	r := &readOnlyStream{ServerStream: c.chain, c: c}
+	r.headerSent.Store(c.headerSent.Load())
 	r.turn = turn.NewStreamingRead(c.method.Name, r, c.m.GroupTime)
 	intercepted, cancelHandler := context.WithCancelCause(c.chain.Context())
-	context.AfterFunc(ctx, func() { cancelHandler(context.Cause(ctx)) })
+	context.AfterFunc(ctx, func() {
+		cancelHandler(context.Cause(ctx))
+		c.queue.stop(status.FromContextError(ctx.Err()).Err())
+	})
+	c.handlerCtx = intercepted
+	go c.queueInputs() // exits when gRPC cancels the RPC
 	r.ctx = executor.WithCaller(r.turn.ReadContext(intercepted), caller)
+	var result error
 	select {
-	case err := <-c.server.app.ServeReadStream(c.method, r.turn, r, c.member.Account()):
-		if c.lock(ctx) != nil {
-			return context.Cause(ctx)
-		}
-		if err := r.flushHeader(false); err != nil {
-			return err
-		}
-		return c.sendEnd(ctx,
-			&executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END,
-				End: executor.FinalReply(c.method, r.turn, err)})
+	case result = <-c.server.app.ServeReadStream(c.method, r.turn, r, c.member.Account()):
+	case <-c.failed:
 	case <-c.member.Ctx.Done(): // the handler may be blocked by a client that is not reading
 		return member.ErrNotPrimary
 	}
+	if failure := c.failure.Load(); failure != nil {
+		result = *failure
+	}
+	if c.lock(ctx) != nil {
+		return context.Cause(ctx)
+	}
+	if err := r.flushHeader(false); err != nil {
+		return err
+	}
+	return c.sendEnd(ctx, &executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END,
+		End: executor.FinalReply(c.method, r.turn, result)})
+}
+
+// fail ends a read-only call unless err is nil, and returns err. As in gRPC, a message that cannot
+// be sent or received ends the call, whatever the handler does next.
+func (c *serverStream) fail(err error) error {
+	if err != nil && c.failure.CompareAndSwap(nil, &err) {
+		close(c.failed)
+	}
+	return err
+}
+
+// queueInputs reads the RPC of a read-only call until it ends.
+func (c *serverStream) queueInputs() {
+	for {
+		if err := c.queueInput(); err != nil {
+			c.queue.stop(err)
+			return
+		}
+	}
+}
+
+// queueInput reads an input of a read-only call, and passes it to the queue.
+func (c *serverStream) queueInput() error {
+	if err := c.readInput(); err != nil {
+		return err
+	}
+	in := &c.in.input
+	if err := c.queue.credit(in.Accepted); err != nil {
+		return err
+	}
+	switch {
+	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE,
+		in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && !c.method.ClientStreams:
+		return c.queue.putRequest(in.Number, c.in.message)
+	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE:
+		return c.queue.closeRequests()
+	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST && c.chain != nil: // the user to charge is known
+		return c.queue.putLast(c.in.message)
+	}
+	return nil
+}
+
+// recvReadOnly is RecvMsg for a read-only call.
+func (c *serverStream) recvReadOnly(v any) error {
+	c.releaseInput()
+	if err := c.sendCredit(); err != nil { // for what an interceptor has read ahead
+		return err
+	}
+	for c.chain == nil && !c.queue.isReadable() { // an interceptor reads ahead, and may still reject the RPC
+		if err := c.queueInput(); err != nil {
+			return err
+		}
+	}
+	next, err := c.queue.takeRequest()
+	if err != nil {
+		return err
+	}
+	c.received = next.number
+	c.consumed.Used += wire.WindowCost(len(next.message))
+	if err := c.chargeInput(&c.header, next.message); err != nil {
+		return err
+	}
+	if err := executor.UnmarshalInput(next.message, v); err != nil {
+		return c.fail(err)
+	}
+	return c.sendCredit()
+}
+
+// sendCredit sends a credit for the requests of a read-only call, if the window needs one and the
+// interceptors have admitted the RPC.
+func (c *serverStream) sendCredit() error {
+	if !c.consumed.NeedsCredit() || !c.method.ClientStreams || c.chain == nil {
+		return nil
+	}
+	if err := c.lock(c.handlerCtx); err != nil {
+		return err
+	}
+	defer c.unlock()
+	c.consumed = wire.Window{}
+	c.reported = executor.Progress{Inputs: c.received, Received: c.received}
+	return c.send(c.handlerCtx,
+		&executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Progress: c.reported})
 }
 
 // Context implements grpc.ServerStream. The context ends with the RPC or with the primary role.
@@ -74,6 +180,9 @@ func (r *readOnlyStream) SetTrailer(md metadata.MD) { _ = r.turn.SetTrailer(md) 
 
 // SendHeader implements grpc.ServerStream.
 func (r *readOnlyStream) SendHeader(md metadata.MD) error {
+	if r.HeaderSent() {
+		return turn.ErrHeaderSent
+	}
 	if err := r.turn.SetHeader(md); err != nil {
 		return err
 	}
@@ -106,9 +215,15 @@ func (r *readOnlyStream) flushHeader(asked bool) error {
 func (r *readOnlyStream) SendMsg(v any) error {
 	message, err := executor.Marshal(v)
 	if err != nil {
-		return err
+		return r.c.fail(replies.MarshalError(r.c.method.Name, err))
 	}
 	c := r.c
+	c.member.ChargeSend(len(message))
+	err = c.queue.awaitWindow()
+	c.member.ChargeSend(-len(message))
+	if err != nil {
+		return err
+	}
 	if err := c.lock(r.ctx); err != nil {
 		return err
 	}
@@ -122,6 +237,7 @@ func (r *readOnlyStream) SendMsg(v any) error {
 		return err
 	}
 	c.sent++
+	c.queue.recordResponse(o.Number, o.WindowCost())
 	return nil
 }
 
@@ -130,55 +246,25 @@ func (r *readOnlyStream) RecvMsg(v any) error {
 	if r.ended {
 		return io.EOF
 	}
+	if err := r.ctx.Err(); err != nil { // the interceptors may have returned
+		return status.FromContextError(err).Err()
+	}
 	err := r.ServerStream.RecvMsg(v)
 	r.ended = errors.Is(err, io.EOF) || err == nil && !r.c.method.ClientStreams
 	if err == nil && !r.ended {
 		err = r.c.awaitReadIndex(r.ctx, true)
 	}
-	if err != nil {
-		return err
-	}
-	return r.reportProgress()
+	return err
 }
 
-// reportProgress periodically extends the client's flow-control window.
-func (r *readOnlyStream) reportProgress() error {
-	c := r.c
-	if !c.method.ClientStreams {
-		return nil
-	}
-	if err := c.lock(r.ctx); err != nil {
-		return err
-	}
-	defer c.unlock()
-	n := c.in.input.Number
-	p := executor.Progress{Inputs: n, Received: n, Bytes: c.reported.Bytes + uint64(wire.WindowCost(len(c.in.message)))}
-	if n-c.reported.Inputs < progressInputs && p.Bytes < progressBytes {
-		c.reported.Bytes = p.Bytes
-		return nil
-	}
-	p.Bytes = 0
-	c.reported = p
-	return c.send(r.ctx, &executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Progress: p})
-}
-
-// LastDelivered implements turn.Streaming. It charges the message without checking the share,
-// because after a rejection the handler would send the client's messages again.
+// LastDelivered implements turn.Streaming.
 func (r *readOnlyStream) LastDelivered(m proto.Message) bool {
-	c := r.c
-	c.resumes = true
-	if c.header.Accepted == 0 || c.readInput() != nil {
+	r.c.resumes.Store(true)
+	if r.c.header.Accepted == 0 {
 		return false
 	}
-	if c.in.input.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.readInput() != nil {
-		return false // failed to read the input that follows the stream's empty opening message
-	}
-	if c.in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST {
-		return false
-	}
-	c.member.Charge(len(c.in.payload))
-	c.charged += len(c.in.payload)
-	return executor.Unmarshal(c.in.message, m) == nil
+	last, err := r.c.queue.awaitLast()
+	return err == nil && executor.Unmarshal(last, m) == nil
 }
 
 // unorderedStream has the methods of turn.Streaming that all read-only calls share.
