@@ -4,8 +4,14 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/replica"
 )
+
+// Replica is the part of *replica.Replica that the server interceptors need. It is an interface
+// so that a client, which imports this package too, does not compile the replica.
+type Replica interface {
+	UnaryServerInterceptor() grpc.UnaryServerInterceptor
+	StreamServerInterceptor() grpc.StreamServerInterceptor
+}
 
 // UnaryServerInterceptor returns the interceptor that orders and deduplicates the unary calls of
 // services registered through r.Registrar. Calls of other services pass through. Install it once,
@@ -14,26 +20,26 @@ import (
 //
 // It normally comes first in grpc.ChainUnaryInterceptor. Other interceptors see every attempt of a
 // call, although the handler runs once, and get a copy of the reply that they may change or
-// replace. They do not run on backups; use [replica.WithReplicatedUnaryInterceptor] for that.
+// replace. They do not run on backups; use replica.WithReplicatedUnaryInterceptor for that.
 //
 // No interceptor may change the request, because backups execute the bytes that the client sent.
 // If one replaces or modifies it, the call fails with Internal and is not executed.
-func UnaryServerInterceptor(r *replica.Replica) grpc.UnaryServerInterceptor {
+func UnaryServerInterceptor(r Replica) grpc.UnaryServerInterceptor {
 	return r.UnaryServerInterceptor()
 }
 
 // StreamServerInterceptor is the counterpart of [UnaryServerInterceptor] for
 // grpc.ChainStreamInterceptor. It is required even without streaming methods, because it also
 // serves each client's session stream. Later interceptors do not see that stream; authenticate it
-// with [replica.WithSessionAuth].
-func StreamServerInterceptor(r *replica.Replica) grpc.StreamServerInterceptor {
+// with replica.WithSessionAuth.
+func StreamServerInterceptor(r Replica) grpc.StreamServerInterceptor {
 	return r.StreamServerInterceptor()
 }
 
 // ServerOptions is shorthand for chaining [UnaryServerInterceptor] and [StreamServerInterceptor].
 // It also sets static flow-control windows of 1 MiB per stream and 4 MiB per connection, which
 // later options can override. List it before the options that add other interceptors.
-func ServerOptions(r *replica.Replica) []grpc.ServerOption {
+func ServerOptions(r Replica) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(UnaryServerInterceptor(r)), grpc.ChainStreamInterceptor(StreamServerInterceptor(r)),
 		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
