@@ -56,8 +56,8 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # -count=1 marks tests whose inputs Go's test cache does not track: files in other modules, and
-# binaries that the test builds. Only make race compiles client-go, which server imports, with the
-# race detector. By default the detector delays the exit of every test binary by a second.
+# binaries that the test builds. Only make race compiles client-go with the race detector.
+# By default the detector delays the exit of every test binary by a second.
 test: ## test every public package and one failover of real processes; RACE=-race detects data races
 	@GORACE=atexit_sleep_ms=0 $(GOTEST) $(RACE) $(if $(RACE),-skip '$(NO_RACE_TESTS)') ./...
 	@$(if $(RACE),$(GOTEST) -run '$(NO_RACE_TESTS)' ./replica)

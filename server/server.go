@@ -37,6 +37,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
@@ -47,9 +48,10 @@ import (
 type Option func(*options)
 
 type options struct {
-	replica []replica.Option
-	grpc    []grpc.ServerOption
-	hooks   []func(*replica.Replica, *grpc.Server)
+	replica    []replica.Option
+	grpc       []grpc.ServerOption
+	hooks      []func(*replica.Replica, *grpc.Server)
+	kubernetes settings.Connector
 }
 
 // WithReplicaOptions adds options of package replica, such as keys and the service's version. They
@@ -63,6 +65,17 @@ func WithReplicaOptions(opts ...replica.Option) Option {
 // grpc.ChainStreamInterceptor follow Understudy's. grpc.Creds has no effect; set Config.TLS.
 func WithServerOptions(opts ...grpc.ServerOption) Option {
 	return func(o *options) { o.grpc = append(o.grpc, opts...) }
+}
+
+// WithKubernetes enables the setting -kubernetes, which selects the Kubernetes API as the store.
+// Pass Connect of package election/kubernetes:
+//
+//	server.WithKubernetes(kubernetes.Connect)
+//
+// Without this option that setting is an error, and the program does not link client-go. The option
+// has no effect if another store is configured.
+func WithKubernetes[S election.Store](connect func(namespace string) (S, error)) Option {
+	return func(o *options) { o.kubernetes = settings.NewConnector(connect) }
 }
 
 // WithStartHook calls f once, after the services are registered and before the replica starts. f
@@ -167,7 +180,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	if err != nil {
 		return err
 	}
-	location, err := settings.Common(c.Config).Locate(c.Service)
+	location, err := settings.Common(c.Config).Locate(c.Service, o.kubernetes)
 	if err != nil {
 		return fmt.Errorf("%w: %w", errInvalidConfig, err)
 	}

@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-rpc/understudy/election/kubernetes"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/server/client"
@@ -112,7 +113,7 @@ func (c *cluster) configureClient() {
 
 func (c *cluster) startLoad() *load {
 	c.configureClient()
-	conn, err := client.Dial(service)
+	conn, err := client.Dial(service, client.WithKubernetes(kubernetes.Connect))
 	c.check(err)
 	l, greeter := &load{c: c}, helloworld.NewGreeterClient(conn)
 	var callers sync.WaitGroup

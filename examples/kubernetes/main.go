@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election/kubernetes"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
@@ -42,11 +43,12 @@ func main() {
 	}
 	server.Main("greeter", replica.Tables(counts), func(s grpc.ServiceRegistrar) {
 		helloworld.RegisterGreeterServer(s, greeter{})
-	}, server.WithReplicaOptions(replica.WithKey(helloworld.Greeter_SayHello_FullMethodName, "name")))
+	}, server.WithKubernetes(kubernetes.Connect),
+		server.WithReplicaOptions(replica.WithKey(helloworld.Greeter_SayHello_FullMethodName, "name")))
 }
 
 func hello(ctx context.Context, name string) error {
-	conn, err := client.Dial("greeter")
+	conn, err := client.Dial("greeter", client.WithKubernetes(kubernetes.Connect))
 	if err != nil {
 		return err
 	}

@@ -32,7 +32,7 @@ type Config struct {
 	EtcdUser         string         // -etcd-user
 	EtcdPasswordFile string         // -etcd-password-file: read once
 	EtcdInsecure     bool           // -etcd-insecure: allows plaintext to an etcd on another host
-	Kubernetes       string         // -kubernetes: a namespace, whose API replaces etcd
+	Kubernetes       string         // -kubernetes: a namespace, whose API replaces etcd; see WithKubernetes
 	Store            election.Store // no flag: any other store, such as election/memory in tests
 	// -tls: a directory with ca.crt, tls.crt and tls.key, which are read again for each connection.
 	// A client needs no key pair if the replicas accept anonymous clients.
@@ -44,8 +44,9 @@ type Config struct {
 type Option func(*options)
 
 type options struct {
-	transport []transport.Option
-	grpc      []grpc.DialOption
+	transport  []transport.Option
+	grpc       []grpc.DialOption
+	kubernetes settings.Connector
 }
 
 // WithTransportOptions adds options of package transport.
@@ -57,6 +58,17 @@ func WithTransportOptions(opts ...transport.Option) Option {
 // once. Transport credentials have no effect; set Config.TLS.
 func WithDialOptions(opts ...grpc.DialOption) Option {
 	return func(o *options) { o.grpc = append(o.grpc, opts...) }
+}
+
+// WithKubernetes enables the setting -kubernetes, which selects the Kubernetes API as the store.
+// Pass Connect of package election/kubernetes:
+//
+//	client.WithKubernetes(kubernetes.Connect)
+//
+// Without this option that setting is an error, and the program does not link client-go. The option
+// has no effect if another store is configured.
+func WithKubernetes[S election.Store](connect func(namespace string) (S, error)) Option {
+	return func(o *options) { o.kubernetes = settings.NewConnector(connect) }
 }
 
 // Dial is like [Config.Dial], with the Config in the environment variables.
@@ -83,7 +95,11 @@ func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 	if err := errors.Join(settings.Common(c).Check()...); err != nil {
 		return nil, fmt.Errorf("client: invalid configuration:\n%w", err)
 	}
-	location, err := settings.Common(c).Locate(service)
+	var o options
+	for _, opt := range opts {
+		opt(&o)
+	}
+	location, err := settings.Common(c).Locate(service, o.kubernetes)
 	if err != nil {
 		return nil, fmt.Errorf("client: %w", err)
 	}
@@ -94,10 +110,6 @@ func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 			return nil, fmt.Errorf("client: -tls: %w", err)
 		}
 		creds = source.ClientCredentials(service)
-	}
-	var o options
-	for _, opt := range opts {
-		opt(&o)
 	}
 	store := transport.WithEtcd(location.TLS, location.User, location.Password)
 	if location.Store != nil {

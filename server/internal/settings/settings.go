@@ -14,7 +14,6 @@ import (
 	"strings"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/election/kubernetes"
 	"github.com/understudy-rpc/understudy/server/internal/certs"
 )
 
@@ -137,14 +136,30 @@ type Location struct {
 	User, Password string
 }
 
-// Locate loads the credentials for the store. It sends nothing.
-func (c Common) Locate(service string) (l Location, err error) {
+// A Connector returns the store in a Kubernetes namespace.
+type Connector func(namespace string) (election.Store, error)
+
+// NewConnector adapts a function that returns a concrete store.
+func NewConnector[S election.Store](connect func(namespace string) (S, error)) Connector {
+	return func(namespace string) (election.Store, error) { return connect(namespace) }
+}
+
+var errNoKubernetes = errors.New("-kubernetes is set, but this program does not include the Kubernetes store; " +
+	"pass the option WithKubernetes(kubernetes.Connect), from package election/kubernetes")
+
+// Locate loads the credentials for the store. It sends nothing. kubernetes is nil if the program
+// does not include that store.
+func (c Common) Locate(service string, kubernetes Connector) (l Location, err error) {
 	if err := election.ValidName(service); err != nil {
 		return l, fmt.Errorf("service name: %w", err)
 	}
 	l = Location{Target: "/" + service, Store: c.Store, User: c.EtcdUser}
 	if c.Kubernetes != "" {
-		l.Store, err = kubernetes.Connect(c.Kubernetes)
+		if kubernetes == nil {
+			return l, errNoKubernetes
+		}
+		l.Store, err = kubernetes(c.Kubernetes)
+		return l, err
 	}
 	if l.Store != nil {
 		return l, err

@@ -30,6 +30,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/election/kubernetes"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 	"github.com/understudy-rpc/understudy/server/client"
 )
@@ -54,7 +55,8 @@ func main() {
 		return
 	}
 	history := must(os.OpenFile(filepath.Join(dir, "history"), os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o644))
-	for name, conn := range map[string]*grpc.ClientConn{"go": must(client.Dial("greeter")), "stock": dialStock()} {
+	library := must(client.Dial("greeter", client.WithKubernetes(kubernetes.Connect)))
+	for name, conn := range map[string]*grpc.ClientConn{"go": library, "stock": dialStock()} {
 		for range callersPerClient {
 			go runCaller(helloworld.NewGreeterClient(conn), name, history, filepath.Join(dir, "suspend"))
 		}
