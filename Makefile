@@ -24,7 +24,7 @@ FAILOVER_TEST := ^TestPrimaryKilled$$
 SLOW_E2E := ^Test(Etcd|Election(Etcd|Member|Under|Aband|Leaks)|IdleClient|RollingLibrary|.*Etcd(Outage|IsStale|Hangs))
 # The packages in test/ that are CPU-bound. The race detector slows them about tenfold,
 # so make test-slow runs them without it.
-NO_RACE := stock scenario simulation modelcheck arch
+NO_RACE := stock scenario simulation differential modelcheck arch
 # The same for these tests of ./replica, which would take half of its time. make race covers them.
 NO_RACE_TESTS := ^Test(EveryWayApplies|StoppedBackupDoesNotDelay|RotatingCredentials|DeliveredReplies|StreamsPerSession)
 # Most scenarios run one at a time, so make test-slow runs these in a second process.
@@ -120,6 +120,14 @@ simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k
 	go -C test/simulation test -c -o "$$dir/simulation.test" .; \
 	"$$dir/simulation.test" -test.timeout 0 \
 		$(if $(SEED),-test.run '^TestSeed$$' -seed $(SEED),-test.run '^TestSimulate$$' -seeds $(SEEDS)) $(SIMULATEFLAGS)
+
+.PHONY: test-differential
+test-differential: export GOGC ?= 400
+test-differential: ## compare SCRIPTS (20000) new random calls with plain gRPC (10 minutes); FIRST=k sets the first seed
+	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
+	go -C test/differential test -c -o "$$dir/differential.test" .; \
+	first=$(or $(FIRST),$$(date +%s)000000); echo "first seed: $$first"; \
+	"$$dir/differential.test" -test.timeout 0 -test.run '^TestScripts$$' -first $$first -scripts $(or $(SCRIPTS),20000)
 
 .PHONY: test-timers
 test-timers: ## fire a million timers across a failover, and again after a drain (minutes)

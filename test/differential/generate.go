@@ -96,6 +96,10 @@ func (g *generator) drawBurst() {
 	if c.Kind == Unary {
 		size := sizes.Near(g.Rand, pick(g, 1*KiB, 32*KiB, 64*KiB, 128*KiB, 512*KiB))
 		*pick(g, &c.Request, &c.Reply, &c.Reply) = size
+		if s.Tables && g.percent(60) { // all calls are admitted before the first replies
+			c.Key = OwnKey
+			c.Handler = []Step{{Op: Pause, Count: 1}}
+		}
 	}
 	u := c.usage()
 	total := pick(g, 1*MiB, 4*MiB, 10*MiB, 20*MiB)

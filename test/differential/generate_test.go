@@ -1,0 +1,69 @@
+package differential
+
+import (
+	"fmt"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+)
+
+// A change to the generator, or to Script.isValid, must not silently stop testing a feature.
+func TestGeneratorCoversEveryFeature(t *testing.T) {
+	missing := map[string]bool{"queue": true, "overload": true, "server MaxRecv": true, "server MaxSend": true}
+	for name := range serverInterceptors {
+		missing["server "+name] = true
+	}
+	for name := range clientInterceptors {
+		missing["client "+name] = true
+	}
+	combination := func(way Way, kind Kind, class Class, tables, kill bool) string {
+		return fmt.Sprintf("%s, %s, %s, tables=%t, kill=%t", way, kind, class, tables, kill)
+	}
+	for way := range loads {
+		for _, kill := range []bool{false, true} {
+			missing[combination(way, Unary, PrimaryOnly, true, kill)] = true
+			for _, kind := range []Kind{Unary, Upload, Download, Bidi} {
+				for _, class := range []Class{Ordered, ReadOnly} {
+					missing[combination(way, kind, class, false, kill)] = true
+					missing[combination(way, kind, class, true, kill)] = true
+				}
+			}
+		}
+	}
+	for seed := range uint64(5000) {
+		s := Generate(seed, 0)
+		if !s.isValid() {
+			t.Fatalf("seed %d gives an invalid script: %v", seed, s)
+		}
+		for _, c := range s.Calls {
+			delete(missing, combination(s.Way, c.Kind, c.Class, s.Tables, s.Kill > 0))
+		}
+		for _, name := range s.ServerInterceptors {
+			delete(missing, "server "+name)
+		}
+		delete(missing, "client "+s.ClientInterceptor)
+		for name, has := range map[string]bool{
+			"queue": s.isQueue(), "overload": s.isOverload(),
+			"server MaxRecv": s.MaxRecv > 0, "server MaxSend": s.MaxSend > 0,
+		} {
+			if has {
+				delete(missing, name)
+			}
+		}
+	}
+	for feature := range missing {
+		t.Error("no script has", feature)
+	}
+}
+
+// Limits are tested to the byte, so a message must have exactly the size that its script names.
+func TestPadReachesEverySize(t *testing.T) {
+	for size := minNumbered; size < 17*KiB; size++ {
+		if got := proto.Size(pad(&message{Sequence: 4000}, size, false)); got != size {
+			t.Errorf("a message of size %d has %d bytes", size, got)
+		}
+	}
+	if got := proto.Size(pad(&message{Sequence: 1}, 0, false)); got != 0 {
+		t.Errorf("an empty message has %d bytes", got)
+	}
+}
