@@ -115,8 +115,9 @@ func outgoingContext(ctx context.Context, c Call, i, copy int) context.Context {
 	return metadata.NewOutgoingContext(ctx, md)
 }
 
-func callOptions(c Call) []grpc.CallOption {
-	var opts []grpc.CallOption
+func (k *caller) options() []grpc.CallOption {
+	c := k.call
+	opts := []grpc.CallOption{grpc.Header(&k.header), grpc.Trailer(&k.trailer)}
 	if c.Compress {
 		opts = append(opts, grpc.UseCompressor(gzip.Name))
 	}
@@ -141,7 +142,7 @@ func (cl *client) call(ctx context.Context, i, copy int) outcome {
 	if c.Cancel > 0 {
 		defer time.AfterFunc(c.Cancel, cancel).Stop()
 	}
-	k := &caller{client: cl, call: c, method: fullMethod(c, i), ctx: ctx}
+	k := &caller{client: cl, call: c, method: fullMethod(c, i), ctx: ctx, cancel: cancel}
 	request := pad(&message{Key: c.key(i, copy), Sequence: 1, Invalid: c.Invalid}, c.Request, c.Repetitive)
 	if c.Kind == Unary {
 		k.invoke(request)
@@ -157,7 +158,10 @@ type caller struct {
 	call   Call
 	method string
 	ctx    context.Context
+	cancel context.CancelFunc
 	stream grpc.ClientStream
+
+	header, trailer metadata.MD // set by call options
 
 	sent    uint32 // guarded by the script: one goroutine sends
 	senders sync.WaitGroup
@@ -204,31 +208,37 @@ func (k *caller) isOver() bool {
 }
 
 func (k *caller) invoke(request *message) {
-	var header, trailer metadata.MD
 	reply := new(message)
-	opts := append(callOptions(k.call), grpc.Header(&header), grpc.Trailer(&trailer))
-	err := k.conn.Invoke(k.ctx, k.method, request, reply, opts...)
+	err := k.conn.Invoke(k.ctx, k.method, request, reply, k.options()...)
 	if err == nil {
 		k.record(describe(reply))
 	}
-	k.endWithMetadata(err, header, trailer)
+	k.endWithMetadata(err)
 }
 
 // endWithMetadata ends the call. It records the metadata only beside a status from the server's
 // code. If gRPC fails a call on either side, the metadata depends on what has arrived by then.
-func (k *caller) endWithMetadata(err error, header, trailer metadata.MD) {
+func (k *caller) endWithMetadata(err error) {
 	if !isFromScript(err) {
 		k.end(err)
 		return
 	}
-	k.end(err, "header "+describeMetadata(header), "trailer "+describeMetadata(trailer))
+	texts := []string{"header " + describeMetadata(k.header), "trailer " + describeMetadata(k.trailer)}
+	if k.stream != nil {
+		header, _ := k.stream.Header()
+		texts = append(texts,
+			"stream's header "+describeMetadata(header),
+			"stream's trailer "+describeMetadata(k.stream.Trailer()),
+			fmt.Sprint("stream's context has ended: ", k.stream.Context().Err() != nil))
+	}
+	k.end(err, texts...)
 }
 
 // runStream makes a streaming call in the way of generated code.
 func (k *caller) runStream(request *message) {
 	kind := k.call.Kind
 	desc := &grpc.StreamDesc{ClientStreams: kind.clientStreams(), ServerStreams: kind.serverStreams()}
-	stream, err := k.conn.NewStream(k.ctx, desc, k.method, callOptions(k.call)...)
+	stream, err := k.conn.NewStream(k.ctx, desc, k.method, k.options()...)
 	if err != nil {
 		k.end(err)
 		return
@@ -266,7 +276,9 @@ func (k *caller) runSteps(steps []Step) {
 		case CloseSend:
 			_ = k.stream.CloseSend() // it never fails
 		case Header:
-			k.header()
+			k.awaitHeader()
+		case Cancel:
+			k.cancel()
 		}
 	}
 }
@@ -290,12 +302,11 @@ func (k *caller) recv() {
 	if errors.Is(err, io.EOF) {
 		err = nil
 	}
-	header, _ := k.stream.Header()
-	k.endWithMetadata(err, header, k.stream.Trailer())
+	k.endWithMetadata(err)
 }
 
-// header waits for the header. It is nil if the call has ended without one.
-func (k *caller) header() {
+// awaitHeader records the header. It is nil if the call has ended without one.
+func (k *caller) awaitHeader() {
 	md, err := k.stream.Header()
 	if !k.isOver() {
 		k.record(fmt.Sprintf("header %s present=%t %s", describeMetadata(md), md != nil, describeError(err)))

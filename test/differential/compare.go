@@ -208,10 +208,11 @@ func (c *comparison) compareHandlers(i int) {
 	}
 }
 
-// endedAbruptly reports whether gRPC or a validator has failed call i. The handler of a stream may
-// then have got to any of its steps.
+// endedAbruptly reports whether gRPC, a validator or a step has ended call i. The handler of a
+// stream may then have got to any of its steps.
 func (c *comparison) endedAbruptly(i int) bool {
-	return c.script.Calls[i].Invalid || slices.ContainsFunc(c.got.outcomes[i], func(o outcome) bool {
+	call := c.script.Calls[i]
+	return call.Invalid || hasOp(call.Client, Cancel) || slices.ContainsFunc(c.got.outcomes[i], func(o outcome) bool {
 		return !isFromScript(o.err) && !isInterruption(o.err)
 	})
 }

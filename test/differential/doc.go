@@ -1,8 +1,8 @@
 // Package differential checks that a group behaves like a plain gRPC server.
 //
 // A [Script] says what a client and a handler do: the messages that they send, their pauses, their
-// metadata, their interceptors and their limits. [Generate] draws one from a seed. The suite runs it
-// in fake time on plain grpc-go and on a group of three replicas, and compares what both sides
+// metadata, their interceptors and their limits. [Generate] draws one from a seed. The suite runs
+// it in fake time on plain grpc-go and on a group of three replicas, and compares what both sides
 // observe. A hang or an unexplained delay is a difference, and so is a budget that does not return
 // to its idle value.
 //

@@ -52,6 +52,7 @@ func (g *generator) drawCalls() {
 		Tables:   g.percent(50),
 		Journals: g.percent(10),
 		Cold:     g.percent(10),
+		Level:    pick(g, "", "", "", "", "", "", "Reflected", "Direct"),
 	}
 	switch p := g.IntN(1000); {
 	case p < 8:
@@ -143,6 +144,12 @@ func (g *generator) call(kind Kind) Call {
 	if g.percent(25) {
 		c.Result = g.result()
 	}
+	if kind == Upload && g.percent(4) {
+		c.Result = Result{NoReply: true}
+	}
+	if kind != Unary && !hasOp(c.Client, Go) && g.percent(8) {
+		c.Client = g.insert(c.Client, Step{Op: Cancel})
+	}
 	return c
 }
 
@@ -202,7 +209,7 @@ func (g *generator) send() Step {
 
 func (g *generator) recv() Step { return Step{Op: Recv, Count: g.count()} }
 
-// pause returns a pause, which rarely outlasts the timeouts of streams (3 s) and of sessions (30 s).
+// pause returns a pause. A few outlast the timeouts of streams (3 s) and of sessions (30 s).
 func (g *generator) pause() Step {
 	switch p := g.IntN(100); {
 	case p < 88:
@@ -247,7 +254,11 @@ func (g *generator) metadataSteps() []Step {
 	var steps []Step
 	for range pick(g, 0, 0, 0, 1, 2, 3) {
 		size := pick(g, 0, 10, 10, 100, min(g.size(), 70*KiB))
-		steps = append(steps, Step{Op: pick(g, SetHeader, SendHeader, SetTrailer), Size: size})
+		step := Step{Op: pick(g, SetHeader, SendHeader, SetTrailer), Size: size}
+		if g.percent(10) {
+			step.Name = pick(g, "content-type", "grpc-status", "user-agent", "te", "x-Upper")
+		}
+		steps = append(steps, step)
 	}
 	return steps
 }

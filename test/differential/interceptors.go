@@ -264,5 +264,7 @@ func (s Script) dialOptions() []grpc.DialOption {
 			grpc.WithChainUnaryInterceptor(interceptor.unary), grpc.WithChainStreamInterceptor(interceptor.stream),
 		}
 	}
-	return []grpc.DialOption{grpc.WithUnaryInterceptor(interceptor.unary), grpc.WithStreamInterceptor(interceptor.stream)}
+	return []grpc.DialOption{
+		grpc.WithUnaryInterceptor(interceptor.unary), grpc.WithStreamInterceptor(interceptor.stream),
+	}
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
@@ -168,6 +169,13 @@ func startGroup(t *testing.T, s Script, log *slog.Logger) *group {
 		understudytest.Load(loads[s.Way]),
 		understudytest.ServerOptions(s.serverOptions()...),
 		understudytest.ReplicaOptions(replicaOpts...),
+	}
+	if s.Level != "" {
+		level, err := understudy.ParseLevel(s.Level)
+		if err != nil {
+			t.Fatal(err)
+		}
+		opts = append(opts, understudytest.Level(level))
 	}
 	if s.Tables {
 		opts = append(opts, understudytest.Tables(successes))

@@ -21,6 +21,7 @@ const tick = 400 * time.Millisecond
 type Script struct {
 	// These fields apply only to the run on a group.
 	Way         Way
+	Level       string        `json:",omitempty"` // the group's, unless it is the default
 	Kill        time.Duration `json:",omitempty"` // when the primary is killed; 0 for never
 	Tables      bool          `json:",omitempty"`
 	Journals    bool          `json:",omitempty"`
@@ -133,6 +134,7 @@ type Result struct {
 	Details bool   `json:",omitempty"`
 	Plain   bool   `json:",omitempty"` // an error that is not a status
 	Panic   bool   `json:",omitempty"` // requires the interceptor "recovery"
+	NoReply bool   `json:",omitempty"` // the handler of an upload succeeds without a response
 }
 
 // Op is the operation of a step.
@@ -151,9 +153,10 @@ const (
 const (
 	CloseSend Op = "close send"
 	Header    Op = "header"
+	Cancel    Op = "cancel" // at once, while messages may be on their way
 )
 
-// The operations of a handler. The metadata has a value of Size bytes.
+// The operations of a handler. The metadata has a value of Size bytes, and an entry for Name if set.
 const (
 	SetHeader  Op = "set header"
 	SendHeader Op = "send header"
@@ -165,6 +168,7 @@ type Step struct {
 	Op    Op
 	Size  int    `json:",omitempty"`
 	Count int    `json:",omitempty"`
+	Name  string `json:",omitempty"`
 	Steps []Step `json:",omitempty"`
 }
 

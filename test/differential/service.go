@@ -273,7 +273,7 @@ func (s *service) stream(stream grpc.ServerStream, i int) error {
 	if err := h.call.Result.err(); err != nil {
 		return err
 	}
-	if h.call.Kind == Upload {
+	if h.call.Kind == Upload && !h.call.Result.NoReply {
 		return h.send(h.call.Reply)
 	}
 	return nil
@@ -317,7 +317,11 @@ func (h *handler) runSteps(steps []Step) error {
 		case Go:
 			h.start(step.Steps)
 		case SetHeader, SendHeader, SetTrailer:
-			h.setMetadata(step.Op, metadata.Pairs("x-step", fmt.Sprint(n), "x-value-bin", string(noise()[:step.Size])))
+			md := metadata.Pairs("x-step", fmt.Sprint(n), "x-value-bin", string(noise()[:step.Size]))
+			if step.Name != "" {
+				md.Set(step.Name, "7")
+			}
+			h.setMetadata(step.Op, md)
 		}
 		if err != nil {
 			return err

@@ -34,7 +34,7 @@ func simplifications(s *Script) []func() {
 	edits = append(edits, deletions(&s.ServerInterceptors)...)
 	edits = append(edits,
 		reset(&s.Kill), reset(&s.Journals), reset(&s.SmallMemory), reset(&s.Cold), reset(&s.MaxRecv), reset(&s.MaxSend),
-		reset(&s.OuterServer), reset(&s.ClientInterceptor), reset(&s.InnerClient),
+		reset(&s.OuterServer), reset(&s.ClientInterceptor), reset(&s.InnerClient), reset(&s.Level),
 		func() { s.Way = Quiet },
 		func() {
 			s.Tables = false
@@ -60,7 +60,7 @@ func simplifySteps(steps *[]Step) []func() {
 	edits := deletions(steps)
 	for i := range *steps {
 		step := &(*steps)[i]
-		edits = append(edits, reset(&step.Size), halve(&step.Size), halve(&step.Count))
+		edits = append(edits, reset(&step.Name), reset(&step.Size), halve(&step.Size), halve(&step.Count))
 		edits = append(edits, simplifySteps(&step.Steps)...)
 	}
 	return edits
