@@ -273,7 +273,7 @@ func (b *Backup) resolveEarly(n Session, ordered Kind) {
 	s := b.h.sessions.open(n)
 	for _, q := range early {
 		switch {
-		case q == 0 && ordered == EffectResult:
+		case q == 0 && ordered == Command:
 		case s == nil:
 			b.h.messages.drop(nil, MessageID{n, q})
 		case q != 0:

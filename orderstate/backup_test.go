@@ -160,7 +160,7 @@ func TestBackupRejectsMalformedEntryBatches(t *testing.T) {
 		"abort before open": one(OrderInfo{Session: 2, SeqNum: 1, Kind: Abort, First: 1}),
 		"session barrier":   one(OrderInfo{Session: 1, Kind: Barrier, First: 1}),
 		"numbered barrier":  one(OrderInfo{SeqNum: 1, Kind: Barrier, First: 1}),
-		"numbered effect":   one(OrderInfo{SeqNum: 1, Kind: EffectResult, First: 1}),
+		"numbered effect":   one(OrderInfo{SeqNum: 1, Kind: Command, First: 1}),
 	} {
 		b := newBackup(t)
 		if _, err := b.Receive(r); err == nil {

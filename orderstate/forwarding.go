@@ -25,6 +25,6 @@ func (h *History) IsForwarding(n Session) bool {
 // holdsReplies reports whether later replies must wait until o is stable, because a takeover could
 // not obtain its message from a client.
 func (h *History) holdsReplies(o OrderInfo) bool {
-	return o.Kind == EffectResult || o.Kind == Open ||
+	return o.Kind == Command || o.Kind == Open ||
 		o.Kind == Request && h.IsForwarding(o.Session) && !without(r11Forwarded)
 }

@@ -226,7 +226,7 @@ func (h *History) canAppend(o OrderInfo) bool {
 		return s != nil
 	case Barrier:
 		return true
-	case EffectResult:
+	case Command:
 		return s == nil
 	default:
 		return s != nil && o.SeqNum > s.answered && s.calls[o.SeqNum] == 0
@@ -248,7 +248,7 @@ func (h *History) append(o Ordered) {
 		s.calls[o.SeqNum] = o.OrderNum
 		s.ordered++
 		s.answer(m.AnsweredUpTo, &h.messages)
-	case EffectResult:
+	case Command:
 		h.messages.order(nil, o.Message())
 	}
 }
@@ -262,7 +262,7 @@ func (h *History) compact(k OrderNum) {
 	for _, o := range h.order.all()[:n] {
 		h.compactedTime = o.Time
 		switch o.Kind {
-		case Open, EffectResult:
+		case Open, Command:
 			h.messages.compact(o.Message())
 		case Expire:
 			delete(h.sessions.known, o.Session)

@@ -444,10 +444,10 @@ func (p *Primary) Clone() *Primary {
 	return &c
 }
 
-// OrderEffect orders the result of a side effect of the current turn. Only the primary has the
-// result, so the caller must send it to the backups at once. now is in Unix microseconds.
-func (p *Primary) OrderEffect(digest uint64, body any, size int, now int64) (o OrderInfo, changes Changes) {
+// OrderCommand orders a [Command], such as the result of a side effect. Only the primary has its
+// message, so the caller must send it to the backups at once. now is in Unix microseconds.
+func (p *Primary) OrderCommand(digest uint64, body any, size int, now int64) (o OrderInfo, changes Changes) {
 	name := Session(p.Last() + 1)
 	p.h.messages.add(nil, Message{MessageID: MessageID{name, 0}, Digest: digest, Body: body, Size: size})
-	return p.appendEntry(OrderInfo{Session: name, Kind: EffectResult, Digest: digest}, now)
+	return p.appendEntry(OrderInfo{Session: name, Kind: Command, Digest: digest}, now)
 }

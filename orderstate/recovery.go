@@ -62,7 +62,7 @@ func (h *History) restoreEntry(o Ordered, m Message) error {
 		return fmt.Errorf("orderstate: replay: entry %d cannot be followed by %v", h.Last(), o)
 	case o.Kind.HasMessage() && (m.MessageID != o.Message() || m.Digest != o.Digest):
 		return fmt.Errorf("orderstate: replay: entry %v does not match message %v", o, m)
-	case o.Kind == EffectResult:
+	case o.Kind == Command:
 		h.messages.add(nil, m)
 	case o.Kind == Open:
 		h.messages.add(nil, m)

@@ -28,7 +28,7 @@ const lastOrderNum OrderNum = math.MaxUint64 - 1
 //	Expire        the client's  0                   none
 //	Abort         the client's  the aborted call's  none
 //	Barrier       0             0                   none
-//	EffectResult  OrderNum      0                   the result
+//	Command       OrderNum      0                   the command
 //
 // The last three are control entries: events at the primary that all replicas must apply at the
 // same point in the order. Every message has a unique [MessageID].
@@ -45,9 +45,9 @@ const (
 	Abort
 	// Barrier is a no-op at which a checkpoint may be taken.
 	Barrier
-	// EffectResult is the result of a side effect or nested call, or another event whose message
-	// only the primary has, such as the firing of a timer.
-	EffectResult
+	// Command is an event whose message only the primary has, such as the result of a side effect
+	// or the firing of a timer.
+	Command
 	// Resume runs the handlers that wait with the key of a streaming call, if they can continue.
 	Resume
 )
@@ -56,10 +56,10 @@ const (
 func (k Kind) IsControl() bool { return k >= Abort }
 
 // HasMessage reports whether entries of kind k have a message.
-func (k Kind) HasMessage() bool { return k == Request || k == Open || k == EffectResult }
+func (k Kind) HasMessage() bool { return k == Request || k == Open || k == Command }
 
 func (k Kind) String() string {
-	names := [...]string{"request", "open", "expire", "abort", "barrier", "effect", "resume"}
+	names := [...]string{"request", "open", "expire", "abort", "barrier", "command", "resume"}
 	if int(k) < len(names) {
 		return names[k]
 	}
@@ -115,7 +115,7 @@ func (o OrderInfo) check() error {
 		return nil
 	case o.Kind == Barrier && o.SeqNum == 0 && o.Session == 0:
 		return nil
-	case o.Kind == EffectResult && o.SeqNum == 0 && OrderNum(o.Session) == o.OrderNum:
+	case o.Kind == Command && o.SeqNum == 0 && OrderNum(o.Session) == o.OrderNum:
 		return nil
 	}
 	return fmt.Errorf("orderstate: malformed entry: %v, session %d, seqNum %d at orderNum %d", o.Kind, o.Session,
@@ -130,7 +130,7 @@ func (o OrderInfo) String() string {
 		return fmt.Sprintf("%d:open", o.OrderNum)
 	case Expire:
 		return fmt.Sprintf("%d:expire %d", o.OrderNum, o.Session)
-	case Barrier, EffectResult:
+	case Barrier, Command:
 		return fmt.Sprintf("%d:%v", o.OrderNum, o.Kind)
 	default:
 		return fmt.Sprintf("%d:%v %d/%d", o.OrderNum, o.Kind, o.Session, o.SeqNum)

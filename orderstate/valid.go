@@ -27,7 +27,7 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 		if o.Kind == Barrier {
 			continue
 		}
-		if s == nil && o.Kind != EffectResult {
+		if s == nil && o.Kind != Command {
 			return fmt.Errorf("H4: %v has an unknown session", o)
 		}
 		add(ended[o.Session] == 0, "H4", "%v is after the end of its session", o)

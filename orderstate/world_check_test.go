@@ -99,7 +99,7 @@ func (w *world) check() error {
 		}
 		for _, a := range s.accepted {
 			at := int(a.orderNum)
-			for at <= len(p.executed) && strings.HasSuffix(p.executed[at-1].what, EffectResult.String()) {
+			for at <= len(p.executed) && strings.HasSuffix(p.executed[at-1].what, Command.String()) {
 				at-- // an effect result follows its request
 			}
 			if k := int(a.orderNum); k > len(p.executed) || p.executed[at-1].what != a.id.String() {

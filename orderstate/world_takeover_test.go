@@ -434,7 +434,7 @@ func (w *world) effect(name, label, _ string) error {
 		return fmt.Errorf("%w: effect: %s is not a primary", errWorld, name)
 	}
 	w.now++
-	o, changes := r.primary.OrderEffect(uint64(w.now), nil, 1, w.now)
+	o, changes := r.primary.OrderCommand(uint64(w.now), nil, 1, w.now)
 	m, _ := r.primary.h.Lookup(o.Message())
 	w.names[o.Message()] = label
 	w.logf("%s orders effect result %s as %d", name, label, o.OrderNum)

@@ -29,7 +29,7 @@ func (s *Seal) Message(
 // MessageFromProto validates and converts a logged request from a peer or a journal.
 func (s *Seal) MessageFromProto(p *pb.LoggedMessage) (orderstate.Message, error) {
 	id := orderstate.MessageID{Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum())}
-	if id.SeqNum == 0 && p.GetIsEffectResult() {
+	if id.SeqNum == 0 && p.GetIsCommand() {
 		return s.Message(id, 0, "", p.GetMessage()), nil
 	}
 	if id.SeqNum == 0 {
@@ -60,9 +60,9 @@ func MessageToProto(m orderstate.Message) *pb.LoggedMessage {
 func FillMessage(p *pb.LoggedMessage, m orderstate.Message) {
 	p.Session, p.SeqNum, p.Outstanding = uint64(m.Session), uint64(m.SeqNum), uint64(m.SeqNum-m.AnsweredUpTo)
 	if body, ok := m.Body.(*Body); ok {
-		p.Method, p.Message, p.IsEffectResult = body.Method, body.Payload, m.SeqNum == 0
+		p.Method, p.Message, p.IsCommand = body.Method, body.Payload, m.SeqNum == 0
 	} else {
-		p.Method, p.Message, p.IsEffectResult = "", m.Nonce[:], false
+		p.Method, p.Message, p.IsCommand = "", m.Nonce[:], false
 	}
 }
 

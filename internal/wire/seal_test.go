@@ -53,7 +53,7 @@ func TestSealRoundTrip(t *testing.T) {
 	open := func(s orderstate.Session) orderstate.OrderInfo {
 		return orderstate.OrderInfo{Kind: orderstate.Open, Session: s, First: 7, Time: 5, Digest: 1}
 	}
-	most := orderstate.OrderInfo{Kind: orderstate.EffectResult, Session: math.MaxUint64, SeqNum: math.MaxUint64,
+	most := orderstate.OrderInfo{Kind: orderstate.Command, Session: math.MaxUint64, SeqNum: math.MaxUint64,
 		First: math.MaxUint64, Time: math.MaxInt64, Quota: math.MaxUint8, TimeoutMs: math.MaxUint32, Digest: digestMax}
 	least := orderstate.OrderInfo{Time: math.MinInt64}
 	for name, r := range map[string]orderstate.Run{
@@ -73,7 +73,7 @@ func TestSealRoundTrip(t *testing.T) {
 		"control entries": run(7, 3, open(3),
 			orderstate.OrderInfo{Kind: orderstate.Abort, Session: 3, SeqNum: 1, First: 7, Time: 6},
 			orderstate.OrderInfo{Kind: orderstate.Barrier, First: 7, Time: 6},
-			orderstate.OrderInfo{Kind: orderstate.EffectResult, SeqNum: 1, First: 7, Time: 6, Digest: 2},
+			orderstate.OrderInfo{Kind: orderstate.Command, SeqNum: 1, First: 7, Time: 6, Digest: 2},
 			orderstate.OrderInfo{Kind: orderstate.Abort, SeqNum: 2, First: 6, Time: 7}),
 		"entries from older epochs": run(7, 3,
 			orderstate.OrderInfo{Session: 1, SeqNum: 9, First: 6, Time: 6, Digest: 2},

@@ -72,7 +72,7 @@ func (w *world) finishEffect(i int8) {
 	if w.other != nil {
 		r.effectResult = w.answer(i)
 	}
-	o, _ := r.primary.OrderEffect(r.effectResult, nil, 1, w.clock(i))
+	o, _ := r.primary.OrderCommand(r.effectResult, nil, 1, w.clock(i))
 	r.effectResult = 0
 	r.executed = append(r.executed, newTurn(orderstate.Ordered{OrderInfo: o}))
 	m, _ := r.primary.History().Lookup(o.Message())
@@ -82,7 +82,7 @@ func (w *world) finishEffect(i int8) {
 
 // checkEffectOrder checks that the next entry is an effect result exactly if r is waiting for one.
 func (w *world) checkEffectOrder(r *replica, next orderstate.Ordered) {
-	if w.awaitsEffect(r) != (next.Kind == orderstate.EffectResult) {
+	if w.awaitsEffect(r) != (next.Kind == orderstate.Command) {
 		w.fail("misplaced effect result: %v is followed by %v", r.executed, next)
 	}
 }
@@ -99,7 +99,7 @@ func (w *world) executeTurn(t turn) turn {
 // lastEffect returns the last effect result up to entry k, or the zero turn.
 func (r *replica) lastEffect(k orderNum) turn {
 	for ; k > 0; k-- {
-		if t := r.executed[k-1]; t.kind == orderstate.EffectResult {
+		if t := r.executed[k-1]; t.kind == orderstate.Command {
 			return t
 		}
 	}
@@ -108,7 +108,7 @@ func (r *replica) lastEffect(k orderNum) turn {
 
 // observeEffect records that a client accepted a reply that depends on effect result t.
 func (w *world) observeEffect(t turn) {
-	if t.kind == orderstate.EffectResult && !slices.Contains(w.record.observed, t) {
+	if t.kind == orderstate.Command && !slices.Contains(w.record.observed, t) {
 		g := w.g()
 		g.observed = append(slices.Clip(g.observed), t)
 	}
@@ -137,5 +137,5 @@ func (r *replica) repliedAt(id orderstate.MessageID, k orderNum) bool {
 	if int(k) > len(r.executed) {
 		return false
 	}
-	return r.executed[k-1].is(id) || r.executed[k-1].kind == orderstate.EffectResult && r.executed[k-2].is(id)
+	return r.executed[k-1].is(id) || r.executed[k-1].kind == orderstate.Command && r.executed[k-2].is(id)
 }

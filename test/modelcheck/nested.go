@@ -206,7 +206,7 @@ const (
 // effectCount returns the number of effect results that r has executed.
 func (r *replica) effectCount() (n int) {
 	for _, t := range r.executed {
-		if t.kind == orderstate.EffectResult {
+		if t.kind == orderstate.Command {
 			n++
 		}
 	}
@@ -328,7 +328,7 @@ func (w *world) checkNestedCalls(p *replica) {
 		calls, output = append(calls, c), append(output, t.resultAt(orderNum(n+1)))
 	}
 	for _, o := range p.executed {
-		if o.kind == orderstate.EffectResult && o.result > rejected && !slices.Contains(output, o.result) {
+		if o.kind == orderstate.Command && o.result > rejected && !slices.Contains(output, o.result) {
 			w.fail("effect result %d no longer matches the called group's history", o.session)
 		}
 	}

@@ -76,7 +76,7 @@ func (t turn) appendTo(b []byte) []byte {
 
 func newTurn(o orderstate.Ordered) turn {
 	t := turn{session: o.Session, seqNum: o.SeqNum, kind: o.Kind, time: o.Time, first: o.First}
-	if o.Kind == orderstate.EffectResult || o.Kind == orderstate.Request {
+	if o.Kind == orderstate.Command || o.Kind == orderstate.Request {
 		t.result = o.Digest
 	}
 	return t

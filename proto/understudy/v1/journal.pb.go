@@ -144,8 +144,8 @@ type RecoveryResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The last entry of the recovered log, or the abort of the stream whose handler waited for it.
 	Turn uint64 `protobuf:"varint,1,opt,name=turn,proto3" json:"turn,omitempty"`
-	// An encoded EffectResult.
-	EffectResult  []byte `protobuf:"bytes,2,opt,name=effect_result,json=effectResult,proto3" json:"effect_result,omitempty"`
+	// An encoded Command.
+	Command       []byte `protobuf:"bytes,2,opt,name=command,proto3" json:"command,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -187,9 +187,9 @@ func (x *RecoveryResult) GetTurn() uint64 {
 	return 0
 }
 
-func (x *RecoveryResult) GetEffectResult() []byte {
+func (x *RecoveryResult) GetCommand() []byte {
 	if x != nil {
-		return x.EffectResult
+		return x.Command
 	}
 	return nil
 }
@@ -346,10 +346,10 @@ const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\x0frecovery_result\x18\a \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\x12\x18\n" +
 	"\aversion\x18\t \x01(\tR\aversion\x12\x16\n" +
 	"\x06stable\x18\n" +
-	" \x01(\x04R\x06stableJ\x04\b\b\x10\t\"I\n" +
+	" \x01(\x04R\x06stableJ\x04\b\b\x10\t\">\n" +
 	"\x0eRecoveryResult\x12\x12\n" +
-	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12#\n" +
-	"\reffect_result\x18\x02 \x01(\fR\feffectResult\"\x84\x01\n" +
+	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12\x18\n" +
+	"\acommand\x18\x02 \x01(\fR\acommand\"\x84\x01\n" +
 	"\n" +
 	"Quarantine\x12\x14\n" +
 	"\x05build\x18\x01 \x01(\x06R\x05build\x12-\n" +

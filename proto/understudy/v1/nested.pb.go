@@ -31,7 +31,9 @@ type CallerUpdate struct {
 	// Calls that lose their ticket without a result for a turn.
 	Closed []*CallID `protobuf:"bytes,5,rep,name=closed,proto3" json:"closed,omitempty"`
 	// The nonces of sessions that take no more calls. Such a session is deleted with its last ticket.
-	Retired       [][]byte `protobuf:"bytes,6,rep,name=retired,proto3" json:"retired,omitempty"`
+	Retired [][]byte `protobuf:"bytes,6,rep,name=retired,proto3" json:"retired,omitempty"`
+	// Changes to the rows of the outbox, in the encoding of HandlerResult.writes.
+	Writes        []byte `protobuf:"bytes,7,opt,name=writes,proto3" json:"writes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -90,6 +92,13 @@ func (x *CallerUpdate) GetClosed() []*CallID {
 func (x *CallerUpdate) GetRetired() [][]byte {
 	if x != nil {
 		return x.Retired
+	}
+	return nil
+}
+
+func (x *CallerUpdate) GetWrites() []byte {
+	if x != nil {
+		return x.Writes
 	}
 	return nil
 }
@@ -529,12 +538,13 @@ var File_understudy_v1_nested_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/nested.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\xc7\x01\n" +
+	"\x1aunderstudy/v1/nested.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\xdf\x01\n" +
 	"\fCallerUpdate\x123\n" +
 	"\x06opened\x18\x01 \x03(\v2\x1b.understudy.v1.GroupSessionR\x06opened\x12-\n" +
 	"\x06issued\x18\x03 \x03(\v2\x15.understudy.v1.TicketR\x06issued\x12-\n" +
 	"\x06closed\x18\x05 \x03(\v2\x15.understudy.v1.CallIDR\x06closed\x12\x18\n" +
-	"\aretired\x18\x06 \x03(\fR\aretiredJ\x04\b\x02\x10\x03J\x04\b\x04\x10\x05\"Q\n" +
+	"\aretired\x18\x06 \x03(\fR\aretired\x12\x16\n" +
+	"\x06writes\x18\a \x01(\fR\x06writesJ\x04\b\x02\x10\x03J\x04\b\x04\x10\x05\"Q\n" +
 	"\x06CallID\x12\x12\n" +
 	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12!\n" +
 	"\feffect_index\x18\x02 \x01(\x04R\veffectIndex\x12\x10\n" +

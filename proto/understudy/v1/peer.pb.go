@@ -1060,10 +1060,10 @@ type LoggedMessage struct {
 	// The size of the chunks still to come, which set only `message` and `remaining_bytes`. Chunking
 	// lets the receiver observe progress.
 	RemainingBytes uint32 `protobuf:"varint,6,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
-	// `message` is an EffectResult, and `session` is its order number.
-	IsEffectResult bool `protobuf:"varint,7,opt,name=is_effect_result,json=isEffectResult,proto3" json:"is_effect_result,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// `message` is a Command, and `session` is its order number.
+	IsCommand     bool `protobuf:"varint,7,opt,name=is_command,json=isCommand,proto3" json:"is_command,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LoggedMessage) Reset() {
@@ -1138,171 +1138,11 @@ func (x *LoggedMessage) GetRemainingBytes() uint32 {
 	return 0
 }
 
-func (x *LoggedMessage) GetIsEffectResult() bool {
+func (x *LoggedMessage) GetIsCommand() bool {
 	if x != nil {
-		return x.IsEffectResult
+		return x.IsCommand
 	}
 	return false
-}
-
-// EffectResult is the result of a side effect or nested call.
-type EffectResult struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// An encoded google.rpc.Status, if it failed.
-	Status  []byte           `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
-	Message []byte           `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
-	Header  []*MetadataEntry `protobuf:"bytes,3,rep,name=header,proto3" json:"header,omitempty"`
-	Trailer []*MetadataEntry `protobuf:"bytes,4,rep,name=trailer,proto3" json:"trailer,omitempty"`
-	// The position of the effect within its turn, from 1.
-	EffectIndex uint64 `protobuf:"varint,8,opt,name=effect_index,json=effectIndex,proto3" json:"effect_index,omitempty"`
-	// The order number of the turn that waits for the result.
-	Turn uint64 `protobuf:"varint,9,opt,name=turn,proto3" json:"turn,omitempty"`
-	// The effect is a call to another group, and has changed nothing there.
-	NoEffect bool `protobuf:"varint,14,opt,name=no_effect,json=noEffect,proto3" json:"no_effect,omitempty"`
-	// The effect is a one-way call. `message` is a OneWayCall, which the turn adds to the outbox.
-	OneWay bool `protobuf:"varint,22,opt,name=one_way,json=oneWay,proto3" json:"one_way,omitempty"`
-	// Changes to rows that no turn holds, in the encoding of HandlerResult.writes. The entry names no turn.
-	Writes []byte `protobuf:"bytes,23,opt,name=writes,proto3" json:"writes,omitempty"`
-	// If set, the entry names no turn and has no other field, except that this one may have `writes`.
-	Caller *CallerUpdate `protobuf:"bytes,12,opt,name=caller,proto3" json:"caller,omitempty"`
-	// Likewise.
-	Shard *ShardUpdate `protobuf:"bytes,13,opt,name=shard,proto3" json:"shard,omitempty"`
-	// Likewise. The group's time steps forward by this much at the entry.
-	TimeStepUs int64 `protobuf:"varint,20,opt,name=time_step_us,json=timeStepUs,proto3" json:"time_step_us,omitempty"`
-	// Likewise. The entry starts a turn.
-	Wake *Wake `protobuf:"bytes,21,opt,name=wake,proto3" json:"wake,omitempty"`
-	// Likewise.
-	Schema        *SchemaUpdate `protobuf:"bytes,25,opt,name=schema,proto3" json:"schema,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *EffectResult) Reset() {
-	*x = EffectResult{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *EffectResult) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*EffectResult) ProtoMessage() {}
-
-func (x *EffectResult) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use EffectResult.ProtoReflect.Descriptor instead.
-func (*EffectResult) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{9}
-}
-
-func (x *EffectResult) GetStatus() []byte {
-	if x != nil {
-		return x.Status
-	}
-	return nil
-}
-
-func (x *EffectResult) GetMessage() []byte {
-	if x != nil {
-		return x.Message
-	}
-	return nil
-}
-
-func (x *EffectResult) GetHeader() []*MetadataEntry {
-	if x != nil {
-		return x.Header
-	}
-	return nil
-}
-
-func (x *EffectResult) GetTrailer() []*MetadataEntry {
-	if x != nil {
-		return x.Trailer
-	}
-	return nil
-}
-
-func (x *EffectResult) GetEffectIndex() uint64 {
-	if x != nil {
-		return x.EffectIndex
-	}
-	return 0
-}
-
-func (x *EffectResult) GetTurn() uint64 {
-	if x != nil {
-		return x.Turn
-	}
-	return 0
-}
-
-func (x *EffectResult) GetNoEffect() bool {
-	if x != nil {
-		return x.NoEffect
-	}
-	return false
-}
-
-func (x *EffectResult) GetOneWay() bool {
-	if x != nil {
-		return x.OneWay
-	}
-	return false
-}
-
-func (x *EffectResult) GetWrites() []byte {
-	if x != nil {
-		return x.Writes
-	}
-	return nil
-}
-
-func (x *EffectResult) GetCaller() *CallerUpdate {
-	if x != nil {
-		return x.Caller
-	}
-	return nil
-}
-
-func (x *EffectResult) GetShard() *ShardUpdate {
-	if x != nil {
-		return x.Shard
-	}
-	return nil
-}
-
-func (x *EffectResult) GetTimeStepUs() int64 {
-	if x != nil {
-		return x.TimeStepUs
-	}
-	return 0
-}
-
-func (x *EffectResult) GetWake() *Wake {
-	if x != nil {
-		return x.Wake
-	}
-	return nil
-}
-
-func (x *EffectResult) GetSchema() *SchemaUpdate {
-	if x != nil {
-		return x.Schema
-	}
-	return nil
 }
 
 // ShardUpdate changes a group's slots. The primary has validated it. The fields are applied in order.
@@ -1318,7 +1158,7 @@ type ShardUpdate struct {
 
 func (x *ShardUpdate) Reset() {
 	*x = ShardUpdate{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1330,7 +1170,7 @@ func (x *ShardUpdate) String() string {
 func (*ShardUpdate) ProtoMessage() {}
 
 func (x *ShardUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1343,7 +1183,7 @@ func (x *ShardUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardUpdate.ProtoReflect.Descriptor instead.
 func (*ShardUpdate) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ShardUpdate) GetSlots() []*Slot {
@@ -1372,7 +1212,7 @@ type SlotData struct {
 
 func (x *SlotData) Reset() {
 	*x = SlotData{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1384,7 +1224,7 @@ func (x *SlotData) String() string {
 func (*SlotData) ProtoMessage() {}
 
 func (x *SlotData) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1397,7 +1237,7 @@ func (x *SlotData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotData.ProtoReflect.Descriptor instead.
 func (*SlotData) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SlotData) GetRows() []byte {
@@ -1425,7 +1265,7 @@ type ShardState struct {
 
 func (x *ShardState) Reset() {
 	*x = ShardState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1437,7 +1277,7 @@ func (x *ShardState) String() string {
 func (*ShardState) ProtoMessage() {}
 
 func (x *ShardState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1450,7 +1290,7 @@ func (x *ShardState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardState.ProtoReflect.Descriptor instead.
 func (*ShardState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ShardState) GetSlots() []*Slot {
@@ -1475,7 +1315,7 @@ type HandlerResult struct {
 
 func (x *HandlerResult) Reset() {
 	*x = HandlerResult{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1487,7 +1327,7 @@ func (x *HandlerResult) String() string {
 func (*HandlerResult) ProtoMessage() {}
 
 func (x *HandlerResult) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1500,7 +1340,7 @@ func (x *HandlerResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandlerResult.ProtoReflect.Descriptor instead.
 func (*HandlerResult) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *HandlerResult) GetReply() *LoggedReply {
@@ -1558,7 +1398,7 @@ type ParkedTurn struct {
 
 func (x *ParkedTurn) Reset() {
 	*x = ParkedTurn{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1570,7 +1410,7 @@ func (x *ParkedTurn) String() string {
 func (*ParkedTurn) ProtoMessage() {}
 
 func (x *ParkedTurn) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1583,7 +1423,7 @@ func (x *ParkedTurn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkedTurn.ProtoReflect.Descriptor instead.
 func (*ParkedTurn) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ParkedTurn) GetOrderNum() uint64 {
@@ -1711,7 +1551,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1723,7 +1563,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1736,7 +1576,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PrepareRequest) GetGroup() uint64 {
@@ -1787,7 +1627,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1799,7 +1639,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1812,7 +1652,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PrepareResponse) GetStarts() []*Start {
@@ -1888,7 +1728,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1900,7 +1740,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1913,7 +1753,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FetchRequest) GetGroup() uint64 {
@@ -1940,7 +1780,7 @@ type MessageID struct {
 
 func (x *MessageID) Reset() {
 	*x = MessageID{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1952,7 +1792,7 @@ func (x *MessageID) String() string {
 func (*MessageID) ProtoMessage() {}
 
 func (x *MessageID) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1965,7 +1805,7 @@ func (x *MessageID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageID.ProtoReflect.Descriptor instead.
 func (*MessageID) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MessageID) GetSession() uint64 {
@@ -1991,7 +1831,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2003,7 +1843,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2016,7 +1856,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *FetchResponse) GetMessages() []*LoggedMessage {
@@ -2049,7 +1889,7 @@ type PreVoteRequest struct {
 
 func (x *PreVoteRequest) Reset() {
 	*x = PreVoteRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2061,7 +1901,7 @@ func (x *PreVoteRequest) String() string {
 func (*PreVoteRequest) ProtoMessage() {}
 
 func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +1914,7 @@ func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteRequest.ProtoReflect.Descriptor instead.
 func (*PreVoteRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PreVoteRequest) GetGroup() uint64 {
@@ -2158,7 +1998,7 @@ type PreVoteResponse struct {
 
 func (x *PreVoteResponse) Reset() {
 	*x = PreVoteResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2170,7 +2010,7 @@ func (x *PreVoteResponse) String() string {
 func (*PreVoteResponse) ProtoMessage() {}
 
 func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2183,7 +2023,7 @@ func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteResponse.ProtoReflect.Descriptor instead.
 func (*PreVoteResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PreVoteResponse) GetPrimaryConnected() bool {
@@ -2273,7 +2113,7 @@ type FetchCheckpointRequest struct {
 
 func (x *FetchCheckpointRequest) Reset() {
 	*x = FetchCheckpointRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2285,7 +2125,7 @@ func (x *FetchCheckpointRequest) String() string {
 func (*FetchCheckpointRequest) ProtoMessage() {}
 
 func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2298,7 +2138,7 @@ func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointRequest.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FetchCheckpointRequest) GetGroup() uint64 {
@@ -2355,7 +2195,7 @@ type FetchLogRequest struct {
 
 func (x *FetchLogRequest) Reset() {
 	*x = FetchLogRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2367,7 +2207,7 @@ func (x *FetchLogRequest) String() string {
 func (*FetchLogRequest) ProtoMessage() {}
 
 func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2380,7 +2220,7 @@ func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogRequest.ProtoReflect.Descriptor instead.
 func (*FetchLogRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FetchLogRequest) GetGroup() uint64 {
@@ -2407,7 +2247,7 @@ type FetchLogResponse struct {
 
 func (x *FetchLogResponse) Reset() {
 	*x = FetchLogResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2419,7 +2259,7 @@ func (x *FetchLogResponse) String() string {
 func (*FetchLogResponse) ProtoMessage() {}
 
 func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2432,7 +2272,7 @@ func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogResponse.ProtoReflect.Descriptor instead.
 func (*FetchLogResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FetchLogResponse) GetRecord() []byte {
@@ -2456,7 +2296,7 @@ type FetchCheckpointResponse struct {
 
 func (x *FetchCheckpointResponse) Reset() {
 	*x = FetchCheckpointResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2468,7 +2308,7 @@ func (x *FetchCheckpointResponse) String() string {
 func (*FetchCheckpointResponse) ProtoMessage() {}
 
 func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2481,7 +2321,7 @@ func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointResponse.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FetchCheckpointResponse) GetChunk() []byte {
@@ -2520,14 +2360,14 @@ type CheckpointHeader struct {
 	// The newest store version that the replica had seen. The records that a checkpoint replaces also carry it.
 	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	ParkedTurns  []*ParkedTurn `protobuf:"bytes,11,rep,name=parked_turns,json=parkedTurns,proto3" json:"parked_turns,omitempty"`
-	// The encoded EffectResults that those turns have received, in log order for each turn.
+	// The encoded Commands with the results that those turns have received, in log order for each turn.
 	ParkedResults [][]byte `protobuf:"bytes,12,rep,name=parked_results,json=parkedResults,proto3" json:"parked_results,omitempty"`
 	Schema        *Schema  `protobuf:"bytes,26,opt,name=schema,proto3" json:"schema,omitempty"`
 	// Oldest first.
 	IdempotentCalls []*IdempotentCall `protobuf:"bytes,15,rep,name=idempotent_calls,json=idempotentCalls,proto3" json:"idempotent_calls,omitempty"`
 	// Unset if the service is not sharded.
 	Shard *ShardState `protobuf:"bytes,19,opt,name=shard,proto3" json:"shard,omitempty"`
-	// The sum of EffectResult.time_step_us over all entries.
+	// The sum of all TimeSteps in the log.
 	SteppedUs int64 `protobuf:"varint,20,opt,name=stepped_us,json=steppedUs,proto3" json:"stepped_us,omitempty"`
 	// Oldest first.
 	ExpiredSessions []*ExpiredSession `protobuf:"bytes,25,rep,name=expired_sessions,json=expiredSessions,proto3" json:"expired_sessions,omitempty"`
@@ -2537,7 +2377,7 @@ type CheckpointHeader struct {
 
 func (x *CheckpointHeader) Reset() {
 	*x = CheckpointHeader{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2549,7 +2389,7 @@ func (x *CheckpointHeader) String() string {
 func (*CheckpointHeader) ProtoMessage() {}
 
 func (x *CheckpointHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2562,7 +2402,7 @@ func (x *CheckpointHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckpointHeader.ProtoReflect.Descriptor instead.
 func (*CheckpointHeader) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CheckpointHeader) GetExecuted() uint64 {
@@ -2719,7 +2559,7 @@ type IdempotentCall struct {
 
 func (x *IdempotentCall) Reset() {
 	*x = IdempotentCall{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2731,7 +2571,7 @@ func (x *IdempotentCall) String() string {
 func (*IdempotentCall) ProtoMessage() {}
 
 func (x *IdempotentCall) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2744,7 +2584,7 @@ func (x *IdempotentCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IdempotentCall.ProtoReflect.Descriptor instead.
 func (*IdempotentCall) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *IdempotentCall) GetId() []byte {
@@ -2867,7 +2707,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +2719,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +2732,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -3089,7 +2929,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3101,7 +2941,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3114,7 +2954,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Output) GetType() StreamMessageType {
@@ -3176,7 +3016,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3188,7 +3028,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3201,7 +3041,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -3225,7 +3065,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3237,7 +3077,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3250,7 +3090,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -3309,7 +3149,7 @@ type LoggedReply struct {
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3321,7 +3161,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[32]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3334,7 +3174,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -3531,31 +3371,16 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\vincarnation\x18\b \x01(\x04R\vincarnation\x12@\n" +
 	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12-\n" +
 	"\x06schema\x18\v \x01(\v2\x15.understudy.v1.SchemaR\x06schemaJ\x04\b\n" +
-	"\x10\v\"\xe9\x01\n" +
+	"\x10\v\"\xde\x01\n" +
 	"\rLoggedMessage\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12 \n" +
 	"\voutstanding\x18\x03 \x01(\x04R\voutstanding\x12\x16\n" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
-	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
-	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\x9a\x04\n" +
-	"\fEffectResult\x12\x16\n" +
-	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
-	"\x06header\x18\x03 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
-	"\atrailer\x18\x04 \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12!\n" +
-	"\feffect_index\x18\b \x01(\x04R\veffectIndex\x12\x12\n" +
-	"\x04turn\x18\t \x01(\x04R\x04turn\x12\x1b\n" +
-	"\tno_effect\x18\x0e \x01(\bR\bnoEffect\x12\x17\n" +
-	"\aone_way\x18\x16 \x01(\bR\x06oneWay\x12\x16\n" +
-	"\x06writes\x18\x17 \x01(\fR\x06writes\x123\n" +
-	"\x06caller\x18\f \x01(\v2\x1b.understudy.v1.CallerUpdateR\x06caller\x120\n" +
-	"\x05shard\x18\r \x01(\v2\x1a.understudy.v1.ShardUpdateR\x05shard\x12 \n" +
-	"\ftime_step_us\x18\x14 \x01(\x03R\n" +
-	"timeStepUs\x12'\n" +
-	"\x04wake\x18\x15 \x01(\v2\x13.understudy.v1.WakeR\x04wake\x123\n" +
-	"\x06schema\x18\x19 \x01(\v2\x1b.understudy.v1.SchemaUpdateR\x06schema\"e\n" +
+	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12\x1d\n" +
+	"\n" +
+	"is_command\x18\a \x01(\bR\tisCommand\"e\n" +
 	"\vShardUpdate\x12)\n" +
 	"\x05slots\x18\x01 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12+\n" +
 	"\x04data\x18\x02 \x01(\v2\x17.understudy.v1.SlotDataR\x04data\"n\n" +
@@ -3770,7 +3595,7 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_understudy_v1_peer_proto_goTypes = []any{
 	(*ReplicateRequest)(nil),          // 0: understudy.v1.ReplicateRequest
 	(*DetachRequest)(nil),             // 1: understudy.v1.DetachRequest
@@ -3781,130 +3606,122 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*DetachConfirmation)(nil),        // 6: understudy.v1.DetachConfirmation
 	(*ReplicateWelcome)(nil),          // 7: understudy.v1.ReplicateWelcome
 	(*LoggedMessage)(nil),             // 8: understudy.v1.LoggedMessage
-	(*EffectResult)(nil),              // 9: understudy.v1.EffectResult
-	(*ShardUpdate)(nil),               // 10: understudy.v1.ShardUpdate
-	(*SlotData)(nil),                  // 11: understudy.v1.SlotData
-	(*ShardState)(nil),                // 12: understudy.v1.ShardState
-	(*HandlerResult)(nil),             // 13: understudy.v1.HandlerResult
-	(*ParkedTurn)(nil),                // 14: understudy.v1.ParkedTurn
-	(*PrepareRequest)(nil),            // 15: understudy.v1.PrepareRequest
-	(*PrepareResponse)(nil),           // 16: understudy.v1.PrepareResponse
-	(*FetchRequest)(nil),              // 17: understudy.v1.FetchRequest
-	(*MessageID)(nil),                 // 18: understudy.v1.MessageID
-	(*FetchResponse)(nil),             // 19: understudy.v1.FetchResponse
-	(*PreVoteRequest)(nil),            // 20: understudy.v1.PreVoteRequest
-	(*PreVoteResponse)(nil),           // 21: understudy.v1.PreVoteResponse
-	(*FetchCheckpointRequest)(nil),    // 22: understudy.v1.FetchCheckpointRequest
-	(*FetchLogRequest)(nil),           // 23: understudy.v1.FetchLogRequest
-	(*FetchLogResponse)(nil),          // 24: understudy.v1.FetchLogResponse
-	(*FetchCheckpointResponse)(nil),   // 25: understudy.v1.FetchCheckpointResponse
-	(*CheckpointHeader)(nil),          // 26: understudy.v1.CheckpointHeader
-	(*IdempotentCall)(nil),            // 27: understudy.v1.IdempotentCall
-	(*StreamState)(nil),               // 28: understudy.v1.StreamState
-	(*Output)(nil),                    // 29: understudy.v1.Output
-	(*Metadata)(nil),                  // 30: understudy.v1.Metadata
-	(*SessionState)(nil),              // 31: understudy.v1.SessionState
-	(*LoggedReply)(nil),               // 32: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),           // 33: understudy.v1.Acknowledgement
-	(*StoreVersion)(nil),              // 34: understudy.v1.StoreVersion
-	(*Schema)(nil),                    // 35: understudy.v1.Schema
-	(*EpochStart)(nil),                // 36: understudy.v1.EpochStart
-	(*Run)(nil),                       // 37: understudy.v1.Run
-	(*OpenStreams)(nil),               // 38: understudy.v1.OpenStreams
-	(*Timeline)(nil),                  // 39: understudy.v1.Timeline
-	(*MetadataEntry)(nil),             // 40: understudy.v1.MetadataEntry
-	(*CallerUpdate)(nil),              // 41: understudy.v1.CallerUpdate
-	(*Wake)(nil),                      // 42: understudy.v1.Wake
-	(*SchemaUpdate)(nil),              // 43: understudy.v1.SchemaUpdate
-	(*Slot)(nil),                      // 44: understudy.v1.Slot
-	(*NewEpoch)(nil),                  // 45: understudy.v1.NewEpoch
-	(*Start)(nil),                     // 46: understudy.v1.Start
-	(*ExpiredSession)(nil),            // 47: understudy.v1.ExpiredSession
-	(StreamMessageType)(0),            // 48: understudy.v1.StreamMessageType
-	(*RequestComparisonRequest)(nil),  // 49: understudy.v1.RequestComparisonRequest
-	(*HashStateRequest)(nil),          // 50: understudy.v1.HashStateRequest
-	(*RequestComparisonResponse)(nil), // 51: understudy.v1.RequestComparisonResponse
-	(*HashStateResponse)(nil),         // 52: understudy.v1.HashStateResponse
+	(*ShardUpdate)(nil),               // 9: understudy.v1.ShardUpdate
+	(*SlotData)(nil),                  // 10: understudy.v1.SlotData
+	(*ShardState)(nil),                // 11: understudy.v1.ShardState
+	(*HandlerResult)(nil),             // 12: understudy.v1.HandlerResult
+	(*ParkedTurn)(nil),                // 13: understudy.v1.ParkedTurn
+	(*PrepareRequest)(nil),            // 14: understudy.v1.PrepareRequest
+	(*PrepareResponse)(nil),           // 15: understudy.v1.PrepareResponse
+	(*FetchRequest)(nil),              // 16: understudy.v1.FetchRequest
+	(*MessageID)(nil),                 // 17: understudy.v1.MessageID
+	(*FetchResponse)(nil),             // 18: understudy.v1.FetchResponse
+	(*PreVoteRequest)(nil),            // 19: understudy.v1.PreVoteRequest
+	(*PreVoteResponse)(nil),           // 20: understudy.v1.PreVoteResponse
+	(*FetchCheckpointRequest)(nil),    // 21: understudy.v1.FetchCheckpointRequest
+	(*FetchLogRequest)(nil),           // 22: understudy.v1.FetchLogRequest
+	(*FetchLogResponse)(nil),          // 23: understudy.v1.FetchLogResponse
+	(*FetchCheckpointResponse)(nil),   // 24: understudy.v1.FetchCheckpointResponse
+	(*CheckpointHeader)(nil),          // 25: understudy.v1.CheckpointHeader
+	(*IdempotentCall)(nil),            // 26: understudy.v1.IdempotentCall
+	(*StreamState)(nil),               // 27: understudy.v1.StreamState
+	(*Output)(nil),                    // 28: understudy.v1.Output
+	(*Metadata)(nil),                  // 29: understudy.v1.Metadata
+	(*SessionState)(nil),              // 30: understudy.v1.SessionState
+	(*LoggedReply)(nil),               // 31: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),           // 32: understudy.v1.Acknowledgement
+	(*StoreVersion)(nil),              // 33: understudy.v1.StoreVersion
+	(*Schema)(nil),                    // 34: understudy.v1.Schema
+	(*EpochStart)(nil),                // 35: understudy.v1.EpochStart
+	(*Run)(nil),                       // 36: understudy.v1.Run
+	(*OpenStreams)(nil),               // 37: understudy.v1.OpenStreams
+	(*Timeline)(nil),                  // 38: understudy.v1.Timeline
+	(*Slot)(nil),                      // 39: understudy.v1.Slot
+	(*Wake)(nil),                      // 40: understudy.v1.Wake
+	(*NewEpoch)(nil),                  // 41: understudy.v1.NewEpoch
+	(*Start)(nil),                     // 42: understudy.v1.Start
+	(*CallerUpdate)(nil),              // 43: understudy.v1.CallerUpdate
+	(*ExpiredSession)(nil),            // 44: understudy.v1.ExpiredSession
+	(*MetadataEntry)(nil),             // 45: understudy.v1.MetadataEntry
+	(StreamMessageType)(0),            // 46: understudy.v1.StreamMessageType
+	(*RequestComparisonRequest)(nil),  // 47: understudy.v1.RequestComparisonRequest
+	(*HashStateRequest)(nil),          // 48: understudy.v1.HashStateRequest
+	(*RequestComparisonResponse)(nil), // 49: understudy.v1.RequestComparisonResponse
+	(*HashStateResponse)(nil),         // 50: understudy.v1.HashStateResponse
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
-	33, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	32, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
-	34, // 3: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 4: understudy.v1.ReplicateHello.release:type_name -> understudy.v1.Schema
+	33, // 3: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	34, // 4: understudy.v1.ReplicateHello.release:type_name -> understudy.v1.Schema
 	7,  // 5: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	36, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	37, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	35, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	36, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
 	8,  // 8: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
 	6,  // 9: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	38, // 10: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	37, // 10: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
 	4,  // 11: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
-	39, // 12: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
+	38, // 12: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
 	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	34, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	35, // 15: understudy.v1.ReplicateWelcome.schema:type_name -> understudy.v1.Schema
-	40, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	40, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	41, // 18: understudy.v1.EffectResult.caller:type_name -> understudy.v1.CallerUpdate
-	10, // 19: understudy.v1.EffectResult.shard:type_name -> understudy.v1.ShardUpdate
-	42, // 20: understudy.v1.EffectResult.wake:type_name -> understudy.v1.Wake
-	43, // 21: understudy.v1.EffectResult.schema:type_name -> understudy.v1.SchemaUpdate
-	44, // 22: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
-	11, // 23: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
-	27, // 24: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	44, // 25: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
-	32, // 26: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	42, // 27: understudy.v1.ParkedTurn.wake:type_name -> understudy.v1.Wake
-	45, // 28: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	34, // 29: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	46, // 30: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	37, // 31: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	34, // 32: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	18, // 33: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	8,  // 34: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	34, // 35: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	34, // 36: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	46, // 37: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
-	31, // 38: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
-	32, // 39: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
-	28, // 40: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
-	41, // 41: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
-	34, // 42: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
-	14, // 43: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
-	35, // 44: understudy.v1.CheckpointHeader.schema:type_name -> understudy.v1.Schema
-	27, // 45: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	12, // 46: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
-	47, // 47: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
-	29, // 48: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	40, // 49: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	40, // 50: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	40, // 51: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	32, // 52: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	48, // 53: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	40, // 54: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	40, // 55: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	40, // 56: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 57: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	15, // 58: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	17, // 59: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	20, // 60: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	22, // 61: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	23, // 62: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	49, // 63: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
-	50, // 64: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
-	3,  // 65: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	16, // 66: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	19, // 67: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	21, // 68: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	25, // 69: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	24, // 70: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	51, // 71: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
-	52, // 72: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
-	65, // [65:73] is the sub-list for method output_type
-	57, // [57:65] is the sub-list for method input_type
-	57, // [57:57] is the sub-list for extension type_name
-	57, // [57:57] is the sub-list for extension extendee
-	0,  // [0:57] is the sub-list for field type_name
+	33, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	34, // 15: understudy.v1.ReplicateWelcome.schema:type_name -> understudy.v1.Schema
+	39, // 16: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
+	10, // 17: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
+	26, // 18: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	39, // 19: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
+	31, // 20: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	40, // 21: understudy.v1.ParkedTurn.wake:type_name -> understudy.v1.Wake
+	41, // 22: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	33, // 23: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	42, // 24: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	36, // 25: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	33, // 26: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	17, // 27: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	8,  // 28: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	33, // 29: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	33, // 30: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	42, // 31: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
+	30, // 32: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
+	31, // 33: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
+	27, // 34: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
+	43, // 35: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
+	33, // 36: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
+	13, // 37: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
+	34, // 38: understudy.v1.CheckpointHeader.schema:type_name -> understudy.v1.Schema
+	26, // 39: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	11, // 40: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
+	44, // 41: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
+	28, // 42: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	45, // 43: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	45, // 44: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	45, // 45: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	31, // 46: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	46, // 47: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	45, // 48: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	45, // 49: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	45, // 50: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 51: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	14, // 52: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	16, // 53: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	19, // 54: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	21, // 55: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	22, // 56: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	47, // 57: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
+	48, // 58: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
+	3,  // 59: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	15, // 60: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	18, // 61: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	20, // 62: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	24, // 63: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	23, // 64: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	49, // 65: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
+	50, // 66: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
+	59, // [59:67] is the sub-list for method output_type
+	51, // [51:59] is the sub-list for method input_type
+	51, // [51:51] is the sub-list for extension type_name
+	51, // [51:51] is the sub-list for extension extendee
+	0,  // [0:51] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -3921,15 +3738,15 @@ func file_understudy_v1_peer_proto_init() {
 	file_understudy_v1_status_proto_init()
 	file_understudy_v1_timer_proto_init()
 	file_understudy_v1_peer_proto_msgTypes[3].OneofWrappers = []any{}
-	file_understudy_v1_peer_proto_msgTypes[16].OneofWrappers = []any{}
-	file_understudy_v1_peer_proto_msgTypes[27].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[15].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

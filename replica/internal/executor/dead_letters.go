@@ -117,5 +117,5 @@ func (a *ShardAdmin) resolve(
 	if !selects(row) || !bytes.Equal(a.m.rows.Get(row.Table, row.Key), row.Value) {
 		return 0, nil
 	}
-	return callerLog{a.m}.Append(ctx, &pb.EffectResult{Writes: next.Writes()})
+	return a.m.Propose(ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: &pb.RowUpdate{Writes: next.Writes()}}})
 }

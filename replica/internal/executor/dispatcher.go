@@ -8,7 +8,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // MaxBatch and maxBatchTime limit how many entries a backup starts, and for how long, before it
@@ -95,14 +94,14 @@ func (d *dispatcher) flush() {
 	*d.entries, d.started = slices.Delete(*d.entries, 0, d.started), 0
 }
 
-// dispatch begins the step of e. It returns the turn to run, or nil if e is the result of a side
-// effect. It calls beforeWait if it may have to wait for user code.
+// dispatch begins the step of e. It returns the turn to run, or nil if e is a command that starts
+// none. It calls beforeWait if it may have to wait for user code.
 func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*Turn, error) {
-	var r loggedResult
-	if e.Kind == orderstate.EffectResult {
-		r = decodeResult(e.Logged.Body.(*wire.Body).Payload)
+	var c command
+	if e.Kind == orderstate.Command {
+		c = decodeCommand(e.Logged.Body.(*wire.Body).Payload)
 	}
-	if k := m.prerequisite(e, r); k > m.Executed() {
+	if k := m.prerequisite(e, c); k > m.Executed() {
 		beforeWait()
 		if err := m.steps.awaitSteps(k); err != nil {
 			return nil, err
@@ -110,11 +109,11 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 	}
 	var t *Turn
 	switch e.Kind {
-	case orderstate.EffectResult:
-		if r.GetWake() == nil {
-			return nil, m.dispatchResult(ctx, e, r)
+	case orderstate.Command:
+		if c.GetWake() == nil {
+			return nil, m.dispatchCommand(ctx, e.OrderNum, c)
 		}
-		t = m.NewTimerTurn(r.GetWake())
+		t = m.NewTimerTurn(c.GetWake())
 	case orderstate.Request:
 		t = m.NewTurn(&e.Logged)
 	case orderstate.Open:
@@ -140,37 +139,13 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 	return t, nil
 }
 
-// prerequisite returns the entry up to which all steps must have ended before e starts.
-func (m *Machine) prerequisite(e *Entry, r loggedResult) orderstate.OrderNum {
-	switch {
-	case m.guard.Isolates(e.Time),
-		r.GetSchema() != nil,   // instead of keys
-		r.GetShard() != nil,    // instead of a fence
-		len(r.GetWrites()) > 0: // a slower step would overwrite them
+// prerequisite returns the entry up to which all steps must have ended before e starts. c is the
+// command of e, if it has one.
+func (m *Machine) prerequisite(e *Entry, c command) orderstate.OrderNum {
+	if m.guard.Isolates(e.Time) || c.awaitsEarlierSteps() {
 		return e.OrderNum - 1
 	}
 	return 0
-}
-
-func (m *Machine) dispatchResult(ctx context.Context, e *Entry, r loggedResult) error {
-	s, err := m.enterStep(ctx, &resuming)
-	if err != nil {
-		return err
-	}
-	s.orderNum, s.replayed = e.OrderNum, true
-	t := m.steps.claim(r.turn())
-	if t == nil && r.GetCaller() == nil && r.GetShard() == nil && verify.IsFinal(m.Checksums.Get(e.OrderNum)) {
-		m.Verify(verify.Result{OrderNum: e.OrderNum, Defect: "a side effect that this replica did not request"})
-	}
-	if m.applyResult(t, s, r); t != nil && t.locksState() { // so that IsStateLocked is current when Replay returns
-		_ = m.steps.awaitSteps(e.OrderNum) // the entry has started even if the incarnation ends
-	}
-	if u := r.GetShard(); u != nil {
-		m.finishShardUpdate(s, u)
-	} else if u := r.GetSchema(); u != nil {
-		m.finishSchemaUpdate(s, u)
-	}
-	return nil
 }
 
 // run runs or starts a turn, and reports whether the calling goroutine still dispatches.
@@ -203,8 +178,11 @@ func (d *dispatcher) setInline(t *Turn) {
 // resultFollows reports whether the next entry is probably the result of a keyed primary-only turn,
 // as it is when the primary has run the handler in a batch. The caller must own the batch.
 func (d *dispatcher) resultFollows(t *Turn) bool {
-	return t.lock.Keys != nil && t.method.PrimaryOnly && d.started < len(*d.entries) &&
-		(*d.entries)[d.started].Kind == orderstate.EffectResult && !isWake(&(*d.entries)[d.started])
+	if t.lock.Keys == nil || !t.method.PrimaryOnly || d.started >= len(*d.entries) {
+		return false
+	}
+	next := &(*d.entries)[d.started]
+	return next.Kind == orderstate.Command && PeekCommand(next.Logged.Body.(*wire.Body).Payload).GetWake() == nil
 }
 
 // resumeInline dispatches the result that follows a turn that has just parked, and reports whether

@@ -11,7 +11,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
@@ -271,29 +270,5 @@ func (t *Turn) releaseResults() {
 			t.m.idempotent.Unpark(t.idempotent)
 		}
 		t.m.resultBytes.Add(-int64(fx.resultBytes))
-	}
-}
-
-// applyResult executes an EffectResult entry in step s. Every replica calls it in log order, the
-// primary while it appends the entry, so it must not block. t is the claimed turn, or nil.
-func (m *Machine) applyResult(t *Turn, s step, r loggedResult) {
-	if h := m.app.replayLog; h != nil && (len(r.encoded) > 0 || !h.canOmit(s.orderNum)) {
-		h.record(orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.EffectResult}, 0,
-			&wire.Body{Payload: r.encoded}, m.secret)
-	}
-	if w := r.GetWrites(); len(w) > 0 && m.rows.Apply(w) != nil && s.replayed { // the primary has the tables
-		m.Verify(verify.Result{OrderNum: s.orderNum, Defect: "this replica cannot apply the writes"})
-	}
-	m.caller.Apply(r.EffectResult)
-	m.stepped.sum.Add(r.GetTimeStepUs())
-	switch resumed := m.steps.resume(t, wakeup{step: s, result: r}); {
-	case resumed:
-	case r.GetShard() != nil: // the caller must call finishShardUpdate
-		m.beginShardUpdate(s.orderNum, r.GetShard())
-	case r.GetSchema() != nil: // the caller must call finishSchemaUpdate
-		m.beginSchemaUpdate(s.orderNum, r.GetSchema())
-	default:
-		m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})
-		m.leaveStep(&s)
 	}
 }

@@ -19,15 +19,15 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
-// EffectLog stores the results of side effects in the replicated log. It must be safe for
-// concurrent use. Its errors, except ErrPaused and ErrNotDurable, mean that ctx or the primary's
-// epoch has ended.
+// EffectLog stores the results of side effects and other commands in the replicated log. It must
+// be safe for concurrent use. Its errors, except ErrPaused and ErrNotDurable, mean that ctx or the
+// primary's epoch has ended.
 type EffectLog interface {
 	// AwaitEffect waits until no failover can lose entry k and results can be ordered.
 	AwaitEffect(ctx context.Context, k orderstate.OrderNum) error
-	// OrderEffect appends a result to the log, unless ctx is done. It calls apply before it orders
-	// any other entry. s is the session of the call that waits for the result, or 0.
-	OrderEffect(ctx context.Context, s orderstate.Session, result []byte, apply func(orderstate.OrderNum)) error
+	// OrderCommand appends a command to the log, unless ctx is done. It calls apply before it
+	// orders any other entry. s is the session of the call that waits for the command, or 0.
+	OrderCommand(ctx context.Context, s orderstate.Session, encoded []byte, apply func(orderstate.OrderNum)) error
 	// AwaitLogSpace waits until the log is below its memory limit, but only for a limited time: a
 	// checkpoint that would free the log may need the waiting turn to end.
 	AwaitLogSpace(ctx context.Context)
@@ -39,7 +39,7 @@ type EffectLog interface {
 	Group() uint64
 }
 
-// ErrPaused is returned by EffectLog.OrderEffect during a handover, which may still be aborted.
+// ErrPaused is returned by EffectLog.OrderCommand during a handover, which may still be aborted.
 var ErrPaused = errors.New("replica: ordering is paused for a handover")
 
 // ErrNotDurable is returned by EffectLog.AwaitEffect if the entry will never be durable. The
@@ -214,7 +214,7 @@ func (a attempt) order(ctx context.Context, result *pb.EffectResult) {
 	}
 }
 
-// orderEncoded is like Machine.orderResult, but a large result first waits for space in the log.
+// orderEncoded is like Machine.proposeEncoded, but a large result first waits for space in the log.
 func (a attempt) orderEncoded(ctx context.Context, encoded []byte) error {
 	m := a.t.m
 	if len(encoded) > maxSmallResult && m.HasTables() { // concurrent turns were admitted for their requests only
@@ -226,52 +226,12 @@ func (a attempt) orderEncoded(ctx context.Context, encoded []byte) error {
 			return ctx.Err()
 		}
 	}
-	_, err := m.orderResult(ctx, encoded)
+	_, err := m.proposeEncoded(ctx, encoded)
 	return err
 }
 
 // maxSmallResult is the size up to which a result is exempt from the quota and the log's limit.
 const maxSmallResult = 64 << 10
-
-// orderResult appends an encoded EffectResult to the log and applies it. If the result names a
-// turn, it first waits until that turn is parked, because a backup must do the same.
-func (m *Machine) orderResult(ctx context.Context, encoded []byte) (orderstate.OrderNum, error) {
-	r := decodeResult(encoded) // so that the handler sees the same value as on the backups
-	for {
-		s, err := m.enterStep(ctx, &resuming)
-		if err != nil {
-			return 0, err
-		}
-		t := m.steps.claim(r.turn())
-		var session orderstate.Session
-		if t != nil {
-			session = t.entry.Session
-		}
-		if err = errHandlerReturned; t != nil || r.turn() == 0 {
-			err = m.admitResult(ctx, t, func() error {
-				return m.log.OrderEffect(ctx, session, encoded, func(k orderstate.OrderNum) {
-					s.orderNum = k
-					m.applyResult(t, s, r)
-				})
-			})
-		}
-		if err == nil {
-			if u := r.GetShard(); u != nil {
-				m.finishShardUpdate(s, u)
-				m.OnExecuted()
-			} else if u := r.GetSchema(); u != nil {
-				m.finishSchemaUpdate(s, u)
-				m.OnExecuted()
-			}
-			return s.orderNum, nil
-		}
-		m.steps.unclaim(t)
-		m.leaveStep(&s)
-		if !errors.Is(err, ErrPaused) || m.log.AwaitEffect(ctx, 0) != nil {
-			return 0, err
-		}
-	}
-}
 
 // resuming is the name under which App.Executing reports a step that a result started.
 var resuming = "a handler after a side effect"
@@ -291,9 +251,9 @@ func resultToProto(res turn.EffectResult) *pb.EffectResult {
 	return p
 }
 
-// encodeResult encodes a result for the log, or an error in its place if it exceeds maxBytes.
+// encodeResult encodes a result as a command, or an error in its place if it exceeds maxBytes.
 func encodeResult(p *pb.EffectResult, maxBytes int) []byte {
-	b, err := Marshal(p)
+	b, err := Marshal(&pb.Command{Kind: &pb.Command_Result{Result: p}})
 	switch size := len(p.Message) + len(p.Status); {
 	case err != nil:
 		err = status.Errorf(codes.Internal, "understudy: marshal side effect response metadata: %v", err)
@@ -305,23 +265,14 @@ func encodeResult(p *pb.EffectResult, maxBytes int) []byte {
 	}
 	failed := failedResult(err)
 	failed.Turn, failed.EffectIndex = p.Turn, p.EffectIndex
-	b, _ = Marshal(failed) // contains no strings
+	b, _ = Marshal(&pb.Command{Kind: &pb.Command_Result{Result: failed}}) // contains no strings
 	return b
 }
 
-// loggedResult is the message of an EffectResult entry.
+// loggedResult is the result of a side effect, with the encoded command that has it.
 type loggedResult struct {
 	*pb.EffectResult
 	encoded []byte
-}
-
-// decodeResult is the inverse of encodeResult. A malformed result names no turn.
-func decodeResult(b []byte) loggedResult {
-	p := new(pb.EffectResult)
-	if proto.Unmarshal(b, p) != nil {
-		p.Reset()
-	}
-	return loggedResult{p, b}
 }
 
 func (r loggedResult) turn() orderstate.OrderNum { return orderstate.OrderNum(r.GetTurn()) }

@@ -238,12 +238,6 @@ func (m *Machine) LastAccount(s orderstate.Session) *admission.Account {
 	return m.replies.LastAccount(s)
 }
 
-// OrderNoop makes the primary order an entry that takes no lock and changes nothing.
-func (m *Machine) OrderNoop(ctx context.Context) error {
-	_, err := m.orderResult(ctx, nil)
-	return err
-}
-
 // ExpiredSession returns the record of the expired session with the given nonce, or nil.
 func (m *Machine) ExpiredSession(nonce orderstate.Nonce) *pb.ExpiredSession {
 	return m.replies.ExpiredSession(nonce)

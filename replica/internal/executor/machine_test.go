@@ -108,7 +108,7 @@ func (m *Machine) runCall(
 func result(k, of orderstate.OrderNum, index uint64, value string) Entry {
 	payload := encodeResult(&pb.EffectResult{Turn: uint64(of), EffectIndex: index, Message: []byte(value)}, 100)
 	e := Entry{Logged: orderstate.Message{Body: &wire.Body{Payload: payload}}}
-	e.OrderInfo = orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.EffectResult}
+	e.OrderInfo = orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.Command}
 	return e
 }
 
@@ -285,7 +285,7 @@ func (*soloEffectLog) Now() int64 { return 0 }
 func (*soloEffectLog) AwaitEffect(context.Context, orderstate.OrderNum) error { return nil }
 func (*soloEffectLog) AwaitLogSpace(context.Context)                          {}
 
-func (l *soloEffectLog) OrderEffect(
+func (l *soloEffectLog) OrderCommand(
 	_ context.Context, _ orderstate.Session, _ []byte, apply func(orderstate.OrderNum),
 ) error {
 	l.last++
@@ -312,7 +312,7 @@ func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
 		m.Lead(t.Context(), 1)
 		_ = m.rows.Apply(tables.Row{Table: tables.GroupTimers, Key: "slow", Value: []byte{}}.Writes())
 		run(m.NewTimerTurn(&pb.Wake{Table: tables.GroupTimers, Key: []byte("slow")}),
-			orderstate.OrderInfo{OrderNum: 2, Session: 2, Kind: orderstate.EffectResult}, nil, nil)
+			orderstate.OrderInfo{OrderNum: 2, Session: 2, Kind: orderstate.Command}, nil, nil)
 		if m.Executed() != 3 || m.TurnTime() != time.Second {
 			t.Errorf("got Executed %d, TurnTime %v; want 3, 1s", m.Executed(), m.TurnTime())
 		}

@@ -75,7 +75,7 @@ func (m *Machine) Migrate(ctx context.Context, next *pb.Migration, started bool)
 	if err != nil {
 		return 0, err
 	}
-	return m.orderSchemaUpdate(ctx, b.update)
+	return m.Propose(ctx, &pb.Command{Kind: &pb.Command_Schema{Schema: b.update}})
 }
 
 // MigrationTask returns the task of a result of NextMigration.

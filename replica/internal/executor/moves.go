@@ -118,7 +118,7 @@ func (a *ShardAdmin) order(ctx context.Context, u *pb.ShardUpdate) (orderstate.O
 	if err := a.log.AbortStreams(a.m.streams.runningIn(&leaving)); err != nil {
 		return 0, err
 	}
-	return callerLog{a.m}.Append(ctx, &pb.EffectResult{Shard: u})
+	return a.m.Propose(ctx, &pb.Command{Kind: &pb.Command_Shard{Shard: u}})
 }
 
 // update performs a call that consists of one transition of each slot.
@@ -332,7 +332,7 @@ func (a *ShardAdmin) PauseOutbox(ctx context.Context, respond func() error) erro
 func (m *Machine) SuspendSlots(ctx context.Context) (suspendedSlots int, err error) {
 	list := m.app.slots.Suspensions()
 	if len(list) > 0 {
-		_, err = callerLog{m}.Append(ctx, &pb.EffectResult{Shard: &pb.ShardUpdate{Slots: list}})
+		_, err = m.Propose(ctx, &pb.Command{Kind: &pb.Command_Shard{Shard: &pb.ShardUpdate{Slots: list}}})
 	}
 	return len(list), err
 }

@@ -46,12 +46,8 @@ func (m *Machine) newSender(l *leader) *nested.Sender {
 type callerLog struct{ m *Machine }
 
 // Append implements nested.Log.
-func (l callerLog) Append(ctx context.Context, r *pb.EffectResult) (orderstate.OrderNum, error) {
-	encoded, err := Marshal(r)
-	if err != nil {
-		return 0, err
-	}
-	return l.m.orderResult(ctx, encoded)
+func (l callerLog) Append(ctx context.Context, u *pb.CallerUpdate) (orderstate.OrderNum, error) {
+	return l.m.Propose(ctx, &pb.Command{Kind: &pb.Command_Caller{Caller: u}})
 }
 
 // AwaitStable implements nested.Log.

@@ -52,7 +52,7 @@ func (m *Machine) discardParked() error {
 func (m *Machine) restoreParked(turns []*pb.ParkedTurn, results [][]byte) error {
 	byTurn := map[uint64][]loggedResult{}
 	for _, b := range results {
-		r := decodeResult(b)
+		r := decodeCommand(b).result()
 		byTurn[r.GetTurn()] = append(byTurn[r.GetTurn()], r)
 	}
 	for _, p := range turns {
@@ -70,7 +70,7 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 		First: orderstate.Epoch(p.GetFirstEpoch()), Session: orderstate.Session(p.GetSession()),
 		SeqNum: orderstate.SeqNum(p.GetSeqNum()), TimeoutMs: p.GetTimeoutMs(), Quota: uint8(p.GetQuota())}
 	if p.GetWake() != nil {
-		t, o.Kind = m.NewTimerTurn(p.GetWake()), orderstate.EffectResult
+		t, o.Kind = m.NewTimerTurn(p.GetWake()), orderstate.Command
 	} else {
 		t = m.NewTurn(&orderstate.Message{MessageID: o.Message(),
 			Body: &wire.Body{Method: p.GetMethod(), Payload: p.GetRequest()}})

@@ -7,8 +7,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/protobuf/encoding/protowire"
-
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -17,19 +15,19 @@ import (
 // rests on wall clocks alone, and they may all be wrong.
 
 // OrderTimeStep makes the primary order an entry that records a step forward of the group's time.
-// EffectLog.OrderEffect must take the step as it orders that entry; see TimeStep.
+// EffectLog.OrderCommand must take the step as it orders that entry; see TimeStep.
 func (m *Machine) OrderTimeStep(ctx context.Context, step time.Duration) error {
-	_, err := callerLog{m}.Append(ctx, &pb.EffectResult{TimeStepUs: step.Microseconds()})
+	kind := &pb.Command_TimeStep{TimeStep: &pb.TimeStep{StepUs: step.Microseconds()}}
+	_, err := m.Propose(ctx, &pb.Command{Kind: kind})
 	return err
 }
 
-// TimeStep returns the step in the message of an EffectResult entry, or 0.
-func TimeStep(result []byte) time.Duration {
-	const stepField = 20 // of pb.EffectResult; it is never set together with another
-	if field, _, _ := protowire.ConsumeTag(result); field != stepField {
+// TimeStep returns the step in an encoded command, or 0.
+func TimeStep(encoded []byte) time.Duration {
+	if PeekCommand(encoded).GetTimeStep() == nil {
 		return 0
 	}
-	return time.Duration(decodeResult(result).GetTimeStepUs()) * time.Microsecond
+	return time.Duration(decodeCommand(encoded).GetTimeStep().GetStepUs()) * time.Microsecond
 }
 
 // RetentionTime converts the group's time after the last entry that has begun. Both are in

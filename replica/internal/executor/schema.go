@@ -6,7 +6,6 @@ import (
 	"maps"
 	"slices"
 
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/schema"
@@ -85,28 +84,17 @@ func (m *Machine) MergeSchema(ctx context.Context) error { return m.mergeSchema(
 
 func (m *Machine) mergeSchema(ctx context.Context, release *pb.Schema) (err error) {
 	if record := m.app.record.Load(); !proto.Equal(record, schema.Merge(record, release)) {
-		_, err = m.orderSchemaUpdate(ctx, &pb.SchemaUpdate{Release: release})
+		_, err = m.Propose(ctx, &pb.Command{Kind: &pb.Command_Schema{Schema: &pb.SchemaUpdate{Release: release}}})
 	}
 	return err
 }
 
-func (m *Machine) orderSchemaUpdate(ctx context.Context, u *pb.SchemaUpdate) (orderstate.OrderNum, error) {
-	return callerLog{m}.Append(ctx, &pb.EffectResult{Schema: u})
-}
-
-// isSchemaUpdate reports whether the message of an EffectResult entry holds a SchemaUpdate.
-func isSchemaUpdate(result []byte) bool {
-	const schemaField = 25 // of pb.EffectResult; it is never set together with another
-	field, _, _ := protowire.ConsumeTag(result)
-	return field == schemaField
-}
-
-// SchemaUpdateIn returns the update in the message of an EffectResult entry, or nil.
-func SchemaUpdateIn(result []byte) *pb.SchemaUpdate {
-	if !isSchemaUpdate(result) {
+// SchemaUpdateIn returns the update in an encoded command, or nil.
+func SchemaUpdateIn(encoded []byte) *pb.SchemaUpdate {
+	if PeekCommand(encoded).GetSchema() == nil {
 		return nil
 	}
-	return decodeResult(result).GetSchema()
+	return decodeCommand(encoded).GetSchema()
 }
 
 // beginSchemaUpdate changes the record at entry k. It runs in log order and does not block.
@@ -134,8 +122,7 @@ func (m *Machine) finishSchemaUpdate(s step, u *pb.SchemaUpdate) {
 			m.Verify(r)
 		}
 	}
-	m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})
-	m.leaveStep(&s)
+	m.endCommand(s)
 }
 
 // Baseline calls tables.DB.Baseline.

@@ -4,7 +4,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -37,13 +36,6 @@ func (m *Machine) BootstrapShard(sharded bool) {
 	m.idempotent.SetSharded(true)
 }
 
-// IsShardUpdate reports whether the message of an EffectResult entry holds a ShardUpdate.
-func IsShardUpdate(result []byte) bool {
-	const shardField = 13 // of pb.EffectResult; it is never set together with another
-	field, _, _ := protowire.ConsumeTag(result)
-	return field == shardField
-}
-
 // beginShardUpdate applies the records of entry k. It runs in log order and does not block.
 func (m *Machine) beginShardUpdate(k orderstate.OrderNum, u *pb.ShardUpdate) {
 	m.visible.mark(k, nil) // first, so that a read that observes the change depends on the entry
@@ -74,8 +66,7 @@ func (m *Machine) finishShardUpdate(s step, u *pb.ShardUpdate) {
 		m.Verify(verify.Result{OrderNum: s.orderNum,
 			Defect: "this replica cannot store the data of a slot: " + err.Error()})
 	}
-	m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})
-	m.leaveStep(&s)
+	m.endCommand(s)
 }
 
 func (m *Machine) importData(k orderstate.OrderNum, data *pb.SlotData) error {

@@ -5,27 +5,14 @@ import (
 	"errors"
 	"log/slog"
 
-	"google.golang.org/protobuf/encoding/protowire"
-
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
-// A wake entry starts the turn in which a timer fires. Only the primary has its message, so the log
-// treats it as an effect result.
-
-func isWake(e *Entry) bool {
-	const wakeField = 21 // of pb.EffectResult; it is never set together with another
-	if e.Kind != orderstate.EffectResult {
-		return false
-	}
-	field, _, _ := protowire.ConsumeTag(e.Logged.Body.(*wire.Body).Payload)
-	return field == wakeField
-}
+// A wake entry is a command that starts the turn in which a timer fires.
 
 // timerMethods returns the method under which each named timer runs, and under the empty name that
 // of TTLs. Clients cannot call these methods, whose service is the handler. Timers that are
@@ -69,7 +56,8 @@ func (t *Turn) HasHandler() bool { return t.method != nil }
 
 // WakeMessage returns the message of the turn's wake entry.
 func (t *Turn) WakeMessage() []byte {
-	message, _ := Marshal(&pb.EffectResult{Wake: t.wake}) // the name of a declared table is valid UTF-8
+	c := &pb.Command{Kind: &pb.Command_Wake{Wake: t.wake}}
+	message, _ := Marshal(c) // the name of a declared table is valid UTF-8
 	return message
 }
 

@@ -19,7 +19,7 @@ func splitMessage(p *pb.LoggedMessage) []*pb.LoggedMessage {
 	rest := p.GetMessage()
 	var chunks []*pb.LoggedMessage
 	for c := (&pb.LoggedMessage{Session: p.Session, SeqNum: p.SeqNum, Outstanding: p.Outstanding,
-		Method: p.Method, IsEffectResult: p.IsEffectResult}); len(rest) > 0; c = new(pb.LoggedMessage) {
+		Method: p.Method, IsCommand: p.IsCommand}); len(rest) > 0; c = new(pb.LoggedMessage) {
 		n := min(len(rest), wire.ChunkSize)
 		c.Message, rest = rest[:n], rest[n:]
 		c.RemainingBytes = uint32(len(rest))

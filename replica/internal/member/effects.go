@@ -44,8 +44,8 @@ func (cm *common) effectWaitError(ctx context.Context) error {
 	return status.Error(codes.Canceled, "understudy: this replica is no longer a member of the group")
 }
 
-// OrderEffect implements executor.EffectLog.
-func (m *Member) OrderEffect(
+// OrderCommand implements executor.EffectLog.
+func (m *Member) OrderCommand(
 	ctx context.Context, s orderstate.Session, payload []byte, apply func(orderstate.OrderNum),
 ) error {
 	m.mu.Lock()
@@ -60,17 +60,17 @@ func (m *Member) OrderEffect(
 	if step := executor.TimeStep(payload); step != 0 {
 		pr.stepTime(pr.state.Last()+1, step)
 	}
-	o, ch := pr.orderEffect(payload, pr.now())
+	o, ch := pr.orderCommand(payload, pr.now())
 	apply(o.OrderNum)
 	ch.Push = !m.clients.bySession[s].deferPush()
 	m.notify(changes{Changes: ch, executed: true})
 	return nil
 }
 
-// orderEffect appends an EffectResult entry, whose message the next SendNull sends to the backups.
-func (pr *Primary) orderEffect(payload []byte, now int64) (orderstate.OrderInfo, orderstate.Changes) {
+// orderCommand appends a Command entry, whose message the next SendNull sends to the backups.
+func (pr *Primary) orderCommand(payload []byte, now int64) (orderstate.OrderInfo, orderstate.Changes) {
 	logged := pr.m.Message(orderstate.MessageID{Session: orderstate.Session(pr.state.Last() + 1)}, 0, "", payload)
-	o, ch := pr.state.OrderEffect(logged.Digest, logged.Body, logged.Size, now)
+	o, ch := pr.state.OrderCommand(logged.Digest, logged.Body, logged.Size, now)
 	pr.Backups.expedited = o.OrderNum
 	return o, ch
 }
@@ -124,7 +124,7 @@ func (b *Backups) sendExpedited(bs *BackupStream) {
 	for _, o := range p.History().Between(after, upTo) {
 		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.ID, o.Session) &&
 			!b.m.clients.known[o.Session].shouldRelay(o.SeqNum)
-		if o.Kind == orderstate.EffectResult || fromClient && bs.out.size < bs.maxQueued/2 {
+		if o.Kind == orderstate.Command || fromClient && bs.out.size < bs.maxQueued/2 {
 			b.sendMessage(bs, o.Message())
 		}
 	}

@@ -58,7 +58,7 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 		}
 		if p.Last() < k {
 			m.mu.Unlock()
-			err := m.Executor.OrderNoop(ctx)
+			_, err := m.Executor.Propose(ctx, new(pb.Command)) // it takes no lock and changes nothing
 			if m.mu.Lock(); err != nil {
 				return nil, WaitError(ctx)
 			}

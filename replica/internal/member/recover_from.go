@@ -73,9 +73,9 @@ func (r *GroupRecovery) settle(ctx context.Context) error {
 	at := ex.Executed()
 	for ; len(r.log.results) > 0 && r.log.results[0].GetTurn() <= uint64(at); r.log.results = r.log.results[1:] {
 		k := ex.Executed() + 1
-		o := orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.EffectResult}
+		o := orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.Command}
 		err := ex.Step(ctx, executor.Entry{Ordered: orderstate.Ordered{OrderInfo: o, Epoch: recoveryEpoch},
-			Logged: r.m.Message(o.Message(), 0, "", r.log.results[0].GetEffectResult())})
+			Logged: r.m.Message(o.Message(), 0, "", r.log.results[0].GetCommand())})
 		if err != nil {
 			return err
 		}
@@ -96,8 +96,8 @@ func (r *GroupRecovery) AwaitEffect(ctx context.Context, _ orderstate.OrderNum) 
 	return nil
 }
 
-// OrderEffect implements executor.EffectLog. It applies the result once it is durable.
-func (r *GroupRecovery) OrderEffect(
+// OrderCommand implements executor.EffectLog. It applies the result once it is durable.
+func (r *GroupRecovery) OrderCommand(
 	ctx context.Context, _ orderstate.Session, outcome []byte, apply func(orderstate.OrderNum),
 ) error {
 	r.mu.Lock()
@@ -105,7 +105,7 @@ func (r *GroupRecovery) OrderEffect(
 	if ctx.Err() != nil || r.m.ctx.Err() != nil {
 		return ErrNotPrimary
 	}
-	number := r.journal.WriteResult(&pb.RecoveryResult{Turn: uint64(r.settled), EffectResult: outcome})
+	number := r.journal.WriteResult(&pb.RecoveryResult{Turn: uint64(r.settled), Command: outcome})
 	if err := r.journal.Await(r.m.ctx, number); err != nil {
 		r.m.end(fmt.Errorf("replica: WithRecoverFrom: %w", err))
 		return ErrNotPrimary

@@ -125,7 +125,7 @@ func (l *schemaLog) add(o orderstate.OrderInfo, h *orderstate.History) {
 		*l = (*l)[:len(*l)-1]
 	}
 	last := &(*l)[len(*l)-1]
-	if o.Kind != orderstate.EffectResult {
+	if o.Kind != orderstate.Command {
 		last.used = true
 	} else if msg, ok := h.Lookup(o.Message()); ok {
 		u := executor.SchemaUpdateIn(msg.Body.(*wire.Body).Payload)

@@ -95,10 +95,11 @@ func (pr *Primary) ClearForced() {
 // hasShardUpdate reports whether one of the entries changes the group's slots.
 func hasShardUpdate(h *orderstate.History, entries []orderstate.Ordered) bool {
 	for _, o := range entries {
-		if o.Kind != orderstate.EffectResult {
+		if o.Kind != orderstate.Command {
 			continue
 		}
-		if msg, ok := h.Lookup(o.Message()); ok && executor.IsShardUpdate(msg.Body.(*wire.Body).Payload) {
+		msg, ok := h.Lookup(o.Message())
+		if ok && executor.PeekCommand(msg.Body.(*wire.Body).Payload).GetShard() != nil {
 			return true
 		}
 	}

@@ -191,7 +191,7 @@ func (t *Timers) fire(row tables.Row) (done bool) {
 		if done = !mustWait(); !done || !rows.IsCurrent(row) {
 			return o, false
 		}
-		o, _ = pr.orderEffect(message, now)
+		o, _ = pr.orderCommand(message, now)
 		if t.ordered++; t.ordered%wakeWindow == 0 {
 			t.previous, t.current = t.current, o.OrderNum
 		}

@@ -78,16 +78,23 @@ func (s *session) lowWater() uint64 {
 	return s.open[0].seqNum - 1
 }
 
-// Apply applies an EffectResult entry. It must be called for each of them, in log order.
-func (c *Caller) Apply(r *pb.EffectResult) {
+// ApplyResult closes the ticket of the call that has the result r, if there is one. It and
+// ApplyUpdate must be called for each such command, in log order.
+func (c *Caller) ApplyResult(r *pb.EffectResult) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if u := r.GetCaller(); u != nil {
-		c.update(u)
-	} else if t := c.tickets[CallID{Turn: r.GetTurn(), Effect: r.GetEffectIndex()}]; t != nil {
+	if t := c.tickets[CallID{Turn: r.GetTurn(), Effect: r.GetEffectIndex()}]; t != nil {
 		t.session.replyBytes += len(r.GetMessage())
 		c.closeTicket(t.id)
 	}
+	c.dropRetired()
+}
+
+// ApplyUpdate changes the sessions and the tickets. It ignores the writes of u.
+func (c *Caller) ApplyUpdate(u *pb.CallerUpdate) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.update(u)
 	c.dropRetired()
 }
 

@@ -304,7 +304,8 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 func (s *Sender) finishBatch(
 	sess turn.Session, batch []*message, results []turn.EffectResult,
 ) (delay time.Duration, err error) {
-	entry, ended := &pb.EffectResult{Caller: new(pb.CallerUpdate)}, false
+	entry := new(pb.CallerUpdate)
+	ended := false
 	first := slices.IndexFunc(results, func(res turn.EffectResult) bool { return res.Retryable })
 	var finished []*message
 	var deadLetters [][]any // the attributes of their log records
@@ -318,7 +319,7 @@ func (s *Sender) finishBatch(
 		} else if i == first {
 			delay, resend = s.backOff(m, res.Err)
 		}
-		entry.Caller.Closed, ended = append(entry.Caller.Closed, m.id().toProto()), ended || res.SessionEnded
+		entry.Closed, ended = append(entry.Closed, m.id().toProto()), ended || res.SessionEnded
 		if resend {
 			continue
 		}
@@ -331,9 +332,9 @@ func (s *Sender) finishBatch(
 	var loggedBy orderstate.OrderNum
 	err = s.update(func() (err error) {
 		if ended {
-			s.addRetirement(entry.Caller, sess)
+			s.addRetirement(entry, sess)
 		}
-		if loggedBy, err = s.appendEntry(entry); err != nil {
+		if loggedBy, err = s.append(entry); err != nil {
 			return err
 		}
 		for _, m := range finished {

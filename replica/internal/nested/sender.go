@@ -26,9 +26,9 @@ var errInherited = status.Error(codes.Unknown,
 
 // Log is the primary's access to its group's log. Its methods fail only if ctx or the epoch ends.
 type Log interface {
-	// Append orders an entry. Before it returns, it commits the entry's writes and passes the entry
-	// to Caller.Apply.
-	Append(ctx context.Context, r *pb.EffectResult) (orderstate.OrderNum, error)
+	// Append orders an update. Before it returns, it commits the writes of u and passes u to
+	// Caller.ApplyUpdate.
+	Append(ctx context.Context, u *pb.CallerUpdate) (orderstate.OrderNum, error)
 	// AwaitStable waits until no failover can lose entry k.
 	AwaitStable(ctx context.Context, k orderstate.OrderNum) error
 	// IsOpen reports whether a turn that has started has yet to end.
@@ -238,12 +238,8 @@ func (s *Sender) update(f func() error) error {
 
 // append logs and applies u. It must be called within update, and releases caller.mu meanwhile.
 func (s *Sender) append(u *pb.CallerUpdate) (orderstate.OrderNum, error) {
-	return s.appendEntry(&pb.EffectResult{Caller: u})
-}
-
-func (s *Sender) appendEntry(entry *pb.EffectResult) (orderstate.OrderNum, error) {
 	s.caller.mu.Unlock()
-	k, err := s.cfg.Log.Append(s.ctx, entry)
+	k, err := s.cfg.Log.Append(s.ctx, u)
 	s.caller.mu.Lock()
 	if err = cmp.Or(err, s.ctx.Err()); err != nil {
 		return 0, interruptedError{err}

@@ -51,11 +51,11 @@ func lead(t *testing.T, state *pb.CallerUpdate, ended ...uint64) *fakePrimary {
 	return p
 }
 
-func (p *fakePrimary) Append(_ context.Context, r *pb.EffectResult) (orderstate.OrderNum, error) {
-	if err := p.rows.Apply(r.GetWrites()); err != nil {
+func (p *fakePrimary) Append(_ context.Context, u *pb.CallerUpdate) (orderstate.OrderNum, error) {
+	if err := p.rows.Apply(u.GetWrites()); err != nil {
 		return 0, err
 	}
-	p.caller.Apply(r)
+	p.caller.ApplyUpdate(u)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.last++
@@ -158,7 +158,7 @@ func (p *fakePrimary) wantSent(turnNum uint64, want sentAs) {
 }
 
 func (p *fakePrimary) logResult(turnNum uint64) {
-	p.caller.Apply(&pb.EffectResult{Turn: turnNum, EffectIndex: 1})
+	p.caller.ApplyResult(&pb.EffectResult{Turn: turnNum, EffectIndex: 1})
 }
 
 // post commits a call. It is a turn's only one, under the root "key".

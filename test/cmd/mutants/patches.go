@@ -92,7 +92,7 @@ var patches = []patch{
 		{member + "/effects.go", "apply(o.OrderNum)",
 			`if MUTANT && executor.IsTicket(payload) { pr.state.IgnoreLastEffect() }`},
 		{executor + "/leader.go", "func failedResult(",
-			`func IsTicket(b []byte) bool { return len(decodeResult(b).GetCaller().GetIssued()) > 0 }`}}},
+			`func IsTicket(b []byte) bool { return len(decodeCommand(b).GetCaller().GetIssued()) > 0 }`}}},
 	{"keys: a reply depends on its turn's last entry", scenario, "TestKeysReplyWaitsForResults/own", []edit{
 		{executor + "/turn.go", "if t.out.addReply(t.reply);",
 			`if MUTANT && t.reply != nil { t.reply.OrderNum = t.entry.OrderNum }`}}},

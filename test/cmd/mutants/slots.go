@@ -53,8 +53,8 @@ var slotPatches = []patch{
 		{"internal/tables/slots.go", "if IsGroupTable(table) {", `if MUTANT && IsTimerTable(table) { continue }`}}},
 	{"outbox: a backup deletes a call after the step that posted it", scenario,
 		"TestSlowBackupDoesNotResurrectADeliveredCall", []edit{
-			{executor + "/dispatcher.go", "if k := m.prerequisite(e, r);",
-				`if MUTANT && r.GetCaller() != nil {} else`}}},
+			{executor + "/dispatcher.go", "if k := m.prerequisite(e, c);",
+				`if MUTANT && c.GetCaller() != nil {} else`}}},
 	{"outbox: a move waits for open tickets", scenario, "TestMoveWaitsForOneWayCallsInFlight", []edit{
 		{nested + "/outbox.go", "for id := range s.caller.tickets {", `if MUTANT { return false }`}}},
 	{"outbox: the generation orders the calls", scenario, "TestOutboxKeepsItsOrderAcrossMoves", []edit{
