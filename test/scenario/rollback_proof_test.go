@@ -275,7 +275,8 @@ func TestCallersLearnThatARecoveryWaitsForAnOperator(t *testing.T) {
 	for _, inSync := range []int{2, 3} { // too few replicas are running, or a second journal is missing
 		t.Run(fmt.Sprint(inSync), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithMinInSync(2))
+				c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithMinInSync(2),
+					replica.WithStockClients(replica.Anonymous))
 				if inSync == 2 {
 					c.Kill(2)
 					c.AwaitInSync(2)
@@ -287,6 +288,46 @@ func TestCallersLearnThatARecoveryWaitsForAnOperator(t *testing.T) {
 				c.boot(5*time.Second, 1)
 				c.wantStopped(conn)
 				c.wantStopped(c.Dial("new"))
+				c.wantStopped(c.DialStock("stock", []int{1}))
+				if inSync == 3 { // a joiner tells its stock clients too
+					c.disks[2].Crash()
+					c.disks[2] = fakedisk.New(disks.Sync, 0)
+					c.boot(8*time.Second, 2)
+					c.wantStopped(c.DialStock("another", []int{2}))
+				}
+			})
+		})
+	}
+}
+
+// The intact replica stops gracefully, so only its checkpoint holds the proof.
+func TestProofInACheckpointStopsAnyKindOfGroup(t *testing.T) {
+	for name, tc := range map[string]struct {
+		level      understudy.Level
+		durability disks.Durability
+		options    []replica.Option
+	}{
+		"async": {understudy.Reflected, disks.Async, nil},
+		"warm":  {understudy.Stable, disks.Sync, []replica.Option{replica.WithPassive(replica.Warm)}},
+		"cold":  {understudy.Stable, disks.Sync, []replica.Option{replica.WithPassive(replica.Cold)}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newRollbackCluster(t, tc.level, tc.durability, tc.options...)
+				restored := [3]*fakedisk.Disk{c.disks[0], c.disks[1].Snapshot(), c.disks[2].Snapshot()}
+				c.write(5)
+				wantOutcome(t, c.Replica(0).Stop(t.Context()), "")
+				c.AwaitInSync(2)
+				c.outage()
+				c.disks = restored
+				c.boot(time.Second, 1, 2)
+				c.count -= 5
+				c.write(1)
+				c.boot(5*time.Second, 0)
+				c.wantStopped(c.Dial("caller"))
+				c.acceptStale()
+				c.AwaitInSync(3)
+				c.write(1)
 			})
 		})
 	}

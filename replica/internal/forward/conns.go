@@ -1,6 +1,7 @@
 package forward
 
 import (
+	"errors"
 	"maps"
 	"net"
 	"sync"
@@ -25,8 +26,8 @@ var errIsolated = status.Error(codes.Unavailable,
 // It is safe for concurrent use.
 type Conns struct {
 	clock    clock.Clock
-	accepted sync.Map // remote address to *acceptedConn
-	isolated atomic.Bool
+	accepted sync.Map              // remote address to *acceptedConn
+	refusal  atomic.Pointer[error] // the error for all calls, or nil
 
 	mu      sync.Mutex
 	refused map[string]time.Time // until when, by host
@@ -61,17 +62,22 @@ func (l listener) Accept() (net.Conn, error) {
 	}
 }
 
-// Admit records a stock client's RPC from addr, and rejects it if the replica is isolated.
+// Admit records a stock client's RPC from addr, and rejects it if the replica cannot forward it.
 func (c *Conns) Admit(addr string) error {
-	isolated := c.isolated.Load()
+	refusal := c.loadRefusal()
 	if v, ok := c.accepted.Load(addr); ok { // absent if it came from another listener
 		conn := v.(*acceptedConn)
-		if conn.lastCall.Store(max(int64(c.clock()), 1)); isolated {
+		conn.lastCall.Store(max(int64(c.clock()), 1))
+		if errors.Is(refusal, errIsolated) {
 			c.disconnect(conn)
 		}
 	}
-	if isolated {
-		return errIsolated
+	return refusal
+}
+
+func (c *Conns) loadRefusal() error {
+	if p := c.refusal.Load(); p != nil {
+		return *p
 	}
 	return nil
 }
@@ -87,9 +93,11 @@ func (c *Conns) CountActive(within time.Duration) (n int) {
 	return n
 }
 
-// update sets whether the replica is isolated, and forgets closed connections.
-func (c *Conns) update(isolated bool) {
-	c.isolated.Store(isolated)
+// update sets the error for all calls, which may be nil, and forgets closed connections. Only
+// errIsolated disconnects the clients.
+func (c *Conns) update(refusal error) {
+	c.refusal.Store(&refusal)
+	isolated := errors.Is(refusal, errIsolated)
 	for addr, v := range c.accepted.Range {
 		switch conn := v.(*acceptedConn); {
 		case conn.SetWriteDeadline(time.Time{}) != nil: // closed
@@ -117,7 +125,7 @@ func (c *Conns) disconnect(conn *acceptedConn) {
 func (c *Conns) isRefused(conn net.Conn) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.isolated.Load() && time.Now().Before(c.refused[hostOf(conn)])
+	return errors.Is(c.loadRefusal(), errIsolated) && time.Now().Before(c.refused[hostOf(conn)])
 }
 
 func hostOf(conn net.Conn) string {

@@ -122,9 +122,15 @@ func (c *Call) outgoing(ctx context.Context, md metadata.MD) context.Context {
 // ReadIndex returns a stable entry of the replica's group that follows every write that was
 // acknowledged before the call.
 func (c *Call) ReadIndex(ctx context.Context) (*pb.Acknowledgement, error) {
+	index, err := c.readIndex(ctx)
+	return index, c.Status(ctx, err)
+}
+
+// readIndex is like ReadIndex, but returns the client's own error, which explains a timeout.
+func (c *Call) readIndex(ctx context.Context) (*pb.Acknowledgement, error) {
 	index := new(pb.Acknowledgement)
 	err := c.conn.Invoke(c.outgoing(ctx, nil), wire.ReadIndexMethod, nil, index, transport.CallGroup(c.f.group))
-	return index, c.Status(ctx, err)
+	return index, err
 }
 
 // Status converts the error of a forwarded call for the stock client. Retry policies act on
@@ -179,16 +185,32 @@ func (f *Forwarder) Close() {
 // maxFailedProbes is how many probes a replica holds calls for. Together they outlast a failover.
 const maxFailedProbes = 5
 
-// Monitor disconnects stock clients while the replica is neither ready nor able to forward calls.
-// interval returns the time for one probe. Monitor returns when the Forwarder drains.
-func (f *Forwarder) Monitor(isReady func() bool, interval func() time.Duration) {
+// Monitor rejects stock clients while the replica is neither ready nor able to forward calls. It
+// also disconnects them, so that they try another replica, unless isTakingOver reports that the
+// whole group waits for a takeover. They then receive the cause. interval returns the time for one
+// probe. Monitor returns when the Forwarder drains.
+func (f *Forwarder) Monitor(isReady, isTakingOver func() bool, interval func() time.Duration) {
 	for failures := 0; f.draining.Err() == nil; {
 		ctx, cancel := context.WithTimeout(f.draining, interval())
-		if failures++; isReady() || failures > 1 && f.probe(ctx) == nil { // most joins need no probe
+		failures++
+		var cause error
+		if isReady() {
 			failures = 0
+		} else if failures > 1 { // most joins need no probe
+			cause = f.probe(ctx)
+			if cause == nil {
+				failures = 0
+			}
 		}
-		if f.draining.Err() == nil {
-			f.Conns.update(failures >= maxFailedProbes)
+		switch {
+		case f.draining.Err() != nil:
+		case failures < maxFailedProbes:
+			f.Conns.update(nil)
+		case isTakingOver():
+			f.Conns.update(status.Errorf(codes.Unavailable, "understudy: no primary is serving: %s",
+				status.Convert(cause).Message()))
+		default:
+			f.Conns.update(errIsolated)
 		}
 		<-ctx.Done()
 		cancel()
@@ -201,6 +223,6 @@ func (f *Forwarder) probe(ctx context.Context) error {
 		return err
 	}
 	defer c.End()
-	_, err = c.ReadIndex(ctx)
+	_, err = c.readIndex(ctx)
 	return err
 }

@@ -34,7 +34,7 @@ func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		f.Monitor(func() bool { return n.notReadyReason() == "" },
+		f.Monitor(func() bool { return n.notReadyReason() == "" }, n.isGroupTakingOver,
 			func() time.Duration { return 2 * n.Timeouts().Step() })
 	}()
 	return f.Conns.Listener(lis), func() {
@@ -42,6 +42,24 @@ func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
 		n.forwarded.CloseLocal()
 		<-done
 	}
+}
+
+// isGroupTakingOver reports whether the store names a primary that responds, and has yet to
+// complete its takeover. No other replica can serve meanwhile.
+func (n *Node) isGroupTakingOver() bool {
+	in := n.current()
+	if in == nil {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(in.ctx, n.Timeouts().Step())
+	defer cancel()
+	view, err := n.store.ReadOnce(ctx)
+	primary, ok := view.Locate(view.Primary)
+	if err != nil || !ok {
+		return false
+	}
+	r := in.poll(ctx, identityQuery(n.Timeouts().Step()), primary)[0]
+	return r.IsAlive() && r.TakingOver
 }
 
 // countStockClients returns how many stock clients have recently called this replica itself. They
