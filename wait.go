@@ -29,8 +29,8 @@ var ErrTimeout = turn.ErrTimeout
 //
 // Waiting works for read-only and primary-only methods, and for stock clients. At most one attempt
 // commits. The server's interceptors see each attempt of a library client. A stock client's call is
-// one RPC, which they must admit before it waits. A call whose wait has timed out does not use up
-// its idempotency key.
+// one RPC, which they must admit again before each attempt. A call whose wait has timed out does
+// not use up its idempotency key.
 //
 // Nested calls, one-way calls, timers and streams never wait, nor does a writing handler that has
 // started a side effect or nested call: they fail with err at once. In a service without tables,

@@ -41,6 +41,9 @@ func WithPrincipal(f PrincipalFunc) Option {
 // forwards the call to the primary at level Stable. The call survives the failure of any other
 // replica. If this one fails, the outcome is unknown, and a retry is safe only with an idempotency
 // key. See docs/guides/stock-clients.md.
+//
+// That replica authenticates a unary call in the same way again before it repeats the call after
+// understudy.RetryOnChange, or more than a second after the last authentication.
 func WithStockClients(principal PrincipalFunc) Option {
 	return func(c *config) {
 		WithPrincipal(principal)(c)

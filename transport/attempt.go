@@ -35,6 +35,7 @@ type request struct {
 	invoker           grpc.UnaryInvoker
 	opts              []grpc.CallOption
 	canonical         bool      // a retry by another process must have the same bytes
+	forwarded         bool      // the call is a stock client's
 	muxReply          *pb.Reply // reply to a multiplexed attempt, or nil
 	stats             muxStats  // active during a multiplexed attempt
 }
@@ -73,6 +74,11 @@ type attempt struct {
 func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
 	r.stats.end(nil, nil, errRetriedAsRPC)
 	r.muxReply = nil
+	if r.forwarded {
+		if err := client.AuthorizeAttempt(ctx, false); err != nil {
+			return deniedAttempt(err)
+		}
+	}
 	if r.local != nil && r.local.Name == replica {
 		return r.invokeLocal(ctx, h)
 	}
@@ -96,6 +102,15 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 		}
 	}
 	return end
+}
+
+// deniedAttempt returns the result of an attempt that client.AuthorizeAttempt has denied. A temporary
+// denial, such as a rate limit's, does not end the call, which an earlier attempt may have executed.
+func deniedAttempt(err error) client.AttemptResult {
+	if code := status.Code(err); code == codes.Unavailable || code == codes.ResourceExhausted {
+		return client.AttemptResult{Err: err, Failure: client.FailureUnavailable}
+	}
+	return client.AttemptResult{Err: err, Failure: client.FailureOther}
 }
 
 // invokeLocal passes an attempt to the replica in this process. Its reply has the form of a

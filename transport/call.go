@@ -92,6 +92,7 @@ func (c *serviceConn) invoke(
 	r.Queued, r.Resend = from.queued, from.resend
 	r.OneWay, r.Nested, r.FanOut = from.oneWay, from.nested, c.cfg.fanOut
 	r.MayEnqueue, r.MayWait = from.mayEnqueue, from.ticket == nil && from.oneWay == nil && !from.nested
+	r.forwarded = c.cfg.forwarding
 	r.canonical = !c.cfg.forwarding && hasIdempotencyKey(ctx)
 	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	if err := r.encode(limits); err != nil {
@@ -154,6 +155,11 @@ func (c *serviceConn) callOwner(ctx context.Context, r *request, multiplex bool)
 
 // call sends r to the group in a session of cl, and retries it there until it ends.
 func (c *groupConn) call(ctx context.Context, cl *client.Client, r *request, multiplex bool) error {
+	if r.forwarded {
+		if err := client.AuthorizeAttempt(ctx, r.Woken); err != nil {
+			return err
+		}
+	}
 	if c != c.home {
 		c.began.Add(1)
 		defer c.ended.Add(1)

@@ -38,6 +38,22 @@ func WithForwarding(ctx context.Context) context.Context {
 type Origin struct {
 	Prefix     []byte // precedes the request; see wire.MetadataPrefix
 	Connection uint32 // see wire.Header
+	Caller     Authorizer
+}
+
+// An Authorizer decides whether the credentials of a stock client's call allow an attempt.
+type Authorizer interface {
+	// Authorize returns an error if the attempt must not be made. woken is set if the call has waited
+	// for a change. Authorize may run user code, so the caller must hold no lock.
+	Authorize(woken bool) error
+}
+
+// AuthorizeAttempt calls the Authorizer of the Origin in ctx, if there is one.
+func AuthorizeAttempt(ctx context.Context, woken bool) error {
+	if caller := originOf(ctx).Caller; caller != nil {
+		return caller.Authorize(woken)
+	}
+	return nil
 }
 
 // WithOrigin returns a context for a forwarded call. o must not change afterwards.

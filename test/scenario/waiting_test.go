@@ -295,17 +295,15 @@ func TestRetryOnChangeWorksForEveryClientAndMethod(t *testing.T) {
 	}
 }
 
-// The interceptors see each attempt of a library client, but a stock client's call only once.
 func TestRetryOnChangeAppliesTheInterceptorsAfterAWait(t *testing.T) {
 	for name, tc := range map[string]struct {
-		stock        []int
-		load         fakeload.Func
-		afterRevoked string
+		stock []int
+		load  fakeload.Func
 	}{
-		"RPC":              {nil, fakeload.Quiet, "PermissionDenied"},
-		"multiplexed":      {nil, fakeload.Busy, "PermissionDenied"},
-		"stock at primary": {[]int{0}, fakeload.Quiet, "redacted"},
-		"stock at backup":  {[]int{1}, fakeload.Busy, "redacted"},
+		"RPC":              {nil, fakeload.Quiet},
+		"multiplexed":      {nil, fakeload.Busy},
+		"stock at primary": {[]int{0}, fakeload.Quiet},
+		"stock at backup":  {[]int{1}, fakeload.Busy},
 	} {
 		var revoked atomic.Bool
 		guard := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
@@ -322,7 +320,7 @@ func TestRetryOnChangeAppliesTheInterceptorsAfterAWait(t *testing.T) {
 					conn = g.DialStock("stock", tc.stock)
 				}
 				for method, op := range map[string]string{jobsDo: "take", jobsPrimary: "take", jobsLook: "look"} {
-					for i, want := range []string{"redacted", tc.afterRevoked} {
+					for i, want := range []string{"redacted", "PermissionDenied"} {
 						key := fmt.Sprint(method[len("/test.Jobs/"):], i)
 						p := g.waiting(conn, method, key, op)
 						revoked.Store(i == 1)

@@ -54,6 +54,14 @@ type Request struct {
 	Retryable bool        // the call is read-only or has an idempotency key
 	Streaming bool        // the call opens a stream to the primary
 	Size      int         // of a unary request, in bytes
+
+	Credentials Credentials // nil for a stream, which is authenticated only when it opens
+}
+
+// Credentials are those with which a stock client has made a unary call.
+type Credentials interface {
+	// Verify returns a status error unless the server still admits the call as the given principal.
+	Verify(principal string) error
 }
 
 // owner names the calls with which r may share a session. It is empty for the common sessions.
@@ -71,14 +79,19 @@ func (r *Request) owner() string {
 // A Call is a stock client's call that has been admitted. Its owner must call End.
 type Call struct {
 	Request
-	f      *Forwarder
-	conn   *conn
-	origin client.Origin
+	f        *Forwarder
+	conn     *conn
+	origin   client.Origin
+	verified time.Time // when the server last admitted Credentials
 }
 
 // Begin assigns a call to a session.
 func (f *Forwarder) Begin(r Request) (c *Call, err error) {
 	c = &Call{Request: r, f: f}
+	if r.Credentials != nil {
+		c.origin.Caller = c
+		c.verified = time.Now()
+	}
 	if len(r.Caller) > 0 {
 		if c.origin.Prefix, err = wire.MetadataPrefix(r.Caller); err != nil {
 			return nil, err
@@ -97,6 +110,28 @@ func (f *Forwarder) Begin(r Request) (c *Call, err error) {
 
 // End releases the call's session.
 func (c *Call) End() { c.f.pool.release(c.conn) }
+
+// verifyInterval is how long after a verification of its credentials a call may be retried without
+// another. It lets the server's interceptors see a call only once during an ordinary failover.
+const verifyInterval = time.Second
+
+// Authorize implements client.Authorizer. The primary trusts forwarded calls, so the entry replica
+// must keep a call from committing long after its credentials were revoked.
+func (c *Call) Authorize(woken bool) error {
+	if !woken && time.Since(c.verified) < verifyInterval {
+		return nil
+	}
+	if err := c.Credentials.Verify(c.Principal); err != nil {
+		return deniedError{err}
+	}
+	c.verified = time.Now()
+	return nil
+}
+
+// deniedError wraps an error of Credentials.Verify.
+type deniedError struct{ error }
+
+func (e deniedError) Unwrap() error { return e.error }
 
 // Invoke forwards a unary call and returns the status for the stock client.
 func (c *Call) Invoke(ctx context.Context, request, reply any, opts ...grpc.CallOption) error {
@@ -144,10 +179,13 @@ func (c *Call) Status(ctx context.Context, err error) error {
 		code = codes.Unavailable
 	}
 	var failure *client.Error
+	denied, isDenied := errors.AsType[deniedError](err)
 	switch {
 	case ctx.Err() != nil:
 		return status.FromContextError(ctx.Err()).Err()
 	case errors.Is(err, client.ErrClosed):
+	case isDenied && (!errors.As(err, &failure) || !failure.Sent): // no attempt was executed
+		return denied.error
 	case !errors.As(err, &failure):
 		return err // from the handler or the primary
 	case errors.Is(err, client.ErrPoison):

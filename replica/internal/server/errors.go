@@ -100,6 +100,16 @@ func errFailedAfterExecution(err error) error {
 var errCredentialsExpired = status.Error(codes.Unavailable,
 	"understudy: the stream's credentials are no longer valid; reconnect")
 
+// The errors of stockCall.Verify. Only the interceptors receive errOnlyAuthenticated.
+var (
+	errOnlyAuthenticated = status.Error(codes.Canceled,
+		"understudy: the interceptors ran only to authenticate a call in progress")
+	errPrincipalChanged = status.Error(codes.PermissionDenied,
+		"understudy: the caller's principal changed during the call")
+	errNotAdmittedAgain = status.Error(codes.Unavailable,
+		"understudy: a server interceptor answered a call in progress instead of admitting it; retry the call")
+)
+
 // errAuthenticate converts an authentication failure for the client, hiding any panic value.
 func errAuthenticate(ctx context.Context, err error) error {
 	switch {

@@ -2,6 +2,7 @@ package server
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -27,7 +28,8 @@ import (
 //
 //	admit → the user's interceptors → describe → forward to the primary
 //
-// The primary forwards to itself too, but without a socket (local.go).
+// The primary forwards to itself too, but without a socket (local.go). A unary call is
+// authenticated again before a late attempt; see forward.Call.Authorize.
 //
 // Context values cannot be forwarded, so a read-only call whose interceptors may have set any runs
 // on this replica instead (stock_read.go), if it can (forwarded_read.go).
@@ -165,6 +167,7 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 		c.addFingerprint(r.Caller)
 	}
 	r.Size = len(c.request.Bytes)
+	r.Credentials = c
 	local := m.ReadOnly && ctx != c.rpc && c.server.routeRead(c.rpc, &r)
 	call, err := c.server.config.Forwarder.Begin(r)
 	if err != nil {
@@ -184,6 +187,34 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 		return nil, err
 	}
 	return reply, nil
+}
+
+// Verify implements forward.Credentials. It runs the interceptors again, while their first run is
+// still waiting for the reply. Only that first run affects the response.
+func (c *stockCall) Verify(principal string) error {
+	ctx, cancel := context.WithTimeout(c.rpc, reauthTimeout)
+	defer cancel()
+	ctx = grpc.NewContextWithServerTransportStream(ctx, discardMetadata{grpc.ServerTransportStreamFromContext(ctx)})
+	if err := c.server.authenticate(ctx); err != nil {
+		return err
+	}
+	var admitted atomic.Bool // an interceptor may call its handler on another goroutine
+	admit := func(ctx context.Context, _ any) (any, error) {
+		name, err := c.server.config.principal(ctx)
+		if err != nil || name != principal {
+			return nil, errPrincipalChanged
+		}
+		admitted.Store(true)
+		return nil, errOnlyAuthenticated
+	}
+	_, err := c.invocation.Method.Invoke(ctx, c.request.Bytes,
+		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
+			return c.chain(ctx, req, info, admit)
+		})
+	if admitted.Load() {
+		return nil
+	}
+	return cmp.Or(err, errNotAdmittedAgain)
 }
 
 // addFingerprint lets a retry match the call even if it encodes the request differently.
