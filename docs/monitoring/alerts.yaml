@@ -1,24 +1,34 @@
 # Prometheus alerting rules for the metrics of understudyotel. Add this file to rule_files.
+#
+# Several deployments may have a group of the same name. The rules therefore aggregate only the labels that differ
+# between the replicas of a group, and keep all others, such as cluster, namespace and job. If your replicas differ in
+# a further label, such as zone, add it to each "without". UnderstudyNoPrimary would otherwise fire for backups.
 groups:
   - name: understudy
     rules:
       # Calls are failing, or a failover is impossible.
       - alert: UnderstudyNoPrimary
-        expr: sum by (understudy_group) (understudy_replica_role{understudy_replica_role="primary"}) == 0
+        expr: >-
+          sum without (
+            instance, pod, node, understudy_replica_name, understudy_replica_role,
+            apps_kubernetes_io_pod_index, controller_revision_hash, statefulset_kubernetes_io_pod_name
+          ) (understudy_replica_role{understudy_replica_role="primary"}) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
           summary: Group {{ $labels.understudy_group }} has no primary, so calls wait or fail.
           runbook: docs/operations/runbooks/no-primary.md
       - alert: UnderstudyStoreStale
-        expr: max by (understudy_group) (understudy_replica_store_stale) == 1
+        expr: max without (instance, pod, node, understudy_replica_name) (understudy_replica_store_stale) == 1
         for: 10s
         labels: {severity: critical}
         annotations:
           summary: etcd has stale data for group {{ $labels.understudy_group }}. Do not stop replicas.
           runbook: docs/operations/runbooks/etcd-lost.md
       - alert: UnderstudyDataLoss
-        expr: sum by (understudy_group) (increase(understudy_client_sessions_lost_total[10m])) > 0
+        expr: >-
+          sum without (instance, pod, node, understudy_replica_name)
+          (increase(understudy_client_sessions_lost_total[10m])) > 0
         labels: {severity: critical}
         annotations:
           summary: Clients of group {{ $labels.understudy_group }} received DataLoss.
@@ -28,7 +38,7 @@ groups:
       - alert: UnderstudyUnderReplicated
         expr: >-
           understudy_replica_in_sync < 2
-          and on (understudy_group, understudy_replica_name)
+          and ignoring (understudy_replica_role)
           understudy_replica_role{understudy_replica_role="primary"} == 1
         for: 1m
         labels: {severity: critical}
@@ -52,7 +62,7 @@ groups:
           summary: A handler of group {{ $labels.understudy_group }} is nondeterministic.
           runbook: docs/operations/runbooks/nondeterminism.md
       - alert: UnderstudyFrequentFailovers
-        expr: max by (understudy_group) (changes(understudy_replica_epoch[15m])) > 3
+        expr: max without (instance, pod, node, understudy_replica_name) (changes(understudy_replica_epoch[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: Group {{ $labels.understudy_group }} changed its primary {{ $value }} times in 15 minutes.
@@ -79,7 +89,8 @@ groups:
           runbook: docs/operations/runbooks/replica-lagging.md
       - alert: UnderstudyStateNearQuota
         expr: >-
-          max by (understudy_group) (understudy_replica_state_size_bytes / understudy_replica_state_quota_bytes) >= 0.8 < 1
+          max without (instance, pod, node, understudy_replica_name)
+          (understudy_replica_state_size_bytes / understudy_replica_state_quota_bytes) >= 0.8 < 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -87,7 +98,8 @@ groups:
           runbook: docs/operations/runbooks/state-quota.md
       - alert: UnderstudyStateQuotaExceeded
         expr: >-
-          max by (understudy_group) (understudy_replica_state_size_bytes / understudy_replica_state_quota_bytes) >= 1
+          max without (instance, pod, node, understudy_replica_name)
+          (understudy_replica_state_size_bytes / understudy_replica_state_quota_bytes) >= 1
         labels: {severity: critical}
         annotations:
           summary: >-
@@ -109,28 +121,28 @@ groups:
           runbook: docs/operations/tls.md
 
       - alert: UnderstudyOutboxStuck
-        expr: max by (understudy_group) (understudy_replica_outbox_age_seconds) > 300
+        expr: max without (instance, pod, node, understudy_replica_name) (understudy_replica_outbox_age_seconds) > 300
         labels: {severity: warning}
         annotations:
           summary: A one-way call of group {{ $labels.understudy_group }} has waited for over 5 minutes.
           runbook: docs/operations/runbooks/outbox.md
       - alert: UnderstudyDeadLetters
         expr: >-
-          max by (understudy_group) (understudy_replica_timers_dead) > 0
-          or max by (understudy_group) (understudy_replica_outbox_dead) > 0
+          max without (instance, pod, node, understudy_replica_name) (understudy_replica_timers_dead) > 0
+          or max without (instance, pod, node, understudy_replica_name) (understudy_replica_outbox_dead) > 0
         labels: {severity: critical}
         annotations:
           summary: A timer or a one-way call of group {{ $labels.understudy_group }} has failed and awaits an operator.
           runbook: docs/operations/runbooks/dead-letters.md
       - alert: UnderstudyTimersLate
-        expr: max by (understudy_group) (understudy_replica_timers_lag_seconds) > 60
+        expr: max without (instance, pod, node, understudy_replica_name) (understudy_replica_timers_lag_seconds) > 60
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The timers of group {{ $labels.understudy_group }} fire over a minute late.
           runbook: docs/operations/runbooks/dead-letters.md
       - alert: UnderstudyMigrationFailing
-        expr: max by (understudy_group) (understudy_replica_migration_failing) > 0
+        expr: max without (instance, pod, node, understudy_replica_name) (understudy_replica_migration_failing) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -138,8 +150,8 @@ groups:
           runbook: docs/guides/migrations.md
       - alert: UnderstudySlotUnavailable
         expr: >-
-          max by (understudy_group) (understudy_replica_slots_move_age_seconds) > 10
-          or max by (understudy_group) (understudy_replica_slots_suspended) > 0
+          max without (instance, pod, node, understudy_replica_name) (understudy_replica_slots_move_age_seconds) > 10
+          or max without (instance, pod, node, understudy_replica_name) (understudy_replica_slots_suspended) > 0
         labels: {severity: critical}
         annotations:
           summary: Slots of group {{ $labels.understudy_group }} are stuck in a move or suspended.
@@ -148,15 +160,17 @@ groups:
       # etcd, disks and handlers. Adjust the thresholds to your service.
       - alert: UnderstudyEtcdUnreachable
         expr: >-
-          max by (understudy_group) (understudy_replica_store_degraded) == 1
-          unless max by (understudy_group) (understudy_replica_store_stale) == 1
+          max without (instance, pod, node, understudy_replica_name) (understudy_replica_store_degraded) == 1
+          unless max without (instance, pod, node, understudy_replica_name) (understudy_replica_store_stale) == 1
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: Group {{ $labels.understudy_group }} may be unable to fail over. Do not restart replicas.
           runbook: docs/operations/runbooks/etcd-lost.md
       - alert: UnderstudyFrequentEvictions
-        expr: sum by (understudy_group) (increase(understudy_replica_evictions_total[15m])) > 3
+        expr: >-
+          sum without (instance, pod, node, understudy_replica_name)
+          (increase(understudy_replica_evictions_total[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: Group {{ $labels.understudy_group }} keeps evicting backups.

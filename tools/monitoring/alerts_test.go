@@ -3,6 +3,7 @@ package monitoring
 import (
 	"fmt"
 	"maps"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -45,7 +46,21 @@ func healthy() map[string]string {
 	return series
 }
 
-// Each fault fires exactly its own alert, and a healthy group fires none.
+// describe returns the series of one deployment in promtool notation, with the labels that
+// Prometheus adds in Kubernetes.
+func describe(namespace string, series map[string]string) (described []string) {
+	for s, values := range series {
+		s = replicaName.ReplaceAllString(s, `$0,instance="$1:8081",pod="$1",node="node-$1"`)
+		s = strings.Replace(s, "{", fmt.Sprintf("{namespace=%q,", namespace), 1)
+		described = append(described, s+" "+values)
+	}
+	return described
+}
+
+var replicaName = regexp.MustCompile(`understudy_replica_name="(\w+)"`)
+
+// Each fault fires exactly its own alert, and a healthy group fires none. A healthy deployment of
+// the same group does not hide the fault.
 func TestAlerts(t *testing.T) {
 	t.Parallel()
 	const (
@@ -99,10 +114,7 @@ func TestAlerts(t *testing.T) {
 			}
 		}
 		maps.Copy(series, cause)
-		var described []string
-		for s, values := range series {
-			described = append(described, s+" "+values)
-		}
+		described := append(describe("prod", series), describe("staging", healthy())...)
 		store := &storage.MockQueryable{MockQuerier: loadSeries(t, described)}
 		var raised []string
 		for _, r := range rules {
@@ -116,6 +128,11 @@ func TestAlerts(t *testing.T) {
 			}
 			if len(result) > 0 {
 				raised = append(raised, r.Alert)
+			}
+			for _, sample := range result {
+				if sample.Metric.Get("namespace") != "prod" {
+					t.Errorf("%s fired for %v, want the namespace prod", r.Alert, sample.Metric)
+				}
 			}
 			q.Close()
 		}

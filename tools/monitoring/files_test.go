@@ -66,3 +66,29 @@ func TestAlertRunbooksExist(t *testing.T) {
 		}
 	}
 }
+
+// A query that lists the labels to keep merges the deployments that differ in any other label.
+func TestQueriesKeepTheLabelsOfDeployments(t *testing.T) {
+	t.Parallel()
+	all := queries(t)
+	for _, r := range alerts(t) {
+		all[r.Alert] = []string{r.Expr}
+	}
+	for name, list := range all {
+		for _, query := range list {
+			expr, err := parse.ParseExpr(query)
+			if err != nil {
+				t.Fatalf("%s: %v", name, err)
+			}
+			parser.Inspect(expr, func(n parser.Node, _ []parser.Node) error {
+				if a, ok := n.(*parser.AggregateExpr); ok && !a.Without {
+					t.Errorf("%s: aggregate with without, not by: %s", name, a)
+				}
+				if b, ok := n.(*parser.BinaryExpr); ok && b.VectorMatching != nil && b.VectorMatching.On {
+					t.Errorf("%s: match with ignoring, not on: %s", name, b)
+				}
+				return nil
+			})
+		}
+	}
+}
