@@ -19,7 +19,7 @@ import (
 // numbers. Text has 0xff after each zero byte, and ends with the bytes 0 and 1.
 type column struct {
 	field      protoreflect.FieldDescriptor
-	path       []protowire.Number // from the row's message to the field
+	parents    []protoreflect.FieldDescriptor // the messages that lead from the row to the field
 	wireType   protowire.Type
 	descending bool   // all bits are inverted
 	missing    []byte // the encoding of the field's default value
@@ -33,15 +33,15 @@ func newColumn(message protoreflect.MessageDescriptor, name string) (c column, _
 	if err != nil {
 		return c, err
 	}
-	for _, c.field = range path {
-		c.path = append(c.path, c.field.Number())
-	}
+	c.parents = path[:len(path)-1]
+	c.field = path[len(path)-1]
 	switch c.field.Kind() {
-	case protoreflect.MessageKind:
+	case protoreflect.MessageKind, protoreflect.GroupKind:
 		if m := c.field.Message().FullName(); m != timestamp && m != duration {
 			return c, fmt.Errorf("field %q is a message; name one of its fields", name)
 		}
-		c.wireType, c.missing = protowire.BytesType, c.orient(appendTime(nil, 0, 0), 0)
+		c.wireType = messageWireType(c.field)
+		c.missing = c.orient(appendTime(nil, 0, 0), 0)
 		return c, nil
 	case protoreflect.StringKind, protoreflect.BytesKind:
 		c.wireType = protowire.BytesType
@@ -56,20 +56,28 @@ func newColumn(message protoreflect.MessageDescriptor, name string) (c column, _
 	return c, nil
 }
 
+// messageWireType returns the wire type of a field that holds a message. A field with the feature
+// DELIMITED is encoded like a proto2 group.
+func messageWireType(f protoreflect.FieldDescriptor) protowire.Type {
+	if f.Kind() == protoreflect.GroupKind {
+		return protowire.StartGroupType
+	}
+	return protowire.BytesType
+}
+
 // appendField appends the column of an encoded row. It does not decode the other fields, and treats
 // a field that it cannot parse as missing.
 func (c *column) appendField(b, row []byte) []byte {
-	last := len(c.path) - 1
-	for _, number := range c.path[:last] {
-		_, row, _ = lookup(row, number, protowire.BytesType)
+	for _, parent := range c.parents {
+		_, row, _ = lookup(row, parent.Number(), messageWireType(parent))
 	}
-	n, data, ok := lookup(row, c.path[last], c.wireType)
+	n, data, ok := lookup(row, c.field.Number(), c.wireType)
 	if !ok {
 		return append(b, c.missing...)
 	}
 	start := len(b)
 	switch c.field.Kind() {
-	case protoreflect.MessageKind:
+	case protoreflect.MessageKind, protoreflect.GroupKind:
 		seconds, _, _ := lookup(data, 1, protowire.VarintType)
 		nanos, _, _ := lookup(data, 2, protowire.VarintType)
 		b = appendTime(b, int64(seconds), int32(nanos))
@@ -103,6 +111,8 @@ func lookup(message []byte, field protowire.Number, want protowire.Type) (n uint
 			switch found = true; wireType {
 			case protowire.BytesType:
 				data, _ = protowire.ConsumeBytes(message[tag:])
+			case protowire.StartGroupType:
+				data, _ = protowire.ConsumeGroup(number, message[tag:])
 			case protowire.Fixed32Type:
 				n = uint64(binary.LittleEndian.Uint32(message[tag:]))
 			case protowire.Fixed64Type:
@@ -125,7 +135,7 @@ func (c *column) appendValue(b []byte, value any) (_ []byte, ok bool) {
 		return b, false
 	}
 	switch kind := c.field.Kind(); kind {
-	case protoreflect.MessageKind:
+	case protoreflect.MessageKind, protoreflect.GroupKind:
 		b = c.appendTimeValue(b, value)
 	case protoreflect.StringKind, protoreflect.BytesKind:
 		if v.Kind() == reflect.String {

@@ -151,8 +151,8 @@ func findField(message protoreflect.MessageDescriptor, dotted string) (path []pr
 		switch {
 		case field == nil:
 			return nil, fmt.Errorf("%s has no field %q", message.FullName(), dotted)
-		case field.Cardinality() == protoreflect.Repeated, field.Kind() == protoreflect.GroupKind:
-			return nil, fmt.Errorf("field %q is repeated or a group", field.Name())
+		case field.Cardinality() == protoreflect.Repeated:
+			return nil, fmt.Errorf("field %q is repeated", field.Name())
 		}
 		path, within = append(path, field), field.Message()
 	}
