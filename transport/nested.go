@@ -343,18 +343,19 @@ type invokeFunc func(ctx context.Context, info turn.EffectInfo, o *turn.EffectRe
 
 // effect wraps the call as a side effect of the handler.
 func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
-	digest := crc32.ChecksumIEEE([]byte(n.method))
+	var request, known []byte
 	if m := messageOf(n.req); m != nil {
-		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // the call itself reports any error
-		digest = crc32.Update(digest, crc32.IEEETable, wire.Canonical(m, b))
+		request, _ = proto.MarshalOptions{Deterministic: true}.Marshal(m) // the call itself reports any error
+		known = wire.KnownFields(m.ProtoReflect().Type(), request)
 	}
 	outgoing, _ := metadata.FromOutgoingContext(n.ctx)
 	if deadline, ok := n.ctx.Deadline(); ok {
 		n.remaining.Store(int64(time.Until(deadline)))
 	}
 	name := cmp.Or(nameOf(n.opts), n.method)
-	digest = crc32.Update(digest, crc32.IEEETable, []byte(name))
-	return &turn.Effect{Label: n.method, Name: name, Digest: digest, MaxBytes: wire.MaxMessage,
+	digest := crc32.Update(wire.PortableSum(request), crc32.IEEETable, []byte(n.method+name))
+	return &turn.Effect{Label: n.method, Name: name, Digest: digest, CRC: crc32.ChecksumIEEE(known),
+		MaxBytes: wire.MaxMessage,
 		Do: func(ctx context.Context, info turn.EffectInfo) (o turn.EffectResult) {
 			ctx, stop := n.withDeadline(ctx)
 			defer stop()

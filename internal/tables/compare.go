@@ -3,9 +3,13 @@ package tables
 import (
 	"bufio"
 	"bytes"
+	"encoding/binary"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // Baseline captures the rows in constant time. The returned function describes how the rows at the
@@ -55,6 +59,47 @@ func differencesOf(rows *tree, others func(add func(record))) string {
 	}
 	return list.String()
 }
+
+// Hash captures the rows in constant time, and returns a function that writes them in a form that
+// is equal on replicas of one release with equal rows. It encodes each row again, because replicas
+// may have written it while they had different releases.
+func (s *DB) Hash() (write func(io.Writer) error) {
+	rows := s.pinRows()
+	return func(w io.Writer) error {
+		out := bufio.NewWriter(w)
+		for id, value := range rows.Scan {
+			b := binary.BigEndian.AppendUint32(out.AvailableBuffer(), wire.PortableSum(value))
+			table, _ := id.split()
+			if t := s.catalog.Tables[table]; t != nil {
+				value = wire.ReencodeKnownFields(t, value)
+			}
+			if _, err := out.Write(record{id, value}.appendTo(b)); err != nil {
+				return err
+			}
+		}
+		return out.Flush()
+	}
+}
+
+// Sum returns two hashes of w. portable covers the keys and the wire.PortableSum of the values, and
+// crc their wire.KnownFields.
+func (c *Catalog) Sum(w Writes) (portable, crc uint32) {
+	for l, err := parseHeader(w); err == nil && l.end <= len(w); l, err = parseHeader(w) {
+		portable = crc32.Update(portable+uint32(l.key), castagnoli, w[headerSize:l.value]) // the table and the key
+		value := w[l.value:l.end]
+		if !l.deleted {
+			portable += wire.PortableSum(value) + 1 // an empty row differs from a deleted one
+		}
+		if t := c.Tables[string(w[headerSize:l.key])]; t != nil {
+			value = wire.KnownFields(t, value)
+		}
+		crc = crc32.Update(crc, castagnoli, value)
+		w = w[l.end:]
+	}
+	return portable, crc
+}
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // DescribeWrites names the rows that w changes.
 func DescribeWrites(w Writes) string {

@@ -34,6 +34,7 @@ type Effect struct {
 	Label    string // identifies the kind of effect in logs
 	Name     string // determines the idempotency key in a unary handler, unless Call is set
 	Digest   uint32 // of the request; equal on all replicas if the handler is deterministic
+	CRC      uint32 // of the request's wire.KnownFields, which can differ between releases; may be 0
 	MaxBytes int    // a larger result is replaced by an error
 	// Speculative is set if Do may run for a request that a failover can still lose.
 	Speculative bool

@@ -23,8 +23,9 @@ const (
 
 var deterministic = proto.MarshalOptions{AllowPartial: true, Deterministic: true}
 
-// Canonical returns the bytes that represent m in a row or a digest, given its deterministic
-// encoding. Releases whose types differ by added or removed fields get the same bytes.
+// Canonical returns the bytes that represent m in a row or a fingerprint, given its deterministic
+// encoding. Releases whose types differ by added or removed fields get the same bytes, if the
+// message came from MarshalInput. Otherwise they get the same PortableSum.
 //
 // Go encodes oneofs and unknown fields last, so Canonical sorts the fields of encoded by number, in
 // place. Deterministic marshalling also treats the value of a google.protobuf.Any as opaque, and
@@ -40,7 +41,23 @@ func Canonical(m proto.Message, encoded []byte) []byte {
 	if !found {
 		return encoded
 	}
-	return reencode(m.ProtoReflect().Type(), encoded, maxAnyDepth)
+	return reencode(m.ProtoReflect().Type(), encoded, maxAnyDepth, false)
+}
+
+// KnownFields returns the canonical encoding of the fields that t declares, given a deterministic
+// encoding by this release. Replicas of one release get the same bytes, although their unknown
+// fields may have been encoded by different releases. The result is encoded itself if that has no
+// unknown field and no Any.
+func KnownFields(t protoreflect.MessageType, encoded []byte) []byte {
+	if layoutOf(t.Descriptor()).isFullyKnown(encoded, maxSortDepth) {
+		return encoded
+	}
+	return ReencodeKnownFields(t, encoded)
+}
+
+// ReencodeKnownFields is like KnownFields for any encoding.
+func ReencodeKnownFields(t protoreflect.MessageType, encoded []byte) []byte {
+	return reencode(t, encoded, maxAnyDepth, true)
 }
 
 // MarshalInput encodes a handler's input with sorted maps and sorted nested fields. A release that
@@ -102,19 +119,7 @@ func (l *layout) sort(b []byte, depth int) {
 	var inner *layout
 	sorted := true
 	for rest := b; len(rest) > 0; {
-		number, kind, size := protowire.ConsumeTag(rest)
-		if size < 0 {
-			return
-		}
-		var content []byte
-		switch rest = rest[size:]; kind {
-		case protowire.BytesType:
-			content, size = protowire.ConsumeBytes(rest)
-		case protowire.StartGroupType:
-			content, size = protowire.ConsumeGroup(number, rest)
-		default:
-			size = protowire.ConsumeFieldValue(number, kind, rest)
-		}
+		number, content, size := consumeField(rest)
 		if size < 0 {
 			return
 		}
@@ -129,6 +134,54 @@ func (l *layout) sort(b []byte, depth int) {
 	if !sorted {
 		sortFields(b)
 	}
+}
+
+// isFullyKnown reports whether b is well-formed, and contains only declared fields and no Any.
+func (l *layout) isFullyKnown(b []byte, depth int) bool {
+	if depth == 0 || l.desc.FullName() == anyName {
+		return false
+	}
+	var previous protowire.Number
+	var inner *layout
+	for len(b) > 0 {
+		number, content, size := consumeField(b)
+		if size < 0 {
+			return false
+		}
+		if number != previous {
+			if l.desc.Fields().ByNumber(number) == nil {
+				return false
+			}
+			inner = l.field(number)
+		}
+		if inner != nil && !inner.isFullyKnown(content, depth-1) {
+			return false
+		}
+		previous = number
+		b = b[size:]
+	}
+	return true
+}
+
+// consumeField parses the first field of b, and returns its size, or a negative one if it is
+// malformed. content is nil unless the field is length-prefixed or a group.
+func consumeField(b []byte) (number protowire.Number, content []byte, size int) {
+	number, kind, tagSize := protowire.ConsumeTag(b)
+	if tagSize < 0 {
+		return 0, nil, tagSize
+	}
+	switch kind {
+	case protowire.BytesType:
+		content, size = protowire.ConsumeBytes(b[tagSize:])
+	case protowire.StartGroupType:
+		content, size = protowire.ConsumeGroup(number, b[tagSize:])
+	default:
+		size = protowire.ConsumeFieldValue(number, kind, b[tagSize:])
+	}
+	if size < 0 {
+		return 0, nil, size
+	}
+	return number, content, tagSize + size
 }
 
 // sortFields sorts the outermost fields of a well-formed message.
@@ -149,16 +202,20 @@ func sortFields(b []byte) {
 }
 
 // reencode returns the canonical form of an encoded message, or the input if it is malformed.
-func reencode(t protoreflect.MessageType, encoded []byte, depth int) []byte {
+// discardUnknown omits unknown fields, and the value of an Any whose type is not linked.
+func reencode(t protoreflect.MessageType, encoded []byte, depth int, discardUnknown bool) []byte {
 	m := t.New()
-	if (proto.UnmarshalOptions{AllowPartial: true}).Unmarshal(encoded, m.Interface()) != nil {
+	options := proto.UnmarshalOptions{AllowPartial: true, DiscardUnknown: discardUnknown}
+	if options.Unmarshal(encoded, m.Interface()) != nil {
 		return encoded
 	}
 	visitAny(m, func(a protoreflect.Message) {
 		fields := a.Descriptor().Fields()
 		url, value := fields.ByName("type_url"), fields.ByName("value")
 		if inner, err := protoregistry.GlobalTypes.FindMessageByURL(a.Get(url).String()); err == nil && depth > 0 {
-			a.Set(value, protoreflect.ValueOfBytes(reencode(inner, a.Get(value).Bytes(), depth-1)))
+			a.Set(value, protoreflect.ValueOfBytes(reencode(inner, a.Get(value).Bytes(), depth-1, discardUnknown)))
+		} else if discardUnknown {
+			a.Clear(value)
 		}
 	})
 	b, err := deterministic.Marshal(m.Interface())

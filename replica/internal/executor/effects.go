@@ -81,7 +81,7 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 	}
 	fx, s := t.useEffects(), t.scheduler.Load()
 	fx.requests = 31*fx.requests + e.Digest + 1
-	t.out.addEffect(e.Digest)
+	t.out.addEffect(e)
 	t.growth.effects++
 	repeatable := false
 	if e.Call == nil && env.Streaming() == nil { // a stream's handler never runs a second time

@@ -41,9 +41,13 @@ func (m *Machine) fingerprint() (f *fingerprint, err error) {
 		var local []byte
 		if st.resume.state != nil {
 			local, _ = Marshal(st.resume.state) // ignore the error: a snapshot could not include this value either
-			local = wire.Canonical(st.resume.state, local)
+			local = fmt.Append(knownFields(st.resume.state, local), wire.PortableSum(local))
 		}
 		f.library = fmt.Appendln(f.library, st.openedAt, len(st.in.queue), st.out.count(), sha256.Sum256(local))
+	}
+	if m.app.HasTables() {
+		f.write = m.rows.Hash()
+		return f, nil
 	}
 	f.write, err = m.app.snapshot()
 	return f, err

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"hash/fnv"
 	"io"
 	"log/slog"
 	"slices"
@@ -175,7 +174,7 @@ func (h handler) SendMsg(v any) error {
 	case len(message) > wire.MaxMessage:
 		return st.fail(replies.TooLarge(st.Method.Name, len(message)).Err())
 	}
-	canonical := wire.Canonical(v.(proto.Message), message)
+	known := knownFields(v.(proto.Message), message)
 	for owner := c.owner.(*Stream); st.abortErr == nil; {
 		switch {
 		case owner.resume.active && owner != st:
@@ -186,7 +185,7 @@ func (h handler) SendMsg(v any) error {
 		case !owner.resume.active && st.canSend():
 			st.flushHeader(false)
 			o := st.newOutput()
-			o.Type, o.Message, o.canonical = pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, canonical
+			o.Type, o.Message, o.known = pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, known
 			st.out.put(o)
 			st.markDirty()
 			return nil
@@ -195,9 +194,7 @@ func (h handler) SendMsg(v any) error {
 			st.abort(errSlowReader)
 			break
 		}
-		sum := fnv.New64a()
-		_, _ = sum.Write(canonical)
-		if !st.runtime.park(c, fmt.Sprintf("send window (%x)", sum.Sum64()), func() {
+		if !st.runtime.park(c, fmt.Sprintf("send window (%x)", wire.PortableSum(message)), func() {
 			st.runtime.assignWaitSeq(c)
 			st.writers = append(st.writers, c)
 		}) {

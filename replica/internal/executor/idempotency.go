@@ -118,9 +118,7 @@ func (t *Turn) storeReply() {
 		t.reply.SetTrailer("grpc-retry-pushback-ms", "-1")
 	}
 	stored := *t.reply
-	if stored.OrderNum = 0; stored.Canonical != nil {
-		stored.Payload = stored.Canonical // the same bytes on every replica
-	}
+	stored.OrderNum = 0
 	p, _ := replies.ToProto(orderstate.MessageID{}, &stored) // validated by Sanitize
 	encoded, _ := Marshal(p)
 	t.m.idempotent.Put(t.idempotent, t.retentionEntry(t.step.orderNum), encoded)
@@ -142,6 +140,7 @@ func (t *Turn) replayReply(row *idempotency.Row) error {
 		return err
 	}
 	*t.reply = *stored
+	t.reply.Known = []byte{} // each replica may have stored another encoding
 	t.reply.SetTrailer("idempotent-replayed", "true")
 	return nil
 }

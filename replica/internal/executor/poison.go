@@ -88,7 +88,7 @@ func (t *Turn) admit(task Task) bool {
 	}
 	t.skipped = true
 	m.app.replayLog.markSkipped(t.step.orderNum, task)
-	t.out.addEffect(1) // a replica that ran the task reports a mismatch
+	t.out.addMarker() // a replica that ran the task reports a mismatch
 	return false
 }
 

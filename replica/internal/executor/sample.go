@@ -166,7 +166,8 @@ func (s *hashingStream) SendMsg(v any) error {
 	if err != nil {
 		return err
 	}
-	fmt.Fprintln(s.hash, len(b))
-	s.hash.Write(wire.Canonical(v.(proto.Message), b))
+	known := knownFields(v.(proto.Message), b)
+	fmt.Fprintln(s.hash, len(known), wire.PortableSum(b))
+	s.hash.Write(known)
 	return s.ctx.Err()
 }

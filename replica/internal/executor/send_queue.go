@@ -30,7 +30,7 @@ type Output struct {
 	Message      []byte
 	End          *replies.Reply // set in the final output
 
-	canonical []byte // if not nil, replaces Message in the digest
+	known []byte // the wire.KnownFields of Message, until the digest has it
 }
 
 // WindowCost returns how much of the flow control window o uses.
@@ -137,14 +137,12 @@ func (out *sendQueue) put(o Output) {
 
 func (out *sendQueue) add(o Output) {
 	o.Progress, o.Number = out.Progress, out.acked+uint64(len(out.outputs))+1
-	message := o.Message
-	if o.canonical != nil {
-		message, o.canonical = o.canonical, nil
-	}
+	known := o.known
+	o.known = nil
 	out.outputs = append(out.outputs, o)
 	out.window.Used += o.WindowCost()
 	out.addSize(QueuedSize(o.Message))
-	out.runtime.current.out.addOutput(out.openedAt, o.Number, o.Type, message, o.End)
+	out.runtime.current.out.addOutput(out.openedAt, o.Number, o.Type, o.Message, known, o.End)
 	out.ended = out.ended || o.End != nil
 }
 

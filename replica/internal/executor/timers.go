@@ -74,7 +74,7 @@ func (t *Turn) runTimer() {
 	if t.timer = tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key)); t.timer == nil || t.method == nil {
 		t.m.app.log.Error("log entry fires an unknown timer; check the service version", "timer", *t.name,
 			"order_num", t.entry.OrderNum)
-		t.out.addEffect(1) // force a digest mismatch
+		t.out.addMarker()
 		t.out.defect = "this replica does not have the timer or its handler"
 		return
 	}

@@ -108,7 +108,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	defer t.endHandler()
 	t.value = app.call(WithCaller(env.Context(), caller), env, t.reply, call)
 	if msg, ok := t.value.(proto.Message); ok {
-		t.reply.Canonical = wire.Canonical(msg, t.reply.Payload)
+		t.reply.Known = knownFields(msg, t.reply.Payload)
 	}
 }
 
@@ -178,7 +178,7 @@ func (t *Turn) apply(writes tables.Writes) error {
 			return status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err)
 		}
 		t.growth.actual += growth
-		t.out.addWrites(writes)
+		t.out.addWrites(t.m.app.catalog, writes)
 	}
 	return nil
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -31,8 +32,7 @@ func (t *Table) Hash() func(io.Writer) {
 	rows := t.Rows()
 	return func(w io.Writer) {
 		for _, row := range rows {
-			fmt.Fprintln(w, row.LockKey(), len(row.Reply))
-			_, _ = w.Write(row.Reply)
+			fmt.Fprintln(w, row.LockKey(), wire.PortableSum(row.Reply)) // another release may have encoded it
 		}
 	}
 }

@@ -29,9 +29,9 @@ type Reply struct {
 
 	Status  *spb.Status      // nil on success
 	Request idempotency.Hash // see Answers; zero unless the replica binds replies to requests
-	// Canonical is the canonical encoding of Payload, which the digest hashes. The executor frees
-	// it at the end of the turn.
-	Canonical []byte
+	// Known is the wire.KnownFields of Payload for the digest, or nil if every replica has the same
+	// Payload. The executor frees it at the end of the turn.
+	Known []byte
 
 	parked  bool               // see Placeholder
 	size    int                // bytes charged to account
@@ -93,7 +93,7 @@ func (r *Reply) SetError(err error) {
 	if st.Code() == codes.OK {
 		st = status.New(codes.Unknown, st.Message())
 	}
-	r.Payload, r.Canonical, r.Status = nil, nil, st.Proto()
+	r.Payload, r.Known, r.Status = nil, nil, st.Proto()
 	r.Moved, r.WaitMs = IsMoved(err), 0
 }
 

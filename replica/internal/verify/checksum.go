@@ -8,20 +8,21 @@ import (
 )
 
 // A checksum summarizes the output of one log entry, so that a later replay can be verified. The
-// high 32 bits cover messages and status codes. The low 32 bits cover the same, but ignore the
-// order of the bytes in a message. Error text and metadata are excluded because they vary between
-// compatible builds. Journals store checksums: changing their definition changes the disk format.
+// high 32 bits cover status codes and the wire.PortableSum of messages, on which all releases must
+// agree. The low 32 bits cover status codes and the bytes of messages, but ignore their order.
+// Error text and metadata are excluded because they vary between compatible builds. Journals store
+// checksums: changing their definition changes the disk format.
 
 // NoChecksum marks an entry whose checksum is unknown.
 const NoChecksum uint64 = 0
 
 // Checksum combines the two parts of a checksum. parked means that the step left its turn waiting
 // for a side effect. The result is never NoChecksum.
-func Checksum(exact, unordered uint32, parked bool) uint64 {
+func Checksum(portable, unordered uint32, parked bool) uint64 {
 	if parked {
-		return uint64(exact)<<32 | uint64(unordered<<2|2)
+		return uint64(portable)<<32 | uint64(unordered<<2|2)
 	}
-	return uint64(exact)<<32 | uint64(unordered<<1|1)
+	return uint64(portable)<<32 | uint64(unordered<<1|1)
 }
 
 // IsFinal reports whether the step with a checksum ended its turn. It is false for NoChecksum.
@@ -33,6 +34,9 @@ func IsParked(checksum uint64) bool { return checksum != NoChecksum && !IsFinal(
 // Reordered reports whether the outputs behind two checksums differ only in the order of their
 // bytes, as two listings of the same map do.
 func Reordered(a, b uint64) bool { return uint32(a) == uint32(b) }
+
+// equivalent reports whether the outputs behind two checksums differ only in their encoding.
+func equivalent(a, b uint64) bool { return a>>32 == b>>32 && IsFinal(a) == IsFinal(b) }
 
 // Result describes the output of a replayed entry.
 type Result struct {

@@ -17,6 +17,8 @@ type Comparison struct {
 	// the other replica's sum at each entry.
 	Unlocated *Mismatch
 
+	otherBuild bool // the peer may encode the same messages differently
+
 	joiner  bool                // the state came from a donor, which may already have differed from the peer
 	upTo    orderstate.OrderNum // the last compared entry, or 0
 	offset  Digest              // the peer's sum minus the local sum at upTo
@@ -123,13 +125,13 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 	if !ok || t.last < c.upTo {
 		return nil // the local sum is not kept, or the entry was already compared
 	}
-	offset := DecodeDigest(t.sums[len(t.sums)-1]).Minus(ours)
+	offset := c.difference(DecodeDigest(t.sums[len(t.sums)-1]), ours)
 	if offset == c.offset {
 		c.upTo, c.Unlocated = t.last, nil
 		return nil
 	}
 	if len(t.sums) == 1 {
-		c.Unlocated = newMismatch(c.upTo+1, t.last, offset.Minus(c.offset))
+		c.Unlocated = newMismatch(c.upTo+1, t.last, c.difference(offset, c.offset))
 		return nil
 	}
 	first, own := local.upTo(t.last)
@@ -137,16 +139,19 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 	other := t.sums[len(t.sums)-1-int(t.last-since):]
 	own = own[since-first:]
 	var found *Mismatch
-	if delta := DecodeDigest(other[0]).Minus(own[0].sum).Minus(c.offset); delta != (Digest{}) &&
-		(c.upTo > 0 || c.joiner) {
+	delta := c.difference(DecodeDigest(other[0]).Minus(own[0].sum), c.offset)
+	if c.upTo == 0 { // other builds may have executed the earlier entries
+		delta = delta.portable()
+	}
+	if delta != (Digest{}) && (c.upTo > 0 || c.joiner) {
 		found = newMismatch(c.upTo+1, since, delta)
 	}
 	c.upTo, c.offset, c.Unlocated = t.last, offset, nil
 	for i := range own[1:] {
 		theirs := DecodeDigest(other[i+1]).Minus(DecodeDigest(other[i]))
-		if ours := own[i+1].sum.Minus(own[i].sum); ours != theirs {
+		if delta := c.difference(own[i+1].sum.Minus(own[i].sum), theirs); delta != (Digest{}) {
 			k := since + orderstate.OrderNum(i) + 1
-			d := newMismatch(k, k, ours.Minus(theirs))
+			d := newMismatch(k, k, delta)
 			if m := own[i+1].method; m != nil {
 				d.Method = *m
 			}
@@ -154,6 +159,14 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 		}
 	}
 	return found
+}
+
+// difference returns a minus b, without the part in which the two replicas may differ.
+func (c *Comparison) difference(a, b Digest) Digest {
+	if c.otherBuild {
+		return a.Minus(b).portable()
+	}
+	return a.Minus(b)
 }
 
 // describe names the parts of the output that a difference of two digests involves.

@@ -19,6 +19,19 @@ func (d Digest) Minus(e Digest) Digest { return Digest{d.Messages - e.Messages, 
 // multiplication never carry downwards, so this also holds for sums and differences of digests.
 const CodeBits = 12
 
+// portableBits is the number of low bits of Digest.Messages that do not depend on how the messages
+// are encoded. Like CodeBits, it also holds for sums and differences.
+const portableBits = 20
+
+// MessageDigest returns the digest of a message, given its wire.PortableSum and the CRC of its
+// wire.KnownFields.
+func MessageDigest(portable, crc uint32) Digest {
+	return Digest{Messages: portable + crc<<portableBits}
+}
+
+// portable returns the part of d that is equal in releases with different protobuf schemas.
+func (d Digest) portable() Digest { return Digest{d.Messages % (1 << portableBits), d.Rest} }
+
 // significant reports whether a difference of two digests involves messages or status codes, rather
 // than only metadata or the text and details of errors.
 func (d Digest) significant() bool { return d.Messages != 0 || d.Rest%(1<<CodeBits) != 0 }

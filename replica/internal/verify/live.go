@@ -58,6 +58,7 @@ func (l *Live) HasReceived() bool { return l.with != nil && l.with.pending != ni
 // entries, and a mismatch or nil. It requires HasReceived.
 func (l *Live) Check(local *Sums) (compared uint64, d *Mismatch) {
 	before := l.with.UpTo()
+	l.with.otherBuild = !l.SameBuild()
 	if d = l.with.FindMismatch(local); before > 0 { // the first sum is only the baseline
 		compared = uint64(l.with.UpTo() - before)
 	}

@@ -105,6 +105,8 @@ func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 			return Verdict{}, false
 		}
 		what = "this release rejects a request that may have succeeded"
+	case other && equivalent(r.Want, r.Checksum):
+		return Verdict{}, false
 	case !other && Reordered(r.Want, r.Checksum):
 		return Verdict{}, true
 	}

@@ -6,7 +6,6 @@ const (
 	checks  = "internal/schema/schema.go"
 	migrate = executor + "/migrate.go"
 
-	compatible   = "TestSchemaCompatibleChangeQuarantinesNobody/remove_unused"
 	incompatible = "TestSchemaIncompatibleReleaseIsRefused"
 	noRollback   = "TestMigrationCannotBeRolledBack"
 	betweenCalls = "TestMigrationStartsBetweenCalls"
@@ -16,10 +15,12 @@ func init() { patches = append(patches, schemaPatches...) }
 
 // schemaPatches has the mutants of the canonical encoding, the schema record and migrations.
 var schemaPatches = []patch{
-	{"schema: rows and replies have sorted fields", scenario, compatible, []edit{
-		{"internal/wire/canonical.go", "if !sorted {", `if MUTANT { return }`}}},
-	{"schema: clients sort what a release may not know", scenario, compatible, []edit{
-		{"internal/wire/canonical.go", "if m == nil {", `if MUTANT { return proto.Marshal(m) }`}}},
+	{"schema: other builds may encode a message differently", scenario, "TestSchemaStockClientsEncoding", []edit{
+		{"replica/internal/verify/comparison.go", "if c.otherBuild {", `if MUTANT { return a.Minus(b) }`}}},
+	{"schema: a replay may encode a message differently", scenario, "TestSchemaPassiveBackupReplays", []edit{
+		{"replica/internal/verify/replay.go", `what := "messages, rows`, `if MUTANT { other = false }`}}},
+	{"schema: one build compares only the bytes of known fields", scenario, "TestSchemaStockClientsEncoding", []edit{
+		{"internal/wire/canonical.go", "return reencode(t, encoded, maxAnyDepth, true)", `if MUTANT { return encoded }`}}},
 	{"schema: the record keeps removed fields", scenario, incompatible + "/reused", []edit{
 		{checks, "merged.Tables = append(", `if MUTANT { fields = t.GetFields() }`}}},
 	{"schema: a checkpoint is checked before it is restored", scenario, "TestSchemaPassiveBackupRefuses", []edit{
