@@ -104,8 +104,9 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 	return end
 }
 
-// deniedAttempt returns the result of an attempt that client.AuthorizeAttempt has denied. A temporary
-// denial, such as a rate limit's, does not end the call, which an earlier attempt may have executed.
+// deniedAttempt returns the result of an attempt that client.AuthorizeAttempt has denied. A
+// temporary denial, such as a rate limit's, does not end the call, which an earlier attempt may
+// have executed.
 func deniedAttempt(err error) client.AttemptResult {
 	if code := status.Code(err); code == codes.Unavailable || code == codes.ResourceExhausted {
 		return client.AttemptResult{Err: err, Failure: client.FailureUnavailable}

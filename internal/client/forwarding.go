@@ -43,8 +43,8 @@ type Origin struct {
 
 // An Authorizer decides whether the credentials of a stock client's call allow an attempt.
 type Authorizer interface {
-	// Authorize returns an error if the attempt must not be made. woken is set if the call has waited
-	// for a change. Authorize may run user code, so the caller must hold no lock.
+	// Authorize returns an error if the attempt must not be made. woken is set if the call has
+	// waited for a change. Authorize may run user code, so the caller must hold no lock.
 	Authorize(woken bool) error
 }
 

@@ -47,7 +47,8 @@ func (taskService) List(req *editionspb.Task, stream grpc.ServerStreamingServer[
 
 // newTask returns a task of the team "core" that sets every field. rank may be nil.
 func newTask(name string, rank *int32, due int64) *editionspb.Task {
-	owner := editionspb.Owner_builder{Team: new("core"), Level: editionspb.Owner_Level_builder{Rank: rank}.Build()}.Build()
+	level := editionspb.Owner_Level_builder{Rank: rank}.Build()
+	owner := editionspb.Owner_builder{Team: new("core"), Level: level}.Build()
 	reviewers := map[string]*editionspb.Owner{}
 	for i := range 10 {
 		reviewers[fmt.Sprint(i)] = owner

@@ -19,8 +19,8 @@ var schemaPatches = []patch{
 		{"replica/internal/verify/comparison.go", "if c.otherBuild {", `if MUTANT { return a.Minus(b) }`}}},
 	{"schema: a replay may encode a message differently", scenario, "TestSchemaPassiveBackupReplays", []edit{
 		{"replica/internal/verify/replay.go", `what := "messages, rows`, `if MUTANT { other = false }`}}},
-	{"schema: one build compares only the bytes of known fields", scenario, "TestSchemaStockClientsEncoding", []edit{
-		{"internal/wire/canonical.go", "return reencode(t, encoded, maxAnyDepth, true)", `if MUTANT { return encoded }`}}},
+	{"schema: one build compares only known fields", scenario, "TestSchemaStockClientsEncoding", []edit{
+		{"internal/wire/canonical.go", "return reencode(t, encoded,", `if MUTANT { return encoded }`}}},
 	{"schema: the record keeps removed fields", scenario, incompatible + "/reused", []edit{
 		{checks, "merged.Tables = append(", `if MUTANT { fields = t.GetFields() }`}}},
 	{"schema: a checkpoint is checked before it is restored", scenario, "TestSchemaPassiveBackupRefuses", []edit{
