@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 	"fmt"
+	"reflect"
 	"time"
 )
 
@@ -13,7 +14,8 @@ import (
 type PrincipalFunc func(context.Context) string
 
 // Anonymous is a [PrincipalFunc] for callers that trust each other. They share one scope of
-// idempotency keys, so a caller that knows another's key and request can read the reply.
+// idempotency keys, so a caller that knows another's key and request can read the reply. Library
+// clients of such a group omit the principal that they would declare.
 func Anonymous(context.Context) string { return "" }
 
 // WithPrincipal identifies callers with f. Handlers on every replica obtain the result from
@@ -30,6 +32,7 @@ func WithPrincipal(f PrincipalFunc) Option {
 	return func(c *config) {
 		c.check("WithPrincipal", f != nil, "the function is nil; use replica.Anonymous if all callers trust each other")
 		c.Server.Principal = f
+		c.Server.Anonymous = reflect.ValueOf(f).Pointer() == reflect.ValueOf(Anonymous).Pointer()
 	}
 }
 

@@ -18,8 +18,8 @@ import (
 // Unless Dev is set, a Config needs a store, either TLS or Insecure, either Journal or InMemory,
 // and Advertise if Listen has no host.
 type Config struct {
-	// Config locates the store and the certificates. Its method Dial connects to another service
-	// with the same settings, for nested calls.
+	// Config locates the store and the certificates. [Config.Dial] connects to another service with
+	// the same settings, for nested calls.
 	client.Config
 
 	Service string // -service: the name that clients dial; required

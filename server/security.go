@@ -1,16 +1,25 @@
 package server
 
 import (
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"runtime"
+	"slices"
+	"sync"
+	"weak"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/peer"
 
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server/client"
 	"github.com/understudy-rpc/understudy/server/internal/certs"
+	"github.com/understudy-rpc/understudy/transport"
 )
 
 // portCredentials holds the credentials of a replica's ports. Those for peers are nil in plaintext.
@@ -52,6 +61,51 @@ func rejectObserver(state tls.ConnectionState) error {
 		return errors.New("an observer's certificate is not valid on the client port")
 	}
 	return nil
+}
+
+// principalOf is the default replica.PrincipalFunc. It ignores a certificate that was not verified.
+func principalOf(ctx context.Context) string {
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return ""
+	}
+	info, _ := p.AuthInfo.(credentials.TLSInfo)
+	if len(info.State.VerifiedChains) == 0 {
+		return ""
+	}
+	cert := info.State.VerifiedChains[0][0]
+	key := weak.Make(cert)
+	if name, ok := principals.Load(key); ok {
+		return name.(string)
+	}
+	name := transport.CertificatePrincipal(cert)
+	if _, loaded := principals.LoadOrStore(key, name); !loaded {
+		runtime.AddCleanup(cert, principals.Delete, any(key))
+	}
+	return name
+}
+
+// principals caches the principal of each certificate that a connection holds, because formatting a
+// subject would slow down every call. Its keys are weak pointers.
+var principals sync.Map
+
+// Dial is like [client.Config.Dial], for nested calls. It also fails if the replica's certificate
+// would not give it the principal of its service. A new primary could then not retry the calls of
+// the previous one.
+func (c Config) Dial(service string, opts ...client.Option) (*grpc.ClientConn, error) {
+	if c.TLS == "" || c.Service == "" {
+		return c.Config.Dial(service, opts...)
+	}
+	source, err := certs.Open(c.TLS, "")
+	if err != nil {
+		return nil, fmt.Errorf("server: -tls: %w", err)
+	}
+	if own := source.Leaf(); own != nil && replica.DefaultPeerRole(own) == replica.PeerReplica &&
+		slices.Index(own.DNSNames, c.Service) > 0 {
+		return nil, fmt.Errorf("server: -tls: the first DNS name of tls.crt is %s, but it identifies the caller of "+
+			"nested calls; issue the certificate with %s first", own.DNSNames[0], c.Service)
+	}
+	return c.Config.Dial(service, opts...)
 }
 
 // peerRole is like replica.DefaultPeerRole, but gives the replicas of other services no role.

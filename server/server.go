@@ -55,8 +55,9 @@ type options struct {
 }
 
 // WithReplicaOptions adds options of package replica, such as keys and the service's version. They
-// may replace two defaults: replica.Anonymous as the principal function, and the peer roles. A
-// setting of [Config] overrides the corresponding option.
+// may replace two defaults: the peer roles, and the principal function, which returns the
+// transport.CertificatePrincipal of a client's verified certificate, or "" if it has none.
+// A setting of [Config] overrides the corresponding option.
 func WithReplicaOptions(opts ...replica.Option) Option {
 	return func(o *options) { o.replica = append(o.replica, opts...) }
 }
@@ -195,7 +196,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		return err
 	}
 
-	opts := append([]replica.Option{replica.WithStockClients(replica.Anonymous), replica.WithPeerRoles(c.peerRole)},
+	opts := append([]replica.Option{replica.WithStockClients(principalOf), replica.WithPeerRoles(c.peerRole)},
 		o.replica...)
 	opts = append(opts, replica.WithPeerListener(lis.peers, creds.dialPeers, creds.acceptPeers),
 		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))

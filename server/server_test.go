@@ -79,13 +79,14 @@ func get(addr, path string, code int, want string) error {
 
 // A deployment runs replicas with a production configuration in this process.
 type deployment struct {
-	t     *testing.T
-	ca    *certstest.CA
-	store *memory.Store
+	t        *testing.T
+	ca       *certstest.CA
+	store    *memory.Store
+	register func(grpc.ServiceRegistrar)
 }
 
 func newDeployment(t *testing.T) *deployment {
-	return &deployment{t, certstest.NewCA(t), memory.NewStore()}
+	return &deployment{t, certstest.NewCA(t), memory.NewStore(), register}
 }
 
 func (d *deployment) config(name string) server.Config {
@@ -101,7 +102,7 @@ func (d *deployment) create(group string) {
 func (d *deployment) start(c server.Config, opts ...server.Option) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	stopped := make(chan error)
-	go func() { stopped <- server.Run(ctx, c, replica.Tables(totals), register, opts...) }()
+	go func() { stopped <- server.Run(ctx, c, replica.Tables(totals), d.register, opts...) }()
 	stop = sync.OnceFunc(func() {
 		cancel()
 		if err := <-stopped; err != nil {

@@ -11,7 +11,8 @@ import (
 // WithPrincipal declares the caller's identity to a group that uses replica.WithPrincipal. Backups
 // receive requests directly from the client, so the client must include the identity that handlers
 // will see. The primary verifies it, and fails the call with PermissionDenied if it is wrong. The
-// default is "", the anonymous principal. Groups without replica.WithPrincipal ignore it.
+// default is "", the anonymous principal. Groups without replica.WithPrincipal, or with
+// replica.Anonymous, ignore it. For the default of package server, see [CertificatePrincipal].
 //
 // f receives the context of each call, and may be called concurrently.
 func WithPrincipal(f func(context.Context) string) Option {

@@ -29,7 +29,7 @@ drainDelay: 5s
 tls:
   # A Secret with ca.crt, tls.crt and tls.key, as cert-manager creates it. The certificate must be
   # valid for the DNS name SERVICE, as a server and as a client, and have the role replica
-  # (OU=understudy-replica). The default is SERVICE-tls.
+  # (OU=understudy-replica). For nested calls, list that name first. The default is SERVICE-tls.
   secretName: ""
 
 journal:

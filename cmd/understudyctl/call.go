@@ -31,7 +31,7 @@ import (
 func newCall(flags *globalFlags) *cobra.Command {
 	var clientTLS tlsFiles
 	var headers []string
-	var shard string
+	var shard, principal string
 	cmd := &cobra.Command{
 		Use:   "call SERVICE METHOD [REQUEST]",
 		Short: "Call a method with a request in JSON",
@@ -41,7 +41,7 @@ client-streaming method it is a sequence of JSON values. --timeout also ends a s
 
 call fetches the method's descriptor from a primary, which requires an operator certificate: see
 --peers-cert. It then calls the service as any client does, so the service's own authentication
-applies: see --client-cert and --header.`,
+applies: see --client-cert, --header and --principal.`,
 		Example: `  understudyctl call bank Deposit '{"account": "alice", "amount": 5}'
   understudyctl call bank bank.v1.Bank/Total --group bank.s1 --header "authorization=Bearer $TOKEN"`,
 		Args: usage(cobra.RangeArgs(2, 3)),
@@ -53,6 +53,9 @@ applies: see --client-cert and --header.`,
 					return usageError{fmt.Errorf("load client certificates: %w", err)}
 				}
 				creds = credentials.NewTLS(config)
+				if len(config.Certificates) > 0 && !cmd.Flags().Changed("principal") {
+					principal = transport.CertificatePrincipal(config.Certificates[0].Leaf)
+				}
 			}
 			if len(args) == 3 && args[2] == "-" {
 				input = cmd.InOrStdin()
@@ -68,8 +71,9 @@ applies: see --client-cert and --header.`,
 				if err != nil {
 					return usageError{fmt.Errorf("request of %s: %w", m.name, err)}
 				}
+				declare := transport.WithPrincipal(func(context.Context) string { return principal })
 				conn, err := grpc.NewClient("replicated:///"+url.PathEscape(g.name), append(
-					transport.DialOptions(transport.WithStore(g.groups)), grpc.WithTransportCredentials(creds),
+					transport.DialOptions(transport.WithStore(g.groups), declare), grpc.WithTransportCredentials(creds),
 					g.dialOption())...)
 				if err != nil {
 					return err
@@ -90,6 +94,8 @@ applies: see --client-cert and --header.`,
 	}
 	clientTLS.register(cmd.Flags(), "client", "the service's client port")
 	cmd.Flags().StringArrayVar(&headers, "header", nil, "metadata for the call, as `name=value`; repeatable")
+	cmd.Flags().StringVar(&principal, "principal", "",
+		"the `name` as which the service identifies the caller (default: derived from --client-cert)")
 	cmd.Flags().StringVar(&shard, "group", "", "the `group` of a sharded service that runs a method without keys")
 	return cmd
 }

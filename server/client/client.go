@@ -10,6 +10,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -91,6 +92,10 @@ func Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 // whose certificate is valid for the service's name. Like grpc.NewClient it sends nothing, so it
 // fails only if c is unsafe, is contradictory or names an unusable file. The caller must close the
 // connection.
+//
+// The connection declares the transport.CertificatePrincipal of its certificate, which is the
+// default of package server. If the service derives principals otherwise, pass
+// transport.WithPrincipal to [WithTransportOptions].
 func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 	if err := errors.Join(settings.Common(c).Check()...); err != nil {
 		return nil, fmt.Errorf("client: invalid configuration:\n%w", err)
@@ -109,7 +114,9 @@ func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 		if err != nil {
 			return nil, fmt.Errorf("client: -tls: %w", err)
 		}
-		creds = source.ClientCredentials(service)
+		identity := source.NewIdentity()
+		creds = identity.Credentials(service)
+		o.transport = slices.Insert(o.transport, 0, transport.WithPrincipal(identity.Principal)) // opts may replace it
 	}
 	store := transport.WithEtcd(location.TLS, location.User, location.Password)
 	if location.Store != nil {

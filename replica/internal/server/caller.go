@@ -41,7 +41,7 @@ var hintKeys = []string{wire.ChainKey, wire.GroupKey, wire.MessageKey}
 // EmbeddedKeys returns the metadata keys whose values clients must embed in their requests.
 func (c *Config) EmbeddedKeys() []string {
 	keys := slices.Concat(c.Metadata, hintKeys)
-	if c.Principal != nil {
+	if c.Principal != nil && !c.Anonymous {
 		keys = append(keys, wire.PrincipalKey)
 	}
 	return keys

@@ -41,6 +41,7 @@ type Config struct {
 	NoMultiplexing   bool
 
 	Principal  func(context.Context) string // may be nil
+	Anonymous  bool                         // Principal always returns ""
 	Forwarder  *forward.Forwarder           // nil unless stock clients are accepted
 	RequireKey bool
 	forwarded  bool // see NewForwarded

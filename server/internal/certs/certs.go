@@ -63,6 +63,9 @@ func (s *Source) reload() error {
 	}
 	if pems[1] != "" || pems[2] != "" || s.current.own != nil {
 		pair, err := tls.X509KeyPair([]byte(pems[1]), []byte(pems[2]))
+		if err == nil && pair.Leaf == nil { // with GODEBUG=x509keypairleaf=0
+			pair.Leaf, err = x509.ParseCertificate(pair.Certificate[0])
+		}
 		if err != nil {
 			return fmt.Errorf("load %s and %s: %w", s.paths[1], s.paths[2], err)
 		}
@@ -99,6 +102,14 @@ func (s *Source) CheckOwn(name string) error {
 	}
 	if err != nil {
 		return fmt.Errorf("%s: %w", s.paths[1], err)
+	}
+	return nil
+}
+
+// Leaf returns the certificate in tls.crt, or nil if there is none.
+func (s *Source) Leaf() *x509.Certificate {
+	if own := s.load().own; own != nil {
+		return own[0].Leaf
 	}
 	return nil
 }
@@ -143,8 +154,13 @@ type clientCredentials struct {
 func (c clientCredentials) ClientHandshake(
 	ctx context.Context, _ string, conn net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	b := c.source.load()
-	return credentials.NewTLS(&tls.Config{Certificates: b.own, RootCAs: b.cas}).ClientHandshake(ctx, c.name, conn)
+	return c.source.load().clientHandshake(ctx, c.name, conn)
+}
+
+func (b bundle) clientHandshake(
+	ctx context.Context, name string, conn net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	return credentials.NewTLS(&tls.Config{Certificates: b.own, RootCAs: b.cas}).ClientHandshake(ctx, name, conn)
 }
 
 // Clone implements credentials.TransportCredentials.

@@ -31,14 +31,16 @@ func NewCA(t *testing.T) *CA {
 	return ca
 }
 
-// Issue writes ca.crt, tls.crt and tls.key to dir, and returns dir. name is a DNS name or an IP
-// address.
-func (ca *CA) Issue(dir, role, name string) string {
+// Issue writes ca.crt, tls.crt and tls.key to dir, and returns dir. Each name is a DNS name or an
+// IP address.
+func (ca *CA) Issue(dir, role string, names ...string) string {
 	c := &x509.Certificate{Subject: pkix.Name{OrganizationalUnit: []string{"understudy-" + role}}}
-	if ip := net.ParseIP(name); ip != nil {
-		c.IPAddresses = []net.IP{ip}
-	} else {
-		c.DNSNames = []string{name}
+	for _, name := range names {
+		if ip := net.ParseIP(name); ip != nil {
+			c.IPAddresses = append(c.IPAddresses, ip)
+		} else {
+			c.DNSNames = append(c.DNSNames, name)
+		}
 	}
 	cert, key := ca.sign(c)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
