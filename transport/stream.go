@@ -32,8 +32,8 @@ const (
 	closeTimeout = 100 * time.Millisecond
 )
 
-// noStreamRetries is an option of every stream that the library opens. They are all bidirectional,
-// so go-grpc-middleware's retry interceptor would refuse them. The library retries them itself.
+// noStreamRetries makes go-grpc-middleware's retry interceptor skip a stream. It would refuse those
+// that the library opens, because they are all bidirectional. The library retries them itself.
 var noStreamRetries grpc.CallOption = retry.Disable()
 
 // maintainStream keeps a stream to one replica, reconnecting with backoff until l.Ctx ends.

@@ -147,7 +147,10 @@ func (s *streamingCall) configure(opts []grpc.CallOption) error {
 		}
 	}
 	s.takeOptions(opts)
-	s.opts = append(s.opts, grpc.ForceCodecV2(protocodec.Codec{}), noStreamRetries)
+	s.opts = append(s.opts, grpc.ForceCodecV2(protocodec.Codec{}))
+	if !s.desc.ClientStreams { // otherwise the interceptor refuses the call on a plain connection too
+		s.opts = append(s.opts, noStreamRetries)
+	}
 	s.limits = limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	s.compressor = compressorOf(opts)
 	switch {
