@@ -71,6 +71,30 @@ func TestStreamLimitsMeasureCompressedMessages(t *testing.T) {
 	}
 }
 
+func TestReceiveLimitDoesNotApplyToTheHeader(t *testing.T) {
+	t.Parallel()
+	bidiCase{call: []grpc.CallOption{grpc.MaxCallRecvMsgSize(100)}, handler: func(s serverEnd) error {
+		_ = s.SetHeader(metadata.Pairs("large", strings.Repeat("x", 200<<10)))
+		return sendResponses(s, 1)
+	}}.run(t, func(t *testing.T, s clientEnd) { wantResponses(t, s, 1) })
+}
+
+func TestReceiveLimitMeasuresTheCompressionThatTheServerChose(t *testing.T) {
+	t.Parallel()
+	compress := func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+		_ = grpc.SetSendCompressor(s.Context(), gzip.Name)
+		return next(srv, s)
+	}
+	bidiCase{
+		handler: func(s serverEnd) error { return sendResponses(s, 1) }, // gzip adds more than 20 bytes
+		server:  []grpc.ServerOption{grpc.ChainStreamInterceptor(compress)},
+		call:    []grpc.CallOption{grpc.MaxCallRecvMsgSize(10)},
+	}.run(t, func(t *testing.T, s clientEnd) {
+		_, err := s.Recv()
+		wantStatus(t, "the response", err, codes.ResourceExhausted)
+	})
+}
+
 // The handler's status arrives together with a response that the client cannot receive.
 func TestReceiveErrorOfAStreamIsNotRetried(t *testing.T) {
 	t.Parallel()
@@ -82,11 +106,14 @@ func TestReceiveErrorOfAStreamIsNotRetried(t *testing.T) {
 		}
 		synctest.Test(t, func(t *testing.T) {
 			c := bidiCase{handler: func(s serverEnd) error {
-				_ = sendResponses(s, 100<<10)
+				_ = sendResponses(s, 4<<20)
 				return status.Error(code, "from the handler")
 			}}.start(t, replica.WithOrdered)
-			conn := c.Dial("client", grpc.WithChainStreamInterceptor(late))
-			_, err := echoOnce(t, conn, "x", grpc.MaxCallRecvMsgSize(90<<10))
+			largeWindow := []grpc.DialOption{
+				grpc.WithStaticStreamWindowSize(8 << 20), grpc.WithStaticConnWindowSize(8 << 20),
+			}
+			conn := c.Dial("client", append(largeWindow, grpc.WithChainStreamInterceptor(late))...)
+			_, err := echoOnce(t, conn, "x")
 			wantStatus(t, "the call", err, codes.ResourceExhausted, "larger than max")
 		})
 	}

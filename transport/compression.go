@@ -5,8 +5,7 @@ import (
 	"google.golang.org/grpc/encoding"
 )
 
-// compressorOf returns the compressor that opts select, or nil. A server uses the same one for its
-// responses.
+// compressorOf returns the compressor that opts select, or nil.
 func compressorOf(opts []grpc.CallOption) (c encoding.Compressor) {
 	for _, o := range opts {
 		if o, ok := o.(grpc.CompressorCallOption); ok {

@@ -34,7 +34,7 @@ type streamingCall struct {
 	opts       []grpc.CallOption // for each attempt
 	finish     []func(error)     // run once when the call ends
 	limits     limits
-	compressor encoding.Compressor // nil if the call is not compressed
+	compressor encoding.Compressor // nil if the requests are not compressed
 	timeout    *time.Timer         // default timeout; nil if it does not apply
 
 	request          client.Request
@@ -83,9 +83,10 @@ func (l *leg) send(f func(*client.Stream) error) (*leg, error) {
 
 // recvState is the receive side of a streamingCall.
 type recvState struct {
-	served            chan struct{} // closed when a replica first serves the call
-	interceptorHeader metadata.MD   // set by server interceptors; immutable once served is closed
-	headerIsFinal     bool          // one of them has sent it; see wire.FinalHeader
+	served            chan struct{}       // closed when a replica first serves the call
+	interceptorHeader metadata.MD         // set by server interceptors; immutable once served is closed
+	headerIsFinal     bool                // one of them has sent it; see wire.FinalHeaderKey
+	recvCompressor    encoding.Compressor // nil if the responses are not compressed
 	headerReady       chan struct{}
 	header            metadata.MD    // interceptorHeader plus the handler's; immutable after headerReady
 	headerDests       []*metadata.MD // from grpc.Header options; filled before headerReady is closed
@@ -180,6 +181,9 @@ func (s *streamingCall) claimStart() bool {
 	return first
 }
 
+// defaultRecvLimit is gRPC's default limit on a received message, in bytes.
+const defaultRecvLimit = 4 << 20
+
 // takeOptions separates the options that apply to the whole call from those for each attempt.
 func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 	for _, o := range opts {
@@ -191,8 +195,8 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 		case grpc.OnFinishCallOption:
 			s.finish = append(s.finish, o.OnFinish)
 		case grpc.MaxSendMsgSizeCallOption: // enforced by SendMsg
-		case grpc.MaxRecvMsgSizeCallOption: // allow for the protocol header; RecvMsg enforces the exact limit
-			s.opts = append(s.opts, grpc.MaxCallRecvMsgSize(max(o.MaxRecvMsgSize, maxSizeWithHeader)))
+		case grpc.MaxRecvMsgSizeCallOption: // enforced by RecvMsg, because it does not apply to headers
+			s.opts = append(s.opts, grpc.MaxCallRecvMsgSize(max(o.MaxRecvMsgSize, defaultRecvLimit)))
 		default:
 			s.opts = append(s.opts, o)
 		}
@@ -337,9 +341,7 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 		select {
 		case <-s.served:
 		default:
-			_, s.headerIsFinal = header[wire.HeaderKey]
-			delete(header, wire.HeaderKey)
-			s.interceptorHeader = header
+			s.recordHeader(header)
 			close(s.served)
 		}
 		if s.timeout != nil {
@@ -352,6 +354,17 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 		err = s.receive(stream, replica, &raw)
 	}
 	return s.attemptResult(stream, err, to)
+}
+
+// recordHeader stores the gRPC header of the first attempt that a replica serves.
+func (s *streamingCall) recordHeader(header metadata.MD) {
+	_, s.headerIsFinal = header[wire.FinalHeaderKey]
+	if names := header[wire.CompressorKey]; len(names) > 0 {
+		s.recvCompressor = encoding.GetCompressor(names[0])
+	}
+	delete(header, wire.FinalHeaderKey)
+	delete(header, wire.CompressorKey)
+	s.interceptorHeader = header
 }
 
 // receive reads and processes one message of an attempt.
@@ -620,7 +633,7 @@ func (s *streamingCall) decodeNext(v any) error {
 
 // decode applies the receive limit to a message, and unmarshals it into v.
 func (s *streamingCall) decode(message []byte, v any) error {
-	if size := max(len(message), wireSize(message, s.compressor, s.limits.receive)); size > s.limits.receive {
+	if size := max(len(message), wireSize(message, s.recvCompressor, s.limits.receive)); size > s.limits.receive {
 		return status.Errorf(codes.ResourceExhausted,
 			"understudy: a message has %d bytes; the receive limit is %d", size, s.limits.receive)
 	}

@@ -57,6 +57,7 @@ type recvState struct {
 	arrived    output      // the output that is pending acceptance
 	last       []byte      // last message of a resumable read-only call, if hasLast is set
 	hasLast    bool        // last may be empty
+	lastDue    bool        // the current attempt resumes after last
 	resumable  bool        // the handler called understudy.LastDelivered
 	outputs    []output    // accepted but not yet consumed by the caller
 	totalBytes int         // size of all accepted outputs
@@ -160,6 +161,7 @@ func (st *Stream) SetCarrier(c Carrier) {
 	defer st.client.mu.Unlock()
 	st.carrier = c
 	st.sent = st.ordered
+	st.lastDue = st.call.isReadOnly() && st.accepted > 0
 }
 
 // Flush sends the pending inputs on the current attempt, unless another goroutine is doing so. It
@@ -211,7 +213,7 @@ func (st *Stream) prepareNext() (message, last []byte) {
 		Outstanding: orderstate.SeqNum(in.frame.Outstanding),
 		HeldUpTo:    held, DestOrderInfo: s.envelopes(held), StreamFields: st.header.StreamFields,
 		Relay: s.frames.isRelayed(in.frame.SeqNum)}
-	if in.number == 1 && st.call.isReadOnly() && st.accepted > 0 {
+	if in.number == 1 && st.lastDue {
 		last = st.unnumbered(pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST, st.last)
 	}
 	return in.frame.Message, last
@@ -436,7 +438,7 @@ func (st *Stream) acceptOutput(h *wire.Header) bool {
 		st.resumable = st.resumable || h.Resumable
 		if st.resumable && st.arrived.part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
 			st.last = st.arrived.message
-			st.hasLast = true
+			st.hasLast = st.client.checkSize(len(st.last)) == nil // otherwise a new primary would reject it
 		}
 		notify(st.readable)
 	}

@@ -223,6 +223,15 @@ func IsWrapped(stream grpc.ServerStream) bool {
 	return t.Kind() != reflect.Pointer || t.Elem().PkgPath() != reflect.TypeFor[grpc.Server]().PkgPath()
 }
 
+// SendCompressor returns the name of the compressor for the responses of a server's RPC, or "" if
+// it has none or that is unknown.
+func SendCompressor(rpc context.Context) string {
+	if s, ok := grpc.ServerTransportStreamFromContext(rpc).(interface{ SendCompress() string }); ok {
+		return s.SendCompress()
+	}
+	return ""
+}
+
 // IncomingMetadata is like metadata.FromIncomingContext, but the result is a read-only original.
 func IncomingMetadata(ctx context.Context) metadata.MD {
 	md, _ := ctx.Value(incomingKey).(metadata.MD)

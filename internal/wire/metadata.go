@@ -41,9 +41,15 @@ func MetadataFromProto(es []*pb.MetadataEntry) metadata.MD {
 	return md
 }
 
-// FinalHeader returns the metadata that marks the gRPC header of a stream as one that a server
-// interceptor has sent. The client then does not wait for the handler's header.
-func FinalHeader() metadata.MD { return metadata.Pairs(HeaderKey, "") }
+// Keys in the gRPC header of a streaming call's RPC, which the client hides from the caller.
+const (
+	// FinalHeaderKey marks a header that a server interceptor has sent. The client then does not
+	// wait for the handler's header.
+	FinalHeaderKey = "understudy-final-header"
+	// CompressorKey names the compressor of the responses, if any. The client needs it to apply its
+	// receive limit, and gRPC does not reveal it.
+	CompressorKey = "understudy-compressor"
+)
 
 // metadataTag starts a request that embeds caller metadata, as a field with the second-highest
 // valid number. Embedding replicates the metadata, so handlers on all replicas see the same.

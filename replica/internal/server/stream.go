@@ -268,7 +268,7 @@ func serveStream(_ any, chain grpc.ServerStream) error {
 		return err
 	}
 	c.chain = chain
-	_ = c.ServerStream.SendHeader(nil) // confirms admission; fails if an interceptor has sent it
+	_ = c.ServerStream.SendHeader(c.compressorHeader()) // confirms admission; fails if an interceptor has sent it
 	if c.method.ReadOnly {
 		return c.serveReadOnly(caller)
 	}
@@ -811,11 +811,20 @@ func (c *serverStream) SendHeader(md metadata.MD) error {
 	if c.collectHeader(md) {
 		return nil
 	}
-	err := c.ServerStream.SendHeader(metadata.Join(md, wire.FinalHeader()))
+	err := c.ServerStream.SendHeader(metadata.Join(md, c.compressorHeader(), metadata.Pairs(wire.FinalHeaderKey, "")))
 	if err == nil {
 		c.headerSent.Store(true)
 	}
 	return err
+}
+
+// compressorHeader returns the metadata with wire.CompressorKey, or nil without compression.
+func (c *serverStream) compressorHeader() metadata.MD {
+	name := grpcprobe.SendCompressor(c.ServerStream.Context())
+	if name == "" {
+		return nil
+	}
+	return metadata.Pairs(wire.CompressorKey, name)
 }
 
 // write passes the current output to gRPC. A large message is sent separately from its header, so
