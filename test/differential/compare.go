@@ -140,7 +140,8 @@ func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
 		if s.Way == StockPrimary {
 			return entryReplica, wasOpenAtKill
 		}
-		return restart, wasOpenAtKill && call.Class == ReadOnly && call.Kind.clientStreams()
+		cannotResume := call.Kind.clientStreams() || s.mayExceedMaxRecv(usageOf(call.Handler).largest)
+		return restart, wasOpenAtKill && call.Class == ReadOnly && cannotResume
 	case codes.ResourceExhausted:
 		return overload, s.isOverload() || s.isQueue()
 	}
@@ -193,6 +194,9 @@ func (c *comparison) compareHandlers(i int) {
 	call := c.script.Calls[i]
 	if !slices.Equal(narrow.runs[i], wide.runs[i]) || call.Kind != Unary && c.endedAbruptly(i) {
 		return
+	}
+	if call.Kind != Unary && c.script.Way == StockPrimary && c.script.Kill > 0 {
+		return // see entryReplica; a client that is not receiving does not notice
 	}
 	runs := got.runs[i]
 	if call.Class != Ordered {

@@ -16,7 +16,7 @@ type Difference struct {
 // suite either excuses such a difference when it compares two runs, or avoids it in its scripts.
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
-	defaultTimeout, minimumLimits,
+	defaultTimeout, minimumLimits, uncompressedWindow, lateSendLimit,
 }
 
 var (
@@ -34,8 +34,8 @@ var (
 		"The log has one order.",
 	}
 	readAhead = Difference{
-		"Server interceptors and size limits check a message of an ordered stream when it arrives, " +
-			"not when the handler receives it.",
+		"Server interceptors check a message of an ordered stream when it arrives, not when the handler " +
+			"receives it. For a stock client's stream, so does the receive limit.",
 		"No replica may log a message that the primary would reject.",
 	}
 	attempts = Difference{
@@ -60,6 +60,15 @@ var (
 		"A unary call without a deadline fails after 30 s.",
 		"It would otherwise wait forever for a group that is down.",
 	}
+	uncompressedWindow = Difference{
+		"A stream's flow-control window counts messages before compression.",
+		"Replicas keep the uncompressed messages.",
+	}
+	lateSendLimit = Difference{
+		"An ordered handler's `Send` succeeds even if the message exceeds the server's send limit, and so does " +
+			"that of a stock client's forwarded stream. The call then fails as in gRPC.",
+		"The handler runs on replicas that do not have the RPC.",
+	}
 	minimumLimits = Difference{
 		"`Serve` rejects a server whose message size limits are below 1 MiB.",
 		"The library's own messages pass through the same server.",
@@ -79,10 +88,13 @@ func (s Script) isValid() bool {
 		if !s.isDeclarable(c) || s.hasRace(c) || s.dependsOnReadAhead(c) || s.dependsOnRestart(c) {
 			return false
 		}
-		if s.dependsOnTurns(i) {
+		if s.dependsOnTurns(i) || s.dependsOnCompressedWindow(c) {
 			return false
 		}
 		if s.ClientInterceptor == "retry" && s.InnerClient && c.Result.Code == uint32(retriedCode) { // see attempts
+			return false
+		}
+		if s.ClientInterceptor == "retry" && s.InnerClient && c.Kind.clientStreams() { // it refuses the attempt
 			return false
 		}
 		if c.Result.Panic && !s.has("recovery") {
@@ -136,7 +148,23 @@ func (s Script) dependsOnReadAhead(c Call) bool {
 	if !c.Kind.clientStreams() || !c.Invalid && !s.mayExceedMaxRecv(usageOf(c.Client).largest) {
 		return false
 	}
+	if !c.Invalid && !s.Way.isStock() && !s.Cold && s.Kill == 0 && !c.Compress {
+		return false // the client knows the limit, and the size on the wire
+	}
 	return len(c.Handler) == 0 || c.Handler[0].Op != Drain
+}
+
+// dependsOnCompressedWindow reports whether compression could keep a sender of c from blocking. See
+// uncompressedWindow.
+func (s Script) dependsOnCompressedWindow(c Call) bool {
+	if !c.Repetitive || !c.Compress && !s.has("compress") {
+		return false
+	}
+	fillsWindow := func(steps []Step) bool {
+		u := usageOf(steps)
+		return u.messages > 1 && u.bytes >= 128*KiB
+	}
+	return fillsWindow(c.Client) || fillsWindow(c.Handler)
 }
 
 // dependsOnRestart reports whether a second run of c's handler could change the outcome. See
