@@ -273,7 +273,7 @@ func TestPrimaryEnforcesGrants(t *testing.T) {
 				env := newHostileEnv(t, understudytest.Load(fakeload.Busy))
 				f := env.frame(2, "x")
 				tt.before(env, f)
-				if reply := env.multiplex(env.attached, f, nil); reply.GetFetchByRpc() == tt.granted {
+				if reply := env.multiplex(env.attached, f, nil); reply.GetNeedsRpc() == tt.granted {
 					t.Errorf("got %v, want a request for an RPC only without a grant", reply)
 				}
 				if tt.granted {
@@ -281,18 +281,6 @@ func TestPrimaryEnforcesGrants(t *testing.T) {
 				}
 				env.checkServing()
 			})
-		})
-	}
-}
-
-// The code must not invite a retry, whichever way the call has taken.
-func TestReplyAboveTheReceiveLimitIsInternal(t *testing.T) {
-	t.Parallel()
-	for _, load := range []fakeload.Func{fakeload.Quiet, fakeload.Busy} {
-		synctest.Test(t, func(t *testing.T) {
-			_, conns := startClients(t, 1, understudytest.Load(load))
-			err := conns[0].Invoke(t.Context(), write, nil, new(wrapperspb.Int64Value), grpc.MaxCallRecvMsgSize(1))
-			wantStatus(t, "the call", err, codes.Internal)
 		})
 	}
 }
@@ -315,7 +303,7 @@ func TestWithheldRequestDoesNotExtendGrant(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if reply := env.multiplex(env.attached, env.frame(2, "x"), nil); !reply.GetFetchByRpc() {
+		if reply := env.multiplex(env.attached, env.frame(2, "x"), nil); !reply.GetNeedsRpc() {
 			t.Errorf("got %v a second after the RPC's header, want a request for an RPC", reply)
 		}
 	})

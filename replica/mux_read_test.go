@@ -182,7 +182,7 @@ func TestLargeReadsUseRPCs(t *testing.T) {
 			size              int
 			multiplexed, rpcs int
 		}{
-			{"large", 2 * wire.MaxInMessage, 1, 1}, {"large", 2 * wire.MaxInMessage, 0, 1},
+			{"large", 2 * wire.MaxInMessage, 1, 0}, {"large", 2 * wire.MaxInMessage, 0, 1},
 			{"small", 5, 0, 1}, {"small", 5, 1, 0},
 		} {
 			if resp, err := send(t.Context(), conn, tt.value); err != nil || len(resp.GetValue()) != tt.size {

@@ -227,9 +227,8 @@ func TestMultiplexedCallPropagatesCancellation(t *testing.T) {
 	})
 }
 
-// A large reply is fetched with a separate RPC so that it does not block the stream. So is one
-// that an interceptor has enlarged.
-func TestLargeMultiplexedReplyIsFetchedByRPC(t *testing.T) {
+// A large reply needs no second attempt, even if an interceptor has enlarged it.
+func TestLargeReplyIsMultiplexed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newMuxEnv(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
@@ -245,17 +244,16 @@ func TestLargeMultiplexedReplyIsFetchedByRPC(t *testing.T) {
 		for _, tt := range []struct {
 			request string
 			size    int
-			rpcs    int
 		}{
-			{request: strings.Repeat("x", wire.MaxInMessage-4), size: wire.MaxInMessage - 4, rpcs: 1},
-			{request: "made 65537", size: wire.MaxInMessage + 1, rpcs: 1},
-			{request: "made 3000000", size: 3000000, rpcs: 1},
+			{request: strings.Repeat("x", wire.MaxInMessage-4), size: wire.MaxInMessage - 4},
+			{request: "made 65537", size: wire.MaxInMessage + 1},
+			{request: "made 3000000", size: 3000000},
 		} {
 			r, err := send(t.Context(), conn, tt.request)
 			if err != nil || len(r.GetValue()) != tt.size {
 				t.Errorf("%.20s: got %d bytes, %v; want the whole reply", tt.request, len(r.GetValue()), err)
 			}
-			if n, m := len(s.calls.pings()), len(s.own.pings()); n != 1 || m != tt.rpcs {
+			if n, m := len(s.calls.pings()), len(s.own.pings()); n != 1 || m != 0 {
 				t.Errorf("%.20s: unexpected counts: %d multiplexed attempts, %d RPCs", tt.request, n, m)
 			}
 		}

@@ -207,11 +207,11 @@ func TestMultiplexedCallWithIrregularMetadataNeedsRPC(t *testing.T) {
 			{"grpc-encoding": {"gzip"}}, {"grpc-accept-encoding": {"gzip"}}, {wire.HeaderKey: {"x"}},
 			{"many": make([]string, 1000)}, {"large-bin": {strings.Repeat("x", 7<<10)}},
 		} {
-			if reply := env.multiplex(env.attached, env.frame(uint64(i+2), "x"), md); !reply.GetFetchByRpc() {
+			if reply := env.multiplex(env.attached, env.frame(uint64(i+2), "x"), md); !reply.GetNeedsRpc() {
 				t.Errorf("metadata %d: got %.60v, want a request for an RPC", i, reply)
 			}
 		}
-		if reply := env.multiplex(env.attached, env.frame(100, "x"), nil); reply.GetFetchByRpc() {
+		if reply := env.multiplex(env.attached, env.frame(100, "x"), nil); reply.GetNeedsRpc() {
 			t.Error("a call without metadata needs an RPC too")
 		}
 		env.wrote = append(env.wrote, "x")

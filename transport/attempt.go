@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/protocodec"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -34,6 +35,7 @@ type request struct {
 	local             *client.LocalReplica // nil unless a replica of that group forwards the call
 	invoker           grpc.UnaryInvoker
 	opts              []grpc.CallOption
+	limits            limits
 	canonical         bool      // a retry by another process must have the same bytes
 	forwarded         bool      // the call is a stock client's
 	muxReply          *pb.Reply // reply to a multiplexed attempt, or nil
@@ -63,6 +65,7 @@ type attempt struct {
 	route.Choice
 	request *request
 
+	body    []byte        // the message of the RPC
 	buffers [1]mem.Buffer // backs the result of Marshal
 
 	received wire.Header
@@ -87,12 +90,19 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 	if a.OnPick = r.Queued; a.OnPick != nil { // run Queued as soon as gRPC has picked a connection
 		defer a.OnPick()
 	}
-	a.WithParent(withHeader(ctx, &h))
+	var prefix []byte
+	prefix, a.body = r.split()
+	ctx = withHeader(ctx, &h)
+	if len(prefix) > 0 {
+		ctx = metadata.AppendToOutgoingContext(ctx, wire.PrefixKey, string(prefix))
+	}
+	a.WithParent(ctx)
 	opts := append(slices.Clip(r.opts), attemptMarker{}, grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
 	err := r.invoker(a, r.Method, r.message, r.response, r.conn, opts...)
 	end := client.AttemptResult{Err: err, Failure: failureOf(err), Sent: a.Picked(), Resent: a.Resent(),
 		Size: int(a.size)}
 	readTrailer(&end, a.trailer, &a.received)
+	classifySizeError(&end, a.trailer)
 	for _, o := range r.opts { // hide the protocol header from the caller
 		switch o := o.(type) {
 		case grpc.HeaderCallOption:
@@ -114,6 +124,35 @@ func deniedAttempt(err error) client.AttemptResult {
 	return client.AttemptResult{Err: err, Failure: client.FailureOther}
 }
 
+// split returns the message for an RPC, and the embedded metadata if that must travel beside it.
+// gRPC's size limits would otherwise count bytes that the caller has not sent.
+func (r *request) split() (prefix, body []byte) {
+	if r.PrefixSize == 0 || r.local != nil ||
+		wire.MaxCompressedSize(len(r.Message)) <= min(r.limits.send, wire.MinMessageLimit) {
+		return nil, r.Message
+	}
+	return r.Message[:r.PrefixSize], r.Message[r.PrefixSize:]
+}
+
+// classifySizeError determines whether gRPC has failed an RPC because of the size of its request
+// or of its reply. A handler or an interceptor can return such an error too, from its own call.
+func classifySizeError(result *client.AttemptResult, trailer metadata.MD) {
+	if result.Failure != client.FailureExhausted {
+		return
+	}
+	h, text := result.Header, status.Convert(result.Err).Message()
+	sending, receiving := grpcprobe.IsSendLimit(text), grpcprobe.IsReceiveLimit(text)
+	trailersOnly := trailer["content-type"] != nil
+	switch {
+	case !sending && !receiving:
+	case h == nil && (sending || trailersOnly):
+		result.Failure = client.FailureRequestSize
+	case h == nil || h.OrderNum > 0 && h.Code == 0:
+		result.Failure = client.FailureReplySize
+		result.Err = statusReplyTooLarge(text)
+	}
+}
+
 // invokeLocal passes an attempt to the replica in this process. Its reply has the form of a
 // multiplexed one.
 func (r *request) invokeLocal(ctx context.Context, h wire.Header) client.AttemptResult {
@@ -129,8 +168,9 @@ func (r *request) invokeLocal(ctx context.Context, h wire.Header) client.Attempt
 
 // withHeader puts h into the outgoing metadata, replacing any header inherited from another call.
 func withHeader(ctx context.Context, h *wire.Header) context.Context {
-	if md, _ := metadata.FromOutgoingContext(ctx); md[wire.HeaderKey] != nil {
+	if md, _ := metadata.FromOutgoingContext(ctx); md[wire.HeaderKey] != nil || md[wire.PrefixKey] != nil {
 		delete(md, wire.HeaderKey)
+		delete(md, wire.PrefixKey)
 		ctx = metadata.NewOutgoingContext(ctx, md)
 	}
 	return metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h.MetadataValue())
@@ -166,7 +206,7 @@ func (a *attempt) Marshal(v any) (mem.BufferSlice, error) {
 	if v != a.request.message {
 		return nil, errors.New("understudy: an interceptor replaced the request; it must come before Understudy's")
 	}
-	a.buffers[0] = (*mem.SliceBuffer)(&a.request.Message)
+	a.buffers[0] = (*mem.SliceBuffer)(&a.body)
 	return a.buffers[:], nil
 }
 
@@ -181,9 +221,12 @@ func messageOf(v any) proto.Message { return protocodec.MessageOf(v) }
 // limits are a call's maximum message sizes, in bytes.
 type limits struct{ send, receive int }
 
-// limitsOf combines the limits in the call options with those in the service config.
+// limitsOf combines the limits in the call options with those in the service config, as gRPC does.
 func limitsOf(opts []grpc.CallOption, maxRequest, maxReply *int) limits {
-	l := limits{math.MaxInt, math.MaxInt}
+	l := limits{send: math.MaxInt, receive: wire.DefaultReceiveLimit}
+	if maxReply != nil {
+		l.receive = *maxReply
+	}
 	for _, o := range opts {
 		switch o := o.(type) {
 		case grpc.MaxSendMsgSizeCallOption:
@@ -199,6 +242,14 @@ func limitsOf(opts []grpc.CallOption, maxRequest, maxReply *int) limits {
 		l.receive = min(l.receive, *maxReply)
 	}
 	return l
+}
+
+// hasCompressor reports whether opts may compress the request.
+func hasCompressor(opts []grpc.CallOption) bool {
+	return slices.ContainsFunc(opts, func(o grpc.CallOption) bool {
+		_, ok := o.(grpc.CompressorCallOption)
+		return ok
+	})
 }
 
 // maxSizeWithHeader is the maximum size of a stream message that includes the protocol header.

@@ -94,8 +94,7 @@ func (c *serviceConn) invoke(
 	r.MayEnqueue, r.MayWait = from.mayEnqueue, from.ticket == nil && from.oneWay == nil && !from.nested
 	r.forwarded = c.cfg.forwarding
 	r.canonical = !c.cfg.forwarding && hasIdempotencyKey(ctx)
-	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
-	if err := r.encode(limits); err != nil {
+	if err := r.encode(limitsOf(opts, config.MaxReqSize, config.MaxRespSize)); err != nil {
 		return err
 	}
 	if from.ticket == nil {
@@ -116,7 +115,7 @@ func (c *serviceConn) invoke(
 	if r.Sleeper != nil {
 		err = c.retryOnChange(callerCtx, r, multiplex, err)
 	}
-	return r.unpack(err, limits.receive)
+	return r.unpack(err)
 }
 
 // callOwner sends r in this process's session with the group that owns its keys.
@@ -189,6 +188,7 @@ func (c *groupConn) divertOneWay(ctx context.Context, r *request, multiplex bool
 
 // encode marshals the request, and returns a status if it can never be sent.
 func (r *request) encode(l limits) error {
+	r.limits = l
 	if hasCustomCodec(r.opts) {
 		return statusCodec(r.Method)
 	}
@@ -199,7 +199,7 @@ func (r *request) encode(l limits) error {
 		return statusMethod(r.Method)
 	case len(r.Message) > wire.MaxMessage:
 		return statusTooLarge(len(r.Message), wire.MaxMessage)
-	case len(r.Message) > l.send:
+	case len(r.Message) > l.send && !hasCompressor(r.opts): // otherwise gRPC measures the compressed bytes
 		return statusTooLarge(len(r.Message), l.send)
 	}
 	return nil

@@ -439,16 +439,16 @@ func TestTruncatedReplyHasUnknownOutcome(t *testing.T) {
 	})
 }
 
-// gRPC's ResourceExhausted must not reach the caller, because it would claim that the call was not
-// executed.
-func TestOversizedReplyHasUnknownOutcome(t *testing.T) {
+// The code is gRPC's. Its usual meaning is that the call was not executed, so the message corrects
+// that.
+func TestOversizedReplyReportsExecution(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		conn := c.dial()
 		err := conn.Invoke(ctx, "/test.Echo/Call", wrapperspb.String(strings.Repeat("x", 20_000)),
 			new(wrapperspb.StringValue), grpc.MaxCallRecvMsgSize(10_000))
-		wantStatus(t, err, codes.Internal, "the outcome is unknown: ResourceExhausted")
+		wantStatus(t, err, codes.ResourceExhausted, "the call was executed")
 	})
 }
 

@@ -20,8 +20,8 @@
 //	Unknown                         possibly executed; see WithDefaultTimeout
 //	DataLoss                        possibly executed, and an earlier result has been lost
 //
-// The exception is a reply above 64 MiB. It is ResourceExhausted, with a message that the call was
-// executed. A reply above the client's own limit (see grpc.MaxCallRecvMsgSize) is Internal.
+// The exception is a reply that exceeds 64 MiB or a size limit of the client or the server. As in
+// gRPC it is ResourceExhausted, with a message that the call was executed.
 //
 // DataLoss follows crashes or partitions that the group's level does not tolerate, or a recovery or
 // replacement of the group. Calls in flight and the next call get it.

@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
@@ -78,8 +79,8 @@ func (r *request) HandleReply(reply *pb.Reply, h *wire.Header) (f client.Failure
 }
 
 // unpack copies a multiplexed reply, if any, into the caller's response, header and trailer.
-func (r *request) unpack(err error, maxSize int) (end error) {
-	a := r.muxReply
+func (r *request) unpack(err error) (end error) {
+	a, maxSize := r.muxReply, r.limits.receive
 	defer func() { r.stats.end(a, r.response, end) }()
 	if a == nil {
 		return err
@@ -87,16 +88,17 @@ func (r *request) unpack(err error, maxSize int) (end error) {
 	for _, o := range r.opts {
 		switch o := o.(type) {
 		case grpc.HeaderCallOption:
-			*o.HeaderAddr = wire.MetadataFromProto(a.GetHeader())
+			*o.HeaderAddr = headerOf(a)
 		case grpc.TrailerCallOption:
-			*o.TrailerAddr = wire.MetadataFromProto(a.GetTrailer())
+			*o.TrailerAddr = trailerOf(a)
 		}
 	}
 	switch {
 	case err != nil:
 		return err
 	case len(a.GetMessage()) > maxSize:
-		return statusReplyTooLarge(len(a.GetMessage()), maxSize)
+		return statusReplyTooLarge(
+			fmt.Sprintf("grpc: received message larger than max (%d vs. %d)", len(a.GetMessage()), maxSize))
 	}
 	m := messageOf(r.response)
 	if m == nil {
@@ -106,4 +108,42 @@ func (r *request) unpack(err error, maxSize int) (end error) {
 		return statusUnmarshal(err)
 	}
 	return nil
+}
+
+// isTrailersOnly reports whether gRPC would send a reply without a header.
+func isTrailersOnly(r *pb.Reply) bool { return len(r.GetStatus()) > 0 && len(r.GetHeader()) == 0 }
+
+// headerOf returns the header that gRPC's client would report for a reply.
+func headerOf(r *pb.Reply) metadata.MD {
+	if isTrailersOnly(r) {
+		return nil
+	}
+	return withValue(wire.MetadataFromProto(r.GetHeader()), "content-type", wire.ContentType)
+}
+
+// trailerOf returns the trailer that gRPC's client would report for a reply.
+func trailerOf(r *pb.Reply) metadata.MD {
+	md := wire.MetadataFromProto(r.GetTrailer())
+	if len(r.GetStatus()) > 0 {
+		var st spb.Status
+		if proto.Unmarshal(r.GetStatus(), &st) == nil && len(st.GetDetails()) > 0 {
+			md = withValue(md, wire.StatusDetailsKey, string(r.GetStatus()))
+		}
+	}
+	if isTrailersOnly(r) {
+		md = withValue(md, "content-type", wire.ContentType)
+	}
+	if md == nil {
+		return metadata.MD{}
+	}
+	return md
+}
+
+// withValue sets a key of md, which it allocates if necessary.
+func withValue(md metadata.MD, key, value string) metadata.MD {
+	if md == nil {
+		md = metadata.MD{}
+	}
+	md[key] = []string{value}
+	return md
 }

@@ -106,11 +106,11 @@ func statusTooLarge(size, limit int) error {
 		limit)
 }
 
-// statusReplyTooLarge has the code of an RPC whose reply gRPC has rejected, because the caller does
-// not choose whether a call is multiplexed.
-func statusReplyTooLarge(size, limit int) error {
-	return status.Errorf(codes.Internal,
-		"understudy: the call was executed, but its reply has %d bytes; the receive limit is %d", size, limit)
+// statusReplyTooLarge has gRPC's code and its description of the cause. Unlike the other errors
+// with that code, it is for a call that was executed.
+func statusReplyTooLarge(cause string) error {
+	return status.Errorf(codes.ResourceExhausted,
+		"understudy: the call was executed, but its reply has too many bytes: %s", cause)
 }
 
 // statusCanceled returns the status of a call that was ended by its context or the default timeout.
@@ -149,7 +149,7 @@ func statusExternal(err error, repeated bool) error {
 }
 
 // codeOf maps error kinds to status codes. For a unary call, Unavailable and ResourceExhausted
-// promise that it was not executed and never will be.
+// promise that it was not executed and never will be; statusReplyTooLarge is the exception.
 var codeOf = map[client.Kind]codes.Code{
 	client.Down:              codes.Unavailable,
 	client.TooLarge:          codes.ResourceExhausted,

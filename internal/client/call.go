@@ -97,13 +97,13 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 		s = cl.session
 		switch {
 		case r.Nested:
-			until, err = cl.admitNested(len(r.Message))
+			until, err = cl.admitNested(r.size())
 		case r.stream != nil:
 			until, err = cl.admit(r.stream.requestSize, r.MaybeExecuted)
 		case r.OneWay == nil:
-			until, err = cl.admit(len(r.Message), r.MaybeExecuted)
+			until, err = cl.admit(r.size(), r.MaybeExecuted)
 		case cl.oneWay.mayEnter(r.OneWay, s):
-			until, err = cl.admitOneWay(len(r.Message))
+			until, err = cl.admitOneWay(r.size())
 		default:
 			return nil, admissionWait{ready: r.OneWay.wake}, nil
 		}
@@ -230,7 +230,7 @@ func (c *call) prepareRPC(p *prepared) {
 	cl := s.client
 	p.ctx, c.attempt.cancel = context.WithCancel(c.ctx)
 	p.replica = cl.primary.Name
-	c.attempt.epoch, c.attempt.canceled, c.attempt.fetch = s.order.Epoch(), false, false
+	c.attempt.epoch, c.attempt.canceled, c.attempt.refused = s.order.Epoch(), false, false
 	c.startKeepalive()
 	p.header = wire.Header{
 		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(c.seqNum), DestEpoch: c.attempt.epoch,
@@ -289,7 +289,7 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 		if v == verdictRetry && c.OneWay != nil {
 			v, held = c.awaitWindow()
 		}
-		if v == verdictRetry && !c.attempt.fetch && !held {
+		if v == verdictRetry && !c.attempt.refused && !held {
 			v = c.backOff(&backoff)
 		}
 		if v == verdictRetry && len(c.crashes) > 1 {

@@ -179,6 +179,9 @@ type Request struct {
 	// one-way call. It returns the delay before the next attempt, or false to fail the call.
 	Resend func(err error) (delay time.Duration, ok bool)
 
+	// PrefixSize is the length of the metadata that Call has put at the start of Message.
+	PrefixSize int
+
 	// Call sets these fields if it fails.
 	NoEffect  bool     // the call has changed nothing, and never will
 	Retryable bool     // see Header.retryable
@@ -188,6 +191,9 @@ type Request struct {
 	backlogged uint8   // how often the call has waited in the backlog
 	stream     *Stream // nil for a unary call
 }
+
+// size returns the size of the caller's own message, to which gRPC's limits apply.
+func (r *Request) size() int { return len(r.Message) - r.PrefixSize }
 
 func (r *Request) notifyQueued() {
 	if r.Queued != nil {
@@ -258,7 +264,7 @@ type attemptState struct {
 	cancel     context.CancelFunc // nil unless an RPC is in flight
 	link       *Link              // nil unless a multiplexed attempt is in flight
 	blocked    bool               // mux.roundTrip is waiting, and resume has not been called
-	fetch      bool               // the primary has asked for an RPC, which needs no backoff
+	refused    bool               // the primary has asked for an RPC, which needs no backoff
 	canceled   bool               // this client canceled the attempt
 	startCheck uint64             // keepalive.checks when the attempt started
 }
@@ -268,6 +274,7 @@ func (s *session) withdrawMux(c *call) {
 	l := c.attempt.link
 	c.maybeExecuted = c.maybeExecuted || l.hasSent(c)
 	l.sender.dropRead(c)
+	l.chunks.Discard(c.id())
 	c.attempt.link = nil
 	c.verdict = verdictRetry
 	notify(c.wake)
@@ -334,6 +341,8 @@ type Link struct {
 
 	slowHandler string // the method that is blocking calls at the replica, or ""
 	fault       string // why the replica cannot serve as primary, or ""
+
+	chunks wire.ReplyAssembler // of a large reply to a multiplexed call
 }
 
 // peer describes a link's replica, as of its last Welcome.

@@ -214,4 +214,6 @@ const (
 	FailureCanceled            // the attempt was canceled or timed out
 	FailureUnavailable         // connection or replica lost; not executed if the replica returned it
 	FailureExhausted           // a limit was reached; not executed if the replica returned it
+	FailureRequestSize         // gRPC has rejected the request for its size, before any handler
+	FailureReplySize           // gRPC has rejected the reply for its size
 )

@@ -8,18 +8,36 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// handleReplies processes a batch of replies to multiplexed calls.
-func (l *Link) handleReplies(s *session, r *pb.Replies) {
+// muxCall returns the call that waits for a reply on l, or nil if it has ended or is being retried.
+func (l *Link) muxCall(id uint64) *call {
+	c := l.session.callOf(id)
+	if c == nil || c.stream != nil || c.attempt.link != l {
+		return nil
+	}
+	return c
+}
+
+// handleReplies processes the replies to multiplexed calls in a message.
+func (l *Link) handleReplies(msg *pb.AttachResponse) error {
+	if chunk := msg.ReplyChunk; chunk != nil && l.muxCall(chunk.GetCallId()) != nil {
+		if err := l.chunks.Add(chunk); err != nil {
+			return malformed("%w", err)
+		}
+	}
+	s, r := l.session, msg.Replies
 	if r == nil {
-		return
+		return nil
 	}
 	common := r.GetCommon()
 	sent := s.client.ticks.sentAt(common.GetTick())
 	headers := make([]wire.Header, len(r.Replies))
 	for i, one := range r.Replies {
-		c := s.callOf(one.GetCallId())
-		if c == nil || c.stream != nil || c.attempt.link != l { // canceled, or being retried as an RPC
+		c := l.muxCall(one.GetCallId())
+		if c == nil {
 			continue
+		}
+		if err := l.chunks.Complete(one); err != nil {
+			return malformed("%w", err)
 		}
 		h := &headers[i]
 		*h = wire.Header{SourceEpoch: orderstate.Epoch(common.GetSourceEpoch()),
@@ -27,21 +45,22 @@ func (l *Link) handleReplies(s *session, r *pb.Replies) {
 		h.SetLeaseRemaining(time.Duration(common.GetLeaseRemainingUs()) * time.Microsecond)
 		h.OrderNum, h.RejectReason = orderstate.OrderNum(one.GetOrderNum()), one.GetRejectReason()
 		h.Moved, h.Retryable, h.WaitMs = one.GetMoved(), one.GetRetryable(), one.GetWaitMs()
+		h.LoggedKiB = wire.ClampKiB(uint64(one.GetLoggedKib()))
 		if one.GetFromInterceptor() {
-			h.SourceEpoch = 0
+			*h = wire.Header{} // as for an RPC without a valid trailer
 		}
 		l.handleReply(c, h, one, sent)
 	}
+	return nil
 }
 
 // handleReply classifies the reply to a multiplexed call and wakes its caller.
 func (l *Link) handleReply(c *call, h *wire.Header, r *pb.Reply, sent time.Duration) {
-	if r.GetFetchByRpc() {
+	if r.GetNeedsRpc() {
 		before := c.maybeExecuted
-		c.attempt.fetch = true
-		if c.session.withdrawMux(c); r.GetRetryable() {
-			c.maybeExecuted = before
-		}
+		c.attempt.refused = true
+		c.session.withdrawMux(c)
+		c.maybeExecuted = before
 		return
 	}
 	c.attempt.link = nil

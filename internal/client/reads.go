@@ -11,8 +11,8 @@ import (
 type reads struct {
 	open   map[uint64]*call // by read ID
 	nextID uint64
-	// large holds the methods whose latest reply was too large for the session's stream. Such a
-	// reply is not logged, so a multiplexed call would run twice.
+	// large holds the methods whose latest reply was large. An RPC carries such a reply with fewer
+	// copies than the session's stream.
 	large map[string]bool
 }
 

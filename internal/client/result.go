@@ -107,11 +107,16 @@ func (c *call) classify(result *AttemptResult) verdict {
 // classifyHeaderless returns the verdict on a result without a header from the replica.
 func (c *call) classifyHeaderless(result *AttemptResult) verdict {
 	repeated := c.maybeExecuted && c.stream == nil && !c.isReadOnly()
+	if result.Failure == FailureRequestSize && !repeated && !result.Resent {
+		return verdictRejected
+	}
 	c.maybeExecuted = c.maybeExecuted || result.Sent
 	r := &c.reply
 	switch {
 	case r.err == nil:
 		r.err = errNoHeader(c.Method, result.HeaderErr)
+		return verdictUnknown
+	case result.Failure == FailureReplySize: // a retry would fail in the same way
 		return verdictUnknown
 	case result.Failure == FailureUnavailable && c.ctx.Err() == nil: // the connection or the replica failed
 		if result.Sent && !c.attempt.canceled {

@@ -241,10 +241,12 @@ func (c *call) endLocked(outcome callOutcome) {
 		return
 	}
 	var order orderstate.OrderNum
-	if c.reply.header != nil {
-		order = c.reply.header.OrderNum
+	c.retained.replyBytes = c.reply.size
+	if h := c.reply.header; h != nil {
+		order = h.OrderNum
+		c.retained.replyBytes = max(c.reply.size, int(h.LoggedKiB)<<10)
 	}
-	if c.retained.replyBytes = c.reply.size; outcome == endAbandoned {
+	if outcome == endAbandoned {
 		c.retained.replyBytes = lazyReportBytes // size unknown; assume enough to get the call reported as completed
 	}
 	s.endRequest(c.retained, outcome, order)

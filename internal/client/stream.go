@@ -197,7 +197,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		s.settle(msg.Settled)
 	}
 	s.advance()
-	l.handleReplies(s, msg.Replies)
+	if err := l.handleReplies(msg); err != nil {
+		return err
+	}
 	for _, id := range msg.Woken {
 		s.wake(id)
 	}

@@ -121,12 +121,16 @@ type Transport struct {
 
 // ServerTransport returns the options of s that concern its transport.
 func (p *Prober) ServerTransport(s *grpc.Server) Transport {
-	return p.transport(s, "opts.statsHandlers", "opts.inTapHandle")
+	if compressionStreamType == nil {
+		return p.unknownTransport("transport.ServerStream")
+	}
+	return p.transport(s, "opts.statsHandlers", "opts.inTapHandle", "opts.cp")
 }
 
 // ClientTransport returns the options of conn that concern its transport.
 func (p *Prober) ClientTransport(conn *grpc.ClientConn) Transport {
-	t := p.transport(conn, "dopts.copts.StatsHandlers", "dopts.copts.PerRPCCredentials", "dopts.compressorV0")
+	t := p.transport(conn, "dopts.copts.StatsHandlers", "dopts.copts.PerRPCCredentials", "dopts.compressorV0",
+		"dopts.copts.MaxHeaderListSize")
 	const path = "dopts.copts.CredsBundle"
 	if v := field(conn, path); !v.IsValid() {
 		return p.unknownTransport(path)

@@ -138,19 +138,29 @@ func FromContext(ctx context.Context) *Turn {
 // Method implements grpc.ServerTransportStream.
 func (t *Turn) Method() string { return t.method }
 
-// ErrHeaderSent is the error with which gRPC rejects a change of a header that was sent.
+// ErrHeaderSent is gRPC's error for a header that is set or sent after it has been sent.
 var ErrHeaderSent = status.Error(codes.Internal, "transport: SendHeader called multiple times")
 
-// SetHeader implements grpc.ServerTransportStream. It validates and records md.
+// HeaderSentKey marks the header of a unary reply whose handler has called grpc.SendHeader. The
+// replica that runs the server's interceptors removes it, and sends the header.
+const HeaderSentKey = "understudy-header-sent"
+
+// SetHeader implements grpc.ServerTransportStream. It records md. Like gRPC, it does not validate
+// the metadata of a unary call.
 func (t *Turn) SetHeader(md metadata.MD) error {
-	if len(md) > 0 && t.stream != nil && t.stream.HeaderSent() {
-		return ErrHeaderSent
-	}
-	if err := CheckMetadata(md); err != nil {
-		return err
+	if t.stream != nil {
+		if len(md) > 0 && t.stream.HeaderSent() {
+			return ErrHeaderSent
+		}
+		if err := CheckMetadata(md); err != nil {
+			return err
+		}
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if t.header[HeaderSentKey] != nil {
+		return ErrHeaderSent
+	}
 	t.header = metadata.Join(t.header, md)
 	return nil
 }
@@ -160,13 +170,15 @@ func (t *Turn) SendHeader(md metadata.MD) error {
 	if t.stream != nil {
 		return t.stream.SendHeader(md)
 	}
-	return t.SetHeader(md)
+	return t.SetHeader(metadata.Join(md, metadata.Pairs(HeaderSentKey, "")))
 }
 
-// SetTrailer implements grpc.ServerTransportStream. It validates and records md.
+// SetTrailer implements grpc.ServerTransportStream. It records md, and validates it like SetHeader.
 func (t *Turn) SetTrailer(md metadata.MD) error {
-	if err := CheckMetadata(md); err != nil {
-		return err
+	if t.stream != nil {
+		if err := CheckMetadata(md); err != nil {
+			return err
+		}
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -22,6 +22,10 @@ import (
 const (
 	// HeaderKey is the key of the Header in request metadata and in reply trailers.
 	HeaderKey = "understudy-bin"
+	// ContentType is the content type of the RPCs of unary calls.
+	ContentType = "application/grpc"
+	// StatusDetailsKey is the trailer in which gRPC sends a status that has details.
+	StatusDetailsKey = "grpc-status-details-bin"
 	// PushbackKey is the trailer in which gRPC clients expect a pushback, in milliseconds.
 	PushbackKey = "grpc-retry-pushback-ms"
 	// MaxHeader limits an outgoing header, in bytes before base64 (the header limit rule). Entries
@@ -62,7 +66,8 @@ type Header struct {
 	Level                 pb.Level
 	RejectReason          pb.RejectReason
 	After                 uint16 // SeqNum minus that of the call that must precede this one; 0 if none
-	Code                  uint8  // a codes.Code
+	LoggedKiB             uint16
+	Code                  uint8 // a codes.Code
 	Relay, Moved          bool
 	Retryable, Granted    bool
 	HasQuorum, NoShed     bool
@@ -125,6 +130,7 @@ const (
 	fieldNoShed
 	fieldConnection
 	fieldWindowCost
+	fieldLoggedKiB
 )
 
 const (
@@ -181,6 +187,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 	b = appendNumber(b, fieldHasQuorum, protowire.EncodeBool(h.HasQuorum))
 	b = appendNumber(b, fieldNoShed, protowire.EncodeBool(h.NoShed))
 	b = appendNumber(b, fieldConnection, uint64(h.Connection))
+	b = appendNumber(b, fieldLoggedKiB, uint64(h.LoggedKiB))
 	b = appendNumber(b, fieldWaitMs, uint64(h.WaitMs))
 	b = appendNumber(b, fieldReadNumber, h.ReadNumber)
 	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
@@ -200,7 +207,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldWindowCost * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldLoggedKiB * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -242,6 +249,9 @@ func clampLeaseUs(v uint64) uint32 { return uint32(min(v, uint64(MaxLease/time.M
 
 // StatusCode converts a status code to Header.Code. A code that is too large saturates.
 func StatusCode(code uint32) uint8 { return uint8(min(code, math.MaxUint8)) }
+
+// ClampKiB converts a number of KiB for Header.LoggedKiB.
+func ClampKiB(v uint64) uint16 { return uint16(min(v, math.MaxUint16)) }
 
 // Distance converts a distance between seqNums to Header.After. One that is too large saturates.
 func Distance(v uint64) uint16 { return uint16(min(v, math.MaxUint16)) }
@@ -328,6 +338,8 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.NoShed = protowire.DecodeBool(v)
 	case fieldConnection:
 		h.Connection = uint32(v)
+	case fieldLoggedKiB:
+		h.LoggedKiB = ClampKiB(uint64(uint32(v)))
 	case fieldWaitMs:
 		h.WaitMs = uint32(v)
 	case fieldReadNumber:

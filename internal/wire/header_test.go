@@ -35,6 +35,7 @@ func asProto(h *Header) *pb.Header {
 		Tick: stream.Tick, BodyFollows: stream.BodyFollows, Resumable: stream.Resumable, Relay: h.Relay,
 		After: uint64(h.After), Moved: h.Moved, Retryable: h.Retryable, Granted: h.Granted,
 		HasQuorum: h.HasQuorum, NoShed: h.NoShed, WaitMs: h.WaitMs, ReadNumber: h.ReadNumber, Connection: h.Connection,
+		LoggedKib: uint32(h.LoggedKiB),
 	}
 }
 
@@ -70,7 +71,7 @@ func full() *Header {
 		Stable: 8, RequiredSet: 9, LeaseRemainingUs: 10,
 		Level: pb.Level_LEVEL_STABLE, RejectReason: pb.RejectReason_REJECT_REASON_ANSWERED, Code: uint8(codes.DataLoss),
 		Token: 11, Relay: true, After: 1, Moved: true, Retryable: true, Granted: true,
-		HasQuorum: true, NoShed: true, WaitMs: 17, ReadNumber: 18, Connection: 19,
+		HasQuorum: true, NoShed: true, WaitMs: 17, ReadNumber: 18, Connection: 19, LoggedKiB: 20,
 		StreamFields: &StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, Stream: 12, Number: 13,
 			Accepted: 14, Received: 15, Tick: 16, WindowCost: 20, BodyFollows: true, Resumable: true},
 		DestOrderInfo: []orderstate.Announcement{{Envelope: envelope},

@@ -55,6 +55,10 @@ const (
 // valid number. Embedding replicates the metadata, so handlers on all replicas see the same.
 var metadataTag = string(protowire.AppendTag(nil, headerField-1, protowire.BytesType))
 
+// PrefixKey is the metadata key in which the RPC of a unary call carries the result of
+// MetadataPrefix, if that could make the message exceed a size limit.
+const PrefixKey = "understudy-prefix-bin"
+
 // MetadataPrefix returns the prefix that embeds md in a request.
 func MetadataPrefix(md metadata.MD) ([]byte, error) {
 	b, err := MarshalMetadata(md)

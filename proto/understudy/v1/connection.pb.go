@@ -1013,7 +1013,9 @@ type AttachResponse struct {
 	// The IDs of waiting calls that are worth repeating; see Header.wait_ms. An ID can precede the call's reply.
 	Woken []uint64 `protobuf:"varint,19,rep,packed,name=woken,proto3" json:"woken,omitempty"`
 	// An earlier OrderRequest.settle. Each of these calls is stable, or will never be ordered.
-	Settled       *CompletedCalls `protobuf:"bytes,20,opt,name=settled,proto3" json:"settled,omitempty"`
+	Settled *CompletedCalls `protobuf:"bytes,20,opt,name=settled,proto3" json:"settled,omitempty"`
+	// A part of a large reply. The message with its last part has the Reply itself.
+	ReplyChunk    *ReplyChunk `protobuf:"bytes,21,opt,name=reply_chunk,json=replyChunk,proto3" json:"reply_chunk,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1188,6 +1190,13 @@ func (x *AttachResponse) GetSettled() *CompletedCalls {
 	return nil
 }
 
+func (x *AttachResponse) GetReplyChunk() *ReplyChunk {
+	if x != nil {
+		return x.ReplyChunk
+	}
+	return nil
+}
+
 // Probe asks a client to check the primary for a backup's pre-vote. The client replies with AttachRequest.witness if it
 // has no stream to the primary, if a ping times out, or if the primary's lease has expired. Otherwise it does not reply.
 type Probe struct {
@@ -1317,18 +1326,21 @@ type Reply struct {
 	// The encoded response, if the call succeeded.
 	Message []byte `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	// An encoded google.rpc.Status, if the call failed.
-	Status  []byte           `protobuf:"bytes,5,opt,name=status,proto3" json:"status,omitempty"`
+	Status []byte `protobuf:"bytes,5,opt,name=status,proto3" json:"status,omitempty"`
+	// Empty if gRPC would send a response that has only trailers, or a header with only the content type and a message.
 	Header  []*MetadataEntry `protobuf:"bytes,6,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,7,rep,name=trailer,proto3" json:"trailer,omitempty"`
-	// The client must repeat the call as a separate RPC, because its response or metadata does not
-	// suit this stream. If retryable is set too, the primary has not served the call.
-	FetchByRpc bool `protobuf:"varint,8,opt,name=fetch_by_rpc,json=fetchByRpc,proto3" json:"fetch_by_rpc,omitempty"`
+	// The primary has not served the call, and the client must send it as a separate RPC.
+	NeedsRpc bool `protobuf:"varint,8,opt,name=needs_rpc,json=needsRpc,proto3" json:"needs_rpc,omitempty"`
 	// An outer interceptor produced this result, so the call may or may not have been executed.
 	FromInterceptor bool `protobuf:"varint,9,opt,name=from_interceptor,json=fromInterceptor,proto3" json:"from_interceptor,omitempty"`
 	// As in Header.
-	Moved         bool   `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
-	Retryable     bool   `protobuf:"varint,11,opt,name=retryable,proto3" json:"retryable,omitempty"`
-	WaitMs        uint32 `protobuf:"varint,12,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	Moved     bool   `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
+	Retryable bool   `protobuf:"varint,11,opt,name=retryable,proto3" json:"retryable,omitempty"`
+	WaitMs    uint32 `protobuf:"varint,12,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	LoggedKib uint32 `protobuf:"varint,14,opt,name=logged_kib,json=loggedKib,proto3" json:"logged_kib,omitempty"`
+	// The message, status, header and trailer have arrived in the preceding ReplyChunks.
+	Chunked       bool `protobuf:"varint,13,opt,name=chunked,proto3" json:"chunked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1412,9 +1424,9 @@ func (x *Reply) GetTrailer() []*MetadataEntry {
 	return nil
 }
 
-func (x *Reply) GetFetchByRpc() bool {
+func (x *Reply) GetNeedsRpc() bool {
 	if x != nil {
-		return x.FetchByRpc
+		return x.NeedsRpc
 	}
 	return false
 }
@@ -1443,6 +1455,94 @@ func (x *Reply) GetRetryable() bool {
 func (x *Reply) GetWaitMs() uint32 {
 	if x != nil {
 		return x.WaitMs
+	}
+	return 0
+}
+
+func (x *Reply) GetLoggedKib() uint32 {
+	if x != nil {
+		return x.LoggedKib
+	}
+	return 0
+}
+
+func (x *Reply) GetChunked() bool {
+	if x != nil {
+		return x.Chunked
+	}
+	return false
+}
+
+// ReplyChunk has at most 256 KiB of a reply's content. The chunks of different replies do not interleave, but a reply
+// whose call is cancelled may remain incomplete.
+type ReplyChunk struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in Reply.
+	CallId uint64 `protobuf:"varint,1,opt,name=call_id,json=callId,proto3" json:"call_id,omitempty"`
+	// A part of Reply.message.
+	Message []byte `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	// A part of an encoded Reply that has the status, header and trailer.
+	Metadata []byte `protobuf:"bytes,3,opt,name=metadata,proto3" json:"metadata,omitempty"`
+	// The size of the whole Reply.message.
+	MessageSize   uint32 `protobuf:"varint,4,opt,name=message_size,json=messageSize,proto3" json:"message_size,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplyChunk) Reset() {
+	*x = ReplyChunk{}
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplyChunk) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplyChunk) ProtoMessage() {}
+
+func (x *ReplyChunk) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplyChunk.ProtoReflect.Descriptor instead.
+func (*ReplyChunk) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ReplyChunk) GetCallId() uint64 {
+	if x != nil {
+		return x.CallId
+	}
+	return 0
+}
+
+func (x *ReplyChunk) GetMessage() []byte {
+	if x != nil {
+		return x.Message
+	}
+	return nil
+}
+
+func (x *ReplyChunk) GetMetadata() []byte {
+	if x != nil {
+		return x.Metadata
+	}
+	return nil
+}
+
+func (x *ReplyChunk) GetMessageSize() uint32 {
+	if x != nil {
+		return x.MessageSize
 	}
 	return 0
 }
@@ -1482,7 +1582,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1494,7 +1594,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1507,7 +1607,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Welcome) GetSession() uint64 {
@@ -1631,7 +1731,7 @@ type MethodOptions struct {
 
 func (x *MethodOptions) Reset() {
 	*x = MethodOptions{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1643,7 +1743,7 @@ func (x *MethodOptions) String() string {
 func (*MethodOptions) ProtoMessage() {}
 
 func (x *MethodOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1656,7 +1756,7 @@ func (x *MethodOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MethodOptions.ProtoReflect.Descriptor instead.
 func (*MethodOptions) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MethodOptions) GetMethod() string {
@@ -1714,7 +1814,7 @@ type ExpiredSession struct {
 
 func (x *ExpiredSession) Reset() {
 	*x = ExpiredSession{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1726,7 +1826,7 @@ func (x *ExpiredSession) String() string {
 func (*ExpiredSession) ProtoMessage() {}
 
 func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1739,7 +1839,7 @@ func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiredSession.ProtoReflect.Descriptor instead.
 func (*ExpiredSession) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ExpiredSession) GetSession() uint64 {
@@ -1794,7 +1894,7 @@ type Acknowledgement struct {
 
 func (x *Acknowledgement) Reset() {
 	*x = Acknowledgement{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1806,7 +1906,7 @@ func (x *Acknowledgement) String() string {
 func (*Acknowledgement) ProtoMessage() {}
 
 func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1819,7 +1919,7 @@ func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Acknowledgement.ProtoReflect.Descriptor instead.
 func (*Acknowledgement) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Acknowledgement) GetEpoch() uint64 {
@@ -1850,7 +1950,7 @@ type NewEpoch struct {
 
 func (x *NewEpoch) Reset() {
 	*x = NewEpoch{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1862,7 +1962,7 @@ func (x *NewEpoch) String() string {
 func (*NewEpoch) ProtoMessage() {}
 
 func (x *NewEpoch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1875,7 +1975,7 @@ func (x *NewEpoch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NewEpoch.ProtoReflect.Descriptor instead.
 func (*NewEpoch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *NewEpoch) GetEpoch() uint64 {
@@ -1925,7 +2025,7 @@ type EpochStart struct {
 
 func (x *EpochStart) Reset() {
 	*x = EpochStart{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[19]
+	mi := &file_understudy_v1_connection_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2037,7 @@ func (x *EpochStart) String() string {
 func (*EpochStart) ProtoMessage() {}
 
 func (x *EpochStart) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[19]
+	mi := &file_understudy_v1_connection_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2050,7 @@ func (x *EpochStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochStart.ProtoReflect.Descriptor instead.
 func (*EpochStart) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *EpochStart) GetEpoch() uint64 {
@@ -2012,7 +2112,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[20]
+	mi := &file_understudy_v1_connection_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2024,7 +2124,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[20]
+	mi := &file_understudy_v1_connection_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2037,7 +2137,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Start) GetEpoch() uint64 {
@@ -2067,7 +2167,7 @@ type RequiredSet struct {
 
 func (x *RequiredSet) Reset() {
 	*x = RequiredSet{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[21]
+	mi := &file_understudy_v1_connection_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2079,7 +2179,7 @@ func (x *RequiredSet) String() string {
 func (*RequiredSet) ProtoMessage() {}
 
 func (x *RequiredSet) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[21]
+	mi := &file_understudy_v1_connection_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2092,7 +2192,7 @@ func (x *RequiredSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequiredSet.ProtoReflect.Descriptor instead.
 func (*RequiredSet) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RequiredSet) GetEpoch() uint64 {
@@ -2208,7 +2308,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
 	"\x06stable\x18\x03 \x01(\bR\x06stable\x125\n" +
-	"\x06settle\x18\x04 \x01(\v2\x1d.understudy.v1.CompletedCallsR\x06settle\"\x9d\a\n" +
+	"\x06settle\x18\x04 \x01(\v2\x1d.understudy.v1.CompletedCallsR\x06settle\"\xd9\a\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -2232,7 +2332,9 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\fslow_handler\x18\x10 \x01(\tH\x01R\vslowHandler\x88\x01\x01\x12\x19\n" +
 	"\x05fault\x18\x11 \x01(\tH\x02R\x05fault\x88\x01\x01\x12\x14\n" +
 	"\x05woken\x18\x13 \x03(\x04R\x05woken\x127\n" +
-	"\asettled\x18\x14 \x01(\v2\x1d.understudy.v1.CompletedCallsR\asettledB\b\n" +
+	"\asettled\x18\x14 \x01(\v2\x1d.understudy.v1.CompletedCallsR\asettled\x12:\n" +
+	"\vreply_chunk\x18\x15 \x01(\v2\x19.understudy.v1.ReplyChunkR\n" +
+	"replyChunkB\b\n" +
 	"\x06_relayB\x0f\n" +
 	"\r_slow_handlerB\b\n" +
 	"\x06_fault\"Y\n" +
@@ -2242,7 +2344,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"h\n" +
 	"\aReplies\x12-\n" +
 	"\x06common\x18\x01 \x01(\v2\x15.understudy.v1.HeaderR\x06common\x12.\n" +
-	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\xb9\x03\n" +
+	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\xed\x03\n" +
 	"\x05Reply\x12\x17\n" +
 	"\acall_id\x18\x01 \x01(\x04R\x06callId\x12\x1b\n" +
 	"\torder_num\x18\x02 \x01(\x04R\borderNum\x12@\n" +
@@ -2250,14 +2352,22 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x12\x16\n" +
 	"\x06status\x18\x05 \x01(\fR\x06status\x124\n" +
 	"\x06header\x18\x06 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
-	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12 \n" +
-	"\ffetch_by_rpc\x18\b \x01(\bR\n" +
-	"fetchByRpc\x12)\n" +
+	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x1b\n" +
+	"\tneeds_rpc\x18\b \x01(\bR\bneedsRpc\x12)\n" +
 	"\x10from_interceptor\x18\t \x01(\bR\x0ffromInterceptor\x12\x14\n" +
 	"\x05moved\x18\n" +
 	" \x01(\bR\x05moved\x12\x1c\n" +
 	"\tretryable\x18\v \x01(\bR\tretryable\x12\x17\n" +
-	"\await_ms\x18\f \x01(\rR\x06waitMs\"\xd0\x04\n" +
+	"\await_ms\x18\f \x01(\rR\x06waitMs\x12\x1d\n" +
+	"\n" +
+	"logged_kib\x18\x0e \x01(\rR\tloggedKib\x12\x18\n" +
+	"\achunked\x18\r \x01(\bR\achunked\"~\n" +
+	"\n" +
+	"ReplyChunk\x12\x17\n" +
+	"\acall_id\x18\x01 \x01(\x04R\x06callId\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\fR\amessage\x12\x1a\n" +
+	"\bmetadata\x18\x03 \x01(\fR\bmetadata\x12!\n" +
+	"\fmessage_size\x18\x04 \x01(\rR\vmessageSize\"\xd0\x04\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -2332,7 +2442,7 @@ func file_understudy_v1_connection_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_connection_proto_rawDescData
 }
 
-var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_understudy_v1_connection_proto_goTypes = []any{
 	(*ViewRequest)(nil),     // 0: understudy.v1.ViewRequest
 	(*ViewResponse)(nil),    // 1: understudy.v1.ViewResponse
@@ -2348,66 +2458,68 @@ var file_understudy_v1_connection_proto_goTypes = []any{
 	(*Probe)(nil),           // 11: understudy.v1.Probe
 	(*Replies)(nil),         // 12: understudy.v1.Replies
 	(*Reply)(nil),           // 13: understudy.v1.Reply
-	(*Welcome)(nil),         // 14: understudy.v1.Welcome
-	(*MethodOptions)(nil),   // 15: understudy.v1.MethodOptions
-	(*ExpiredSession)(nil),  // 16: understudy.v1.ExpiredSession
-	(*Acknowledgement)(nil), // 17: understudy.v1.Acknowledgement
-	(*NewEpoch)(nil),        // 18: understudy.v1.NewEpoch
-	(*EpochStart)(nil),      // 19: understudy.v1.EpochStart
-	(*Start)(nil),           // 20: understudy.v1.Start
-	(*RequiredSet)(nil),     // 21: understudy.v1.RequiredSet
-	(*Run)(nil),             // 22: understudy.v1.Run
-	(*DeadlockProbe)(nil),   // 23: understudy.v1.DeadlockProbe
-	(*MetadataEntry)(nil),   // 24: understudy.v1.MetadataEntry
-	(Level)(0),              // 25: understudy.v1.Level
-	(*Header)(nil),          // 26: understudy.v1.Header
-	(RejectReason)(0),       // 27: understudy.v1.RejectReason
+	(*ReplyChunk)(nil),      // 14: understudy.v1.ReplyChunk
+	(*Welcome)(nil),         // 15: understudy.v1.Welcome
+	(*MethodOptions)(nil),   // 16: understudy.v1.MethodOptions
+	(*ExpiredSession)(nil),  // 17: understudy.v1.ExpiredSession
+	(*Acknowledgement)(nil), // 18: understudy.v1.Acknowledgement
+	(*NewEpoch)(nil),        // 19: understudy.v1.NewEpoch
+	(*EpochStart)(nil),      // 20: understudy.v1.EpochStart
+	(*Start)(nil),           // 21: understudy.v1.Start
+	(*RequiredSet)(nil),     // 22: understudy.v1.RequiredSet
+	(*Run)(nil),             // 23: understudy.v1.Run
+	(*DeadlockProbe)(nil),   // 24: understudy.v1.DeadlockProbe
+	(*MetadataEntry)(nil),   // 25: understudy.v1.MetadataEntry
+	(Level)(0),              // 26: understudy.v1.Level
+	(*Header)(nil),          // 27: understudy.v1.Header
+	(RejectReason)(0),       // 28: understudy.v1.RejectReason
 }
 var file_understudy_v1_connection_proto_depIdxs = []int32{
 	6,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
 	8,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
-	22, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
+	23, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
 	9,  // 3: understudy.v1.AttachRequest.order_request:type_name -> understudy.v1.OrderRequest
 	5,  // 4: understudy.v1.AttachRequest.completed:type_name -> understudy.v1.CompletedCalls
 	4,  // 5: understudy.v1.AttachRequest.open_streams:type_name -> understudy.v1.OpenStreams
 	3,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
-	23, // 7: understudy.v1.AttachRequest.deadlock_probes:type_name -> understudy.v1.DeadlockProbe
-	24, // 8: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
+	24, // 7: understudy.v1.AttachRequest.deadlock_probes:type_name -> understudy.v1.DeadlockProbe
+	25, // 8: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
 	7,  // 9: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
-	25, // 10: understudy.v1.Frame.level:type_name -> understudy.v1.Level
+	26, // 10: understudy.v1.Frame.level:type_name -> understudy.v1.Level
 	5,  // 11: understudy.v1.OrderRequest.settle:type_name -> understudy.v1.CompletedCalls
-	14, // 12: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
-	17, // 13: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	18, // 14: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
-	19, // 15: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	21, // 16: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
-	22, // 17: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
+	15, // 12: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
+	18, // 13: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	19, // 14: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
+	20, // 15: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	22, // 16: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
+	23, // 17: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
 	7,  // 18: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
 	12, // 19: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
 	11, // 20: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
 	5,  // 21: understudy.v1.AttachResponse.settled:type_name -> understudy.v1.CompletedCalls
-	26, // 22: understudy.v1.Replies.common:type_name -> understudy.v1.Header
-	13, // 23: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
-	27, // 24: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
-	24, // 25: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
-	24, // 26: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
-	25, // 27: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
-	18, // 28: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
-	19, // 29: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
-	21, // 30: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
-	16, // 31: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
-	15, // 32: understudy.v1.Welcome.methods:type_name -> understudy.v1.MethodOptions
-	20, // 33: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
-	25, // 34: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
-	2,  // 35: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
-	0,  // 36: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
-	10, // 37: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
-	1,  // 38: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
-	37, // [37:39] is the sub-list for method output_type
-	35, // [35:37] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	14, // 22: understudy.v1.AttachResponse.reply_chunk:type_name -> understudy.v1.ReplyChunk
+	27, // 23: understudy.v1.Replies.common:type_name -> understudy.v1.Header
+	13, // 24: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
+	28, // 25: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
+	25, // 26: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
+	25, // 27: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
+	26, // 28: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
+	19, // 29: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
+	20, // 30: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
+	22, // 31: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
+	17, // 32: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
+	16, // 33: understudy.v1.Welcome.methods:type_name -> understudy.v1.MethodOptions
+	21, // 34: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
+	26, // 35: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
+	2,  // 36: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
+	0,  // 37: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
+	10, // 38: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
+	1,  // 39: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
+	38, // [38:40] is the sub-list for method output_type
+	36, // [36:38] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_connection_proto_init() }
@@ -2424,7 +2536,7 @@ func file_understudy_v1_connection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_connection_proto_rawDesc), len(file_understudy_v1_connection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

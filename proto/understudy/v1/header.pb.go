@@ -333,7 +333,10 @@ type Header struct {
 	Connection uint32 `protobuf:"varint,35,opt,name=connection,proto3" json:"connection,omitempty"`
 	// Output: how much of the flow-control window the handler's message uses. The client cannot tell from the payload,
 	// because a server interceptor may have changed that.
-	WindowCost    uint64 `protobuf:"varint,36,opt,name=window_cost,json=windowCost,proto3" json:"window_cost,omitempty"`
+	WindowCost uint64 `protobuf:"varint,36,opt,name=window_cost,json=windowCost,proto3" json:"window_cost,omitempty"`
+	// Reply to a unary call: the size of the reply that replicas keep until the client reports the call as completed, in
+	// KiB, rounded down. It includes the status and the metadata, and is not affected by interceptors.
+	LoggedKib     uint32 `protobuf:"varint,37,opt,name=logged_kib,json=loggedKib,proto3" json:"logged_kib,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -620,6 +623,13 @@ func (x *Header) GetWindowCost() uint64 {
 	return 0
 }
 
+func (x *Header) GetLoggedKib() uint32 {
+	if x != nil {
+		return x.LoggedKib
+	}
+	return 0
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -759,7 +769,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\x9f\t\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xbe\t\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -804,7 +814,9 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"connection\x18# \x01(\rR\n" +
 	"connection\x12\x1f\n" +
 	"\vwindow_cost\x18$ \x01(\x04R\n" +
-	"windowCost\"\x80\x01\n" +
+	"windowCost\x12\x1d\n" +
+	"\n" +
+	"logged_kib\x18% \x01(\rR\tloggedKib\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +

@@ -172,7 +172,7 @@ func (h handler) SendMsg(v any) error {
 	case err != nil:
 		return st.fail(replies.MarshalError(st.Method.Name, err))
 	case len(message) > wire.MaxMessage:
-		return st.fail(replies.TooLarge(st.Method.Name, len(message)).Err())
+		return st.fail(replies.TooLarge(st.Method.Name, len(message), wire.MaxMessage).Err())
 	}
 	known := knownFields(v.(proto.Message), message)
 	for owner := c.owner.(*Stream); st.abortErr == nil; {

@@ -124,6 +124,7 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 // reports of completed calls, pings, heartbeats and epoch acknowledgements.
 func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 	cs.waiters.Cancel(req.GetCancelled())
+	cs.cancelReplies(req.GetCancelled())
 	if w := req.GetOrderRequest(); w != nil {
 		cs.handleOrderRequest(w)
 	}
@@ -243,7 +244,7 @@ func (cs *ClientStream) scheduleOrder() {
 }
 
 func (cs *ClientStream) addRun(run orderstate.Announcement) {
-	if cs.reserve(len(run.Sealed), 0) {
+	if cs.reserve(len(run.Sealed)) {
 		out := cs.out.enqueue()
 		out.SourceOrderInfo = append(out.SourceOrderInfo, wire.RunToProto(run, false))
 	}
@@ -350,6 +351,7 @@ func (m *Member) SendPeriodicUpdates(part, parts orderstate.Session) {
 // can free its retry buffer.
 func (cs *ClientStream) sendPeriodicUpdate() {
 	cs.applyCompleted()
+	cs.checkReader()
 	if cs.frames > cs.framesAcked {
 		signal(cs.out.wake)
 	}
@@ -370,12 +372,12 @@ func (cs *ClientStream) sendPeriodicUpdate() {
 // Ready returns a channel that is signalled when Next may have a message.
 func (cs *ClientStream) Ready() <-chan struct{} { return cs.out.wake }
 
-// Next dequeues the next message, or returns nil. Its runs and its replies are each limited to one
-// chunk, or to a single larger element.
+// Next dequeues the next message, or returns nil. Its runs and its small replies are each limited
+// to wire.ChunkSize.
 func (cs *ClientStream) Next() *pb.AttachResponse {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
-	if !cs.bound {
+	if !cs.bound || cs.closed {
 		return nil
 	}
 	if cs.frames > cs.framesAcked {
@@ -387,13 +389,8 @@ func (cs *ClientStream) Next() *pb.AttachResponse {
 		cs.sendStable(pr.state)
 	}
 	cs.orderDue = false
-	later, remaining := new(pb.Replies), 0
-	if now := cs.out.next.GetReplies(); now != nil {
-		now.Replies, later.Replies, remaining = splitBatch(now.Replies, sizeOfReply)
-		if r := cs.releaseBatch(cs.out.next); r.Count > 0 {
-			cs.announce(r)
-		}
-	}
+	moreReplies := cs.takeReplies()
+	remaining := cs.replies.size
 	out := cs.out.take()
 	cs.out.clearWake() // the additions above are in out; a wakeup for them would split the next batch
 
@@ -403,8 +400,8 @@ func (cs *ClientStream) Next() *pb.AttachResponse {
 		}
 		out.Woken = woken
 	}
-	if len(later.Replies) > 0 {
-		cs.out.enqueue().Replies = later
+	if moreReplies {
+		signal(cs.out.wake)
 	}
 	if out != nil {
 		now, runs, size := splitBatch(out.SourceOrderInfo, func(r *pb.Run) int { return len(r.Sealed) })

@@ -8,9 +8,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -61,6 +58,7 @@ type ClientStream struct {
 	expired orderstate.Nonce   // of the client's previous session; zero if it named none
 	session orderstate.Session // 0 for a new session, until the stream is bound
 	out     sendQueue[pb.AttachResponse]
+	replies replyQueue
 
 	frames        orderstate.SeqNum // highest seqNum that was received, even if its frame was dropped
 	newest        orderstate.SeqNum // highest complete frame received
@@ -112,16 +110,18 @@ func (cs *ClientStream) checkIdle(now time.Duration) bool {
 // Token returns the token that authenticates the session's requests. It is valid after Attach.
 func (cs *ClientStream) Token() uint64 { return cs.token }
 
-// reserve accounts for size more bytes in the send queue. If the queue would exceed the session's
-// quota by more than extra, it closes the stream and returns false.
-func (cs *ClientStream) reserve(size, extra int) bool {
+// reserve accounts for size more bytes of order entries in the send queue. If they would exceed the
+// session's quota, it closes the stream and returns false.
+func (cs *ClientStream) reserve(size int) bool {
 	if cs.closed {
 		return false
 	}
-	share := cs.backlogLimit()
-	if cs.out.size+size > share+extra {
-		cs.out.cancel(status.Errorf(codes.ResourceExhausted,
-			"understudy: client is not reading: %d bytes are queued, and the quota is %d", cs.out.size, share))
+	limit := cs.backlogLimit()
+	if cs.Grants.grantedAt != nil { // the replies on the user's other streams may have used up the quota
+		limit += wire.ChunkSize
+	}
+	if cs.out.size-cs.replies.size+size > limit {
+		cs.out.cancel(cs.errNotReading())
 		return false
 	}
 	cs.out.addSize(size)

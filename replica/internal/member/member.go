@@ -152,7 +152,7 @@ func (m *Member) notify(ch changes) {
 		close(m.signals.replicated)
 		m.signals.replicated = nil
 	}
-	if len(m.held.list) > 0 && (ch.Stable || ch.Ready || ch.Replies || ch.acked || ch.state) {
+	if len(m.held.list)+len(m.held.needLease) > 0 && (ch.Stable || ch.Ready || ch.Replies || ch.acked || ch.state) {
 		m.releaseHeld()
 	}
 	if ch.state {

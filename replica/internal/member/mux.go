@@ -45,9 +45,11 @@ func (cs *ClientStream) recordCalls(session orderstate.Session, calls []*pb.Fram
 
 // MuxReply is the reply to a multiplexed call.
 type MuxReply struct {
-	Request   *Request
-	Reply     *pb.Reply
-	Fetchable bool // the client can also obtain the reply with an RPC
+	Request *Request
+	Reply   *pb.Reply
+
+	chunks []*pb.ReplyChunk // the content of a large reply
+	size   int              // the memory that the reply holds, in bytes
 }
 
 func (r MuxReply) output() pendingOutput {
@@ -59,6 +61,8 @@ func (r MuxReply) output() pendingOutput {
 type heldReplies struct {
 	list     []heldReply
 	needAcks bool // one of them waits for the backups, and not only for the local journal
+
+	needLease map[*ClientStream]struct{} // the streams whose queued replies wait for the lease
 }
 
 type heldReply struct {
@@ -70,6 +74,10 @@ type heldReply struct {
 // Reply queues r now, or as soon as it may be released. It does not block, and queues nothing once
 // ctx has ended.
 func (cs *ClientStream) Reply(ctx context.Context, r MuxReply) {
+	r.size = sizeOfReply(r.Reply)
+	if r.size > wire.ChunkSize {
+		r.chunks = wire.SplitReply(r.Reply)
+	}
 	m := cs.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -97,6 +105,17 @@ func (m *Member) releaseHeld() {
 		m.wakeBackups()
 	}
 	h.needAcks = needAcks
+	for cs := range h.needLease {
+		if cs.closed || !cs.m.isLeasePending() {
+			signal(cs.out.wake)
+			delete(h.needLease, cs)
+		}
+	}
+}
+
+// isLeasePending reports whether this replica is the primary, but must renew its lease to reply.
+func (m *Member) isLeasePending() bool {
+	return errors.Is(pendingOutput{Primary: m.primary()}.release(muxBatch), errPending)
 }
 
 func (cs *ClientStream) tryReply(ctx context.Context, r MuxReply) bool {
@@ -123,26 +142,10 @@ func (cs *ClientStream) finishCall(ctx context.Context, r MuxReply, decision err
 		if rejected, ok := decision.(*RejectedError); ok {
 			r.Reply.RejectReason = rejected.Reason
 		}
+		r.chunks = nil
+		r.size = queuedOverhead
 	}
-	cs.queueReply(r.Reply, r.Fetchable)
-}
-
-func (cs *ClientStream) queueReply(reply *pb.Reply, fetchable bool) {
-	size := sizeOfReply(reply)
-	if fetchable && cs.out.size+size > cs.backlogLimit() {
-		reply, size = &pb.Reply{CallId: reply.CallId, FetchByRpc: true}, queuedOverhead // the queue is full
-	}
-	if !cs.reserve(size, muxQueueReserve) {
-		return
-	}
-	out := cs.out.message()
-	if !cs.cork.active {
-		signal(cs.out.wake)
-	}
-	if out.Replies == nil {
-		out.Replies = new(pb.Replies)
-	}
-	out.Replies.Replies = append(out.Replies.Replies, reply)
+	cs.queueReply(queuedReply{reply: r.Reply, chunks: r.chunks, size: r.size})
 }
 
 // cork is the state of a client's stream during a batch of multiplexed calls.
@@ -187,9 +190,6 @@ const queuedOverhead = 200
 // MaxMultiplexed limits the multiplexed calls in progress on one stream. Further calls use RPCs.
 const MaxMultiplexed = 1000
 
-// muxQueueReserve is extra queue capacity for one empty reply per pending call.
-const muxQueueReserve = MaxMultiplexed * queuedOverhead
-
 func sizeOfReply(r *pb.Reply) int {
 	size := queuedOverhead + len(r.Message) + len(r.Status)
 	for _, md := range [...][]*pb.MetadataEntry{r.Header, r.Trailer} {
@@ -201,10 +201,10 @@ func sizeOfReply(r *pb.Reply) int {
 }
 
 // releaseBatch adds the epoch and the lease to a batch of replies, and returns the order entries to
-// send with them. Without a valid lease it rejects the calls, and the client retries them as RPCs.
-func (cs *ClientStream) releaseBatch(out *pb.AttachResponse) (r orderstate.Run) {
+// send with them. If this replica is no longer the primary, it rejects the calls instead.
+func (cs *ClientStream) releaseBatch(out *pb.AttachResponse, decision error) (r orderstate.Run) {
 	pr := cs.m.primary()
-	if (pendingOutput{Primary: pr}).release(muxBatch) != nil { // waiting would block the whole session stream
+	if decision != nil {
 		for i, r := range out.Replies.Replies {
 			out.Replies.Replies[i] = &pb.Reply{CallId: r.CallId,
 				RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}

@@ -3,19 +3,20 @@ package member
 import (
 	"testing"
 
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// The stream of a client that never reads its replies is eventually closed, however small they are.
+// A client that never reads its replies fills the queue, however small they are. Its further calls
+// get only requests for an RPC, and these eventually close the stream.
 func TestUnreadRepliesAreBounded(t *testing.T) {
 	t.Parallel()
-	large := make([]byte, memory/4)
+	large := make([]byte, memory/16)
 	metadata := []*pb.MetadataEntry{{Key: "key", Values: [][]byte{make([]byte, 1<<10)}}}
-	for name, queue := range map[string]func(*ClientStream){
-		"empty reply": func(cs *ClientStream) { cs.queueReply(new(pb.Reply), true) },
-		"rejection":   func(cs *ClientStream) { cs.queueReply(new(pb.Reply), false) },
-		"large reply": func(cs *ClientStream) { cs.queueReply(&pb.Reply{Message: large}, true) },
-		"metadata":    func(cs *ClientStream) { cs.queueReply(&pb.Reply{Trailer: metadata}, false) },
+	for name, newReply := range map[string]func() *pb.Reply{
+		"empty reply": func() *pb.Reply { return new(pb.Reply) },
+		"large reply": func() *pb.Reply { return &pb.Reply{Message: large} },
+		"metadata":    func() *pb.Reply { return &pb.Reply{Trailer: metadata} },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -23,18 +24,20 @@ func TestUnreadRepliesAreBounded(t *testing.T) {
 			closed := false
 			cs := &ClientStream{m: m,
 				out: newSendQueue[pb.AttachResponse](&m.Memory.Queues, func(error) { closed = true })}
-			m.mu.Lock()
-			defer m.mu.Unlock()
-			n := 0
-			for capacity := cs.backlogLimit() / 100; !closed && n <= capacity; n++ {
-				queue(cs)
-				cs.dropQueuedRuns() // as an order request does
+			limit, request, n := cs.backlogLimit(), new(Request), 0
+			for ; !closed && n <= limit/100; n++ {
+				reply := &pb.Reply{NeedsRpc: true}
+				if !cs.IsFull() {
+					reply = newReply()
+				}
+				cs.Reply(t.Context(), MuxReply{Request: request, Reply: reply})
 			}
 			if !closed || n < MaxMultiplexed {
 				t.Errorf("closed = %v after %d replies, want true after at least MaxMultiplexed", closed, n)
 			}
-			if kept := m.Memory.Queues.Bytes(); kept < 100*n {
-				t.Errorf("accounted %d bytes for %d replies, want at least 100 each", kept, n)
+			most := limit + len(large) + maxQueuedReplies*queuedOverhead + wire.ChunkSize
+			if kept := m.Memory.Queues.Bytes(); kept < 100*n || kept > most {
+				t.Errorf("accounted %d bytes for %d replies, want at least 100 each and at most %d", kept, n, most)
 			}
 		})
 	}

@@ -262,6 +262,9 @@ func (cs *ClientStream) Detach() {
 	cs.partial = 0
 	m.clients.updateBudget()
 	cs.out.drop()
+	cs.replies.small = nil
+	cs.replies.large = nil
+	cs.replies.size = 0
 	if pr := m.primary(); pr != nil {
 		delete(pr.stableWaiters, cs)
 		delete(pr.Backups.quorumWaiters, cs)

@@ -1,10 +1,13 @@
 package replies
 
 import (
+	"maps"
+	"slices"
 	"strings"
 	"unicode/utf8"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/anypb"
@@ -16,6 +19,8 @@ import (
 // every replica. Like gRPC, it repairs invalid UTF-8 and drops details that cannot be marshaled. It
 // replaces an oversized reply with an error.
 func (r *Reply) Sanitize(method string) {
+	r.Header = withUTF8Keys(r.Header)
+	r.Trailer = withUTF8Keys(r.Trailer)
 	if r.Status != nil {
 		r.Status.Message = validUTF8(r.Status.GetMessage())
 		for _, detail := range r.Status.GetDetails() { // the handler may not have marshaled them deterministically
@@ -30,8 +35,25 @@ func (r *Reply) Sanitize(method string) {
 		}
 	}
 	if size := r.Size() - replyOverhead; size > wire.MaxMessage {
-		*r = Reply{OrderNum: r.OrderNum, Status: TooLarge(method, size).Proto()}
+		*r = Reply{OrderNum: r.OrderNum, Status: TooLarge(method, size, wire.MaxMessage).Proto()}
 	}
+}
+
+// withUTF8Keys returns md, or a copy in which the keys are UTF-8. HTTP/2 rejects such a key in
+// either form.
+func withUTF8Keys(md metadata.MD) metadata.MD {
+	valid := true
+	for key := range md {
+		valid = valid && utf8.ValidString(key)
+	}
+	if valid {
+		return md
+	}
+	repaired := metadata.MD{}
+	for _, key := range slices.Sorted(maps.Keys(md)) {
+		repaired[validUTF8(key)] = md[key]
+	}
+	return repaired
 }
 
 // validUTF8 replaces each invalid byte with U+FFFD, as gRPC does.
@@ -43,9 +65,9 @@ func validUTF8(s string) string {
 }
 
 // TooLarge returns the status that replaces a reply of size bytes.
-func TooLarge(method string, size int) *status.Status {
+func TooLarge(method string, size, limit int) *status.Status {
 	return status.Newf(codes.ResourceExhausted,
-		"understudy: %s was executed, but its reply has %d bytes (limit %d)", method, size, wire.MaxMessage)
+		"understudy: %s was executed, but its reply has %d bytes (limit %d)", method, size, limit)
 }
 
 // MarshalError returns the error for a reply that cannot be marshaled. It normalizes the space that

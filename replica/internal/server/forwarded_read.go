@@ -101,7 +101,7 @@ func (s *Server) withContextValues(info *grpc.UnaryServerInfo, next grpc.UnaryHa
 			return next(ctx, req)
 		})
 		if c := callFrom(rpc); c.served.Load() != nil {
-			return c.response(c.served.Load())
+			return c.handlerResult(c.served.Load())
 		}
 		return reply, err
 	}

@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"sync"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -10,7 +9,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -64,14 +62,12 @@ func (s *Server) CloseLocal() { s.localWorkers.Close() }
 // and its own context, which ends with the stock client's but hides that one's values.
 type localCall struct {
 	call
+	response
 	context.Context
 	values context.Context
 
 	done  chan struct{} // closed when reply and replyHeader are complete
 	reply pb.Reply
-
-	mu            sync.Mutex  // guards the fields below
-	head, trailer metadata.MD // of the reply
 }
 
 func (c *localCall) serve(s *Server) {
@@ -82,25 +78,12 @@ func (c *localCall) serve(s *Server) {
 		if !returned {
 			err = c.exitStatus().Err()
 		}
-		c.encodeReply(value, err)
+		message, err := marshalResponse(value, err)
+		_ = c.encode(&c.reply, message, err)
 		close(c.done)
 	}()
 	value, err = s.serveUnary(c, &c.call)
 	returned = true
-}
-
-func (c *localCall) encodeReply(value any, err error) {
-	if raw, ok := value.(*wire.Raw); ok && err == nil {
-		c.reply.Message = raw.Bytes
-	} else if err == nil {
-		c.reply.Message, err = executor.Marshal(value)
-	}
-	if err != nil {
-		c.reply.Status = marshalStatus(err)
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.reply.Header, c.reply.Trailer = wire.MetadataToProto(c.head), wire.MetadataToProto(c.trailer)
 }
 
 // Value implements context.Context.
@@ -119,22 +102,3 @@ func (c *localCall) AfterFunc(f func()) (stop func() bool) { return context.Afte
 
 // Method implements grpc.ServerTransportStream.
 func (c *localCall) Method() string { return c.invocation.Method.Name }
-
-// SetHeader implements grpc.ServerTransportStream.
-func (c *localCall) SetHeader(md metadata.MD) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.head = metadata.Join(c.head, md)
-	return nil
-}
-
-// SendHeader implements grpc.ServerTransportStream. The header is sent with the reply.
-func (c *localCall) SendHeader(md metadata.MD) error { return c.SetHeader(md) }
-
-// SetTrailer implements grpc.ServerTransportStream.
-func (c *localCall) SetTrailer(md metadata.MD) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.trailer = metadata.Join(c.trailer, md)
-	return nil
-}

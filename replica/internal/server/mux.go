@@ -1,22 +1,23 @@
 package server
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
 	"sync"
 	"time"
-	"unicode/utf8"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/logs"
@@ -24,8 +25,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
 
 // muxCarrier carries a unary call on its session's stream. Its methods do nothing, because their
@@ -109,7 +110,7 @@ func newMuxServer(ctx context.Context, s *Server, cs *member.ClientStream, hello
 	cs.Grants.Conn, _ = peer.FromContext(untagged)
 	inherited, _ := metadata.FromIncomingContext(untagged)
 	maps.DeleteFunc(inherited, func(k string, _ []string) bool { return !isTransportKey(k) })
-	inherited.Set("content-type", "application/grpc") // the stream has its own codec
+	inherited.Set("content-type", wire.ContentType) // the stream has its own codec
 	mux.maxHeaderSize = s.maxHeaderSize - headerSize(inherited)
 	parent, cancel := context.WithCancel(context.WithoutCancel(metadata.NewIncomingContext(untagged, inherited)))
 	context.AfterFunc(ctx, cancel)
@@ -193,15 +194,22 @@ func (s *muxServer) register(c *muxCall) (bool, error) {
 	return true, nil
 }
 
+func (s *muxServer) unregister(c *muxCall) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.open, c.id)
+}
+
 // requireRPC makes the client send a call, which has not been served, as an RPC of its own.
 func (s *muxServer) requireRPC(c *muxCall) {
-	reply := &pb.Reply{CallId: c.id, FetchByRpc: true, Retryable: true}
+	reply := &pb.Reply{CallId: c.id, NeedsRpc: true}
 	s.stream.Reply(s.ctx, member.MuxReply{Request: &c.req, Reply: reply})
 }
 
 // muxCall is a multiplexed call. It is also its own context and grpc.ServerTransportStream.
 type muxCall struct {
 	call
+	response
 	mux      *muxServer
 	id       uint64 // see wire.CallID
 	method   string
@@ -209,11 +217,11 @@ type muxCall struct {
 	deadline time.Time       // zero if there is none
 	began    time.Time       // for stats handlers
 
-	mu            sync.Mutex // guards the fields below
-	cancelCtx     context.Context
-	cancel        context.CancelFunc // nil, like cancelCtx, until Done is called
-	finished      bool               // cancelled or completed
-	head, trailer metadata.MD        // of the reply
+	mu          sync.Mutex // guards the fields below
+	cancelCtx   context.Context
+	cancel      context.CancelFunc          // nil, like cancelCtx, until Done is called
+	finished    bool                        // cancelled or completed
+	compression grpcprobe.CompressionStream // nil until an interceptor needs it
 }
 
 // SeqNum returns the sequence number of the call in its session, for tests.
@@ -221,25 +229,6 @@ func (c *muxCall) SeqNum() uint64 { return uint64(c.header.SeqNum) }
 
 // Method implements grpc.ServerTransportStream.
 func (c *muxCall) Method() string { return c.method }
-
-// SetHeader implements grpc.ServerTransportStream.
-func (c *muxCall) SetHeader(md metadata.MD) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.head = metadata.Join(c.head, md)
-	return nil
-}
-
-// SendHeader implements grpc.ServerTransportStream. The header is sent with the reply.
-func (c *muxCall) SendHeader(md metadata.MD) error { return c.SetHeader(md) }
-
-// SetTrailer implements grpc.ServerTransportStream.
-func (c *muxCall) SetTrailer(md metadata.MD) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.trailer = metadata.Join(c.trailer, md)
-	return nil
-}
 
 // Deadline implements context.Context.
 func (c *muxCall) Deadline() (time.Time, bool) { return c.deadline, !c.deadline.IsZero() }
@@ -282,6 +271,9 @@ func (c *muxCall) Value(key any) any {
 		return &c.call
 	}
 	if turn.IsStreamKey(key) {
+		if grpcprobe.NeedsCompressionStream() && c.isHeaderOpen() {
+			return c.compressionStream()
+		}
 		return grpc.ServerTransportStream(c)
 	}
 	c.mu.Lock()
@@ -293,8 +285,22 @@ func (c *muxCall) Value(key any) any {
 	return parent.Value(key)
 }
 
+// compressionStream returns the stream on which grpc.SetSendCompressor acts. The compressor only
+// determines the size that counts against the server's limit: the session's stream is not
+// compressed.
+func (c *muxCall) compressionStream() grpcprobe.CompressionStream {
+	accepted := metadata.ValueFromIncomingContext(c.mux.parent, "grpc-accept-encoding")
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.compression == nil {
+		c.compression = grpcprobe.NewCompressionStream(accepted)
+	}
+	return c.compression
+}
+
 // finish cancels the call's context.
 func (c *muxCall) finish() {
+	c.close()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.finished = true; c.cancel != nil {
@@ -340,6 +346,11 @@ func (c *muxCall) emitEnd(r *pb.Reply, value any, err error) {
 
 // serve runs the method's handler inside the server's interceptor chain, as gRPC would.
 func (c *muxCall) serve() (waited time.Duration) {
+	if c.mux.stream.IsFull() {
+		c.mux.unregister(c)
+		c.mux.requireRPC(c)
+		return 0
+	}
 	if len(c.mux.server.transport.Stats) > 0 {
 		c.emitBegin()
 	}
@@ -348,9 +359,9 @@ func (c *muxCall) serve() (waited time.Duration) {
 	returned := false
 	defer func() { // handles runtime.Goexit; a panic crashes the process, as in plain gRPC
 		if !returned {
-			err = executor.ErrExited(c.method)
+			err = c.exitStatus().Err()
 		}
-		c.reply(value, err, !returned && c.req.IsOrdered())
+		c.reply(value, err)
 	}()
 	value, err = c.handle()
 	returned = true
@@ -366,53 +377,62 @@ func (c *muxCall) handle() (any, error) {
 	return c.mux.server.serveUnary(c, &c.call)
 }
 
-// marshalStatus encodes the status that gRPC's server would send for err.
-func marshalStatus(err error) []byte {
-	st, ok := status.FromError(err)
-	if !ok {
-		st = status.FromContextError(err)
-	}
-	p := st.Proto()
-	if !utf8.ValidString(p.GetMessage()) {
-		p.Message = string([]rune(p.Message)) // replaces each invalid byte with U+FFFD
-	}
-	b, _ := proto.Marshal(p)
-	return b
-}
-
-// reply queues the call's result. A large reply would block the stream, so the client fetches it
-// with an RPC, which reads the reply log or repeats a read-only call.
-func (c *muxCall) reply(value any, err error, inLog bool) {
+// reply queues the call's result.
+func (c *muxCall) reply(value any, err error) {
 	c.finish()
 	h := &c.replyHeader
 	reply := &pb.Reply{CallId: c.id, OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason, Moved: h.Moved,
-		Retryable: h.Retryable, WaitMs: h.WaitMs,
-		FromInterceptor: h.OrderNum == 0 && h.SourceEpoch == 0 &&
-			h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED}
+		Retryable: h.Retryable, WaitMs: h.WaitMs, LoggedKib: uint32(h.LoggedKiB)}
+	// An interceptor before the library's has answered the call, or failed a successful one.
+	reply.FromInterceptor = h.OrderNum > 0 && h.Code == 0 && err != nil ||
+		h.OrderNum == 0 && h.SourceEpoch == 0 && h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED
+	message, err := marshalResponse(value, err)
 	if err == nil {
-		if raw, ok := value.(*wire.Raw); ok {
-			reply.Message = raw.Bytes
-		} else {
-			reply.Message, err = executor.Marshal(value)
-		}
+		err = c.checkSize(message)
 	}
-	if err != nil {
-		reply.Message, reply.Status = nil, marshalStatus(err)
-	}
-	c.mu.Lock()
-	delete(c.head, wire.HeaderKey)
-	delete(c.trailer, wire.HeaderKey)
-	reply.Header, reply.Trailer = wire.MetadataToProto(c.head), wire.MetadataToProto(c.trailer)
-	c.mu.Unlock()
+	err = c.encode(reply, message, err)
 	if len(c.mux.server.transport.Stats) > 0 {
 		c.emitEnd(reply, value, err)
 	}
-	if inLog || proto.Size(reply) > wire.MaxInMessage {
-		reply = &pb.Reply{CallId: c.id, FetchByRpc: true}
+	c.mux.unregister(c)
+	c.mux.stream.Reply(c.mux.ctx, member.MuxReply{Request: &c.req, Reply: reply})
+}
+
+// checkSize applies the server's grpc.MaxSendMsgSize, which measures a message after compression.
+func (c *muxCall) checkSize(message []byte) error {
+	size, limit := len(message), c.mux.server.maxSendSize
+	if size > wire.MaxMessage {
+		return replies.TooLarge(c.method, size, wire.MaxMessage).Err()
 	}
-	c.mux.mu.Lock()
-	delete(c.mux.open, c.id)
-	c.mux.mu.Unlock()
-	c.mux.stream.Reply(c.mux.ctx,
-		member.MuxReply{Request: &c.req, Reply: reply, Fetchable: err == nil || c.isReadOnly()})
+	if wire.MaxCompressedSize(size) <= limit {
+		return nil
+	}
+	c.mu.Lock()
+	compression := c.compression
+	c.mu.Unlock()
+	if compression != nil {
+		size = compressedSize(message, compression.SendCompress())
+	}
+	if size > limit {
+		return replies.TooLarge(c.method, size, limit).Err()
+	}
+	return nil
+}
+
+// compressedSize returns the size of a message after compression, or without it if that fails.
+func compressedSize(message []byte, name string) int {
+	compressor := encoding.GetCompressor(name)
+	if compressor == nil {
+		return len(message)
+	}
+	var compressed bytes.Buffer
+	w, err := compressor.Compress(&compressed)
+	if err != nil {
+		return len(message)
+	}
+	_, err = w.Write(message)
+	if errors.Join(err, w.Close()) != nil {
+		return len(message)
+	}
+	return compressed.Len()
 }

@@ -42,7 +42,7 @@ func isPlainMetadata(md metadata.MD) bool {
 func isReservedKey(key string) bool {
 	switch key {
 	case "connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade", "te", "host",
-		"content-type", "user-agent", wire.HeaderKey:
+		"content-type", "user-agent", wire.HeaderKey, wire.PrefixKey:
 		return true
 	case "grpc-trace-bin", "grpc-tags-bin": // tracing libraries set these as ordinary metadata
 		return false

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -10,6 +11,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -93,6 +95,10 @@ func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 		return value, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 	}
 	c.request = c.raw.Bytes
+	if prefix := grpcprobe.IncomingMetadata(ctx)[wire.PrefixKey]; len(prefix) > 0 {
+		c.request = slices.Concat([]byte(prefix[0]), c.request)
+		c.raw.Init(nil) // frees the first copy
+	}
 	return s.serveUnary(context.WithValue(ctx, callKey{}, c), c)
 }
 

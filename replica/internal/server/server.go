@@ -22,6 +22,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
@@ -70,6 +71,7 @@ type Server struct {
 
 	// For multiplexed calls. Constant after Check.
 	maxHeaderSize int // bytes
+	maxSendSize   int // bytes
 	transport     grpcprobe.Transport
 
 	// Constant after CloseRegistration.
@@ -93,7 +95,7 @@ type Server struct {
 // streams that are waiting for a member.
 func New(c Config, app *executor.App, log *logs.Logger, stopped <-chan struct{}) *Server {
 	return &Server{config: c, app: app, log: log, stopped: stopped, services: map[string]bool{},
-		memberChanged: make(chan struct{}), maxHeaderSize: defaultMaxHeaderSize}
+		memberChanged: make(chan struct{}), maxHeaderSize: defaultMaxHeaderSize, maxSendSize: math.MaxInt32}
 }
 
 // SetMember directs new calls and sessions to the member of a new incarnation.
@@ -161,6 +163,7 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	if limits.MaxHeaderListSize != grpcprobe.Unknown {
 		s.maxHeaderSize = int(min(limits.MaxHeaderListSize, math.MaxInt32))
 	}
+	s.maxSendSize = int(min(limits.MaxSendMsgSize, math.MaxInt32))
 	s.transport = prober.ServerTransport(gs)
 	forced := prober.ForcedCodec(gs)
 	if err := checkCodec(forced); err != nil {
@@ -201,9 +204,6 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	return maxRequest, nil
 }
 
-// minMessageLimit is the smallest gRPC message size limit with which session streams work.
-const minMessageLimit = 1 << 20
-
 // checkLimits rejects server limits that would break session streams. It returns the maximum
 // request size in bytes, or 0 if that is unknown.
 func checkLimits(l grpcprobe.Limits) (maxRequest int, err error) {
@@ -213,20 +213,20 @@ func checkLimits(l grpcprobe.Limits) (maxRequest int, err error) {
 				"use at least 2", n,
 		)
 	}
-	if n := l.MaxSendMsgSize; n < minMessageLimit {
+	if n := l.MaxSendMsgSize; n < wire.MinMessageLimit {
 		return 0, fmt.Errorf(
 			"replica: grpc.MaxSendMsgSize(%d) is too low: session streams need at "+
-				"least %d", n, minMessageLimit,
+				"least %d", n, wire.MinMessageLimit,
 		)
 	}
 	n := l.MaxRecvMsgSize
 	if n == grpcprobe.Unknown {
 		return 0, nil
 	}
-	if n < minMessageLimit {
+	if n < wire.MinMessageLimit {
 		return 0, fmt.Errorf(
 			"replica: grpc.MaxRecvMsgSize(%d) is too low: session streams need at "+
-				"least %d", n, minMessageLimit,
+				"least %d", n, wire.MinMessageLimit,
 		)
 	}
 	return int(n), nil

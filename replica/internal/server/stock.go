@@ -183,7 +183,11 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	var header, trailer metadata.MD
 	reply := m.NewReply()
 	err = call.Invoke(ctx, c.request, reply, grpc.Header(&header), grpc.Trailer(&trailer))
-	if setMetadata(ctx, handlerMetadata(header), handlerMetadata(trailer)); err != nil {
+	if err == nil || len(header) > 1 { // a header with only the content type keeps an error from being trailers-only
+		header = handlerMetadata(header)
+	}
+	setMetadata(ctx, header, handlerMetadata(trailer))
+	if err != nil {
 		return nil, err
 	}
 	return reply, nil
@@ -234,17 +238,6 @@ func (c *stockCall) addFingerprint(caller metadata.MD) {
 // response that has a header is not retried by stock clients.
 func handlerMetadata(md metadata.MD) metadata.MD {
 	delete(md, "content-type")
-	delete(md, "grpc-status-details-bin")
+	delete(md, wire.StatusDetailsKey)
 	return md
-}
-
-// setMetadata sets a handler's response metadata. ctx must be the context after the interceptors,
-// which may filter the metadata. They get copies, because the reply log may hold the originals.
-func setMetadata(ctx context.Context, header, trailer metadata.MD) {
-	if len(header) > 0 {
-		_ = grpc.SetHeader(ctx, header.Copy()) // fails if an interceptor has sent the header
-	}
-	if len(trailer) > 0 {
-		_ = grpc.SetTrailer(ctx, trailer.Copy())
-	}
 }

@@ -345,10 +345,16 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	if !c.served.CompareAndSwap(nil, reply) { // an interceptor invoked the handler twice
 		reply = cmp.Or(c.served.Load(), reply)
 	}
-	if c.setFlag(metadataSet) {
+	switch {
+	case !c.setFlag(metadataSet):
+	case !c.carrier.config().forwarded:
 		setMetadata(ctx, reply.Header, reply.Trailer)
+	default:
+		if err := forwardMetadata(ctx, reply.Header, reply.Trailer); err != nil {
+			return nil, err
+		}
 	}
-	return c.response(reply)
+	return c.handlerResult(reply)
 }
 
 // isUnchanged reports whether a request still equals the bytes from which it was decoded. Replicas
@@ -363,9 +369,9 @@ func isUnchanged(req any, original []byte) bool {
 	return proto.Unmarshal(original, decoded) == nil && proto.Equal(decoded, m)
 }
 
-// response returns the message or the error in reply. Interceptors get a copy that they may keep
-// and change, because the handler's own message may be part of the state.
-func (c *call) response(reply *replies.Reply) (any, error) {
+// handlerResult returns the message or the error in reply. Interceptors get a copy that they may
+// keep and change, because the handler's own message may be part of the state.
+func (c *call) handlerResult(reply *replies.Reply) (any, error) {
 	if c.flags.Load()&intercepted != 0 || reply.Err() != nil {
 		return c.invocation.Method.DecodeReply(reply)
 	}
@@ -456,7 +462,8 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 		err = c.reject(ctx, m, err)
 	} else {
 		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err))),
-			Moved: res.reply.Moved, Retryable: res.reply.Retryable, WaitMs: res.reply.WaitMs}
+			Moved: res.reply.Moved, Retryable: res.reply.Retryable, WaitMs: res.reply.WaitMs,
+			LoggedKiB: wire.ClampKiB(uint64(res.reply.Size() >> 10))}
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
 			res.value, err = nil, c.reject(ctx, m, releaseErr)
 		}

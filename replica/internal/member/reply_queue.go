@@ -1,0 +1,160 @@
+package member
+
+import (
+	"errors"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// replyQueue holds the replies to multiplexed calls until their stream sends them.
+//
+// The queue accepts every reply, because it may be the only copy: the reply log omits reads, the
+// changes of interceptors, and what exceeds its quota. To limit its memory, a full queue makes the
+// client send new calls as RPCs, and it ends the stream of a client that does not read.
+type replyQueue struct {
+	small, large []queuedReply // the large ones are sent in chunks, so that they delay nothing else
+	size         int           // bytes, which are also part of the send queue's size
+	full         atomic.Bool   // size exceeds the stream's backlogLimit
+
+	polled   bool          // the sender has asked for a message since the last checkReader
+	polledAt time.Duration // run time at which checkReader last saw that, or a queue with room
+}
+
+type queuedReply struct {
+	reply  *pb.Reply
+	chunks []*pb.ReplyChunk // not sent yet
+	size   int
+}
+
+// maxQueuedReplies limits the requests for an RPC that can pile up in a full queue.
+const maxQueuedReplies = 2 * maxOutstanding
+
+// IsFull reports whether so many replies wait for the client that new calls must be RPCs.
+func (cs *ClientStream) IsFull() bool { return cs.replies.full.Load() }
+
+func (cs *ClientStream) queueReply(r queuedReply) {
+	q := &cs.replies
+	if cs.IsFull() && len(q.small) >= maxQueuedReplies {
+		cs.out.cancel(cs.errNotReading())
+		return
+	}
+	if r.chunks == nil {
+		q.small = append(q.small, r)
+	} else {
+		q.large = append(q.large, r)
+	}
+	cs.chargeReplies(r.size)
+	if !cs.cork.active {
+		signal(cs.out.wake)
+	}
+}
+
+// chargeReplies adjusts the size of the queue. The argument may be negative.
+func (cs *ClientStream) chargeReplies(bytes int) {
+	q := &cs.replies
+	q.size += bytes
+	cs.out.addSize(bytes)
+	q.full.Store(q.size > 0 && q.size > cs.backlogLimit())
+}
+
+// cancelReplies removes the large replies to canceled calls.
+func (cs *ClientStream) cancelReplies(callIDs []uint64) {
+	q := &cs.replies
+	if len(callIDs) == 0 || len(q.large) == 0 {
+		return
+	}
+	slices.Sort(callIDs)
+	q.large = slices.DeleteFunc(q.large, func(r queuedReply) bool {
+		_, canceled := slices.BinarySearch(callIDs, r.reply.CallId)
+		if canceled {
+			cs.chargeReplies(-r.size)
+		}
+		return canceled
+	})
+}
+
+// takeReplies moves a batch of small replies and one chunk into the next message, with the order
+// entries that they depend on. It reports whether another message should follow at once.
+func (cs *ClientStream) takeReplies() (more bool) {
+	q := &cs.replies
+	q.polled = true
+	if q.size == 0 {
+		return false
+	}
+	decision := pendingOutput{Primary: cs.m.primary()}.release(muxBatch)
+	if errors.Is(decision, errPending) {
+		cs.awaitLease()
+		return false
+	}
+	n, size := 0, 0
+	for n < len(q.small) && size+q.small[n].size <= wire.ChunkSize {
+		size += q.small[n].size
+		n++
+	}
+	batch := make([]*pb.Reply, n, n+1)
+	for i := range batch {
+		batch[i] = q.small[i].reply
+	}
+	q.small = slices.Delete(q.small, 0, n)
+	out := cs.out.message()
+	if len(q.large) > 0 {
+		r := &q.large[0]
+		out.ReplyChunk = r.chunks[0]
+		r.chunks = r.chunks[1:]
+		if len(r.chunks) == 0 || decision != nil {
+			batch = append(batch, r.reply)
+			size += r.size
+			q.large = slices.Delete(q.large, 0, 1)
+		}
+	}
+	if len(batch) > 0 {
+		cs.chargeReplies(-size)
+		out.Replies = &pb.Replies{Replies: batch}
+		if run := cs.releaseBatch(out, decision); run.Count > 0 {
+			cs.announce(run)
+		}
+	}
+	if decision != nil {
+		out.ReplyChunk = nil
+	}
+	return q.size > 0
+}
+
+// awaitLease makes releaseHeld wake the stream's sender once the lease is renewed or lost.
+func (cs *ClientStream) awaitLease() {
+	h := &cs.m.held
+	if h.needLease == nil {
+		h.needLease = map[*ClientStream]struct{}{}
+	}
+	h.needLease[cs] = struct{}{}
+}
+
+// checkReader ends the stream if its queue is full and the client has stopped reading. A client
+// that is still reading is not evicted, because that would discard the replies.
+func (cs *ClientStream) checkReader() {
+	q, now := &cs.replies, cs.m.runTime()
+	switch {
+	case !cs.IsFull():
+		q.polledAt = now
+	case q.polled:
+		q.polledAt = now
+		if info := cs.m.clients.known[cs.session]; info != nil {
+			info.evictAt = 0
+		}
+	case now-q.polledAt > cs.m.Timeouts().ClientAck():
+		cs.out.cancel(cs.errNotReading())
+	}
+	q.polled = false
+}
+
+func (cs *ClientStream) errNotReading() error {
+	return status.Errorf(codes.ResourceExhausted,
+		"understudy: client is not reading: %d bytes are queued, and the quota is %d", cs.out.size, cs.backlogLimit())
+}
