@@ -77,8 +77,8 @@ test-slow: ## run the examples and a sample of each suite in test/, some with th
 	$(GOTEST) -count=1 $(patsubst %,./%/...,$(filter-out scenario,$(NO_RACE))) || status=1; \
 	$(GOTEST) -count=1 -run '$(LONG_SCENARIOS)' $(if $(QUICK),-skip '$(SLOW_SCENARIOS)') ./scenario || status=1; \
 	wait $$! && exit $$status
-	@echo "test-slow: tests while the mode flaps"
-	@$(if $(QUICK),,UNDERSTUDY_LOAD=flapping $(GOTEST) ./replica)
+	@echo "test-slow: tests with other loads than their default"
+	@$(if $(QUICK),,UNDERSTUDY_LOAD=quiet $(GOTEST) ./replica)
 	@cd test && UNDERSTUDY_LOAD=flapping $(GOTEST) -run 'Reads' ./scenario
 	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)$(if $(QUICK),|$(SLOW_E2E))' ./e2e/... ./chaos/... \
 		$$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))

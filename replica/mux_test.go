@@ -29,8 +29,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// These tests cover behaviour specific to multiplexing. The Makefile also runs the rest of the
-// suite with UNDERSTUDY_LOAD=flapping.
+// These tests cover behaviour specific to multiplexing. Most other tests run while the primary
+// keeps switching modes.
 
 // statsRecorder is a stats.Handler that counts events and records each call's status code.
 type statsRecorder struct {

@@ -304,8 +304,8 @@ func TestEveryWayAppliesEveryCheck(t *testing.T) {
 		for _, w := range ways {
 			t.Run(name+"/"+w.name, func(t *testing.T) {
 				t.Parallel()
-				if fakeload.Default != nil { // the carrier then varies
-					w.load, w.multiplexed = fakeload.Default, false
+				if fakeload.Selected != nil { // the carrier then varies
+					w.load, w.multiplexed = fakeload.Selected, false
 				}
 				synctest.Test(t, func(t *testing.T) { check(t, w) })
 			})

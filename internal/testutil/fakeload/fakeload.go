@@ -24,8 +24,19 @@ func Flapping(period time.Duration) Func {
 	return func() (int, int) { return cycle[time.Now().UnixNano()/int64(period)%int64(len(cycle))]() }
 }
 
-// Default is the load that UNDERSTUDY_LOAD selects, so that a suite can run in each mode. It is nil
-// if the variable is not set.
-var Default = map[string]Func{
-	"quiet": Quiet, "busy": Busy, "crowded": Crowded, "flapping": Flapping(700 * time.Microsecond),
+// flapping has a period of about one call on the simulated network.
+var flapping = Flapping(700 * time.Microsecond)
+
+// Selected is the load that UNDERSTUDY_LOAD selects, so that a suite can run in each mode. It is
+// nil if the variable is not set.
+var Selected = map[string]Func{
+	"quiet": Quiet, "busy": Busy, "crowded": Crowded, "flapping": flapping,
 }[os.Getenv("UNDERSTUDY_LOAD")]
+
+// Default is the load of a cluster without understudytest.Load. Only a TestMain may change it.
+var Default = func() Func {
+	if Selected != nil {
+		return Selected
+	}
+	return flapping
+}()
