@@ -244,14 +244,6 @@ func limitsOf(opts []grpc.CallOption, maxRequest, maxReply *int) limits {
 	return l
 }
 
-// hasCompressor reports whether opts may compress the request.
-func hasCompressor(opts []grpc.CallOption) bool {
-	return slices.ContainsFunc(opts, func(o grpc.CallOption) bool {
-		_, ok := o.(grpc.CompressorCallOption)
-		return ok
-	})
-}
-
 // maxSizeWithHeader is the maximum size of a stream message that includes the protocol header.
 const maxSizeWithHeader = wire.MaxInMessage + 2*wire.MaxHeader
 

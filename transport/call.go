@@ -199,8 +199,9 @@ func (r *request) encode(l limits) error {
 		return statusMethod(r.Method)
 	case len(r.Message) > wire.MaxMessage:
 		return statusTooLarge(len(r.Message), wire.MaxMessage)
-	case len(r.Message) > l.send && !hasCompressor(r.opts): // otherwise gRPC measures the compressed bytes
-		return statusTooLarge(len(r.Message), l.send)
+	}
+	if size := wire.TransmittedSize(r.Message, compressorOf(r.opts), l.send); size > l.send {
+		return statusTooLarge(size, l.send)
 	}
 	return nil
 }

@@ -475,7 +475,7 @@ func (s *streamingCall) SendMsg(v any) error {
 		return s.abort(statusMarshal(errors.New("not a protobuf message")))
 	}
 	message, err := wire.MarshalInput(m)
-	switch size := wireSize(message, s.compressor, s.limits.send); {
+	switch size := wire.TransmittedSize(message, s.compressor, s.limits.send); {
 	case err != nil:
 		return s.abort(statusMarshal(err))
 	case size > s.limits.send:
@@ -633,7 +633,8 @@ func (s *streamingCall) decodeNext(v any) error {
 
 // decode applies the receive limit to a message, and unmarshals it into v.
 func (s *streamingCall) decode(message []byte, v any) error {
-	if size := max(len(message), wireSize(message, s.recvCompressor, s.limits.receive)); size > s.limits.receive {
+	size := max(len(message), wire.TransmittedSize(message, s.recvCompressor, s.limits.receive))
+	if size > s.limits.receive {
 		return status.Errorf(codes.ResourceExhausted,
 			"understudy: a message has %d bytes; the receive limit is %d", size, s.limits.receive)
 	}

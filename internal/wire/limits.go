@@ -1,5 +1,7 @@
 package wire
 
+import "google.golang.org/grpc/encoding"
+
 const (
 	// MinMessageLimit is the smallest message size limit with which session streams work.
 	MinMessageLimit = 1 << 20
@@ -8,4 +10,29 @@ const (
 )
 
 // MaxCompressedSize bounds the size of a message after compression, which enlarges random bytes.
-func MaxCompressedSize(size int) int { return size + size/64 + 64 }
+func MaxCompressedSize(size int) int { return size + size/8 + 1<<10 }
+
+// TransmittedSize returns the size of message that gRPC compares with a limit: that after
+// compression with c, which may be nil. It skips the work for a message far below the limit.
+func TransmittedSize(message []byte, c encoding.Compressor, limit int) int {
+	if c == nil || len(message) == 0 || MaxCompressedSize(len(message)) <= limit {
+		return len(message)
+	}
+	var size byteCounter
+	w, err := c.Compress(&size)
+	if err != nil { // gRPC will report that
+		return len(message)
+	}
+	_, _ = w.Write(message) // byteCounter never fails
+	_ = w.Close()
+	return int(size)
+}
+
+// byteCounter is an io.Writer that only counts.
+type byteCounter int
+
+// Write implements io.Writer.
+func (n *byteCounter) Write(b []byte) (int, error) {
+	*n += byteCounter(len(b))
+	return len(b), nil
+}

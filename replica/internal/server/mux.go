@@ -1,9 +1,7 @@
 package server
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -404,35 +402,14 @@ func (c *muxCall) checkSize(message []byte) error {
 	if size > wire.MaxMessage {
 		return replies.TooLarge(c.method, size, wire.MaxMessage).Err()
 	}
-	if wire.MaxCompressedSize(size) <= limit {
-		return nil
-	}
 	c.mu.Lock()
 	compression := c.compression
 	c.mu.Unlock()
 	if compression != nil {
-		size = compressedSize(message, compression.SendCompress())
+		size = wire.TransmittedSize(message, encoding.GetCompressor(compression.SendCompress()), limit)
 	}
 	if size > limit {
 		return replies.TooLarge(c.method, size, limit).Err()
 	}
 	return nil
-}
-
-// compressedSize returns the size of a message after compression, or without it if that fails.
-func compressedSize(message []byte, name string) int {
-	compressor := encoding.GetCompressor(name)
-	if compressor == nil {
-		return len(message)
-	}
-	var compressed bytes.Buffer
-	w, err := compressor.Compress(&compressed)
-	if err != nil {
-		return len(message)
-	}
-	_, err = w.Write(message)
-	if errors.Join(err, w.Close()) != nil {
-		return len(message)
-	}
-	return compressed.Len()
 }
