@@ -237,11 +237,19 @@ func (g *group) awaitIdle() []string {
 // reports that it has small replies only with its next call.
 const maxUnreported = 8 * KiB
 
+// tombstoneSize is the memory that a replica keeps for each completed call until the session's next
+// request advances its low-water mark.
+const tombstoneSize = 128
+
 // leftovers returns the ways in which the group and its client differ from idle ones.
 func (g *group) leftovers() []string {
 	var problems []string
 	if m := g.Monitor("client"); m != nil && m.Stats().Retained+int(m.Stats().Malformed+m.Stats().Lost) > 0 {
 		problems = append(problems, fmt.Sprintf("the client is not idle: %+v", m.Stats()))
+	}
+	tombstones := 0
+	for _, c := range g.script.Calls {
+		tombstones += c.Copies * tombstoneSize
 	}
 	first := g.Replica(g.running[0]).Status()
 	for _, i := range g.running {
@@ -249,7 +257,7 @@ func (g *group) leftovers() []string {
 		report := func(format string, args ...any) {
 			problems = append(problems, st.Name+" "+fmt.Sprintf(format, args...))
 		}
-		if m := st.Memory; m.Used() > m.Sessions+m.Replies || m.Replies > st.Sessions*maxUnreported {
+		if m := st.Memory; m.Used() > m.Sessions+m.Replies || m.Replies > st.Sessions*maxUnreported+tombstones {
 			report("holds memory: %+v", st.Memory)
 		}
 		if st.Executed != first.Executed || st.Executed != st.Ordered {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"math"
 	"runtime/debug"
 	"slices"
@@ -89,13 +90,27 @@ func (m *Method) attempt(tx *tables.Tx, reply *replies.Reply) waiters.Attempt {
 	return a
 }
 
-// userMetadata returns md without the key that the protocol reserves.
+// userMetadata returns md without the reserved keys.
 func userMetadata(md metadata.MD) metadata.MD {
-	if _, ok := md[wire.HeaderKey]; ok {
-		md = md.Copy() // the handler's goroutines may read it
-		delete(md, wire.HeaderKey)
+	for key := range md {
+		if isReservedKey(key) {
+			md = md.Copy() // the handler's goroutines may read it
+			maps.DeleteFunc(md, func(key string, _ []string) bool { return isReservedKey(key) })
+			break
+		}
 	}
 	return md
+}
+
+// isReservedKey reports whether key belongs to the protocol, or is one that gRPC omits from the
+// metadata of a response.
+func isReservedKey(key string) bool {
+	switch key {
+	case wire.HeaderKey, "content-type", "user-agent", "te", "grpc-encoding", "grpc-message", "grpc-message-type",
+		"grpc-status", "grpc-timeout":
+		return true
+	}
+	return false
 }
 
 // HeaderBytes encodes header metadata as the payload of a stream's header message.
