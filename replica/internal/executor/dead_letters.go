@@ -39,7 +39,7 @@ func (a *ShardAdmin) DeadLetters(
 	var last orderstate.OrderNum
 	var page []*pb.DeadLettersResponse
 	flush := func() error { // reports nothing that a failover can undo
-		err := a.log.AwaitDurable(ctx, max(last, a.m.Visible()))
+		err := a.log.AwaitStable(ctx, max(last, a.m.Visible()))
 		for ; err == nil && len(page) > 0; page = page[1:] {
 			err = send(page[0])
 		}
@@ -104,7 +104,7 @@ func (a *ShardAdmin) resolve(
 		next.Value = tables.EncodeTimer(timer)
 	}
 	if err == nil {
-		err = a.log.AwaitCapacity(ctx)
+		err = a.log.AwaitWritable(ctx)
 	}
 	lock := &locks.Request{Method: pb.Admin_DeadLetters_FullMethodName, Keys: []string{row.Key}}
 	if err == nil {

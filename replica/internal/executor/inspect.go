@@ -18,5 +18,5 @@ func (a *ShardAdmin) Inspect(ctx context.Context, req *pb.InspectRequest) (*pb.I
 	if err != nil {
 		return nil, err
 	}
-	return resp, a.log.AwaitDurable(ctx, a.m.Visible())
+	return resp, a.log.AwaitStable(ctx, a.m.Visible())
 }

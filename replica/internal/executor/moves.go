@@ -24,16 +24,13 @@ import (
 
 // ShardLog is what a ShardAdmin needs from the primary of one epoch.
 type ShardLog interface {
-	// AwaitCapacity waits until the log has space, and fails if the group accepts no writes.
-	AwaitCapacity(ctx context.Context) error
-	// AwaitDurable waits until neither a failover nor a power failure can lose entry k.
-	AwaitDurable(ctx context.Context, k orderstate.OrderNum) error
-	// AbortStreams orders the abort of each stream, whose keys the caller has locked.
-	AbortStreams(ids []orderstate.MessageID) error
-	// RetentionTime returns the current retention time in microseconds.
+	AwaitWritable(ctx context.Context) error
+	CheckWritable() error
+	AwaitUnforced(ctx context.Context) error
+	AwaitStable(ctx context.Context, k orderstate.OrderNum) error
+	AbortMovingStreams(slots *slot.Set) error
 	RetentionTime() int64
-	// Schema returns GetShardResponse.schema.
-	Schema() *pb.Schema
+	SharedSchema() *pb.Schema
 }
 
 // ShardAdmin implements the calls for slots and dead letters, which admin.proto documents. The
@@ -82,6 +79,17 @@ func (a *ShardAdmin) fence(ctx context.Context, list []*pb.Slot, f func() error)
 	return f()
 }
 
+// fenceToWrite is like fence, but first waits until the primary may change the slots.
+func (a *ShardAdmin) fenceToWrite(ctx context.Context, list []*pb.Slot, f func() error) error {
+	if err := a.log.AwaitWritable(ctx); err != nil {
+		return err
+	}
+	if err := a.log.AwaitUnforced(ctx); err != nil {
+		return err
+	}
+	return a.fence(ctx, list, f)
+}
+
 // transition returns the new record of a slot, given the requested and the current one. It returns
 // nil to leave the slot unchanged.
 type transition func(want *pb.Slot, have slots.Record) (*pb.Slot, error)
@@ -112,10 +120,10 @@ func (a *ShardAdmin) order(ctx context.Context, u *pb.ShardUpdate) (orderstate.O
 			leaving.Add(slot.ID(s.GetId()))
 		}
 	}
-	if err := a.log.AwaitCapacity(ctx); err != nil {
+	if err := a.log.CheckWritable(); err != nil { // the wait for the slots may have been long
 		return 0, err
 	}
-	if err := a.log.AbortStreams(a.m.streams.runningIn(&leaving)); err != nil {
+	if err := a.log.AbortMovingStreams(&leaving); err != nil {
 		return 0, err
 	}
 	return a.m.Propose(ctx, &pb.Command{Kind: &pb.Command_Shard{Shard: u}})
@@ -123,7 +131,7 @@ func (a *ShardAdmin) order(ctx context.Context, u *pb.ShardUpdate) (orderstate.O
 
 // update performs a call that consists of one transition of each slot.
 func (a *ShardAdmin) update(ctx context.Context, list []*pb.Slot, check func() error, next transition) error {
-	err := a.fence(ctx, list, func() error {
+	err := a.fenceToWrite(ctx, list, func() error {
 		if err := check(); err != nil {
 			return err
 		}
@@ -141,7 +149,7 @@ func (a *ShardAdmin) update(ctx context.Context, list []*pb.Slot, check func() e
 
 // awaitDurable waits until all updates so far are durable.
 func (a *ShardAdmin) awaitDurable(ctx context.Context) error {
-	return a.log.AwaitDurable(ctx, orderstate.OrderNum(a.m.shardUpdated.Load()))
+	return a.log.AwaitStable(ctx, orderstate.OrderNum(a.m.shardUpdated.Load()))
 }
 
 func (a *ShardAdmin) checkSharded() error {
@@ -166,7 +174,7 @@ func (a *ShardAdmin) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse,
 	s := m.app.slots.Snapshot()
 	resp := &pb.GetShardResponse{Sharded: s != nil, Slots: s.GetSlots(), HasTables: m.HasTables(),
 		OutboxCalls: m.countRows(tables.GroupOutbox), KeylessTimers: m.countRows(tables.GroupTimers)}
-	resp.Schema = a.log.Schema()
+	resp.Schema = a.log.SharedSchema()
 	for name, method := range m.app.methods {
 		if !method.IsKeyed() {
 			resp.KeylessMethods = append(resp.KeylessMethods, name)
@@ -243,7 +251,7 @@ func (a *ShardAdmin) Release(ctx context.Context, list []*pb.Slot, to string, ta
 	var refusal error
 	check := func() error {
 		if target != nil {
-			refusal = checkMove(codes.FailedPrecondition, a.log.Schema(), target)
+			refusal = checkMove(codes.FailedPrecondition, a.log.SharedSchema(), target)
 		}
 		return a.checkRelease()
 	}
@@ -350,7 +358,7 @@ func (a *ShardAdmin) Export(ctx context.Context, list []*pb.Slot, send func(*pb.
 		})
 		if err = cmp.Or(a.checkSharded(), err); err == nil {
 			set, _ := parseSlots(list)
-			w.chunk.Schema = a.log.Schema()
+			w.chunk.Schema = a.log.SharedSchema()
 			write = m.captureSlots(set, a.log.RetentionTime(), &w)
 		}
 		return err
@@ -421,7 +429,7 @@ func (w *chunkWriter) flush(last bool) {
 // the owner, therefore has all the data.
 func (a *ShardAdmin) Install(ctx context.Context, first *pb.SlotChunk, recv func() (*pb.SlotChunk, error)) error {
 	in := &installation{ShardAdmin: a, source: first.GetSchema()}
-	if err := a.fence(ctx, first.GetSlots(), func() error { return in.begin(ctx, first) }); err != nil {
+	if err := a.fenceToWrite(ctx, first.GetSlots(), func() error { return in.begin(ctx, first) }); err != nil {
 		return err
 	}
 	for chunk, previous := first, in.began; len(in.slots) > 0 && !chunk.GetLast(); {
@@ -433,7 +441,7 @@ func (a *ShardAdmin) Install(ctx context.Context, first *pb.SlotChunk, recv func
 		}
 		data, err := in.decode(chunk)
 		if err == nil {
-			err = a.log.AwaitDurable(ctx, previous) // bounds the unacknowledged part of the log
+			err = a.log.AwaitStable(ctx, previous) // bounds the unacknowledged part of the log
 		}
 		if err == nil {
 			previous, err = in.proceed(ctx, &pb.ShardUpdate{Data: data})
@@ -492,7 +500,7 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err err
 
 // proceed orders u, unless another call has changed one of the slots since begin.
 func (in *installation) proceed(ctx context.Context, u *pb.ShardUpdate) (k orderstate.OrderNum, err error) {
-	err = in.fence(ctx, in.slots, func() error {
+	err = in.fenceToWrite(ctx, in.slots, func() error {
 		for _, s := range in.slots {
 			if in.m.app.slots.Get(slot.ID(s.GetId())).Entry != in.began {
 				return status.Errorf(codes.Aborted, "understudy: another call has taken over slot %d", s.GetId())
@@ -512,7 +520,7 @@ func (in *installation) checkSchema() error {
 	if len(in.slots) == 0 {
 		return nil
 	}
-	return checkMove(codes.Unavailable, in.source, in.log.Schema())
+	return checkMove(codes.Unavailable, in.source, in.log.SharedSchema())
 }
 
 func errChunk(err error) error {

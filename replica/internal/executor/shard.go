@@ -89,9 +89,10 @@ func (t *Turn) refuseInput(st *Stream) {
 	st.abandon()
 }
 
-// runningIn returns the streams with running handlers whose keys are in the fenced slots.
-func (ss *streams) runningIn(slots *slot.Set) (ids []orderstate.MessageID) {
-	for _, st := range ss.all() {
+// RunningStreamsIn returns the streams with running handlers whose keys are in slots. The caller
+// must have locked those slots.
+func (m *Machine) RunningStreamsIn(slots *slot.Set) (ids []orderstate.MessageID) {
+	for _, st := range m.streams.all() {
 		if st.isRunning() && slots.Has(slot.Of(st.runtime.key)) {
 			ids = append(ids, st.ID)
 		}

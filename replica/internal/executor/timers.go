@@ -54,8 +54,8 @@ func toStrings(keys [][]byte) (converted []string) {
 // HasHandler reports whether this release can run the turn.
 func (t *Turn) HasHandler() bool { return t.method != nil }
 
-// WakeMessage returns the message of the turn's wake entry.
-func (t *Turn) WakeMessage() []byte {
+// EncodeCommand returns the command that starts the turn, which must come from NewTimerTurn.
+func (t *Turn) EncodeCommand() []byte {
 	c := &pb.Command{Kind: &pb.Command_Wake{Wake: t.wake}}
 	message, _ := Marshal(c) // the name of a declared table is valid UTF-8
 	return message
@@ -66,7 +66,7 @@ func (t *Turn) loggedBody() *wire.Body {
 	if t.wake == nil || t.m.app.replayLog == nil {
 		return t.body
 	}
-	return &wire.Body{Payload: t.WakeMessage()}
+	return &wire.Body{Payload: t.EncodeCommand()}
 }
 
 func (t *Turn) runTimer() {

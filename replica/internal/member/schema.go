@@ -51,12 +51,13 @@ func (pr *Primary) mergeSchema() error {
 	return err
 }
 
-// Schema implements executor.ShardLog.
-func (l shardLog) Schema() *pb.Schema {
-	l.pr.m.mu.Lock()
-	defer l.pr.m.mu.Unlock()
-	record := schema.WithoutFiles(l.pr.m.Executor.Schema())
-	for _, bs := range l.pr.Backups.streams {
+// SharedSchema returns the schema record without its files, and without the empty tables that a
+// member does not declare. Rows from another group must fit it.
+func (pr *Primary) SharedSchema() *pb.Schema {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	record := schema.WithoutFiles(pr.m.Executor.Schema())
+	for _, bs := range pr.Backups.streams {
 		record.Tables = slices.DeleteFunc(record.Tables, func(t *pb.TableSchema) bool {
 			return bs.peer.IsMember() && !t.GetHasRows() && !schema.HasTable(bs.release, t.GetName())
 		})
@@ -67,8 +68,7 @@ func (l shardLog) Schema() *pb.Schema {
 // Migrate performs one step of a result of executor.Machine.NextMigration, and waits until it is
 // stable.
 func (pr *Primary) Migrate(next *pb.Migration, started bool) error {
-	log := shardLog{pr}
-	if err := log.AwaitCapacity(pr.Ctx); err != nil {
+	if err := pr.AwaitWritable(pr.Ctx); err != nil {
 		return err
 	}
 	if !started {
@@ -80,7 +80,7 @@ func (pr *Primary) Migrate(next *pb.Migration, started bool) error {
 	if err != nil {
 		return err
 	}
-	return log.AwaitDurable(pr.Ctx, k)
+	return pr.AwaitStable(pr.Ctx, k)
 }
 
 // announceMigration checks that all members, joiners and registered replicas declare a migration.

@@ -3,9 +3,7 @@ package member
 import (
 	"context"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
@@ -13,55 +11,21 @@ import (
 
 // NewShardAdmin returns the implementation of the calls that move slots. group is the group's name.
 func (pr *Primary) NewShardAdmin(group string) *executor.ShardAdmin {
-	return pr.m.Executor.NewShardAdmin(shardLog{pr}, group)
+	return pr.m.Executor.NewShardAdmin(pr, group)
 }
 
-// shardLog implements executor.ShardLog.
-type shardLog struct{ pr *Primary }
-
-// AwaitCapacity implements executor.ShardLog.
-func (l shardLog) AwaitCapacity(ctx context.Context) error {
-	l.pr.m.mu.Lock()
-	defer l.pr.m.mu.Unlock()
-	if l.pr.isOver() {
-		return ErrNotPrimary
-	}
-	if err := l.pr.Backups.floorError(); err != nil {
-		return status.Error(codes.Unavailable, status.Convert(err).Message())
-	}
-	// While the store marks a forced recovery, a successor would suspend the updated slots again.
-	if l.pr.m.await(ctx, func() bool { return !l.pr.Forced || l.pr.isOver() }) != nil || l.pr.isOver() {
-		return ErrNotPrimary
-	}
-	return l.pr.awaitLogSpace(ctx, nil)
+// AbortMovingStreams orders the abort of each stream whose key is in slots. The caller must have
+// locked those slots.
+func (pr *Primary) AbortMovingStreams(slots *slot.Set) error {
+	return pr.Reaper.abortEach(pr.m.Executor.RunningStreamsIn(slots), orderstate.SlotMoves)
 }
 
-// AwaitDurable implements executor.ShardLog. A replica acknowledges a ShardUpdate only after it has
-// synced its journal, so it suffices that k is stable. The lease rules out a newer primary.
-func (l shardLog) AwaitDurable(ctx context.Context, k orderstate.OrderNum) error {
-	pr, m := l.pr, l.pr.m
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	k = max(k, pr.state.First()-1)
-	err := m.awaitReplication(ctx, func() bool {
-		return pr.isOver() || pr.state.Stable() >= k && pr.Backups.floorAllows(k, true) && m.Clock() < pr.lease.Expiry()
-	})
-	if err != nil || pr.isOver() {
-		return ErrNotPrimary
-	}
-	return nil
-}
-
-// AbortStreams implements executor.ShardLog.
-func (l shardLog) AbortStreams(ids []orderstate.MessageID) error {
-	return l.pr.Reaper.abortEach(ids, orderstate.SlotMoves)
-}
-
-// RetentionTime implements executor.ShardLog.
-func (l shardLog) RetentionTime() int64 {
-	l.pr.m.mu.Lock()
-	defer l.pr.m.mu.Unlock()
-	return l.pr.m.Executor.RetentionTime(l.pr.now())
+// RetentionTime returns the current retention time in microseconds; see
+// executor.Machine.RetentionTime.
+func (pr *Primary) RetentionTime() int64 {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	return pr.m.Executor.RetentionTime(pr.now())
 }
 
 // suspendSlots suspends the group's slots after a forced recovery, whose log may lack a move. It
@@ -82,7 +46,7 @@ func (pr *Primary) suspendSlots(ctx context.Context) error {
 
 // AwaitSuspended waits until every future primary will have the suspension that StartServing has
 // logged. It fails if the epoch ends first.
-func (pr *Primary) AwaitSuspended() error { return shardLog{pr}.AwaitDurable(pr.Ctx, pr.suspendedAt) }
+func (pr *Primary) AwaitSuspended() error { return pr.AwaitStable(pr.Ctx, pr.suspendedAt) }
 
 // ClearForced records that the store no longer marks a forced recovery, which lets slots change.
 func (pr *Primary) ClearForced() {
@@ -90,6 +54,17 @@ func (pr *Primary) ClearForced() {
 	defer pr.m.mu.Unlock()
 	pr.Forced = false
 	pr.m.notify(changes{state: true})
+}
+
+// AwaitUnforced waits until the store does not mark a forced recovery. Until then the slots must
+// not change, because a successor would suspend them again.
+func (pr *Primary) AwaitUnforced(ctx context.Context) error {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	if pr.m.await(ctx, func() bool { return !pr.Forced || pr.isOver() }) != nil || pr.isOver() {
+		return ErrNotPrimary
+	}
+	return nil
 }
 
 // hasShardUpdate reports whether one of the entries changes the group's slots.

@@ -22,13 +22,13 @@ type Timers struct {
 	freed chan struct{} // capacity 1; signalled when a lane has ended
 
 	pacing chan struct{} // a semaphore, so that an acknowledgement wakes only one lane
-	// The member's mutex guards the fields of the wakeWindow.
-	ordered           int
-	previous, current orderstate.OrderNum // the last entries of the two latest full windows
 
 	mu    sync.Mutex // guards the fields below; the member's mutex may be held
 	queue *timers.Queue
 	lanes map[string][]timers.Item // the due timers that have not ended, by their keys
+
+	ordered           int                 // the number of wake entries
+	previous, current orderstate.OrderNum // the last entries of the two latest full windows
 }
 
 const (
@@ -119,13 +119,13 @@ func (t *Timers) update() (dueUs int64) {
 
 // Fire starts the timers that are due. It does not wait for them.
 func (t *Timers) Fire() {
-	m := t.pr.m
-	m.mu.Lock()
-	now, ready := t.pr.now(), t.pr.serving && !t.pr.Backups.belowFloor()
-	m.mu.Unlock()
+	if t.pr.CheckWritable() != nil { // each lane would fail
+		return
+	}
+	now := t.pr.m.Now()
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for n := 0; ready && n < maxLanes && len(t.lanes) < maxLanes; n++ { // the next call starts the rest
+	for n := 0; n < maxLanes && len(t.lanes) < maxLanes; n++ { // the next call starts the rest
 		item, ok := t.queue.Pop(now)
 		if !ok {
 			return
@@ -183,31 +183,42 @@ func (t *Timers) fire(row tables.Row) (done bool) {
 		owned := rows.Owned()
 		return row.Table == tables.GroupTimers && owned != nil && owned.Unsettled
 	}
-	if mustWait() || !t.awaitCapacity() {
+	if mustWait() || t.awaitWritable() != nil {
 		return false
 	}
-	message := turn.WakeMessage()
-	err := pr.controlTurn(pr.Ctx, turn, func(now int64) (o orderstate.OrderInfo, push bool) {
-		if done = !mustWait(); !done || !rows.IsCurrent(row) {
-			return o, false
+	err := pr.ProposeTurn(turn, func(k orderstate.OrderNum) bool {
+		done = !mustWait()
+		if !done || !rows.IsCurrent(row) {
+			return false
 		}
-		o, _ = pr.orderCommand(message, now)
-		if t.ordered++; t.ordered%wakeWindow == 0 {
-			t.previous, t.current = t.current, o.OrderNum
-		}
-		return o, true
+		t.countEntry(k)
+		return true
 	})
 	return err == nil && done
 }
 
-// awaitCapacity waits for the wakeWindow, and reports whether the group would admit a call.
-func (t *Timers) awaitCapacity() bool {
+// countEntry adds wake entry k to the current wakeWindow.
+func (t *Timers) countEntry(k orderstate.OrderNum) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.ordered++
+	if t.ordered%wakeWindow == 0 {
+		t.previous = t.current
+		t.current = k
+	}
+}
+
+// awaitWritable waits until the previous wakeWindow is stable and the primary may write.
+func (t *Timers) awaitWritable() error {
 	t.pacing <- struct{}{}
 	defer func() { <-t.pacing }()
-	pr, m := t.pr, t.pr.m
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.awaitReplication(pr.Ctx, func() bool { return pr.isOver() || pr.state.Stable() >= t.previous }) == nil &&
-		m.awaitDisk(pr.Ctx, func() bool { return pr.isOver() || !pr.isThrottled() }) == nil &&
-		pr.awaitLogSpace(pr.Ctx, nil) == nil && !pr.isOver() && !pr.Backups.belowFloor()
+	t.mu.Lock()
+	previous := t.previous
+	t.mu.Unlock()
+	if previous != 0 {
+		if err := t.pr.AwaitStable(t.pr.Ctx, previous); err != nil {
+			return err
+		}
+	}
+	return t.pr.AwaitWritable(t.pr.Ctx)
 }

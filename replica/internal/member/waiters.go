@@ -25,12 +25,12 @@ func (r *Request) Wait(id uint64, a waiters.Attempt) error {
 
 // OrderResume implements the callback of executor.Machine.
 func (m *Member) OrderResume(t *executor.Turn, due executor.DueFunc) error {
-	m.mu.Lock()
-	pr := m.servingPrimary()
-	ready := pr != nil && pr.awaitLogSpace(pr.Ctx, nil) == nil && !pr.Backups.belowFloor() && !m.refusesWrites
-	m.mu.Unlock()
-	if !ready || !pr.HasLease() && pr.ConfirmedFor() <= 0 {
+	pr := m.ServingPrimary()
+	if pr == nil {
 		return ErrNotPrimary
+	}
+	if err := pr.AwaitWritable(pr.Ctx); err != nil {
+		return err
 	}
 	return pr.controlTurn(pr.Ctx, t, func(at int64) (o orderstate.OrderInfo, push bool) {
 		if id, ok := due(at); ok {

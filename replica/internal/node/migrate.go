@@ -25,7 +25,7 @@ func (p *primaryLoop) migrationLoop() {
 		task = ""
 	}
 	defer leave()
-	for pause := time.Duration(0); !closedWithin(pause, p.primary.Ctx.Done()) && !in.hasJournalFailed(); {
+	for pause := time.Duration(0); !closedWithin(pause, p.primary.Ctx.Done()); {
 		next, started := in.machine.NextMigration()
 		if next == nil {
 			return

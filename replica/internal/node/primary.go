@@ -164,12 +164,7 @@ func (p *primaryLoop) timerLoop() {
 	timers := p.primary.NewTimers(p.in.spawn)
 	defer timers.Close()
 	for timers.Await() {
-		if p.in.hasJournalFailed() {
-			return
-		}
-		if !p.mayBeDeposed() {
-			timers.Fire()
-		}
+		timers.Fire()
 	}
 }
 

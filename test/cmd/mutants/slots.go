@@ -39,9 +39,9 @@ var slotPatches = []patch{
 	{"shards: M5 durable move: Release waits for parked turns", scenario, releaseWaits, []edit{
 		{moves, "lift, err := a.m.app.locks.Fence(", `if MUTANT { return f() }`}}},
 	{"shards: M5 durable move: Release aborts streams", scenario, "TestSlotsReleaseAbortsItsStreams", []edit{
-		{moves, "if err := a.log.AbortStreams(", `if MUTANT {} else`}}},
+		{moves, "if err := a.log.AbortMovingStreams(", `if MUTANT {} else`}}},
 	{"shards: M5 durable move: Release is stable", scenario, "TestSlotsCallsWaitForTheBackups/release", []edit{
-		{moves, "return a.log.AwaitDurable(ctx, orderstate.",
+		{moves, "return a.log.AwaitStable(ctx, orderstate.",
 			`if MUTANT && a.m.app.ShardStatus().Released > 0 { return nil }`}}},
 	{"shards: M5 durable move: Install is stable", scenario, "TestSlotsCallsWaitForTheBackups/install", []edit{
 		{moves, "if _, err := in.proceed(ctx, installed);",
