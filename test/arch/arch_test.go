@@ -81,6 +81,11 @@ var layers = []layer{
 		"replica/internal/slots", "replica/internal/verify", "replica/internal/waiters", "internal/schema",
 		"internal/inspect", "replica/internal/quota", "replica/internal/admission"},
 		"execution is independent of roles, elections and peers"},
+	task("fire", "replica/internal/timers"),
+	task("migrate", "internal/schema", "internal/turn", "replica/internal/locks", "replica/internal/slots"),
+	task("move", "internal/schema", "internal/wire", "replica/internal/idempotency", "replica/internal/slots"),
+	task("deadletter", "replica/internal/locks", "replica/internal/nested"),
+	{"replica/internal/task", nil, "each task needs its own row"},
 	{"replica/internal/replies", []string{"proto", "orderstate", "internal/wire", "replica/internal/idempotency",
 		"replica/internal/admission"},
 		"it is a replicated table, and runs no handler"},
@@ -96,7 +101,7 @@ var layers = []layer{
 	{"replica/internal/member", []string{".", "proto", "orderstate", "replica/internal/wal", "internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/schema", "election", "replica/internal/executor",
 		"replica/internal/lease", "replica/internal/lifecycle", "replica/internal/load", "replica/internal/membership",
-		"replica/internal/replies", "replica/internal/verify", "replica/internal/timers", "internal/tables",
+		"replica/internal/replies", "replica/internal/verify",
 		"replica/internal/waiters", "replica/internal/admission", "replica/internal/quota"},
 		"it holds protocol state under one lock; packages node and server do the I/O"},
 	{"replica/internal/lease", []string{"election/record"},
@@ -141,6 +146,13 @@ var layers = []layer{
 		"handlers and replicas share the turn's context through this package"},
 	{"internal", nil,
 		"helpers are leaf packages; a package with dependencies needs its own row"},
+}
+
+// task returns the layer of a primary's task, which may import the core and the listed packages.
+func task(name string, allowed ...string) layer {
+	core := []string{"proto", "orderstate", "internal/tables", "replica/internal/member", "replica/internal/executor"}
+	return layer{"replica/internal/task/" + name, append(core, allowed...),
+		"a task uses the core and no other task, so that each can be read and removed on its own"}
 }
 
 // ban forbids a set of imports.

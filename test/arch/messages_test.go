@@ -27,7 +27,9 @@ var messageDirs = []string{"election/kubernetes", "election/record",
 	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor",
 	"replica/internal/peerauth", "replica/internal/membership", "replica/internal/waiters",
 	"replica/internal/replies", "replica/internal/timers", "replica/internal/transfer", "replica/internal/verify",
-	"replica/internal/admission", "replica/internal/locks", "replica/internal/quota"}
+	"replica/internal/admission", "replica/internal/locks", "replica/internal/quota",
+	"replica/internal/task/fire", "replica/internal/task/migrate", "replica/internal/task/move",
+	"replica/internal/task/deadletter"}
 
 func TestErrorsAndWarningsAreDocumented(t *testing.T) {
 	t.Parallel()

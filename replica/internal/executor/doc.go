@@ -17,6 +17,12 @@
 // Steps begin in log order and run in parallel. [Machine.Executed] is the prefix of the log whose
 // steps have ended, so a parked turn delays neither a failover nor log compaction.
 //
+// # Commands
+//
+// An entry that the primary creates itself holds a command, such as the result of a side effect or
+// an update of the slots. Every replica applies it in applyCommand (command.go). The packages under
+// task decide when to propose most commands, and read the state through access.go.
+//
 // # Locks
 //
 // In lock order:

@@ -12,8 +12,8 @@ import (
 // SetService sets the name that clients dial. It must be called before the first turn.
 func (a *App) SetService(name string) { a.service = name }
 
-// isOwnService reports whether a call's target, which may have a prefix, is this service.
-func (a *App) isOwnService(target string) bool { return path.Base(target) == a.service }
+// IsOwnService reports whether a call's target, which may have a prefix, is this service.
+func (a *App) IsOwnService(target string) bool { return path.Base(target) == a.service }
 
 // effectNames counts how often one run of a unary handler has used each name of a side effect.
 type effectNames map[string]int

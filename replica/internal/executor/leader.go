@@ -14,7 +14,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/replies"
 )
@@ -65,7 +64,6 @@ type leader struct {
 	sender     *nested.Sender
 
 	largeResult chan struct{} // a semaphore, held from the check for log space until the result is ordered
-	migration   locks.Backoff // belongs to Migrate
 }
 
 // Lead makes the machine perform side effects until ctx is done, starting with those of the parked

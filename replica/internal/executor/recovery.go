@@ -87,7 +87,7 @@ func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
 // Overdue timers still fire, because their writes are lost and their side effects keep their keys.
 func (m *Machine) BootstrapRows(now int64, restored bool) {
 	for row := range m.rows.All(tables.IsOutboxTable) {
-		inCut := restored && m.app.isOwnService(nested.DecodeCall(row.Value).GetTarget())
+		inCut := restored && m.app.IsOwnService(nested.DecodeCall(row.Value).GetTarget())
 		if !inCut || m.app.owned() != nil {
 			row.Value = m.caller.Inherit(row, inCut)
 			_ = m.rows.Apply(row.Writes()) // the table is declared

@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"hash/crc32"
 	"io"
 	"maps"
 	"slices"
@@ -78,11 +79,10 @@ func (m *Machine) BootstrapSchema() {
 	}
 }
 
-// MergeSchema makes the primary add the declarations of its release to the record, unless it has
-// them. The primary must do so before it orders a call, whose entry depends on the method options.
-func (m *Machine) MergeSchema(ctx context.Context) error { return m.mergeSchema(ctx, m.app.Release()) }
-
-func (m *Machine) mergeSchema(ctx context.Context, release *pb.Schema) (err error) {
+// MergeSchema makes the primary add the declarations of a release to the record, unless it has
+// them. The primary must merge its own before it orders a call, whose entry depends on the method
+// options.
+func (m *Machine) MergeSchema(ctx context.Context, release *pb.Schema) (err error) {
 	if record := m.app.record.Load(); !proto.Equal(record, schema.Merge(record, release)) {
 		_, err = m.Propose(ctx, &pb.Command{Kind: &pb.Command_Schema{Schema: &pb.SchemaUpdate{Release: release}}})
 	}
@@ -127,3 +127,10 @@ func (m *Machine) finishSchemaUpdate(s step, u *pb.SchemaUpdate) {
 
 // Baseline calls tables.DB.Baseline.
 func (m *Machine) Baseline() (differences func() string) { return m.rows.Baseline() }
+
+// MigrationTask returns the Guard's task for the batch that follows the cursor of next.
+func (m *Machine) MigrationTask(next *pb.Migration) Task {
+	name := crc32.Checksum([]byte(next.GetName()), castagnoli)
+	return Task{Kind: MigrationTask, Method: "migration " + next.GetName(), secret: m.secret,
+		details: [2]uint64{uint64(name)<<32 | uint64(len(next.GetTables())), next.GetRows()}}
+}

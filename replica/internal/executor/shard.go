@@ -1,6 +1,8 @@
 package executor
 
 import (
+	"context"
+
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -15,8 +17,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
-// This file applies the log entries with a ShardUpdate, which the primary creates in moves.go, and
-// checks calls against the slots that the group owns.
+// This file applies the log entries with a ShardUpdate, which the primary creates in package
+// move, and checks calls against the slots that the group owns.
 
 // BootstrapShard prepares the state of a new group, which owns no slot: its data may be older than
 // a move. The group is a shard if sharded is set or the state comes from one. The caller must hold
@@ -34,6 +36,16 @@ func (m *Machine) BootstrapShard(sharded bool) {
 	}
 	m.app.slots.Set(changed, 0)
 	m.idempotent.SetSharded(true)
+}
+
+// SuspendSlots makes a new primary that may have lost a move stop serving its slots. It does not
+// wait for parked turns, which need the primary to serve.
+func (m *Machine) SuspendSlots(ctx context.Context) (suspendedSlots int, err error) {
+	list := m.app.slots.Suspensions()
+	if len(list) > 0 {
+		_, err = m.Propose(ctx, &pb.Command{Kind: &pb.Command_Shard{Shard: &pb.ShardUpdate{Slots: list}}})
+	}
+	return len(list), err
 }
 
 // beginShardUpdate applies the records of entry k. It runs in log order and does not block.

@@ -10,7 +10,9 @@
 //	Upstream      a backup's stream to the primary            upstream.go
 //	BackupStream  the primary's end of that stream            backup_stream.go
 //	Takeover      an elected backup, until its epoch starts   takeover.go
-//	Primary       the primary of one epoch                    primary.go, tracker.go
+//	Primary       the primary of one epoch                    primary.go, backups.go
+//
+// The packages under task add entries of their own through the methods in propose.go.
 //
 // Code that modifies the state describes the change to Member.notify, which wakes the waiters.
 //

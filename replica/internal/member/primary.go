@@ -35,7 +35,6 @@ type Primary struct {
 	tail  *orderstate.Tail // unexecuted entries inherited from the takeover; may be nil
 	start *pb.EpochStart   // of its epoch
 
-	timers            *Timers // nil until NewTimers
 	load              loadState
 	blocked           blockedClients
 	lease             lease.Lease
@@ -44,7 +43,7 @@ type Primary struct {
 	serving      bool                   // calls may be ordered
 	served       bool                   // it has started serving in this epoch
 	suspendedAt  orderstate.OrderNum    // the end of the log when suspendSlots returned
-	starting     *pb.Migration          // see announceMigration
+	starting     *pb.Migration          // see AnnounceMigration
 	withheld     bool                   // only the quarantine keeps it from starting
 	refuted      bool                   // a proof shows that its log lacks stable entries
 	steady       *clock.Steady          // provides the timestamps of entries

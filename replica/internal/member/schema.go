@@ -44,7 +44,7 @@ func (pr *Primary) schemaFor(bs *BackupStream) *pb.Schema {
 // mergeSchema adds this release to the schema record. It releases mu meanwhile.
 func (pr *Primary) mergeSchema() error {
 	pr.m.mu.Unlock()
-	err := pr.m.Executor.MergeSchema(pr.Ctx)
+	err := pr.m.Executor.MergeSchema(pr.Ctx, pr.m.Executor.App().Release())
 	if pr.m.mu.Lock(); pr.isOver() {
 		return ErrNotPrimary
 	}
@@ -65,27 +65,9 @@ func (pr *Primary) SharedSchema() *pb.Schema {
 	return record
 }
 
-// Migrate performs one step of a result of executor.Machine.NextMigration, and waits until it is
-// stable.
-func (pr *Primary) Migrate(next *pb.Migration, started bool) error {
-	if err := pr.AwaitWritable(pr.Ctx); err != nil {
-		return err
-	}
-	if !started {
-		if err := pr.announceMigration(next); err != nil {
-			return err
-		}
-	}
-	k, err := pr.m.Executor.Migrate(pr.Ctx, next, started)
-	if err != nil {
-		return err
-	}
-	return pr.AwaitStable(pr.Ctx, k)
-}
-
-// announceMigration checks that all members, joiners and registered replicas declare a migration.
+// AnnounceMigration checks that all members, joiners and registered replicas declare a migration.
 // From then on schemaFor has it, so that a replica that connects before the entry is refused too.
-func (pr *Primary) announceMigration(next *pb.Migration) error {
+func (pr *Primary) AnnounceMigration(next *pb.Migration) error {
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -9,11 +9,6 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// NewShardAdmin returns the implementation of the calls that move slots. group is the group's name.
-func (pr *Primary) NewShardAdmin(group string) *executor.ShardAdmin {
-	return pr.m.Executor.NewShardAdmin(pr, group)
-}
-
 // AbortMovingStreams orders the abort of each stream whose key is in slots. The caller must have
 // locked those slots.
 func (pr *Primary) AbortMovingStreams(slots *slot.Set) error {

@@ -29,7 +29,6 @@ type Status struct {
 	StoreError error // non-nil while the store is stale
 	Detached   int   // at the primary: number of (session, backup) pairs that are disconnected
 	Outbox     executor.OutboxStatus
-	Timers     TimerStatus
 	Sessions   int // open sessions
 	Waiting    int // streams that wait for their sessions
 	// For a passive backup: the estimated time to replay its log, and the method whose streaming
@@ -108,9 +107,6 @@ func (m *Member) Status() Status {
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
 		Transfer: m.transferStatus(), Outbox: m.Executor.Outbox(), Standing: m.standing(),
 		Degraded: m.degradedReason(), StoreReadAge: m.contact.Age(m.Clock()), MinInSync: m.minInSync,
-	}
-	if pr := m.primary(); pr != nil {
-		s.Timers = pr.timers.status()
 	}
 	if h := m.role.history(); h != nil {
 		s.Sessions, s.Ordered = h.OpenSessions(), h.Last()

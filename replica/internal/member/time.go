@@ -38,6 +38,14 @@ func (m *Member) readTime() time.Time {
 	return now
 }
 
+// ObserveTime returns the group's time for a report. Unlike GroupTime and Now, it does not raise
+// the timestamps of later entries, so a primary may call it before it has determined the time.
+func (m *Member) ObserveTime() time.Time {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.readTime()
+}
+
 // GroupTime returns the time for a read-only handler.
 func (m *Member) GroupTime() time.Time {
 	m.mu.Lock()

@@ -54,8 +54,6 @@ type incarnation struct {
 	recovering atomic.Bool   // the journal of WithRecoverFrom is being replayed
 	recordLock chan struct{} // a cancelable mutex; see lockRecord
 
-	migrationBlocked atomic.Pointer[executor.MigrationStatus] // why migrationLoop waits, or nil
-
 	startReason  atomic.Pointer[string] // why lifecycle.Start waits, or nil
 	joinAccepted atomic.Bool            // the primary has sent its welcome to this joiner
 }

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
 var errNoRows = status.Error(codes.FailedPrecondition,
@@ -16,9 +16,13 @@ var errNoRows = status.Error(codes.FailedPrecondition,
 // Inspect implements pb.AdminServer.
 func (a *adminServer) Inspect(ctx context.Context, req *pb.InspectRequest) (resp *pb.InspectResponse, err error) {
 	if !req.GetLocal() {
-		err = a.administerShard(ctx, req.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
-			resp, err = s.Inspect(ctx, req)
-			return err
+		err = a.atPrimary(ctx, req.GetGroup(), func(ctx context.Context, pr *member.Primary) error {
+			machine := pr.Member().Executor
+			resp, err = machine.Inspect(req)
+			if err != nil {
+				return err
+			}
+			return pr.AwaitStable(ctx, machine.Visible()) // so that no failover can undo the rows
 		})
 		return resp, err
 	}

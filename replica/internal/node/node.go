@@ -28,6 +28,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
+	"github.com/understudy-rpc/understudy/replica/internal/task/fire"
+	"github.com/understudy-rpc/understudy/replica/internal/task/migrate"
 	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
@@ -70,6 +72,10 @@ type Node struct {
 	behind member.BehindError // why the last takeover yielded to a peer; passed between incarnations
 
 	directories directories
+
+	// The tasks that run while the replica is the primary.
+	timers     fire.Task
+	migrations migrate.Task
 
 	incarnation atomic.Pointer[incarnation] // the current incarnation; nil before Serve
 	stopped     chan struct{}               // closed when Serve returns, or by a Stop before Serve

@@ -26,7 +26,7 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	p.in.spawn(func() { p.leaseLoop(readDue) })
 	p.in.spawn(func() { p.membershipLoop(checkDue) })
 	p.in.spawn(p.nullMessageLoop)
-	p.in.spawn(p.timerLoop)
+	p.in.spawn(func() { p.in.n.timers.Run(p.primary, p.in.spawn) })
 	p.in.spawn(p.timeLoop)
 	p.in.spawn(func() { p.maintenanceLoop(readDue, checkDue) })
 	first, before, err := p.startServing()
@@ -34,7 +34,7 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 		return err
 	}
 	p.in.spawn(p.blockedClientsLoop)
-	p.in.spawn(p.migrationLoop)
+	p.in.spawn(func() { p.in.n.migrations.Run(p.primary, p.in.guard) })
 	if p.primary.Forced {
 		p.in.spawn(p.finishForcedRecovery)
 	}
@@ -157,15 +157,6 @@ func (p *primaryLoop) evictFailed() {
 // mayBeDeposed reports whether neither echoes nor the store have confirmed this primary recently.
 func (p *primaryLoop) mayBeDeposed() bool {
 	return !p.primary.HasLease() && p.primary.ConfirmedFor() <= 0
-}
-
-// timerLoop fires the group's replicated timers when they are due.
-func (p *primaryLoop) timerLoop() {
-	timers := p.primary.NewTimers(p.in.spawn)
-	defer timers.Close()
-	for timers.Await() {
-		timers.Fire()
-	}
 }
 
 // timeLoop compares the group's time with the wall clocks, about once a second and together with

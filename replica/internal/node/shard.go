@@ -11,8 +11,9 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/task/deadletter"
+	"github.com/understudy-rpc/understudy/replica/internal/task/move"
 )
 
 // bootstrapState gives a new group its schema record, and makes it a shard without slots if its
@@ -30,9 +31,19 @@ func (in *incarnation) bootstrapState(view election.State, restored bool) error 
 
 var errNotServing = status.Error(codes.Unavailable, "understudy: this replica is not the serving primary")
 
-// administerShard calls f if this replica is the serving primary of the named group.
+// administerShard is like atPrimary for the calls that concern slots.
 func (a *adminServer) administerShard(
-	ctx context.Context, group string, f func(context.Context, *executor.ShardAdmin) error,
+	ctx context.Context, group string, f func(context.Context, *move.Shard) error,
+) error {
+	return a.atPrimary(ctx, group, func(ctx context.Context, pr *member.Primary) error {
+		return f(ctx, move.New(pr, group))
+	})
+}
+
+// atPrimary calls f if this replica is the serving primary of the named group. The context of f
+// ends with the epoch, so that f orders no entry in a later one.
+func (a *adminServer) atPrimary(
+	ctx context.Context, group string, f func(context.Context, *member.Primary) error,
 ) error {
 	m, err := a.member(group)
 	if err != nil {
@@ -42,10 +53,10 @@ func (a *adminServer) administerShard(
 	if primary == nil {
 		return errNotServing
 	}
-	epoch, cancel := context.WithCancel(primary.Ctx) // ends with the epoch, so no entry is ordered in a later one
+	epoch, cancel := context.WithCancel(primary.Ctx)
 	defer cancel()
 	defer context.AfterFunc(ctx, cancel)()
-	switch err := f(epoch, primary.NewShardAdmin(group)); {
+	switch err := f(epoch, primary); {
 	case err == nil:
 		return nil
 	case ctx.Err() != nil:
@@ -59,7 +70,7 @@ func (a *adminServer) administerShard(
 
 // GetShard implements pb.AdminServer.
 func (a *adminServer) GetShard(ctx context.Context, req *pb.GetShardRequest) (resp *pb.GetShardResponse, err error) {
-	err = a.administerShard(ctx, req.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
+	err = a.administerShard(ctx, req.GetGroup(), func(ctx context.Context, s *move.Shard) error {
 		resp, err = s.Get(ctx, req.GetSizes())
 		return err
 	})
@@ -68,7 +79,7 @@ func (a *adminServer) GetShard(ctx context.Context, req *pb.GetShardRequest) (re
 
 // AdoptSlots implements pb.AdminServer.
 func (a *adminServer) AdoptSlots(ctx context.Context, req *pb.AdoptSlotsRequest) (*pb.AdoptSlotsResponse, error) {
-	adopt := func(ctx context.Context, s *executor.ShardAdmin) error { return s.Adopt(ctx, req.GetSlots()) }
+	adopt := func(ctx context.Context, s *move.Shard) error { return s.Adopt(ctx, req.GetSlots()) }
 	return new(pb.AdoptSlotsResponse), a.administerShard(ctx, req.GetGroup(), adopt)
 }
 
@@ -77,7 +88,7 @@ func (a *adminServer) ReleaseSlots(ctx context.Context, req *pb.ReleaseSlotsRequ
 	if err := election.ValidName(req.GetTo()); err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "understudy: release slots: %v", err)
 	}
-	release := func(ctx context.Context, s *executor.ShardAdmin) error {
+	release := func(ctx context.Context, s *move.Shard) error {
 		return s.Release(ctx, req.GetSlots(), req.GetTo(), req.GetToSchema())
 	}
 	return new(pb.ReleaseSlotsResponse), a.administerShard(ctx, req.GetGroup(), release)
@@ -87,7 +98,7 @@ func (a *adminServer) ReleaseSlots(ctx context.Context, req *pb.ReleaseSlotsRequ
 func (a *adminServer) ExportSlots(
 	req *pb.ExportSlotsRequest, stream grpc.ServerStreamingServer[pb.ExportSlotsResponse],
 ) error {
-	return a.administerShard(stream.Context(), req.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
+	return a.administerShard(stream.Context(), req.GetGroup(), func(ctx context.Context, s *move.Shard) error {
 		return s.Export(ctx, req.GetSlots(), func(chunk *pb.SlotChunk) error {
 			return stream.Send(&pb.ExportSlotsResponse{Chunk: chunk})
 		})
@@ -102,7 +113,7 @@ func (a *adminServer) InstallSlots(
 	if err != nil {
 		return err
 	}
-	install := func(ctx context.Context, s *executor.ShardAdmin) error {
+	install := func(ctx context.Context, s *move.Shard) error {
 		return s.Install(ctx, first.GetChunk(), func() (*pb.SlotChunk, error) {
 			req, err := stream.Recv()
 			return req.GetChunk(), err
@@ -121,7 +132,7 @@ func (a *adminServer) DropSlots(ctx context.Context, req *pb.DropSlotsRequest) (
 			return nil, status.Errorf(codes.InvalidArgument, "understudy: drop slots: %v", err)
 		}
 	}
-	drop := func(ctx context.Context, s *executor.ShardAdmin) error { return s.Drop(ctx, req.GetSlots()) }
+	drop := func(ctx context.Context, s *move.Shard) error { return s.Drop(ctx, req.GetSlots()) }
 	return new(pb.DropSlotsResponse), a.administerShard(ctx, req.GetGroup(), drop)
 }
 
@@ -138,7 +149,7 @@ func (a *adminServer) PauseOutbox(
 	}
 	ctx, cancel := context.WithTimeout(stream.Context(), maxOutboxPause)
 	defer cancel()
-	return a.administerShard(ctx, first.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
+	return a.administerShard(ctx, first.GetGroup(), func(ctx context.Context, s *move.Shard) error {
 		return s.PauseOutbox(ctx, func() error {
 			if err := stream.Send(new(pb.PauseOutboxResponse)); err != nil {
 				return err
@@ -162,7 +173,7 @@ func (a *adminServer) PauseOutbox(
 func (a *adminServer) DeadLetters(
 	req *pb.DeadLettersRequest, stream grpc.ServerStreamingServer[pb.DeadLettersResponse],
 ) error {
-	return a.administerShard(stream.Context(), req.GetGroup(), func(ctx context.Context, s *executor.ShardAdmin) error {
-		return s.DeadLetters(ctx, req, stream.Send)
+	return a.atPrimary(stream.Context(), req.GetGroup(), func(ctx context.Context, pr *member.Primary) error {
+		return deadletter.Process(ctx, pr, req, stream.Send)
 	})
 }

@@ -19,6 +19,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
 	"github.com/understudy-rpc/understudy/replica/internal/slots"
+	"github.com/understudy-rpc/understudy/replica/internal/task/fire"
+	"github.com/understudy-rpc/understudy/replica/internal/task/migrate"
 )
 
 // Status extends the current member's status with node-level information.
@@ -36,7 +38,8 @@ type Status struct {
 	BlockedKeys                             []locks.Blocked
 	Users                                   []admission.Balance
 	Shard                                   *slots.Status
-	Migrations                              []executor.MigrationStatus
+	Timers                                  fire.Status
+	Migrations                              []migrate.Status
 	Certificate                             *peerauth.CertificateStatus
 }
 
@@ -62,7 +65,8 @@ func (n *Node) Status() Status {
 	s := Status{NotReadyReason: n.notReadyReason(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
 	s.Timeline, s.BlockedKeys = n.timeline.Load(), n.app.BlockedKeys()
 	s.Shard, s.Certificate = n.app.ShardStatus(), n.peerAuth.Certificate()
-	s.Migrations = n.migrations()
+	s.Timers = n.timers.Status()
+	s.Migrations = n.migrations.Status(n.app)
 	if f := n.failover.Load(); f != nil {
 		s.LastFailover = *f
 	}

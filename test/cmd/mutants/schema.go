@@ -4,7 +4,7 @@ package main
 
 const (
 	checks  = "internal/schema/schema.go"
-	migrate = executor + "/migrate.go"
+	migrate = "replica/internal/task/migrate/batch.go"
 
 	incompatible = "TestSchemaIncompatibleReleaseIsRefused"
 	noRollback   = "TestMigrationCannotBeRolledBack"
@@ -44,5 +44,5 @@ var schemaPatches = []patch{
 	{"schema: deleting a missing row is no write", scenario, "TestMigrationLetsTheNextRelease", []edit{
 		{"internal/tables/tx.go", "tx.db.get(nil, id) != nil {", `MUTANT ||`}}},
 	{"schema: an installation ends when a migration starts", scenario, "TestMigrationKeepsSlotsFromMoving", []edit{
-		{moves, "if len(in.slots) == 0 {", `if MUTANT && in.began != 0 { return nil }`}}},
+		{installs, "if len(in.slots) == 0 {", `if MUTANT && in.began != 0 { return nil }`}}},
 }

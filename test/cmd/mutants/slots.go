@@ -3,7 +3,9 @@
 package main
 
 const (
-	moves = executor + "/moves.go"
+	moves    = "replica/internal/task/move/move.go"
+	exports  = "replica/internal/task/move/export.go"
+	installs = "replica/internal/task/move/install.go"
 
 	ownerServes  = "TestSlotsAreServedOnlyByTheirOwner"
 	earlierMoves = "TestSlotsIgnoreCallsOfEarlierMoves"
@@ -31,20 +33,19 @@ var slotPatches = []patch{
 	{"shards: M3 logged Moved: duplicates are recognized first", scenario,
 		"TestSlotsRetryGetsTheLoggedReply/executed", []edit{
 			{executor + "/shard.go", "func scopeOf(", `func (a *App) CheckOwner(m *Method, request []byte) error {
-			keys, _ := m.Keys(request); return a.checkSlot(a.owned(), keys) }
-			func (m *Machine) App() *App { return m.app }`},
+			keys, _ := m.Keys(request); return a.checkSlot(a.owned(), keys) }`},
 			{"replica/internal/server/unary.go", "m.Stats.Duplicates.Add(1)",
 				`if err := m.Executor.App().CheckOwner(method, payload); MUTANT && err != nil {
 				return result{}, err }`}}},
 	{"shards: M5 durable move: Release waits for parked turns", scenario, releaseWaits, []edit{
-		{moves, "lift, err := a.m.app.locks.Fence(", `if MUTANT { return f() }`}}},
+		{moves, "lift, err := sh.app.Locks().Fence(", `if MUTANT { return f() }`}}},
 	{"shards: M5 durable move: Release aborts streams", scenario, "TestSlotsReleaseAbortsItsStreams", []edit{
-		{moves, "if err := a.log.AbortMovingStreams(", `if MUTANT {} else`}}},
+		{moves, "if err := sh.pr.AbortMovingStreams(", `if MUTANT {} else`}}},
 	{"shards: M5 durable move: Release is stable", scenario, "TestSlotsCallsWaitForTheBackups/release", []edit{
-		{moves, "return a.log.AwaitStable(ctx, orderstate.",
-			`if MUTANT && a.m.app.ShardStatus().Released > 0 { return nil }`}}},
+		{moves, "return sh.pr.AwaitStable(ctx, sh.m.LastShardUpdate())",
+			`if MUTANT && sh.app.ShardStatus().Released > 0 { return nil }`}}},
 	{"shards: M5 durable move: Install is stable", scenario, "TestSlotsCallsWaitForTheBackups/install", []edit{
-		{moves, "if _, err := in.proceed(ctx, installed);",
+		{installs, "if _, err := in.proceed(ctx, installed);",
 			`if MUTANT { _, err := in.proceed(ctx, installed); return err }`}}},
 	{"shards: M5 durable move: an asynchronous journal syncs it", scenario,
 		"TestSlotsSurviveFaultAfterEachStep/^async", []edit{
@@ -60,7 +61,7 @@ var slotPatches = []patch{
 	{"outbox: the generation orders the calls", scenario, "TestOutboxKeepsItsOrderAcrossMoves", []edit{
 		{nested + "/outbox.go", "key := fmt.Sprintf(", `if MUTANT { p.Generation = 0 }`}}},
 	{"outbox: a save pauses the delivery", scenario, "TestShardsSaveIsAConsistentCut", []edit{
-		{moves, "return a.m.app.isOwnService(target)", `if MUTANT { return false }`}}},
+		{moves, "return sh.app.IsOwnService(target)", `if MUTANT { return false }`}}},
 	{"outbox: a save confirms its pauses", scenario, "TestShardsSaveFailsIfAPrimaryChanges", []edit{
 		{"internal/mover/save.go", "if err := m.confirmPause(pauses[i]", `if MUTANT { break }`}}},
 	{"timers: the primary rereads the row under its keys", scenario, "TestTimerIsReplacedCanceledAndRolledBack", []edit{
@@ -73,11 +74,11 @@ var slotPatches = []patch{
 		{"internal/tables/timers.go", "if id := newRowID(TTLTable,", `if MUTANT { return }`}}},
 	{"shards: M5 durable move: one Install call at a time writes a slot", scenario,
 		"TestSlotsInstallIsAllOrNothing", []edit{
-			{moves, "if in.m.app.slots.Get(", `if MUTANT { break }`}}},
+			{installs, "if in.app.Slots().Get(", `if MUTANT { break }`}}},
 	{"shards: M6 generations: Release checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase have.State == slots.Owned && isNext:", `isNext = isNext || MUTANT`}}},
 	{"shards: M6 generations: Install checks them", scenario, earlierMoves, []edit{
-		{moves, "switch {\n\t\tcase want.GetTo() != in.group:",
+		{installs, "switch {\n\t\tcase want.GetTo() != in.group:",
 			`if MUTANT { isRepeated = have.State == slots.Owned }`}}},
 	{"shards: M6 generations: Drop checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase have.Generation != want.GetGeneration():",
@@ -87,7 +88,7 @@ var slotPatches = []patch{
 	{"shards: M6 generations: Adopt checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase want.GetGeneration() == 0:", `if MUTANT { have.Generation = 0 }`}}},
 	{"shards: M7 idempotency records move", scenario, "TestSlotsIdempotencyRecordsMove", []edit{
-		{moves, "for _, call := range idempotency.ToProto(calls)", `if MUTANT { calls = nil }`}}},
+		{exports, "for _, call := range idempotency.ToProto(calls)", `if MUTANT { calls = nil }`}}},
 	{"shards: M8 suspension: a restored group owns no slot", scenario, "TestSlotsAreSuspendedByRestore", []edit{
 		{executor + "/shard.go", "m.app.slots.Set(changed, 0)", `if MUTANT { changed = nil }`}}},
 	{"shards: M8 suspension: a forced recovery suspends the slots", scenario,

@@ -1,4 +1,10 @@
-package executor
+// Package deadletter lists, retries and discards dead letters at the primary: the timers and
+// one-way calls that have failed for good.
+//
+// A dead letter is a row. [Process] selects the rows. For each that an operator retries or
+// discards, resolve locks the key and proposes a RowUpdate, which package executor applies on every
+// replica.
+package deadletter
 
 import (
 	"bytes"
@@ -13,16 +19,18 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
-// deadLetterPage is how many dead letters become durable together.
-const deadLetterPage = 256
+// pageSize is how many dead letters become durable together.
+const pageSize = 256
 
-// DeadLetters implements Admin.DeadLetters.
-func (a *ShardAdmin) DeadLetters(
-	ctx context.Context, req *pb.DeadLettersRequest, send func(*pb.DeadLettersResponse) error,
+// Process implements Admin.DeadLetters. ctx must be derived from pr.Ctx.
+func Process(
+	ctx context.Context, pr *member.Primary, req *pb.DeadLettersRequest, send func(*pb.DeadLettersResponse) error,
 ) error {
+	m := pr.Member().Executor
 	if _, known := pb.DeadLetterAction_name[int32(req.GetAction())]; !known {
 		return status.Errorf(codes.InvalidArgument, "understudy: unknown action on dead letters: %v", req.GetAction())
 	}
@@ -34,35 +42,36 @@ func (a *ShardAdmin) DeadLetters(
 		if req.GetInherited() {
 			return tables.IsOutboxTable(row.Table) && nested.DecodeCall(row.Value).GetInherited()
 		}
-		return row.IsIn(a.m.rows.Owned())
+		return row.IsIn(m.Rows().Owned())
 	}
 	var last orderstate.OrderNum
 	var page []*pb.DeadLettersResponse
 	flush := func() error { // reports nothing that a failover can undo
-		err := a.log.AwaitStable(ctx, max(last, a.m.Visible()))
+		err := pr.AwaitStable(ctx, max(last, m.Visible()))
 		for ; err == nil && len(page) > 0; page = page[1:] {
 			err = send(page[0])
 		}
 		return err
 	}
-	for row := range a.m.rows.All(match) {
+	for row := range m.Rows().All(match) {
 		if !slot.Covers(string(req.GetKey()), row.Key) || !selects(row) {
 			continue
 		}
-		letter := describeDeadLetter(row)
+		letter := describe(row)
 		if letter != nil && req.GetAction() != pb.DeadLetterAction_DEAD_LETTER_ACTION_UNSPECIFIED {
-			k, err := a.resolve(ctx, row, req.GetAction() == pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, selects)
+			k, err := resolve(ctx, pr, row, req.GetAction() == pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, selects)
 			if err != nil {
 				return cmp.Or(flush(), err)
 			}
-			if last = max(last, k); k == 0 {
+			if k == 0 {
 				continue
 			}
+			last = max(last, k)
 		}
 		if letter != nil {
 			page = append(page, letter)
 		}
-		if len(page) == deadLetterPage {
+		if len(page) == pageSize {
 			if err := flush(); err != nil {
 				return err
 			}
@@ -71,8 +80,8 @@ func (a *ShardAdmin) DeadLetters(
 	return flush()
 }
 
-// describeDeadLetter returns nil unless row is a dead letter.
-func describeDeadLetter(row tables.Row) *pb.DeadLettersResponse {
+// describe returns nil unless row is a dead letter.
+func describe(row tables.Row) *pb.DeadLettersResponse {
 	if tables.IsOutboxTable(row.Table) {
 		if call := nested.DecodeCall(row.Value); call.GetDead() {
 			return &pb.DeadLettersResponse{Table: row.Table, Key: []byte(row.Key), Code: call.GetCode(),
@@ -87,35 +96,41 @@ func describeDeadLetter(row tables.Row) *pb.DeadLettersResponse {
 
 // resolve orders the retry or the deletion of a dead letter, and returns that entry. It returns 0
 // if the row has changed or moved meanwhile.
-func (a *ShardAdmin) resolve(
-	ctx context.Context, row tables.Row, retry bool, selects func(tables.Row) bool,
+func resolve(
+	ctx context.Context, pr *member.Primary, row tables.Row, retry bool, selects func(tables.Row) bool,
 ) (_ orderstate.OrderNum, err error) {
+	m := pr.Member().Executor
 	next := tables.Row{Table: row.Table, Key: row.Key}
 	switch {
 	case !retry:
 	case tables.IsOutboxTable(row.Table):
 		call := nested.DecodeCall(row.Value)
-		call.Dead, call.Code, call.Inherited = false, 0, false
+		call.Dead = false
+		call.Code = 0
+		call.Inherited = false
 		next.Value, err = nested.EncodeCall(call)
 	default:
 		timer := tables.DecodeTimer(row.Value)
-		timer.Dead, timer.Code, timer.Attempts, timer.DueUs = false, 0, 0, a.m.log.Now()
+		timer.Dead = false
+		timer.Code = 0
+		timer.Attempts = 0
+		timer.DueUs = pr.Member().Now()
 		timer.MaybeFired = false
 		next.Value = tables.EncodeTimer(timer)
 	}
 	if err == nil {
-		err = a.log.AwaitWritable(ctx)
+		err = pr.AwaitWritable(ctx)
 	}
 	lock := &locks.Request{Method: pb.Admin_DeadLetters_FullMethodName, Keys: []string{row.Key}}
 	if err == nil {
-		err = a.m.app.locks.Acquire(ctx, lock) // excludes the handlers that can set the timer, and moves
+		err = m.App().Locks().Acquire(ctx, lock) // excludes the handlers that can set the timer, and moves
 	}
 	if err != nil {
 		return 0, err
 	}
-	defer a.m.app.locks.Release(lock)
-	if !selects(row) || !bytes.Equal(a.m.rows.Get(row.Table, row.Key), row.Value) {
+	defer m.App().Locks().Release(lock)
+	if !selects(row) || !bytes.Equal(m.Rows().Get(row.Table, row.Key), row.Value) {
 		return 0, nil
 	}
-	return a.m.Propose(ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: &pb.RowUpdate{Writes: next.Writes()}}})
+	return pr.Propose(ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: &pb.RowUpdate{Writes: next.Writes()}}})
 }

@@ -1,0 +1,161 @@
+package migrate
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/slots"
+)
+
+// Limits of a batch. Calls for its roots wait until it is ordered.
+const (
+	maxBatchRows  = 256
+	maxBatchBytes = 256 << 10
+	// A batch begins no row after convertInterval, and fails if a row takes convertTimeout.
+	convertInterval = 100 * time.Millisecond
+	convertTimeout  = 10 * time.Second
+)
+
+var (
+	errConvertTimeout = fmt.Errorf("the function has not returned within %v", convertTimeout)
+	errMigrationQuota = errors.New("the next rows would grow a state that has reached its quota")
+)
+
+// A convertError reports that a migration cannot convert its next rows.
+type convertError struct{ error }
+
+// batch is a step of a migration that has not been proposed yet.
+type batch struct {
+	m       *member.Member
+	app     *executor.App
+	backoff *locks.Backoff
+	update  *pb.SchemaUpdate
+	held    []*locks.Request
+	began   time.Duration // when it acquired its first keys
+}
+
+// prepare locks the keys of the step that follows the cursor of next, and sets b.update. The caller
+// must call unlock, even after an error.
+func (b *batch) prepare(ctx context.Context, next *pb.Migration, started bool) error {
+	progress := &pb.Migration{Name: next.GetName(), Tables: next.GetTables(), After: next.GetAfter(),
+		Rows: next.GetRows(), Done: len(next.GetTables()) == 0}
+	b.update = &pb.SchemaUpdate{Migration: progress}
+	if started && !progress.GetDone() {
+		return b.convertRows(ctx)
+	}
+	b.update.Writes = tables.MigrationRow(progress.GetName(), progress.GetDone()).Writes()
+	_, err := b.lock(ctx, nil)
+	return err
+}
+
+// lock acquires keys, or all keys if they are nil. It waits only if the batch holds none yet.
+func (b *batch) lock(ctx context.Context, keys []string) (ok bool, err error) {
+	r := &locks.Request{Method: "migration " + b.update.GetMigration().GetName(), Keys: keys}
+	if len(b.held) == 0 {
+		if err := b.backoff.Acquire(ctx, b.app.Locks(), r); err != nil {
+			return false, err
+		}
+		b.began = b.m.Clock()
+	} else if !b.app.Locks().TryAcquire(r) {
+		return false, nil
+	}
+	b.held = append(b.held, r)
+	return true, nil
+}
+
+func (b *batch) unlock() {
+	for _, r := range b.held {
+		b.app.Locks().Release(r)
+	}
+}
+
+// isFull reports whether the batch must end, given the size of the writes that it has yet to take.
+func (b *batch) isFull(buffered int) bool {
+	return len(b.update.GetWrites())+buffered >= maxBatchBytes ||
+		len(b.held) > 0 && b.m.Clock()-b.began >= convertInterval
+}
+
+// convertRows converts the rows that follow the cursor, until the batch is full or a root is busy.
+//
+// It includes released and suspended slots, which a group may yet serve. It skips those that are
+// being received: the start of the migration has failed that installation.
+func (b *batch) convertRows(ctx context.Context) error {
+	progress := b.update.GetMigration()
+	rows := b.m.Executor.Rows()
+	if c := schema.CheckMigration(progress, b.app.Release()); c != nil { // an operator has promoted this replica
+		return convertError{errors.New(c.Text)}
+	}
+	table := progress.GetTables()[0]
+	convert := b.app.Catalog().Migration(progress.GetName()).Convert[table]
+	var keys []string
+	query := tables.Query{Table: table, After: []any{string(progress.GetAfter())}}
+	for key := range rows.Begin(nil).Rows(query) {
+		if b.app.Slots().Get(slot.Of(key)).State == slots.Receiving {
+			continue
+		}
+		keys = append(keys, key)
+		if len(keys) == maxBatchRows {
+			break
+		}
+	}
+	if len(keys) == 0 {
+		progress.Tables = progress.GetTables()[1:]
+		progress.After = nil
+	}
+	state := b.m.Executor.State()
+	growth := 0
+	for len(keys) > 0 && !b.isFull(0) {
+		root := slot.Root(keys[0])
+		locked := []string{root}
+		if root == "" { // no key covers such a row
+			locked = nil
+		}
+		if ok, err := b.lock(ctx, locked); !ok {
+			return err
+		}
+		// The batch has no entry yet, so a random secret makes the IDs of its timers unique.
+		env := turn.New(b.held[0].Method, orderstate.OrderInfo{Time: b.m.Now()}, []byte(rand.Text()))
+		env.Tx = rows.Begin(locked)
+		env.Tx.KeepsTTL = true
+		for more := true; more; more = len(keys) > 0 && slot.Root(keys[0]) == root && !b.isFull(env.Tx.Size()) {
+			key := keys[0]
+			if err := b.convertRow(ctx, env, convert, key); err != nil {
+				return convertError{fmt.Errorf("table %q row %.100q: %w", table, key, err)}
+			}
+			keys = keys[1:]
+			progress.After = []byte(key)
+			progress.Rows++
+		}
+		growth += env.Tx.Delta().Growth
+		if growth > 0 && state.Bytes >= state.Quota {
+			return convertError{errMigrationQuota}
+		}
+		b.update.Writes = append(b.update.Writes, env.Tx.TakeWrites()...)
+		if locked != nil {
+			b.update.Keys = append(b.update.Keys, []byte(root))
+		}
+	}
+	return nil
+}
+
+// convertRow runs the user's function. After a timeout it leaves it running with a failed Tx.
+func (b *batch) convertRow(
+	ctx context.Context, env *turn.Turn, convert func(context.Context, string) error, key string,
+) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, convertTimeout, errConvertTimeout)
+	defer cancel()
+	env.Tx.Fail(b.app.RunIsolated(ctx, env.Method(), func() error { return convert(env.ReadContext(ctx), key) }))
+	return env.Tx.Err()
+}

@@ -1,0 +1,100 @@
+package move
+
+import (
+	"cmp"
+	"context"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/slots"
+)
+
+// Export implements Admin.ExportSlots.
+func (sh *Shard) Export(ctx context.Context, list []*pb.Slot, send func(*pb.SlotChunk) error) error {
+	w := chunkWriter{send: send}
+	var write func()
+	err := sh.lockSlots(ctx, list, func() (err error) {
+		w.chunk.Slots, err = sh.plan(list, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+			if have.State != slots.Released || have.Generation != want.GetGeneration() {
+				return nil, errSlotState(codes.Aborted, "export", want, have)
+			}
+			return withState(want, slots.Released, have.To), nil
+		})
+		if err = cmp.Or(sh.checkSharded(), err); err == nil {
+			set, _ := parseSlots(list)
+			w.chunk.Schema = sh.pr.SharedSchema()
+			write = sh.captureSlots(set, sh.pr.RetentionTime(), &w)
+		}
+		return err
+	})
+	if err == nil {
+		err = sh.awaitDurable(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	write()
+	w.flush(true)
+	return w.err
+}
+
+// captureSlots returns a function that writes the current data of slots to w. now is the retention
+// time.
+func (sh *Shard) captureSlots(set *slot.Set, now int64, w *chunkWriter) (write func()) {
+	rows, calls := sh.m.Rows().Export(set), sh.m.Idempotency().Export(set)
+	return func() {
+		for row := range rows {
+			w.reserve(len(row))
+			if w.err != nil {
+				return
+			}
+			w.data.Rows = append(w.data.Rows, row...)
+		}
+		for _, call := range idempotency.ToProto(calls) {
+			call.Time -= now
+			w.reserve(proto.Size(call) + 8)
+			w.data.IdempotentCalls = append(w.data.IdempotentCalls, call)
+		}
+	}
+}
+
+// maxChunk limits SlotChunk.data. A chunk exceeds wire.ChunkSize only if it holds a single row.
+const maxChunk = tables.MaxValue + wire.ChunkSize
+
+// chunkWriter divides the data of an export into chunks.
+type chunkWriter struct {
+	send  func(*pb.SlotChunk) error
+	chunk pb.SlotChunk // the index, the slots and the schema of the next chunk
+	data  pb.SlotData
+	size  int
+	err   error // the first error of send
+}
+
+// reserve makes room in w.data for an item of the given size.
+func (w *chunkWriter) reserve(size int) {
+	if w.size > 0 && w.size+size > wire.ChunkSize {
+		w.flush(false)
+	}
+	w.size += size
+}
+
+func (w *chunkWriter) flush(last bool) {
+	data, err := executor.Marshal(&w.data)
+	w.err = cmp.Or(w.err, err)
+	if w.err == nil {
+		w.err = w.send(&pb.SlotChunk{Index: w.chunk.Index, Slots: w.chunk.Slots, Schema: w.chunk.Schema, Data: data,
+			Last: last})
+	}
+	w.chunk.Index++
+	w.chunk.Slots = nil // only the first chunk has the slots and the schema
+	w.chunk.Schema = nil
+	w.size = 0
+	w.data.Reset()
+}

@@ -1,0 +1,153 @@
+package move
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/slots"
+)
+
+// Install implements Admin.InstallSlots. recv returns the chunks that follow first.
+//
+// All entries of one call are ordered in one epoch. A log that has the last, which makes the group
+// the owner, therefore has all the data.
+func (sh *Shard) Install(ctx context.Context, first *pb.SlotChunk, recv func() (*pb.SlotChunk, error)) error {
+	in := &installation{Shard: sh, source: first.GetSchema()}
+	if err := sh.lockToWrite(ctx, first.GetSlots(), func() error { return in.begin(ctx, first) }); err != nil {
+		return err
+	}
+	for chunk, previous := first, in.began; len(in.slots) > 0 && !chunk.GetLast(); {
+		var err error
+		chunk, err = recv()
+		if errors.Is(err, io.EOF) {
+			return errChunk(errors.New("the last one is missing"))
+		} else if err != nil {
+			return err
+		}
+		data, err := in.decode(chunk)
+		if err == nil {
+			err = sh.pr.AwaitStable(ctx, previous) // bounds the unacknowledged part of the log
+		}
+		if err == nil {
+			previous, err = in.proceed(ctx, &pb.ShardUpdate{Data: data})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	installed := new(pb.ShardUpdate)
+	for _, s := range in.slots {
+		installed.Slots = append(installed.Slots, withState(s, slots.Owned, ""))
+	}
+	if _, err := in.proceed(ctx, installed); err != nil {
+		return err
+	}
+	return sh.awaitDurable(ctx)
+}
+
+// installation is the state of one call of Install.
+type installation struct {
+	*Shard
+	source *pb.Schema          // the schema record of the rows
+	slots  []*pb.Slot          // those that are not installed yet
+	began  orderstate.OrderNum // the entry that made them RECEIVING
+	index  uint64              // of the next chunk
+}
+
+// begin discards the data of any earlier attempt and stores the first chunk.
+func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err error) {
+	in.slots, err = in.plan(first.GetSlots(), func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+		isRepeated := have.Generation > want.GetGeneration() ||
+			have.Generation == want.GetGeneration() && have.State != slots.Receiving
+		switch {
+		case want.GetTo() != in.group:
+			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d was released to %q, not to %q",
+				want.GetId(), want.GetTo(), in.group)
+		case isRepeated:
+			return nil, nil
+		case have.State == slots.Owned:
+			return nil, errSlotState(codes.FailedPrecondition, "install", want, have)
+		}
+		return withState(want, slots.Receiving, ""), nil
+	})
+	if err = cmp.Or(in.checkSharded(), err, in.checkSchema()); err != nil {
+		return err
+	}
+	data, err := in.decode(first)
+	if err == nil && len(in.slots) > 0 { // the rows may have fields that this group has never stored
+		err = in.m.MergeSchema(ctx, schema.Merge(in.source, in.app.Release()))
+	}
+	if err == nil && len(in.slots) > 0 {
+		in.began, err = in.order(ctx, &pb.ShardUpdate{Slots: in.slots, Data: data})
+	}
+	return err
+}
+
+// proceed orders u, unless another call has changed one of the slots since begin.
+func (in *installation) proceed(ctx context.Context, u *pb.ShardUpdate) (k orderstate.OrderNum, err error) {
+	err = in.lockToWrite(ctx, in.slots, func() error {
+		for _, s := range in.slots {
+			if in.app.Slots().Get(slot.ID(s.GetId())).Entry != in.began {
+				return status.Errorf(codes.Aborted, "understudy: another call has taken over slot %d", s.GetId())
+			}
+		}
+		if err = in.checkSchema(); err == nil {
+			k, err = in.order(ctx, u)
+		}
+		return err
+	})
+	return k, err
+}
+
+// checkSchema fails if the group cannot use the rows, also if it has started a migration since
+// begin. The slots must be locked, which keeps one from starting.
+func (in *installation) checkSchema() error {
+	if len(in.slots) == 0 {
+		return nil
+	}
+	return checkMove(codes.Unavailable, in.source, in.pr.SharedSchema())
+}
+
+func errChunk(err error) error {
+	return status.Errorf(codes.InvalidArgument, "understudy: invalid chunk of slot data: %v", err)
+}
+
+// decode validates the next chunk, and returns the data that belongs to in.slots.
+func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
+	if chunk.GetIndex() != in.index || len(chunk.GetData()) > maxChunk {
+		return nil, errChunk(fmt.Errorf("got number %d with %d bytes, want number %d with at most %d",
+			chunk.GetIndex(), len(chunk.GetData()), in.index, maxChunk))
+	}
+	in.index++
+	var all pb.SlotData
+	if err := proto.Unmarshal(chunk.GetData(), &all); err != nil {
+		return nil, errChunk(err)
+	}
+	set, _ := parseSlots(in.slots)
+	rows, rowsErr := tables.Filter(all.GetRows(), set)
+	calls, callsErr := idempotency.FromProto(all.GetIdempotentCalls())
+	if err := cmp.Or(rowsErr, callsErr, in.m.Rows().Check(rows)); err != nil {
+		return nil, errChunk(err)
+	}
+	calls = slices.DeleteFunc(calls, func(r *idempotency.Row) bool { return !r.IsIn(set) })
+	data := &pb.SlotData{Rows: rows, IdempotentCalls: idempotency.ToProto(calls)}
+	now := in.pr.RetentionTime()
+	for _, call := range data.GetIdempotentCalls() {
+		call.Time = now + min(call.GetTime(), 0) // a later time would evict other records too early
+	}
+	return data, nil
+}

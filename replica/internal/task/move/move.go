@@ -1,0 +1,333 @@
+// Package move changes a group's slots at the primary, when an operator's command requests it.
+// admin.proto documents the calls, and package mover decides which to make.
+//
+// A slot moves in four calls. The source releases it (move.go) and exports its data (export.go).
+// The target installs that data, which makes it the owner (install.go). The source then drops its
+// copy.
+//
+// Each call locks its slots, compares their records with the request, and proposes the resulting
+// ShardUpdate, which package executor applies on every replica. The call returns once the state
+// that it has observed is durable, even if it changed nothing: another caller's update may be in
+// progress.
+package move
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/slots"
+)
+
+// Shard is a group's side of the moves, at the primary of one epoch. The contexts of its methods
+// must be derived from member.Primary.Ctx. It is safe for concurrent use.
+type Shard struct {
+	pr    *member.Primary
+	m     *executor.Machine
+	app   *executor.App
+	group string
+}
+
+// New returns the Shard for pr, which is the primary of the named group.
+func New(pr *member.Primary, group string) *Shard {
+	m := pr.Member().Executor
+	return &Shard{pr: pr, m: m, app: m.App(), group: group}
+}
+
+var errNotSharded = status.Error(codes.FailedPrecondition,
+	"understudy: the group is not a shard; see understudyctl shards init")
+
+// parseSlots validates the slots of a request.
+func parseSlots(list []*pb.Slot) (*slot.Set, error) {
+	set := new(slot.Set)
+	for _, s := range list {
+		if s.GetId() >= slot.Count || set.Has(slot.ID(s.GetId())) {
+			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d is invalid or repeated", s.GetId())
+		}
+		set.Add(slot.ID(s.GetId()))
+	}
+	return set, nil
+}
+
+// lockSlots calls f while no turn or other call can access the slots.
+func (sh *Shard) lockSlots(ctx context.Context, list []*pb.Slot, f func() error) error {
+	set, err := parseSlots(list)
+	if err != nil {
+		return err
+	}
+	lift, err := sh.app.Locks().Fence(ctx, set)
+	if err != nil {
+		return err
+	}
+	defer lift()
+	return f()
+}
+
+// lockToWrite is like lockSlots, but first waits until the primary may change the slots.
+func (sh *Shard) lockToWrite(ctx context.Context, list []*pb.Slot, f func() error) error {
+	if err := sh.pr.AwaitWritable(ctx); err != nil {
+		return err
+	}
+	if err := sh.pr.AwaitUnforced(ctx); err != nil {
+		return err
+	}
+	return sh.lockSlots(ctx, list, f)
+}
+
+// transition returns the new record of a slot, given the requested and the current one. It returns
+// nil to leave the slot unchanged.
+type transition func(want *pb.Slot, have slots.Record) (*pb.Slot, error)
+
+// plan applies next to each of the locked slots.
+func (sh *Shard) plan(list []*pb.Slot, next transition) (changed []*pb.Slot, err error) {
+	for _, want := range list {
+		s, err := next(want, sh.app.Slots().Get(slot.ID(want.GetId())))
+		if err != nil {
+			return nil, err
+		}
+		if s != nil {
+			changed = append(changed, s)
+		}
+	}
+	return changed, nil
+}
+
+// order aborts the streams of the locked slots that the group will not own, and orders u unless it
+// is empty.
+func (sh *Shard) order(ctx context.Context, u *pb.ShardUpdate) (orderstate.OrderNum, error) {
+	if len(u.GetSlots()) == 0 && u.GetData() == nil {
+		return 0, nil
+	}
+	var leaving slot.Set
+	for _, s := range u.GetSlots() {
+		if s.GetState() != slots.Owned {
+			leaving.Add(slot.ID(s.GetId()))
+		}
+	}
+	if err := sh.pr.CheckWritable(); err != nil { // the wait for the slots may have been long
+		return 0, err
+	}
+	if err := sh.pr.AbortMovingStreams(&leaving); err != nil {
+		return 0, err
+	}
+	return sh.pr.Propose(ctx, &pb.Command{Kind: &pb.Command_Shard{Shard: u}})
+}
+
+// update performs a call that consists of one transition of each slot.
+func (sh *Shard) update(ctx context.Context, list []*pb.Slot, check func() error, next transition) error {
+	err := sh.lockToWrite(ctx, list, func() error {
+		if err := check(); err != nil {
+			return err
+		}
+		changed, err := sh.plan(list, next)
+		if err == nil {
+			_, err = sh.order(ctx, &pb.ShardUpdate{Slots: changed})
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return sh.awaitDurable(ctx)
+}
+
+// awaitDurable waits until all updates so far are durable.
+func (sh *Shard) awaitDurable(ctx context.Context) error {
+	return sh.pr.AwaitStable(ctx, sh.m.LastShardUpdate())
+}
+
+func (sh *Shard) checkSharded() error {
+	if sh.m.Rows().Owned() == nil {
+		return errNotSharded
+	}
+	return nil
+}
+
+func withState(s *pb.Slot, state pb.SlotState, to string) *pb.Slot {
+	return &pb.Slot{Id: s.GetId(), Generation: s.GetGeneration(), State: state, To: to}
+}
+
+func errSlotState(code codes.Code, action string, want *pb.Slot, have slots.Record) error {
+	return status.Errorf(code, "understudy: cannot %s slot %d at generation %d: it is %v at generation %d",
+		action, want.GetId(), want.GetGeneration(), have.State, have.Generation)
+}
+
+// Get implements Admin.GetShard.
+func (sh *Shard) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse, error) {
+	s := sh.app.Slots().Snapshot()
+	resp := &pb.GetShardResponse{Sharded: s != nil, Slots: s.GetSlots(), HasTables: sh.m.HasTables(),
+		OutboxCalls: sh.countRows(tables.GroupOutbox), KeylessTimers: sh.countRows(tables.GroupTimers)}
+	resp.Schema = sh.pr.SharedSchema()
+	for method := range sh.app.AllMethods() {
+		if !method.IsKeyed() {
+			resp.KeylessMethods = append(resp.KeylessMethods, method.Name)
+		} else if method.IsMultiKey() {
+			resp.MultiKeyMethods = append(resp.MultiKeyMethods, method.Name)
+		}
+	}
+	slices.Sort(resp.KeylessMethods)
+	slices.Sort(resp.MultiKeyMethods)
+	if sizes && sh.m.HasTables() {
+		resp.Sizes, resp.Footprints = sh.m.Rows().Sizes(), sh.m.Rows().Footprints()
+	}
+	state := sh.m.State()
+	resp.FreeBytes = new(uint64(max(state.Quota-state.Bytes, 0)))
+	return resp, sh.awaitDurable(ctx)
+}
+
+func (sh *Shard) countRows(table string) (n uint64) {
+	for range sh.m.Rows().All(func(name string) bool { return name == table }) {
+		n++
+	}
+	return n
+}
+
+// Adopt implements Admin.AdoptSlots.
+func (sh *Shard) Adopt(ctx context.Context, list []*pb.Slot) error {
+	check := func() error { return sh.checkAdoption(len(list)) }
+	return sh.update(ctx, list, check, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+		switch {
+		case want.GetGeneration() == 0:
+			return nil, status.Error(codes.InvalidArgument, "understudy: generations start at 1")
+		case want.GetGeneration() <= have.Generation:
+			return nil, nil
+		}
+		return withState(want, slots.Owned, ""), nil
+	})
+}
+
+// checkAdoption returns an error if the group is not a shard and cannot become one with n slots.
+func (sh *Shard) checkAdoption(n int) error {
+	switch {
+	case !sh.m.HasTables():
+		return status.Error(codes.FailedPrecondition, "understudy: only a service with replica.Tables can be sharded")
+	case sh.checkSharded() == nil:
+		return nil
+	case n != slot.Count:
+		return status.Error(codes.FailedPrecondition,
+			"understudy: an unsharded group has data in any slot, so it must adopt all of them")
+	}
+	for row := range sh.m.Rows().All(tables.IsTimerTable) {
+		var keys []string
+		for _, key := range tables.DecodeTimer(row.Value).GetKeys() {
+			keys = append(keys, string(key))
+		}
+		if keys != nil {
+			if _, err := slot.OfKeys(keys); err != nil {
+				return status.Errorf(codes.FailedPrecondition, "%s; %s",
+					status.Convert(err).Message(), timerRemedy(row))
+			}
+		}
+	}
+	return nil
+}
+
+// timerRemedy tells an operator how to get rid of a timer.
+func timerRemedy(row tables.Row) string {
+	if tables.DecodeTimer(row.Value).GetDead() {
+		return fmt.Sprintf("retry or discard the timer %q in %s with understudyctl dead-letters", row.Key, row.Table)
+	}
+	return fmt.Sprintf("wait until the timer %q in %s has fired", row.Key, row.Table)
+}
+
+// Release implements Admin.ReleaseSlots.
+func (sh *Shard) Release(ctx context.Context, list []*pb.Slot, to string, target *pb.Schema) error {
+	if to == sh.group {
+		return status.Error(codes.InvalidArgument, "understudy: a group cannot release slots to itself")
+	}
+	var refusal error
+	check := func() error {
+		if target != nil {
+			refusal = checkMove(codes.FailedPrecondition, sh.pr.SharedSchema(), target)
+		}
+		return sh.checkRelease()
+	}
+	set, err := parseSlots(list)
+	if err != nil {
+		return err
+	}
+	// A ticket cannot move. Its call may need a key of these slots, so wait for it before
+	// locking them.
+	resume, err := sh.m.PauseOutbox(ctx, func(row tables.Row, _ string) bool {
+		return !tables.IsGroupTable(row.Table) && set.Has(slot.Of(row.Key))
+	})
+	if err != nil {
+		return err
+	}
+	defer resume()
+	return sh.update(ctx, list, check, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+		isNext := want.GetGeneration() > 0 && have.Generation == want.GetGeneration()-1
+		switch {
+		case have.State == slots.Owned && isNext:
+			return withState(want, slots.Released, to), refusal
+		case have.State == slots.Released && have.Generation == want.GetGeneration() && have.To == to:
+			return nil, nil
+		}
+		return nil, errSlotState(codes.Aborted, "release", want, have)
+	})
+}
+
+// checkRelease returns an error if the group is not a shard, or has all slots and a timer that
+// needs them all. Every scan of that timer would fail.
+func (sh *Shard) checkRelease() error {
+	if err := sh.checkSharded(); err != nil || sh.m.Rows().Owned().Len() < slot.Count {
+		return err
+	}
+	for row := range sh.m.Rows().All(func(table string) bool { return table == tables.GroupTimers }) {
+		if !tables.DecodeTimer(row.Value).GetGroupScope() {
+			return status.Errorf(codes.FailedPrecondition, "understudy: timer %q has the empty key and expects the "+
+				"whole service; set it again in a call that names the group, or %s", row.Key, timerRemedy(row))
+		}
+	}
+	return nil
+}
+
+// checkMove returns an error with the given code unless rows may move between two groups.
+func checkMove(code codes.Code, source, target *pb.Schema) error {
+	if err := schema.CheckMove(source, target); err != nil {
+		return status.Errorf(code, "understudy: slots cannot move between these schemas: %v; "+
+			"deploy one release to both groups, and wait for its migrations", err)
+	}
+	return nil
+}
+
+// Drop implements Admin.DropSlots.
+func (sh *Shard) Drop(ctx context.Context, list []*pb.Slot) error {
+	return sh.update(ctx, list, sh.checkSharded, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+		switch {
+		case have.Generation != want.GetGeneration():
+		case have.State == slots.Released, have.State == slots.Suspended:
+			return withState(want, slots.Absent, have.To), nil
+		case have.State == slots.Receiving && want.GetTo() != "":
+			return withState(want, slots.Absent, want.GetTo()), nil
+		}
+		return nil, nil
+	})
+}
+
+// PauseOutbox implements Admin.PauseOutbox. It calls respond until that fails.
+func (sh *Shard) PauseOutbox(ctx context.Context, respond func() error) error {
+	resume, err := sh.m.PauseOutbox(ctx, func(_ tables.Row, target string) bool {
+		return sh.app.IsOwnService(target)
+	})
+	if err != nil {
+		return err
+	}
+	defer resume()
+	for err == nil {
+		if err = sh.awaitDurable(ctx); err == nil { // the lease rules out a successor that delivers
+			err = respond()
+		}
+	}
+	return err
+}
