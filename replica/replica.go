@@ -28,6 +28,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admin"
 	"github.com/understudy-rpc/understudy/replica/internal/node"
 )
 
@@ -78,7 +79,8 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	}
 	r.stateQuota.Store(int64(c.stateQuota))
 	c.StateQuota = func() int { return r.currentStateQuota(kind.tables != nil) }
-	c.State, c.Status = state, func() any { return r.Status() }
+	c.State = state
+	c.RegisterAdmin = func(s grpc.ServiceRegistrar) { admin.Register(s, r.node, func() any { return r.Status() }) }
 	_, c.Stateless = kind.state.(stateless)
 	r.node = node.New(ctx, c.Config)
 	return r, nil

@@ -66,6 +66,9 @@ var layers = []layer{
 		"internal/wire", "internal/turn", "internal/locator", "election", "transport", "replica/internal",
 		"internal/method", "internal/tables", "internal/procmem"},
 		"a replica is also a client for nested calls"},
+	{"replica/internal/admin", []string{".", "proto", "election", "internal/archive", "replica/internal/node",
+		"replica/internal/task", "replica/internal/member", "replica/internal/membership", "replica/internal/transfer"},
+		"it converts an operator's requests to calls of the node and the tasks"},
 	{"replica/internal/node", []string{"internal/archive", ".", "proto", "orderstate", "journal", "internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/schema", "internal/turn", "election", "replica/internal"},
 		"runs the goroutines and talks to etcd and peers; the public API depends on it, never the reverse"},
@@ -166,6 +169,8 @@ type ban struct {
 }
 
 var bans = []ban{
+	{imports: []string{module + "/replica/internal/admin"}, in: "replica/internal",
+		reason: "only package replica registers the Admin service, so that nothing below depends on it"},
 	{imports: []string{"time", "sync", "context", "net"}, in: "orderstate",
 		reason: "pure state machines use no clocks, locks, contexts or connections"},
 	{imports: []string{"os", "math/rand", "crypto/rand", "runtime", "log"}, in: "orderstate",

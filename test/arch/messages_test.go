@@ -29,7 +29,7 @@ var messageDirs = []string{"election/kubernetes", "election/record",
 	"replica/internal/replies", "replica/internal/timers", "replica/internal/transfer", "replica/internal/verify",
 	"replica/internal/admission", "replica/internal/locks", "replica/internal/quota",
 	"replica/internal/task/fire", "replica/internal/task/migrate", "replica/internal/task/move",
-	"replica/internal/task/deadletter"}
+	"replica/internal/task/deadletter", "replica/internal/admin"}
 
 func TestErrorsAndWarningsAreDocumented(t *testing.T) {
 	t.Parallel()

@@ -22,23 +22,11 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
 
-// Compare implements pb.AdminServer.
-func (a *adminServer) Compare(ctx context.Context, req *pb.CompareRequest) (*pb.CompareResponse, error) {
-	if err := a.checkGroup(req.GetGroup()); err != nil {
-		return nil, err
-	}
-	resp, err := a.n.Compare(ctx, req.GetCalls())
-	if err != nil {
-		return nil, adminError(ctx, err)
-	}
-	return resp, nil
-}
-
 // Compare compares the primary's state with that of each in-sync backup.
 func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareResponse, error) {
 	in := n.current()
 	if in == nil {
-		return nil, errNotRunning
+		return nil, ErrNotRunning
 	}
 	primary := in.m.ServingPrimary()
 	reads, err := n.app.NewReadCalls(calls)

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/health"
 
 	"github.com/understudy-rpc/understudy"
@@ -34,8 +35,9 @@ type Config struct {
 	State     executor.Snapshotter
 	Stateless bool
 	Server    server.Config
-	Status    func() any         // returns the replica.Status
 	Etcd      *election.EtcdConn // closed by the node; nil if the user supplied Store
+
+	RegisterAdmin func(grpc.ServiceRegistrar) // adds the Admin service to the server of the peer port
 
 	StockClients bool
 	DrainDelay   time.Duration

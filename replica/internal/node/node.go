@@ -16,6 +16,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/replay"
@@ -132,6 +133,23 @@ func New(ctx context.Context, c Config) *Node {
 
 func (n *Node) current() *incarnation {
 	return n.incarnation.Load()
+}
+
+// Group returns the name of the replica's group.
+func (n *Node) Group() string { return n.group }
+
+// Member returns the member of the current incarnation, or nil before Serve has started one.
+func (n *Node) Member() *member.Member {
+	if in := n.current(); in != nil {
+		return in.m
+	}
+	return nil
+}
+
+// Record returns the latest record of the group that this replica has read from the store.
+func (n *Node) Record() election.State {
+	view, _ := n.store.Latest()
+	return view
 }
 
 // Timeouts returns the group's timeouts, or the default ones while the group is unknown.

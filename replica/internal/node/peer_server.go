@@ -31,7 +31,7 @@ func newPeerServer(n *Node) *grpc.Server {
 		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
 	)...)
 	pb.RegisterPeerServer(s, &peerServer{n: n})
-	pb.RegisterAdminServer(s, &adminServer{n: n, saving: make(chan struct{}, 1)})
+	n.config.RegisterAdmin(s)
 	n.forwarded.RegisterForwarded(s)
 	return s
 }
@@ -40,7 +40,7 @@ func newPeerServer(n *Node) *grpc.Server {
 func (p *peerServer) memberOf(group uint64) (*member.Member, error) {
 	in := p.n.current()
 	if in == nil {
-		return nil, errNotRunning
+		return nil, ErrNotRunning
 	}
 	return in.m, in.m.CheckGroup(group)
 }
@@ -48,13 +48,14 @@ func (p *peerServer) memberOf(group uint64) (*member.Member, error) {
 // maxPeerMessage limits a message between replicas: a full send queue plus one maximal request.
 const maxPeerMessage = member.MaxQueueBytes + wire.MaxMessage + 1<<20
 
-var errNotRunning = status.Error(codes.Unavailable, "understudy: replica is not running")
+// ErrNotRunning rejects a call that arrives before Serve has started an incarnation.
+var ErrNotRunning = status.Error(codes.Unavailable, "understudy: replica is not running")
 
 // PreVote implements pb.PeerServer.
 func (p *peerServer) PreVote(ctx context.Context, req *pb.PreVoteRequest) (*pb.PreVoteResponse, error) {
 	in := p.n.current()
 	if in == nil {
-		return nil, errNotRunning
+		return nil, ErrNotRunning
 	}
 	var generation int64
 	if group := req.GetGroup(); group != 0 && group == p.n.store.Known().Group {
@@ -167,7 +168,7 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 	hello := first.GetHello()
 	in := p.n.current()
 	if in == nil {
-		return errNotRunning
+		return ErrNotRunning
 	}
 	ctx, closeStream := context.WithCancelCause(stream.Context())
 	defer closeStream(nil)

@@ -9,7 +9,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // Reattach writes the group's record to an empty or stale store, after fencing the members against
@@ -136,31 +135,8 @@ func (r *reattachment) updateClaim() (members []election.Member, err error) {
 	return r.claim.InSync, err
 }
 
-// Reattach implements pb.AdminServer.
-func (a *adminServer) Reattach(ctx context.Context, req *pb.ReattachRequest) (*pb.ReattachResponse, error) {
-	if err := a.checkGroup(req.GetGroup()); err != nil {
-		return nil, err
-	}
-	if err := a.n.Reattach(ctx, req.GetWithout()); err != nil {
-		return nil, adminError(ctx, err)
-	}
-	return &pb.ReattachResponse{}, nil
-}
-
-// SetEtcdEndpoints implements pb.AdminServer.
-func (a *adminServer) SetEtcdEndpoints(
-	ctx context.Context, req *pb.SetEtcdEndpointsRequest,
-) (*pb.SetEtcdEndpointsResponse, error) {
-	if err := a.checkGroup(req.GetGroup()); err != nil {
-		return nil, err
-	}
-	if err := a.n.setEtcdEndpoints(req.GetEndpoints()); err != nil {
-		return nil, adminError(ctx, fmt.Errorf("replica: cannot change the etcd endpoints: %w", err))
-	}
-	return &pb.SetEtcdEndpointsResponse{}, nil
-}
-
-func (n *Node) setEtcdEndpoints(endpoints []string) error {
+// SetEtcdEndpoints makes the replica use other etcd endpoints until it restarts.
+func (n *Node) SetEtcdEndpoints(endpoints []string) error {
 	switch {
 	case n.config.Etcd == nil:
 		return errors.New("the service provides its own client with WithStore")

@@ -122,6 +122,20 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	return errRecovered
 }
 
+// ForceRecover accepts the loss that req names, and returns the replicas that are still missing. If
+// there are none, it waits until this replica is ready.
+func (n *Node) ForceRecover(ctx context.Context, req *pb.ForceRecoverRequest) (missing []string, err error) {
+	in := n.current()
+	if in == nil {
+		return nil, ErrNotRunning
+	}
+	missing, err = in.forceRecover(ctx, req)
+	if err != nil || len(missing) > 0 {
+		return missing, err
+	}
+	return nil, n.Ready(ctx)
+}
+
 // forceRecover accepts the loss that req names, and returns the replicas that are still missing.
 func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverRequest) (missing []string, err error) {
 	if req.GetAcceptStale() {

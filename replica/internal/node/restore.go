@@ -7,8 +7,6 @@ import (
 	"io"
 	"slices"
 
-	"google.golang.org/grpc"
-
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/journal"
@@ -113,32 +111,46 @@ func (in *incarnation) finishCommand(err error) bool {
 	return true
 }
 
-// RestoreSnapshot implements pb.AdminServer.
-func (a *adminServer) RestoreSnapshot(
-	stream grpc.ClientStreamingServer[pb.RestoreSnapshotRequest, pb.RestoreSnapshotResponse],
-) error {
-	ctx := stream.Context()
-	req, err := stream.Recv()
+// ReplaceGroup replaces the lost group old with one that has this replica's initial state, and
+// returns the ID of the new group.
+func (n *Node) ReplaceGroup(ctx context.Context, old uint64) (id uint64, err error) {
+	if n.current() == nil {
+		return 0, ErrNotRunning
+	}
+	err = n.restartWith(ctx, old, &startPlan{Plan: lifecycle.Plan{Replaces: old}})
+	if err != nil && !errors.Is(err, errNotRecovered) { // otherwise another replica was faster
+		return 0, err
+	}
+	if err := n.Ready(ctx); err != nil {
+		return 0, err
+	}
+	view, err := n.store.Read(ctx)
 	if err != nil {
-		return err
+		return 0, err
 	}
-	if err := a.checkGroup(req.GetGroup()); err != nil {
-		return err
+	if view.Primary.Name != n.config.Name {
+		return 0, fmt.Errorf("replica: the group was already replaced by %v", view.Primary)
 	}
-	in := a.n.current()
+	return view.Group.ID, nil
+}
+
+// RestoreSnapshot replaces the group old with one that has the state of the snapshot file that
+// receive writes, and returns the ID of the new group.
+func (n *Node) RestoreSnapshot(ctx context.Context, old uint64, receive func(io.Writer) error) (id uint64, err error) {
+	in := n.current()
 	if in == nil {
-		return errNotRunning
+		return 0, ErrNotRunning
 	}
 	spool := in.stager.NewSpool()
 	defer spool.Close()
-	if err := archive.ReceiveChunks(spool, stream.Recv); err != nil {
-		return adminError(ctx, err)
+	if err := receive(spool); err != nil {
+		return 0, err
 	}
-	if err := a.n.restoreArchive(ctx, spool.Reader(), req.GetReplaces()); err != nil {
-		return adminError(ctx, err)
+	if err := n.restoreArchive(ctx, spool.Reader(), old); err != nil {
+		return 0, err
 	}
-	id, _ := a.n.current().m.Identity()
-	return stream.SendAndClose(&pb.RestoreSnapshotResponse{Id: id})
+	id, _ = n.current().m.Identity()
+	return id, nil
 }
 
 // restoreArchive replaces the group old with one that has the state of a snapshot file.

@@ -5,52 +5,22 @@ import (
 	"fmt"
 	"io"
 
-	"google.golang.org/grpc"
-
 	"github.com/understudy-rpc/understudy/internal/archive"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
-	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
 // maxBlockedSeconds is how long SaveSnapshot waits for streams that it may not abort.
 const maxBlockedSeconds = 10
 
-// SaveSnapshot implements pb.AdminServer. It sends one snapshot at a time, because each keeps a
-// version of the state in memory for as long as its receiver takes.
-func (a *adminServer) SaveSnapshot(
-	req *pb.SaveSnapshotRequest, stream grpc.ServerStreamingServer[pb.SaveSnapshotResponse],
-) error {
-	if err := a.checkGroup(req.GetGroup()); err != nil {
-		return err
-	}
-	select {
-	case a.saving <- struct{}{}:
-		defer func() { <-a.saving }()
-	case <-stream.Context().Done():
-		return adminError(stream.Context(), stream.Context().Err())
-	}
-	in := a.n.current()
-	if in == nil {
-		return errNotRunning
-	}
-	send := func(ctx context.Context, timer *transfer.StallTimer) error {
-		return in.writeArchive(ctx, req.GetAbortStreams(), archive.ChunkWriter(func(chunk []byte) error {
-			timer.Reset()
-			return stream.Send(&pb.SaveSnapshotResponse{Chunk: chunk})
-		}))
-	}
-	if err := transfer.Serve(stream.Context(), membership.PauseTimeout, send); err != nil {
-		return adminError(stream.Context(), err)
-	}
-	return nil
-}
-
-// writeArchive writes a snapshot file. It requires the serving primary, because only that has
+// SaveSnapshot writes a snapshot file. It requires the serving primary, because only that has
 // executed every acknowledged call. A replica with a failed journal is an exception: it cannot
 // start to serve, and may hold the last copy of the state.
-func (in *incarnation) writeArchive(ctx context.Context, abortStreams bool, w io.Writer) error {
+func (n *Node) SaveSnapshot(ctx context.Context, abortStreams bool, w io.Writer) error {
+	in := n.current()
+	if in == nil {
+		return ErrNotRunning
+	}
 	options, primary := member.CaptureOptions{Streams: member.AwaitStreams}, in.m.ServingPrimary()
 	if primary != nil {
 		options.Epoch = primary.Epoch
@@ -76,8 +46,8 @@ func (in *incarnation) writeArchive(ctx context.Context, abortStreams bool, w io
 	if err != nil {
 		return err
 	}
-	header := &pb.SnapshotHeader{Group: in.n.group, Replica: in.self.Name, SavedAt: in.n.wall().UnixMicro(),
-		Versions: new(in.n.config.Versions.String()), Protocol: in.m.Status().Protocol}
+	header := &pb.SnapshotHeader{Group: n.group, Replica: in.self.Name, SavedAt: n.wall().UnixMicro(),
+		Versions: new(n.config.Versions.String()), Protocol: in.m.Status().Protocol}
 	header.GroupId, header.Secret = in.m.Identity()
 	return archive.Write(w, header, state.Write, nil)
 }

@@ -1,0 +1,72 @@
+package admin
+
+import (
+	"context"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/protostruct"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// Status implements pb.AdminServer.
+func (s *server) Status(_ context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
+	if err := s.checkGroup(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	resp := &pb.StatusResponse{Replica: new(pb.ReplicaStatus), Record: encodeRecord(s.node.Record())}
+	protostruct.Encode(resp.Replica, s.status())
+	return resp, nil
+}
+
+func encodeRecord(view election.State) *pb.GroupRecord {
+	record := &pb.GroupRecord{Id: view.Group.ID, Level: view.Group.Level, Protocol: view.Group.Protocol,
+		Revision: view.Revision, Epoch: view.Epoch, Primary: view.Primary.Name}
+	for _, r := range view.Addressable() {
+		record.Replicas = append(record.Replicas, &pb.GroupRecord_Replica{Name: r.Name, Incarnation: r.Incarnation,
+			Addr: r.Addr, PeerAddr: r.PeerAddr, Versions: r.Versions, Protocol: r.Protocol,
+			InSync: view.IsInSync(r.Member)})
+	}
+	return record
+}
+
+var errNoRows = status.Error(codes.FailedPrecondition,
+	"understudy: this replica has not loaded the group's rows; it is joining, or is a cold backup")
+
+// Inspect implements pb.AdminServer.
+func (s *server) Inspect(ctx context.Context, req *pb.InspectRequest) (resp *pb.InspectResponse, err error) {
+	if !req.GetLocal() {
+		err = s.atPrimary(ctx, req.GetGroup(), func(ctx context.Context, pr *member.Primary) error {
+			machine := pr.Member().Executor
+			resp, err = machine.Inspect(req)
+			if err != nil {
+				return err
+			}
+			return pr.AwaitStable(ctx, machine.Visible()) // so that no failover can undo the rows
+		})
+		return resp, err
+	}
+	m, err := s.member(req.GetGroup())
+	if err != nil {
+		return nil, err
+	}
+	if m.Executor.Executed() == 0 || m.Status().ColdCheckpoint != 0 {
+		return nil, errNoRows
+	}
+	return m.Executor.Inspect(req)
+}
+
+// Compare implements pb.AdminServer.
+func (s *server) Compare(ctx context.Context, req *pb.CompareRequest) (*pb.CompareResponse, error) {
+	if err := s.checkGroup(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	resp, err := s.node.Compare(ctx, req.GetCalls())
+	if err != nil {
+		return nil, toStatus(ctx, err)
+	}
+	return resp, nil
+}
