@@ -50,6 +50,9 @@ var slotPatches = []patch{
 	{"shards: M5 durable move: an asynchronous journal syncs it", scenario,
 		"TestSlotsSurviveFaultAfterEachStep/^async", []edit{
 			{"replica/internal/wal/writer.go", "return needed", `if MUTANT { return false }`}}},
+	{"shards: M5 durable move: a failed journal refuses it", scenario,
+		"TestPrimaryWithFailedJournalRefusesToChangeSlots", []edit{
+			{member + "/propose.go", "case pr.m.refusesWrites:", `case MUTANT && pr.m.journalFailed: return nil`}}},
 	{"shards: M5 durable move: timers move", scenario, "TestSlotsTimersFireOnceAtTheOwner", []edit{
 		{"internal/tables/slots.go", "if IsGroupTable(table) {", `if MUTANT && IsTimerTable(table) { continue }`}}},
 	{"outbox: a backup deletes a call after the step that posted it", scenario,
