@@ -29,7 +29,7 @@ func (m *Member) scheduleJournal(alone bool) {
 	switch unwritten := m.Journal.HasUnwritten(h); {
 	case unwritten && (alone || m.Journal.IsUrgent(h)):
 		m.flushJournal()
-	case unwritten || m.hasUnwrittenChecksums() || m.Journal.LacksStable(m.role.stable()):
+	case unwritten || m.hasUnwrittenChecksums() || m.Journal.LacksStable(h, m.role.stable()):
 		signal(m.signals.journal)
 	}
 }
@@ -132,7 +132,7 @@ func (m *Member) FlushJournal() {
 	if m.ctx.Err() == nil {
 		m.flushJournal()
 		m.writeChecksums()
-		m.Journal.WriteStable(m.role.stable())
+		m.Journal.WriteStable(m.role.history(), m.role.stable())
 	}
 }
 

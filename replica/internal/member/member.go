@@ -79,7 +79,7 @@ func (m *Member) Close() {
 		m.writeRecord(h)
 	}
 	m.writeChecksums()
-	m.Journal.WriteStable(m.role.stable())
+	m.Journal.WriteStable(m.role.history(), m.role.stable())
 	m.Journal.Close()
 	m.role = stopped{m.role}
 	m.Executor.Close()

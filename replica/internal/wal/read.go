@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"io"
 	"iter"
+	"slices"
 
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -48,18 +49,25 @@ func Read(c journal.Contents, progress func()) *Log {
 		}
 		l.Quarantine = cmp.Or(r.GetQuarantine(), l.Quarantine)
 		l.Stable = max(l.Stable, orderstate.OrderNum(r.GetStable()))
+		// The run of an inherited entry can name a later epoch than the one that ordered it.
+		for _, s := range wire.StartsFromProto(r.GetStarts()) {
+			l.addStart(s)
+		}
 		for _, run := range r.GetOrder() {
-			s := orderstate.Start{
+			l.addStart(orderstate.Start{
 				Epoch: orderstate.Epoch(run.GetEpoch()), First: orderstate.OrderNum(run.GetEpochFirst()),
-			}
-			if len(l.Starts) == 0 || l.Starts[len(l.Starts)-1] != s {
-				l.Starts = append(l.Starts, s)
-			}
+			})
 			l.Last = max(l.Last, lastOf(run))
 		}
 	}
 	l.Stable = min(l.Stable, l.Last) // a record may hold only a part of the stable entries
 	return l
+}
+
+func (l *Log) addStart(s orderstate.Start) {
+	if !slices.Contains(l.Starts, s) {
+		l.Starts = append(l.Starts, s)
+	}
 }
 
 func (l *Log) openCheckpoint(progress func()) error {

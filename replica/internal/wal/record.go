@@ -122,6 +122,7 @@ func encode(record *pb.JournalRecord, h *orderstate.History, entries []orderstat
 const (
 	maxRecordBytes              = 1 << 20  // request bytes per record, unless one request is larger
 	messagesField, payloadField = 4, 5     // field numbers in pb.JournalRecord and pb.LoggedMessage
+	stableField                 = 10       // in pb.JournalRecord
 	maxCopyBytes                = 16 << 10 // larger payloads are referenced instead of copied
 	recordOverhead              = 64       // estimated encoding overhead per request, in bytes
 )

@@ -160,3 +160,28 @@ func TestPositionIsSupersededByCheckpointOrInvalidate(t *testing.T) {
 		t.Error("Invalidate did not supersede the position")
 	}
 }
+
+func TestReadFindsTheEpochThatOrderedAnInheritedEntry(t *testing.T) {
+	t.Parallel()
+	b, err := proto.Marshal(&pb.JournalRecord{Stable: 3,
+		Starts: wire.StartsToProto([]orderstate.Start{{Epoch: 16, First: 3}, {Epoch: 22, First: 4}}),
+		Order: []*pb.Run{{Epoch: 3, EpochFirst: 1, First: 1, Count: 2},
+			{Epoch: 22, EpochFirst: 4, First: 3, Count: 1}},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	own := &fakeJournal{records: [][]byte{b}}
+	l := Read(own.contents(), func() {})
+	if got := orderstate.EpochAt(l.Starts, l.Stable); l.Stable != 3 || got != 16 {
+		t.Errorf("the stable entry is %d of epoch %d, want 3 of epoch 16", l.Stable, got)
+	}
+
+	copied := new(fakeJournal)
+	for r := range l.All() {
+		NewWriter(copied, 1<<20).Copy(r)
+	}
+	if l := Read(copied.contents(), func() {}); l.Err != nil || l.Stable != 0 || l.Last != 3 {
+		t.Errorf("the copy has %d entries, %d stable ones and error %v; want 3, 0 and none", l.Last, l.Stable, l.Err)
+	}
+}

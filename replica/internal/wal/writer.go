@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -189,25 +190,32 @@ func (w *Writer) WriteChecksums(c *pb.Checksums) {
 	w.appendToLog(&pb.JournalRecord{Checksums: c}, nil, nil)
 }
 
-// LacksStable reports whether all written entries are stable, but the journal does not show that.
-func (w *Writer) LacksStable(stable orderstate.OrderNum) bool {
-	return w.isOpen() && w.stable < w.written.Last && w.written.Last <= stable
+// LacksStable reports whether all of h is written and stable, but the journal does not show that.
+// The epoch starts must be written first, because they identify the stable entry.
+func (w *Writer) LacksStable(h *orderstate.History, stable orderstate.OrderNum) bool {
+	return w.isOpen() && w.stable < w.written.Last && w.written.Last <= stable && !w.HasUnwritten(h)
 }
 
 // WriteStable appends the stable point in a record of its own, if LacksStable. A record of entries
 // has only an earlier one, so the journal could not prove the last writes before a pause. Nothing
 // waits for that record.
-func (w *Writer) WriteStable(stable orderstate.OrderNum) {
-	if w.LacksStable(stable) {
+func (w *Writer) WriteStable(h *orderstate.History, stable orderstate.OrderNum) {
+	if w.LacksStable(h, stable) {
 		w.stable = stable
 		w.appendToLog(&pb.JournalRecord{Stable: uint64(stable)}, nil, nil)
 	}
 }
 
-// Copy appends a record from a peer's journal. It must precede StartAt.
+// Copy appends a record from a peer's journal. It must precede StartAt. It clears the record's
+// stable point, because this journal may not have the epoch starts that identify that entry yet.
 func (w *Writer) Copy(r Record) {
-	if w.isOpen() {
+	switch {
+	case !w.isOpen():
+	case r.GetStable() == 0:
 		w.journal.Append(r.Bytes)
+	default: // the last value of a field counts
+		tag := protowire.AppendTag(nil, stableField, protowire.VarintType)
+		w.journal.Append(r.Bytes, protowire.AppendVarint(tag, 0))
 	}
 }
 
