@@ -13,29 +13,31 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// wantIdle fails the test unless the replicas hold no memory for calls, apart from the tombstones
-// of the last replies.
+// wantIdle fails the test unless the replicas hold no memory for calls, apart from the few replies
+// that a client reports only with its next call.
 func (env *unaryEnv) wantIdle() {
 	env.t.Helper()
 	for i := range 3 {
 		m := env.c.Replica(i).Status().Memory
-		if m.Waiting+m.Log+m.Parked+m.Queues+m.Streams > 0 || m.Replies > 200<<10 {
+		if m.Waiting+m.Log+m.Parked+m.Queues+m.Streams > 0 || m.Replies > 8<<10 {
 			env.t.Errorf("replica %d is not idle: %+v", i, m)
 		}
 	}
 }
 
+// refuse rejects the calls whose TypeUrl is "refused".
+var refuse = grpc.ChainUnaryInterceptor(
+	func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		if req.(*unaryRequest).TypeUrl == "refused" {
+			return nil, status.Error(codes.PermissionDenied, "refused")
+		}
+		return next(ctx, req)
+	})
+
 // The failed writes exceed both the client's retry buffer and the session's quota at the backups.
 // An older call stays in flight, so that the session's low-water mark cannot advance.
 func TestFailedWritesFreeTheirMemory(t *testing.T) {
 	t.Parallel()
-	refuse := grpc.ChainUnaryInterceptor(
-		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-			if req.(*unaryRequest).TypeUrl == "refused" {
-				return nil, status.Error(codes.PermissionDenied, "refused")
-			}
-			return next(ctx, req)
-		})
 	padding := strings.Repeat("x", 512<<10)
 	for _, tt := range []struct {
 		way     unaryWay
@@ -71,4 +73,28 @@ func TestFailedWritesFreeTheirMemory(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestIdleSessionHoldsNoReplies(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		env := newUnaryEnv(t, sleepHook, []grpc.ServerOption{refuse})
+		conn := env.dial(unaryWays[0])
+		var calls sync.WaitGroup
+		for range 100 {
+			calls.Go(func() { _, _ = callUnary(t.Context(), conn, unaryWrite, new(unaryRequest)) })
+		}
+		calls.Wait()
+		time.Sleep(2 * time.Second)
+		env.wantIdle()
+
+		// The refused call has the low-water mark that covers the large reply, but is not ordered.
+		_, _ = callUnary(t.Context(), conn, unaryWrite, &unaryRequest{Number: 100 << 10})
+		_, _ = callUnary(t.Context(), conn, unaryWrite, &unaryRequest{TypeUrl: "refused"})
+		time.Sleep(2 * time.Second)
+		env.wantIdle()
+
+		env.c.Start(env.c.AddReplica()) // needs a checkpoint without the discarded replies
+		env.c.AwaitInSync(4)
+	})
 }

@@ -241,16 +241,12 @@ func (c *call) endLocked(outcome callOutcome) {
 		return
 	}
 	var order orderstate.OrderNum
-	c.retained.replyBytes = c.reply.size
+	c.retained.replyBytes = max(c.reply.size, wire.SmallReply)
 	if h := c.reply.header; h != nil {
 		order = h.OrderNum
-		c.retained.replyBytes = max(c.reply.size, int(h.LoggedKiB)<<10)
-	}
-	if outcome == endAbandoned {
-		c.retained.replyBytes = lazyReportBytes // size unknown; assume enough to get the call reported as completed
+		c.retained.replyBytes = max(c.retained.replyBytes, int(h.LoggedKiB)<<10)
 	}
 	s.endRequest(c.retained, outcome, order)
-	s.scheduleReport()
 	s.wakeNext()
 }
 
@@ -262,7 +258,13 @@ func (s *session) endRequest(r *retained, outcome callOutcome, order orderstate.
 	case outcome == endRejected || order == 0:
 		s.discardAtBackups(r.frame.SeqNum)
 	}
+	// The size of an abandoned call's reply is unknown, and the low-water mark of a request that
+	// was not ordered has freed no earlier reply. Both cases need a report.
+	if outcome != endAccepted || order == 0 {
+		r.replyBytes = lazyReportBytes
+	}
 	s.frames.end(r, outcome, order, s.order.Stable())
+	s.scheduleReport()
 }
 
 // settle releases the abandoned requests among calls (the settlement rule).

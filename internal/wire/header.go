@@ -250,6 +250,9 @@ func clampLeaseUs(v uint64) uint32 { return uint32(min(v, uint64(MaxLease/time.M
 // StatusCode converts a status code to Header.Code. A code that is too large saturates.
 func StatusCode(code uint32) uint8 { return uint8(min(code, math.MaxUint8)) }
 
+// SmallReply is the size of a logged reply, in bytes, up to which Header.LoggedKiB is 0.
+const SmallReply = 256
+
 // ClampKiB converts a number of KiB for Header.LoggedKiB.
 func ClampKiB(v uint64) uint16 { return uint16(min(v, math.MaxUint16)) }
 

@@ -16,7 +16,7 @@ type Difference struct {
 // suite either excuses such a difference when it compares two runs, or avoids it in its scripts.
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
-	defaultTimeout, minimumLimits, uncompressedWindow, lateSendLimit,
+	defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit,
 }
 
 var (
@@ -68,6 +68,11 @@ var (
 		"An ordered handler's `Send` succeeds even if the message exceeds the server's send limit, and so does " +
 			"that of a stock client's forwarded stream. The call then fails as in gRPC.",
 		"The handler runs on replicas that do not have the RPC.",
+	}
+	sharedHeader = Difference{
+		"A unary handler gets no error if it sets a header that an interceptor has sent, " +
+			"and it cannot select a compressor.",
+		"Backups run the handler without the RPC, and must get the same result.",
 	}
 	minimumLimits = Difference{
 		"`Serve` rejects a server whose message size limits are below 1 MiB.",

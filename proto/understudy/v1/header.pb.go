@@ -335,7 +335,7 @@ type Header struct {
 	// because a server interceptor may have changed that.
 	WindowCost uint64 `protobuf:"varint,36,opt,name=window_cost,json=windowCost,proto3" json:"window_cost,omitempty"`
 	// Reply to a unary call: the size of the reply that replicas keep until the client reports the call as completed, in
-	// KiB, rounded down. It includes the status and the metadata, and is not affected by interceptors.
+	// KiB, or 0 up to 256 bytes. It includes the status and the metadata, and is not affected by interceptors.
 	LoggedKib     uint32 `protobuf:"varint,37,opt,name=logged_kib,json=loggedKib,proto3" json:"logged_kib,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -21,7 +21,7 @@ func (l *Log) Save(h *pb.CheckpointHeader) (finish func(), err error) {
 			Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum()),
 		}
 		s := l.sessions[id.Session]
-		if s == nil || s.replies[id.SeqNum] == nil && !s.hasStreams {
+		if s == nil || s.replies[id.SeqNum] == nil && !s.hasStreams && id.SeqNum > s.completed.upTo {
 			return nil, fmt.Errorf("replica: no logged reply for executed request %d/%d", id.Session, id.SeqNum)
 		}
 		r := s.replies[id.SeqNum]

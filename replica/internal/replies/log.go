@@ -72,6 +72,9 @@ func (l *Log) Put(id orderstate.MessageID, principal string, answeredUpTo orders
 		if r == nil {
 			s.hasStreams = true
 		} else if id.SeqNum > s.compactedTo { // the client may have abandoned the call while it ran
+			if r.Discarded && !r.parked {
+				r.opening = true
+			}
 			s.account = l.ledger.AccountOf(principal, uint64(id.Session), s.account)
 			l.store(s, id.SeqNum, r, s.account)
 		}
@@ -101,7 +104,7 @@ func (l *Log) Expire(n orderstate.Session, running []orderstate.SeqNum) {
 		return
 	}
 	l.expired.add(&pb.ExpiredSession{Session: uint64(n), Nonce: bytes.Clone(s.nonce[:]),
-		AnsweredUpTo: uint64(s.compactedTo)})
+		AnsweredUpTo: uint64(max(s.compactedTo, s.completed.upTo))})
 	for _, q := range running {
 		l.expired.setOutcome(orderstate.MessageID{Session: n, SeqNum: q}, Placeholder(0))
 	}
@@ -135,6 +138,11 @@ func (l *Log) FirstRetryable(id orderstate.MessageID, answeredUpTo orderstate.Se
 // code, so that the caller still learns that it may send the call again.
 func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply, account *admission.Account) {
 	l.remove(s, q)
+	// The mark stands for the tombstone, so that an idle session holds none. A stream outlives the
+	// completion of its opening, and its next RPC waits for that one's tombstone.
+	if q <= s.completed.upTo && !r.opening {
+		return
+	}
 	size := r.Size()
 	switch {
 	case r.Discarded, !s.completed.has(q) && (r.Moved || account.FitsReply(size)):
@@ -162,8 +170,8 @@ func (l *Log) remove(s *sessionReplies, q orderstate.SeqNum) {
 	}
 }
 
-// Discard replaces the replies to completed calls with tombstones. This need not be ordered: it
-// affects neither the state nor duplicate detection.
+// Discard drops the replies to completed calls, and keeps tombstones for those above upTo. This
+// need not be ordered: it affects neither the state nor duplicate detection.
 func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -176,7 +184,7 @@ func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte
 		s.completed.from, s.completed.above = upTo, above
 	}
 	for q, r := range s.replies {
-		if !r.Discarded && s.completed.has(q) {
+		if q <= upTo || !r.Discarded && s.completed.has(q) {
 			l.store(s, q, r, r.account)
 		}
 	}

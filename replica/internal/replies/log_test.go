@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
+// Only the replies above the reported low-water mark leave tombstones.
 func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 	t.Parallel()
 	l := NewLog(admission.NewLedger(budget.New(1 << 20)))
@@ -26,6 +27,12 @@ func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 		bytes := 0
 		for i, want := range whole {
 			r := l.sessions[1].replies[orderstate.SeqNum(i+1)]
+			if orderstate.SeqNum(i+1) <= l.sessions[1].completed.upTo {
+				if r != nil || want {
+					t.Errorf("%s: reply %d is below the mark: %+v", when, i+1, r)
+				}
+				continue
+			}
 			if r == nil || r.Discarded == want || (len(r.Payload) > 0) != want ||
 				r.OrderNum != orderstate.OrderNum(i+1) {
 				t.Errorf("%s: unexpected reply %d: %+v", when, i+1, r)

@@ -34,6 +34,7 @@ type Reply struct {
 	Known []byte
 
 	parked  bool               // see Placeholder
+	opening bool               // the tombstone of a stream's opening; set by the Log
 	size    int                // bytes charged to account
 	account *admission.Account // set by the Log
 }

@@ -463,7 +463,7 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 	} else {
 		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err))),
 			Moved: res.reply.Moved, Retryable: res.reply.Retryable, WaitMs: res.reply.WaitMs,
-			LoggedKiB: wire.ClampKiB(uint64(res.reply.Size() >> 10))}
+			LoggedKiB: loggedKiB(res.reply)}
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
 			res.value, err = nil, c.reject(ctx, m, releaseErr)
 		}
@@ -472,6 +472,15 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
 	}
 	return res.value, err
+}
+
+// loggedKiB returns Header.logged_kib for a reply.
+func loggedKiB(r *replies.Reply) uint16 {
+	size := r.Size()
+	if size <= wire.SmallReply {
+		return 0
+	}
+	return wire.ClampKiB(uint64(size)>>10 + 1)
 }
 
 // reject puts the reason and the current epoch into the reply header, and returns the call's error.
