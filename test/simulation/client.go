@@ -228,9 +228,9 @@ func (p Plan) deadline(d rng) time.Duration {
 // read returns a random read-only request.
 func (p Plan) read(d rng, id string) Request {
 	if p.Workload == "bank" && p.Shards == nil {
-		return p.vary(d, Request{ID: id, Read: true, Op: "audit"})
+		return p.vary(d, p.resize(Request{ID: id, Read: true, Op: "audit"}))
 	}
-	return p.vary(d, Request{ID: id, Read: true, Op: "read", Cell: d.IntN(len(Cells{}))})
+	return p.vary(d, p.resize(Request{ID: id, Read: true, Op: "read", Cell: d.IntN(len(Cells{}))}))
 }
 
 // request returns a random ordered request. last is the value in the worker's previous reply.
@@ -258,7 +258,7 @@ func (p Plan) request(d rng, id string, last int64) Request {
 	if d.percent(p.LargePct) {
 		r.Pad = strings.Repeat("x", 50_000+int(unique%300_000))
 	}
-	return p.route(r)
+	return p.route(p.resize(r))
 }
 
 // call makes one call, and records it.

@@ -41,6 +41,8 @@ type Plan struct {
 	Drift            map[string]float64
 	Faults           []Fault
 	Hostile          bool `json:",omitempty"` // adds a client that violates the protocol
+	// SizedPct is the percentage of requests, and of replies, that get a size from package sizes.
+	SizedPct int `json:",omitempty"`
 	// StreamWorkers is the number of workers per client that make streaming calls. If it is 0, the
 	// service has no streaming methods.
 	StreamWorkers int `json:",omitempty"`
@@ -149,6 +151,9 @@ func (p Plan) String() string {
 	if p.Cold != 0 || p.LogReplay || p.RecordedPct > 0 {
 		fmt.Fprintf(&b, "  cold=%b log_replay=%v recorded=%d%%\n", p.Cold, p.LogReplay, p.RecordedPct)
 	}
+	if p.SizedPct > 0 {
+		fmt.Fprintf(&b, "  sized=%d%%\n", p.SizedPct)
+	}
 	if p.Replace != "" || p.ForceByCommand {
 		fmt.Fprintf(&b, "  replace=%q force_by_command=%v\n", p.Replace, p.ForceByCommand)
 	}
@@ -238,6 +243,7 @@ func Draw(seed uint64, live bool) Plan {
 	p.drawOperations()
 	p.drawGreedy()
 	p.drawQuota()
+	p.drawSizes()
 	return p
 }
 

@@ -37,6 +37,8 @@ type Request struct {
 	Chat bool   `json:",omitempty"` // sent on a Chat stream
 	A, B int64  `json:",omitempty"`
 	Pad  string `json:",omitempty"` // padding for large requests
+	// ReplySize is the size to which the reply, or the entry's output on a stream, is padded.
+	ReplySize int `json:",omitempty"`
 	Variant
 }
 
@@ -107,13 +109,14 @@ type Reply struct {
 	Rand     int64
 	Move     MoveResult            `json:",omitzero"`
 	Effect   string                `json:",omitempty"`
-	Versions [len(Cells{})]Version `json:",omitzero"` // what a read saw in the tables
+	Versions [len(Cells{})]Version `json:",omitzero"`  // what a read saw in the tables
+	Size     int                   `json:",omitempty"` // see Request.ReplySize
 }
 
 // reply returns the Reply for e at the given ledger index.
 func (e Entry) reply(index int) Reply {
 	return Reply{Index: index, OrderNum: e.OrderNum, Result: e.Result, Now: e.Now, Rand: e.Rand, Move: e.Move,
-		Effect: e.Effect}
+		Effect: e.Effect, Size: e.Request.ReplySize}
 }
 
 // Seen identifies the last Entry that a read saw. Rand makes it unique across epochs.
@@ -233,7 +236,7 @@ func (s *Service) read(ctx context.Context, in string) (string, error) {
 	if err := json.Unmarshal([]byte(in), &r); err != nil {
 		return "", status.Error(codes.InvalidArgument, err.Error())
 	}
-	reply := Reply{Now: understudy.Now(ctx).UnixMicro(), Rand: understudy.Rand(ctx).Int64()}
+	reply := Reply{Now: understudy.Now(ctx).UnixMicro(), Rand: understudy.Rand(ctx).Int64(), Size: r.ReplySize}
 	if t := turn.FromContext(ctx); t != nil {
 		reply.OrderNum = uint64(t.OrderNum())
 	}
@@ -269,7 +272,7 @@ func encodeReply(ctx context.Context, reply Reply) (string, error) {
 	if err == nil {
 		err = grpc.SetTrailer(ctx, metadata.Pairs("order", strconv.FormatUint(reply.OrderNum, 10)))
 	}
-	return string(out), err
+	return padTo(string(out), reply.Size, " "), err
 }
 
 // snapshot is the serialized state of a Service.

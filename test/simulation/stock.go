@@ -62,6 +62,7 @@ func (r *run) makeFinalStockCall() {
 // first attempts time out early, so that the retry meets a running or completed original.
 func (r *run) callStock(conn *grpc.ClientConn, c Call, d rng) {
 	c.Worker, c.Host, c.Stable, c.Began = -2000, stockHost, true, r.elapsed()
+	c.Request.ReplySize = min(c.Request.ReplySize, maxStoredReply)
 	keyed := metadata.AppendToOutgoingContext(r.ctx, "idempotency-key", c.Request.ID)
 	timeout := oneOf(d, stockTimeout, stockTimeout, d.between(100*time.Microsecond, 3*time.Millisecond))
 	for attempt := range stockAttempts {

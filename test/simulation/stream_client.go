@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -163,7 +164,8 @@ func (s *activeStream) sendAll(d rng, opensSession bool, stop <-chan struct{}) {
 		r := p.confine(p.request(d, fmt.Sprintf("%s.%d", s.ID, k), 0), s.Cell)
 		r.Chat = s.Method == "Chat"
 		if s.Method == "Upload" {
-			r = Request{ID: s.ID, Op: "write", Cell: r.Cell, A: r.A, Pad: strings.Repeat("x", d.IntN(30_000))}
+			pad := cmp.Or(r.Pad, strings.Repeat("x", d.IntN(30_000)))
+			r = Request{ID: s.ID, Op: "write", Cell: r.Cell, A: r.A, Pad: pad}
 			if p.Workload == "bank" { // a write would change the total balance
 				r.Op = "audit"
 			}

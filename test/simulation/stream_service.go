@@ -45,9 +45,6 @@ func newOutput(index int, e Entry) Output {
 	return Output{e.Request.ID, e.reply(index)}
 }
 
-// padding enlarges outputs so that they quickly fill the flow control window.
-var padding = strings.Repeat("y", 2500)
-
 const streamService = "simulation.Streams"
 
 // streamsDesc is a separate service, so that groups without streaming methods are tested too.
@@ -132,7 +129,7 @@ func (s *Service) chat(stream grpc.ServerStream) error {
 	}
 	for {
 		if pending.Value != "" {
-			_ = stream.SendMsg(wrapperspb.String(pending.Value + padding)) // the next receive returns any error
+			_ = stream.SendMsg(wrapperspb.String(padOutput(pending.Value))) // the next receive returns any error
 			pending.Value = ""
 		}
 		r, err := receive[Request](stream)
@@ -148,7 +145,7 @@ func (s *Service) chat(stream grpc.ServerStream) error {
 		s.mu.Lock()
 		members := maps.Clone(s.open)
 		s.mu.Unlock()
-		msg := wrapperspb.String(pending.Value + padding)
+		msg := wrapperspb.String(padOutput(pending.Value))
 		for _, other := range slices.Sorted(maps.Keys(members)) {
 			if member := members[other]; member.stream != nil && member.cell == cell && other != id {
 				_ = member.stream.SendMsg(msg) // a failure ends only that member's call
@@ -197,7 +194,7 @@ func (s *Service) follow(stream grpc.ServerStream) error {
 			return nil
 		}
 		out := newOutput(int(at.A)+1, s.entry(ctx, cell, int(at.A)))
-		if err := stream.SendMsg(wrapperspb.String(text(out) + padding)); err != nil {
+		if err := stream.SendMsg(wrapperspb.String(padOutput(text(out)))); err != nil {
 			return err
 		}
 		at.A++
@@ -256,7 +253,7 @@ func (s *Service) watch(stream grpc.ServerStream) error {
 			}
 		}
 		out := newOutput(int(at.A)+1, s.entry(ctx, at.Cell, int(at.A)))
-		err = stream.SendMsg(wrapperspb.String(text(out) + padding + at.Pad))
+		err = stream.SendMsg(wrapperspb.String(padOutput(text(out)) + at.Pad))
 	}
 	return err
 }

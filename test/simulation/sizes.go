@@ -1,0 +1,57 @@
+package simulation
+
+import (
+	"encoding/json"
+	"hash/fnv"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/test/harness/sizes"
+)
+
+// maxSize leaves room for the rest of a message below gRPC's default limit. The differential suite
+// tests that limit, and here no call may fail because of it.
+const maxSize = sizes.DefaultLimit - 16<<10
+
+// maxStoredReply is the largest reply that the simulation asks for with an idempotency key. The
+// group stores none above 64 KiB.
+const maxStoredReply = 60 << 10
+
+// drawSizes gives some plans the range of sizes that the differential suite uses.
+func (p *Plan) drawSizes() {
+	p.SizedPct = oneOf(newRNG(p.Seed, 4900), 0, 0, 0, 5, 20)
+}
+
+// resize gives some requests, and some replies, a size next to a threshold. The sizes depend only
+// on the seed and the request's ID, so that they do not disturb the other random choices.
+func (p Plan) resize(r Request) Request {
+	id := fnv.New64a()
+	_, _ = id.Write([]byte(r.ID))
+	d := newRNG(p.Seed, id.Sum64())
+	if d.percent(p.SizedPct) {
+		r.ReplySize = min(sizes.Draw(d.Rand), maxSize)
+	}
+	if d.percent(p.SizedPct) {
+		r.Pad = ""
+		missing := min(sizes.Draw(d.Rand), maxSize) - len(text(r))
+		r.Pad = strings.Repeat("x", max(0, missing))
+	}
+	return r
+}
+
+// padTo appends filler to s until it has size bytes.
+func padTo(s string, size int, filler string) string {
+	return s + strings.Repeat(filler, max(0, size-len(s)))
+}
+
+// outputPadding enlarges the outputs without a size of their own, so that they quickly fill the
+// flow control window.
+var outputPadding = strings.Repeat("y", 2500)
+
+// padOutput pads the encoding of an Output.
+func padOutput(encoded string) string {
+	var out Output
+	if err := json.Unmarshal([]byte(encoded), &out); err != nil || out.Size == 0 {
+		return encoded + outputPadding
+	}
+	return padTo(encoded, out.Size, "y")
+}
