@@ -5,14 +5,14 @@
 // messages to send. It starts no goroutines. Each exported method is atomic unless it is documented
 // to wait.
 //
-//	Request       a call or a stream message at the primary   request.go
-//	ClientStream  a client's session stream                   session.go, client_stream.go
-//	Upstream      a backup's stream to the primary            upstream.go
-//	BackupStream  the primary's end of that stream            backup_stream.go
+//	Request       a call or a stream message at the primary   client_request.go
+//	ClientStream  a client's session stream                   client_session.go, client_stream.go
+//	Upstream      a backup's stream to the primary            backup_upstream.go
+//	BackupStream  the primary's end of that stream            primary_backup_stream.go
 //	Takeover      an elected backup, until its epoch starts   takeover.go
-//	Primary       the primary of one epoch                    primary.go, backups.go
+//	Primary       the primary of one epoch                    primary.go, primary_backups.go
 //
-// The packages under task add entries of their own through the methods in propose.go.
+// The packages under task add entries of their own through the methods in primary_propose.go.
 //
 // Code that modifies the state describes the change to Member.notify, which wakes the waiters.
 //

@@ -3,9 +3,9 @@
 // lifecycle chooses, and gives each new member to package server, which serves the clients.
 //
 // A node runs a sequence of incarnations (serve.go, run.go). Each obtains the state from a
-// peer (join.go) or its journal (recovery.go) and replicates from the primary (backup.go). If the
-// primary fails, it may campaign (campaign.go), take over (takeover.go) and serve as the primary
-// (primary.go, lease.go) until it is deposed.
+// peer (backup_join.go) or its journal (recovery.go) and replicates from the primary (backup.go). If the
+// primary fails, it may campaign (backup_campaign.go), take over (takeover.go) and serve as the primary
+// (primary.go, primary_lease.go) until it is deposed.
 package node
 
 import (

@@ -1,5 +1,5 @@
 // Package server is the client-facing gRPC side of a replica. It serves unary calls (unary.go),
-// which arrive as RPCs (rpc.go) or multiplexed (mux.go) on a client's session stream (session.go),
+// which arrive as RPCs (unary_rpc.go) or multiplexed (unary_mux.go) on a client's session stream (session.go),
 // and streaming calls (stream.go, stream_readonly.go). It passes the calls of stock clients
 // (stock.go) to the primary (forwarded.go). Package member makes all protocol decisions.
 package server

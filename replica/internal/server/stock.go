@@ -28,7 +28,7 @@ import (
 //
 //	admit → the user's interceptors → describe → forward to the primary
 //
-// The primary forwards to itself too, but without a socket (local.go). A unary call is
+// The primary forwards to itself too, but without a socket (unary_local.go). A unary call is
 // authenticated again before a late attempt; see forward.Call.Authorize.
 //
 // Context values cannot be forwarded, so a read-only call whose interceptors may have set any runs

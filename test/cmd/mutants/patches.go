@@ -33,7 +33,7 @@ var patches = []patch{
 	{"R10 primary lease: a successor waits for the group's lease", member, "TestSuccessorUsesGroupTimeout", []edit{
 		{lease + "/lease.go", "t := timeouts.From(", `if MUTANT { g.FailureTimeout = timeouts.Min }`}}},
 	{"keys: writes are buffered", scenario, "TestKeysFailedCallRollsBackAllButSideEffects", []edit{
-		{executor + "/effects.go", "m.steps.park(t, summary)",
+		{executor + "/effect.go", "m.steps.park(t, summary)",
 			`if MUTANT && t.env.Tx != nil { _ = m.app.tables.Apply(t.env.Tx.TakeWrites()) }`}}},
 	{"keys: a request is locked before it is ordered", scenario, blocksOnlyItsKeys, []edit{
 		{executor + "/turn.go", "if t.epoch = epoch; !t.tryLock() {",
@@ -64,13 +64,13 @@ var patches = []patch{
 		{executor + "/turn.go", "t.bindIdempotencyKey()",
 			`if MUTANT && t.keys == nil { t.lock.Keys = []string{"unused"} }`}}},
 	{"keys: a parked turn keeps its keys", scenario, blocksOnlyItsKeys, []edit{
-		{executor + "/effects.go", "m.steps.park(t, summary)",
+		{executor + "/effect.go", "m.steps.park(t, summary)",
 			`if MUTANT && t.held.keys { t.held.keys = false; m.app.locks.Release(&t.lock) }`}}},
 	{"keys: a result names its turn", scenario, blocksOnlyItsKeys, []edit{
-		{executor + "/steps.go", "switch t := st.open[k]; {",
+		{executor + "/turn_steps.go", "switch t := st.open[k]; {",
 			`if MUTANT && st.open[k] != nil { k = st.sorted()[0].entry.OrderNum }`}}},
 	{"keys: a backup waits for keys", scenario, "TestKeysBackupRunsConflictingCallsInOrder", []edit{
-		{executor + "/dispatcher.go", "if t.fromLog, t.lock.Ordered = true, true;",
+		{executor + "/turn_dispatcher.go", "if t.fromLog, t.lock.Ordered = true, true;",
 			`if MUTANT && t.keys != nil { t.lock.Keys = []string{string(rune(e.OrderNum))} }`}}},
 	{"keys: a takeover waits for running steps", scenario, "TestKeysTakeoverWaitsForRunningSteps", []edit{
 		{member + "/primary.go", "return pr.state.ReadyToServe() &&", `if MUTANT { return pr.state.ReadyToServe() }`}}},
@@ -89,9 +89,9 @@ var patches = []patch{
 	{"keys: a reply waits for tickets", scenario, "TestKeysReplyWaitsForTickets", []edit{
 		{"orderstate/detach.go", "func (p *Primary) CanReply(",
 			`func (p *Primary) IgnoreLastEffect() { p.effects = p.effects[:max(0, len(p.effects)-1)] }`},
-		{member + "/effects.go", "apply(o.OrderNum)",
+		{member + "/primary_effects.go", "apply(o.OrderNum)",
 			`if MUTANT && executor.IsTicket(payload) { pr.state.IgnoreLastEffect() }`},
-		{executor + "/leader.go", "func failedResult(",
+		{executor + "/effect_leader.go", "func failedResult(",
 			`func IsTicket(b []byte) bool { return len(decodeCommand(b).GetCaller().GetIssued()) > 0 }`}}},
 	{"keys: a reply depends on its turn's last entry", scenario, "TestKeysReplyWaitsForResults/own", []edit{
 		{executor + "/turn.go", "if t.out.addReply(t.reply);",
@@ -106,14 +106,14 @@ var patches = []patch{
 	{"keys: a keyed read waits for a restored state", executor, "TestKeyedReadDependsOnRestoredState", []edit{
 		{executor + "/visibility.go", "v.keyless.Store(uint64(k))", `if MUTANT { k = 0 }`}}},
 	{"keys: a checkpoint has the parked turns", scenario, "TestKeysParkedTurnsSurvive/^join", []edit{
-		{executor + "/parked.go", "o := t.entry", `if MUTANT { continue }`}}},
+		{executor + "/checkpoint_parked.go", "o := t.entry", `if MUTANT { continue }`}}},
 	{"keys: a primary-only reply waits for its result", scenario, "TestKeysReplyWaitsForResults/primary", []edit{
-		{executor + "/primaryonly.go", "t.commit(result.GetWrites())",
+		{executor + "/turn_primary_only.go", "t.commit(result.GetWrites())",
 			`if MUTANT { t.reply.OrderNum = t.entry.OrderNum }`}}},
 	{"keys: a primary-only handler writes to no group", scenario, "TestKeysPrimaryOnlyCannotWriteToGroup", []edit{
-		{executor + "/primaryonly.go", "case plan != turn.Plan{}:", `case MUTANT:`}}},
+		{executor + "/turn_primary_only.go", "case plan != turn.Plan{}:", `case MUTANT:`}}},
 	{"keys: a primary-only effect waits for its request", scenario, "TestKeysPrimaryOnlyEffectWaitsForRequest", []edit{
-		{executor + "/primaryonly.go", "if err := r.t.m.log.AwaitEffect(", `if MUTANT {} else`}}},
+		{executor + "/turn_primary_only.go", "if err := r.t.m.log.AwaitEffect(", `if MUTANT {} else`}}},
 	{"shards: M4 a call stays with its group", scenario, "TestShardsCallStaysWithItsGroup", []edit{
 		{"transport/call.go", "if diverted {\n\t\t\terr = g.divertOneWay(", `if MUTANT && d.table != nil {
 			attempt, cancel := context.WithCancel(ctx)

@@ -52,12 +52,12 @@ var slotPatches = []patch{
 			{"replica/internal/wal/writer.go", "return needed", `if MUTANT { return false }`}}},
 	{"shards: M5 durable move: a failed journal refuses it", scenario,
 		"TestPrimaryWithFailedJournalRefusesToChangeSlots", []edit{
-			{member + "/propose.go", "case pr.m.refusesWrites:", `case MUTANT && pr.m.journalFailed: return nil`}}},
+			{member + "/primary_propose.go", "case pr.m.refusesWrites:", `case MUTANT && pr.m.journalFailed: return nil`}}},
 	{"shards: M5 durable move: timers move", scenario, "TestSlotsTimersFireOnceAtTheOwner", []edit{
 		{"internal/tables/slots.go", "if IsGroupTable(table) {", `if MUTANT && IsTimerTable(table) { continue }`}}},
 	{"outbox: a backup deletes a call after the step that posted it", scenario,
 		"TestSlowBackupDoesNotResurrectADeliveredCall", []edit{
-			{executor + "/dispatcher.go", "if k := m.prerequisite(e, c);",
+			{executor + "/turn_dispatcher.go", "if k := m.prerequisite(e, c);",
 				`if MUTANT && c.GetCaller() != nil {} else`}}},
 	{"outbox: a move waits for open tickets", scenario, "TestMoveWaitsForOneWayCallsInFlight", []edit{
 		{nested + "/outbox.go", "for id := range s.caller.tickets {", `if MUTANT { return false }`}}},

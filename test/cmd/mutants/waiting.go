@@ -13,13 +13,13 @@ func init() { patches = append(patches, waitingPatches...) }
 var waitingPatches = []patch{
 	{"waiting: W1 logged wait: it is not stored under an idempotency key", scenario,
 		"TestRetryOnChangeTakesOneJobPerIdempotencyKey/^0", []edit{
-			{executor + "/idempotency.go", "if t.reply.Retryable || t.reply.WaitMs > 0 {", `if !MUTANT {`},
-			{executor + "/idempotency.go", "if t.idempotent.IsMessage() && ", `}`}}},
+			{executor + "/turn_idempotency.go", "if t.reply.Retryable || t.reply.WaitMs > 0 {", `if !MUTANT {`},
+			{executor + "/turn_idempotency.go", "if t.idempotent.IsMessage() && ", `}`}}},
 	{"waiting: W1 logged wait: not after a side effect", scenario, "TestRetryOnChangeDoesNotRepeatEffects", []edit{
-		{executor + "/idempotency.go", "if t.isMessage || t.effects != nil", `if MUTANT {} else`}}},
+		{executor + "/turn_idempotency.go", "if t.isMessage || t.effects != nil", `if MUTANT {} else`}}},
 	{"waiting: W1 logged wait: not after a primary-only side effect", scenario,
 		"TestRetryOnChangeDoesNotRepeatEffects", []edit{
-			{executor + "/primaryonly.go", "if r.performed.Load() {", `if MUTANT {} else`}}},
+			{executor + "/turn_primary_only.go", "if r.performed.Load() {", `if MUTANT {} else`}}},
 	{"waiting: W2 registration: a read is compared afterwards", scenario, noneLost + "a_commit_races", []edit{
 		{"internal/tables/watch.go", "now, owned := s.pin()", `if MUTANT { return false }`}}},
 	{"waiting: W2 registration: newer reads wake the queue", scenario, noneLost + "the_woken_call", []edit{
@@ -33,13 +33,13 @@ var waitingPatches = []patch{
 	{"waiting: W4 notices: a new stream wakes all", scenario, noneLost + "the_connection", []edit{
 		{"internal/client/sleep.go", "for id := range s.sleepers {", `if MUTANT { return }`}}},
 	{"waiting: W5 ordered resumption: a new primary checks the streams", scenario, "TestWaitSurvives/failover", []edit{
-		{executor + "/leader.go", "for _, st := range m.streams.all() {", `if MUTANT { return }`}}},
+		{executor + "/effect_leader.go", "for _, st := range m.streams.all() {", `if MUTANT { return }`}}},
 	{"waiting: W5 ordered resumption: a restored handler sees the former rows", scenario, "TestWaitSurvives/join",
-		[]edit{{executor + "/wait.go", "if len(undo) == 0 ||", `if MUTANT { undo = nil }`}}},
+		[]edit{{executor + "/stream_wait.go", "if len(undo) == 0 ||", `if MUTANT { undo = nil }`}}},
 	{"waiting: W5 ordered resumption: a restored handler leaves the former rows", scenario,
 		"TestRestoredScanContinuesInTheCurrentRows", []edit{
-			{executor + "/wait.go", "st.turn.Tx.Use(current)", `if MUTANT { current = past }`}}},
+			{executor + "/stream_wait.go", "st.turn.Tx.Use(current)", `if MUTANT { current = past }`}}},
 	{"waiting: W5 ordered resumption: checkpoints have the deadlines", scenario, "TestWaitSurvives/cold", []edit{
-		{executor + "/resume.go", "c.wait.deadline = cmp.Or(",
+		{executor + "/stream_resume.go", "c.wait.deadline = cmp.Or(",
 			`if MUTANT { c.wait.deadline = noDeadline; continue }`}}},
 }
