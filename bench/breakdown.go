@@ -69,7 +69,7 @@ var categories = []category{
 		"transport.(*http2Server).writeStatus", "transport.(*http2Server).writeHeader",
 	}},
 	{"session streams",
-		[]string{library + "internal/client.(*Link)", library + "replica/internal/member.(*ClientStream)"}},
+		[]string{library + "internal/client.(*Link)", library + "replica/internal/core/member.(*ClientStream)"}},
 	{"null messages, heartbeats, acks",
 		[]string{nodePackage + "sendToBackup", nodePackage + "(*primaryLoop).nullMessageLoop",
 			nodePackage + "(*incarnation).replicate", nodePackage + "(*incarnation).receiveFromBackup",
@@ -80,7 +80,7 @@ var categories = []category{
 
 // fallbackCategories classify the remaining stacks by their innermost matching frame.
 var fallbackCategories = []category{
-	{"turns: executor", []string{library + "replica/internal/executor."}},
+	{"turns: executor", []string{library + "replica/internal/core/executor."}},
 	{"the rest of the library",
 		[]string{library + "replica", library + "transport.", library + "interceptor.", library + "internal/",
 			library + "election."}},

@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
 
 // Env is a clock and a random source that need no context, for the hooks of an existing service:

@@ -5,7 +5,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
 
 // LogReplay declares a service that has a constructor, but whose state cannot be saved. Every

@@ -25,7 +25,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/node"
 )
 

@@ -6,7 +6,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
 
 // Role is a replica's current function in its group.

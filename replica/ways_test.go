@@ -36,12 +36,12 @@ import (
 )
 
 // TestEveryWayAppliesEveryCheck runs the product of two tables, and neither can exempt a cell.
-// TestEveryEntryPointHasAWay fails if package server reaches a handler in a way that has no row.
+// TestEveryEntryPointHasAWay fails if package frontend reaches a handler in a way that has no row.
 
 // A way is a route from a client to a handler.
 type way struct {
 	name   string
-	via    string // the function of package server that reaches the handler or its logged reply
+	via    string // the function of package frontend that reaches the handler or its logged reply
 	method string
 
 	load        fakeload.Func // nil for a quiet primary
@@ -313,7 +313,7 @@ func TestEveryWayAppliesEveryCheck(t *testing.T) {
 	}
 }
 
-// Package server must use one of these methods to run a handler, to obtain its outputs, or to
+// Package frontend must use one of these methods to run a handler, to obtain its outputs, or to
 // forward a call.
 var entryMethods = []string{"TakeTurn", "Read", "ServeReadStream", "AwaitReply", "Attach", "Begin"}
 
@@ -325,7 +325,7 @@ func TestEveryEntryPointHasAWay(t *testing.T) {
 		listed[w.via] = true
 	}
 	found := map[string]bool{}
-	files, _ := filepath.Glob("internal/server/*.go")
+	files, _ := filepath.Glob("internal/core/frontend/*.go")
 	for _, name := range slices.DeleteFunc(files, func(f string) bool { return strings.HasSuffix(f, "_test.go") }) {
 		file, err := parser.ParseFile(gotoken.NewFileSet(), name, nil, 0)
 		if err != nil {
@@ -341,7 +341,7 @@ func TestEveryEntryPointHasAWay(t *testing.T) {
 		}
 	}
 	if !maps.Equal(found, listed) {
-		t.Errorf("package server reaches handlers in %q, but the table of ways covers %q",
+		t.Errorf("package frontend reaches handlers in %q, but the table of ways covers %q",
 			slices.Sorted(maps.Keys(found)), slices.Sorted(maps.Keys(listed)))
 	}
 }

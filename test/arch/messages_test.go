@@ -20,14 +20,14 @@ const logPage, errorPage = "docs/reference/log-messages.md", "docs/reference/err
 // messageDirs lists the directories whose log messages and errors reach users.
 var messageDirs = []string{"election/kubernetes", "election/record",
 	"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
-	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
-	"replica/internal/lifecycle", "internal/schema",
-	"replica/internal/node", "replica/internal/server", "internal/tables", "internal/method", "internal/slot",
+	"transport/internal/route", "replica", "replica/internal/core/executor", "replica/internal/core/member",
+	"replica/internal/rules/lifecycle", "internal/schema",
+	"replica/internal/node", "replica/internal/core/frontend", "internal/tables", "internal/method", "internal/slot",
 	"internal/inspect",
-	"replica/internal/nested", "replica/internal/forward", "replica/internal/idempotency", "interceptor",
-	"replica/internal/peerauth", "replica/internal/membership", "replica/internal/waiters",
-	"replica/internal/replies", "replica/internal/timers", "replica/internal/transfer", "replica/internal/verify",
-	"replica/internal/admission", "replica/internal/locks", "replica/internal/quota",
+	"replica/internal/nested", "replica/internal/forward", "replica/internal/state/idempotency", "interceptor",
+	"replica/internal/peerauth", "replica/internal/rules/membership", "replica/internal/waiters",
+	"replica/internal/state/replies", "replica/internal/timers", "replica/internal/transfer",
+	"replica/internal/rules/verify", "replica/internal/admission", "replica/internal/locks", "replica/internal/quota",
 	"replica/internal/task/fire", "replica/internal/task/migrate", "replica/internal/task/move",
 	"replica/internal/task/deadletter", "replica/internal/admin"}
 

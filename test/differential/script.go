@@ -156,7 +156,8 @@ const (
 	Cancel    Op = "cancel" // at once, while messages may be on their way
 )
 
-// The operations of a handler. The metadata has a value of Size bytes, and an entry for Name if set.
+// The operations of a handler. The metadata has a value of Size bytes, and an entry for Name if
+// set.
 const (
 	SetHeader  Op = "set header"
 	SendHeader Op = "send header"

@@ -17,7 +17,7 @@ func TestEveryRuleHasMutant(t *testing.T) {
 		rows[m[1]] = true
 	}
 	rules := map[string]bool{}
-	for _, dir := range []string{".", "../../orderstate", "../../replica/internal/executor",
+	for _, dir := range []string{".", "../../orderstate", "../../replica/internal/core/executor",
 		"../../replica/internal/nested"} {
 		source := readAll(t, dir+"/*.go")
 		if found := regexp.MustCompile(`(without|disabled)\("[A-Z][^"]*"\)`).FindString(source); found != "" {

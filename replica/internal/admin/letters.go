@@ -6,7 +6,7 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/task/deadletter"
 )
 

@@ -10,7 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/task/move"
 )
 

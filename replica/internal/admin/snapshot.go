@@ -8,7 +8,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/archive"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 

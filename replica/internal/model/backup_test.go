@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election/record"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 var errUnreachable = errors.New("unreachable")

@@ -2,7 +2,7 @@ package model
 
 import (
 	"github.com/understudy-rpc/understudy/election/record"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 func (w *world) tracker(i uint8) *tracker { return w.trackers[w.replicas[i].tracker].tracker }

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/understudy-rpc/understudy/election/record"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
 // A reattachState is a state of the protocol that moves a live group to an empty store. Packages

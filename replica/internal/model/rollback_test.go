@@ -6,7 +6,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
 // expand describes a log with the writes w. An epoch and an order number identify an entry, so each

@@ -2,7 +2,7 @@ package model
 
 import (
 	"github.com/understudy-rpc/understudy/election/record"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
 // elect runs the transaction of a campaign, and begins the takeover.

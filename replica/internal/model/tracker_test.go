@@ -8,8 +8,8 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/lease"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 // The clock for failure detection stands still. An event that is dated longAgo has timed out.

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/understudy-rpc/understudy/election/record"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 // A model is a scope with the caches of its search.

@@ -8,9 +8,9 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 

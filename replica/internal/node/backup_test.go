@@ -19,8 +19,8 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
-	"github.com/understudy-rpc/understudy/replica/internal/server"
+	"github.com/understudy-rpc/understudy/replica/internal/core/frontend"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
 
 // fakeUpstream is a replication stream whose responses the test supplies.
@@ -62,7 +62,7 @@ func TestEvictionIsDetectedByTrailerNotStatus(t *testing.T) {
 		}
 		for _, r := range []pb.RejectReason{pb.RejectReason_REJECT_REASON_EVICTED,
 			pb.RejectReason_REJECT_REASON_NOT_PRIMARY} {
-			_, got := new(incarnation).receiveFrom(&fakeUpstream{err: err, trailer: server.RejectTrailer(r)})
+			_, got := new(incarnation).receiveFrom(&fakeUpstream{err: err, trailer: frontend.RejectTrailer(r)})
 			if errors.Is(got, errEvicted) != (r == pb.RejectReason_REJECT_REASON_EVICTED) {
 				t.Errorf("%v with trailer %v: got %v, want errEvicted only for EVICTED", c, r, got)
 			}

@@ -13,9 +13,9 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )

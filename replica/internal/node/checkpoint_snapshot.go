@@ -7,7 +7,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/archive"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
 
 // maxBlockedSeconds is how long SaveSnapshot waits for streams that it may not abort.

@@ -17,11 +17,11 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/frontend"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
-	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
 
 // Config is the validated result of package replica's options, which document the fields.
@@ -34,7 +34,7 @@ type Config struct {
 	Groups    election.Store // opens any group; Store is the handle to this one
 	State     executor.Snapshotter
 	Stateless bool
-	Server    server.Config
+	Server    frontend.Config
 	Etcd      *election.EtcdConn // closed by the node; nil if the user supplied Store
 
 	RegisterAdmin func(grpc.ServiceRegistrar) // adds the Admin service to the server of the peer port

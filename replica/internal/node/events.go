@@ -6,7 +6,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
 
 // creationEvent describes the creation of g in place of the group old, which may be 0.

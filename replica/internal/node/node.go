@@ -1,11 +1,11 @@
 // Package node runs a replica's goroutines and its connections to etcd, its peers and its journal.
 // It drives package member, which holds the protocol state, performs the actions that package
-// lifecycle chooses, and gives each new member to package server, which serves the clients.
+// lifecycle chooses, and gives each new member to package frontend, which serves the clients.
 //
 // A node runs a sequence of incarnations (serve.go, run.go). Each obtains the state from a
-// peer (backup_join.go) or its journal (recovery.go) and replicates from the primary (backup.go). If the
-// primary fails, it may campaign (backup_campaign.go), take over (takeover.go) and serve as the primary
-// (primary.go, primary_lease.go) until it is deposed.
+// peer (backup_join.go) or its journal (recovery.go) and replicates from the primary (backup.go).
+// If the primary fails, it may campaign (backup_campaign.go), take over (takeover.go) and serve as
+// the primary (primary.go, primary_lease.go) until it is deposed.
 package node
 
 import (
@@ -24,21 +24,21 @@ import (
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/frontend"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
-	"github.com/understudy-rpc/understudy/replica/internal/server"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 	"github.com/understudy-rpc/understudy/replica/internal/task/fire"
 	"github.com/understudy-rpc/understudy/replica/internal/task/migrate"
-	"github.com/understudy-rpc/understudy/replica/internal/verify"
 )
 
 // Node runs a replica's incarnations, and holds the state that outlives them. The fields up to
 // maxRequest are constant once Serve has started.
 type Node struct {
-	Server    *server.Server
-	forwarded *server.Server     // serves forwarding sessions on the peer listener
+	Server    *frontend.Server
+	forwarded *frontend.Server   // serves forwarding sessions on the peer listener
 	forwarder *forward.Forwarder // nil unless stock clients are accepted
 	peerAuth  *peerauth.Guard
 
@@ -126,7 +126,7 @@ func New(ctx context.Context, c Config) *Node {
 		n.forwarder = n.newForwarder()
 		c.Server.Forwarder = n.forwarder
 	}
-	n.Server = server.New(c.Server, n.app, n.log, n.stopped)
+	n.Server = frontend.New(c.Server, n.app, n.log, n.stopped)
 	n.forwarded = n.Server.NewForwarded()
 	return n
 }

@@ -16,10 +16,10 @@ import (
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
-	"github.com/understudy-rpc/understudy/replica/internal/server"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/frontend"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 // Compare compares the primary's state with that of each in-sync backup.
@@ -64,12 +64,12 @@ func (p *peerServer) RequestComparison(
 	}
 	in, primary := p.n.current(), m.ServingPrimary()
 	if in.m != m || primary == nil || uint64(primary.Epoch) != req.GetEpoch() {
-		return nil, server.StatusOf(member.ErrNotPrimary)
+		return nil, frontend.StatusOf(member.ErrNotPrimary)
 	}
 	backup := election.Member{Name: req.GetReplica(), Incarnation: req.GetIncarnation()}
 	resp, err := in.compare(ctx, primary, comparison{backups: []election.Member{backup}, requested: true})
 	if err != nil {
-		return nil, server.StatusOf(err)
+		return nil, frontend.StatusOf(err)
 	}
 	result := resp.GetBackups()[0]
 	if result.GetError() != "" {

@@ -14,9 +14,9 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/peer"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 // poll sends q to the replicas, learns their store versions, and returns their responses in order.

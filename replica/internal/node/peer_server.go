@@ -12,9 +12,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
-	"github.com/understudy-rpc/understudy/replica/internal/server"
+	"github.com/understudy-rpc/understudy/replica/internal/core/frontend"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 
@@ -121,7 +121,7 @@ func (p *peerServer) FetchCheckpoint(
 		return err
 	}
 	if p.n.quarantine.Reason() != "" {
-		return server.StatusOf(member.ErrQuarantined)
+		return frontend.StatusOf(member.ErrQuarantined)
 	}
 	send := func(ctx context.Context, timer *transfer.StallTimer) error {
 		sender := transfer.NewSender(ctx, stream, timer)
@@ -137,7 +137,7 @@ func (p *peerServer) FetchCheckpoint(
 		}
 		return state.AwaitConfirmed(ctx) // the receiver uses the checkpoint only if the stream succeeds
 	}
-	return server.StatusOf(transfer.Serve(stream.Context(), p.n.Timeouts().Transfer(), send))
+	return frontend.StatusOf(transfer.Serve(stream.Context(), p.n.Timeouts().Transfer(), send))
 }
 
 // FetchLog implements pb.PeerServer.
@@ -156,7 +156,7 @@ func (p *peerServer) FetchLog(req *pb.FetchLogRequest, stream grpc.ServerStreami
 		}
 		return transfer.SendLog(stream, timer, contents, from)
 	}
-	return server.StatusOf(transfer.Serve(stream.Context(), p.n.Timeouts().Transfer(), send))
+	return frontend.StatusOf(transfer.Serve(stream.Context(), p.n.Timeouts().Transfer(), send))
 }
 
 // Replicate implements pb.PeerServer. It is the primary's end of a replication stream.
@@ -176,7 +176,7 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 	defer stop()
 	bs, err := in.admitBackup(ctx, hello, closeStream, stream)
 	if err != nil {
-		return server.EndStream(stream, err)
+		return frontend.EndStream(stream, err)
 	}
 	defer bs.Close()
 	received := make(chan error, 1)
@@ -192,7 +192,7 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 	if cause := context.Cause(ctx); cause != nil {
 		err = cause
 	}
-	return server.EndStream(stream, err)
+	return frontend.EndStream(stream, err)
 }
 
 // admitBackup registers a backup's stream with the primary. During a takeover it sends heartbeats

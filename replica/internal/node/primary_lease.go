@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
 // maxPendingRenewals limits concurrent renewals. Each times out after one confirmation.

@@ -10,8 +10,8 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
-	"github.com/understudy-rpc/understudy/replica/internal/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 // Promote lifts the quarantine and makes this node the primary.

@@ -10,8 +10,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
 // run runs the incarnation and returns the reason it ended. The caller must then close it, but not

@@ -9,7 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
 // starter gathers the inputs of lifecycle.Start for one incarnation.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
-	"github.com/understudy-rpc/understudy/replica/internal/server"
+	"github.com/understudy-rpc/understudy/replica/internal/core/frontend"
 )
 
 // directories holds the records of the service's other groups, and the one with its shard map. The
@@ -45,7 +45,7 @@ func (n *Node) watchShards() {
 }
 
 // directory returns the record with the given name, or nil if it does not belong to the service.
-func (n *Node) directory(ctx context.Context, name string) server.Directory {
+func (n *Node) directory(ctx context.Context, name string) frontend.Directory {
 	if name == n.group {
 		return n.directories.own
 	}

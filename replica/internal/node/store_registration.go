@@ -5,8 +5,8 @@ import (
 	"errors"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
 // register publishes this incarnation in the store. It displaces an unexpired registration of the

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/storeguard"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
 
 const (

@@ -7,8 +7,8 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/lifecycle"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 )
 

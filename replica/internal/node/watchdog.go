@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
 
 // stuckTurnThreshold is how long a handler may block the replica before readiness fails.

@@ -4,7 +4,7 @@ package main
 
 const (
 	model      = "replica/internal/model"
-	lifecycle  = "replica/internal/lifecycle"
+	lifecycle  = "replica/internal/rules/lifecycle"
 	transition = "election/record/transition.go"
 	storeguard = "internal/storeguard"
 )

@@ -54,7 +54,7 @@ func main() {
 // failsWithout reports whether the unit test fails when the rule is disabled.
 func failsWithout(rule, test string) bool {
 	c := exec.Command("go", "test", "-tags", "mutants", "-run", "^"+test+"$",
-		"github.com/understudy-rpc/understudy/replica/internal/executor",
+		"github.com/understudy-rpc/understudy/replica/internal/core/executor",
 		"github.com/understudy-rpc/understudy/replica/internal/nested")
 	c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
 	out, _ := c.CombinedOutput()

@@ -3,10 +3,10 @@
 package main
 
 const (
-	executor   = "replica/internal/executor"
-	member     = "replica/internal/member"
-	lease      = "replica/internal/lease"
-	membership = "replica/internal/membership"
+	executor   = "replica/internal/core/executor"
+	member     = "replica/internal/core/member"
+	lease      = "replica/internal/rules/lease"
+	membership = "replica/internal/rules/membership"
 	nested     = "replica/internal/nested"
 	scenario   = "test/scenario"
 

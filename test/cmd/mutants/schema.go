@@ -16,9 +16,9 @@ func init() { patches = append(patches, schemaPatches...) }
 // schemaPatches has the mutants of the canonical encoding, the schema record and migrations.
 var schemaPatches = []patch{
 	{"schema: other builds may encode a message differently", scenario, "TestSchemaStockClientsEncoding", []edit{
-		{"replica/internal/verify/comparison.go", "if c.otherBuild {", `if MUTANT { return a.Minus(b) }`}}},
+		{"replica/internal/rules/verify/comparison.go", "if c.otherBuild {", `if MUTANT { return a.Minus(b) }`}}},
 	{"schema: a replay may encode a message differently", scenario, "TestSchemaPassiveBackupReplays", []edit{
-		{"replica/internal/verify/replay.go", `what := "messages, rows`, `if MUTANT { other = false }`}}},
+		{"replica/internal/rules/verify/replay.go", `what := "messages, rows`, `if MUTANT { other = false }`}}},
 	{"schema: one build compares only known fields", scenario, "TestSchemaStockClientsEncoding", []edit{
 		{"internal/wire/canonical.go", "return reencode(t, encoded,", `if MUTANT { return encoded }`}}},
 	{"schema: the record keeps removed fields", scenario, incompatible + "/reused", []edit{

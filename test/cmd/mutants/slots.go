@@ -34,7 +34,7 @@ var slotPatches = []patch{
 		"TestSlotsRetryGetsTheLoggedReply/executed", []edit{
 			{executor + "/shard.go", "func scopeOf(", `func (a *App) CheckOwner(m *Method, request []byte) error {
 			keys, _ := m.Keys(request); return a.checkSlot(a.owned(), keys) }`},
-			{"replica/internal/server/unary.go", "m.Stats.Duplicates.Add(1)",
+			{"replica/internal/core/frontend/unary.go", "m.Stats.Duplicates.Add(1)",
 				`if err := m.Executor.App().CheckOwner(method, payload); MUTANT && err != nil {
 				return result{}, err }`}}},
 	{"shards: M5 durable move: Release waits for parked turns", scenario, releaseWaits, []edit{

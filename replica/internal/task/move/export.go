@@ -11,9 +11,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/executor"
-	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
-	"github.com/understudy-rpc/understudy/replica/internal/slots"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/state/slots"
 )
 
 // Export implements Admin.ExportSlots.

@@ -17,8 +17,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/idempotency"
-	"github.com/understudy-rpc/understudy/replica/internal/slots"
+	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/state/slots"
 )
 
 // Install implements Admin.InstallSlots. recv returns the chunks that follow first.

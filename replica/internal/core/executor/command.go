@@ -1,0 +1,200 @@
+package executor
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+)
+
+// A command is the message of an entry that the primary creates itself; see pb.Command. The primary
+// applies it in Propose, and a backup in dispatchCommand. Both call applyCommand.
+
+// command is a decoded pb.Command.
+type command struct {
+	*pb.Command
+	encoded []byte
+}
+
+// decodeCommand decodes the message of a Command entry. A malformed command has no case.
+func decodeCommand(encoded []byte) command {
+	c := new(pb.Command)
+	if proto.Unmarshal(encoded, c) != nil {
+		c.Reset()
+	}
+	return command{c, encoded}
+}
+
+// result returns the effect result in c. For any other case, it names no turn.
+func (c command) result() loggedResult { return loggedResult{c.GetResult(), c.encoded} }
+
+// emptyCommands has a Command for each case, by field number. The value of the case is empty.
+var emptyCommands = newEmptyCommands()
+
+func newEmptyCommands() map[protowire.Number]*pb.Command {
+	commands := map[protowire.Number]*pb.Command{}
+	fields := new(pb.Command).ProtoReflect().Descriptor().Fields()
+	for i := range fields.Len() {
+		field, c := fields.Get(i), new(pb.Command)
+		c.ProtoReflect().Set(field, c.ProtoReflect().NewField(field))
+		commands[field.Number()] = c
+	}
+	return commands
+}
+
+// PeekCommand returns the case of an encoded command without decoding the rest: in the result, that
+// case has an empty value. It returns nil if there is no case. The caller must not modify the
+// result.
+func PeekCommand(encoded []byte) *pb.Command {
+	number, _, _ := protowire.ConsumeTag(encoded)
+	return emptyCommands[number]
+}
+
+// Propose makes the primary append c to the log, and returns the entry once this replica has
+// applied it. It waits during a handover. ctx must end with the primary's epoch.
+//
+// The caller must hold the keys of the rows that c changes. c must not start a turn.
+func (m *Machine) Propose(ctx context.Context, c *pb.Command) (orderstate.OrderNum, error) {
+	encoded, err := Marshal(c)
+	if err != nil {
+		return 0, err
+	}
+	return m.proposeEncoded(ctx, encoded)
+}
+
+// proposeEncoded is like Propose for an encoded command. If that is the result for a turn, it first
+// waits until the turn is parked, because a backup must do the same.
+func (m *Machine) proposeEncoded(ctx context.Context, encoded []byte) (orderstate.OrderNum, error) {
+	c := decodeCommand(encoded) // so that the primary applies the same value as the backups
+	for {
+		k, err := m.tryPropose(ctx, c)
+		if !errors.Is(err, ErrPaused) || m.log.AwaitEffect(ctx, 0) != nil {
+			return k, err
+		}
+	}
+}
+
+// tryPropose orders and applies c, or returns ErrPaused during a handover.
+func (m *Machine) tryPropose(ctx context.Context, c command) (orderstate.OrderNum, error) {
+	s, err := m.enterStep(ctx, &resuming)
+	if err != nil {
+		return 0, err
+	}
+	t := m.steps.claim(c.result().turn())
+	if t == nil && c.GetResult() != nil {
+		m.leaveStep(&s)
+		return 0, errHandlerReturned
+	}
+	var session orderstate.Session
+	if t != nil {
+		session = t.entry.Session
+	}
+	var finish func()
+	err = m.admitResult(ctx, t, func() error {
+		return m.log.OrderCommand(ctx, session, c.encoded, func(k orderstate.OrderNum) {
+			s.orderNum = k
+			finish = m.applyCommand(t, s, c)
+		})
+	})
+	if err != nil {
+		m.steps.unclaim(t)
+		m.leaveStep(&s)
+		return 0, err
+	}
+	if finish != nil {
+		finish()
+		m.OnExecuted()
+	}
+	return s.orderNum, nil
+}
+
+// dispatchCommand applies entry k, which another primary has ordered. c must not start a turn.
+func (m *Machine) dispatchCommand(ctx context.Context, k orderstate.OrderNum, c command) error {
+	s, err := m.enterStep(ctx, &resuming)
+	if err != nil {
+		return err
+	}
+	s.orderNum = k
+	s.replayed = true
+	t := m.steps.claim(c.result().turn())
+	mayBeResult := c.GetResult() != nil || c.GetKind() == nil // a malformed result has no case
+	if t == nil && mayBeResult && verify.IsFinal(m.Checksums.Get(k)) {
+		m.Verify(verify.Result{OrderNum: k, Defect: "a side effect that this replica did not request"})
+	}
+	if finish := m.applyCommand(t, s, c); finish != nil {
+		finish()
+	}
+	if t != nil && t.locksState() { // so that IsStateLocked is current when Replay returns
+		_ = m.steps.awaitSteps(k) // the entry has started even if the incarnation ends
+	}
+	return nil
+}
+
+// awaitsEarlierSteps reports whether a backup applies c only after all earlier steps have ended.
+// That replaces the locks which the primary held: a slower step would overwrite the changes of c.
+func (c command) awaitsEarlierSteps() bool {
+	switch kind := c.GetKind().(type) {
+	case nil, *pb.Command_Result, *pb.Command_Wake, *pb.Command_TimeStep:
+		return false
+	case *pb.Command_Caller:
+		return len(kind.Caller.GetWrites()) > 0
+	default:
+		return true
+	}
+}
+
+// applyCommand applies c in step s. t is the claimed turn that waits for c, or nil. A Wake is not
+// applied here, because it is a turn of its own; see NewTimerTurn.
+//
+// Every replica calls applyCommand in log order, the primary while it appends the entry, so it must
+// not block. It returns any work that may block as finish, which the caller must then call.
+func (m *Machine) applyCommand(t *Turn, s step, c command) (finish func()) {
+	if h := m.app.replayLog; h != nil && (len(c.encoded) > 0 || !h.canOmit(s.orderNum)) {
+		h.record(orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.Command}, 0,
+			&wire.Body{Payload: c.encoded}, m.secret)
+	}
+	switch kind := c.GetKind().(type) {
+	case *pb.Command_Result:
+		m.caller.ApplyResult(kind.Result)
+	case *pb.Command_Caller:
+		m.applyWrites(s, kind.Caller.GetWrites())
+		m.caller.ApplyUpdate(kind.Caller)
+	case *pb.Command_Rows:
+		m.applyWrites(s, kind.Rows.GetWrites())
+	case *pb.Command_TimeStep:
+		m.stepped.sum.Add(kind.TimeStep.GetStepUs())
+	case *pb.Command_Shard:
+		m.beginShardUpdate(s.orderNum, kind.Shard)
+		finish = func() { m.finishShardUpdate(s, kind.Shard) }
+	case *pb.Command_Schema:
+		m.beginSchemaUpdate(s.orderNum, kind.Schema)
+		finish = func() { m.finishSchemaUpdate(s, kind.Schema) }
+	}
+	resumed := m.steps.resume(t, wakeup{step: s, result: c.result()})
+	if !resumed && finish == nil {
+		m.endCommand(s)
+	}
+	return finish
+}
+
+// applyWrites changes the rows in step s.
+func (m *Machine) applyWrites(s step, writes []byte) {
+	if len(writes) == 0 {
+		return
+	}
+	if err := m.rows.Apply(writes); err != nil && s.replayed { // the primary has the tables
+		m.Verify(verify.Result{OrderNum: s.orderNum, Defect: "this replica cannot apply the writes"})
+	}
+}
+
+// endCommand ends the step of a command that runs no handler.
+func (m *Machine) endCommand(s step) {
+	m.steps.finish(nil, stepSummary{orderNum: s.orderNum, ended: true})
+	m.leaveStep(&s)
+}

@@ -1,0 +1,274 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// This file implements the ordered effect result rule: the primary performs a side effect and logs
+// the result, and the handler continues from the logged result on every replica.
+
+// turnEffects holds the side effects of a turn. It does not change while the turn is parked, except
+// that stepTable.mu then guards pendingEffect.leader and pendingEffect.cancel.
+type turnEffects struct {
+	wake        chan wakeup        // capacity 1
+	pending     []*pendingEffect   // awaiting a result, in start order
+	requests    uint32             // digest of all effects started
+	results     [][]byte           // received so far; kept only if the turn can be part of a checkpoint
+	resultBytes int                // total size of the results
+	requestSize int                // the part of charged for the request
+	charged     int                // bytes charged to the memory budget
+	account     *admission.Account // nil until the turn parks
+	restored    []loggedResult     // results from a checkpoint that the handler has yet to receive
+	interrupted error              // the handler continued without a result
+	names       effectNames
+	// unrepeatable is set if a new call with the same request could repeat one of the effects.
+	unrepeatable bool
+}
+
+// pendingEffect is a side effect whose result the handler has not received yet.
+type pendingEffect struct {
+	*turn.Effect
+	number int                 // 1-based index within the turn
+	key    func() string       // returns the idempotency key; nil if the position determines it
+	step   orderstate.OrderNum // the entry whose step started it
+	waiter *coroutine          // nil if a unary handler itself is waiting
+	leader *leader             // under which this replica last started it
+	cancel context.CancelFunc  // stops that attempt
+
+	done   bool
+	result loggedResult
+	err    error
+}
+
+var (
+	errIncarnationEnded = status.Error(codes.Canceled, "understudy: replica is no longer a member of the group")
+	errStateReplaced    = status.Error(codes.Canceled, "understudy: replica is replacing its state")
+	errHandlerReturned  = status.Error(codes.Canceled, "understudy: handler returned during a side effect")
+	errUnexpectedEffect = status.Error(codes.Internal,
+		"understudy: nondeterministic handler: the primary did not perform this side effect")
+)
+
+func (t *Turn) useEffects() *turnEffects {
+	if t.effects == nil {
+		t.effects = &turnEffects{wake: make(chan wakeup, 1)}
+	}
+	return t.effects
+}
+
+// perform waits for the logged result of one effect. The handler's other coroutines may run in the
+// meantime.
+func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (turn.EffectResult, error) {
+	if e.Call != nil {
+		t.m.app.Callees.Add(e.Call.Callee())
+	}
+	p := &pendingEffect{Effect: e, step: t.step.orderNum}
+	if p.number = env.NextEffect(); p.number > turn.MaxEffects {
+		return turn.EffectResult{}, status.Errorf(codes.ResourceExhausted,
+			"understudy: more than %d side effects in one turn of %s", turn.MaxEffects, env.Method())
+	}
+	fx, s := t.useEffects(), t.scheduler.Load()
+	fx.requests = 31*fx.requests + e.Digest + 1
+	t.out.addEffect(e)
+	t.growth.effects++
+	repeatable := false
+	if e.Call == nil && env.Streaming() == nil { // a stream's handler never runs a second time
+		earlier := fx.names.use(e.Name)
+		p.key = func() string { return t.effectKey(e.Name, earlier) }
+		repeatable = earlier == 0 && t.hasStableKeys()
+	}
+	enqueue := func() { fx.pending = append(fx.pending, p) }
+	if s != nil {
+		p.waiter = s.running.Load()
+	}
+	if p.waiter == nil {
+		enqueue()
+		t.runUntil(ctx, unaryEffects{t}, func() bool { return p.done })
+		if t.locksState() {
+			t.m.app.turns.setExecuting(t.name)
+		}
+	} else if !s.park(p.waiter, e.Label, enqueue) {
+		return turn.EffectResult{}, errNoTurn
+	}
+	fx.unrepeatable = fx.unrepeatable || !repeatable && !p.result.GetNoEffect()
+	if p.result.GetOneWay() {
+		t.growth.effects-- // it is only a row, which a refusal discards
+		t.transact(env.Tx, func(tx *tables.Tx) { tx.PutRow(t.outboxRow(p.number, p.result.GetMessage())) })
+		return turn.EffectResult{}, nil
+	}
+	return p.result.value(), p.err
+}
+
+func (t *Turn) hasPending() bool { return t.effects != nil && len(t.effects.pending) > 0 }
+
+// runUntil runs owner's coroutines and delivers effect results until cond is true.
+func (t *Turn) runUntil(ctx context.Context, owner coroutineOwner, cond func() bool) {
+	for !cond() {
+		if s := t.scheduler.Load(); s != nil {
+			if c := s.nextOf(owner); c != nil {
+				s.run(c)
+				continue
+			}
+		}
+		if !t.hasPending() {
+			t.m.app.logThrottled(slog.LevelError, "deadlock among goroutines started with understudy.Go",
+				*owner.method(), "method", *owner.method())
+			return
+		}
+		if t.locksState() {
+			label := *owner.method() + ", waiting for " + t.effects.pending[0].Label
+			t.m.app.turns.setExecuting(&label)
+		}
+		if result, err := t.nextResult(ctx); err != nil {
+			t.failPending(err)
+		} else {
+			t.deliver(result)
+		}
+	}
+}
+
+// finishPending completes a streaming handler's side effects before another handler runs.
+func (t *Turn) finishPending() {
+	if t.hasPending() {
+		t.runUntil(context.Background(), t.effects.pending[0].waiter.owner, func() bool { return !t.hasPending() })
+	}
+}
+
+// nextResult returns the result of one of the pending effects.
+func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) {
+	switch fx := t.effects; {
+	case fx.interrupted != nil:
+		return result, fx.interrupted
+	case len(fx.restored) > 0:
+		result, fx.restored = fx.restored[0], fx.restored[1:]
+		return result, nil
+	case t.step.replayed && verify.IsFinal(t.m.Checksums.Get(t.step.orderNum)): // the primary's handler returned here
+		return result, errUnexpectedEffect
+	}
+	t.leaveEnv() // only the primary runs the function of a side effect
+	w := t.park(ctx)
+	if w.err == nil && t.scope == scopeKeys {
+		_ = t.start(context.Background(), false) // an ordered turn is never shed
+	}
+	t.enterEnv()
+	if w.err == nil {
+		t.step, t.began = w.step, t.m.app.clock()
+		t.resumeTask()
+	}
+	return w.result, w.err
+}
+
+// park ends the running step and waits for the next one. The turn keeps its keys.
+func (t *Turn) park(ctx context.Context) wakeup {
+	m, fx := t.m, t.effects
+	if t.reply != nil && t.body != nil && fx.charged == 0 { // the first time
+		m.replies.Put(t.entry.Message(), t.principal, t.answeredUpTo, replies.Placeholder(t.entry.OrderNum))
+	}
+	if t.idempotent != nil && fx.account == nil {
+		m.idempotent.Park(t.idempotent)
+	}
+	t.chargeResults()
+	method, aborted := t.out.method, t.out.aborted
+	summary := t.summarize(true)
+	t.out.method, t.out.aborted = method, aborted
+	m.steps.park(t, summary)
+	if m.leaveStep(&t.step); !t.runsAtPrimaryOnly() {
+		t.stop()
+	}
+	if summary.ended && !m.dispatcher.resumeInline(t) && !m.dispatcher.detach(t) {
+		m.OnExecuted()
+	}
+	select {
+	case w := <-fx.wake:
+		return w
+	case <-ctx.Done(): // a go statement started the effect
+		m.steps.interrupt(errHandlerReturned, func(other *Turn) bool { return other == t })
+		return <-fx.wake
+	}
+}
+
+// failPending lets the handler continue without the results of its effects.
+func (t *Turn) failPending(err error) {
+	switch t.effects.interrupted = err; {
+	case errors.Is(err, errUnexpectedEffect): // record a replay mismatch, which quarantines this replica
+		t.out.defect = "a side effect that the primary did not perform"
+	case errors.Is(err, errIncarnationEnded):
+		t.m.Abandon()
+	}
+	for t.hasPending() {
+		t.complete(t.effects.pending[0], err)
+	}
+}
+
+// deliver completes the pending effect that a result names.
+func (t *Turn) deliver(r loggedResult) {
+	fx := t.effects
+	fx.resultBytes += len(r.encoded)
+	t.m.resultBytes.Add(int64(len(r.encoded)))
+	if t.scope == scopeKeys {
+		fx.results = append(fx.results, r.encoded)
+	}
+	i := slices.IndexFunc(fx.pending, func(p *pendingEffect) bool { return uint64(p.number) == r.GetEffectIndex() })
+	switch {
+	case i >= 0:
+		fx.pending[i].result = r
+		t.complete(fx.pending[i], nil)
+	case r.GetEffectIndex() <= turn.SkippedEffects && fx.pending[0].number > turn.SkippedEffects:
+		// Ignore the result: it belongs to a poison entry that an operator has skipped.
+	default: // the digest comparison also detects this
+		t.complete(fx.pending[0], errUnexpectedEffect)
+	}
+}
+
+// complete removes p from the pending effects and wakes its waiter.
+func (t *Turn) complete(p *pendingEffect, err error) {
+	if p.done, p.err = true, err; p.cancel != nil {
+		p.cancel()
+	}
+	t.effects.pending = slices.DeleteFunc(t.effects.pending, func(other *pendingEffect) bool { return other == p })
+	if p.waiter != nil {
+		t.coroutines().wake(p.waiter)
+	}
+}
+
+// parkedOverhead is the memory charged for a parked turn in addition to its messages.
+const parkedOverhead = 8 << 10
+
+// chargeResults charges the caller with the request and the results that a parked turn
+// retains after the log has dropped them.
+func (t *Turn) chargeResults() {
+	if t.body != nil && t.effects.charged == 0 {
+		t.effects.requestSize = len(t.body.Payload)
+		if t.method != nil {
+			t.effects.requestSize += t.method.Expansion(t.body.Payload)
+		}
+	}
+	size := parkedOverhead + t.effects.requestSize + t.effects.resultBytes
+	t.effects.account = t.m.Ledger.AccountOf(t.principal, uint64(t.entry.Session), t.effects.account)
+	t.effects.account.Parked.Add(size - t.effects.charged)
+	t.effects.charged = size
+}
+
+func (t *Turn) releaseResults() {
+	if fx := t.effects; fx != nil {
+		if fx.account != nil {
+			fx.account.Parked.Add(-fx.charged)
+		}
+		if fx.account != nil && t.idempotent != nil {
+			t.m.idempotent.Unpark(t.idempotent)
+		}
+		t.m.resultBytes.Add(-int64(fx.resultBytes))
+	}
+}

@@ -1,0 +1,289 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// EffectLog stores the results of side effects and other commands in the replicated log. It must
+// be safe for concurrent use. Its errors, except ErrPaused and ErrNotDurable, mean that ctx or the
+// primary's epoch has ended.
+type EffectLog interface {
+	// AwaitEffect waits until no failover can lose entry k and results can be ordered.
+	AwaitEffect(ctx context.Context, k orderstate.OrderNum) error
+	// OrderCommand appends a command to the log, unless ctx is done. It calls apply before it
+	// orders any other entry. s is the session of the call that waits for the command, or 0.
+	OrderCommand(ctx context.Context, s orderstate.Session, encoded []byte, apply func(orderstate.OrderNum)) error
+	// AwaitLogSpace waits until the log is below its memory limit, but only for a limited time: a
+	// checkpoint that would free the log may need the waiting turn to end.
+	AwaitLogSpace(ctx context.Context)
+	// EffectQuota returns the limit in bytes on the side effect results of the open turns.
+	EffectQuota() int
+	// Now returns the time that a new entry would have, in Unix microseconds.
+	Now() int64
+	// Group returns the group's ID. It must not block.
+	Group() uint64
+}
+
+// ErrPaused is returned by EffectLog.OrderCommand during a handover, which may still be aborted.
+var ErrPaused = errors.New("replica: ordering is paused for a handover")
+
+// ErrNotDurable is returned by EffectLog.AwaitEffect if the entry will never be durable. The
+// handler receives it, because a waiting one could block the snapshot that rescues the state.
+var ErrNotDurable = status.Error(codes.Unavailable,
+	"understudy: side effect not performed: the primary's journal has failed")
+
+// SetEffectLog sets the log for side effect results. It must be called before the first turn.
+func (m *Machine) SetEffectLog(log EffectLog) { m.log = log }
+
+func (m *Machine) group() uint64 {
+	if m.log == nil {
+		return 0
+	}
+	return m.log.Group()
+}
+
+// leader is a period in which this replica performs the group's side effects.
+type leader struct {
+	ctx        context.Context
+	epoch      uint64
+	recovering bool // the group is lost, and this replica only completes its turns
+	sender     *nested.Sender
+
+	largeResult chan struct{} // a semaphore, held from the check for log space until the result is ordered
+}
+
+// Lead makes the machine perform side effects until ctx is done, starting with those of the parked
+// turns. The machine must have executed all entries of earlier epochs. Lead does not block.
+func (m *Machine) Lead(ctx context.Context, epoch orderstate.Epoch) {
+	l := &leader{ctx: ctx, epoch: uint64(epoch)}
+	m.lead(l)
+	m.leading.Store(l)
+	for _, st := range m.streams.all() { // the former primary may not have ordered a Resume entry
+		if st.isRunning() {
+			st.runtime.resumeAfter(0)
+		}
+	}
+}
+
+func (m *Machine) lead(l *leader) {
+	l.sender, l.largeResult = m.newSender(l), make(chan struct{}, 1)
+	st := &m.steps
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	st.leader = l
+	for _, t := range st.sorted() {
+		if t.parking.parked {
+			t.startEffects(st.leader)
+		}
+	}
+}
+
+// startEffects performs each pending effect of a parked turn concurrently, once per leader. l
+// may be nil. The caller must hold stepTable.mu.
+func (t *Turn) startEffects(l *leader) {
+	if l == nil || l.ctx.Err() != nil {
+		return
+	}
+	for _, p := range t.effects.pending {
+		if p.leader == l {
+			continue
+		}
+		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, task: t.currentTask()}
+		a.info.Inherited = t.timer.GetMaybeFired()
+		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.Inherited
+		ctx, cancel := context.WithCancel(l.ctx)
+		p.leader, p.cancel = l, cancel
+		t.m.workers.Go(func() { a.run(ctx) })
+	}
+}
+
+// attempt is one primary's execution of a side effect.
+type attempt struct {
+	t      *Turn
+	p      *pendingEffect
+	leader *leader
+	info   turn.EffectInfo
+	first  bool   // the turn has no result yet
+	task   string // the turn's task at the Guard
+	quota  int    // see EffectLog.EffectQuota
+}
+
+// run performs the effect and logs its result. If ctx ends first, the next primary repeats it.
+func (a attempt) run(ctx context.Context) {
+	m, p := a.t.m, a.p
+	waitsItself := p.Speculative || p.Call != nil && !a.leader.recovering
+	if !waitsItself {
+		if err := m.log.AwaitEffect(ctx, p.step); err != nil {
+			if errors.Is(err, ErrNotDurable) {
+				a.order(ctx, resultToProto(turn.EffectResult{NoEffect: true, Err: err}))
+			}
+			return
+		}
+	}
+	m.steps.mu.Lock()
+	a.t.parking.performed = true
+	m.steps.mu.Unlock()
+	if a.task != "" {
+		m.guard.Resume(a.task)
+	}
+	a.quota = m.log.EffectQuota()
+	if p.NoQuota {
+		a.quota = p.MaxBytes
+	}
+	if a.freeQuota() <= 0 && !a.first && !a.info.Retry { // retries are exempt: they may have run already
+		a.order(ctx, resultToProto(turn.EffectResult{NoEffect: true, Err: status.Error(codes.ResourceExhausted,
+			"understudy: side effect not performed: the results of this turn exceed the memory quota")}))
+		return
+	}
+	returned := false
+	defer func() {
+		if returned {
+			return
+		}
+		if v := recover(); v != nil {
+			_ = m.app.logPanic(v, "in", p.Label)
+		}
+		a.order(ctx, failedResult(status.Errorf(codes.Internal,
+			"understudy: function passed to %s panicked or called runtime.Goexit", p.Label)))
+	}()
+	result := a.perform(ctx)
+	if returned = true; result != nil {
+		a.order(ctx, result)
+	}
+}
+
+// freeQuota returns the size limit for the result. The result of a primary-only handler ends its
+// turn, so it does not compete with those that parked turns retain.
+func (a attempt) freeQuota() int {
+	if a.p.Speculative {
+		return a.quota
+	}
+	return a.quota - int(a.t.m.resultBytes.Load())
+}
+
+// perform calls the effect's function. It returns nil if the next primary must continue.
+func (a attempt) perform(ctx context.Context) *pb.EffectResult {
+	switch {
+	case a.p.Speculative: // a failover could change the ID
+	case a.p.key != nil:
+		a.info.ID = a.p.key()
+	default:
+		a.info.ID = turn.EffectID(a.t.m.group(), a.t.entry, a.p.number)
+	}
+	if a.p.Call == nil {
+		return resultToProto(a.p.Do(ctx, a.info))
+	}
+	id := nested.CallID{Turn: uint64(a.t.entry.OrderNum), Effect: uint64(a.p.number)}
+	a.info.Track = a.t.m.tracker(&a.t.lock)
+	res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, a.info)
+	if err != nil {
+		return nil
+	}
+	return resultToProto(res)
+}
+
+// order logs the result of the effect, unless ctx has ended.
+func (a attempt) order(ctx context.Context, result *pb.EffectResult) {
+	if ctx.Err() != nil {
+		return
+	}
+	result.Turn, result.EffectIndex = uint64(a.t.entry.OrderNum), uint64(a.p.number)
+	encoded := encodeResult(result, min(a.p.MaxBytes, max(a.freeQuota(), maxSmallResult)))
+	for errors.Is(a.orderEncoded(ctx, encoded), errNoSpace) {
+		select {
+		case <-time.After(noSpaceInterval):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// orderEncoded is like Machine.proposeEncoded, but a large result first waits for space in the log.
+func (a attempt) orderEncoded(ctx context.Context, encoded []byte) error {
+	m := a.t.m
+	if len(encoded) > maxSmallResult && m.HasTables() { // concurrent turns were admitted for their requests only
+		select {
+		case a.leader.largeResult <- struct{}{}:
+			defer func() { <-a.leader.largeResult }()
+			m.log.AwaitLogSpace(ctx)
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	_, err := m.proposeEncoded(ctx, encoded)
+	return err
+}
+
+// maxSmallResult is the size up to which a result is exempt from the quota and the log's limit.
+const maxSmallResult = 64 << 10
+
+// resuming is the name under which App.Executing reports a step that a result started.
+var resuming = "a handler after a side effect"
+
+func failedResult(err error) *pb.EffectResult { return resultToProto(turn.EffectResult{Err: err}) }
+
+func resultToProto(res turn.EffectResult) *pb.EffectResult {
+	p := &pb.EffectResult{Message: res.Message, Header: wire.MetadataToProto(res.Header),
+		Trailer: wire.MetadataToProto(res.Trailer), NoEffect: res.NoEffect, OneWay: res.OneWay}
+	if res.Err != nil {
+		var reply replies.Reply
+		reply.SetError(res.Err)
+		reply.Sanitize("")
+		p.Message = nil
+		p.Status, _ = Marshal(reply.Status) // validated by Sanitize
+	}
+	return p
+}
+
+// encodeResult encodes a result as a command, or an error in its place if it exceeds maxBytes.
+func encodeResult(p *pb.EffectResult, maxBytes int) []byte {
+	b, err := Marshal(&pb.Command{Kind: &pb.Command_Result{Result: p}})
+	switch size := len(p.Message) + len(p.Status); {
+	case err != nil:
+		err = status.Errorf(codes.Internal, "understudy: marshal side effect response metadata: %v", err)
+	case size > maxBytes:
+		err = status.Errorf(codes.ResourceExhausted,
+			"understudy: side effect result has %d bytes (limit %d)", size, maxBytes)
+	default:
+		return b
+	}
+	failed := failedResult(err)
+	failed.Turn, failed.EffectIndex = p.Turn, p.EffectIndex
+	b, _ = Marshal(&pb.Command{Kind: &pb.Command_Result{Result: failed}}) // contains no strings
+	return b
+}
+
+// loggedResult is the result of a side effect, with the encoded command that has it.
+type loggedResult struct {
+	*pb.EffectResult
+	encoded []byte
+}
+
+func (r loggedResult) turn() orderstate.OrderNum { return orderstate.OrderNum(r.GetTurn()) }
+
+// value returns the result as the handler receives it.
+func (r loggedResult) value() turn.EffectResult {
+	res := turn.EffectResult{Message: r.GetMessage(), Header: wire.MetadataFromProto(r.GetHeader()),
+		Trailer: wire.MetadataFromProto(r.GetTrailer())}
+	if len(r.GetStatus()) > 0 {
+		st := new(spb.Status)
+		if res.Err = proto.Unmarshal(r.GetStatus(), st); res.Err == nil {
+			res.Err = status.ErrorProto(st)
+		}
+	}
+	return res
+}

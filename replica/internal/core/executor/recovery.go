@@ -1,0 +1,107 @@
+package executor
+
+import (
+	"context"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+)
+
+// AbortStreams cancels every open streaming call, each in a turn of its own that is recorded with
+// the given epoch and time. Unlike in DrainStreams, the handlers' cleanup may set timers and
+// perform side effects. It calls settle to complete each turn after its first step.
+func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now int64, settle func() error) error {
+	for _, st := range m.streams.all() {
+		if st.out.hasEnded() {
+			continue
+		}
+		err := m.Step(ctx, Entry{Ordered: orderstate.Ordered{Epoch: epoch, OrderInfo: orderstate.OrderInfo{
+			OrderNum: m.Executed() + 1, Kind: orderstate.Abort, Session: st.ID.Session, SeqNum: st.ID.SeqNum,
+			First: epoch, Time: now,
+		}}})
+		if err == nil {
+			err = settle()
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return context.Cause(ctx)
+}
+
+// CompleteTurns performs side effects, as after Lead, until no turn is open.
+func (m *Machine) CompleteTurns(ctx context.Context, epoch orderstate.Epoch) error {
+	leading, stop := context.WithCancel(ctx)
+	m.lead(&leader{ctx: leading, epoch: uint64(epoch), recovering: true})
+	err := m.awaitTurns()
+	if stop(); err != nil {
+		return err
+	}
+	if err := m.LockState(ctx); err != nil { // waits for an entry that is still being ordered
+		return err
+	}
+	m.UnlockState()
+	return nil
+}
+
+// Export returns the library state that a recovered group starts with: the order number, the time
+// and the sessions of protocol, and the replicated tables. The caller must hold the state lock.
+func (m *Machine) Export(protocol ProtocolState) (*pb.CheckpointHeader, error) {
+	m.caller.RetireSessions()
+	h, finish, err := m.saveTables(protocol)
+	if err != nil {
+		return nil, err
+	}
+	finish()
+	return h, nil
+}
+
+// Import installs the result of Export in a machine that has executed nothing. It leaves the
+// application's state unchanged.
+func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
+	protocol, saved, err := m.ReadHeader(h)
+	if err != nil {
+		return err
+	}
+	if err := m.LockState(ctx); err != nil {
+		return err
+	}
+	defer m.UnlockState()
+	m.origin = protocol
+	callAll(saved.tables)
+	m.steps.executed.Store(uint64(protocol.Executed))
+	m.visible.reset(protocol.Executed)
+	m.Checksums.Use(func(l *verify.ChecksumLog) { l.Reset(protocol.Executed) })
+	m.Digests.reset(protocol.Executed, 0)
+	return nil
+}
+
+// BootstrapRows keeps a new group from repeating the calls that the previous owner of its rows may
+// have made before now, in Unix microseconds. The caller must hold the state lock.
+//
+// A call in the outbox becomes a dead letter unless it has a ticket. A restored group keeps the
+// calls to itself. A shard cannot know whether the others are restored too; see mover.Mover.Adopt.
+// Overdue timers still fire, because their writes are lost and their side effects keep their keys.
+func (m *Machine) BootstrapRows(now int64, restored bool) {
+	for row := range m.rows.All(tables.IsOutboxTable) {
+		inCut := restored && m.app.IsOwnService(nested.DecodeCall(row.Value).GetTarget())
+		if !inCut || m.app.owned() != nil {
+			row.Value = m.caller.Inherit(row, inCut)
+			_ = m.rows.Apply(row.Writes()) // the table is declared
+		}
+	}
+	for row := range m.rows.All(func(t string) bool { return tables.IsTimerTable(t) && t != tables.TTLTable }) {
+		if timer := tables.DecodeTimer(row.Value); timer.GetDueUs() <= max(now, m.origin.LastTime) {
+			timer.MaybeFired = true
+			row.Value = tables.EncodeTimer(timer)
+			_ = m.rows.Apply(row.Writes())
+		}
+	}
+}
+
+// Origin returns the protocol state with which this machine bootstraps a group. It is zero unless
+// Import was called.
+func (m *Machine) Origin() ProtocolState { return m.origin }

@@ -1,0 +1,136 @@
+package executor
+
+import (
+	"context"
+	"hash/crc32"
+	"io"
+	"maps"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+)
+
+// schemaSection is the replicatedTable with the group's schema record; see package schema.
+type schemaSection struct{ m *Machine }
+
+// Save implements replicatedTable.
+func (s schemaSection) Save(h *pb.CheckpointHeader) (finish func(), err error) {
+	h.Schema = s.m.Schema()
+	return nil, nil
+}
+
+// Load implements replicatedTable.
+func (s schemaSection) Load(h *pb.CheckpointHeader) (apply func(), err error) {
+	return func() { s.m.setRecord(schema.MarkRows(h.GetSchema(), func(string) bool { return false })) }, nil
+}
+
+// Hash implements replicatedTable.
+func (s schemaSection) Hash() func(io.Writer) {
+	record := s.m.app.record.Load()
+	return func(w io.Writer) {
+		b, _ := Marshal(record) // it came from encoded entries
+		_, _ = w.Write(b)
+	}
+}
+
+func (m *Machine) setRecord(record *pb.Schema) {
+	m.app.record.Store(record)
+	if m.HasTables() {
+		m.rows.SetUnknownMembers(schema.UnknownMembers(record, m.app.Release()))
+	}
+}
+
+// Schema returns the group's schema record as far as this replica has executed the log, with the
+// tables that have rows marked. The caller must not modify it.
+func (m *Machine) Schema() *pb.Schema {
+	return schema.MarkRows(m.app.record.Load(), m.rows.HasRows)
+}
+
+// describe returns App.Release.
+func (a *App) describe() *pb.Schema {
+	release := schema.Describe(a.catalog.Tables)
+	for _, m := range a.catalog.Migrations {
+		release.Migrations = append(release.Migrations, &pb.Migration{Name: m.Name, Done: m.Finished, Tables: m.Tables})
+	}
+	for _, name := range slices.Sorted(maps.Keys(a.methods)) {
+		m := a.methods[name] // Ordered is implied by the other options
+		release.Methods = append(release.Methods, &pb.MethodOptions{Method: name, Key: m.Key, ReadOnly: m.ReadOnly,
+			OneWay: m.OneWay, PrimaryOnly: m.PrimaryOnly})
+	}
+	return release
+}
+
+// BootstrapSchema sets the record of a new group. If the group starts with the state of another, it
+// keeps that one's fields and migrations. The caller must hold the state lock.
+func (m *Machine) BootstrapSchema() {
+	if record := m.app.record.Load(); record != nil {
+		m.setRecord(schema.Merge(record, m.app.Release()))
+		return
+	}
+	m.setRecord(schema.New(m.app.Release()))
+	for _, declared := range m.app.catalog.Migrations {
+		_ = m.rows.Apply(tables.MigrationRow(declared.Name, true).Writes()) // the table is declared
+	}
+}
+
+// MergeSchema makes the primary add the declarations of a release to the record, unless it has
+// them. The primary must merge its own before it orders a call, whose entry depends on the method
+// options.
+func (m *Machine) MergeSchema(ctx context.Context, release *pb.Schema) (err error) {
+	if record := m.app.record.Load(); !proto.Equal(record, schema.Merge(record, release)) {
+		_, err = m.Propose(ctx, &pb.Command{Kind: &pb.Command_Schema{Schema: &pb.SchemaUpdate{Release: release}}})
+	}
+	return err
+}
+
+// SchemaUpdateIn returns the update in an encoded command, or nil.
+func SchemaUpdateIn(encoded []byte) *pb.SchemaUpdate {
+	if PeekCommand(encoded).GetSchema() == nil {
+		return nil
+	}
+	return decodeCommand(encoded).GetSchema()
+}
+
+// beginSchemaUpdate changes the record at entry k. It runs in log order and does not block.
+func (m *Machine) beginSchemaUpdate(k orderstate.OrderNum, u *pb.SchemaUpdate) {
+	var keys []string
+	for _, key := range u.GetKeys() {
+		keys = append(keys, string(key))
+	}
+	if u.GetMigration() != nil {
+		m.visible.mark(k, keys) // first, so that a read that observes the change depends on the entry
+	}
+	m.setRecord(schema.Apply(m.app.record.Load(), u))
+}
+
+// finishSchemaUpdate applies the writes of a migration, which no turn can access, and ends step s.
+func (m *Machine) finishSchemaUpdate(s step, u *pb.SchemaUpdate) {
+	if migration := u.GetMigration(); migration != nil {
+		r := verify.Result{OrderNum: s.orderNum, Method: "migration " + migration.GetName()}
+		if c := schema.CheckMigration(migration, m.app.Release()); c != nil {
+			r.Defect = "this release does not have the migration"
+		} else if err := m.rows.Apply(u.GetWrites()); err != nil {
+			r.Defect = "this replica cannot apply the writes: " + err.Error()
+		}
+		if r.Defect != "" {
+			m.Verify(r)
+		}
+	}
+	m.endCommand(s)
+}
+
+// Baseline calls tables.DB.Baseline.
+func (m *Machine) Baseline() (differences func() string) { return m.rows.Baseline() }
+
+// MigrationTask returns the Guard's task for the batch that follows the cursor of next.
+func (m *Machine) MigrationTask(next *pb.Migration) Task {
+	name := crc32.Checksum([]byte(next.GetName()), castagnoli)
+	return Task{Kind: MigrationTask, Method: "migration " + next.GetName(), secret: m.secret,
+		details: [2]uint64{uint64(name)<<32 | uint64(len(next.GetTables())), next.GetRows()}}
+}

@@ -1,0 +1,343 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// handler is the view of a Stream that user code gets. It implements grpc.ServerStream,
+// turn.Streaming and turn.Effects.
+type handler struct{ st *Stream }
+
+func newStream(rt *streamRuntime, method *Method, caller metadata.MD, o orderstate.OrderInfo) *Stream {
+	st := &Stream{ID: o.Message(), Method: method, runtime: rt, openedAt: o.OrderNum, caller: caller}
+	st.out.openedAt, st.out.runtime = o.OrderNum, rt
+	st.turn = turn.NewStreaming(method.Name, &rt.position, handler{st})
+	st.turn.Effects = handler{st}
+	if rt.isKeyed() {
+		st.turn.Tx = rt.app.tables.Begin([]string{rt.key})
+	}
+	st.ctx, st.cancel = context.WithCancelCause(WithCaller(st.turn.Context(), caller))
+	return st
+}
+
+// start schedules the user's handler to run in the current turn.
+func (h handler) start() {
+	st := h.st
+	st.runtime.handlers[st] = struct{}{}
+	var err error
+	keepWrites := false
+	st.coroutines = append(st.coroutines, st.runtime.spawn(st, func() {
+		st.runtime.app.protect(st.turn, &err, func() {
+			err = st.Method.serve(st.Method.instance(), h)
+			keepWrites = err == nil || st.isAborted() // an aborted handler cleans up and returns the cause
+		})
+	}, func(inTurn bool) {
+		if !inTurn {
+			st.runtime.app.logThrottled(slog.LevelError, "streaming handler returned outside a turn", st.Method.Name,
+				"method", st.Method.Name)
+			err = errNoTurn
+		}
+		if !keepWrites {
+			st.rollback()
+		}
+		st.commit()
+		h.finish(err)
+	}))
+}
+
+// finish emits the call's status as its last output.
+func (h handler) finish(err error) {
+	st := h.st
+	delete(st.runtime.handlers, st)
+	if st.abortErr != nil {
+		err = st.abortErr
+	}
+	st.flushHeader(false)
+	o := st.newOutput()
+	o.Type, o.End = pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, FinalReply(st.Method, st.turn, err)
+	st.out.put(o)
+	st.markDirty()
+	st.abort(errStreamEnded) // unblocks the handler's coroutines and fails later sends
+}
+
+// FinalReply returns the status and trailer of a streaming call whose handler returned err.
+func FinalReply(method *Method, t *turn.Turn, err error) *replies.Reply {
+	_, trailer := t.Metadata()
+	end := &replies.Reply{Trailer: userMetadata(trailer)}
+	if err != nil {
+		end.SetError(err)
+	}
+	end.Sanitize(method.Name)
+	return end
+}
+
+// current returns the running coroutine of any streaming handler, or nil. Only tests verify that
+// the caller is that coroutine, because the check costs more than a whole turn.
+func (h handler) current() *coroutine {
+	c := h.st.runtime.running.Load()
+	if report := h.st.runtime.app.hooks.OnUnmanagedGoroutine; report != nil &&
+		(c == nil || c.goroutineID.Load() != replay.GoroutineID()) {
+		report(h.st.Method.Name)
+		return nil
+	}
+	if c != nil {
+		if _, ok := c.owner.(*Stream); !ok { // started by a unary handler
+			return nil
+		}
+	}
+	return c
+}
+
+// commitCurrent is like current, but also commits the coroutine's writes. Every stream operation
+// does so whether or not it blocks, so that a rollback never undoes what a client has seen.
+func (h handler) commitCurrent() *coroutine {
+	c := h.current()
+	if c != nil {
+		c.owner.(*Stream).commit()
+	}
+	return c
+}
+
+// Context implements grpc.ServerStream. The context has no deadline. It is canceled when the call
+// is aborted, which happens at the same log entry on every replica.
+func (h handler) Context() context.Context { return h.st.ctx }
+
+// SetHeader implements grpc.ServerStream.
+func (h handler) SetHeader(md metadata.MD) error { return h.st.turn.SetHeader(md) }
+
+// SendHeader implements grpc.ServerStream.
+func (h handler) SendHeader(md metadata.MD) error {
+	if h.st.runtime.isForeignCaller() || h.commitCurrent() == nil {
+		return errNoTurn
+	}
+	if h.HeaderSent() {
+		return turn.ErrHeaderSent
+	}
+	if err := h.SetHeader(md); err != nil || h.st.resume.active { // a resuming handler already sent it
+		return err
+	}
+	h.st.flushHeader(true)
+	h.st.markDirty()
+	return nil
+}
+
+// SetTrailer implements grpc.ServerStream.
+func (h handler) SetTrailer(md metadata.MD) { _ = h.st.turn.SetTrailer(md) }
+
+// canSend reports whether the send window has room and no earlier sender is blocked.
+func (st *Stream) canSend() bool {
+	return len(st.writers) == 0 && !st.out.isFull() || disabled(ruleWindow)
+}
+
+// fail aborts the call unless err is nil, and returns err. As in gRPC, a message that cannot be
+// sent or received ends the call, whatever the handler does next.
+func (st *Stream) fail(err error) error {
+	if err != nil {
+		st.abort(err)
+	}
+	return err
+}
+
+// SendMsg implements grpc.ServerStream and the stream flow control rule. If the window is full, the
+// stream's own handler blocks. A send by another handler aborts the stream instead, so that a slow
+// reader cannot stall other calls.
+func (h handler) SendMsg(v any) error {
+	if h.st.runtime.isForeignCaller() {
+		return errNoTurn
+	}
+	st, c := h.st, h.commitCurrent()
+	if c == nil {
+		return errNoTurn
+	}
+	message, err := Marshal(v)
+	switch {
+	case err != nil:
+		return st.fail(replies.MarshalError(st.Method.Name, err))
+	case len(message) > wire.MaxMessage:
+		return st.fail(replies.TooLarge(st.Method.Name, len(message), wire.MaxMessage).Err())
+	}
+	known := knownFields(v.(proto.Message), message)
+	for owner := c.owner.(*Stream); st.abortErr == nil; {
+		switch {
+		case owner.resume.active && owner != st:
+			owner.resume.deviated = true
+			return errStreamEnded
+		case owner.refused: // the message may announce the dropped writes
+			return errStateQuota
+		case !owner.resume.active && st.canSend():
+			st.flushHeader(false)
+			o := st.newOutput()
+			o.Type, o.Message, o.known = pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, known
+			st.out.put(o)
+			st.markDirty()
+			return nil
+		}
+		if owner != st {
+			st.abort(errSlowReader)
+			break
+		}
+		if !st.runtime.park(c, fmt.Sprintf("send window (%x)", wire.PortableSum(message)), func() {
+			st.runtime.assignWaitSeq(c)
+			st.writers = append(st.writers, c)
+		}) {
+			return errNoTurn
+		}
+		c.waitSeq = 0
+	}
+	return st.abortErr
+}
+
+// RecvMsg implements grpc.ServerStream. If no message is queued, it parks until a later turn.
+func (h handler) RecvMsg(v any) error {
+	st, c := h.st, h.commitCurrent()
+	if c == nil {
+		return errNoTurn
+	}
+	for st.abortErr == nil {
+		switch {
+		case st.resume.active && st.Method.ClientStreams:
+		case len(st.in.queue) > 0:
+			q := st.in.take()
+			if !st.resume.active {
+				st.out.markReceived(q)
+				st.markDirty()
+			}
+			if st.resume.state != nil {
+				st.resume.untilMeasured -= len(q.message) + st.Method.Expansion(q.message)
+			}
+			return st.fail(UnmarshalInput(q.message, v))
+		case st.in.closed:
+			return io.EOF
+		}
+		if st.in.reader != nil || c.owner != coroutineOwner(st) {
+			return status.Errorf(codes.Internal, "understudy: %s: concurrent calls to Recv", st.Method.Name)
+		}
+		if !st.runtime.park(c, "a message", func() { st.in.reader = c }) {
+			return errNoTurn
+		}
+	}
+	return st.abortErr
+}
+
+// UnmarshalInput decodes a client's message of a streaming call, which may be the result of
+// wire.Oversized.
+func UnmarshalInput(message []byte, v any) error {
+	if size, limit, ok := wire.ParseOversized(message); ok {
+		return status.Errorf(codes.ResourceExhausted, // the text is that of gRPC
+			"grpc: received message larger than max (%d vs. %d)", size, limit)
+	}
+	return Unmarshal(message, v)
+}
+
+// HeaderSent implements turn.Streaming.
+func (h handler) HeaderSent() bool { return h.st.out.isHeaderSent() && !h.st.resume.active }
+
+// ID implements turn.Streaming. It returns the order number of the stream's opening.
+func (h handler) ID() uint64 { return uint64(h.st.openedAt) }
+
+// Go implements turn.Streaming.
+func (h handler) Go(f func()) (wait func()) {
+	st := h.st
+	if h.current() == nil {
+		st.runtime.app.logThrottled(slog.LevelError, "ignored understudy.Go outside a turn", st.Method.Name,
+			"method", st.Method.Name)
+		return func() {}
+	}
+	var err error
+	child := st.runtime.spawn(st, func() { st.runtime.app.protect(st.turn, &err, f) }, func(bool) {
+		if err != nil {
+			st.rollback()
+			st.abort(err)
+		}
+	})
+	if len(st.coroutines) == cap(st.coroutines) { // prune, since a handler may start any number over time
+		st.coroutines = slices.DeleteFunc(st.coroutines, func(c *coroutine) bool { return c.done })
+	}
+	st.coroutines = append(st.coroutines, child)
+	return func() {
+		for c := st.runtime.running.Load(); c != nil && !child.done; {
+			if !st.runtime.await(c, func() bool { return child.done }, nil) {
+				return
+			}
+		}
+	}
+}
+
+// StreamState implements turn.Streaming.
+func (h handler) StreamState(m proto.Message) bool {
+	resume := &h.st.resume
+	resume.state = m
+	if resume.restored == nil {
+		return false
+	}
+	name := string(m.ProtoReflect().Descriptor().FullName())
+	if name != resume.restoredType || proto.Unmarshal(resume.restored, m) != nil {
+		resume.mismatchedType = name
+	}
+	resume.restored = nil
+	return true
+}
+
+// InCoroutine implements turn.Effects.
+func (h handler) InCoroutine() bool { return h.current() != nil }
+
+// Spawn implements turn.Effects.
+func (h handler) Spawn(_ *turn.Turn, f func()) (wait func()) { return h.Go(f) }
+
+// Transact implements turn.Effects.
+func (h handler) Transact(f func(*tables.Tx)) {
+	switch rt, c := h.st.runtime, h.current(); {
+	case c == nil:
+		rt.app.logThrottled(slog.LevelError, "ignored a change of a timer outside a turn", h.st.Method.Name,
+			"method", h.st.Method.Name)
+	case c.owner.(*Stream).resume.active: // a resuming handler must not set the timer twice
+		c.owner.(*Stream).resume.deviated = true
+	case !rt.isIdle():
+		tx := rt.m.rows.Begin(nil)
+		f(tx)
+		if err := cmp.Or(tx.Err(), rt.current.apply(tx.TakeWrites())); err != nil {
+			c.owner.(*Stream).abort(err)
+		}
+	}
+}
+
+// Perform implements turn.Effects.
+func (h handler) Perform(ctx context.Context, t *turn.Turn, a *turn.Effect) (turn.EffectResult, error) {
+	c := h.current()
+	if c == nil {
+		return turn.EffectResult{}, errNoTurn
+	}
+	switch owner := c.owner.(*Stream); {
+	case owner.runtime.isKeyed():
+		return turn.EffectResult{}, errStreamEffect
+	case owner.runtime.draining:
+		return turn.EffectResult{}, errIncarnationEnded
+	case owner.resume.active: // a resuming handler must not repeat the effect
+		owner.resume.deviated = true
+		return turn.EffectResult{}, errStreamEnded
+	case owner.runtime.isIdle():
+		return turn.EffectResult{}, errNoTurn
+	}
+	return h.st.runtime.current.perform(ctx, t, a)
+}
+
+// LastDelivered implements turn.Streaming. It applies only to read-only streams.
+func (h handler) LastDelivered(proto.Message) bool { return false }

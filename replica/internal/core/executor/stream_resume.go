@@ -1,0 +1,279 @@
+package executor
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// maxStreamState limits the size of a StreamState message. Together with the largest queued input
+// and output, it must fit in one message between replicas.
+const maxStreamState = 512 << 10
+
+// NonResumableStreams returns the open streams whose StreamState is missing or cannot be encoded,
+// and the method of one of them. They prevent checkpoints. The caller must hold the state lock.
+func (m *Machine) NonResumableStreams() (method string, calls []orderstate.MessageID) {
+	for _, st := range m.streams.all() {
+		if st.out.hasEnded() {
+			continue
+		}
+		if _, err := st.marshalState(); err != nil {
+			method, calls = st.Method.Name, append(calls, st.ID)
+		}
+	}
+	return method, calls
+}
+
+// OnBarrier arranges for f to run, with the turn held, at the next checkpoint barrier: a log entry
+// at which all open streams are resumable.
+func (m *Machine) OnBarrier(f func()) (cancel func()) {
+	ss := m.streams
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	ss.onBarrier[&f] = struct{}{}
+	return func() {
+		ss.mu.Lock()
+		defer ss.mu.Unlock()
+		delete(ss.onBarrier, &f)
+	}
+}
+
+// notifyBarrier runs and removes the OnBarrier callbacks. The caller must hold the state lock.
+func (ss *streams) notifyBarrier() {
+	ss.mu.Lock()
+	waiting := slices.Collect(maps.Keys(ss.onBarrier))
+	clear(ss.onBarrier)
+	ss.mu.Unlock()
+	for _, f := range waiting {
+		(*f)()
+	}
+}
+
+// states encodes all streams for a checkpoint. The caller must hold the state lock.
+func (ss *streams) states() ([]*pb.StreamState, error) {
+	var states []*pb.StreamState
+	for _, st := range ss.all() {
+		s, err := st.state()
+		if err != nil {
+			return nil, err
+		}
+		states = append(states, s)
+	}
+	return states, nil
+}
+
+func (st *Stream) state() (*pb.StreamState, error) {
+	header, trailer := st.turn.Metadata()
+	s := &pb.StreamState{
+		Session: uint64(st.ID.Session), Stream: uint64(st.ID.SeqNum), OpenedAt: uint64(st.openedAt),
+		Method: st.Method.Name, Closed: st.in.closed, Header: wire.MetadataToProto(header),
+		Trailer: wire.MetadataToProto(trailer), Caller: wire.MetadataToProto(st.caller), Waits: st.waitReasons(),
+		Undo: st.undo(), Resumes: st.resumes,
+	}
+	for _, c := range st.coroutines {
+		s.WaitsSince, s.WaitDeadlines = append(s.WaitsSince, c.waitSeq), append(s.WaitDeadlines, 0)
+		if c.wait != nil {
+			s.WaitDeadlines[len(s.WaitDeadlines)-1] = c.wait.deadline
+		}
+	}
+	queue := st.in.queue
+	if !st.Method.ClientStreams { // a resumed handler, and the interceptors of a resumed RPC, receive it again
+		queue = st.request
+	}
+	for _, q := range queue {
+		s.Queue, s.QueueNumbers = append(s.Queue, q.message), append(s.QueueNumbers, q.number)
+	}
+	err := st.out.state(s)
+	if err == nil && !s.Ended {
+		if s.Local, err = st.marshalState(); err == nil {
+			s.LocalType = string(st.resume.state.ProtoReflect().Descriptor().FullName())
+		}
+	}
+	return s, err
+}
+
+// marshalState encodes the message that the handler passed to understudy.StreamState.
+func (st *Stream) marshalState() (b []byte, err error) {
+	if st.runtime.app.replayLog != nil {
+		err = errors.New("log replay cannot transfer an open stream")
+	} else if st.resume.state == nil {
+		err = errors.New("handler has not called understudy.StreamState")
+	} else if b, err = proto.Marshal(st.resume.state); len(b) > maxStreamState {
+		err = fmt.Errorf("understudy.StreamState has %d bytes (limit %d)", len(b), maxStreamState)
+	}
+	if err != nil {
+		err = fmt.Errorf("replica: cannot resume %s: %w", st.Method.Name, err)
+	}
+	return b, err
+}
+
+// waitReasons returns the reason why each of the handler's coroutines is blocked, in start order.
+func (st *Stream) waitReasons() (waits []string) {
+	st.coroutines = slices.DeleteFunc(st.coroutines, func(c *coroutine) bool { return c.done })
+	for _, c := range st.coroutines {
+		waits = append(waits, c.waitReason)
+	}
+	return waits
+}
+
+func (out *sendQueue) state(s *pb.StreamState) (err error) {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	s.Inputs, s.InputsAt, s.Received = out.Inputs, uint64(out.InputsAt), out.Received
+	s.Accepted, s.HeaderSent, s.Ended = out.acked, out.headerSent, out.ended
+	for _, o := range out.outputs {
+		s.Outputs = append(s.Outputs, &pb.Output{Type: o.Type, Message: o.Message, OrderNum: uint64(o.OrderNum),
+			OtherSession: o.OtherSession, Inputs: o.Inputs, InputsAt: uint64(o.InputsAt), Received: o.Received})
+		if o.End != nil {
+			s.End, err = replies.ToProto(orderstate.MessageID{}, o.End)
+		}
+	}
+	return err
+}
+
+func (out *sendQueue) restore(s *pb.StreamState) error {
+	for _, o := range s.GetOutputs() {
+		out.Progress = Progress{o.GetInputs(), orderstate.OrderNum(o.GetInputsAt()), o.GetReceived(), 0}
+		output := Output{Type: o.GetType(), OrderNum: orderstate.OrderNum(o.GetOrderNum()),
+			OtherSession: o.GetOtherSession(),
+			Message:      o.GetMessage()}
+		if output.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_END {
+			var err error
+			if output.End, err = replies.FromProto(s.GetEnd()); err != nil {
+				return err
+			}
+		}
+		out.put(output)
+	}
+	out.Progress = Progress{s.GetInputs(), orderstate.OrderNum(s.GetInputsAt()), s.GetReceived(), 0}
+	out.headerSent, out.ended = s.GetHeaderSent(), s.GetEnded()
+	return nil
+}
+
+// restore recreates the streams of a checkpoint. Stacks cannot be transferred, so it restarts the
+// handlers in opening order, and checks that each uses its StreamState to block at the same point
+// as before. The caller must hold the state lock.
+func (ss *streams) restore(states []*pb.StreamState) error {
+	var rewound []func()
+	for _, s := range states {
+		st, err := ss.streamFromProto(s)
+		if err != nil {
+			return err
+		}
+		ss.put(st)
+		if s.GetEnded() {
+			st.abort(errStreamEnded)
+			continue
+		}
+		finish, err := st.rewind(s.GetUndo())
+		if err != nil {
+			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
+		}
+		rewound = append(rewound, finish)
+		st.resume.active, st.resume.pastCondition = true, len(s.GetWaits()) > 0 && s.GetWaits()[0] != "a condition"
+		handler{st}.start()
+	}
+	for _, rt := range ss.runtimes() {
+		rt.runAll() // only now, because a handler's condition may depend on other handlers
+	}
+	callAll(rewound)
+	for _, s := range states {
+		st := ss.get(streamID(s))
+		if s.GetEnded() {
+			continue
+		}
+		st.turn.RestoreMetadata(wire.MetadataFromProto(s.GetHeader()), wire.MetadataFromProto(s.GetTrailer()))
+		if st.resume.mismatchedType != "" {
+			return fmt.Errorf("replica: resume %s: understudy.StreamState has type %s, but the checkpoint has "+
+				"%s; check the service version", s.GetMethod(), st.resume.mismatchedType, st.resume.restoredType)
+		}
+		if waits := st.waitReasons(); st.resume.deviated || st.out.hasEnded() || !slices.Equal(waits, s.GetWaits()) {
+			return fmt.Errorf("replica: resume %s: handler waits for %q, but waited for %q at the checkpoint; "+
+				"keep understudy.StreamState up to date and use it to return to the same point", s.GetMethod(),
+				waits, s.GetWaits())
+		}
+		if len(s.GetWaitsSince()) != len(st.coroutines) || len(s.GetWaitDeadlines()) != len(st.coroutines) {
+			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
+		}
+		for i, c := range st.coroutines {
+			if c.waitSeq = s.GetWaitsSince()[i]; c.wait != nil {
+				c.wait.deadline = cmp.Or(s.GetWaitDeadlines()[i], noDeadline)
+			}
+		}
+	}
+	for _, rt := range ss.runtimes() {
+		rt.finishRestore()
+	}
+	return nil
+}
+
+// finishRestore puts the blocked coroutines in the order of the checkpoint.
+func (rt *streamRuntime) finishRestore() {
+	byWaitSeq := func(a, b *coroutine) int { return cmp.Compare(a.waitSeq, b.waitSeq) }
+	slices.SortFunc(rt.waiting, byWaitSeq)
+	rt.lastWaitSeq = 0
+	for st := range rt.handlers {
+		st.resume.active = false
+		slices.SortFunc(st.writers, byWaitSeq)
+		for _, c := range st.coroutines {
+			rt.lastWaitSeq = max(rt.lastWaitSeq, c.waitSeq)
+		}
+	}
+}
+
+// savedKeys returns the key of a stream in a checkpoint, or nil if it needs none.
+func savedKeys(method *Method, s *pb.StreamState) ([]string, error) {
+	if s.GetEnded() {
+		return nil, nil
+	}
+	var request []byte
+	if len(s.GetQueue()) > 0 {
+		request = s.GetQueue()[0]
+	}
+	return method.streamKeys(wire.MetadataFromProto(s.GetCaller()), request)
+}
+
+func streamID(s *pb.StreamState) orderstate.MessageID {
+	return orderstate.MessageID{Session: orderstate.Session(s.GetSession()), SeqNum: orderstate.SeqNum(s.GetStream())}
+}
+
+// streamFromProto decodes a stream without starting its handler.
+func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
+	method := ss.app.methods[s.GetMethod()]
+	if method == nil || !method.IsStreaming() {
+		return nil, fmt.Errorf("replica: checkpoint has a call to unknown streaming method %s; "+
+			"check the service version", s.GetMethod())
+	}
+	id := streamID(s)
+	if ss.get(id) != nil || id.SeqNum == 0 || len(s.GetQueue()) != len(s.GetQueueNumbers()) {
+		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
+	}
+	o := orderstate.OrderInfo{Session: id.Session, SeqNum: id.SeqNum, OrderNum: orderstate.OrderNum(s.GetOpenedAt())}
+	keys, err := savedKeys(method, s)
+	if err != nil {
+		return nil, fmt.Errorf("replica: cannot resume %s: %w", method.Name, err)
+	}
+	st := newStream(ss.runtimeFor(keys), method, wire.MetadataFromProto(s.GetCaller()), o)
+	for i, message := range s.GetQueue() {
+		st.in.put(s.GetQueueNumbers()[i], message)
+	}
+	if !method.ClientStreams {
+		st.request = slices.Clone(st.in.queue)
+	}
+	st.in.closed = s.GetClosed()
+	if st.resume.restored = s.GetLocal(); st.resume.restored == nil { // an empty message
+		st.resume.restored = []byte{}
+	}
+	st.resume.restoredType = s.GetLocalType()
+	st.out.acked, st.resumes = s.GetAccepted(), s.GetResumes()
+	return st, st.out.restore(s)
+}

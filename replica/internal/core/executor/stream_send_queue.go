@@ -1,0 +1,220 @@
+package executor
+
+import (
+	"sync"
+
+	"google.golang.org/grpc/metadata"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// Progress reports how far a stream has processed the client's messages (inputs).
+type Progress struct {
+	Inputs   uint64              // number of inputs ordered
+	InputsAt orderstate.OrderNum // order number of the last input
+	Received uint64              // the last input that the handler has received
+	Bytes    uint64              // flow control cost of the inputs received on this replica
+}
+
+// Output is a header, message, progress report or final status to send to a stream's client.
+type Output struct {
+	Progress            // when the output was produced
+	Number       uint64 // starts at 1; 0 for progress reports
+	Type         pb.StreamMessageType
+	OrderNum     orderstate.OrderNum // the entry that produced the output
+	OtherSession bool                // that entry belongs to another session
+	Message      []byte
+	End          *replies.Reply // set in the final output
+
+	known []byte // the wire.KnownFields of Message, until the digest has it
+}
+
+// WindowCost returns how much of the flow control window o uses.
+func (o *Output) WindowCost() int {
+	if o.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
+		return 0
+	}
+	return wire.WindowCost(len(o.Message))
+}
+
+// Sender transmits a stream's outputs to the client. Wake signals new output or progress.
+type Sender interface{ Wake() }
+
+// sendQueue holds a stream's outputs until the client acknowledges them, so that a new primary can
+// resend them (the output retention rule). Handlers write to it while the Sender reads.
+type sendQueue struct {
+	openedAt orderstate.OrderNum // constant
+	runtime  *streamRuntime      // constant; its current turn digests the outputs
+
+	mu sync.Mutex // guards the fields below
+	Progress
+	acked      uint64          // the last output that the client acknowledged
+	outputs    []Output        // unacknowledged, including the final status
+	window     wire.Window     // of outputs
+	size       int             // QueuedSize of outputs
+	account    *budget.Account // charged with size
+	headerSent bool            // header metadata can no longer be set
+	ended      bool            // the handler has returned
+	sender     Sender          // nil if none is attached
+	senderSeq  uint64          // the highest number passed to attach
+}
+
+// recordInput records an input and discards the outputs that it acknowledges. ok is false if the
+// input is out of sequence or acknowledges output that does not exist.
+func (out *sendQueue) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, freed bool) {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	if in.Number != out.Inputs+1 || in.Accepted > out.acked+uint64(len(out.outputs)) {
+		return false, false
+	}
+	out.Inputs, out.InputsAt = in.Number, at
+	if in.Accepted <= out.acked {
+		return true, false
+	}
+	out.discardUpTo(in.Accepted)
+	return true, true
+}
+
+// discardUpTo drops acknowledged outputs. The caller must hold out.mu.
+func (out *sendQueue) discardUpTo(upTo uint64) {
+	n := int(upTo - out.acked)
+	for _, o := range out.outputs[:n] {
+		out.window.Used -= o.WindowCost()
+		out.addSize(-QueuedSize(o.Message))
+	}
+	out.acked = upTo
+	clear(out.outputs[:n])
+	const maxIdleCapacity = 16
+	switch {
+	case n < len(out.outputs):
+		out.outputs = out.outputs[n:]
+	case cap(out.outputs) > maxIdleCapacity: // release the array after a burst
+		out.outputs = nil
+	default:
+		out.outputs = out.outputs[:0]
+	}
+}
+
+// markReceived records that the handler has received q.
+func (out *sendQueue) markReceived(q queued) {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	out.Received = q.number
+	out.Bytes += uint64(wire.WindowCost(len(q.message)))
+}
+
+// isFull reports whether the next message must wait for a credit.
+func (out *sendQueue) isFull() bool {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	return out.window.IsFull()
+}
+
+// putHeader emits the header, at most once. An empty header is omitted unless force is set.
+func (out *sendQueue) putHeader(header metadata.MD, force bool, o Output) {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	if out.headerSent {
+		return
+	}
+	out.headerSent = true
+	if force || len(header) > 0 {
+		o.Type, o.Message = pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER, HeaderBytes(header)
+		out.add(o)
+	}
+}
+
+// put appends o, and assigns its Number and Progress.
+func (out *sendQueue) put(o Output) {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	out.add(o)
+}
+
+func (out *sendQueue) add(o Output) {
+	o.Progress, o.Number = out.Progress, out.acked+uint64(len(out.outputs))+1
+	known := o.known
+	o.known = nil
+	out.outputs = append(out.outputs, o)
+	out.window.Used += o.WindowCost()
+	out.addSize(QueuedSize(o.Message))
+	out.runtime.current.out.addOutput(out.openedAt, o.Number, o.Type, o.Message, known, o.End)
+	out.ended = out.ended || o.End != nil
+}
+
+func (out *sendQueue) addSize(by int) {
+	out.size += by
+	out.account.Add(by)
+}
+
+// setAccount moves the current and future usage to a, which may be nil.
+func (out *sendQueue) setAccount(a *budget.Account) {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	out.account.Add(-out.size)
+	out.account = a
+	a.Add(out.size)
+}
+
+func (out *sendQueue) queuedBytes() int {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	return out.size
+}
+
+func (out *sendQueue) hasEnded() bool {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	return out.ended
+}
+
+func (out *sendQueue) isHeaderSent() bool {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	return out.headerSent
+}
+
+func (out *sendQueue) attach(s Sender, number uint64) (previous Sender, ok bool) {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	if number < out.senderSeq {
+		return nil, false
+	}
+	previous, out.sender, out.senderSeq = out.sender, s, number
+	return previous, true
+}
+
+func (out *sendQueue) currentSender() Sender {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	return out.sender
+}
+
+func (out *sendQueue) detach(s Sender) {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	if out.sender == s {
+		out.sender = nil
+	}
+}
+
+func (out *sendQueue) next(to Sender, after uint64) (o Output, attached bool) {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	if out.sender != to {
+		return o, false
+	}
+	if disabled(ruleRetention) {
+		out.discardUpTo(max(after, out.acked))
+	}
+	if i := max(after, out.acked) - out.acked; i < uint64(len(out.outputs)) {
+		return out.outputs[i], true
+	}
+	return Output{
+		Progress: out.Progress, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, OrderNum: out.InputsAt,
+	}, true
+}

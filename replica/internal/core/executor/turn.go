@@ -1,0 +1,457 @@
+package executor
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
+)
+
+// Turn is the execution of a request, a timer or a control entry. Its owner calls Lock, Enter,
+// Begin, Run and Unlock in that order, and may skip to Unlock before Begin. A Turn is not safe for
+// concurrent use.
+type Turn struct {
+	m            *Machine
+	entry        orderstate.OrderInfo
+	answeredUpTo orderstate.SeqNum
+	body         *wire.Body // nil unless the entry is a request
+	wake         *pb.Wake   // nil unless the entry fires a timer
+	timer        *pb.Timer  // the row that wake names; set by Run
+	method       *Method    // nil for control entries, later stream messages and unknown methods
+	name         *string    // of the method, for diagnostics; never nil
+	invalid      error      // why the request has no valid keys
+	fromLog      bool       // another primary ordered the entry
+
+	keys       []string          // cover the rows that the handler may access; nil for all
+	isGlobal   bool              // the request has an idempotency key, no keys, and names no group
+	owned      *slot.Share       // the group's slots at the turn's entry; nil unless the service is sharded
+	scanScope  slot.Scope        // what a scan must cover; set by runUnary
+	moved      error             // set by Begin if the keys are in none of them
+	idempotent *idempotency.Call // nil unless the request has an idempotency key or a message ID
+	principal  string            // of the caller; empty if it is anonymous
+	isMessage  bool              // the request comes from an outbox
+	nonce      orderstate.Nonce  // of the session that the entry opens
+	input      *streamInput      // nil unless the entry is a valid stream message
+	stream     *Stream           // the running stream that the entry addresses; set by Begin
+
+	retentionTime int64 // of the entry; set by Begin
+
+	scope   scope
+	lock    locks.Request
+	held    heldLocks
+	waited  time.Duration
+	ticket  locks.Ticket
+	epoch   context.Context // as given to Lock
+	arrival Arrival
+	call    *locks.Call   // nil unless the turn is a new request that has had to wait
+	started time.Duration // when such a request has stopped waiting
+
+	env      turn.Turn       // what a unary handler sees
+	live     *Invocation     // the decoded request, at the primary that received it
+	replayed replayedCall    // the request, if live is nil
+	rpc      context.Context // of live; supplies the deadline of a primary-only handler
+	reply    *replies.Reply
+	value    any      // the response message
+	rowsErr  error    // the first invalid use of a timer in a service without tables
+	tasks    []string // recorded by the Guard
+	skipped  bool     // the Guard skipped a task
+
+	step    step          // the running step, or the last one while the turn is parked
+	began   time.Duration // when the step began to run
+	out     *stepOutput   // accumulates the step's digest
+	ownOut  stepOutput    // storage for out, unless the turn uses that of the streams
+	effects *turnEffects  // nil until the turn starts a side effect
+	parking parking
+	growth  turnGrowth
+	source  *envSource // nil unless the service uses an Env
+
+	scheduler atomic.Pointer[scheduler] // nil in a keyed turn without coroutines
+	spawned   []*coroutine              // started by a unary handler
+	panicked  error                     // set if one of them panicked
+}
+
+// scope is what a turn locks.
+type scope uint8
+
+const (
+	scopeNone  scope = iota // the turn runs no user code
+	scopeKeys               // rows of the tables; all rows if there are no keys
+	scopeState              // a state that the service manages itself, and the streams
+)
+
+// heldLocks records what Unlock must release.
+type heldLocks struct{ keys, state bool }
+
+var noMethod string
+
+func (m *Machine) newTurn(s scope) *Turn {
+	t := &Turn{m: m, scope: s, name: &noMethod}
+	t.out = &t.ownOut
+	return t
+}
+
+// NewTurn returns the turn for a request or a stream message.
+func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
+	t := m.newTurn(scopeState)
+	t.body, t.answeredUpTo, t.arrival.Session = request.Body.(*wire.Body), request.AnsweredUpTo, request.Session
+	if t.name = &t.body.Method; t.body.Method != "" {
+		t.bind(m.app.methods[t.body.Method], t.body.Payload)
+	}
+	if t.isInput() {
+		t.bindInput()
+	}
+	if t.body.Method != "" {
+		t.bindIdempotencyKey()
+	}
+	return t
+}
+
+// NewOpenTurn returns the turn for an entry that opens the session with the given nonce.
+func (m *Machine) NewOpenTurn(nonce orderstate.Nonce) *Turn {
+	t := m.newTurn(scopeNone)
+	t.nonce = nonce
+	return t
+}
+
+// NewControlTurn returns the turn for an entry that expires a session or is a checkpoint barrier.
+// It locks nothing unless the entry can resume streaming handlers.
+func (m *Machine) NewControlTurn(kind orderstate.Kind) *Turn {
+	if kind == orderstate.Expire && m.app.HasTables() {
+		return m.newTurn(scopeNone)
+	}
+	return m.newTurn(scopeState)
+}
+
+// bind sets the turn's method, and takes its keys from the request.
+func (t *Turn) bind(method *Method, payload []byte) {
+	if t.method = method; method == nil || method.ReadOnly && !method.IsStreaming() {
+		t.scope = scopeNone
+		return
+	}
+	t.name, t.lock.Method = &method.Name, method.Name
+	if !t.m.app.HasTables() || method.IsStreaming() {
+		return
+	}
+	t.scope = scopeKeys
+	if t.keys, t.invalid = method.Keys(payload); t.invalid != nil { // embedded metadata is an unknown field
+		t.scope = scopeNone
+	}
+	t.lock.Keys = t.keys
+}
+
+// Keys returns the turn's sorted keys, or nil if it has none.
+func (t *Turn) Keys() []string { return t.keys }
+
+// Check returns the status with which the primary must reject the request instead of ordering it.
+// now is the primary's time in Unix microseconds.
+func (t *Turn) Check(now int64) error {
+	if err := t.m.app.replayLog.checkLimit(); err != nil && t.method != nil && !t.method.ReadOnly {
+		return err
+	}
+	if err := t.m.app.checkSlot(t.m.app.owned(), t.slotKeys()); replies.IsMoved(err) {
+		return nil // the reply must be logged, or a delayed copy could run once the slot has arrived
+	} else if err != nil {
+		return err
+	}
+	if t.idempotent != nil {
+		if err := t.m.idempotent.Admit(t.idempotent, t.m.RetentionTime(now), t.m.recordLimit()); err != nil {
+			return err
+		}
+	}
+	if t.lacksStreamKey() {
+		return errBadSequence
+	}
+	return t.invalid
+}
+
+var errEarlierMessageFailed = status.Error(codes.Unavailable,
+	"understudy: an earlier call from the outbox has failed temporarily; this call was not executed")
+
+// Postponed returns the reply to a call from an outbox that must not be ordered, or nil. The call
+// would overtake an earlier one of its batch that has failed temporarily and will be resent. The
+// turn must hold its keys, so that the earlier calls that conflict with it have ended.
+//
+// The reply depends on the entry of that failure. Once the entry is stable, every later primary
+// has it too, and makes the same decision.
+func (t *Turn) Postponed(id orderstate.MessageID) *replies.Reply {
+	if !t.isMessage {
+		return nil
+	}
+	failed := t.m.replies.FirstRetryable(id, t.answeredUpTo)
+	if failed == 0 {
+		return nil
+	}
+	reply := &replies.Reply{OrderNum: failed}
+	reply.SetError(errEarlierMessageFailed)
+	reply.Retryable = true
+	return reply
+}
+
+// conflicts reports whether the two turns cannot be open at the same time.
+func (t *Turn) conflicts(other *Turn) bool {
+	return t.scope != scopeNone && other.scope != scopeNone && t.lock.Conflicts(&other.lock)
+}
+
+// Lock waits for all of the turn's keys, or until ctx or epoch is done. A primary must pass the
+// context of its epoch: after a handover, its waiters would block the entries of the successor.
+func (t *Turn) Lock(ctx, epoch context.Context) error {
+	if t.scope == scopeNone {
+		return nil
+	}
+	if t.epoch = epoch; !t.tryLock() {
+		t.lock.Call = t.call
+		acquire := func(ctx context.Context) error { return t.m.app.locks.Acquire(ctx, &t.lock) }
+		if err := t.wait(ctx, acquire); err != nil {
+			return err
+		}
+		t.held.keys = true
+	}
+	if t.scope != scopeState {
+		return nil
+	}
+	err := t.m.app.turns.acquire(ctx) // waits for readers and checkpoints
+	t.held.state = err == nil
+	return err
+}
+
+// tryLock takes the keys if they are free.
+func (t *Turn) tryLock() bool {
+	t.held.keys = t.held.keys || t.m.app.locks.TryAcquire(&t.lock)
+	return t.held.keys
+}
+
+// Waited returns how long the turn has waited for its keys and for a processor.
+func (t *Turn) Waited() time.Duration { return t.waited }
+
+// Enter waits for a processor and until no checkpoint is being captured, and prevents one until the
+// first step ends. It may return an *admission.Error for a request that is not ordered yet.
+func (t *Turn) Enter(ctx context.Context) (err error) {
+	if err = t.start(ctx, !t.fromLog); err != nil {
+		return err
+	}
+	if t.step.slot, t.step.running = t.m.app.steps.tryAcquireRead(t.name); !t.step.running {
+		t.stop() // or all turns that have waited for the checkpoint would run at once
+		t.describe(ctx)
+		if t.step, err = t.m.enterStep(ctx, t.name); err == nil {
+			err = t.start(ctx, false)
+		}
+	}
+	if err != nil || t.call == nil {
+		return err
+	}
+	t.started = t.m.app.clock()
+	return t.call.CheckExpired()
+}
+
+// Begin assigns the turn its log entry. Calls must be made in log order. It runs no user code and
+// does not block.
+func (t *Turn) Begin(o orderstate.OrderInfo) {
+	t.entry, t.step.orderNum, t.step.replayed = o, o.OrderNum, t.fromLog
+	t.retentionTime = t.m.RetentionTime(o.Time)
+	t.owned = t.m.app.owned()
+	t.moved = t.m.app.checkSlot(t.owned, t.slotKeys())
+	t.m.steps.begin(t)
+	if h := t.m.app.replayLog; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
+		h.record(o, t.answeredUpTo, t.loggedBody(), t.m.secret)
+	}
+	switch o.Kind {
+	case orderstate.Open:
+		t.m.replies.Open(o.Session, t.nonce)
+	case orderstate.Expire:
+		t.m.replies.Expire(o.Session, t.m.steps.openCalls(o.Session))
+	}
+	t.m.streams.route(t)
+	t.beginGrowth()
+}
+
+// Unlock releases whatever the turn holds.
+func (t *Turn) Unlock() {
+	t.m.leaveStep(&t.step)
+	if t.held.state {
+		t.m.app.turns.release()
+	}
+	if t.stop(); t.call != nil && t.entry.OrderNum != 0 && t.method != nil {
+		t.method.observeRunTime(t.m.app.clock() - t.started)
+	}
+	if t.held.keys {
+		t.m.app.locks.Release(&t.lock)
+	}
+	t.held = heldLocks{}
+}
+
+// Invoke is like Run for a unary request that is already decoded. It fills in reply, and returns
+// the handler's response, or nil on error.
+func (t *Turn) Invoke(rpc context.Context, i *Invocation, reply *replies.Reply) (value any) {
+	t.rpc, t.live, t.reply = rpc, i, reply
+	t.Run()
+	return t.value
+}
+
+// recordReads makes tx record its reads if the call may wait. Most methods never do, so recording
+// starts only after a method's first RetryOnChange, whose call is retried at once.
+func (t *Turn) recordReads(tx *tables.Tx) {
+	if t.live != nil && t.method.waits.Load() {
+		tx.Record()
+	}
+}
+
+// Attempt describes the run of a handler whose reply asks the call to wait.
+func (t *Turn) Attempt() waiters.Attempt { return t.method.attempt(t.env.Tx, t.reply) }
+
+// RunIsolated is like Run, but returns even if user code calls runtime.Goexit.
+func (t *Turn) RunIsolated() {
+	var running sync.WaitGroup
+	running.Add(1)
+	t.m.workers.Go(func() {
+		defer running.Done()
+		t.Run()
+	})
+	running.Wait()
+}
+
+// Run executes the turn to its end and logs the reply. If user code calls runtime.Goexit, the turn
+// still ends but Run does not return.
+func (t *Turn) Run() {
+	t.began = t.m.app.clock()
+	if ss := t.m.streams; t.scope == scopeState {
+		ss.current, t.out = t, &ss.out
+		t.scheduler.Store(&ss.scheduler)
+	}
+	defer t.finish()
+	t.enterEnv()
+	defer t.leaveEnv()
+	switch {
+	case t.wake != nil:
+		t.runTimer()
+	case t.body == nil:
+		t.runControl()
+	case t.isInput():
+		t.runInput()
+	default:
+		t.runRequest()
+	}
+}
+
+// errReadNotLogged is the logged reply of an ordered read. A caller receives it only if an
+// interceptor returns while the handler is still running.
+var errReadNotLogged = status.Error(codes.Unavailable, "understudy: the read-only call was interrupted; retry it")
+
+func (t *Turn) runRequest() {
+	if t.reply == nil {
+		t.reply = new(replies.Reply)
+	}
+	switch {
+	case t.fromLog && !t.admitCall(t.body.Method):
+		t.reply.SetError(errSkipped)
+		t.out.aborted = true
+	case t.method == nil: // the primary runs a different version of the service
+		t.m.app.log.Error("log entry calls an unknown method; check the service version", "method",
+			t.body.Method, "order_num", t.entry.OrderNum)
+		t.out.defect = "this release does not have the method"
+		t.reply.SetError(status.Error(codes.Unimplemented, "unknown method "+t.body.Method))
+	case t.invalid != nil:
+		t.reply.SetError(t.invalid)
+	case t.moved != nil:
+		t.reply.SetError(t.moved)
+	case t.method.ReadOnly: // the primary runs the handler separately, as for any other read
+		t.reply.SetError(errReadNotLogged)
+		t.out.aborted = true
+	case t.live != nil:
+		t.runOnce(t.live.Caller, t.live)
+	default:
+		caller, message, err := wire.SplitMetadata(t.body.Payload)
+		if err != nil { // the primary rejects such requests
+			message = t.body.Payload
+		}
+		t.replayed = replayedCall{t.method, message}
+		t.runOnce(caller, &t.replayed)
+	}
+}
+
+// runInput runs the handlers that a stream message has unblocked.
+func (t *Turn) runInput() {
+	t.reply = streamReply(t.body, t.entry.OrderNum)
+	st, rt := t.stream, t.m.streams.streamRuntime
+	if st != nil {
+		rt = st.runtime
+	} else if !t.locksState() {
+		return
+	}
+	rt.position.Reset(t.entry, t.m.secret)
+	t.withRuntime(rt, func() {
+		t.admitInput()
+		rt.runHandlers()
+	})
+}
+
+// admitInput aborts the turn's stream if its handler must not receive the message.
+func (t *Turn) admitInput() {
+	if st := t.stream; st != nil {
+		t.out.method = st.method()
+		if t.fromLog && !t.admitCall(st.Method.Name) {
+			t.skipInput(st)
+		} else if t.moved != nil {
+			t.refuseInput(st)
+		} else if t.idempotent != nil {
+			t.openOnce(st)
+		}
+	}
+}
+
+// runControl runs the streaming handlers that a control entry aborts or resumes.
+func (t *Turn) runControl() {
+	t.out.aborted = true
+	switch {
+	case t.locksState():
+		t.m.streams.applyControl(t.entry, t.m.secret)
+		t.m.streams.runHandlers()
+		t.out.method = t.m.app.turns.method.Load()
+	case t.stream != nil && t.entry.Kind == orderstate.Resume:
+		t.withRuntime(t.stream.runtime, t.resumeKeyed)
+	case t.stream != nil:
+		t.withRuntime(t.stream.runtime, t.abortKeyed)
+	case t.entry.Kind == orderstate.Expire:
+		t.m.streams.removeSession(t.entry.Session)
+	}
+}
+
+// finish logs the reply and ends the turn's last step.
+func (t *Turn) finish() {
+	m := t.m
+	t.leaveTasks()
+	if t.reply != nil && t.reply.OrderNum == 0 {
+		t.reply.OrderNum = t.step.orderNum
+	}
+	if t.out.addReply(t.reply); t.body != nil {
+		if m.app.BindReplies && t.reply != nil && !t.reply.Discarded {
+			t.reply.Request = idempotency.Fingerprint(t.body.Method, t.body.Payload)
+		}
+		m.replies.Put(t.entry.Message(), t.principal, t.answeredUpTo, t.reply)
+	}
+	if t.scope == scopeState {
+		m.streams.current = m.streams.idle
+		m.visible.mark(t.step.orderNum, nil)
+	}
+	t.releaseResults()
+	t.endGrowth()
+	m.steps.finish(t, t.summarize(false))
+	m.leaveStep(&t.step)
+	if t.entry.Kind == orderstate.Barrier && m.app.steps.acquire(context.Background()) == nil {
+		defer m.app.steps.release()
+		m.streams.notifyBarrier()
+	}
+}

@@ -1,0 +1,164 @@
+package executor
+
+import (
+	"context"
+	"strconv"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// An Arrival describes how a request has reached this replica. It matters only if it waits.
+type Arrival struct {
+	Session    orderstate.Session
+	At         time.Duration // on the App's clock
+	Connection uint32        // see wire.Header
+	Sheddable  bool
+	Delayed    bool // it has waited already
+}
+
+// describeCall returns the locks.Call for a request that has to wait. m may be nil.
+func (a *App) describeCall(ctx context.Context, m *Method, caller metadata.MD, from Arrival) *locks.Call {
+	c := &locks.Call{Sheddable: from.Sheddable}
+	if from.Connection != 0 {
+		c.User = admission.User{Kind: admission.Connection, Name: strconv.FormatUint(uint64(from.Connection), 10)}
+	} else {
+		c.User = admission.UserOf(wire.Principal(caller), uint64(from.Session)) // the server has verified it
+	}
+	if deadline, ok := ctx.Deadline(); ok && m != nil {
+		arrived := time.Now().Add(from.At - a.clock())
+		c.Expires = arrived.Add(admission.MaxDelay(deadline.Sub(arrived), time.Duration(m.runTime.Load())))
+	}
+	return c
+}
+
+// observeRunTime records how long a call has taken from its start, after it had to wait. The
+// estimate falls slowly, because starting a call too late is worse than rejecting it too early.
+func (m *Method) observeRunTime(took time.Duration) {
+	m.runTime.Store(max(int64(took), m.runTime.Load()/8*7))
+}
+
+// describe prepares a request that is not ordered yet for a wait, and returns its metadata.
+func (t *Turn) describe(ctx context.Context) (caller metadata.MD) {
+	if t.body == nil || t.fromLog {
+		return nil
+	}
+	caller, _, _ = wire.SplitMetadata(t.body.Payload) // the server has validated a unary request
+	if t.call == nil {
+		t.call = t.m.app.describeCall(ctx, t.method, t.principalSource(caller), t.arrival)
+	}
+	return caller
+}
+
+// principalSource returns the metadata that names the principal of the turn's request.
+func (t *Turn) principalSource(caller metadata.MD) metadata.MD {
+	if t.input == nil {
+		return caller
+	}
+	if st := t.m.streams.get(t.streamOf(t.input)); st != nil && !t.input.opens() {
+		return st.caller
+	}
+	return t.input.Caller
+}
+
+// CountAttempt calls idempotency.Table.CountAttempt.
+func (m *Machine) CountAttempt(id idempotency.Hash, delta int) { m.idempotent.CountAttempt(id, delta) }
+
+// IsRepeat reports whether another attempt with the same idempotency key may be executed: it is in
+// progress here, it has been ordered, or another group owns the slot and has its record.
+func (t *Turn) IsRepeat() bool {
+	if t.idempotent == nil {
+		return false
+	}
+	isFirst := func(other *Turn) bool { return t.idempotent.HasSameKey(other.idempotent) }
+	owned := t.m.app.owned()
+	// The checks follow an attempt's progress, so that it cannot slip between two of them.
+	return t.m.idempotent.Attempts(t.idempotent) > 1 || t.m.steps.contains(isFirst) ||
+		t.m.idempotent.Has(t.idempotent) || replies.IsMoved(t.m.app.checkSlot(owned, t.slotKeys())) ||
+		t.m.app.owned() != owned
+}
+
+// start waits until the turn's handler may use a processor. An entry that is in the log goes first.
+func (t *Turn) start(ctx context.Context, usesCredit bool) (err error) {
+	if t.method == nil || t.scope == scopeNone || t.ticket != 0 {
+		return nil
+	}
+	table, brief, ordered := t.m.app.locks, t.method.cost.IsFast(), t.fromLog || t.entry.OrderNum != 0
+	if t.ticket = table.TryStart(brief, usesCredit); t.ticket != 0 {
+		return nil
+	}
+	r := &locks.Request{Method: t.method.Name, Keys: t.lock.Keys, Ordered: ordered}
+	if !ordered {
+		t.describe(ctx)
+		r.Call = t.call
+	}
+	return t.wait(ctx, func(ctx context.Context) error {
+		t.ticket, err = table.Start(ctx, r, brief, usesCredit)
+		return err
+	})
+}
+
+// stop undoes start. It is idempotent.
+func (t *Turn) stop() {
+	if t.ticket != 0 {
+		t.m.app.locks.Stop(t.ticket)
+		t.ticket = 0
+	}
+}
+
+// wait calls acquire with a context that also ends with the epoch of an unordered turn.
+func (t *Turn) wait(ctx context.Context, acquire func(context.Context) error) error {
+	began := time.Now()
+	defer func() { t.waited += time.Since(began) }()
+	if t.epoch == nil || t.entry.OrderNum != 0 {
+		return acquire(ctx)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(t.epoch, cancel)()
+	return acquire(ctx)
+}
+
+// A Reader is a read-only handler's permission to use a processor.
+type Reader struct {
+	app    *App
+	method *Method
+	ticket locks.Ticket
+	began  time.Duration
+	waited bool
+}
+
+// StartRead waits until a read-only handler may run. The error is that of ctx, or an
+// *admission.Error. Otherwise the caller must call Stop.
+func (m *Machine) StartRead(ctx context.Context, i *Invocation, from Arrival) (r Reader, err error) {
+	a, brief := m.app, i.Method.cost.IsFast()
+	r = Reader{app: a, method: i.Method, ticket: a.locks.TryStart(brief, false)}
+	if r.waited = r.ticket == 0; r.waited {
+		request := &locks.Request{Method: i.Method.Name, Call: a.describeCall(ctx, i.Method, i.Caller, from)}
+		r.ticket, err = a.locks.Start(ctx, request, brief, false)
+	}
+	r.began = a.clock()
+	return r, err
+}
+
+// Stop records that the handler has returned.
+func (r Reader) Stop() {
+	took := r.app.clock() - r.began
+	r.app.locks.Stop(r.ticket)
+	if r.method.cost.Observe(took); r.waited {
+		r.method.observeRunTime(took)
+	}
+}
+
+// SetCredit sets how many more calls may start at the primary. It does not block.
+func (m *Machine) SetCredit(calls int) { m.app.locks.SetCredit(calls) }
+
+// SetBarrier calls locks.Table.SetBarrier.
+func (m *Machine) SetBarrier(f func()) { m.app.locks.SetBarrier(f) }

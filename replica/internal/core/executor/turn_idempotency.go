@@ -1,0 +1,170 @@
+package executor
+
+import (
+	"cmp"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/retry"
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+var (
+	errKeyReused = status.Error(codes.InvalidArgument,
+		"understudy: the idempotency key was already used for another request")
+	errReplyNotKept = status.Error(codes.FailedPrecondition,
+		"understudy: the call with this idempotency key was executed; its reply was too large or old to keep")
+	errStreamRepeated = status.Error(codes.Aborted,
+		"understudy: a stream with this idempotency key was already opened")
+)
+
+// executionLog implements idempotency.Log.
+type executionLog struct{ *Machine }
+
+func (l executionLog) AwaitExecuted(k orderstate.OrderNum) {
+	_ = l.steps.awaitSteps(k) // fails only if the incarnation has ended
+}
+
+// bindIdempotencyKey records the idempotency key or message ID of the turn's
+// request, and adds the key to the turn's locks. A turn without keys already excludes all others.
+func (t *Turn) bindIdempotencyKey() {
+	if t.scope == scopeNone {
+		return
+	}
+	caller, request, _ := wire.SplitMetadata(t.body.Payload) // the primary rejects malformed requests
+	t.principal = wire.Principal(caller)
+	t.idempotent = idempotency.NewCall(t.method.Name, caller, request)
+	if id := caller[wire.MessageKey]; len(id) > 0 && !t.method.IsStreaming() {
+		if t.isMessage = true; t.idempotent == nil {
+			t.idempotent = idempotency.NewMessage(t.method.Name, caller, request)
+		}
+	}
+	if t.idempotent == nil {
+		return
+	}
+	if t.keys == nil && t.scope == scopeKeys {
+		t.isGlobal = scopeOf(caller) == "" && !t.isMessage // an outbox keeps such calls with one group
+		t.idempotent.SetScope(scopeOf(caller))
+	}
+	if keys := t.slotKeys(); keys != nil {
+		t.idempotent.SetSlot(slot.Of(keys[0]))
+	}
+	if key := t.idempotent.LockKey(); t.keys != nil && !slices.Contains(t.keys, key) {
+		t.lock.Keys = append(slices.Clip(t.keys), key)
+	}
+}
+
+// slotKeys returns the keys whose slot the group must own, or nil. A call to the whole service uses
+// the slot of the empty key, so that the record of its idempotency key moves to where a retry runs.
+func (t *Turn) slotKeys() []string {
+	if t.isGlobal {
+		return []string{""}
+	}
+	return t.keys
+}
+
+// runOnce runs a unary handler, unless an earlier call had the same idempotency key.
+func (t *Turn) runOnce(caller metadata.MD, call handlerCall) {
+	if t.idempotent != nil {
+		if row := t.m.idempotent.Get(t.idempotent, t.retentionEntry(t.entry.OrderNum)); row != nil {
+			t.fail(t.replayReply(row))
+			return
+		}
+		defer t.storeReply() // also after runtime.Goexit
+	}
+	defer t.markRetryable()
+	t.runUnary(caller, call)
+}
+
+// markRetryable records in the reply whether the call has failed temporarily, or may wait. The
+// decision depends only on the log, so all replicas make the same one.
+func (t *Turn) markRetryable() {
+	evidence := retry.Executed
+	if t.isRepeatable() {
+		evidence = retry.RolledBack
+	}
+	if t.isMessage || t.effects != nil && !t.method.PrimaryOnly { // a primary-only run decides for itself
+		t.reply.WaitMs = 0
+	}
+	t.reply.Retryable = retry.IsTemporary(codes.Code(t.reply.Status.GetCode()), evidence)
+}
+
+// isRepeatable reports whether a failed handler can run again without repeating any of its work.
+// Only tables roll back.
+func (t *Turn) isRepeatable() bool {
+	return t.scope == scopeKeys && (t.effects == nil || !t.effects.unrepeatable)
+}
+
+// storeReply records the turn's reply under its idempotency key.
+func (t *Turn) storeReply() {
+	if !t.step.running { // the turn was interrupted, so this is not its reply in the log
+		return
+	}
+	if t.reply.Retryable || t.reply.WaitMs > 0 { // a retry runs the handler again
+		return
+	}
+	if t.idempotent.IsMessage() && !t.hasUsedEffectKeys() {
+		return
+	}
+	if t.reply.Status != nil { // an automatic retry would receive the same error
+		t.reply.SetTrailer("grpc-retry-pushback-ms", "-1")
+	}
+	stored := *t.reply
+	stored.OrderNum = 0
+	p, _ := replies.ToProto(orderstate.MessageID{}, &stored) // validated by Sanitize
+	encoded, _ := Marshal(p)
+	t.m.idempotent.Put(t.idempotent, t.retentionEntry(t.step.orderNum), encoded)
+}
+
+// replayReply makes a stored reply the turn's. It keeps the turn's own place in the log, so it is
+// released no earlier than the original.
+func (t *Turn) replayReply(row *idempotency.Row) error {
+	switch {
+	case !row.Matches(t.idempotent):
+		return errKeyReused
+	case row.Dropped:
+		return errReplyNotKept
+	}
+	var p pb.LoggedReply
+	decodeErr := Unmarshal(row.Reply, &p)
+	stored, err := replies.FromProto(&p)
+	if err := cmp.Or(decodeErr, err); err != nil {
+		return err
+	}
+	*t.reply = *stored
+	t.reply.Known = []byte{} // each replica may have stored another encoding
+	t.reply.SetTrailer("idempotent-replayed", "true")
+	return nil
+}
+
+// openOnce ends a stream that the turn has opened, before its handler runs, if an earlier call had
+// the same idempotency key.
+func (t *Turn) openOnce(st *Stream) {
+	switch row := t.m.idempotent.Get(t.idempotent, t.retentionEntry(t.entry.OrderNum)); {
+	case row == nil:
+		t.m.idempotent.Put(t.idempotent, t.retentionEntry(t.entry.OrderNum), nil)
+		return
+	case row.Matches(t.idempotent):
+		st.abort(errStreamRepeated)
+	default:
+		st.abort(errKeyReused)
+	}
+	st.abandon()
+}
+
+// DecodeReply returns the response or the error in a reply of the method.
+func (m *Method) DecodeReply(r *replies.Reply) (any, error) {
+	if err := r.Err(); err != nil {
+		return nil, err
+	}
+	response := m.NewReply()
+	return response, Unmarshal(r.Payload, response)
+}

@@ -1,0 +1,272 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// primaryOnlyTimeout limits a primary-only handler whose caller has no deadline.
+const primaryOnlyTimeout = 10 * time.Second
+
+// runPrimaryOnly treats the whole handler as one side effect, whose result holds the writes and the
+// reply. Every replica commits that result. A new primary that finds none runs the handler again.
+func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
+	var finished atomic.Pointer[primaryRun]
+	began := time.Now()
+	effect := &turn.Effect{Label: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true,
+		Do: func(ctx context.Context, info turn.EffectInfo) (res turn.EffectResult) {
+			run := &primaryRun{t: t, info: info, caller: caller, call: call}
+			if res.Message, res.Err = run.execute(ctx); res.Err == nil {
+				finished.Store(run)
+			}
+			return res
+		}}
+	logged, err := t.perform(context.Background(), &t.env, effect)
+	if run := finished.Load(); run != nil {
+		t.value, t.env.Tx = run.value, run.env.Tx // for the server's interceptors, and for Attempt
+		t.waited += time.Since(began) - run.took
+		run.reportGrowth(&t.growth)
+	}
+	if err == nil {
+		err = t.applyHandlerResult(logged, false)
+	}
+	t.fail(err)
+}
+
+// runsAtPrimaryOnly reports whether the turn's handler runs here while the turn is parked.
+func (t *Turn) runsAtPrimaryOnly() bool { return t.method != nil && t.method.PrimaryOnly && !t.fromLog }
+
+// applyHandlerResult commits a result. written is set if the storage already has its writes.
+func (t *Turn) applyHandlerResult(res turn.EffectResult, written bool) error {
+	if res.Err != nil {
+		return res.Err
+	}
+	var result pb.HandlerResult
+	if err := proto.Unmarshal(res.Message, &result); err != nil {
+		return status.Errorf(codes.Internal, "understudy: malformed result of %s: %v", *t.name, err)
+	}
+	if !written {
+		t.applyRecorded(result.GetRecordedWrites())
+	}
+	reply, err := replies.FromProto(result.GetReply())
+	if err != nil {
+		return err
+	}
+	*t.reply = *reply
+	t.commit(result.GetWrites())
+	return nil
+}
+
+// primaryRun is one execution of a primary-only handler. It implements turn.Effects for any number
+// of goroutines. It can outlive its turn, of which it therefore reads only constant fields.
+type primaryRun struct {
+	t      *Turn
+	info   turn.EffectInfo
+	caller metadata.MD
+	call   handlerCall
+
+	ctx       context.Context
+	env       turn.Turn
+	tx        *tables.Tx // env.Tx, or without tables a transaction for the rows of the library
+	reply     replies.Reply
+	value     any
+	took      time.Duration // the handler's run time
+	spawned   sync.WaitGroup
+	performed atomic.Bool // it has started a side effect or nested call
+
+	mu         sync.Mutex // guards the fields below
+	names      effectNames
+	panicked   error // in a function passed to understudy.Go
+	hasEffects bool  // like performed, but without one-way calls
+	refused    bool  // by the state quota
+}
+
+// execute runs the handler and returns the encoded HandlerResult. At the deadline it abandons the
+// handler, so that the keys become free.
+func (r *primaryRun) execute(ctx context.Context) ([]byte, error) {
+	done, cancel := r.start(ctx)
+	defer cancel()
+	select {
+	case <-done:
+		return r.encode()
+	case <-r.ctx.Done():
+		return nil, status.Errorf(codes.DeadlineExceeded,
+			"understudy: %s exceeded its deadline; its writes were discarded", r.t.method.Name)
+	}
+}
+
+// start runs the handler in a new goroutine. The channel is closed when the handler has returned.
+func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func()) {
+	t, app := r.t, r.t.m.app
+	if t.live != nil && r.info.Retry { // the first run may have modified the decoded request
+		r.call = &replayedCall{t.method, t.live.Message}
+	}
+	ctx, cancel = context.WithDeadline(ctx, r.deadline())
+	r.env.Init(t.method.Name, t.entry, t.m.secret)
+	r.ctx, r.env.Effects = ctx, r
+	if r.tx = t.m.rows.BeginIn(t.keys, t.owned).WithScope(t.scanScope); app.HasTables() {
+		r.env.Tx = r.tx
+		t.recordReads(r.tx)
+	}
+	done := make(chan struct{})
+	t.m.workers.Go(func() {
+		began := time.Now()
+		defer func() {
+			r.spawned.Wait()
+			r.took = time.Since(began)
+			t.method.cost.Observe(r.took)
+			close(done)
+		}()
+		r.value = app.call(WithCaller(r.env.ReadContext(ctx), r.caller), &r.env, &r.reply, r.call)
+	})
+	return done, cancel
+}
+
+// deadline returns the caller's deadline. A later primary takes it from the log entry.
+func (r *primaryRun) deadline() time.Time {
+	t := r.t
+	if t.entry.TimeoutMs == 0 {
+		return time.Now().Add(primaryOnlyTimeout)
+	}
+	if t.live != nil {
+		if d, ok := t.rpc.Deadline(); ok {
+			return d
+		}
+	}
+	used := time.Duration(max(t.m.log.Now()-t.entry.Time, 0)) * time.Microsecond
+	return time.Now().Add(time.Duration(t.entry.TimeoutMs)*time.Millisecond - used)
+}
+
+// TimeoutMs returns the timeout to record in the turn's entry. Only a primary-only handler observes
+// the deadline of its RPC, so other entries record none.
+func (t *Turn) TimeoutMs(rpc context.Context) uint32 {
+	if t.method == nil || !t.method.PrimaryOnly {
+		return 0
+	}
+	deadline, ok := rpc.Deadline()
+	if !ok {
+		return 0
+	}
+	return uint32(min(max(time.Until(deadline).Milliseconds(), 1), math.MaxUint32))
+}
+
+// output returns the reply and the writes of a handler that has returned. The result is never nil.
+func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	result = new(pb.HandlerResult)
+	if r.t.keepsWrites(&r.reply) {
+		r.enforceQuota(quota.Flags.AllowsCommit)
+		result.Writes = r.tx.TakeWrites()
+	}
+	if err := cmp.Or(r.panicked, txError(r.tx, r.names, len(r.names) > 0 && !r.t.hasStableKeys())); err != nil {
+		return result, err
+	}
+	if r.performed.Load() {
+		r.reply.WaitMs = 0
+	}
+	result.Reply, err = replies.ToProto(orderstate.MessageID{}, &r.reply)
+	return result, err
+}
+
+func (r *primaryRun) encode() ([]byte, error) {
+	result, err := r.output()
+	if err != nil {
+		return nil, err
+	}
+	return Marshal(result)
+}
+
+// Perform implements turn.Effects. It does not log the result. It waits until the request is
+// stable, because the idempotency key would change if a failover lost the entry.
+func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) (res turn.EffectResult, err error) {
+	if env.Tx != nil && env.Tx.Err() != nil {
+		return res, env.Tx.Err()
+	}
+	if err := r.t.m.log.AwaitEffect(r.ctx, r.t.entry.OrderNum); err != nil {
+		return res, err
+	}
+	r.performed.Store(true)
+	info := r.info
+	if e.Call == nil {
+		if err := r.admitEffect(); err != nil {
+			return res, err
+		}
+		if r.useName(e.Name) > 0 { // the order of the two could differ in a second run
+			return res, status.Errorf(codes.FailedPrecondition, "understudy: primary-only method %s has two side "+
+				"effects named %.100q; name each differently, or use transport.CallName", env.Method(), e.Name)
+		}
+		info.ID = r.t.effectKey(e.Name, 0)
+		return e.Do(r.ctx, info), nil
+	}
+	r.t.m.app.Callees.Add(e.Call.Callee())
+	number := env.NextEffect()
+	info.ID = turn.EffectID(r.t.m.group(), r.t.entry, number)
+	switch plan, err := r.t.m.sender().Plan(r.ctx, e.Call, info); {
+	case err != nil:
+		return res, err
+	case plan.OneWay != nil:
+		value, err := nested.EncodeCall(plan.OneWay)
+		if err == nil {
+			r.tx.PutRow(r.t.outboxRow(number, value))
+		}
+		return res, err
+	case plan != turn.Plan{}: // a second run could send another request, and get the first run's reply
+		return res, status.Errorf(codes.FailedPrecondition,
+			"understudy: primary-only method %s cannot make a writing call to group %s; "+
+				"use a one-way method, or an understudy.Timer", env.Method(), e.Call.Callee().Name())
+	}
+	if err := r.admitEffect(); err != nil {
+		return res, err
+	}
+	info.Track = r.t.m.tracker(&r.t.lock)
+	return e.Do(r.ctx, info), nil
+}
+
+func (r *primaryRun) useName(name string) (earlier int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.names.use(name)
+}
+
+// InCoroutine implements turn.Effects. Every goroutine may perform side effects.
+func (*primaryRun) InCoroutine() bool { return true }
+
+// Spawn implements turn.Effects with an ordinary goroutine.
+func (r *primaryRun) Spawn(env *turn.Turn, f func()) (wait func()) {
+	done := make(chan struct{})
+	r.spawned.Go(func() {
+		var err error
+		defer close(done)
+		defer func() {
+			r.mu.Lock()
+			defer r.mu.Unlock()
+			if err != nil {
+				r.panicked = err
+			}
+		}()
+		r.t.m.app.protect(env, &err, f)
+	})
+	return func() { <-done }
+}
+
+// Transact implements turn.Effects.
+func (r *primaryRun) Transact(f func(*tables.Tx)) { f(r.tx) }

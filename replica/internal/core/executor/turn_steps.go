@@ -1,0 +1,330 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+)
+
+// step is the work that one log entry causes: a handler runs from its request, or from the result
+// of a side effect, until it parks or returns.
+type step struct {
+	orderNum orderstate.OrderNum
+	slot     int  // in App.steps
+	running  bool // slot is held
+	replayed bool // another primary ordered the entry
+}
+
+// enterStep waits until no checkpoint is being captured, and prevents one until leaveStep.
+func (m *Machine) enterStep(ctx context.Context, method *string) (step, error) {
+	slot, err := m.app.steps.acquireRead(ctx, method)
+	return step{slot: slot, running: err == nil}, err
+}
+
+// leaveStep is idempotent.
+func (m *Machine) leaveStep(s *step) {
+	if s.running {
+		s.running = false
+		m.app.steps.releaseRead(s.slot)
+	}
+}
+
+// stepSummary is the record of a step, kept until all earlier steps have ended too.
+type stepSummary struct {
+	orderNum orderstate.OrderNum
+	ended    bool
+	digest   verify.Digest
+	checksum uint64 // verify.NoChecksum unless this replica ordered the entry
+	method   *string
+}
+
+// summarize completes the digest and the checksum of the running step, if there is one. It verifies
+// a replayed step before Executed changes, so a mismatch is known before the state can be served or
+// copied.
+func (t *Turn) summarize(parked bool) stepSummary {
+	m, out := t.m, t.out
+	defer out.reset()
+	s := stepSummary{orderNum: t.step.orderNum, ended: t.step.running, digest: out.digest,
+		method: cmp.Or(out.method, t.name)}
+	r := verify.Result{OrderNum: s.orderNum, Method: *s.method, Checksum: out.checksum(parked),
+		Failed: out.failed && !out.aborted, Defect: out.defect, Rows: out}
+	switch {
+	case r.Defect != "":
+		m.Verify(r)
+	case !s.ended || m.abandoned.Load(): // the output is not that of the entry
+	case !t.step.replayed:
+		s.checksum = r.Checksum
+	case !t.skipped || !verify.IsParked(m.Checksums.Get(s.orderNum)): // a poison entry may have crashed in a later step
+		m.Verify(r)
+	}
+	if s.ended {
+		m.app.replayLog.setChecksum(s.orderNum, r.Checksum)
+		took := m.app.clock() - t.began
+		m.turnTime.Add(int64(took))
+		t.recordStep(*s.method, took)
+		if t.method != nil && !t.runsAtPrimaryOnly() {
+			t.method.cost.Observe(took)
+		}
+		if t.scope == scopeKeys && t.effects != nil {
+			t.method.speed.SetSlow()
+		} else if t.scope == scopeKeys {
+			t.method.speed.Observe(took)
+		}
+	}
+	return s
+}
+
+// stepTable tracks the open turns and their steps. Steps begin in log order and end in any order.
+type stepTable struct {
+	digests   *Digests
+	checksums *ChecksumLog
+	executed  atomic.Uint64 // every step up to this entry has ended
+
+	mu      sync.Mutex // guards the fields below, and Turn.parking
+	changed sync.Cond  // signaled when a step ends or a turn parks
+	open    map[orderstate.OrderNum]*Turn
+	begun   []stepSummary // the steps after executed, ascending
+	leader  *leader       // nil unless this replica has been the primary
+	stopped error         // set when the incarnation has ended
+}
+
+// parking is the part of a Turn that other goroutines access.
+type parking struct {
+	parked    bool
+	claimed   bool  // the turn's next result is being ordered
+	performed bool  // this replica has started one of its side effects
+	polled    bool  // SlowTurns has seen it
+	stop      error // why the turn will get no further result
+}
+
+// wakeup resumes a parked turn with the result of a side effect, or with an error.
+type wakeup struct {
+	step   step
+	result loggedResult
+	err    error
+}
+
+func (st *stepTable) init(d *Digests, checksums *ChecksumLog) {
+	st.digests, st.checksums, st.open, st.changed.L = d, checksums, map[orderstate.OrderNum]*Turn{}, &st.mu
+}
+
+// begin opens t and records its first step. A turn from a checkpoint has no running step.
+func (st *stepTable) begin(t *Turn) {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	st.open[t.entry.OrderNum] = t
+	if t.step.running {
+		st.begun = append(st.begun, stepSummary{orderNum: t.step.orderNum})
+	}
+}
+
+// finish ends the last step of t, which is nil if the step belongs to no turn.
+func (st *stepTable) finish(t *Turn, s stepSummary) {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	if t != nil {
+		delete(st.open, t.entry.OrderNum)
+	}
+	st.endStep(s)
+}
+
+// endStep advances executed over the steps that have ended. The caller must hold st.mu.
+func (st *stepTable) endStep(s stepSummary) {
+	st.changed.Broadcast()
+	if !s.ended {
+		return
+	}
+	i, _ := slices.BinarySearchFunc(st.begun, s.orderNum, func(s stepSummary, k orderstate.OrderNum) int {
+		return cmp.Compare(s.orderNum, k)
+	})
+	st.begun[i] = s
+	n := 0
+	for ; n < len(st.begun) && st.begun[n].ended; n++ {
+		s := &st.begun[n]
+		if s.checksum != verify.NoChecksum {
+			st.checksums.Use(func(l *verify.ChecksumLog) { l.Put(s.orderNum, s.checksum) })
+		}
+		st.digests.Use(func(sums *verify.Sums) { sums.Record(s.orderNum, s.digest, s.method) })
+		st.executed.Store(uint64(s.orderNum))
+	}
+	st.begun = slices.Delete(st.begun, 0, n)
+}
+
+// park ends a step of t. Exactly one wakeup follows.
+func (st *stepTable) park(t *Turn, s stepSummary) {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	t.parking.parked = true
+	st.endStep(s)
+	if err := cmp.Or(st.stopped, t.parking.stop); err != nil {
+		t.interrupt(err)
+	} else {
+		t.startEffects(st.leader)
+	}
+}
+
+// claim waits until turn k is parked, and reserves it for one result. It returns nil if the turn
+// will get no further result.
+func (st *stepTable) claim(k orderstate.OrderNum) *Turn {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	for {
+		switch t := st.open[k]; {
+		case t == nil || t.parking.stop != nil || st.stopped != nil:
+			return nil
+		case t.parking.parked && !t.parking.claimed:
+			t.parking.claimed = true
+			return t
+		}
+		st.changed.Wait()
+	}
+}
+
+// unclaim undoes claim. t may be nil.
+func (st *stepTable) unclaim(t *Turn) {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	if t != nil {
+		t.parking.claimed = false
+		st.changed.Broadcast()
+	}
+}
+
+// resume begins the step of a result and passes it to t. If it returns false, no turn waits for the
+// result and the caller must finish the step.
+func (st *stepTable) resume(t *Turn, w wakeup) bool {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	st.begun = append(st.begun, stepSummary{orderNum: w.step.orderNum})
+	if t == nil || !t.parking.parked {
+		return false
+	}
+	t.parking.parked, t.parking.claimed = false, false
+	t.effects.wake <- w
+	return true
+}
+
+// interrupt fails the pending and future side effects of the open turns that match.
+func (st *stepTable) interrupt(err error, match func(*Turn) bool) {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	for _, t := range st.open {
+		if match(t) {
+			t.interrupt(err)
+		}
+	}
+	st.changed.Broadcast()
+}
+
+func anyTurn(*Turn) bool { return true }
+
+// interrupt requires stepTable.mu.
+func (t *Turn) interrupt(err error) {
+	if t.parking.stop = err; t.parking.parked {
+		t.parking.parked = false
+		t.effects.wake <- wakeup{err: err}
+	}
+}
+
+// stop interrupts all present and future turns.
+func (st *stepTable) stop() {
+	st.mu.Lock()
+	st.stopped = errIncarnationEnded
+	st.mu.Unlock()
+	st.interrupt(errIncarnationEnded, anyTurn)
+}
+
+// await waits until cond, which runs under st.mu, is true. It fails once the incarnation has ended.
+func (st *stepTable) await(cond func() bool) error {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	for st.stopped == nil && !cond() {
+		st.changed.Wait()
+	}
+	return st.stopped
+}
+
+// awaitSteps waits until the steps that have begun, up to entry k, have ended.
+func (st *stepTable) awaitSteps(k orderstate.OrderNum) error {
+	return st.await(func() bool { return len(st.begun) == 0 || st.begun[0].orderNum > k })
+}
+
+// contains reports whether an open turn matches.
+func (st *stepTable) contains(match func(*Turn) bool) bool {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	for _, t := range st.open {
+		if match(t) {
+			return true
+		}
+	}
+	return false
+}
+
+// sorted returns the open turns in log order. The caller must hold st.mu.
+func (st *stepTable) sorted() []*Turn {
+	return slices.SortedFunc(maps.Values(st.open), func(a, b *Turn) int {
+		return cmp.Compare(a.entry.OrderNum, b.entry.OrderNum)
+	})
+}
+
+// HasOpenTurns reports whether any turn is running or parked.
+func (m *Machine) HasOpenTurns() bool { return m.steps.contains(anyTurn) }
+
+// awaitTurns waits until no turn is open. It fails if the machine is stopped.
+func (m *Machine) awaitTurns() error {
+	return m.steps.await(func() bool { return len(m.steps.open) == 0 })
+}
+
+func (t *Turn) locksState() bool { return t.scope == scopeState }
+
+// IsStateLocked reports whether an open turn blocks LockState even while it is parked.
+func (m *Machine) IsStateLocked() bool { return m.steps.contains((*Turn).locksState) }
+
+// InterruptState fails the side effects of a turn that blocks LockState. Call it at an entry where
+// the primary has captured its state, which proves that the turn had ended there.
+func (m *Machine) InterruptState() { m.steps.interrupt(errUnexpectedEffect, (*Turn).locksState) }
+
+// InSideEffect reports whether a turn that blocks LockState has started a side effect here.
+func (m *Machine) InSideEffect() bool {
+	return m.steps.contains(func(t *Turn) bool { return t.locksState() && t.parking.performed })
+}
+
+// SlowTurn describes a turn that has held rows of the tables for a long time.
+type SlowTurn struct {
+	OrderNum orderstate.OrderNum // of the turn's first entry
+	Method   string
+	Keys     []string // nil if it holds all keys
+	Parked   bool     // it waits for a side effect or nested call
+}
+
+// SlowTurns returns the turns that already held their keys at the previous call, oldest first.
+func (m *Machine) SlowTurns() (slow []SlowTurn) {
+	m.steps.mu.Lock()
+	defer m.steps.mu.Unlock()
+	for _, t := range m.steps.sorted() {
+		if t.parking.polled && t.scope == scopeKeys {
+			slow = append(slow, SlowTurn{t.entry.OrderNum, *t.name, t.keys, t.parking.parked})
+		}
+		t.parking.polled = true
+	}
+	return slow
+}
+
+// openCalls returns the seqNums of a session's requests whose turns have yet to end.
+func (st *stepTable) openCalls(s orderstate.Session) (calls []orderstate.SeqNum) {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	for _, t := range st.open {
+		if t.entry.Kind == orderstate.Request && t.entry.Session == s {
+			calls = append(calls, t.entry.SeqNum)
+		}
+	}
+	return calls
+}

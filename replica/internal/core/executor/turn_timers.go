@@ -1,0 +1,127 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
+)
+
+// A wake entry is a command that starts the turn in which a timer fires.
+
+// timerMethods returns the method under which each named timer runs, and under the empty name that
+// of TTLs. Clients cannot call these methods, whose service is the handler. Timers that are
+// registered after the first call are missing.
+func (a *App) timerMethods() map[string]*Method {
+	if a.timers.Load() == nil {
+		expire := func(context.Context, string) error { return nil } // Tx.TakeTimer deletes the row
+		methods := map[string]*Method{"": {Name: tables.TTLTable, service: expire}}
+		for name, f := range a.catalog.Timers {
+			methods[name] = &Method{Name: tables.TimerTable(name), service: f}
+		}
+		a.timers.CompareAndSwap(nil, &methods)
+	}
+	return *a.timers.Load()
+}
+
+// NewTimerTurn returns the turn for a wake entry.
+func (m *Machine) NewTimerTurn(w *pb.Wake) *Turn {
+	t := m.newTurn(scopeState)
+	name, _ := tables.TimerOf(w.GetTable(), string(w.GetKey()))
+	if t.wake, t.method = w, m.app.timerMethods()[name]; t.method == nil {
+		t.scope, t.name = scopeNone, &w.Table
+		return t
+	}
+	if t.name, t.lock.Method = &t.method.Name, t.method.Name; m.HasTables() {
+		t.scope, t.keys = scopeKeys, toStrings(w.GetKeys())
+		t.lock.Keys = t.keys
+	}
+	return t
+}
+
+func toStrings(keys [][]byte) (converted []string) {
+	for _, key := range keys {
+		converted = append(converted, string(key))
+	}
+	return converted
+}
+
+// HasHandler reports whether this release can run the turn.
+func (t *Turn) HasHandler() bool { return t.method != nil }
+
+// EncodeCommand returns the command that starts the turn, which must come from NewTimerTurn.
+func (t *Turn) EncodeCommand() []byte {
+	c := &pb.Command{Kind: &pb.Command_Wake{Wake: t.wake}}
+	message, _ := Marshal(c) // the name of a declared table is valid UTF-8
+	return message
+}
+
+// loggedBody returns the message of the turn's entry for the replay log, or nil.
+func (t *Turn) loggedBody() *wire.Body {
+	if t.wake == nil || t.m.app.replayLog == nil {
+		return t.body
+	}
+	return &wire.Body{Payload: t.EncodeCommand()}
+}
+
+func (t *Turn) runTimer() {
+	row := tables.Row{Table: t.wake.GetTable(), Key: string(t.wake.GetKey())}
+	if t.timer = tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key)); t.timer == nil || t.method == nil {
+		t.m.app.log.Error("log entry fires an unknown timer; check the service version", "timer", *t.name,
+			"order_num", t.entry.OrderNum)
+		t.out.addMarker()
+		t.out.defect = "this replica does not have the timer or its handler"
+		return
+	}
+	t.reply = new(replies.Reply)
+	defer t.recordFailure(row) // also after runtime.Goexit
+	switch {
+	case row.Table != tables.TTLTable && !t.admitTimer():
+		t.reply.SetError(errSkipped)
+	case t.moved != nil: // it was set before the service was sharded, and its keys have several roots
+		t.reply.SetError(t.moved)
+	default:
+		t.runUnary(nil, timerCall{t})
+	}
+}
+
+// timerCall invokes the handler of a turn's timer.
+type timerCall struct{ t *Turn }
+
+func (c timerCall) run(ctx context.Context) (any, error) {
+	t := c.t
+	table, rowKey := t.wake.GetTable(), string(t.wake.GetKey())
+	t.transact(t.env.Tx, func(tx *tables.Tx) { tx.TakeTimer(table, rowKey) })
+	_, key := tables.TimerOf(table, rowKey)
+	return nil, t.method.instance().(tables.TimerFunc)(ctx, key)
+}
+
+// recordFailure stores the retry or the dead letter of a timer whose handler has failed.
+func (t *Turn) recordFailure(row tables.Row) {
+	err := t.reply.Err()
+	if err == nil || !t.skipped && (!t.step.running || t.effects != nil && t.effects.interrupted != nil) {
+		return
+	}
+	// Without tables, a handler may have set its timer again before it failed.
+	if current := tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key)); current == nil ||
+		current.GetId() == t.timer.GetId() {
+		if t.growth.refused {
+			timers.Postpone(t.timer, t.entry.Time)
+		} else {
+			timers.Fail(t.timer, t.reply.Code(), t.entry.Time, t.isRepeatable() && !t.skipped && t.moved == nil)
+		}
+		row.Value = tables.EncodeTimer(t.timer)
+		err = errors.Join(err, t.apply(row.Writes()))
+	}
+	attrs := []any{"timer", *t.name, "key", row.Key, "attempts", t.timer.GetAttempts(), "err", err}
+	if t.timer.GetDead() {
+		t.m.app.logThrottled(slog.LevelError, "timer failed and is a dead letter", *t.name, attrs...)
+	} else {
+		t.m.app.logThrottled(slog.LevelWarn, "timer failed", *t.name, attrs...)
+	}
+}

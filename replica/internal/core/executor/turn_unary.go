@@ -1,0 +1,244 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// Invocation is a unary call as it leaves the server's interceptor chain.
+type Invocation struct {
+	Method  *Method
+	Caller  metadata.MD // the incoming metadata that is visible to the handler
+	Req     any
+	Handler grpc.UnaryHandler
+	Message []byte // the encoded request
+}
+
+func (i *Invocation) run(ctx context.Context) (any, error) {
+	m := i.Method
+	if m.rebuilt.Load() == nil {
+		return m.intercept(ctx, i.Req, &m.info, i.Handler)
+	}
+	// Handler may belong to an instance that was replaced while the call waited for a takeover.
+	return m.Invoke(ctx, i.Message,
+		func(ctx context.Context, _ any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			return m.intercept(ctx, i.Req, info, handler)
+		})
+}
+
+// intercept calls handler through the replicated interceptors, if any.
+func (m *Method) intercept(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
+	if m.interceptor == nil {
+		return m.recordReplyType(handler(ctx, req))
+	}
+	return m.recordReplyType(m.interceptor(ctx, req, info, handler))
+}
+
+// replayedCall invokes a handler with a request from the log.
+type replayedCall struct {
+	method  *Method
+	payload []byte
+}
+
+func (r *replayedCall) run(ctx context.Context) (any, error) {
+	return r.method.recordReplyType(r.method.Invoke(ctx, r.payload, r.method.interceptor))
+}
+
+// WithCaller attaches caller to ctx as incoming metadata and as the principal.
+func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
+	if len(caller) == 0 {
+		return ctx
+	}
+	if principal := caller[wire.PrincipalKey]; len(principal) > 0 {
+		ctx, caller = turn.WithPrincipal(ctx, principal[0]), maps.Clone(caller)
+		delete(caller, wire.PrincipalKey) // a handler that passes its metadata on has its own principal
+	}
+	if _, ok := caller[wire.MessageKey]; ok { // nor does it pass on this key
+		caller = maps.Clone(caller)
+		delete(caller, wire.MessageKey)
+	}
+	if md, ok := metadata.FromIncomingContext(ctx); ok { // a read-only handler also sees the RPC's
+		maps.Copy(md, caller)
+		caller = md
+	}
+	return metadata.NewIncomingContext(ctx, caller)
+}
+
+// runUnary runs a unary handler, its coroutines, and the streaming handlers that it unblocks.
+func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
+	app, env := t.m.app, &t.env
+	env.Init(t.method.Name, t.entry, t.m.secret)
+	env.Effects = unaryEffects{t}
+	if t.scanScope = scopeOf(caller); t.timer.GetGroupScope() {
+		t.scanScope = ownGroup
+	}
+	if t.locksState() {
+		defer t.runWaiters()
+	}
+	switch {
+	case t.method.PrimaryOnly && app.HasTables():
+		t.runPrimaryOnly(caller, call)
+		return
+	case t.scope == scopeState:
+		app.turns.setExecuting(t.name)
+	default:
+		env.Tx = app.tables.BeginIn(t.keys, t.owned).WithScope(t.scanScope)
+		t.recordReads(env.Tx)
+	}
+	if t.method.PrimaryOnly {
+		t.runOnStorage(caller, call)
+		return
+	}
+	defer t.endHandler()
+	t.value = app.call(WithCaller(env.Context(), caller), env, t.reply, call)
+	if msg, ok := t.value.(proto.Message); ok {
+		t.reply.Known = knownFields(msg, t.reply.Payload)
+	}
+}
+
+// endHandler waits for the coroutines of a handler that has returned, and commits its writes.
+func (t *Turn) endHandler() {
+	t.fail(t.awaitSpawned())
+	t.fail(t.rowsErr)
+	t.env.End()
+	t.reply.OrderNum = t.step.orderNum // the reply also depends on the effect results
+	if tx := t.env.Tx; tx != nil {
+		if t.reply.Status == nil {
+			t.enforceQuota(quota.Flags.AllowsCommit)
+		}
+		if fx := t.effects; fx != nil {
+			t.fail(txError(tx, fx.names, fx.unrepeatable))
+		} else {
+			t.fail(tx.Err())
+		}
+		t.commit(tx.TakeWrites())
+	}
+}
+
+// txError returns the error of a transaction. A code that tells the caller that nothing was
+// executed becomes Unknown if a new call could repeat one of the handler's effects. Only after
+// Unavailable can the caller keep its idempotency key, and thereby the keys of the named side
+// effects. The quota refuses a call only before its first effect.
+func txError(tx *tables.Tx, names effectNames, unrepeatable bool) error {
+	err := tx.Err()
+	code := status.Code(err)
+	final := code == codes.FailedPrecondition || code == codes.ResourceExhausted && !errors.Is(err, errStateQuota)
+	if unrepeatable && (final || code == codes.Unavailable) || len(names) > 0 && final {
+		return status.Errorf(codes.Unknown,
+			"understudy: a table operation failed after a side effect or nested call, which is not rolled back: %v",
+			err)
+	}
+	return err
+}
+
+// fail replaces the reply with err, unless err is nil.
+func (t *Turn) fail(err error) {
+	if err != nil {
+		t.reply.SetError(err)
+		t.value = nil
+	}
+}
+
+// keepsWrites reports whether a handler with the given reply commits. Only tables roll back.
+func (t *Turn) keepsWrites(reply *replies.Reply) bool { return reply.Status == nil || !t.m.HasTables() }
+
+// commit applies the turn's writes, unless they are rolled back.
+func (t *Turn) commit(writes tables.Writes) {
+	if t.effects != nil {
+		t.fail(t.effects.interrupted) // even if the handler ignored the error
+	}
+	if t.keepsWrites(t.reply) && t.step.running {
+		t.fail(t.apply(writes))
+	}
+}
+
+// apply changes the replicated state in the running step.
+func (t *Turn) apply(writes tables.Writes) error {
+	if len(writes) > 0 {
+		t.m.visible.mark(t.step.orderNum, t.keys) // first, so that a read that sees the writes depends on the step
+		growth, err := t.m.rows.Commit(writes)
+		if err != nil {
+			t.out.defect = "this replica cannot apply the writes: " + err.Error()
+			return status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err)
+		}
+		t.growth.actual += growth
+		t.out.addWrites(t.m.app.catalog, writes)
+	}
+	return nil
+}
+
+// unaryEffects is the turn.Effects of a unary handler, and the owner of its coroutines.
+type unaryEffects struct{ t *Turn }
+
+func (u unaryEffects) method() *string { return u.t.name }
+func (unaryEffects) isAborted() bool   { return false }
+
+// Perform implements turn.Effects.
+func (u unaryEffects) Perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (turn.EffectResult, error) {
+	u.t.enforceQuota(quota.Flags.AllowsEffect)
+	if env.Tx != nil && env.Tx.Err() != nil { // the call will be rolled back
+		return turn.EffectResult{}, env.Tx.Err()
+	}
+	u.t.expectWrites(env.Tx)
+	return u.t.perform(ctx, env, e)
+}
+
+// Transact implements turn.Effects.
+func (u unaryEffects) Transact(f func(*tables.Tx)) { u.t.transact(nil, f) }
+
+// InCoroutine implements turn.Effects.
+func (u unaryEffects) InCoroutine() bool {
+	s := u.t.scheduler.Load()
+	return s != nil && s.running.Load() != nil
+}
+
+// Spawn implements turn.Effects.
+func (u unaryEffects) Spawn(env *turn.Turn, f func()) (wait func()) {
+	t, s := u.t, u.t.coroutines()
+	c := s.spawn(u, func() { t.m.app.protect(env, &t.panicked, f) }, func(bool) {})
+	t.spawned = append(t.spawned, c)
+	isDone := func() bool { return c.done }
+	return func() {
+		if by := s.running.Load(); by != nil {
+			s.await(by, isDone, nil)
+			return
+		}
+		t.runUntil(context.Background(), u, isDone)
+	}
+}
+
+// coroutines returns the turn's scheduler. Turns that can overlap each have their own.
+func (t *Turn) coroutines() *scheduler {
+	s := t.scheduler.Load()
+	if s == nil {
+		s = &scheduler{turns: new(sequencer), afterLateExit: func() {}}
+		t.scheduler.Store(s)
+	}
+	return s
+}
+
+// awaitSpawned runs a unary handler's coroutines to completion, and fails if one panicked.
+func (t *Turn) awaitSpawned() error {
+	if len(t.spawned) > 0 {
+		t.runUntil(context.Background(), unaryEffects{t}, func() bool {
+			return !slices.ContainsFunc(t.spawned, func(c *coroutine) bool { return !c.done })
+		})
+	}
+	return t.panicked
+}

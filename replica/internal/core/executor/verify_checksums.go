@@ -1,0 +1,43 @@
+package executor
+
+import (
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+)
+
+// stepOutput accumulates the digest and the checksum of a step.
+type stepOutput struct {
+	digest              verify.Digest
+	method              *string // if not nil, the streaming method that ran
+	scratch             []byte
+	portable, unordered uint32
+	aborted             bool // the library or an operator ended the call, so an error is expected
+	failed              bool
+	defect              string
+	writes              tables.Writes // the last that were committed
+}
+
+// String names the rows that the step has written last, or returns "".
+func (d *stepOutput) String() string { return tables.DescribeWrites(d.writes) }
+
+// add adds a message, given its wire.PortableSum, and its status code to the checksum.
+func (d *stepOutput) add(portable uint32, message []byte, code uint32) {
+	const spread = 0x9e3779b1 // scales the status code, so that a change in message length cannot cancel it out
+	d.failed = d.failed || code != 0
+	d.portable += portable + code*spread
+	sum := uint32(len(message)) + code*spread
+	t, m := castagnoli, message
+	for ; len(m) >= 8; m = m[8:] { // unrolled, because every reply passes through here
+		sum += t[m[0]] + t[m[1]] + t[m[2]] + t[m[3]] + t[m[4]] + t[m[5]] + t[m[6]] + t[m[7]]
+	}
+	for _, b := range m {
+		sum += t[b]
+	}
+	d.unordered += sum
+}
+
+func (d *stepOutput) checksum(parked bool) uint64 {
+	return verify.Checksum(d.portable, d.unordered, parked)
+}
+
+func (d *stepOutput) reset() { *d = stepOutput{scratch: d.scratch} }

@@ -1,0 +1,197 @@
+package frontend
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
+)
+
+const maxPrincipal = 1024 // bytes
+
+// AddMetadata makes a key of the caller's metadata available to handlers on every replica.
+func (c *Config) AddMetadata(key string) error {
+	key = strings.ToLower(key)
+	reserved := []string{"", "authorization", wire.HeaderKey, wire.PrincipalKey, wire.FingerprintKey, wire.MessageKey}
+	if slices.Contains(reserved, key) || strings.HasPrefix(key, "grpc-") {
+		return fmt.Errorf("key %q is not allowed", key)
+	}
+	if !slices.Contains(c.Metadata, key) {
+		c.Metadata = append(c.Metadata, key)
+	}
+	return nil
+}
+
+// hintKeys are the embedded keys that no interceptor has to check. Any client can choose their
+// values, so they must grant nothing; see idempotency.NewMessage.
+var hintKeys = []string{wire.ChainKey, wire.GroupKey, wire.MessageKey}
+
+// EmbeddedKeys returns the metadata keys whose values clients must embed in their requests.
+func (c *Config) EmbeddedKeys() []string {
+	keys := slices.Concat(c.Metadata, hintKeys)
+	if c.Principal != nil && !c.Anonymous {
+		keys = append(keys, wire.PrincipalKey)
+	}
+	return keys
+}
+
+// callerMetadata returns the part of an RPC's incoming metadata that handlers may read.
+func (c *Config) callerMetadata(rpc context.Context) metadata.MD {
+	var md metadata.MD
+	for _, k := range c.Metadata {
+		md = withValues(md, k, metadata.ValueFromIncomingContext(rpc, k)...)
+	}
+	return md
+}
+
+// withValues sets the values of a key, if there are any. It allocates md if necessary.
+func withValues(md metadata.MD, key string, values ...string) metadata.MD {
+	if len(values) == 0 {
+		return md
+	}
+	if md == nil {
+		md = metadata.MD{}
+	}
+	md[key] = values
+	return md
+}
+
+// authenticate runs the function given to replica.WithSessionAuth, if any.
+func (s *Server) authenticate(ctx context.Context) error {
+	if f := s.config.Authenticate; f != nil {
+		if err := s.app.RunIsolated(ctx, "WithSessionAuth", func() error { return f(ctx) }); err != nil {
+			return errAuthenticate(ctx, err)
+		}
+	}
+	return nil
+}
+
+const (
+	reauthInterval = 30 * time.Second
+	reauthTimeout  = 10 * time.Second
+)
+
+// authenticateStream authenticates a stream of the Connection service, and again periodically until
+// ctx ends. When the stream's credentials are no longer accepted, it calls cancel. A client with
+// newer ones then opens another stream for the same session. Otherwise its session expires.
+func (s *Server) authenticateStream(ctx context.Context, cancel context.CancelCauseFunc) error {
+	if err := s.authenticate(ctx); err != nil || s.config.Authenticate == nil {
+		return err
+	}
+	go func() {
+		for {
+			select {
+			case <-time.After(reauthInterval):
+			case <-ctx.Done():
+				return
+			}
+			attempt, stop := context.WithTimeout(ctx, reauthTimeout)
+			err := s.authenticate(attempt)
+			if stop(); err != nil {
+				cancel(errCredentialsExpired)
+				return
+			}
+		}
+	}()
+	return nil
+}
+
+// principal returns the caller's identity. ctx is the context after the server's interceptors.
+func (c *Config) principal(ctx context.Context) (string, error) {
+	if c.Principal == nil {
+		return "", nil
+	}
+	name := c.Principal(ctx)
+	if len(name) > maxPrincipal {
+		return "", status.Errorf(codes.Internal, "understudy: the principal has %d bytes; the limit is %d", len(name),
+			maxPrincipal)
+	}
+	return name, nil
+}
+
+// identify returns the caller's principal, and the metadata for the handler, which includes it.
+func (c *Config) identify(ctx context.Context) (principal string, caller metadata.MD, err error) {
+	caller = c.callerMetadata(ctx)
+	if principal, err = c.principal(ctx); principal != "" {
+		caller = withValues(caller, wire.PrincipalKey, principal)
+	}
+	return principal, caller, err
+}
+
+// checkMetadata verifies that the metadata embedded in a request, which handlers see on every
+// replica, equals the metadata of ctx, which the server's interceptors have checked.
+func (c *Config) checkMetadata(ctx context.Context, carried metadata.MD) error {
+	actual := c.callerMetadata(ctx)
+	if maps.EqualFunc(actual, carried, slices.Equal) {
+		return nil
+	}
+	for _, k := range hintKeys { // not compared below, but handlers read them
+		if len(carried[k]) > 0 && turn.CheckMetadata(metadata.MD{k: carried[k]}) != nil {
+			return errHeader(fmt.Errorf("the request embeds an invalid value of %s", k))
+		}
+	}
+	for _, k := range slices.Sorted(maps.Keys(metadata.Join(actual, carried))) {
+		exempt := slices.Contains(hintKeys, k) || k == wire.PrincipalKey // see authorize
+		if !exempt && !slices.Equal(actual[k], carried[k]) {
+			return status.Errorf(codes.PermissionDenied,
+				"understudy: metadata %q differs between the request and its RPC; set it before the "+
+					"call with metadata.AppendToOutgoingContext, because per-RPC credentials and interceptors after "+
+					"interceptor.DialOptions run too late; server interceptors must not change it", k)
+		}
+	}
+	return nil
+}
+
+// checkConnection rejects a library client's request that names a stock client's connection. The
+// client could otherwise take the turns of many callers.
+func (c *Config) checkConnection(h *wire.Header) error {
+	if h.Connection != 0 && !c.forwarded {
+		return errHeader(errors.New("only a forwarding session can name a connection"))
+	}
+	return nil
+}
+
+// authorize verifies the metadata, the principal and the idempotency key that a library client has
+// embedded in a request. ctx is the context after the server's interceptors.
+func (c *Config) authorize(ctx context.Context, m *executor.Method, carried metadata.MD) error {
+	if c.forwarded {
+		return nil
+	}
+	if err := c.checkMetadata(ctx, carried); err != nil {
+		return err
+	}
+	name, err := c.principal(ctx)
+	if err != nil {
+		return err
+	}
+	var want []string
+	if name != "" {
+		want = []string{name}
+	}
+	if declared := carried[wire.PrincipalKey]; !slices.Equal(declared, want) {
+		return status.Errorf(codes.PermissionDenied,
+			"understudy: the caller is authenticated as %q but declares the principal %.100q; "+
+				"use transport.WithPrincipal", name, declared)
+	}
+	switch key := carried[wire.IdempotencyKey]; {
+	case m.ReadOnly || len(key) == 0:
+		return nil
+	case c.Principal == nil:
+		return status.Error(codes.FailedPrecondition, "understudy: idempotency keys are scoped per principal; "+
+			"give the replicas replica.WithPrincipal, with replica.Anonymous if all callers trust each other")
+	default:
+		return idempotency.CheckKey(key)
+	}
+}

@@ -1,0 +1,117 @@
+package frontend
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+var errWrongListener = status.Error(codes.PermissionDenied,
+	"understudy: clients must connect to the client port; the peer port is for forwarding replicas")
+
+// NewForwarded returns the server for the calls that entry replicas forward to the peer listener.
+// Those have passed the user's interceptors already, so it trusts the metadata in them. It needs
+// its own calls of SetMember.
+func (s *Server) NewForwarded() *Server {
+	config := Config{forwarded: true, Metadata: []string{wire.PrincipalKey}}
+	f := New(config, s.app, s.log, s.stopped)
+	f.public = s
+	f.onlyInterceptor.Store(true)
+	return f
+}
+
+// RegisterForwarded registers the result of NewForwarded on the peer listener's server.
+func (s *Server) RegisterForwarded(gs *grpc.Server) {
+	pb.RegisterConnectionServer(gs, s)
+	services := map[string]*grpc.ServiceDesc{}
+	for _, m := range append(slices.Collect(s.app.AllMethods()), readIndexMethod) {
+		i := strings.LastIndex(m.Name, "/")
+		service, name := m.Name[1:i], m.Name[i+1:]
+		if services[service] == nil {
+			services[service] = &grpc.ServiceDesc{ServiceName: service}
+		}
+		s.describeForwarded(services[service], name, m)
+	}
+	for _, desc := range services {
+		gs.RegisterService(desc, nil)
+	}
+}
+
+func (s *Server) describeForwarded(d *grpc.ServiceDesc, name string, m *executor.Method) {
+	if m.IsStreaming() {
+		d.Streams = append(d.Streams, grpc.StreamDesc{StreamName: name, ClientStreams: true, ServerStreams: true,
+			Handler: func(srv any, ss grpc.ServerStream) error {
+				if m.ReadOnly {
+					ss = streamWithContext{ss, s.withStockPeer(ss.Context())}
+				}
+				return s.handleStream(srv, ss, m, func(_ any, rpc grpc.ServerStream) error {
+					return s.public.serveForwardedStream(m, rpc)
+				})
+			}})
+		return
+	}
+	handle := s.wrap(m)
+	chain := s.interceptForwarded
+	d.Methods = append(d.Methods, grpc.MethodDesc{MethodName: name,
+		Handler: func(srv any, ctx context.Context, dec func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+			return handle(srv, ctx, dec, chain)
+		}})
+}
+
+// interceptForwarded is the whole interceptor chain of a forwarded unary call.
+func (s *Server) interceptForwarded(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (any, error) {
+	if c := callFrom(ctx); c.invocation.Method.ReadOnly { // other handlers see no peer
+		ctx = s.withStockPeer(ctx)
+		if needsContextValues(ctx, c.invocation.Method) {
+			c.setFlag(intercepted)
+			next = s.public.withContextValues(info, next)
+		}
+	}
+	return s.interceptUnary(ctx, req, info, next)
+}
+
+// readIndexMethod has no handler: executeForwardedRead answers it.
+var readIndexMethod = func() *executor.Method {
+	m := executor.NewMethod(wire.ReadIndexMethod, nil,
+		func(_ any, ctx context.Context, _ func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
+			return chain(ctx, nil, &grpc.UnaryServerInfo{FullMethod: wire.ReadIndexMethod}, nil)
+		}, nil)
+	m.ReadOnly = true
+	return m
+}()
+
+// executeForwardedRead obtains a read index, and then executes a read-only method.
+func (c *call) executeForwardedRead(ctx context.Context) (*replies.Reply, error) {
+	if c.invocation.Method != readIndexMethod {
+		if _, err := c.req.ReadIndex(ctx); err != nil {
+			return nil, err
+		}
+		return c.executeRead(ctx)
+	}
+	index, err := c.req.ExecutedReadIndex(ctx)
+	if err != nil {
+		return nil, err
+	}
+	payload, err := executor.Marshal(index)
+	return &replies.Reply{OrderNum: orderstate.OrderNum(index.GetOrderNum()), Payload: payload}, err
+}
+
+// awaitReadIndex makes a forwarded read-only stream observe the writes that preceded its input.
+func (c *serverStream) awaitReadIndex(ctx context.Context, midStream bool) (err error) {
+	if c.server.config.forwarded {
+		_, err = c.member.ReadIndex(ctx, midStream)
+	}
+	return err
+}

@@ -1,0 +1,233 @@
+// Package frontend is the client-facing gRPC side of a replica. It serves unary calls (unary.go),
+// which arrive as RPCs (unary_rpc.go) or multiplexed (unary_mux.go) on a client's session stream
+// (session.go), and streaming calls (stream.go, stream_readonly.go). It passes the calls of stock
+// clients (stock.go) to the primary (forwarded.go). Package member makes all protocol decisions.
+package frontend
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"math"
+	"reflect"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
+	"github.com/understudy-rpc/understudy/replica/internal/work"
+)
+
+// Config holds the options of package replica that concern clients.
+type Config struct {
+	Methods method.Declarations // the method options that were set in Go
+
+	Metadata         []string // keys that handlers may read
+	ReplicatedUnary  []grpc.UnaryServerInterceptor
+	ReplicatedStream []grpc.StreamServerInterceptor
+	Unreplicated     map[string]bool // by service name
+	Authenticate     func(context.Context) error
+	NoMultiplexing   bool
+
+	Principal  func(context.Context) string // may be nil
+	Anonymous  bool                         // Principal always returns ""
+	Forwarder  *forward.Forwarder           // nil unless stock clients are accepted
+	RequireKey bool
+	forwarded  bool // see NewForwarded
+
+	// Set by the node.
+	Service, Group string
+	Directory      func(ctx context.Context, name string) Directory // nil if the name is not the service's
+}
+
+// Server serves a replica's clients, across all its incarnations.
+type Server struct {
+	pb.UnimplementedConnectionServer
+	config  Config
+	app     *executor.App
+	log     *logs.Logger
+	stopped <-chan struct{}
+	public  *Server // set by NewForwarded to the server of the client port
+	peers   forward.PeerCodec
+
+	localWorkers work.Pool // see ServeLocal
+	arrivals     sync.Map  // see arriveStock; by the Done channel of the RPC
+
+	// All interceptors of the gRPC server, or nil if they are unknown. Constant after Check.
+	unaryChain  grpc.UnaryServerInterceptor
+	streamChain grpc.StreamServerInterceptor
+
+	// For multiplexed calls. Constant after Check.
+	maxHeaderSize int // bytes
+	maxSendSize   int // bytes
+	transport     grpcprobe.Transport
+
+	// Constant after CloseRegistration.
+	services    map[string]bool // the replicated ones
+	registerErr error           // the first registration error
+	connected   bool            // the Connection service is registered
+
+	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
+	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
+	member              atomic.Pointer[member.Member]               // nil until SetMember
+	onlyInterceptor     atomic.Bool                                 // the unary chain has no interceptor of the user's
+	codecForced         atomic.Bool                                 // by grpc.ForceServerCodec
+	unreplicatedCalls   atomic.Int64                                // unary calls in progress
+
+	mu            sync.Mutex    // guards the fields below
+	memberChanged chan struct{} // closed and replaced by SetMember
+	abort         func(error)   // nil until CloseRegistration
+}
+
+// New returns a server that rejects calls until SetMember. Closing stopped fails the session
+// streams that are waiting for a member.
+func New(c Config, app *executor.App, log *logs.Logger, stopped <-chan struct{}) *Server {
+	return &Server{config: c, app: app, log: log, stopped: stopped, services: map[string]bool{},
+		memberChanged: make(chan struct{}), maxHeaderSize: defaultMaxHeaderSize, maxSendSize: math.MaxInt32}
+}
+
+// SetMember directs new calls and sessions to the member of a new incarnation.
+func (s *Server) SetMember(m *member.Member) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.member.Store(m)
+	close(s.memberChanged)
+	s.memberChanged = make(chan struct{})
+}
+
+// awaitState waits for a member that has a state to which a session can attach.
+func (s *Server) awaitState(ctx context.Context) (*member.Member, error) {
+	for ctx.Err() == nil {
+		s.mu.Lock()
+		m, changed := s.member.Load(), s.memberChanged
+		s.mu.Unlock()
+		if m != nil && m.AwaitState(ctx) == nil && m.Context().Err() == nil {
+			return m, nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+		case <-s.stopped:
+			return nil, status.Error(codes.Unavailable, "replica: stopped")
+		}
+	}
+	return nil, StatusOf(context.Cause(ctx))
+}
+
+// CloseRegistration ends service registration. Any later attempt passes an error to abort.
+func (s *Server) CloseRegistration(abort func(error)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.abort = abort
+}
+
+// Services returns the names of the replicated services.
+func (s *Server) Services() iter.Seq[string] { return maps.Keys(s.services) }
+
+// HasUnreplicatedCalls reports whether a unary call of an unreplicated service is in progress.
+func (s *Server) HasUnreplicatedCalls() bool { return s.unreplicatedCalls.Load() > 0 }
+
+// UnaryInterceptor returns the interceptor for unary calls.
+func (s *Server) UnaryInterceptor() grpc.UnaryServerInterceptor {
+	s.hasUnary.Store(true)
+	return s.interceptUnary
+}
+
+// StreamInterceptor returns the interceptor for streaming calls and session streams.
+func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
+	s.hasStream.Store(true)
+	return s.interceptStream
+}
+
+// Check verifies the limits, codec, services and interceptors of gs. It returns the maximum
+// request size in bytes, or 0 if that is unknown.
+func (s *Server) Check(gs *grpc.Server) (int, error) {
+	prober := grpcprobe.Prober{Warn: s.log.Warn}
+	limits := prober.ServerLimits(gs)
+	maxRequest, err := checkLimits(limits)
+	if err != nil {
+		return 0, err
+	}
+	if limits.MaxHeaderListSize != grpcprobe.Unknown {
+		s.maxHeaderSize = int(min(limits.MaxHeaderListSize, math.MaxInt32))
+	}
+	s.maxSendSize = int(min(limits.MaxSendMsgSize, math.MaxInt32))
+	s.transport = prober.ServerTransport(gs)
+	forced := prober.ForcedCodec(gs)
+	if err := checkCodec(forced); err != nil {
+		return 0, err
+	}
+	s.codecForced.Store(forced != nil)
+	s.unaryChain, s.streamChain = prober.Interceptors(gs)
+	s.onlyInterceptor.Store(reflect.ValueOf(s.unaryChain).Pointer() == reflect.ValueOf(s.interceptUnary).Pointer())
+	s.app.BindReplies = !s.onlyInterceptor.Load() || s.config.Principal != nil
+	services := gs.GetServiceInfo()
+	_, connected := services[pb.Connection_ServiceDesc.ServiceName]
+	switch {
+	case s.registerErr != nil:
+		return 0, s.registerErr
+	case len(s.services) > 0 && !connected:
+		return 0, errors.New(
+			"replica: the services are registered on another server; pass the same server to Registrar and Serve",
+		)
+	case len(s.services) > 0 && !s.hasUnary.Load():
+		return 0, errors.New("replica: " + missingInterceptor("Unary"))
+	case len(s.services) > 0 && !s.hasStream.Load():
+		return 0, errors.New("replica: " + missingInterceptor("Stream"))
+	}
+	if err := errors.Join(s.checkDeclarations(), s.app.CheckEnv()); err != nil {
+		return 0, err
+	}
+	for name := range services {
+		if !s.services[name] && !s.config.Unreplicated[name] {
+			return 0, fmt.Errorf(
+				"replica: service %s is neither registered through Replica.Registrar nor declared with "+
+					"replica.WithUnreplicated", name,
+			)
+		}
+	}
+	if len(s.services) == 0 {
+		s.log.Warn("no replicated service is registered; use Replica.Registrar")
+	}
+	return maxRequest, nil
+}
+
+// checkLimits rejects server limits that would break session streams. It returns the maximum
+// request size in bytes, or 0 if that is unknown.
+func checkLimits(l grpcprobe.Limits) (maxRequest int, err error) {
+	if n := l.MaxConcurrentStreams; n < 2 {
+		return 0, fmt.Errorf(
+			"replica: grpc.MaxConcurrentStreams(%d) is too low: each client's session occupies one stream; "+
+				"use at least 2", n,
+		)
+	}
+	if n := l.MaxSendMsgSize; n < wire.MinMessageLimit {
+		return 0, fmt.Errorf(
+			"replica: grpc.MaxSendMsgSize(%d) is too low: session streams need at "+
+				"least %d", n, wire.MinMessageLimit,
+		)
+	}
+	n := l.MaxRecvMsgSize
+	if n == grpcprobe.Unknown {
+		return 0, nil
+	}
+	if n < wire.MinMessageLimit {
+		return 0, fmt.Errorf(
+			"replica: grpc.MaxRecvMsgSize(%d) is too low: session streams need at "+
+				"least %d", n, wire.MinMessageLimit,
+		)
+	}
+	return int(n), nil
+}

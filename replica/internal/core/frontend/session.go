@@ -1,0 +1,174 @@
+package frontend
+
+import (
+	"context"
+	"errors"
+	"io"
+	"runtime"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/timeouts"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+)
+
+// Attach implements pb.ConnectionServer.
+func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse]) error {
+	ctx, cancel := context.WithCancelCause(stream.Context())
+	defer cancel(nil)
+	// Send the header first, so that the client sees a live connection while the stream waits.
+	if err := stream.SendHeader(nil); err != nil {
+		return err
+	}
+	arrival, err := s.arrive(ctx, rpcSize(ctx))
+	if err != nil {
+		return err
+	}
+	defer arrival.Release()
+	if err := s.authenticateStream(ctx, cancel); err != nil {
+		return err
+	}
+	first, err := stream.Recv()
+	if err != nil && !errors.Is(err, io.EOF) {
+		return err
+	}
+	m, err := s.awaitState(ctx)
+	if err != nil {
+		return err
+	}
+	if err := checkFirst(m, first); err != nil {
+		return EndStream(stream, err)
+	}
+	hello := first.GetHello()
+	if orderstate.Nonce(hello.GetNonce()).IsForwarding() != s.config.forwarded {
+		return errWrongListener
+	}
+	arrival.Release()
+	cs, err := m.NewClientStream(hello, admission.HostOf(connectionOf(ctx)), rpcSize(ctx)+proto.Size(hello), cancel)
+	if err != nil {
+		return err
+	}
+	calls := newMuxServer(ctx, s, cs, hello)
+	stop := context.AfterFunc(m.Context(), func() { cancel(context.Cause(m.Context())) })
+	defer stop()
+
+	sent := make(chan error, 1)
+	go func() { sent <- sendLoop(ctx, cs, stream) }()
+	received := make(chan error, 1)
+	go func() { // exits when gRPC cancels the stream after Attach returns
+		err := receive(m, cs, calls, stream)
+		if !errors.Is(err, io.EOF) {
+			cancel(err) // also interrupts the wait for the session
+		}
+		received <- err
+	}()
+	defer cs.Detach()
+	if err := cs.Attach(ctx); err != nil {
+		cancel(err)
+		if d := new(member.UnknownSessionError); awaitSent(m.Context(), sent) && errors.As(err, &d) {
+			_ = stream.Send(d.Last) // best effort
+		}
+		return EndStream(stream, err)
+	}
+	select {
+	case err = <-sent:
+	case err = <-received:
+		if errors.Is(err, io.EOF) { // a half-close ends the session gracefully
+			cs.CloseSession(ctx)
+			cancel(nil)
+			awaitSent(m.Context(), sent)
+			return nil
+		}
+	case <-ctx.Done(): // sendLoop may be blocked by a client that is not reading
+	}
+	cancel(err)
+	if cause := context.Cause(ctx); err == nil || ctx.Err() != nil && cause != nil {
+		err = cause
+	}
+	if m.Context().Err() != nil { // the trailer shows the client that the process has not crashed
+		stream.SetTrailer(RejectTrailer(pb.RejectReason_REJECT_REASON_NOT_PRIMARY))
+		return StatusOf(err)
+	}
+	return EndStream(stream, err)
+}
+
+// awaitSent reports whether sendLoop exits in time. A client that is not reading can block it.
+func awaitSent(memberCtx context.Context, sent <-chan error) bool {
+	select {
+	case <-sent:
+		return true
+	case <-time.After(timeouts.Default):
+	case <-memberCtx.Done():
+	}
+	return false
+}
+
+// checkFirst validates the first message of a session stream. It checks the protocol version first,
+// because the meaning of the other fields depends on it.
+func checkFirst(m *member.Member, first *pb.AttachRequest) error {
+	hello := first.GetHello()
+	if hello != nil {
+		if err := m.CheckProtocol("the client", hello.GetProtocol()); err != nil {
+			return err
+		}
+	}
+	switch {
+	case len(hello.GetNonce()) != len(orderstate.Nonce{}):
+		return status.Error(codes.InvalidArgument,
+			"understudy: a session stream must begin with a hello that has a 16-byte nonce")
+	case len(first.GetFrames())+len(first.GetDestOrderInfo()) > 0 || first.GetAcknowledgedEpoch() != 0 ||
+		first.GetOrderRequest() != nil || first.GetPing():
+		return status.Error(codes.InvalidArgument,
+			"understudy: the first message of a session stream must contain only a hello")
+	}
+	return nil
+}
+
+// receive processes the client's messages until the stream ends.
+func receive(
+	m *member.Member, cs *member.ClientStream, calls *muxServer,
+	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
+) error {
+	defer calls.runner.close()
+	for {
+		req, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		if err := cs.Receive(req); err != nil {
+			m.Stats.Rejected.Add(1)
+			return status.Errorf(codes.InvalidArgument, "understudy: %v", err)
+		}
+		if err := calls.dispatch(req); err != nil {
+			m.Stats.Rejected.Add(1)
+			return status.Errorf(codes.InvalidArgument, "understudy: %v", err)
+		}
+	}
+}
+
+// sendLoop sends the queued responses to the client in batches.
+func sendLoop(
+	ctx context.Context, cs *member.ClientStream,
+	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
+) error {
+	for {
+		select {
+		case <-cs.Ready():
+			runtime.Gosched() // lets ready goroutines add to the batch
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+		if out := cs.Next(); out != nil {
+			if err := stream.Send(out); err != nil {
+				return err
+			}
+		}
+	}
+}

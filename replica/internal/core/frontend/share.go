@@ -1,0 +1,100 @@
+package frontend
+
+import (
+	"context"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// ledger returns the ledger of the current incarnation.
+func (s *Server) ledger() *admission.Ledger {
+	if m := s.member.Load(); m != nil {
+		return m.Executor.Ledger
+	}
+	return admission.NewLedger(budget.Unbounded()) // Serve is starting
+}
+
+// rpcSize returns the memory that an RPC holds apart from its messages, in bytes.
+func rpcSize(rpc context.Context) int {
+	return admission.Overhead + admission.MetadataSize(grpcprobe.IncomingMetadata(rpc))
+}
+
+// sendSize returns the memory that a send holds while the receiver is not reading: the message, and
+// the 64 KiB that gRPC queues before it. gRPC's pool rounds those up to about twice their size.
+func sendSize(message int) int { return 128<<10 + message }
+
+// connectionOf returns the user that stands for an RPC's connection.
+func connectionOf(rpc context.Context) admission.User {
+	u := admission.User{Kind: admission.Connection}
+	if p, ok := peer.FromContext(rpc); ok && p.Addr != nil {
+		u.Name = p.Addr.String()
+	}
+	return u
+}
+
+// arrive charges an RPC until its user is known.
+func (s *Server) arrive(rpc context.Context, size int) (admission.Charge, error) {
+	charge, err := s.ledger().Arrive(size, func() admission.User { return connectionOf(rpc) })
+	if err != nil && !s.isStock(rpc) { // an earlier attempt may have been executed, so the client must retry
+		err = status.Error(codes.Unavailable, status.Convert(err).Message())
+	}
+	return charge, stockRejection(rpc, err)
+}
+
+// stockRejection returns the error with which an entry replica rejects a call. It cannot know
+// whether an idempotency key is new, so such a call's outcome is unknown; see forward.Call.Status.
+func stockRejection(rpc context.Context, err error) error {
+	if err != nil && len(metadata.ValueFromIncomingContext(rpc, wire.IdempotencyKey))+
+		len(metadata.ValueFromIncomingContext(rpc, wire.CallIDKey)) > 0 {
+		return admission.Ambiguous(err, codes.Unavailable)
+	}
+	return err
+}
+
+// expansion returns the memory that decoding will add to a request, or 0 if admission.Overhead
+// covers it. It returns an error if that could not fit any user's share.
+func (s *Server) expansion(m *executor.Method, request []byte) (int, error) {
+	size := m.Expansion(request)
+	if size <= admission.Overhead/2 {
+		return 0, nil
+	}
+	if limit := s.ledger().Memory.Limit() / 2; size > limit {
+		return 0, status.Errorf(codes.ResourceExhausted, "understudy: the decoded request would need %d bytes, "+
+			"and the limit is %d; send fewer elements, or raise replica.WithMemoryLimit", size, limit)
+	}
+	return size, nil
+}
+
+// arriveStock charges a stock client's stream until endArrival. The charge is not in the context,
+// because a wrapped stream would look like the work of an interceptor; see grpcprobe.IsWrapped.
+func (s *Server) arriveStock(rpc context.Context) error {
+	charge, err := s.arrive(rpc, rpcSize(rpc))
+	if err == nil {
+		s.arrivals.Store(originalContext(rpc).Done(), &charge)
+	}
+	return err
+}
+
+// endArrival releases the charge of arriveStock, if ctx is the RPC's or is derived from it.
+func (s *Server) endArrival(ctx context.Context) {
+	if charge, ok := s.arrivals.LoadAndDelete(originalContext(ctx).Done()); ok {
+		charge.(*admission.Charge).Release()
+	}
+}
+
+// stockAccount returns the account of a stock client's call with a verified principal.
+func (s *Server) stockAccount(conn admission.User, principal string) *admission.Account {
+	if principal == "" {
+		return s.ledger().Account(conn)
+	}
+	return s.ledger().AccountOf(principal, 0, nil)
+}

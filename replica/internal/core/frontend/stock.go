@@ -1,0 +1,243 @@
+package frontend
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/protocodec"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
+	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
+)
+
+// A stock client's call takes these steps at the replica that receives it:
+//
+//	admit → the user's interceptors → describe → forward to the primary
+//
+// The primary forwards to itself too, but without a socket (unary_local.go). A unary call is
+// authenticated again before a late attempt; see forward.Call.Authorize.
+//
+// Context values cannot be forwarded, so a read-only call whose interceptors may have set any runs
+// on this replica instead (stock_read.go), if it can (forwarded_read.go).
+
+// isStock reports whether an RPC is from a stock client and this replica accepts those.
+func (s *Server) isStock(ctx context.Context) bool {
+	return s.config.Forwarder != nil && len(metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)) == 0
+}
+
+// admitStock authenticates a stock call, which has no session that could have been authenticated.
+func (s *Server) admitStock(ctx context.Context, conn admission.User) error {
+	if err := s.authenticate(ctx); err != nil {
+		return err
+	}
+	return s.config.Forwarder.Conns.Admit(conn.Name)
+}
+
+// describeStock collects what the handler needs to know about a stock call. ctx is the context
+// after the server's interceptors.
+func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forward.Request, err error) {
+	r.Method, r.Retryable = m.Name, m.ReadOnly
+	if names := metadata.ValueFromIncomingContext(ctx, wire.GroupKey); len(names) > 0 {
+		r.Group = names[0]
+	}
+	if r.Principal, r.Caller, err = s.config.identify(ctx); err != nil {
+		return r, err
+	}
+	if r.Group != "" {
+		r.Caller = withValues(r.Caller, wire.GroupKey, r.Group)
+	}
+	if m.ReadOnly {
+		s.describeRead(ctx, &r)
+		return r, nil
+	}
+	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata
+		r.Metadata = withValues(nil, m.Key[0], r.Caller[m.Key[0]]...)
+	}
+	if m.IsStreaming() { // the primary charges the RPC before its first message arrives
+		r.Metadata = withValues(r.Metadata, wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
+	}
+	key := r.Caller[wire.IdempotencyKey]
+	if len(key) == 0 {
+		key = metadata.ValueFromIncomingContext(ctx, wire.CallIDKey)
+		r.Caller = withValues(r.Caller, wire.IdempotencyKey, key...)
+	}
+	if r.Retryable = len(key) > 0; !r.Retryable && s.config.RequireKey && !m.IsStreaming() {
+		return r, status.Errorf(codes.InvalidArgument, "understudy: %s requires idempotency-key metadata", m.Name)
+	}
+	return r, idempotency.CheckKey(key)
+}
+
+// clientMetadata returns an RPC's metadata without the keys of gRPC, HTTP and this library, and
+// without values that gRPC would refuse to send.
+func clientMetadata(ctx context.Context) metadata.MD {
+	md, _ := metadata.FromIncomingContext(ctx)
+	maps.DeleteFunc(md, func(k string, values []string) bool {
+		return strings.HasPrefix(k, "grpc-") || strings.HasPrefix(k, "understudy-") || k == "connection" ||
+			k == "host" || turn.CheckMetadata(metadata.MD{k: values}) != nil
+	})
+	return md
+}
+
+// serveStockUnary runs the server's interceptors around a stock client's unary call.
+func (s *Server) serveStockUnary(
+	rpc context.Context, m *executor.Method, request *wire.Raw, overhead int, chain grpc.UnaryServerInterceptor,
+) (any, error) {
+	if _, rest, _ := wire.SplitMetadata(request.Bytes); len(rest) != len(request.Bytes) { // could forge a principal
+		return nil, status.Error(codes.InvalidArgument, "understudy: the request begins with a reserved field")
+	}
+	expansion, err := s.expansion(m, request.Bytes)
+	if err != nil {
+		return nil, err
+	}
+	c := &stockCall{server: s, request: request, chain: chain, conn: connectionOf(rpc),
+		size:       overhead + expansion + stockCopies*len(request.Bytes),
+		invocation: executor.Invocation{Method: m, Message: request.Bytes}}
+	if c.arrival, err = s.arrive(rpc, c.size); err != nil {
+		return nil, err
+	}
+	defer c.arrived.Do(c.arrival.Release)
+	if err := s.admitStock(rpc, c.conn); err != nil {
+		return nil, err
+	}
+	return m.Invoke(rpc, request.Bytes, c.runChain)
+}
+
+// stockCopies is how often a stock client's message is charged: the entry replica holds it both as
+// received and as forwarded.
+const stockCopies = 2
+
+// stockCall is a stock client's unary call as it passes through the interceptor chain.
+type stockCall struct {
+	server     *Server
+	rpc        context.Context // before the interceptors
+	request    *wire.Raw
+	size       int // the memory that the call holds, in bytes
+	conn       admission.User
+	arrival    admission.Charge // of Server.arrive
+	arrived    sync.Once        // releases arrival
+	compared   atomic.Bool      // like the flag of a call
+	chain      grpc.UnaryServerInterceptor
+	invocation executor.Invocation
+}
+
+func (c *stockCall) runChain(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
+	c.rpc, c.invocation.Req, c.invocation.Handler = ctx, req, handler
+	return c.chain(ctx, req, info, c.serve)
+}
+
+// serve is the innermost link of the chain.
+func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
+	m := c.invocation.Method
+	if req != c.invocation.Req ||
+		!c.server.onlyInterceptor.Load() && !c.compared.Load() && !isUnchanged(req, c.request.Bytes) {
+		return nil, errInterceptorChanged(m.Name)
+	}
+	c.compared.Store(true)
+	r, err := c.server.describeStock(ctx, m)
+	if err != nil {
+		return nil, err
+	}
+	c.arrived.Do(c.arrival.Release)
+	account := c.server.stockAccount(c.conn, r.Principal)
+	if err := account.Admit(c.size); err != nil {
+		return nil, stockRejection(ctx, err)
+	}
+	if r.Principal == "" {
+		r.Anonymous = c.conn.Name
+	}
+	account.Calls.Add(c.size)
+	defer account.Calls.Add(-c.size)
+	if r.Retryable && !m.ReadOnly {
+		c.addFingerprint(r.Caller)
+	}
+	r.Size = len(c.request.Bytes)
+	r.Credentials = c
+	local := m.ReadOnly && ctx != c.rpc && c.server.routeRead(c.rpc, &r)
+	call, err := c.server.config.Forwarder.Begin(r)
+	if err != nil {
+		return nil, err
+	}
+	defer call.End()
+	if local {
+		if reply, err := c.server.readLocally(ctx, call, c.invocation); !errors.Is(err, errMustWait) {
+			return reply, err
+		}
+		c.server.interceptAtPrimary(c.rpc, &call.Request)
+	}
+	var header, trailer metadata.MD
+	reply := m.NewReply()
+	err = call.Invoke(ctx, c.request, reply, grpc.Header(&header), grpc.Trailer(&trailer))
+	if err == nil || len(header) > 1 { // a header with only the content type keeps an error from being trailers-only
+		header = handlerMetadata(header)
+	}
+	setMetadata(ctx, header, handlerMetadata(trailer))
+	if err != nil {
+		return nil, err
+	}
+	return reply, nil
+}
+
+// Verify implements forward.Credentials. It runs the interceptors again, while their first run is
+// still waiting for the reply. Only that first run affects the response.
+func (c *stockCall) Verify(principal string) error {
+	ctx, cancel := context.WithTimeout(c.rpc, reauthTimeout)
+	defer cancel()
+	ctx = grpc.NewContextWithServerTransportStream(ctx, discardMetadata{grpc.ServerTransportStreamFromContext(ctx)})
+	if err := c.server.authenticate(ctx); err != nil {
+		return err
+	}
+	var admitted atomic.Bool // an interceptor may call its handler on another goroutine
+	admit := func(ctx context.Context, _ any) (any, error) {
+		name, err := c.server.config.principal(ctx)
+		if err != nil || name != principal {
+			return nil, errPrincipalChanged
+		}
+		admitted.Store(true)
+		return nil, errOnlyAuthenticated
+	}
+	_, err := c.invocation.Method.Invoke(ctx, c.request.Bytes,
+		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
+			return c.chain(ctx, req, info, admit)
+		})
+	if admitted.Load() {
+		return nil
+	}
+	return cmp.Or(err, errNotAdmittedAgain)
+}
+
+// addFingerprint lets a retry match the call even if it encodes the request differently.
+func (c *stockCall) addFingerprint(caller metadata.MD) {
+	encoded, err := executor.Marshal(c.invocation.Req)
+	if err != nil {
+		return // only identical bytes will match
+	}
+	encoded = wire.Canonical(protocodec.MessageOf(c.invocation.Req), encoded)
+	if !bytes.Equal(encoded, c.request.Bytes) {
+		sum := idempotency.Fingerprint(c.invocation.Method.Name, encoded)
+		caller.Set(wire.FingerprintKey, string(sum[:]))
+	}
+}
+
+// handlerMetadata removes what gRPC has added to the response metadata of a forwarded call. A
+// response that has a header is not retried by stock clients.
+func handlerMetadata(md metadata.MD) metadata.MD {
+	delete(md, "content-type")
+	delete(md, wire.StatusDetailsKey)
+	return md
+}

@@ -1,0 +1,246 @@
+package frontend
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/protocodec"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
+)
+
+// streamHandler returns the gRPC handler of a replicated streaming method.
+func (s *Server) streamHandler(m *executor.Method) grpc.StreamHandler {
+	return func(srv any, chain grpc.ServerStream) error {
+		if ctx := chain.Context(); ctx.Value(serverStreamKey{}) == nil && s.isStock(ctx) {
+			return s.serveStockStream(m, chain)
+		}
+		return serveStream(srv, chain)
+	}
+}
+
+// stockStream is a stock client's stream, as wrapped by the server's interceptors.
+type stockStream struct {
+	grpc.ServerStream
+	server   *Server
+	method   *executor.Method
+	call     *forward.Call
+	ctx      context.Context
+	cancel   context.CancelCauseFunc
+	received bool // RecvMsg was called
+
+	account        *admission.Account // of the caller
+	held           atomic.Int64       // see charge
+	releaseRequest func()             // ends the charge for the latest request; may be nil
+}
+
+// serveStockStream is the innermost link of a stock client's streaming call.
+func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) error {
+	draining := s.config.Forwarder.Draining()
+	if draining.Err() != nil {
+		return forward.ErrStopping
+	}
+	r, err := s.describeStock(chain.Context(), m)
+	if err != nil {
+		return err
+	}
+	local := m.ReadOnly && grpcprobe.IsWrapped(chain) && s.routeRead(originalContext(chain.Context()), &r)
+	r.Streaming = !local
+	c := &stockStream{ServerStream: chain, server: s, method: m,
+		account: s.stockAccount(connectionOf(chain.Context()), r.Principal)}
+	s.endArrival(chain.Context())
+	size := stockCopies * rpcSize(chain.Context())
+	if err := c.account.Admit(size); err != nil {
+		return stockRejection(chain.Context(), err)
+	}
+	c.account.Streams.Add(size)
+	defer c.account.Streams.Add(-size)
+	if c.call, err = s.config.Forwarder.Begin(r); err != nil {
+		return err
+	}
+	defer c.call.End()
+	c.ctx, c.cancel = context.WithCancelCause(chain.Context())
+	defer c.cancel(nil)
+	defer context.AfterFunc(draining, func() { c.cancel(forward.ErrStopping) })()
+	defer c.account.Hold(func() int {
+		c.cancel(executor.ErrEvicted)
+		return size + int(c.held.Load())
+	})()
+	if local {
+		err = c.readLocally()
+	} else {
+		err = c.forward()
+	}
+	if err != nil && c.ctx.Err() != nil {
+		return StatusOf(context.Cause(c.ctx))
+	}
+	return err
+}
+
+// originalContext returns a stream's context before the interceptors, if gRPC exposes it.
+func originalContext(ctx context.Context) context.Context {
+	if s, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ Context() context.Context }); ok {
+		return s.Context()
+	}
+	return ctx
+}
+
+// RecvMsg implements grpc.ServerStream. It enforces the number of requests, which gRPC cannot do
+// because Registrar declares every stream bidirectional.
+func (c *stockStream) RecvMsg(v any) error {
+	if c.method.ClientStreams {
+		return c.receive(v)
+	}
+	if c.received {
+		return io.EOF
+	}
+	c.received = true
+	err := c.receive(v)
+	if err == nil {
+		if err = c.receive(c.method.NewRequest()); errors.Is(err, io.EOF) {
+			return nil
+		}
+	}
+	if err == nil || errors.Is(err, io.EOF) {
+		return status.Errorf(codes.Internal, "understudy: %s takes exactly one request", c.method.Name)
+	}
+	return err
+}
+
+// receive reads a request into v. It charges a large one until the next request of a client stream,
+// or else until the call ends. Without interceptors it does so before the request is decoded.
+func (c *stockStream) receive(v any) (err error) {
+	if c.method.ClientStreams && c.releaseRequest != nil {
+		c.releaseRequest()
+	}
+	var raw wire.Raw
+	wrapped := grpcprobe.IsWrapped(c.ServerStream)
+	if raw.Init(nil); !wrapped {
+		err = c.ServerStream.RecvMsg(&raw)
+	} else if err = c.ServerStream.RecvMsg(v); err == nil {
+		raw.Bytes, err = proto.Marshal(protocodec.MessageOf(v))
+	}
+	if err != nil {
+		return err
+	}
+	size, err := c.server.expansion(c.method, raw.Bytes)
+	if size += len(raw.Bytes); err == nil && size > admission.Overhead {
+		if err = c.account.AdmitInput(size); err == nil {
+			release := sync.OnceFunc(c.charge(size))
+			stop := context.AfterFunc(c.ctx, release)
+			c.releaseRequest = func() { stop(); release() }
+		}
+	}
+	if err != nil || wrapped {
+		return err
+	}
+	return executor.Unmarshal(raw.Bytes, protocodec.MessageOf(v))
+}
+
+// chargeSend charges a message that is being passed on, until the result is called.
+func (c *stockStream) chargeSend(message any) (release func()) {
+	return c.charge(stockCopies * sendSize(proto.Size(protocodec.MessageOf(message))))
+}
+
+// charge charges size bytes to the caller until the result is called.
+func (c *stockStream) charge(size int) (release func()) {
+	c.held.Add(int64(size))
+	c.account.Streams.Add(size)
+	if m := c.server.member.Load(); m != nil {
+		m.ReclaimEarly()
+	}
+	return func() {
+		c.held.Add(-int64(size))
+		c.account.Streams.Add(-size)
+	}
+}
+
+// SendMsg implements grpc.ServerStream.
+func (c *stockStream) SendMsg(v any) error {
+	defer c.chargeSend(v)()
+	return c.ServerStream.SendMsg(v)
+}
+
+// forward copies messages between the client and the primary until the call ends.
+func (c *stockStream) forward() error {
+	primary, err := c.call.NewStream(c.ctx,
+		&grpc.StreamDesc{ClientStreams: c.method.ClientStreams, ServerStreams: c.method.ServerStreams})
+	if err != nil {
+		return err
+	}
+	done := make(chan error, 1)
+	go c.run(func() error { return c.copyRequests(primary) }, func(err error) {
+		if errors.Is(err, io.EOF) {
+			_ = primary.CloseSend() // never fails
+		} else if err != nil {
+			c.cancel(status.Convert(err).Err())
+		}
+	})
+	go c.run(func() error { return c.copyReplies(primary) }, func(err error) { done <- err })
+	select { // gRPC cancels the RPC after the handler returns, which ends both goroutines
+	case err := <-done:
+		return err
+	case <-c.ctx.Done():
+	}
+	if errors.Is(context.Cause(c.ctx), executor.ErrEvicted) { // a client that is not reading blocks copyReplies
+		return executor.ErrEvicted
+	}
+	return <-done
+}
+
+// run calls f, which runs interceptor code, and then end with the result, even after a panic.
+func (c *stockStream) run(f func() error, end func(error)) {
+	err := executor.ErrExited(c.method.Name)
+	defer func() {
+		if p := recover(); p != nil {
+			err = c.server.app.ReportPanic(p, c.method.Name)
+		}
+		end(err)
+	}()
+	err = f()
+}
+
+// copyReplies sends the primary's messages to the client, and returns the call's status.
+func (c *stockStream) copyReplies(primary grpc.ClientStream) error {
+	if header, _ := primary.Header(); header != nil {
+		_ = c.SendHeader(handlerMetadata(header)) // fails if an interceptor has sent it
+	}
+	for {
+		reply := c.method.NewReply()
+		if err := primary.RecvMsg(reply); err != nil {
+			if c.SetTrailer(handlerMetadata(primary.Trailer())); errors.Is(err, io.EOF) {
+				return nil
+			}
+			return c.call.Status(c.ctx, err)
+		}
+		if err := c.SendMsg(reply); err != nil {
+			return err
+		}
+	}
+}
+
+// copyRequests sends the client's messages to the primary.
+func (c *stockStream) copyRequests(primary grpc.ClientStream) error {
+	for {
+		request := c.method.NewRequest()
+		if err := c.RecvMsg(request); err != nil {
+			return err
+		}
+		release := c.chargeSend(request)
+		err := primary.SendMsg(request)
+		if release(); err != nil {
+			return nil // copyReplies receives the status
+		}
+	}
+}

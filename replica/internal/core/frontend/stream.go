@@ -1,0 +1,872 @@
+package frontend
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+)
+
+// interceptStream serves session streams and replicated streaming calls, and passes other streams
+// through. Session streams skip the rest of the chain; Config.Authenticate protects them instead.
+func (s *Server) interceptStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) error {
+	if info.FullMethod == pb.Connection_Attach_FullMethodName {
+		return s.Attach(
+			&grpc.GenericServerStream[pb.AttachRequest, pb.AttachResponse]{ServerStream: s.protocolStream(ss)})
+	}
+	if info.FullMethod == pb.Connection_View_FullMethodName {
+		return s.View(&grpc.GenericServerStream[pb.ViewRequest, pb.ViewResponse]{ServerStream: s.protocolStream(ss)})
+	}
+	if m := s.app.Method(info.FullMethod); m != nil {
+		info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams // Registrar set both to true
+		if !s.isStock(ss.Context()) {
+			return s.interceptLibraryStream(srv, ss, m, handler)
+		}
+		err := s.arriveStock(ss.Context())
+		if err == nil {
+			defer s.endArrival(ss.Context())
+			err = s.admitStock(ss.Context(), connectionOf(ss.Context()))
+		}
+		if err == nil {
+			err = handler(srv, ss)
+		}
+		return pushBack(s.member.Load(), err, ss.SetTrailer)
+	}
+	return handler(srv, ss)
+}
+
+// interceptLibraryStream continues the chain for a library client's streaming call. It decodes the
+// call, unless decodeBefore has done so.
+func (s *Server) interceptLibraryStream(
+	srv any, ss grpc.ServerStream, m *executor.Method, handler grpc.StreamHandler,
+) error {
+	c, _ := ss.Context().Value(serverStreamKey{}).(*serverStream)
+	switch {
+	case c == nil && grpcprobe.IsWrapped(ss): // the wrapper may check messages, and would see only encoded ones
+		return errWrappedStream
+	case c == nil:
+		return s.handleStream(srv, ss, m, func(srv any, c grpc.ServerStream) error {
+			c.(*serverStream).intercepted = true
+			return handler(srv, c)
+		})
+	case c.intercepted:
+		return errInstalledTwice
+	}
+	c.intercepted = true
+	return handler(srv, ss)
+}
+
+var errWrappedStream = status.Error(codes.FailedPrecondition, "understudy: an earlier interceptor wraps the "+
+	"stream; it would see encoded messages, so list it after Understudy's in grpc.ChainStreamInterceptor")
+
+// decodeBefore returns an interceptor that decodes a library client's streaming call and then runs
+// chain, which has all of the server's interceptors. Those that precede ours thus see the
+// application's messages too. Otherwise their checks would pass silently.
+func (s *Server) decodeBefore(chain grpc.StreamServerInterceptor) grpc.StreamServerInterceptor {
+	return func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+		m := s.app.Method(info.FullMethod)
+		if m == nil {
+			return chain(srv, ss, info, handler)
+		}
+		info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams
+		if s.isStock(ss.Context()) {
+			return chain(srv, ss, info, handler)
+		}
+		return s.handleStream(srv, ss, m, func(srv any, c grpc.ServerStream) error {
+			return chain(srv, c, info, handler)
+		})
+	}
+}
+
+// serverStream is one RPC that carries a streaming call between the client and the primary. After a
+// failover the call continues on a new RPC. The handler sees only an executor.Stream, which exists
+// on every replica.
+//
+//	client ─► gRPC ─► RecvMsg ─► the server's interceptors ─► receive ─► handler
+//	client ◄─ gRPC ◄─ SendMsg ◄─ the server's interceptors ◄─ flush ◄─── handler's outputs
+//
+// Two goroutines serve it. recvLoop orders and executes each input and sends the resulting outputs.
+// The RPC's goroutine sends the outputs that other calls cause, and ends the RPC.
+type serverStream struct {
+	grpc.ServerStream
+	server *Server
+	m      *member.Member // nil before the first incarnation
+	method *executor.Method
+	header wire.Header       // of the RPC's metadata
+	chain  grpc.ServerStream // this stream as wrapped by the interceptors
+	member *member.StreamingCall
+
+	resumed     *executor.Stream // the call, if it had started when this RPC was admitted
+	intercepted bool             // the chain has reached our interceptor
+	headerSent  atomic.Bool      // an interceptor has sent the header, so the handler's is not delivered
+
+	// Owned by recvLoop.
+	in       streamInput
+	early    []*streamInput // inputs without a user message, read before the interceptors admitted the RPC
+	closed   bool           // the client may now send only flow-control credits
+	replayed bool           // the interceptors have received the request of resumed
+	charged  int            // see chargeInput
+	peeked   bool           // an interceptor received in before it admitted the RPC; in is not ordered yet
+
+	readOnlyState
+
+	endSent bool // the call's final status is in the trailer
+
+	recvErr chan error    // capacity 1; the result of recvLoop
+	wake    chan struct{} // capacity 1; signalled when there may be outputs to send
+	inTurn  atomic.Bool   // recvLoop is running the handler and will flush afterwards
+
+	call     atomic.Pointer[executor.Stream] // nil until the call has started on this replica
+	sending  chan struct{}                   // the send lock; guards the fields below
+	sent     uint64                          // number of the last output sent
+	reported executor.Progress
+	out      streamOutput
+
+	headerMu sync.Mutex  // guards filtered
+	filtered metadata.MD // the handler's header as the interceptors pass it down; nil outside filterHeader
+}
+
+// streamInput is a message received from the client.
+type streamInput struct {
+	raw      wire.Raw
+	header   wire.Header
+	streamed wire.StreamFields // storage for the header's stream fields
+	input    wire.Input
+	payload  []byte // the bytes to order: the encoded input, then message
+	message  []byte // the user's message
+}
+
+// streamOutput is the message that is being sent through the interceptors.
+type streamOutput struct {
+	raw      wire.Raw
+	header   wire.Header
+	streamed wire.StreamFields // storage for the header's stream fields
+	message  []byte
+	written  bool // the interceptors have passed it on
+}
+
+// maxEarlyInputs bounds serverStream.early. A client sends the opening message, or resends the few
+// flow-control credits that were in flight.
+const maxEarlyInputs = 16
+
+type serverStreamKey struct{}
+
+// handleStream admits the RPC of a streaming call and runs the rest of the interceptor chain.
+func (s *Server) handleStream(srv any, ss grpc.ServerStream, m *executor.Method, handler grpc.StreamHandler) error {
+	c := &serverStream{ServerStream: ss, method: m, server: s, m: s.member.Load(),
+		header: wire.Header{StreamFields: new(wire.StreamFields)}, recvErr: make(chan error, 1),
+		wake: make(chan struct{}, 1), sending: make(chan struct{}, 1)}
+	err := c.admit()
+	if err == nil {
+		defer c.member.Close()
+		err = handler(srv, c)
+	}
+	return c.finish(err)
+}
+
+// admit validates the RPC's header and waits until the primary is serving.
+func (c *serverStream) admit() error {
+	if err := readHeader(c.ServerStream.Context(), c.method.Name, &c.header); err != nil {
+		return err
+	}
+	if err := wire.CheckRequest(&c.header); err != nil {
+		return errHeader(err)
+	}
+	if (c.header.SeqNum == 0) != c.method.ReadOnly || c.header.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
+		return errHeader(errors.New("streaming RPC does not begin with a valid open header"))
+	}
+	if c.m == nil {
+		return member.ErrNotPrimary
+	}
+	var err error
+	rpc := c.ServerStream.Context()
+	if c.member, err = c.m.AdmitStream(rpc, &c.header, rpcSize(rpc)); err != nil {
+		return err
+	}
+	if c.method.ReadOnly {
+		c.queue = newReadQueue(c.member.ChargeSend)
+		c.failed = make(chan struct{})
+	}
+	c.sent, c.resumed = c.header.Accepted, c.m.Executor.Stream(c.member.Call)
+	if c.resumed != nil && c.resumed.Method != c.method {
+		return errOtherMethod(c.resumed, c.method)
+	}
+	return nil
+}
+
+// finish sets the protocol trailer, unless sendEnd has done so, and returns the RPC's status.
+func (c *serverStream) finish(err error) error {
+	if c.endSent {
+		// Report an interceptor's error even if the handler succeeded, or the client could miss a
+		// message unnoticed.
+		if h, code := &c.out.header, wire.StatusCode(uint32(status.Code(err))); h.Code == 0 && code != 0 {
+			h.Code = code
+			c.ServerStream.SetTrailer(metadata.Pairs(wire.HeaderKey, h.MetadataValue()))
+		}
+		return err
+	}
+	if c.member != nil && errors.Is(context.Cause(c.member.Ctx), executor.ErrEvicted) {
+		err = executor.ErrEvicted
+	} else if err != nil && c.isOver() { // the client resumes the call at the next primary
+		err = member.ErrNotPrimary
+	}
+	h := wire.Header{}
+	err = pushBack(c.m, err, c.ServerStream.SetTrailer)
+	if refused := new(member.RejectedError); errors.As(err, &refused) {
+		h.RejectReason = refused.Reason
+		err = refused.GRPCStatus().Err()
+	}
+	err = StatusOf(err)
+	if h.Code = wire.StatusCode(uint32(status.Code(err))); c.m != nil {
+		h.SourceEpoch = c.m.Reject(new(member.Request))
+	}
+	c.ServerStream.SetTrailer(metadata.Pairs(wire.HeaderKey, h.MetadataValue()))
+	return err
+}
+
+// isOver reports whether this replica has stopped being the primary or its incarnation has ended.
+func (c *serverStream) isOver() bool {
+	return c.member != nil && c.member.Ctx.Err() != nil || c.m != nil && c.m.Context().Err() != nil
+}
+
+// Context implements grpc.ServerStream.
+func (c *serverStream) Context() context.Context {
+	return context.WithValue(c.ServerStream.Context(), serverStreamKey{}, c)
+}
+
+// serveStream is the gRPC handler of every replicated streaming method.
+func serveStream(_ any, chain grpc.ServerStream) error {
+	c, _ := chain.Context().Value(serverStreamKey{}).(*serverStream)
+	if c == nil {
+		return errMissingInterceptor("Stream")
+	}
+	_, caller, err := c.server.config.identify(chain.Context())
+	if err == nil {
+		err = c.member.Verify(wire.Principal(caller))
+	}
+	if err != nil {
+		return err
+	}
+	c.chain = chain
+	_ = c.ServerStream.SendHeader(c.compressorHeader()) // confirms admission; fails if an interceptor has sent it
+	if c.method.ReadOnly {
+		return c.serveReadOnly(caller)
+	}
+	return c.serve()
+}
+
+// serve sends outputs until the call or the RPC ends.
+func (c *serverStream) serve() (err error) {
+	ctx, cancel := context.WithCancelCause(c.ServerStream.Context())
+	defer cancel(nil)
+	defer func() {
+		if err != nil && !c.endSent && ctx.Err() != nil {
+			err = context.Cause(ctx) // a plain Canceled would keep the client from resuming the call
+		}
+	}()
+	stop := context.AfterFunc(c.member.Ctx, func() { cancel(member.ErrNotPrimary) })
+	defer stop()
+	defer func() {
+		if st := c.call.Load(); st != nil {
+			st.Detach(c)
+		}
+	}()
+	if err := c.resume(); err != nil {
+		return err
+	}
+	go c.recvLoop(ctx) // exits when gRPC cancels the RPC after serve returns
+	var later <-chan time.Time
+	if c.resumed != nil { // the credit for which the client waits may have been lost with the last RPC
+		later = time.After(0)
+	}
+	for {
+		select {
+		case <-c.wake:
+		case <-later:
+		case err := <-c.recvErr:
+			return err
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+		if c.lock(ctx) != nil {
+			return context.Cause(ctx)
+		}
+		end, unreported, err := c.flush(ctx, later != nil)
+		if end != nil {
+			err = c.sendEnd(ctx, end)
+		}
+		c.unlock()
+		if end != nil || err != nil {
+			return err
+		}
+		if later = nil; unreported {
+			later = time.After(progressDelay)
+		}
+	}
+}
+
+// lock acquires the send lock. It fails when ctx ends, because the holder may be blocked by a
+// client that is not reading.
+func (c *serverStream) lock(ctx context.Context) error {
+	select {
+	case c.sending <- struct{}{}:
+		if ctx.Err() == nil {
+			return nil
+		}
+		c.unlock()
+	case <-ctx.Done():
+	}
+	return member.WaitError(ctx)
+}
+
+func (c *serverStream) unlock() { <-c.sending }
+
+// resume attaches the RPC to a call that has already started. The interceptors first receive the
+// request of a server-streaming call again, because they may judge its outputs by it.
+func (c *serverStream) resume() error {
+	if c.resumed == nil {
+		return nil
+	}
+	if !c.method.ClientStreams && !c.replayed {
+		if err := c.chain.RecvMsg(c.method.NewRequest()); err != nil {
+			return err
+		}
+	}
+	_, err := c.attach()
+	return err
+}
+
+// checkCall verifies that st is the call that the interceptors of this RPC have admitted: it has
+// the same method, request and caller.
+func (c *serverStream) checkCall(st *executor.Stream) error {
+	switch {
+	case st.Method != c.method:
+		return errOtherMethod(st, c.method)
+	case !c.method.ClientStreams && !c.replayed && !bytes.Equal(st.Request(), c.in.message):
+		return errRequestChanged
+	default:
+		return c.server.config.authorize(c.chain.Context(), c.method, st.Caller())
+	}
+}
+
+// attach routes the call's outputs to this RPC. It returns false if the call has not started here
+// or a newer RPC carries it.
+func (c *serverStream) attach() (bool, error) {
+	st := c.m.Executor.Stream(c.member.Call)
+	if st == nil {
+		return false, nil
+	}
+	if err := c.checkCall(st); err != nil {
+		return false, err
+	}
+	before, ok := st.Attach(c, c.member.Number)
+	if !ok {
+		return false, nil
+	}
+	c.call.Store(st)
+	if before, ok := before.(*serverStream); ok && before != c {
+		before.Wake() // makes the superseded RPC exit
+	}
+	signal(c.wake)
+	return true, nil
+}
+
+// Wake implements executor.Sender.
+func (c *serverStream) Wake() {
+	if !c.inTurn.Load() {
+		signal(c.wake)
+	}
+}
+
+// recvLoop processes the client's messages until the RPC ends. It runs interceptor code.
+func (c *serverStream) recvLoop(ctx context.Context) {
+	err := status.Errorf(codes.Internal, "understudy: a server interceptor called runtime.Goexit in %s",
+		c.method.Name)
+	defer func() {
+		if p := recover(); p != nil {
+			err = c.server.app.ReportPanic(p, c.method.Name)
+		}
+		c.recvErr <- err
+	}()
+	err = c.handleInputs(ctx)
+}
+
+// handleInputs orders and executes each input and sends its outputs, until the call or RPC ends.
+func (c *serverStream) handleInputs(ctx context.Context) error {
+	for _, in := range c.early {
+		if err := c.order(ctx, in); err != nil {
+			return err
+		}
+	}
+	for {
+		if err := c.receive(); err != nil {
+			return err
+		}
+		if err := c.order(ctx, &c.in); err != nil {
+			return err
+		}
+		select {
+		case c.sending <- struct{}{}:
+		default: // the RPC's goroutine holds the send lock; make it flush again
+			signal(c.wake)
+			continue
+		}
+		end, unreported, err := c.flush(ctx, len(c.in.payload) > wire.MaxInMessage) // frees the retry buffer
+		c.unlock()
+		switch {
+		case err != nil:
+			return err
+		case end != nil: // the interceptors are about to return, so their streams must not be used
+			signal(c.wake)
+			<-ctx.Done()
+			return nil
+		case unreported:
+			signal(c.wake)
+		}
+	}
+}
+
+// receive reads the next input. User messages pass through the interceptors.
+func (c *serverStream) receive() error {
+	if (c.closed || c.replayed) && !c.peeked || c.isUnwrapped() {
+		return c.read()
+	}
+	c.peeked = false
+	req := c.method.NewRequest()
+	err := c.chain.RecvMsg(req)
+	if errors.Is(err, io.EOF) && c.closed {
+		return nil
+	}
+	if err == nil && !isUnchanged(req, c.in.message) {
+		return errInterceptorChanged(c.method.Name)
+	}
+	return err
+}
+
+// RecvMsg implements grpc.ServerStream for interceptors. It handles protocol messages internally.
+func (c *serverStream) RecvMsg(v any) error {
+	if c.method.ReadOnly {
+		return c.recvReadOnly(v)
+	}
+	if c.resumed != nil && !c.method.ClientStreams && !c.replayed {
+		c.replayed = true
+		return executor.Unmarshal(c.resumed.Request(), v)
+	}
+	for {
+		if err := c.read(); err != nil {
+			return err
+		}
+		c.peeked = c.chain == nil
+		_, _, oversized := wire.ParseOversized(c.in.message)
+		switch part := c.in.input.Type; {
+		case oversized && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE && !c.peeked:
+			// Order it, so that it fails the handler's Recv.
+		case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE:
+			return io.EOF
+		case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE,
+			part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && !c.method.ClientStreams:
+			return executor.UnmarshalInput(c.in.message, v)
+		case c.chain == nil: // an interceptor reads ahead, and may still reject the RPC
+			if len(c.early) == maxEarlyInputs {
+				return errHeader(errUnexpectedMessage(c.member.Call.SeqNum, part))
+			}
+			c.early = append(c.early, &streamInput{header: c.in.header, input: c.in.input, payload: c.in.payload})
+			continue
+		}
+		if err := c.order(c.ServerStream.Context(), &c.in); err != nil {
+			return err
+		}
+		signal(c.wake) // let the RPC's goroutine flush
+	}
+}
+
+// read reads an input from gRPC, and admits it.
+func (c *serverStream) read() error {
+	c.releaseInput()
+	if err := c.readInput(); err != nil {
+		return err
+	}
+	return c.chargeInput(&c.in.header, c.in.message)
+}
+
+// readInput reads an input from gRPC. It fails only if the RPC has ended or the input is invalid.
+func (c *serverStream) readInput() error {
+	in, raw := &c.in, &c.in.raw
+	in.payload, in.message = nil, nil // an idle stream must not retain its last message
+	raw.Init(nil)
+	in.header.StreamFields = &in.streamed
+	raw.Header = &in.header
+	if err := c.readRaw(raw); err != nil {
+		return err
+	}
+	if raw.Malformed() != nil {
+		return errHeader(raw.Malformed())
+	}
+	if !raw.HasHeader {
+		return errHeader(errors.New("a message of a streaming call has no header"))
+	}
+	in.payload = raw.Bytes
+	if in.header.BodyFollows { // the body follows as a separate gRPC message
+		raw.Init(nil)
+		if err := c.readRaw(raw); err != nil {
+			return err
+		}
+		in.payload = append(in.payload, raw.Bytes...)
+	}
+	var err error
+	if in.input, in.message, err = wire.ParseInput(in.payload); err != nil {
+		return errHeader(err)
+	}
+	return c.check()
+}
+
+// chargeInput charges what a message holds outside the log and the queues, before it is decoded. h
+// identifies its input. The charge lasts until releaseInput or the end of the RPC.
+func (c *serverStream) chargeInput(h *wire.Header, message []byte) error {
+	size, err := c.server.expansion(c.method, message)
+	if c.method.ReadOnly && len(message) > admission.Overhead/2 {
+		size += len(message)
+	}
+	if err != nil || size == 0 {
+		return err
+	}
+	if err = c.member.Grow(h, size); err == nil {
+		c.charged += size
+	}
+	return err
+}
+
+// releaseInput ends the charges of chargeInput.
+func (c *serverStream) releaseInput() {
+	if c.charged > 0 {
+		c.member.Charge(-c.charged)
+		c.charged = 0
+	}
+}
+
+// readRaw reads one gRPC message. EOF is an error, because clients send CloseSend as an input.
+func (c *serverStream) readRaw(raw *wire.Raw) error {
+	err := c.ServerStream.RecvMsg(raw)
+	if errors.Is(err, io.EOF) {
+		return errHeader(errors.New(
+			"the RPC of a streaming call was half-closed; clients must send CloseSend as a message"))
+	}
+	return err
+}
+
+// check rejects an input that belongs to another call or is out of place.
+func (c *serverStream) check() error {
+	in := &c.in
+	part, stream := in.input.Type, in.input.Stream
+	if part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
+		stream = in.header.SeqNum
+	}
+	closed := c.closed || c.replayed && part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN
+	c.closed = closed || part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE || !c.method.ClientStreams
+	switch {
+	case c.method.ReadOnly:
+		return nil
+	case stream != c.member.Call.SeqNum || in.header.SeqNum == 0 || in.header.Outstanding == 0 ||
+		in.header.Outstanding > in.header.SeqNum:
+		return errHeader(fmt.Errorf("message %d of streaming call %d arrived on the RPC of call %d",
+			in.header.SeqNum, stream, c.member.Call.SeqNum))
+	case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST, closed &&
+		part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT:
+		return errHeader(errUnexpectedMessage(stream, part))
+	}
+	return nil
+}
+
+// authorize verifies that the caller whom the interceptors have admitted may send a new input. Its
+// call must exist, or an RPC of another method could open that call before the input is ordered.
+func (c *serverStream) authorize(in *wire.Input) error {
+	if in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
+		return c.server.config.authorize(c.chain.Context(), c.method, in.Caller)
+	}
+	if c.call.Load() != nil {
+		return nil
+	}
+	if st := c.m.Executor.Stream(c.member.Call); st != nil {
+		return c.checkCall(st)
+	}
+	return member.ErrStreamNotOpen
+}
+
+func errOtherMethod(st *executor.Stream, m *executor.Method) error {
+	return errHeader(fmt.Errorf("streaming call %d does not belong to method %s", st.ID.SeqNum, m.Name))
+}
+
+func errUnexpectedMessage(stream orderstate.SeqNum, part pb.StreamMessageType) error {
+	return fmt.Errorf("streaming call %d: unexpected %v", stream, part)
+}
+
+// isUnwrapped reports whether no interceptor has wrapped the stream.
+func (c *serverStream) isUnwrapped() bool { return c.chain == grpc.ServerStream(c) }
+
+// order orders an input and delivers it to the handler, unless it is a duplicate.
+func (c *serverStream) order(ctx context.Context, in *streamInput) error {
+	h := &in.header
+	if err := c.server.config.checkConnection(h); err != nil {
+		return err
+	}
+	h.Session, h.Token, h.DestEpoch, h.Level = c.header.Session, c.header.Token, c.header.DestEpoch, c.header.Level
+	h.NoShed = c.header.NoShed
+	if len(in.payload) > wire.MaxMessage {
+		return errRequestTooLarge(len(in.payload))
+	}
+	r := member.Request{MidStream: in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN}
+	before, err := c.member.AdmitInput(ctx, &r, h, len(in.payload))
+	if err != nil {
+		if st := c.call.Load(); errors.Is(err, member.ErrAnswered) && st != nil && st.HasInput(in.input.Number) {
+			return nil // a resent copy of a message whose acknowledgement the client has since received
+		}
+		return err
+	}
+	c.member.SetHeldUpTo(h.HeldUpTo)
+	if before == 0 {
+		method := ""
+		if !r.MidStream {
+			method = c.method.Name
+		}
+		r.Message = c.m.Message(r.MessageID, r.AnsweredUpTo, method, in.payload)
+		err = c.deliver(ctx, &r, in)
+	}
+	if (before > 0 || err != nil) && r.Drop() && err != nil {
+		return err // no other attempt was ordered in the meantime
+	}
+	if r.MidStream || c.call.Load() != nil {
+		return nil
+	}
+	attached, err := c.attach()
+	if err == nil && !attached && c.m.Executor.AwaitReply(ctx, r.MessageID, before) != nil {
+		attached, err = c.attach()
+	}
+	if err == nil && !attached {
+		return member.WaitError(ctx)
+	}
+	return err
+}
+
+// deliver checks a new input, acquires the turn and runs the handler.
+func (c *serverStream) deliver(ctx context.Context, r *member.Request, in *streamInput) error {
+	if err := c.authorize(&in.input); err != nil {
+		return err
+	}
+	t, err := r.TakeTurn(ctx)
+	if err != nil {
+		return err
+	}
+	c.inTurn.Store(true)
+	defer c.inTurn.Store(false)
+	defer r.EndTurn(t) // even if the handler exits the goroutine
+	t.Run()
+	return nil
+}
+
+// The server acknowledges the inputs of an ordered call, so that the client can stop retaining
+// them, when they reach this age or number. A credit never waits for that.
+const (
+	progressDelay  = 250 * time.Millisecond
+	progressInputs = 16
+)
+
+// flush sends the call's pending outputs. It returns the final output instead of sending it.
+// unreported means that an acknowledgement was deferred; late forces it to be sent. The
+// caller must hold the send lock.
+func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Output, unreported bool, err error) {
+	call := c.call.Load()
+	if call == nil {
+		return nil, false, nil
+	}
+	for {
+		o, mine := call.Next(c, c.sent)
+		switch {
+		case !mine: // another stream carries the call
+			return nil, false, member.ErrNotPrimary
+		case o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_END:
+			last := o // keeps o from escaping to the heap
+			return &last, false, nil
+		case o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS:
+			inputs, consumed := o.Inputs-c.reported.Inputs, wire.Window{Used: int(o.Bytes - c.reported.Bytes)}
+			if inputs == 0 && o.Received == c.reported.Received {
+				return nil, false, nil
+			}
+			if !late && inputs < progressInputs && !consumed.NeedsCredit() {
+				return nil, true, nil
+			}
+		}
+		if err := c.send(ctx, &o); err != nil {
+			return nil, false, err
+		}
+		c.sent, c.reported = max(c.sent, o.Number), o.Progress
+		c.out = streamOutput{} // an idle stream must not retain its last message
+	}
+}
+
+// release waits until an output may be sent, and builds its header. It requires the send lock.
+func (c *serverStream) release(ctx context.Context, o *executor.Output) error {
+	c.out.streamed = wire.StreamFields{Type: o.Type, Number: o.Number, Accepted: o.Inputs, Received: o.Received,
+		WindowCost: uint64(o.WindowCost()), Resumable: c.resumes.Load()}
+	c.out.header = wire.Header{OrderNum: o.OrderNum, StreamFields: &c.out.streamed}
+	return c.member.Release(ctx, &c.out.header, o.OtherSession)
+}
+
+// send sends an output. User messages and the header pass through the interceptors. It requires the
+// send lock.
+func (c *serverStream) send(ctx context.Context, o *executor.Output) (err error) {
+	if err := c.release(ctx, o); err != nil {
+		return err
+	}
+	out := &c.out
+	out.message = o.Message
+	out.written = false
+	if o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER && !c.isUnwrapped() {
+		if out.message, err = c.filterHeader(o.Message); err != nil {
+			return err
+		}
+	}
+	if o.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE || c.isUnwrapped() {
+		return c.write()
+	}
+	reply := c.method.NewReply()
+	if err := proto.Unmarshal(o.Message, reply); err != nil {
+		return status.Errorf(codes.Internal, "understudy: cannot unmarshal a response of %s", c.method.Name)
+	}
+	if err := c.chain.SendMsg(reply); err != nil || out.written {
+		return err
+	}
+	out.streamed.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_DROPPED // the client still has to credit it
+	out.message = nil
+	return c.write()
+}
+
+// SendMsg implements grpc.ServerStream for interceptors, which may have changed or replaced v.
+func (c *serverStream) SendMsg(v any) (err error) {
+	if c.out.message, err = executor.Marshal(v); err != nil {
+		return err
+	}
+	c.out.written = true
+	return c.write()
+}
+
+// filterHeader passes the handler's encoded header through the interceptors. gRPC's own header has
+// been sent by now, so SetHeader and SendHeader collect the result instead.
+func (c *serverStream) filterHeader(encoded []byte) ([]byte, error) {
+	header, err := wire.UnmarshalMetadata(encoded)
+	if err != nil {
+		return nil, err
+	}
+	c.swapFiltered(metadata.MD{})
+	err = c.chain.SendHeader(metadata.Join(header)) // never nil, so that an interceptor can add keys
+	return executor.HeaderBytes(c.swapFiltered(nil)), err
+}
+
+func (c *serverStream) swapFiltered(md metadata.MD) (old metadata.MD) {
+	c.headerMu.Lock()
+	defer c.headerMu.Unlock()
+	old, c.filtered = c.filtered, md
+	return old
+}
+
+// collectHeader adds md to the result of filterHeader, and reports whether that is running.
+func (c *serverStream) collectHeader(md metadata.MD) bool {
+	c.headerMu.Lock()
+	defer c.headerMu.Unlock()
+	if c.filtered != nil {
+		c.filtered = metadata.Join(c.filtered, md)
+	}
+	return c.filtered != nil
+}
+
+// SetHeader implements grpc.ServerStream for interceptors.
+func (c *serverStream) SetHeader(md metadata.MD) error {
+	if c.collectHeader(md) {
+		return nil
+	}
+	return c.ServerStream.SetHeader(md)
+}
+
+// SendHeader implements grpc.ServerStream for interceptors.
+func (c *serverStream) SendHeader(md metadata.MD) error {
+	if c.collectHeader(md) {
+		return nil
+	}
+	err := c.ServerStream.SendHeader(metadata.Join(md, c.compressorHeader(), metadata.Pairs(wire.FinalHeaderKey, "")))
+	if err == nil {
+		c.headerSent.Store(true)
+	}
+	return err
+}
+
+// compressorHeader returns the metadata with wire.CompressorKey, or nil without compression.
+func (c *serverStream) compressorHeader() metadata.MD {
+	name := grpcprobe.SendCompressor(c.ServerStream.Context())
+	if name == "" {
+		return nil
+	}
+	return metadata.Pairs(wire.CompressorKey, name)
+}
+
+// write passes the current output to gRPC. A large message is sent separately from its header, so
+// that the header does not count against the message size limit.
+func (c *serverStream) write() error {
+	h, message, raw := &c.out.header, c.out.message, &c.out.raw
+	c.member.ChargeSend(sendSize(len(message)))
+	defer c.member.ChargeSend(-sendSize(len(message)))
+	h.BodyFollows = len(message) > 0 && (len(message) > wire.MaxInMessage || c.header.BodyFollows)
+	if !h.BodyFollows {
+		raw.Init(message)
+		raw.Header = h
+		return c.ServerStream.SendMsg(raw)
+	}
+	raw.Init(nil)
+	raw.Header = h
+	if err := c.ServerStream.SendMsg(raw); err != nil {
+		return err
+	}
+	raw.Init(message)
+	return c.ServerStream.SendMsg(raw)
+}
+
+// sendEnd sets the trailer and returns the handler's final status. It requires the send lock.
+func (c *serverStream) sendEnd(ctx context.Context, end *executor.Output) error {
+	if err := c.release(ctx, end); err != nil {
+		return err
+	}
+	c.endSent = true
+	final, h := end.End, &c.out.header
+	h.Code, h.Moved = wire.StatusCode(uint32(status.Code(final.Err()))), final.Moved
+	if len(final.Trailer) > 0 {
+		c.chain.SetTrailer(final.Trailer.Copy()) // an interceptor may change it in place
+	}
+	c.ServerStream.SetTrailer(metadata.Pairs(wire.HeaderKey, h.MetadataValue()))
+	return final.Err()
+}
+
+// signal performs a non-blocking send on a channel of capacity 1.
+func signal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}

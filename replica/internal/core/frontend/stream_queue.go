@@ -1,0 +1,179 @@
+package frontend
+
+import (
+	"io"
+	"sync"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// readQueue holds the flow control state of a read-only streaming call: the requests that the
+// handler has not received, and the responses for which the client has not given credit. It lets
+// one goroutine read the RPC at all times, so that neither direction blocks the other. It is safe
+// for concurrent use.
+type readQueue struct {
+	charge func(bytes int) // constant; releases the bytes if they are negative
+
+	mu      sync.Mutex // guards the fields below
+	changed sync.Cond
+	err     error // set when the call has ended
+	charged int
+
+	requests      []queuedRequest
+	requestWindow wire.Window
+	closed        bool   // the client has called CloseSend
+	last          []byte // see understudy.LastDelivered
+	hasLast       bool
+
+	responses      []sentResponse
+	responseWindow wire.Window
+	credited       uint64 // the last response that the client has read
+}
+
+type queuedRequest struct {
+	number  uint64
+	message []byte
+}
+
+type sentResponse struct {
+	number uint64
+	cost   int
+}
+
+func newReadQueue(charge func(bytes int)) *readQueue {
+	q := &readQueue{charge: charge}
+	q.changed.L = &q.mu
+	return q
+}
+
+// update runs f under the lock, unless the call has ended. It then charges what f has added to
+// q.charged, and wakes the waiters.
+func (q *readQueue) update(f func() error) error {
+	q.mu.Lock()
+	before, err := q.charged, q.err
+	if err == nil {
+		err = f()
+	}
+	added := q.charged - before
+	q.mu.Unlock()
+	if added != 0 {
+		q.charge(added)
+	}
+	q.changed.Broadcast()
+	return err
+}
+
+// await blocks until ready, which runs under the lock, returns true or the call ends.
+func (q *readQueue) await(ready func() bool) error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for q.err == nil && !ready() {
+		q.changed.Wait()
+	}
+	return q.err
+}
+
+// stop discards the queued messages, and makes all methods return err. Later calls have no effect.
+func (q *readQueue) stop(err error) {
+	_ = q.update(func() error {
+		q.err = err
+		q.requests = nil
+		q.last = nil
+		q.charged = 0
+		return nil
+	})
+}
+
+// putRequest queues a request. It fails if the client has exceeded its window.
+func (q *readQueue) putRequest(number uint64, message []byte) error {
+	return q.update(func() error {
+		if q.requestWindow.IsFull() {
+			return executor.ErrWindowExceeded
+		}
+		q.requests = append(q.requests, queuedRequest{number, message})
+		q.requestWindow.Used += wire.WindowCost(len(message))
+		q.charged += executor.QueuedSize(message)
+		return nil
+	})
+}
+
+// closeRequests makes takeRequest return io.EOF after the queued requests.
+func (q *readQueue) closeRequests() error {
+	return q.update(func() error {
+		q.closed = true
+		return nil
+	})
+}
+
+// isReadable reports whether takeRequest would return without waiting.
+func (q *readQueue) isReadable() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.requests) > 0 || q.closed || q.err != nil
+}
+
+// takeRequest waits for the next request.
+func (q *readQueue) takeRequest() (next queuedRequest, err error) {
+	if err := q.await(func() bool { return len(q.requests) > 0 || q.closed }); err != nil {
+		return next, err
+	}
+	err = q.update(func() error {
+		if len(q.requests) == 0 {
+			return io.EOF
+		}
+		next = q.requests[0]
+		q.requests[0] = queuedRequest{}
+		q.requests = q.requests[1:]
+		q.requestWindow.Used -= wire.WindowCost(len(next.message))
+		q.charged -= executor.QueuedSize(next.message)
+		return nil
+	})
+	return next, err
+}
+
+// putLast stores the last response that the client has received from a former primary.
+func (q *readQueue) putLast(message []byte) error {
+	return q.update(func() error {
+		q.charged += len(message) - len(q.last)
+		q.last = message
+		q.hasLast = true
+		return nil
+	})
+}
+
+// awaitLast waits for the message of putLast.
+func (q *readQueue) awaitLast() (message []byte, err error) {
+	err = q.await(func() bool {
+		message = q.last
+		return q.hasLast
+	})
+	return message, err
+}
+
+// awaitWindow blocks while the window of the responses is full.
+func (q *readQueue) awaitWindow() error {
+	return q.await(func() bool { return !q.responseWindow.IsFull() })
+}
+
+// recordResponse adds a sent response to the window, unless its credit has already arrived.
+func (q *readQueue) recordResponse(number uint64, cost int) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if number > q.credited {
+		q.responses = append(q.responses, sentResponse{number, cost})
+		q.responseWindow.Used += cost
+	}
+}
+
+// credit removes the responses up to a number from the window.
+func (q *readQueue) credit(upTo uint64) error {
+	return q.update(func() error {
+		q.credited = max(q.credited, upTo)
+		for len(q.responses) > 0 && q.responses[0].number <= upTo {
+			q.responseWindow.Used -= q.responses[0].cost
+			q.responses = q.responses[1:]
+		}
+		return nil
+	})
+}

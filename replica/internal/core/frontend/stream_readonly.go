@@ -1,0 +1,292 @@
+package frontend
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// readOnlyStream is the handler's end of a read-only streaming call. The handler runs only at the
+// primary, concurrently with other handlers, and need not be deterministic. Each output is released
+// like the reply of a read-only unary call.
+type readOnlyStream struct {
+	grpc.ServerStream // as wrapped by the interceptors
+	unorderedStream
+	c          *serverStream
+	ctx        context.Context
+	turn       *turn.Turn
+	ended      bool // nothing more will be received
+	headerSent atomic.Bool
+}
+
+// readOnlyState is the part of a serverStream that only a read-only call uses.
+type readOnlyState struct {
+	queue      *readQueue
+	handlerCtx context.Context       // set before the handler starts
+	failure    atomic.Pointer[error] // see fail
+	failed     chan struct{}         // closed after failure is set
+	resumes    atomic.Bool           // the handler has called LastDelivered
+
+	// Owned by the goroutine that calls RecvMsg.
+	consumed wire.Window // of the requests that were received since the last credit
+	received uint64      // the last of them
+}
+
+// serveReadOnly runs the handler of a read-only streaming call.
+func (c *serverStream) serveReadOnly(caller metadata.MD) error {
+	ctx, cancel := context.WithCancelCause(c.ServerStream.Context())
+	defer cancel(nil)
+	stop := context.AfterFunc(c.member.Ctx, func() { cancel(member.ErrNotPrimary) })
+	defer stop()
+	if err := c.awaitReadIndex(ctx, false); err != nil {
+		return err
+	}
+	r := &readOnlyStream{ServerStream: c.chain, c: c}
+	r.headerSent.Store(c.headerSent.Load())
+	r.turn = turn.NewStreamingRead(c.method.Name, r, c.m.GroupTime)
+	intercepted, cancelHandler := context.WithCancelCause(c.chain.Context())
+	context.AfterFunc(ctx, func() {
+		cancelHandler(context.Cause(ctx))
+		c.queue.stop(status.FromContextError(ctx.Err()).Err())
+	})
+	c.handlerCtx = intercepted
+	go c.queueInputs() // exits when gRPC cancels the RPC
+	r.ctx = executor.WithCaller(r.turn.ReadContext(intercepted), caller)
+	var result error
+	select {
+	case result = <-c.server.app.ServeReadStream(c.method, r.turn, r, c.member.Account()):
+	case <-c.failed:
+	case <-c.member.Ctx.Done(): // the handler may be blocked by a client that is not reading
+		return member.ErrNotPrimary
+	}
+	if failure := c.failure.Load(); failure != nil {
+		result = *failure
+	}
+	if c.lock(ctx) != nil {
+		return context.Cause(ctx)
+	}
+	if err := r.flushHeader(false); err != nil {
+		return err
+	}
+	return c.sendEnd(ctx, &executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END,
+		End: executor.FinalReply(c.method, r.turn, result)})
+}
+
+// fail ends a read-only call unless err is nil, and returns err. As in gRPC, a message that cannot
+// be sent or received ends the call, whatever the handler does next.
+func (c *serverStream) fail(err error) error {
+	if err != nil && c.failure.CompareAndSwap(nil, &err) {
+		close(c.failed)
+	}
+	return err
+}
+
+// queueInputs reads the RPC of a read-only call until it ends.
+func (c *serverStream) queueInputs() {
+	for {
+		if err := c.queueInput(); err != nil {
+			c.queue.stop(err)
+			return
+		}
+	}
+}
+
+// queueInput reads an input of a read-only call, and passes it to the queue.
+func (c *serverStream) queueInput() error {
+	if err := c.readInput(); err != nil {
+		return err
+	}
+	in := &c.in.input
+	if err := c.queue.credit(in.Accepted); err != nil {
+		return err
+	}
+	switch {
+	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE,
+		in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && !c.method.ClientStreams:
+		return c.queue.putRequest(in.Number, c.in.message)
+	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE:
+		return c.queue.closeRequests()
+	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST && c.chain != nil: // the user to charge is known
+		return c.queue.putLast(c.in.message)
+	}
+	return nil
+}
+
+// recvReadOnly is RecvMsg for a read-only call.
+func (c *serverStream) recvReadOnly(v any) error {
+	c.releaseInput()
+	if err := c.sendCredit(); err != nil { // for what an interceptor has read ahead
+		return err
+	}
+	for c.chain == nil && !c.queue.isReadable() { // an interceptor reads ahead, and may still reject the RPC
+		if err := c.queueInput(); err != nil {
+			return err
+		}
+	}
+	next, err := c.queue.takeRequest()
+	if err != nil {
+		return err
+	}
+	c.received = next.number
+	c.consumed.Used += wire.WindowCost(len(next.message))
+	if err := c.chargeInput(&c.header, next.message); err != nil {
+		return err
+	}
+	if err := executor.UnmarshalInput(next.message, v); err != nil {
+		return c.fail(err)
+	}
+	return c.sendCredit()
+}
+
+// sendCredit sends a credit for the requests of a read-only call, if the window needs one and the
+// interceptors have admitted the RPC.
+func (c *serverStream) sendCredit() error {
+	if !c.consumed.NeedsCredit() || !c.method.ClientStreams || c.chain == nil {
+		return nil
+	}
+	if err := c.lock(c.handlerCtx); err != nil {
+		return err
+	}
+	defer c.unlock()
+	c.consumed = wire.Window{}
+	c.reported = executor.Progress{Inputs: c.received, Received: c.received}
+	return c.send(c.handlerCtx,
+		&executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Progress: c.reported})
+}
+
+// Context implements grpc.ServerStream. The context ends with the RPC or with the primary role.
+func (r *readOnlyStream) Context() context.Context { return r.ctx }
+
+// SetHeader implements grpc.ServerStream. It buffers md, because gRPC's header is already sent.
+func (r *readOnlyStream) SetHeader(md metadata.MD) error { return r.turn.SetHeader(md) }
+
+// SetTrailer implements grpc.ServerStream.
+func (r *readOnlyStream) SetTrailer(md metadata.MD) { _ = r.turn.SetTrailer(md) }
+
+// SendHeader implements grpc.ServerStream.
+func (r *readOnlyStream) SendHeader(md metadata.MD) error {
+	if r.HeaderSent() {
+		return turn.ErrHeaderSent
+	}
+	if err := r.turn.SetHeader(md); err != nil {
+		return err
+	}
+	if err := r.c.lock(r.ctx); err != nil {
+		return err
+	}
+	defer r.c.unlock()
+	return r.flushHeader(true)
+}
+
+// HeaderSent implements turn.Streaming.
+func (r *readOnlyStream) HeaderSent() bool { return r.headerSent.Load() }
+
+// flushHeader sends the header metadata once; an empty header only if asked is set. The header has
+// no output number, so the call can still restart after a failover. It requires the send lock.
+func (r *readOnlyStream) flushHeader(asked bool) error {
+	if r.headerSent.Swap(true) {
+		return nil
+	}
+	header, _ := r.turn.Metadata()
+	if !asked && len(header) == 0 {
+		return nil
+	}
+	return r.c.send(r.ctx, &executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER,
+		Message:  executor.HeaderBytes(header),
+		Progress: r.c.reported})
+}
+
+// SendMsg implements grpc.ServerStream.
+func (r *readOnlyStream) SendMsg(v any) error {
+	message, err := executor.Marshal(v)
+	if err != nil {
+		return r.c.fail(replies.MarshalError(r.c.method.Name, err))
+	}
+	c := r.c
+	c.member.ChargeSend(len(message))
+	err = c.queue.awaitWindow()
+	c.member.ChargeSend(-len(message))
+	if err != nil {
+		return err
+	}
+	if err := c.lock(r.ctx); err != nil {
+		return err
+	}
+	defer c.unlock()
+	if err := r.flushHeader(false); err != nil {
+		return err
+	}
+	o := executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Message: message,
+		Progress: c.reported}
+	if err := c.send(r.ctx, &o); err != nil {
+		return err
+	}
+	c.sent++
+	c.queue.recordResponse(o.Number, o.WindowCost())
+	return nil
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (r *readOnlyStream) RecvMsg(v any) error {
+	if r.ended {
+		return io.EOF
+	}
+	if err := r.ctx.Err(); err != nil { // the interceptors may have returned
+		return status.FromContextError(err).Err()
+	}
+	err := r.ServerStream.RecvMsg(v)
+	r.ended = errors.Is(err, io.EOF) || err == nil && !r.c.method.ClientStreams
+	if err == nil && !r.ended {
+		err = r.c.awaitReadIndex(r.ctx, true)
+	}
+	return err
+}
+
+// LastDelivered implements turn.Streaming.
+func (r *readOnlyStream) LastDelivered(m proto.Message) bool {
+	r.c.resumes.Store(true)
+	if r.c.header.Accepted == 0 {
+		return false
+	}
+	last, err := r.c.queue.awaitLast()
+	return err == nil && executor.Unmarshal(last, m) == nil
+}
+
+// unorderedStream has the methods of turn.Streaming that all read-only calls share.
+type unorderedStream struct{}
+
+// ID implements turn.Streaming. Read-only calls have no ID.
+func (unorderedStream) ID() uint64 { return 0 }
+
+// StreamState implements turn.Streaming. Read-only calls have no replicated state.
+func (unorderedStream) StreamState(proto.Message) bool { return false }
+
+// Wait implements turn.Streaming. It always fails.
+func (unorderedStream) Wait(time.Duration, func() bool) error {
+	return status.Error(codes.FailedPrecondition, "understudy: Wait is not available in a read-only handler")
+}
+
+// Go runs f in a goroutine of its own.
+func (unorderedStream) Go(f func()) (wait func()) {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		f()
+	}()
+	return func() { <-done }
+}

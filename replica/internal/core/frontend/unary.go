@@ -1,0 +1,505 @@
+package frontend
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
+)
+
+// A unary call takes these steps at the primary:
+//
+//	decode → admit → the user's interceptors → authorize → order → execute → release → encode
+//
+// A repeated attempt takes the same steps, with the logged reply in place of order and execute.
+
+// carrier is the transport of one attempt of a unary call: rpcCarrier, muxCarrier or
+// localCarrier.
+type carrier interface {
+	// config returns the configuration of the server that received the call.
+	config() *Config
+	// size returns the memory to charge for an attempt whose request holds the given bytes.
+	size(ctx context.Context, request int) int
+	// decode fills in c.header.
+	decode(ctx context.Context, c *call) error
+	// release waits until it is safe to send the reply to the client, and completes c.replyHeader.
+	release(ctx context.Context, c *call) error
+	// encode returns the trailer that carries c.replyHeader, if any.
+	encode(c *call) metadata.MD
+}
+
+// call is the state of one attempt of a unary call as it passes through the interceptor chain.
+type call struct {
+	carrier carrier
+	request []byte                      // as received
+	header  wire.Header                 // the request's
+	chain   grpc.UnaryServerInterceptor // the server's
+	flags   atomic.Uint32               // one word, to keep the call in its allocation size class
+	waited  atomic.Uint32               // microseconds for which other calls delayed it
+
+	// invocation holds the user's handler and the request as decoded before any interceptor ran.
+	invocation executor.Invocation
+
+	// req is valid after admission.
+	req member.Request
+
+	// These are atomic because an interceptor may return before the handler does.
+	logged atomic.Pointer[replies.Reply] // of the request's log entry, once that is executed
+	served atomic.Pointer[replies.Reply] // what turn has returned to the interceptors
+
+	raw         wire.Raw // passes bytes through the gRPC codec: first the request, then the reply
+	replyHeader wire.Header
+}
+
+// The bits of call.flags.
+const (
+	intercepted = 1 << iota // an interceptor of the user's may look at the response
+	entered                 // interceptUnary is running
+	metadataSet             // the interceptors have the handler's header and trailer
+	expands                 // the decoded request must be charged; see Server.expansion
+	compared                // the request has passed isUnchanged, and now the handler may change it
+)
+
+// setFlag sets a bit of c.flags, and reports whether it was clear.
+func (c *call) setFlag(bit uint32) bool { return c.flags.Or(bit)&bit == 0 }
+
+// result is the outcome of an attempt.
+type result struct {
+	reply *replies.Reply // nil if the attempt was rejected, or an interceptor answered a new request
+	value any            // the response message, as the interceptors returned it
+}
+
+// callKey passes the call through the context, the only way across gRPC's interceptor chain.
+type callKey struct{}
+
+func callFrom(ctx context.Context) *call {
+	c, _ := ctx.Value(callKey{}).(*call)
+	return c
+}
+
+// isReadOnly reports whether the request is served without being ordered.
+func (c *call) isReadOnly() bool { return c.header.SeqNum == 0 }
+
+// serveUnary decodes c.request and runs the call through the interceptor chain.
+func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
+	caller, message, err := wire.SplitMetadata(c.request)
+	if err != nil {
+		return nil, errHeader(err)
+	}
+	if c.invocation.Caller, c.invocation.Message = caller, message; !s.onlyInterceptor.Load() {
+		c.setFlag(intercepted)
+	}
+	size, tooLarge := s.expansion(c.invocation.Method, message)
+	if tooLarge != nil || size > 0 && c.carrier.size(ctx, size) > 0 { // a local call is charged already
+		return c.serveExpanding(ctx, s.member.Load(), size, tooLarge)
+	}
+	return c.invocation.Method.Invoke(ctx, message, runChain)
+}
+
+// serveExpanding charges a request's expansion while it is being decoded, which precedes admission.
+// size and tooLarge are the results of Server.expansion.
+func (c *call) serveExpanding(ctx context.Context, m *member.Member, size int, tooLarge error) (any, error) {
+	if err := c.readHeader(ctx); err != nil {
+		return nil, err
+	}
+	if m == nil {
+		return c.respond(ctx, m, result{}, member.ErrNotPrimary)
+	}
+	release, known, err := m.Reserve(ctx, &c.header, wire.Principal(c.invocation.Caller), size)
+	if err != nil {
+		if len(c.invocation.Caller[wire.IdempotencyKey]) > 0 && !c.invocation.Method.ReadOnly {
+			err = c.ambiguous(err)
+		}
+		return c.respond(ctx, m, result{}, err)
+	}
+	defer release()
+	if tooLarge != nil {
+		if known { // a primary with a higher limit has ordered it; the client would retry ResourceExhausted
+			tooLarge = errRepeatDenied(status.Error(codes.FailedPrecondition, status.Convert(tooLarge).Message()))
+		}
+		return c.respond(ctx, m, result{}, tooLarge)
+	}
+	c.setFlag(expands)
+	return c.invocation.Method.Invoke(ctx, c.invocation.Message,
+		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			release()
+			return runChain(ctx, req, info, handler)
+		})
+}
+
+// readHeader fills in c.header, and validates it.
+func (c *call) readHeader(ctx context.Context) error {
+	if err := c.carrier.decode(ctx, c); err != nil {
+		return err
+	}
+	if err := wire.CheckRequest(&c.header); err != nil {
+		return errHeader(err)
+	}
+	return c.carrier.config().checkConnection(&c.header)
+}
+
+// runChain runs the server's interceptors with call.turn as the innermost handler.
+func runChain(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	c := callFrom(ctx)
+	c.invocation.Req, c.invocation.Handler = req, handler
+	return c.chain(ctx, req, info, c.turn)
+}
+
+// interceptUnary is the library's link in the server's interceptor chain.
+func (s *Server) interceptUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (any, error) {
+	if s.app.Method(info.FullMethod) == nil && !s.config.forwarded {
+		s.unreplicatedCalls.Add(1)
+		defer s.unreplicatedCalls.Add(-1)
+		return next(ctx, req)
+	}
+	c := callFrom(ctx)
+	if c == nil && s.isStock(ctx) {
+		return next(ctx, req)
+	}
+	if c == nil {
+		return nil, status.Error(codes.Internal, "understudy: the service was not registered through Replica.Registrar")
+	}
+	if !c.setFlag(entered) { // admitting the request again would make it wait for itself
+		return nil, errInstalledTwice
+	}
+	defer c.flags.And(^uint32(entered)) // an earlier interceptor may retry
+	if err := c.readHeader(ctx); err != nil {
+		return nil, err
+	}
+	m := s.member.Load()
+	key, hasKey := idempotency.KeyOf(c.invocation.Caller)
+	if hasKey = hasKey && m != nil && !c.invocation.Method.ReadOnly; hasKey {
+		m.Executor.CountAttempt(key, 1)
+		defer m.Executor.CountAttempt(key, -1)
+	}
+	res, err := c.process(ctx, m, req, next)
+	if hasKey && res.reply == nil && err != nil {
+		err = c.checkRejection(m, err)
+	}
+	return c.respond(ctx, m, res, err)
+}
+
+// checkRejection returns the error of an attempt that has an idempotency key and was not ordered.
+// It replaces the library's ResourceExhausted if another attempt may be executed.
+func (c *call) checkRejection(m *member.Member, err error) error {
+	if _, ok := errors.AsType[*admission.Error](err); !ok && c.req.Admitted() { // it may be an interceptor's
+		return err
+	}
+	body := &wire.Body{Method: c.invocation.Method.Name, Payload: c.request}
+	if !m.MayRepeat(&c.req, wire.Principal(c.invocation.Caller), body) {
+		return err
+	}
+	return c.ambiguous(err)
+}
+
+// ambiguous calls admission.Ambiguous with the code that means an unknown outcome to the caller.
+func (c *call) ambiguous(err error) error {
+	if c.carrier.config().forwarded { // see forward.Call.Status
+		return admission.Ambiguous(err, codes.Unavailable)
+	}
+	return admission.Ambiguous(err, codes.Unknown)
+}
+
+// process admits the request (FIG. 9). It passes every attempt down the chain to turn.
+//
+// If ctx ends before the request is ordered, it is never executed. Afterwards only the reply is
+// lost.
+func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc.UnaryHandler) (result, error) {
+	method, payload := c.invocation.Method, c.request
+	switch {
+	case m == nil:
+		return result{}, member.ErrNotPrimary
+	case len(payload) > wire.MaxMessage: // too large to send between replicas
+		return result{}, errRequestTooLarge(len(payload))
+	case !c.isReadOnly() && method == readIndexMethod:
+		return result{}, errHeader(errors.New("a read index cannot be ordered"))
+	case c.isReadOnly() && !method.ReadOnly:
+		return result{}, errHeader(errors.New("request has no seqNum, but its method is not read-only"))
+	}
+	caller := c.invocation.Caller
+	size := c.carrier.size(ctx, admission.MetadataSize(caller)+len(payload))
+	if c.flags.Load()&expands != 0 {
+		size += method.Expansion(c.invocation.Message)
+	}
+	orderedAt, err := m.Admit(ctx, &c.req, &c.header, wire.Principal(caller), size)
+	if err != nil {
+		return result{}, err
+	}
+	if orderedAt > 0 {
+		m.Stats.Duplicates.Add(1)
+		return c.repeat(ctx, m, orderedAt, req, next)
+	}
+	if !c.isReadOnly() {
+		c.req.Message = m.Message(c.req.MessageID, c.req.AnsweredUpTo, method.Name, payload)
+	}
+	value, dropped, err := c.runInterceptors(ctx, req, next)
+	switch served := c.served.Load(); {
+	case served != nil:
+		return result{served, value}, c.checkOutcome(served, err)
+	case dropped: // an interceptor answered instead of the handler
+		return result{value: value}, err
+	default: // an interceptor returned while the handler is still running
+		return c.repeat(ctx, m, 0, req, next)
+	}
+}
+
+// repeat waits for the logged reply of a request that was ordered, at the given order number if
+// that is known, and passes the reply through the interceptors.
+func (c *call) repeat(
+	ctx context.Context, m *member.Member, at orderstate.OrderNum, req any, next grpc.UnaryHandler,
+) (result, error) {
+	logged := m.Executor.AwaitReply(ctx, c.req.MessageID, at)
+	switch {
+	case logged == nil:
+		return result{}, member.WaitError(ctx)
+	case logged.Discarded:
+		return result{}, member.ErrReplyDiscarded
+	case !logged.Answers(c.invocation.Method.Name, c.request): // the interceptors would judge another call
+		return result{}, errRequestChanged
+	}
+	if logged.WaitMs > 0 { // what the handler has read is no longer known
+		logged = c.wait(logged, waiters.Attempt{})
+	}
+	c.logged.Store(logged)
+	c.served.Store(nil)
+	value, _, err := c.runInterceptors(ctx, req, next)
+	switch served := c.served.Load(); {
+	case served != nil:
+		return result{served, value}, c.checkOutcome(served, err)
+	case err == nil: // an interceptor answered instead of the handler
+		return result{&replies.Reply{OrderNum: logged.OrderNum}, value}, nil
+	case c.invocation.Method.ReadOnly:
+		return result{}, err
+	default:
+		return result{}, errRepeatDenied(err)
+	}
+}
+
+// checkOutcome returns the interceptors' error, unless its code promises that a call was not
+// executed although the handler has succeeded.
+func (c *call) checkOutcome(served *replies.Reply, err error) error {
+	code := status.Code(err)
+	if (code == codes.Unavailable || code == codes.ResourceExhausted) && served.Err() == nil &&
+		!c.invocation.Method.ReadOnly {
+		return errFailedAfterExecution(err)
+	}
+	return err
+}
+
+// runInterceptors calls the rest of the chain. However that ends, a request that is not ordered by
+// then is dropped.
+func (c *call) runInterceptors(
+	ctx context.Context, req any, next grpc.UnaryHandler,
+) (value any, dropped bool, err error) {
+	returned := false
+	defer func() {
+		if !returned || c.served.Load() == nil {
+			dropped = c.req.Drop()
+		}
+	}()
+	value, err = next(ctx, req)
+	returned = true
+	return value, false, err
+}
+
+// turn is the innermost link of the chain.
+func (c *call) turn(ctx context.Context, req any) (any, error) {
+	switch {
+	case !c.req.Admitted():
+		return nil, errMissingInterceptor("Unary")
+	case req != c.invocation.Req,
+		c.flags.Load()&(intercepted|compared) == intercepted && !isUnchanged(req, c.invocation.Message):
+		return nil, errInterceptorChanged(c.invocation.Method.Name)
+	}
+	c.setFlag(compared)
+	if err := c.carrier.config().authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
+		return nil, err
+	}
+	if err := c.req.Verified(wire.Principal(c.invocation.Caller), c.logged.Load() == nil); err != nil {
+		return nil, err
+	}
+	reply, err := c.execute(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if !c.served.CompareAndSwap(nil, reply) { // an interceptor invoked the handler twice
+		reply = cmp.Or(c.served.Load(), reply)
+	}
+	switch {
+	case !c.setFlag(metadataSet):
+	case !c.carrier.config().forwarded:
+		setMetadata(ctx, reply.Header, reply.Trailer)
+	default:
+		if err := forwardMetadata(ctx, reply.Header, reply.Trailer); err != nil {
+			return nil, err
+		}
+	}
+	return c.handlerResult(reply)
+}
+
+// isUnchanged reports whether a request still equals the bytes from which it was decoded. Replicas
+// execute those bytes, so they would ignore an interceptor's change or diverge.
+func isUnchanged(req any, original []byte) bool {
+	encoded, err := executor.Marshal(req)
+	if err != nil || bytes.Equal(encoded, original) {
+		return err == nil
+	}
+	m := req.(proto.Message) // the client may have chosen another encoding
+	decoded := m.ProtoReflect().New().Interface()
+	return proto.Unmarshal(original, decoded) == nil && proto.Equal(decoded, m)
+}
+
+// handlerResult returns the message or the error in reply. Interceptors get a copy that they may
+// keep and change, because the handler's own message may be part of the state.
+func (c *call) handlerResult(reply *replies.Reply) (any, error) {
+	if c.flags.Load()&intercepted != 0 || reply.Err() != nil {
+		return c.invocation.Method.DecodeReply(reply)
+	}
+	c.raw.Init(reply.Payload)
+	return &c.raw, nil
+}
+
+// execute obtains the handler's reply.
+func (c *call) execute(ctx context.Context) (*replies.Reply, error) {
+	switch {
+	case c.isReadOnly() && c.carrier.config().forwarded:
+		return c.executeForwardedRead(ctx)
+	case c.isReadOnly():
+		return c.executeRead(ctx)
+	case c.invocation.Method.ReadOnly:
+		return c.readOrdered(ctx)
+	}
+	return c.order(ctx)
+}
+
+// order orders the request (FIG. 7) and runs the handler, unless an earlier attempt has done so.
+func (c *call) order(ctx context.Context) (*replies.Reply, error) {
+	if logged := c.logged.Load(); logged != nil {
+		return logged, nil
+	}
+	t, err := c.req.TakeTurn(ctx)
+	if err != nil {
+		if postponed, ok := err.(member.PostponedError); ok {
+			return postponed.Reply, nil
+		}
+		if logged := c.logged.Load(); logged != nil { // an interceptor invoked the handler concurrently
+			return logged, nil
+		}
+		return nil, err
+	}
+	reply := new(replies.Reply)
+	defer func() { // even if the handler panics or exits the goroutine
+		c.waited.Store(uint32(min(t.Waited(), time.Hour).Microseconds()))
+		c.logged.Store(reply)
+		c.req.EndTurn(t)
+	}()
+	if t.Invoke(ctx, &c.invocation, reply); reply.WaitMs > 0 {
+		return c.wait(reply, t.Attempt()), nil // before the turn releases its keys
+	}
+	return reply, nil
+}
+
+// wait makes the call a waiter. It returns reply, or an error in its place if the call cannot wait.
+func (c *call) wait(reply *replies.Reply, a waiters.Attempt) *replies.Reply {
+	if err := c.req.Wait(c.header.CallID(), a); err != nil {
+		reply = &replies.Reply{OrderNum: reply.OrderNum}
+		reply.SetError(err)
+	}
+	return reply
+}
+
+// executeRead executes a read-only method between turns.
+func (c *call) executeRead(ctx context.Context) (*replies.Reply, error) {
+	reply := new(replies.Reply)
+	attempt, err := c.req.Read(ctx, &c.invocation, reply)
+	if attempt != nil {
+		reply = c.wait(reply, *attempt)
+	}
+	return reply, err
+}
+
+// readOrdered runs a read-only handler, and makes its reply depend on the request's log entry.
+//
+// A client that is detached from a backup sends its read-only calls as ordered requests. The log
+// entry only confirms that the primary was current after the call began. The handler runs at the
+// primary like any other read, because it may depend on context values that no backup has.
+func (c *call) readOrdered(ctx context.Context) (*replies.Reply, error) {
+	reply, err := c.executeRead(ctx)
+	if err != nil {
+		return nil, err
+	}
+	entry, err := c.order(ctx)
+	if err != nil {
+		return nil, err
+	}
+	reply.OrderNum = max(reply.OrderNum, entry.OrderNum)
+	return reply, nil
+}
+
+// respond releases the reply (FIG. 8) or rejects the attempt, and sets the protocol's trailer.
+func (c *call) respond(ctx context.Context, m *member.Member, res result, err error) (any, error) {
+	if res.reply == nil {
+		err = c.reject(ctx, m, err)
+	} else {
+		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err))),
+			Moved: res.reply.Moved, Retryable: res.reply.Retryable, WaitMs: res.reply.WaitMs,
+			LoggedKiB: loggedKiB(res.reply)}
+		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
+			res.value, err = nil, c.reject(ctx, m, releaseErr)
+		}
+	}
+	if err := grpc.SetTrailer(ctx, c.carrier.encode(c)); err != nil {
+		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
+	}
+	return res.value, err
+}
+
+// loggedKiB returns Header.logged_kib for a reply.
+func loggedKiB(r *replies.Reply) uint16 {
+	size := r.Size()
+	if size <= wire.SmallReply {
+		return 0
+	}
+	return wire.ClampKiB(uint64(size)>>10 + 1)
+}
+
+// reject puts the reason and the current epoch into the reply header, and returns the call's error.
+func (c *call) reject(ctx context.Context, m *member.Member, err error) error {
+	c.replyHeader = wire.Header{}
+	if e, ok := errors.AsType[*admission.Error](err); ok {
+		c.replyHeader.RejectReason = pb.RejectReason_REJECT_REASON_PUSHBACK
+		if e.Reason == admission.Share && e.Pushback == admission.SharePushback { // for memory, unlike keys
+			c.replyHeader.RejectReason = pb.RejectReason_REJECT_REASON_SHARE
+		}
+		c.replyHeader.WaitMs = uint32(e.Pushback.Milliseconds())
+		err = pushBack(m, e, func(md metadata.MD) { setMetadata(ctx, nil, md) })
+	}
+	if m != nil {
+		c.replyHeader.SourceEpoch = m.Reject(&c.req)
+	}
+	if r, ok := err.(*member.RejectedError); ok {
+		c.replyHeader.RejectReason = r.Reason
+		return r.GRPCStatus().Err()
+	}
+	return err
+}

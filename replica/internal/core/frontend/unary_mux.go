@@ -1,0 +1,415 @@
+package frontend
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/stats"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// muxCarrier carries a unary call on its session's stream. Its methods do nothing, because their
+// work happens outside the interceptor chain: muxServer.dispatch decodes requests in batches, and
+// member.ClientStream.Reply checks and queues each reply under a single lock acquisition.
+type muxCarrier struct{ server *Server }
+
+func (c muxCarrier) config() *Config { return &c.server.config }
+
+func (muxCarrier) size(ctx context.Context, request int) int { return rpcSize(ctx) + request }
+
+func (muxCarrier) decode(context.Context, *call) error  { return nil }
+func (muxCarrier) release(context.Context, *call) error { return nil }
+func (muxCarrier) encode(*call) metadata.MD             { return nil }
+
+// captureChain saves the server's interceptor chain for multiplexed calls. gRPC exposes the chain
+// only to a method handler, and a grant implies that one has run.
+func (s *Server) captureChain(chain grpc.UnaryServerInterceptor) {
+	if s.chain.Load() == nil {
+		s.chain.Store(new(chain))
+	}
+}
+
+// muxObstacle returns why the calls of a session stream must be RPCs, or "". ctx is the stream's
+// untagged context.
+func (s *Server) muxObstacle(ctx context.Context, hello *pb.Hello) string {
+	switch {
+	case ctx == nil:
+		return "a stats handler or an interceptor hides the parent of the stream's context"
+	case s.config.forwarded: // the entry replica has applied the policies
+		return ""
+	case s.transport.Obstacle != "":
+		return "the gRPC server has " + s.transport.Obstacle
+	}
+	if p, ok := peer.FromContext(ctx); !ok || p.Addr == nil || p.Addr.String() != hello.GetLocalAddr() {
+		return "the client connects through a proxy or a NAT"
+	}
+	md, _ := metadata.FromIncomingContext(ctx)
+	for k := range md { // the calls might need such metadata too
+		if !isTransportKey(k) && !slices.Contains(tracingKeys, k) {
+			return "the session stream has the metadata key " + logs.Truncate(k)
+		}
+	}
+	return ""
+}
+
+// isTransportKey reports whether gRPC sends a metadata key with every RPC of a connection.
+func isTransportKey(k string) bool {
+	return strings.HasPrefix(k, ":") || k == "content-type" || k == "user-agent" || k == "grpc-accept-encoding"
+}
+
+// tracingKeys are set by stats handlers, which do the same for each multiplexed call.
+var tracingKeys = []string{"traceparent", "tracestate", "baggage", "grpc-trace-bin", "grpc-tags-bin"}
+
+// muxServer serves the multiplexed calls of one session stream.
+type muxServer struct {
+	server *Server
+	ctx    context.Context // the stream's
+	parent context.Context // of every call; nil if the stream gets no grants
+	stream *member.ClientStream
+	runner *batchRunner
+
+	maxHeaderSize int // what the stream's own metadata leaves of the server's limit
+
+	mu   sync.Mutex          // guards open
+	open map[uint64]*muxCall // by call ID
+}
+
+// newMuxServer decides whether the stream may get grants. It must be called before cs.Attach.
+func newMuxServer(ctx context.Context, s *Server, cs *member.ClientStream, hello *pb.Hello) *muxServer {
+	mux := &muxServer{server: s, ctx: ctx, stream: cs, open: map[uint64]*muxCall{}}
+	mux.runner = newBatchRunner(cs)
+	if s.config.NoMultiplexing {
+		return mux
+	}
+	// A call must not inherit the stream's span, or what a stream interceptor has derived for it.
+	untagged := grpcprobe.UntaggedContext(ctx)
+	if cs.Grants.Obstacle = s.muxObstacle(untagged, hello); cs.Grants.Obstacle != "" {
+		return mux
+	}
+	cs.Grants.Conn, _ = peer.FromContext(untagged)
+	inherited, _ := metadata.FromIncomingContext(untagged)
+	maps.DeleteFunc(inherited, func(k string, _ []string) bool { return !isTransportKey(k) })
+	inherited.Set("content-type", wire.ContentType) // the stream has its own codec
+	mux.maxHeaderSize = s.maxHeaderSize - headerSize(inherited)
+	parent, cancel := context.WithCancel(context.WithoutCancel(metadata.NewIncomingContext(untagged, inherited)))
+	context.AfterFunc(ctx, cancel)
+	mux.parent = parent
+	return mux
+}
+
+// dispatch applies the cancellations in a client's message and starts its calls.
+func (s *muxServer) dispatch(req *pb.AttachRequest) error {
+	for _, id := range req.GetCancelled() {
+		s.mu.Lock()
+		c := s.open[id]
+		s.mu.Unlock()
+		if c != nil {
+			c.finish()
+		}
+	}
+	if req.GetCallEpoch() == 0 {
+		return nil
+	}
+	perCall := req.GetMetadata() // in frame order; omits calls without metadata
+	now, calls := time.Now(), make([]task, 0, len(req.GetFrames()))
+	granted := "" // the method of the previous call, if it had a grant
+	for _, f := range req.GetFrames() {
+		var md metadata.MD
+		if len(perCall) > 0 && perCall[0].GetCallId() == wire.CallID(f) {
+			md, perCall = wire.MetadataFromProto(perCall[0].GetEntries()), perCall[1:]
+		}
+		c := &muxCall{mux: s, id: wire.CallID(f), method: f.GetMethod(), parent: s.parent}
+		if (granted == "" || c.method != granted) && !s.stream.IsGranted(c.method) {
+			s.requireRPC(c)
+			continue
+		}
+		granted = c.method
+		if !isPlainMetadata(md) || transportHeaderSize+len(c.method)+headerSize(md) > s.maxHeaderSize {
+			s.requireRPC(c)
+			continue
+		}
+		if len(md) > 0 {
+			inherited, _ := metadata.FromIncomingContext(s.parent)
+			c.parent = metadata.NewIncomingContext(s.parent, metadata.Join(inherited, md))
+		}
+		c.request = f.GetMessage()
+		c.header = wire.Header{
+			Session: orderstate.Session(f.GetSession()), SeqNum: orderstate.SeqNum(f.GetSeqNum()),
+			Outstanding: orderstate.SeqNum(f.GetOutstanding()), Level: f.GetLevel(), Token: s.stream.Token(),
+			DestEpoch: orderstate.Epoch(req.GetCallEpoch()), HeldUpTo: orderstate.OrderNum(req.GetHeldUpTo()),
+			Relay: f.GetRelay(), After: wire.Distance(f.GetAfter()), ReadNumber: f.GetReadId() - wire.MinReadID,
+			NoShed: f.GetNoShed(), Connection: f.GetConnection(),
+		}
+		if f.GetTimeoutUs() > 0 {
+			c.deadline = now.Add(time.Duration(min(f.GetTimeoutUs(), maxTimeoutUs)) * time.Microsecond)
+		}
+		if ok, err := s.register(c); err != nil {
+			return err
+		} else if ok {
+			calls = append(calls, c)
+		}
+	}
+	s.stream.CountMultiplexed(len(calls))
+	s.runner.add(calls)
+	return nil
+}
+
+const maxTimeoutUs = uint64(time.Hour * 24 * 365 / time.Microsecond)
+
+// register adds c to the open calls, and reports whether it must be served.
+func (s *muxServer) register(c *muxCall) (bool, error) {
+	s.mu.Lock()
+	if s.open[c.id] != nil {
+		s.mu.Unlock()
+		return false, fmt.Errorf("duplicate multiplexed call %d", c.id)
+	}
+	if len(s.open) >= member.MaxMultiplexed { // cancelled calls still count
+		s.mu.Unlock()
+		s.requireRPC(c)
+		return false, nil
+	}
+	s.open[c.id] = c
+	s.mu.Unlock()
+	return true, nil
+}
+
+func (s *muxServer) unregister(c *muxCall) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.open, c.id)
+}
+
+// requireRPC makes the client send a call, which has not been served, as an RPC of its own.
+func (s *muxServer) requireRPC(c *muxCall) {
+	reply := &pb.Reply{CallId: c.id, NeedsRpc: true}
+	s.stream.Reply(s.ctx, member.MuxReply{Request: &c.req, Reply: reply})
+}
+
+// muxCall is a multiplexed call. It is also its own context and grpc.ServerTransportStream.
+type muxCall struct {
+	call
+	response
+	mux      *muxServer
+	id       uint64 // see wire.CallID
+	method   string
+	parent   context.Context // muxServer.parent, with the call's metadata
+	deadline time.Time       // zero if there is none
+	began    time.Time       // for stats handlers
+
+	mu          sync.Mutex // guards the fields below
+	cancelCtx   context.Context
+	cancel      context.CancelFunc          // nil, like cancelCtx, until Done is called
+	finished    bool                        // cancelled or completed
+	compression grpcprobe.CompressionStream // nil until an interceptor needs it
+}
+
+// SeqNum returns the sequence number of the call in its session, for tests.
+func (c *muxCall) SeqNum() uint64 { return uint64(c.header.SeqNum) }
+
+// Method implements grpc.ServerTransportStream.
+func (c *muxCall) Method() string { return c.method }
+
+// Deadline implements context.Context.
+func (c *muxCall) Deadline() (time.Time, bool) { return c.deadline, !c.deadline.IsZero() }
+
+// Done implements context.Context. It allocates lazily, because most calls never need it.
+func (c *muxCall) Done() <-chan struct{} {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.cancelCtx == nil {
+		if c.deadline.IsZero() {
+			c.cancelCtx, c.cancel = context.WithCancel(c.parent)
+		} else {
+			c.cancelCtx, c.cancel = context.WithDeadline(c.parent, c.deadline)
+		}
+		if c.finished {
+			c.cancel()
+		}
+	}
+	return c.cancelCtx.Done()
+}
+
+// Err implements context.Context.
+func (c *muxCall) Err() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch {
+	case c.cancelCtx != nil:
+		return c.cancelCtx.Err()
+	case c.finished:
+		return context.Canceled
+	case !c.deadline.IsZero() && !time.Now().Before(c.deadline):
+		return context.DeadlineExceeded
+	}
+	return c.parent.Err()
+}
+
+// Value implements context.Context.
+func (c *muxCall) Value(key any) any {
+	if key == (callKey{}) {
+		return &c.call
+	}
+	if turn.IsStreamKey(key) {
+		if grpcprobe.NeedsCompressionStream() && c.isHeaderOpen() {
+			return c.compressionStream()
+		}
+		return grpc.ServerTransportStream(c)
+	}
+	c.mu.Lock()
+	parent := c.cancelCtx // lets derived contexts propagate cancellation without a goroutine
+	c.mu.Unlock()
+	if parent == nil {
+		parent = c.parent
+	}
+	return parent.Value(key)
+}
+
+// compressionStream returns the stream on which grpc.SetSendCompressor acts. The compressor only
+// determines the size that counts against the server's limit: the session's stream is not
+// compressed.
+func (c *muxCall) compressionStream() grpcprobe.CompressionStream {
+	accepted := metadata.ValueFromIncomingContext(c.mux.parent, "grpc-accept-encoding")
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.compression == nil {
+		c.compression = grpcprobe.NewCompressionStream(accepted)
+	}
+	return c.compression
+}
+
+// finish cancels the call's context.
+func (c *muxCall) finish() {
+	c.close()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.finished = true; c.cancel != nil {
+		c.cancel()
+	}
+}
+
+func (c *muxCall) emitStats(s stats.RPCStats) {
+	for _, h := range c.mux.server.transport.Stats {
+		h.HandleRPC(c.parent, s)
+	}
+}
+
+// emitBegin reports the start of the call to the stats handlers.
+func (c *muxCall) emitBegin() {
+	c.began = time.Now()
+	for _, h := range c.mux.server.transport.Stats {
+		c.parent = h.TagRPC(c.parent, &stats.RPCTagInfo{FullMethodName: c.method})
+	}
+	md, _ := metadata.FromIncomingContext(c.parent)
+	header := &stats.InHeader{FullMethod: c.method, Header: md}
+	if p, ok := peer.FromContext(c.parent); ok {
+		header.RemoteAddr, header.LocalAddr = p.Addr, p.LocalAddr
+	}
+	c.emitStats(header)
+	c.emitStats(&stats.Begin{BeginTime: c.began})
+	n := len(c.request)
+	c.raw.Init(c.request)
+	c.emitStats(&stats.InPayload{Payload: &c.raw, Length: n, CompressedLength: n, WireLength: n,
+		RecvTime: c.began})
+}
+
+// emitEnd reports the result of the call to the stats handlers.
+func (c *muxCall) emitEnd(r *pb.Reply, value any, err error) {
+	c.emitStats(&stats.OutHeader{FullMethod: c.method, Header: wire.MetadataFromProto(r.Header)})
+	now := time.Now()
+	if n := len(r.Message); err == nil {
+		c.emitStats(&stats.OutPayload{Payload: value, Length: n, CompressedLength: n, WireLength: n, SentTime: now})
+	}
+	c.emitStats(&stats.OutTrailer{Trailer: wire.MetadataFromProto(r.Trailer)})
+	c.emitStats(&stats.End{BeginTime: c.began, EndTime: now, Error: err})
+}
+
+// serve runs the method's handler inside the server's interceptor chain, as gRPC would.
+func (c *muxCall) serve() (waited time.Duration) {
+	if c.mux.stream.IsFull() {
+		c.mux.unregister(c)
+		c.mux.requireRPC(c)
+		return 0
+	}
+	if len(c.mux.server.transport.Stats) > 0 {
+		c.emitBegin()
+	}
+	var value any
+	var err error
+	returned := false
+	defer func() { // handles runtime.Goexit; a panic crashes the process, as in plain gRPC
+		if !returned {
+			err = c.exitStatus().Err()
+		}
+		c.reply(value, err)
+	}()
+	value, err = c.handle()
+	returned = true
+	return time.Duration(c.waited.Load()) * time.Microsecond
+}
+
+func (c *muxCall) handle() (any, error) {
+	m := c.mux.server.app.Method(c.method)
+	if m == nil { // a read index, which entry replicas never multiplex
+		return nil, status.Errorf(codes.Unimplemented, "unknown method %s", c.method)
+	}
+	c.carrier, c.invocation.Method, c.chain = muxCarrier{c.mux.server}, m, *c.mux.server.chain.Load()
+	return c.mux.server.serveUnary(c, &c.call)
+}
+
+// reply queues the call's result.
+func (c *muxCall) reply(value any, err error) {
+	c.finish()
+	h := &c.replyHeader
+	reply := &pb.Reply{CallId: c.id, OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason, Moved: h.Moved,
+		Retryable: h.Retryable, WaitMs: h.WaitMs, LoggedKib: uint32(h.LoggedKiB)}
+	// An interceptor before the library's has answered the call, or failed a successful one.
+	reply.FromInterceptor = h.OrderNum > 0 && h.Code == 0 && err != nil ||
+		h.OrderNum == 0 && h.SourceEpoch == 0 && h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED
+	message, err := marshalResponse(value, err)
+	if err == nil {
+		err = c.checkSize(message)
+	}
+	err = c.encode(reply, message, err)
+	if len(c.mux.server.transport.Stats) > 0 {
+		c.emitEnd(reply, value, err)
+	}
+	c.mux.unregister(c)
+	c.mux.stream.Reply(c.mux.ctx, member.MuxReply{Request: &c.req, Reply: reply})
+}
+
+// checkSize applies the server's grpc.MaxSendMsgSize, which measures a message after compression.
+func (c *muxCall) checkSize(message []byte) error {
+	size, limit := len(message), c.mux.server.maxSendSize
+	if size > wire.MaxMessage {
+		return replies.TooLarge(c.method, size, wire.MaxMessage).Err()
+	}
+	c.mu.Lock()
+	compression := c.compression
+	c.mu.Unlock()
+	if compression != nil {
+		size = wire.TransmittedSize(message, encoding.GetCompressor(compression.SendCompress()), limit)
+	}
+	if size > limit {
+		return replies.TooLarge(c.method, size, limit).Err()
+	}
+	return nil
+}

@@ -1,0 +1,154 @@
+package frontend
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/replica/internal/work"
+)
+
+const (
+	// maxBatch limits the calls whose replies are held back together.
+	maxBatch = 32
+	// stallInterval is how often a batch is checked for progress. A call that blocks unexpectedly
+	// delays the others by at most two intervals.
+	stallInterval = time.Millisecond
+	// maxChecks ends a batch that makes progress, but whose calls are slow on average.
+	maxChecks = int(maxBatch * work.SlowTask / stallInterval)
+	// goodRun is the number of batched calls that outweigh a stall. Occasional stalls usually mean
+	// that the operating system has preempted the thread.
+	goodRun = 8 * maxBatch
+	// stallBackoff is how long calls run concurrently after a shorter run. A stream that mixes fast
+	// and blocking calls would otherwise stall again and again.
+	stallBackoff = 50 * stallInterval
+	// minFastCalls is how many concurrent calls must be fast before a batch is tried. Slow
+	// ones are ignored: under load, any call can wait long for a processor or a mutex.
+	minFastCalls = 24
+)
+
+// task is a multiplexed call.
+type task interface {
+	// serve returns how long other calls delayed the call. It may block or call runtime.Goexit.
+	serve() (waited time.Duration)
+}
+
+// corker holds back a stream's output between Cork and Uncork.
+type corker interface {
+	Cork()
+	Uncork()
+}
+
+// batchRunner serves the calls of one stream. While calls are fast, one goroutine serves them in
+// batches: they do not contend for locks, and their order entries and replies are sealed, sent and
+// acknowledged together. Otherwise each call gets a goroutine.
+type batchRunner struct {
+	out       corker
+	workers   work.Pool
+	fastCalls atomic.Int64 // concurrent calls since the last backoff
+
+	mu      sync.Mutex // guards the fields below and the batches; acquired before the corker's lock
+	queue   []task     // empty if current is nil
+	current *batch
+	served  int       // calls of the batches since the last stall
+	retryAt time.Time // no batch starts earlier
+}
+
+// batch is one goroutine's claim on the head of the queue.
+type batch struct {
+	started int // number of calls
+	checked int // started at the previous check
+	checks  int
+	timer   *time.Timer
+}
+
+func newBatchRunner(out corker) *batchRunner { return &batchRunner{out: out} }
+
+// close releases the idle goroutines. Calls that were added are still served.
+func (r *batchRunner) close() { r.workers.Close() }
+
+// add starts or queues calls. It does not block.
+func (r *batchRunner) add(calls []task) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.current != nil {
+		r.queue = append(r.queue, calls...)
+		return
+	}
+	r.queue = calls
+	r.startNext()
+}
+
+// startNext starts the queued calls. The caller must hold r.mu, and no batch may be running.
+func (r *batchRunner) startNext() {
+	if len(r.queue) > 1 && r.fastCalls.Load() >= minFastCalls && !time.Now().Before(r.retryAt) {
+		b := new(batch)
+		r.current = b
+		r.out.Cork()
+		b.timer = time.AfterFunc(stallInterval, func() { r.check(b) })
+		r.workers.Go(func() { r.run(b) })
+		return
+	}
+	for _, t := range r.queue {
+		r.workers.Go(func() {
+			began := time.Now()
+			waited := t.serve() // a batch would have avoided the contention
+			if time.Since(began)-waited <= work.SlowTask {
+				r.fastCalls.Add(1)
+			}
+		})
+	}
+	r.queue = nil
+}
+
+func (r *batchRunner) run(b *batch) {
+	for t := r.next(b); t != nil; t = r.next(b) {
+		t.serve()
+	}
+}
+
+// next dequeues a call for b, or returns nil when b has ended.
+func (r *batchRunner) next(b *batch) task {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.current != b {
+		return nil
+	}
+	if len(r.queue) == 0 || b.started == maxBatch {
+		r.served += b.started
+		r.end()
+		return nil
+	}
+	t := r.queue[0]
+	r.queue[0], r.queue = nil, r.queue[1:]
+	b.started++
+	return t
+}
+
+// check ends b if it has stalled: it has started no call since the previous check, or takes too
+// long overall.
+func (r *batchRunner) check(b *batch) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch b.checks++; {
+	case r.current != b:
+	case b.started > b.checked && b.checks < maxChecks:
+		b.checked = b.started
+		b.timer.Reset(stallInterval)
+	default:
+		if r.served < goodRun {
+			r.retryAt = time.Now().Add(stallBackoff)
+			r.fastCalls.Store(0)
+		}
+		r.served = 0
+		r.end()
+	}
+}
+
+// end sends the output of the current batch and passes the queue on. The caller must hold r.mu.
+func (r *batchRunner) end() {
+	r.current.timer.Stop()
+	r.current = nil
+	r.out.Uncork()
+	r.startNext()
+}

@@ -1,0 +1,222 @@
+package frontend
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"unicode/utf8"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/protocodec"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// response does for a multiplexed or a local attempt what gRPC's server and HTTP/2 do for an RPC:
+// it collects the header and the trailer, and encodes them with the message or the status. It is
+// safe for concurrent use.
+type response struct {
+	mu            sync.Mutex // guards the fields below
+	head, trailer metadata.MD
+	headerSent    bool
+	closed        bool // the attempt was canceled or has ended
+}
+
+// SetHeader implements grpc.ServerTransportStream.
+func (r *response) SetHeader(md metadata.MD) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.headerSent || r.closed {
+		return turn.ErrHeaderSent
+	}
+	r.head = metadata.Join(r.head, md)
+	return nil
+}
+
+// SendHeader implements grpc.ServerTransportStream. The header is sent with the reply.
+func (r *response) SendHeader(md metadata.MD) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case r.closed:
+		return status.FromContextError(context.Canceled).Err()
+	case r.headerSent:
+		return turn.ErrHeaderSent
+	}
+	r.head = metadata.Join(r.head, md)
+	r.headerSent = true
+	return nil
+}
+
+// SetTrailer implements grpc.ServerTransportStream.
+func (r *response) SetTrailer(md metadata.MD) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.closed {
+		return turn.ErrHeaderSent
+	}
+	r.trailer = metadata.Join(r.trailer, md)
+	return nil
+}
+
+// close rejects further metadata.
+func (r *response) close() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.closed = true
+}
+
+// isHeaderOpen reports whether the header can still change.
+func (r *response) isHeaderOpen() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return !r.headerSent && !r.closed
+}
+
+// encode closes r and puts its metadata into reply, with the message or the status of err. It
+// returns the error that the client receives.
+func (r *response) encode(reply *pb.Reply, message []byte, err error) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.closed = true
+	hasHeader := r.headerSent || len(r.head) > 0
+	header, trailer, invalid := deliverable(r.head, r.trailer)
+	if invalid != nil {
+		err = invalid
+	}
+	if err == nil {
+		reply.Message = message
+	} else {
+		reply.Status = marshalStatus(err)
+		if hasHeader && len(header) == 0 && invalid == nil { // the response is not trailers-only
+			header = metadata.Pairs("content-type", wire.ContentType)
+		}
+	}
+	reply.Header = wire.MetadataToProto(header)
+	reply.Trailer = wire.MetadataToProto(trailer)
+	return err
+}
+
+// marshalResponse encodes the result of the interceptors, unless that is an error.
+func marshalResponse(value any, err error) ([]byte, error) {
+	if err != nil || value == nil { // gRPC sends nil as an empty message
+		return nil, err
+	}
+	if raw, ok := value.(*wire.Raw); ok {
+		return raw.Bytes, nil
+	}
+	if m := protocodec.MessageOf(value); m != nil {
+		value = m
+	}
+	message, err := executor.Marshal(value)
+	if err != nil {
+		return nil, status.Errorf(codes.Internal, "grpc: error while marshaling: %v", err)
+	}
+	return message, nil
+}
+
+// marshalStatus encodes the status that gRPC's server would send for err.
+func marshalStatus(err error) []byte {
+	st, ok := status.FromError(err)
+	if !ok {
+		st = status.FromContextError(err)
+	}
+	p := st.Proto()
+	if !utf8.ValidString(p.GetMessage()) {
+		p.Message = string([]rune(p.Message)) // replaces each invalid byte with U+FFFD
+	}
+	b, err := proto.Marshal(p)
+	if err != nil { // gRPC omits the details too
+		p.Details = nil
+		b, _ = proto.Marshal(p)
+	}
+	return b
+}
+
+// deliverable returns the header and the trailer that the client of an RPC would receive, and the
+// error with which it would fail the call.
+func deliverable(header, trailer metadata.MD) (_, _ metadata.MD, err error) {
+	if header, err = deliverableFields(header); err != nil {
+		return nil, nil, err
+	}
+	trailer, err = deliverableFields(trailer)
+	return header, trailer, err
+}
+
+// maxClientHeaderSize is the default limit of gRPC's client for a header or a trailer, in bytes.
+const maxClientHeaderSize = 16 << 20
+
+// deliverableFields returns md without the keys that gRPC drops. It fails if HTTP/2 rejects a field
+// (RFC 9113, section 8.2.1), which is more lenient than turn.CheckMetadata.
+func deliverableFields(md metadata.MD) (metadata.MD, error) {
+	var fields metadata.MD
+	for key, values := range md {
+		if len(values) == 0 || isDroppedKey(key) {
+			continue
+		}
+		valid := key != "" && !strings.ContainsFunc(key, isInvalidInKey)
+		for _, v := range values {
+			valid = valid && (strings.HasSuffix(key, "-bin") || !strings.ContainsFunc(v, isInvalidInValue))
+		}
+		if !valid {
+			return nil, status.Errorf(codes.Internal, "understudy: invalid response metadata %.100q", key)
+		}
+		fields = withValues(fields, key, values...)
+	}
+	if size := headerSize(fields); size > maxClientHeaderSize {
+		return nil, status.Errorf(codes.Internal, "understudy: invalid response metadata: %d bytes", size)
+	}
+	return fields, nil
+}
+
+func isDroppedKey(key string) bool {
+	switch key {
+	case "content-type", "user-agent", "te", "grpc-message-type", "grpc-encoding", "grpc-message", "grpc-status",
+		"grpc-timeout", wire.HeaderKey:
+		return true
+	}
+	return strings.HasPrefix(key, ":")
+}
+
+func isInvalidInKey(r rune) bool {
+	return (r < 'a' || r > 'z') && (r < '0' || r > '9') && !strings.ContainsRune("!#$%&'*+-.^_`|~", r)
+}
+
+func isInvalidInValue(r rune) bool { return r < ' ' && r != '\t' || r == 0x7f }
+
+// setMetadata sets a handler's response metadata. ctx must be the context after the interceptors,
+// which may filter the metadata. They get copies, because the reply log may hold the originals.
+//
+// The header is lost if an interceptor has already sent one. The handler cannot learn that, because
+// it runs on every replica.
+func setMetadata(ctx context.Context, header, trailer metadata.MD) {
+	if header[turn.HeaderSentKey] != nil {
+		header = header.Copy()
+		delete(header, turn.HeaderSentKey)
+		_ = grpc.SendHeader(ctx, header)
+	} else if len(header) > 0 {
+		_ = grpc.SetHeader(ctx, header.Copy())
+	}
+	if len(trailer) > 0 {
+		_ = grpc.SetTrailer(ctx, trailer.Copy())
+	}
+}
+
+// forwardMetadata is setMetadata for a reply to an entry replica, which calls setMetadata in turn.
+// It returns an error for metadata that would break the RPC between the replicas.
+func forwardMetadata(ctx context.Context, header, trailer metadata.MD) error {
+	validHeader, validTrailer, err := deliverable(header, trailer)
+	if len(header) > 0 && len(validHeader) == 0 && err == nil { // the response must not be trailers-only
+		validHeader = metadata.Pairs("content-type", wire.ContentType)
+	}
+	_ = grpc.SetHeader(ctx, validHeader)
+	_ = grpc.SetTrailer(ctx, validTrailer)
+	return err
+}

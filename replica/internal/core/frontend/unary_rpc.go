@@ -1,0 +1,139 @@
+package frontend
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+)
+
+// rpcCarrier carries a unary call as its own RPC, with the protocol header in gRPC metadata.
+type rpcCarrier struct {
+	server  *Server
+	arrived time.Duration // see member.RPC
+	bytes   int           // see rpcSize
+}
+
+func (r rpcCarrier) config() *Config { return &r.server.config }
+
+func (r rpcCarrier) size(_ context.Context, request int) int { return r.bytes + request }
+
+func (rpcCarrier) decode(ctx context.Context, c *call) error {
+	return readHeader(ctx, c.invocation.Method.Name, &c.header)
+}
+
+// readHeader decodes the protocol header in an RPC's metadata into h.
+func readHeader(ctx context.Context, method string, h *wire.Header) error {
+	values := metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)
+	if len(values) == 0 {
+		return status.Errorf(codes.FailedPrecondition,
+			"understudy: %s is replicated, but the call lacks %s metadata; dial replicated://… with "+
+				"interceptor.DialOptions(), and check that no interceptor or proxy drops it; for other clients, "+
+				"give the server replica.WithStockClients", method, wire.HeaderKey)
+	}
+	if err := h.FromMetadata(values); err != nil {
+		return errHeader(err)
+	}
+	return nil
+}
+
+func (r rpcCarrier) release(ctx context.Context, c *call) error {
+	conn, _ := peer.FromContext(ctx)
+	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader,
+		member.RPC{Method: c.invocation.Method.Name, Conn: conn, Arrived: r.arrived})
+}
+
+// encode puts the protocol header in the trailer; a response header would disable gRPC's retries.
+func (rpcCarrier) encode(c *call) metadata.MD {
+	return metadata.MD{wire.HeaderKey: {c.replyHeader.MetadataValue()}}
+}
+
+// wrap returns a method handler that orders and executes the call as the innermost link of the
+// interceptor chain, regardless of how the user has arranged the interceptors.
+func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
+	return func(_ any, ctx context.Context, dec func(any) error, interceptor grpc.UnaryServerInterceptor) (any,
+		error) {
+		if interceptor == nil {
+			return nil, errMissingInterceptor("Unary")
+		}
+		s.captureChain(interceptor)
+		carrier := rpcCarrier{server: s, bytes: rpcSize(ctx)}
+		if current := s.member.Load(); current != nil { // before dec, which waits for the client
+			carrier.arrived = current.Clock()
+		}
+		c := &call{carrier: carrier, invocation: executor.Invocation{Method: m}, chain: interceptor}
+		c.raw.Init(nil)
+		arrival, err := s.arrive(ctx, carrier.bytes)
+		if err == nil {
+			err = dec(&c.raw)
+		}
+		if arrival.Release(); err != nil {
+			return nil, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
+		}
+		returned := false
+		defer c.handleGoexit(ctx, &returned)
+		value, err := s.serveRPC(ctx, c)
+		returned = true
+		return value, err
+	}
+}
+
+func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
+	if s.isStock(ctx) {
+		growStack(0)
+		value, err := s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.carrier.size(ctx, 0), c.chain)
+		return value, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
+	}
+	c.request = c.raw.Bytes
+	if prefix := grpcprobe.IncomingMetadata(ctx)[wire.PrefixKey]; len(prefix) > 0 {
+		c.request = slices.Concat([]byte(prefix[0]), c.request)
+		c.raw.Init(nil) // frees the first copy
+	}
+	return s.serveUnary(context.WithValue(ctx, callKey{}, c), c)
+}
+
+// handleGoexit must be deferred. If user code calls runtime.Goexit, gRPC never responds, which
+// blocks the client and GracefulStop. handleGoexit sends a status instead.
+//
+// WriteStatus is not public gRPC API. If it disappears,
+// TestHandlerGoexitGivesSameErrorOnAllReplicas fails.
+func (c *call) handleGoexit(ctx context.Context, returned *bool) {
+	if *returned {
+		return
+	}
+	if p := recover(); p != nil {
+		panic(p) // an interceptor panicked; behave like plain gRPC
+	}
+	if s, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ WriteStatus(*status.Status) error }); ok {
+		_ = s.WriteStatus(c.exitStatus())
+	}
+}
+
+// exitStatus returns the status of a call whose goroutine has exited. For an ordered call that is
+// Unavailable, so that the client retries and receives the logged reply.
+func (c *call) exitStatus() *status.Status {
+	st := status.Convert(executor.ErrExited(c.invocation.Method.Name))
+	if c.req.IsOrdered() {
+		return status.New(codes.Unavailable, st.Message())
+	}
+	return st
+}
+
+// growStack gives the goroutine the stack that forwarding a call needs. gRPC starts a goroutine
+// for each RPC, and Go adjusts every frame when it grows a stack, so growing is cheaper early.
+//
+//go:noinline
+func growStack(i uint8) byte {
+	var frame [10 << 10]byte
+	return frame[i] // a constant index would let the compiler remove the array
+}

@@ -1,0 +1,107 @@
+package frontend
+
+import (
+	"bytes"
+	"context"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/groupview"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+)
+
+// A Directory supplies a group's record to clients that have no access to the election store.
+type Directory interface {
+	// Read returns the current record.
+	Read(context.Context) (election.State, error)
+	// Latest returns the cached record, and a channel that is closed when it may have changed.
+	Latest() (election.State, <-chan struct{})
+}
+
+var errNoView = status.Error(codes.Unavailable, "understudy: replica is not running")
+
+// View implements pb.ConnectionServer.
+func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewResponse]) error {
+	if s.config.forwarded { // a forwarding replica has access to the store
+		return s.UnimplementedConnectionServer.View(stream)
+	}
+	ctx, end := context.WithCancelCause(stream.Context())
+	defer end(nil)
+	account, size := s.ledger().Account(connectionOf(ctx)), rpcSize(ctx)
+	if err := account.Admit(size); err != nil {
+		return err
+	}
+	account.Sessions.Add(size)
+	defer account.Sessions.Add(-size)
+	if err := s.authenticateStream(ctx, end); err != nil {
+		return err
+	}
+	req, err := stream.Recv()
+	m := s.member.Load()
+	switch {
+	case err != nil:
+		return err
+	case ctx.Err() != nil:
+		return StatusOf(context.Cause(ctx))
+	case m == nil:
+		return errNoView
+	case req.GetSlots() && (req.GetGroup() != s.config.Group || m.ServingPrimary() == nil):
+		return member.ErrNotPrimary.GRPCStatus().Err()
+	case req.GetSlots():
+		return stream.Send(&pb.ViewResponse{Slots: s.app.OwnedSlots().Digest()})
+	}
+	reading, cancel := context.WithTimeout(ctx, groupview.ReadTimeout)
+	defer cancel()
+	directory := s.config.Directory(reading, req.GetGroup())
+	if directory == nil {
+		return status.Errorf(codes.FailedPrecondition, "understudy: the seed belongs to group %q", s.config.Group)
+	}
+	view, err := directory.Read(reading)
+	return sendViews(ctx, stream, directory, view, err != nil, m.Context().Done())
+}
+
+// sendViews sends the record, then its changes and heartbeats. It ends the stream after a cached
+// record, so that the client looks for a replica that can reach the store.
+func sendViews(
+	ctx context.Context, stream pb.Connection_ViewServer, directory Directory, view election.State, cached bool,
+	stopped <-chan struct{},
+) error {
+	heartbeat := time.NewTicker(groupview.HeartbeatInterval)
+	defer heartbeat.Stop()
+	var sent []byte
+	for {
+		latest, changed := directory.Latest()
+		if latest.Revision > view.Revision {
+			view = latest
+		}
+		record, err := groupview.Marshal(view)
+		if err == nil && !bytes.Equal(record, sent) {
+			sent, err = record, stream.Send(&pb.ViewResponse{Record: record, Revision: view.Revision, Cached: cached})
+		}
+		if err != nil || cached {
+			return err
+		}
+		select {
+		case <-changed:
+		case <-heartbeat.C:
+			if err := stream.Send(new(pb.ViewResponse)); err != nil {
+				return err
+			}
+		case <-stopped:
+			return errNoView
+		case <-ctx.Done():
+			return StatusOf(context.Cause(ctx))
+		}
+	}
+}
+
+// isSharded reports whether the replica's group is a shard, or is about to become one.
+func (s *Server) isSharded(ctx context.Context) bool {
+	view, _ := s.config.Directory(ctx, s.config.Group).Latest()
+	return s.config.Service != s.config.Group || !view.ShardMap.IsZero()
+}

@@ -1,0 +1,390 @@
+package member
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+)
+
+// backup is the backup role (FIG. 10). It reports to the primary which sessions are attached, that
+// is, connected to this replica. A takeover by this replica waits for the attached sessions.
+// Replies to all other sessions wait for this replica's acknowledgement instead.
+type backup struct {
+	m          *Member
+	state      *orderstate.Backup
+	start      *pb.EpochStart // of the acknowledged epoch, once known
+	inSync     bool
+	catchingUp bool          // a joiner is replaying its spool; only the receiving goroutine writes this
+	missing    chan struct{} // capacity 1; signalled when ordered requests are missing
+	penalties  map[orderstate.Session]*fetchPenalty
+	live       verify.Live
+	resync     *Resync // the attempt in progress, or nil
+	recovering bool    // restarted from its journal and not caught up yet
+
+	primaryClients int  // sessions connected to the primary, as it last reported
+	replaysEarly   bool // the primary is lost, and this backup replays its log to verify it before campaigning
+
+	lag       time.Duration // as measured when the last replication stream ended
+	staleness Staleness     // evidence that the recovered journal is outdated
+}
+
+func (*backup) public() Role                    { return RoleBackup }
+func (bk *backup) epoch() orderstate.Epoch      { return bk.state.Epoch() }
+func (bk *backup) history() *orderstate.History { return bk.state.History() }
+func (bk *backup) stable() orderstate.OrderNum  { return bk.state.Stable() }
+func (bk *backup) wasInSync() bool              { return bk.inSync }
+func (*backup) peers() membership.Peers         { return nil }
+func (bk *backup) asBackup() *backup            { return bk }
+
+func newBackup(m *Member, b *orderstate.Backup, start *pb.EpochStart) *backup {
+	return &backup{
+		m: m, state: b, start: start, missing: make(chan struct{}, 1),
+		penalties: map[orderstate.Session]*fetchPenalty{},
+		live:      verify.NewLive(m.Build, !m.NoSnapshot && m.standby == nil, b.Last()),
+	}
+}
+
+// isAttachable reports whether a client may count as connected to this backup. It must have no
+// active fetchPenalty, and have acknowledged the epoch, which it does after sending its entries.
+func (bk *backup) isAttachable(cs *ClientStream) bool {
+	if cs == nil || cs.acknowledged < bk.state.Epoch() {
+		return false
+	}
+	s := bk.penalties[cs.session]
+	return s == nil || s.until == 0
+}
+
+// reportSessions reports every session on a new replication stream, because the previous stream may
+// have lost some reports.
+func (bk *backup) reportSessions() {
+	bk.attachAll()
+	for _, s := range bk.state.Attached() {
+		if !bk.isAttachable(bk.m.clients.bySession[s]) {
+			bk.detach(s)
+		}
+	}
+}
+
+func (bk *backup) attachAll() {
+	for _, cs := range bk.m.clients.bySession {
+		bk.maybeAttach(cs)
+	}
+}
+
+// maybeAttach marks an eligible session as connected to this backup, and notifies the primary.
+func (bk *backup) maybeAttach(cs *ClientStream) {
+	if bk.isAttachable(cs) && bk.state.Attach(cs.session) {
+		bk.m.upstream.queueAttach(cs.session)
+	}
+}
+
+// detach asks the primary to treat session s as disconnected from this backup.
+func (bk *backup) detach(s orderstate.Session) {
+	if number, ok := bk.state.Detach(s); ok {
+		bk.m.upstream.queueDetach(s, number)
+	}
+}
+
+func (bk *backup) confirmDetached(detached []*pb.DetachConfirmation) {
+	for _, d := range detached {
+		bk.state.ConfirmDetach(orderstate.Session(d.GetSession()), d.GetNumber(), orderstate.OrderNum(d.GetUpTo()))
+	}
+}
+
+// errStreamStalled closes a client stream that delivers nothing while the session's requests are
+// being ordered. A backup has no other way to detect that the network drops the client's packets.
+var errStreamStalled = status.Error(codes.Unavailable,
+	"understudy: session stream stalled: ordered requests are not arriving")
+
+// fetchPenalty tracks a connected session whose requests this backup had to fetch from the primary.
+// Each fetch delays all later entries, which a primary crash would then lose. A session that causes
+// repeated fetches is therefore detached for a while: the primary forwards its requests, and only
+// its own replies are delayed.
+type fetchPenalty struct {
+	// score increases with each fetch and decreases with each ordered request.
+	score    int
+	until    time.Duration // end of the current penalty; 0 if there is none
+	duration time.Duration // of the most recent penalty
+}
+
+const (
+	penaltyStep      = 16
+	penaltyThreshold = 5 * penaltyStep / 2 // reached by three fetches in close succession
+	minPenalty       = time.Second
+	maxPenalty       = time.Minute
+)
+
+// recordFetches counts, per session, the requests that this backup must fetch from the primary, and
+// temporarily detaches a session that causes too many. The IDs in before were already counted.
+func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstate.MessageID]bool) {
+	now := bk.m.Clock()
+	counted := map[orderstate.Session]bool{}
+	for _, id := range ids {
+		cs := bk.m.clients.bySession[id.Session]
+		if cs == nil || cs.isRelayed(now) {
+			continue
+		}
+		if cs.fetchingSince == 0 {
+			cs.fetchingSince = bk.m.runTime()
+		}
+		if before[id] || counted[id.Session] || !bk.isAttachable(cs) {
+			continue
+		}
+		counted[id.Session] = true
+		s := bk.penalties[id.Session]
+		if s == nil {
+			s = new(fetchPenalty)
+			bk.penalties[id.Session] = s
+		}
+		if s.score += penaltyStep; s.score >= penaltyThreshold {
+			s.duration = min(max(minPenalty, 2*s.duration), maxPenalty)
+			s.score, s.until = 0, now+s.duration
+			bk.detach(id.Session)
+		}
+	}
+}
+
+// expirePenalties reattaches the sessions that were temporarily detached because this backup had to
+// fetch their requests from the primary too often, once that period has ended or if all is set.
+func (bk *backup) expirePenalties(all bool) {
+	now := bk.m.Clock()
+	for n, s := range bk.penalties {
+		if s.until != 0 && (all || now >= s.until) {
+			s.until = 0
+			bk.maybeAttach(bk.m.clients.bySession[n])
+		}
+	}
+}
+
+// closeStalledStreams closes client streams that have stopped delivering requests.
+func (bk *backup) closeStalledStreams() {
+	now := bk.m.runTime()
+	for _, cs := range bk.m.clients.bySession {
+		if cs.fetchingSince != 0 && now-cs.fetchingSince > bk.m.Timeouts().Step() {
+			cs.out.cancel(errStreamStalled)
+		}
+	}
+}
+
+// handleLogGrowth triggers a fetch of missing requests and acknowledges new entries. With a
+// journal, SetDurable sends the acknowledgement instead.
+func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
+	if ch.Missing {
+		signal(bk.missing)
+	}
+	newest := bk.state.History().Newest(ch.Appended)
+	for _, o := range newest {
+		if o.Kind == orderstate.Open {
+			m, _ := bk.state.History().Lookup(o.Message())
+			bk.m.clients.notifyOpened(m.Nonce)
+			continue
+		}
+		if len(bk.penalties) > 0 {
+			if s := bk.penalties[o.Session]; s != nil && s.score > 0 {
+				s.score--
+			}
+		}
+	}
+	if !bk.m.Journal.Enabled() {
+		bk.acknowledgeRange(bk.state.Last()-orderstate.OrderNum(ch.Appended), bk.state.Last())
+	} else if bk.m.upstream.ackPending() || slices.ContainsFunc(newest, bk.isAwaited) {
+		bk.m.flushJournal()
+	}
+	if ch.Appended > 0 && bk.m.journalsMayLag && bk.m.upstream.ackPending() { // the primary need not wait for the disk
+		bk.m.upstream.scheduleAck()
+	}
+}
+
+// isAwaited reports whether a client or the primary waits for the acknowledgement of an entry.
+func (bk *backup) isAwaited(o orderstate.Ordered) bool {
+	cs := bk.m.clients.bySession[o.Session]
+	return o.Kind == orderstate.Open ||
+		cs != nil && bk.state.Started() && (cs.stable || bk.m.level() == understudy.Stable)
+}
+
+// acknowledgeRange acknowledges the entries in (before, last]. They must already be journaled.
+func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
+	if last <= before {
+		return
+	}
+	bk.m.upstream.maybeScheduleAck(bk.state)
+	var acknowledged orderstate.Session // an acknowledgement is cumulative
+	for _, o := range bk.state.History().Between(before, last) {
+		switch {
+		case o.Session == acknowledged || !bk.isAwaited(o):
+		case o.Kind == orderstate.Open:
+			bk.m.upstream.scheduleAck()
+		case !bk.m.upstream.isCollected(o.OrderNum):
+			bk.m.clients.bySession[o.Session].acknowledge(bk.state)
+			acknowledged = o.Session
+		}
+	}
+}
+
+// nextRequest builds the next message to the primary.
+func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
+	// To the primary, the replay of a prefix looks like a part of Restore.
+	executed, prefixEnd := bk.m.stateOrderNum(bk.m.standby), bk.m.prefix.end()
+	req := &pb.ReplicateRequest{
+		Restored: true, Executed: uint64(max(executed, prefixEnd)),
+		LogFull: bk.isFull(), NeedsBarrier: bk.m.blockedSnapshots > 0, NeedsDigests: bk.live.NeedsHistory(),
+		Standing: uint32(bk.m.standing()), Resyncing: bk.m.Quarantine.Pending() || bk.resync.paused(),
+		Wall:       bk.m.Wall().UnixMicro(),
+		StateQuota: u.takeStateQuota(),
+		Paused:     bk.m.isPaused() || executed < prefixEnd,
+		WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.checkpointing || bk.m.standby.holdsPause(),
+	}
+	if bk.catchingUp {
+		req.CatchingUp, req.Received, req.ReceivedBytes = true, uint64(u.spooled.received), u.spooled.receivedBytes
+	}
+	now := bk.m.Clock()
+	req.Echo, req.EchoDelayNs = int64(u.stamp), int64(now-u.stampedAt)
+	req.DiskLatencyNs = int64(bk.m.diskLatency(bk.m.runTimeAt(now)))
+	req.BlockedClients = uint32(bk.m.clients.countBlocked(u.Primary.Incarnation))
+	u.drainSessionChanges(req)
+	if e, k, ok := bk.state.Acknowledgement(); ok {
+		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}
+		req.Held, u.acked = uint64(bk.state.Last()), k
+	}
+	return req
+}
+
+// isFull reports whether the log uses at least three quarters of its memory budget.
+func (bk *backup) isFull() bool { return bk.m.Memory.Log.Bytes() >= bk.m.Memory.LogLimit()/4*3 }
+
+// handleResponse processes one message from the primary. It acquires mu.
+func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error {
+	announced, err := wire.RunsFromProto(resp.GetSourceOrderInfo())
+	if err != nil {
+		return err
+	}
+	runs := bk.m.verifyRuns(announced)
+	bk.m.mu.Lock()
+	defer bk.m.mu.Unlock()
+	u.recordRecv()
+	if resp.TurnTimeUs != nil { // set only in the last part of a split message
+		bk.primaryClients = int(min(resp.GetClients(), maxReportedClients))
+		u.mayPause, u.lag.head = resp.GetMayPause(), max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
+		u.receiveStamp(resp)
+	}
+	if !bk.m.shouldReplacePrimary() {
+		bk.m.suspicion = nil
+	}
+	var ch changes
+	defer func() { bk.m.notify(ch) }() // also after an error, for the changes already made
+	if s := resp.GetEpochStart(); s != nil && orderstate.Epoch(s.GetEpoch()) == bk.state.Epoch() {
+		started, err := bk.state.Start(orderstate.Epoch(s.GetEpoch()), orderstate.OrderNum(s.GetFirstOrderNum()),
+			wire.StartsFromProto(s.GetEarlier()))
+		if errors.As(err, new(*orderstate.DivergedError)) {
+			bk.m.end(err) // before the conflicting epoch start can be journaled
+		}
+		if err != nil {
+			return err
+		}
+		ch.Changes = started
+		bk.start, bk.replaysEarly = s, false
+		bk.m.dropSuperseded(bk.history())
+		bk.m.setLevel(understudy.Level(s.GetLevel()) - 1) // adopt the primary's level without waiting for etcd
+		bk.m.raiseProtocol(s.GetProtocol())
+		bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
+		bk.attachAll()
+		u.scheduleAck()
+		ch.runnable, ch.state = true, true
+	}
+	for _, m := range resp.GetMessages() {
+		logged, err := bk.logMessage(&u.incoming, m)
+		if err != nil {
+			return err
+		}
+		ch.Changes = ch.Merge(logged)
+		if cs := bk.m.clients.bySession[orderstate.Session(m.GetSession())]; cs != nil && bk.isAttachable(cs) {
+			cs.fetchingSince, cs.lastRelayAt = 0, bk.m.Clock()
+		}
+	}
+	received, err := bk.receive(runs)
+	if err != nil {
+		return err
+	}
+	ch.Changes = ch.Merge(received)
+	ch.Changes = ch.Merge(bk.state.LearnStable(bk.state.Epoch(), orderstate.OrderNum(resp.GetStable())))
+	bk.m.storeChecksums(resp.GetChecksums(), bk.state.Last()+maxLog)
+	if !bk.catchingUp && bk.m.standby.update(u, resp) {
+		ch.runnable = true
+	}
+	bk.confirmDetached(resp.GetDetached())
+	for _, t := range resp.GetOpenStreams() {
+		if err := bk.m.clients.setOpenStreams(orderstate.Session(t.GetSession()), t); err != nil {
+			return err
+		}
+	}
+	if after := resp.CollectAfter; after != nil {
+		u.collectAfter, u.collectUpTo = orderstate.OrderNum(*after), orderstate.OrderNum(resp.GetAcknowledge())
+	}
+	if u.handleAckRequest(orderstate.OrderNum(resp.GetAcknowledge())) {
+		bk.m.flushJournal()
+	}
+	if resp.GetInSync() && !bk.inSync {
+		bk.inSync = true
+		bk.m.Log.Info("joined the in-sync set", "epoch", bk.state.Epoch(), "at", bk.state.Last())
+		ch.state = true
+	}
+	ch.compactable = true
+	bk.maybeFinishRecovery()
+	return bk.receiveDigests(u, resp)
+}
+
+// maybeFinishRecovery ends recovery once the backup has all entries that precede the current epoch.
+func (bk *backup) maybeFinishRecovery() {
+	if bk.recovering && bk.state.Started() && bk.state.Last()+1 >= orderstate.OrderNum(bk.start.GetFirstOrderNum()) {
+		bk.recovering = false
+	}
+}
+
+// receive applies verified order entries (FIG. 10).
+func (bk *backup) receive(runs []orderstate.Run) (ch orderstate.Changes, err error) {
+	for _, r := range runs {
+		received, err := bk.state.Receive(r)
+		if err != nil {
+			if !errors.As(err, new(*orderstate.UnstableError)) {
+				bk.m.end(err)
+			}
+			return ch, err
+		}
+		ch = ch.Merge(received)
+	}
+	return ch, nil
+}
+
+// logMessage adds a chunk from a peer, and logs the request once it is complete.
+func (bk *backup) logMessage(stream *messageAssembler, p *pb.LoggedMessage) (ch orderstate.Changes, err error) {
+	p, err = stream.add(p)
+	if p == nil {
+		return ch, err
+	}
+	m, err := bk.m.seal.MessageFromProto(p)
+	if err == nil {
+		_, ch = bk.state.AddMessage(m)
+	}
+	return ch, err
+}
+
+// shouldFetch reports whether a missing request must be fetched because the client's stream is
+// idle, has skipped it, or is too slow. A fetch would only slow down a large request in transit.
+func (bk *backup) shouldFetch(id orderstate.MessageID, since, now time.Duration) bool {
+	if now-since < FetchDelay {
+		return false
+	}
+	cs := bk.m.clients.bySession[id.Session]
+	return cs == nil || cs.dropped || cs.frames >= id.SeqNum || now-since >= maxFetchDelay ||
+		now-cs.lastFrameAt >= FetchDelay && !cs.isRelayed(now)
+}

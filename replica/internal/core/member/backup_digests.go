@@ -1,0 +1,70 @@
+package member
+
+import (
+	"log/slog"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+)
+
+// receiveDigests compares the digests in a message of the primary.
+func (bk *backup) receiveDigests(u *Upstream, resp *pb.ReplicateResponse) error {
+	if w := resp.GetWelcome(); w != nil {
+		bk.live.SetPrimaryBuild(w.GetBuild())
+	}
+	if err := bk.live.Receive(bk.epoch(), orderstate.OrderNum(resp.GetExecuted()), resp.GetDigests()); err != nil {
+		return err
+	}
+	if !u.serving && len(resp.GetDigests()) > 0 {
+		u.serving = true
+		if bk.live.SameBuild() {
+			bk.m.Quarantine.Use((*verify.Quarantine).AcceptRelease)
+		}
+		bk.m.quarantineChanged()
+	}
+	bk.compareDigests()
+	return nil
+}
+
+// compareDigests compares the output of the entries executed so far with the primary's.
+func (bk *backup) compareDigests() {
+	if !bk.live.HasReceived() || bk.resync.paused() { // a resync resets the local digests
+		return
+	}
+	var compared uint64
+	var d *verify.Mismatch
+	wanted := bk.live.NeedsHistory()
+	bk.m.Executor.Digests.Use(func(local *verify.Sums) { compared, d = bk.live.Check(local) })
+	if bk.m.Stats.Compared.Add(compared); d != nil {
+		bk.reportMismatch(d)
+	} else if bk.live.NeedsHistory() && !wanted {
+		bk.m.upstream.scheduleAck()
+	}
+}
+
+// reportMismatch logs a mismatch with the primary and records it in the quarantine.
+func (bk *backup) reportMismatch(d *verify.Mismatch) {
+	m, level := bk.m, slog.LevelError
+	m.Stats.countMismatch(d)
+	if bk.live.CanCompareState() {
+		level = slog.LevelWarn // an error follows if the state differs too
+	}
+	m.logThrottled(level, "handler output differs from the primary's; check that the handler is deterministic",
+		"method", d.Method, "order_num", uint64(d.First), "up_to", uint64(d.Last), "mismatch", d.Detail,
+		"different_build", !bk.live.SameBuild())
+	v := bk.live.Judge(d)
+	if v.Mismatch == nil {
+		return
+	}
+	if m.Quarantine.Evidence().IsStateless() {
+		m.logThrottled(slog.LevelError, "service is declared Stateless, but seems to have state", "method", d.Method)
+	}
+	m.Quarantine.Use(func(q *verify.Quarantine) { q.Add(v) })
+	m.quarantineChanged()
+}
+
+func (s *Stats) countMismatch(d *verify.Mismatch) {
+	s.Mismatches.Add(1)
+	s.FirstMismatch.CompareAndSwap(nil, d)
+}

@@ -1,0 +1,103 @@
+package member
+
+import (
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// Replay executes a batch of entries that another primary has ordered, or waits until there is work
+// or the incarnation ends. A single goroutine calls it in a loop. If Replay returns false, or a
+// handler exits the goroutine, the executor has started another goroutine to continue the loop.
+func (m *Member) Replay() bool {
+	m.mu.Lock()
+	begun := m.standby != nil && m.Executor.IsStateLocked()
+	m.taken = m.takeEntries(m.taken, executor.MaxBatch, begun)
+	if m.standby != nil {
+		m.standby.executing = len(m.taken) > 0 || begun
+	}
+	obsolete := m.standby.takeObsolete()
+	m.mu.Unlock()
+	if obsolete { // a cold backup may never call Restore, which would end them
+		m.Executor.EndHandlers(m.ctx)
+	}
+	if len(m.taken) > 0 {
+		return m.Executor.Replay(m.ctx, &m.taken, m.finishReplay)
+	}
+	select {
+	case <-m.signals.work:
+	case <-m.ctx.Done():
+	}
+	return true
+}
+
+// takeEntries appends executable entries to turns, up to a length of capacity. A primary takes only
+// entries of earlier epochs. An idle passive backup takes entries only if begun is set, which means
+// that a parked turn needs them before a checkpoint can be restored.
+func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) []executor.Entry {
+	var next func() (orderstate.Ordered, orderstate.Message, bool)
+	switch role := m.role.(type) {
+	case *backup:
+		if m.standby.isIdle() && !begun && !role.resync.paused() || m.standby.needsRestore() {
+			return turns
+		}
+		if role.resync.paused() && m.prefix.remaining() == 0 { // the limit is never within the prefix
+			allowed := role.resync.limit - min(role.resync.limit, role.state.Dispatched())
+			capacity = min(capacity, len(turns)+int(min(allowed, executor.MaxBatch)))
+		} else if m.standby.isIdle() {
+			capacity = 1
+		}
+		next = role.state.Next
+		if role.replaysEarly {
+			next = role.state.NextHeld
+		} else if !role.state.Started() && m.prefix.remaining() > 0 {
+			return turns
+		}
+	case *Primary:
+		if role.tail == nil || m.standby.needsRestore() {
+			return turns
+		}
+		next = role.tail.Next
+	default:
+		return turns
+	}
+	if m.prefix.remaining() > 0 {
+		next = m.prefix.next
+	}
+	for m.ctx.Err() == nil && len(turns) < capacity {
+		o, m, ok := next()
+		if !ok {
+			break
+		}
+		turns = append(turns, executor.Entry{Ordered: o, Logged: m})
+	}
+	return turns
+}
+
+// finishReplay updates the member after the steps of a batch have started. It acquires mu.
+func (m *Member) finishReplay(turns []executor.Entry) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, t := range turns {
+		switch t.Kind {
+		case orderstate.Open:
+			if m.clients.bySession[t.Session] == nil {
+				m.clients.absent[t.Session] = m.runTime()
+			}
+		case orderstate.Expire:
+			m.forgetSession(t.Session)
+			if bk := m.role.asBackup(); bk != nil {
+				delete(bk.penalties, t.Session)
+			}
+			delete(m.clients.absent, t.Session)
+		}
+	}
+	m.Stats.Turns.Add(uint64(len(turns)))
+	m.notifyExecuted()
+}
+
+// forgetSession drops what the member keeps for a session that has expired.
+func (m *Member) forgetSession(s orderstate.Session) {
+	m.clients.known[s].discharge()
+	delete(m.clients.known, s)
+	delete(m.clients.openStreams, s)
+}

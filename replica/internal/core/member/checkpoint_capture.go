@@ -1,0 +1,272 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// Errors of Capture.
+var (
+	ErrNoState     = errors.New("replica: a passive backup has no state of its own to checkpoint")
+	ErrStreamsOpen = errors.New("replica: an open stream cannot be resumed from a checkpoint")
+
+	errUnconfirmed = errors.New("replica: the state is not confirmed by the primary to match its own")
+)
+
+// CaptureOptions specifies the snapshot that Capture takes.
+type CaptureOptions struct {
+	// The snapshot includes entry AtLeast, and only entries from the log of Epoch. Capture fails
+	// once the replica is in a later epoch, and for a quarantined state.
+	AtLeast orderstate.OrderNum
+	Epoch   orderstate.Epoch
+	// AnyEpoch lifts the conditions on the epoch and the quarantine. A replica has no current epoch
+	// before it creates a group, or after its last handover.
+	AnyEpoch bool
+
+	Streams   StreamPolicy
+	OnBlocked func(method string) error // called every second while streams block Capture; may be nil
+	Confirm   Confirmation
+}
+
+// StreamPolicy determines what Capture does while non-resumable streaming calls are open.
+type StreamPolicy int
+
+const (
+	FailOnStreams StreamPolicy = iota // return ErrStreamsOpen
+	AwaitStreams                      // wait until they end
+	AbortStreams                      // wait; the primary eventually aborts them and orders a barrier
+)
+
+// Confirmation is the evidence for which Captured.AwaitConfirmed waits.
+type Confirmation int
+
+const (
+	// ConfirmOutput waits until the output of every entry has matched the primary's. An earlier
+	// checkpoint could replace the only log from which the correct state can be rebuilt.
+	ConfirmOutput Confirmation = iota
+	// ConfirmStable also waits until the entries are stable.
+	ConfirmStable
+	// ConfirmOtherBuild is ConfirmOutput if the primary runs another build, and otherwise waits for
+	// nothing. It is for a donor, because a passive recipient could not verify the state itself.
+	ConfirmOtherBuild
+)
+
+// Captured is a snapshot that Capture has taken. The caller must call Write, even if only to
+// discard the output, so that the service can release its snapshot.
+type Captured struct {
+	*executor.Snapshot
+	m       *Member
+	confirm Confirmation
+}
+
+// Capture takes a snapshot between two turns.
+func (m *Member) Capture(ctx context.Context, o CaptureOptions) (*Captured, error) {
+	m.mu.Lock()
+	o.AtLeast = max(o.AtLeast, m.prefix.end()) // the log cannot describe the sessions before that
+	m.mu.Unlock()
+	if err := m.awaitCapturable(ctx, o); err != nil {
+		return nil, err
+	}
+	type result struct {
+		captured *Captured
+		err      error
+	}
+	atBarrier := make(chan result, 1)
+	for n := 0; ; n++ {
+		if err := m.Executor.LockState(ctx); err != nil {
+			return nil, err
+		}
+		method, _ := m.Executor.NonResumableStreams()
+		switch {
+		case method == "":
+			defer m.Executor.UnlockState()
+			return m.captureLocked(o)
+		case o.Streams == FailOnStreams:
+			m.Executor.UnlockState()
+			return nil, fmt.Errorf("%w: %s", ErrStreamsOpen, method)
+		case n == 0:
+			defer m.Executor.OnBarrier(func() {
+				captured, err := m.captureLocked(o)
+				atBarrier <- result{captured, err}
+			})()
+			if o.Streams == AbortStreams {
+				m.addBlockedSnapshots(1)
+				defer m.addBlockedSnapshots(-1)
+			}
+		}
+		m.Executor.UnlockState()
+		select {
+		case r := <-atBarrier:
+			return r.captured, r.err
+		case <-time.After(PollInterval):
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
+		if n%10 == 9 && o.OnBlocked != nil {
+			if err := o.OnBlocked(method); err != nil {
+				return nil, err
+			}
+		}
+	}
+}
+
+// awaitCapturable waits until the replica has executed the entries that o requires. It acquires mu.
+func (m *Member) awaitCapturable(ctx context.Context, o CaptureOptions) error {
+	if !o.AnyEpoch {
+		return m.awaitExecuted(ctx, o.Epoch, o.AtLeast)
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	executed := func() bool { return m.Executor.Executed() >= o.AtLeast }
+	if m.standby.needsRestore() || m.standby != nil && m.primary() == nil && !executed() {
+		return ErrNoState
+	}
+	return m.awaitProgress(ctx, executed)
+}
+
+// captureLocked takes the snapshot. The caller must hold the state lock, but not mu.
+func (m *Member) captureLocked(o CaptureOptions) (*Captured, error) {
+	past, err := m.capturedProtocolState(o)
+	if err != nil {
+		return nil, err
+	}
+	snapshot, err := m.Executor.Snapshot(past)
+	if err != nil {
+		return nil, err
+	}
+	return &Captured{snapshot, m, o.Confirm}, nil
+}
+
+func (m *Member) capturedProtocolState(o CaptureOptions) (executor.ProtocolState, error) {
+	switch {
+	case m.ctx.Err() != nil:
+		return executor.ProtocolState{}, context.Cause(m.ctx)
+	case m.Executor.Abandoned():
+		return executor.ProtocolState{}, errUnconfirmed
+	case !o.AnyEpoch:
+		return m.protocolState(o.Epoch)
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	switch {
+	case m.standby.needsRestore():
+		return executor.ProtocolState{}, errUnconfirmed
+	case m.role.history() == nil: // the replica is creating a group
+		return m.Executor.Origin(), nil
+	}
+	return m.executedProtocolState(), nil
+}
+
+// AwaitConfirmed waits for the confirmation that the options of Capture require, and fails after a
+// mismatch. It polls, because a wake-up after each digest comparison would slow down replication.
+func (c *Captured) AwaitConfirmed(ctx context.Context) error {
+	m, stable := c.m, orderstate.OrderNum(0)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	switch bk := m.backup(); {
+	case c.confirm == ConfirmOtherBuild && (bk == nil || bk.live.SameBuild()):
+		return nil
+	case c.confirm == ConfirmStable:
+		stable = c.Executed()
+	}
+	for {
+		role := m.role
+		if e, ok := role.(stopped); ok {
+			role = e.role
+		}
+		bk, isBackup := role.(*backup)
+		switch {
+		case m.Quarantine.Evidence().State != nil:
+			return ErrQuarantined
+		case role.stable() >= stable && (!isBackup || bk.live.Covers(c.Executed())):
+			return nil
+		case ctx.Err() != nil || m.ctx.Err() != nil:
+			return errUnconfirmed
+		}
+		_ = m.awaitChange(ctx, PollInterval/10)
+	}
+}
+
+// DonorOptions records a peer's request for a checkpoint, and returns the options to capture it.
+func (m *Member) DonorOptions(req *pb.FetchCheckpointRequest) CaptureOptions {
+	m.recordSnapshotRequest(req)
+	o := CaptureOptions{AtLeast: orderstate.OrderNum(req.GetExecutedAtLeast()), Epoch: orderstate.Epoch(req.GetEpoch()),
+		Streams: AbortStreams, Confirm: ConfirmOtherBuild}
+	if req.GetWaitForStreams() {
+		o.Streams = AwaitStreams
+	}
+	return o
+}
+
+// errEpochChanged makes the requester restart a state transfer that began in another epoch.
+var errEpochChanged = status.Error(codes.Unavailable, "understudy: the epoch has changed")
+
+// inEpoch reports whether r is the primary of epoch e, or a backup that knows where e starts. Only
+// then are its executed entries known to be part of that epoch's log.
+func inEpoch(r role, e orderstate.Epoch) bool {
+	if bk, ok := r.(*backup); ok {
+		in, _, ok := bk.state.Acknowledgement()
+		return ok && in == e
+	}
+	pr, ok := r.(*Primary)
+	return ok && pr.Epoch == e
+}
+
+// awaitExecuted waits until this replica has executed entry minimum in epoch e. It acquires mu.
+func (m *Member) awaitExecuted(ctx context.Context, e orderstate.Epoch, minimum orderstate.OrderNum) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	err := m.awaitProgress(ctx, func() bool {
+		return m.role.epoch() > e || m.Executor.Executed() >= minimum && inEpoch(m.role, e)
+	})
+	if err == nil && !inEpoch(m.role, e) {
+		err = errEpochChanged
+	}
+	return err
+}
+
+// addBlockedSnapshots adjusts the number of snapshots that wait for streams. It acquires mu.
+func (m *Member) addBlockedSnapshots(n int) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.blockedSnapshots += n
+}
+
+// protocolState is like executedProtocolState, but fails outside epoch e and for a quarantined
+// state. It acquires mu.
+func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if !inEpoch(m.role, e) || m.refusesWrites && m.servingPrimary() == nil { // it may have drained its streams
+		return executor.ProtocolState{}, errEpochChanged
+	}
+	if m.Quarantine.Evidence().State != nil {
+		return executor.ProtocolState{}, ErrQuarantined
+	}
+	return m.executedProtocolState(), nil
+}
+
+// executedProtocolState returns the protocol state as of the last executed entry. The caller must
+// hold the state lock and mu.
+func (m *Member) executedProtocolState() executor.ProtocolState {
+	h, executed := m.role.history(), m.Executor.Executed()
+	past := executor.ProtocolState{
+		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.storeVersion(),
+		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.clients.absent)),
+		Stable: min(m.role.stable(), executed),
+	}
+	now := m.runTime()
+	for s, since := range m.clients.absent {
+		past.Absent[s] = now - since
+	}
+	return past
+}

@@ -1,0 +1,474 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
+)
+
+// Request tracks a call or a stream message at the primary, from admission until its reply is
+// released. The steps are Admit, TakeTurn, EndTurn and Reply.
+type Request struct {
+	// Admit sets the ID of Message. The caller sets the rest with Member.Message before TakeTurn. A
+	// seqNum of 0 marks a read-only request.
+	orderstate.Message
+
+	received   time.Duration
+	primary    *Primary                          // set by Admit
+	account    atomic.Pointer[admission.Account] // of the user; set by Admit, and by Verified
+	bytes      uint32
+	connection uint32 // see wire.Header
+	charged    bool   // bytes are charged to account
+	stable     bool   // at level Stable
+	stage      requestStage
+	noShed     bool // see wire.Header
+	throttled  bool // it has waited for a peer to catch up, or for a quota
+	MidStream  bool // belongs to an open stream, so it waits for MinInSync instead of failing
+}
+
+type requestStage uint8
+
+const (
+	requestPending requestStage = iota // not ordered yet
+	requestOrdered                     // this or another attempt was ordered, and will run to completion
+	requestDropped                     // abandoned by the caller; will never be ordered
+)
+
+// Admit waits until the primary is serving and has capacity for a call that holds bytes. h must
+// have passed wire.CheckRequest, and is rejected unless it names this primary's epoch. Admit
+// returns the order number of a duplicate request, whose reply is logged, or 0 for a new request.
+// claimed is the principal that the request names, or "".
+func (m *Member) Admit(
+	ctx context.Context, r *Request, h *wire.Header, claimed string, bytes int,
+) (before orderstate.OrderNum, err error) {
+	received := time.Duration(0)
+	if !r.MidStream { // stream outputs measure the lease from the client's heartbeats instead
+		received = m.Clock()
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if id, answeredUpTo := h.Request(); r.MessageID != id { // avoid a write that races with a running handler
+		r.MessageID, r.AnsweredUpTo = id, answeredUpTo
+	}
+	r.release() // an interceptor may repeat the call
+	r.received, r.bytes, r.connection = received, uint32(bytes), h.Connection
+	r.stable = h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable
+	r.noShed = h.NoShed || r.MidStream // flow control limits the inputs of a stream
+	pr, err := r.enter(ctx, m, h, claimed)
+	if err != nil {
+		return 0, err
+	}
+	if h.After != 0 {
+		previous := orderstate.MessageID{Session: h.Session, SeqNum: h.SeqNum - orderstate.SeqNum(h.After)}
+		if err := pr.awaitPredecessor(ctx, previous); err != nil {
+			r.release()
+			return 0, err
+		}
+	}
+	v, err := r.classify(ctx, pr)
+	if err == nil && v != orderstate.Fresh && v != orderstate.Duplicate {
+		err = verdictError(v)
+	}
+	if err != nil {
+		r.release()
+		return 0, err
+	}
+	if r.primary != pr { // avoid a write that races with a running handler
+		r.primary = pr
+	}
+	if v == orderstate.Duplicate {
+		before = pr.state.History().OrderNumOf(r.MessageID)
+	}
+	return before, nil
+}
+
+// Reserve charges bytes that a call needs before Admit, and rejects it as Admit would. release is
+// idempotent. known reports whether another attempt of the call may be executed.
+func (m *Member) Reserve(
+	ctx context.Context, h *wire.Header, claimed string, bytes int,
+) (release func(), known bool, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	r := &Request{bytes: uint32(bytes)}
+	r.MessageID, r.AnsweredUpTo = h.Request()
+	pr, err := r.enter(ctx, m, h, claimed)
+	if err != nil {
+		return nil, false, err
+	}
+	return func() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		r.release()
+	}, r.SeqNum != 0 && pr.isKnown(r), nil
+}
+
+// enter checks the request's epoch and token, charges it to its user, waits until the
+// primary is serving, and applies the order entries that the client reflects (FIG. 9).
+func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header, claimed string) (*Primary, error) {
+	if m.primary() == nil && m.takeover() == nil || h.DestEpoch != m.role.epoch() {
+		return nil, ErrNotPrimary
+	}
+	if err := m.clients.checkToken(h); err != nil {
+		return nil, err
+	}
+	pr := m.servingPrimary()
+	info := m.clients.known[h.Session]
+	info.setRelay(r.SeqNum, h.Relay)
+	if err := m.clients.admit(r, info, claimed); err != nil {
+		if r.SeqNum != 0 && (pr == nil || pr.isKnown(r)) {
+			return nil, ErrNotPrimary // it may have been executed, so make the client retry
+		}
+		return nil, err
+	}
+	if pr == nil {
+		err := m.await(ctx, func() bool {
+			return m.servingPrimary() != nil || m.primary() == nil && m.takeover() == nil
+		})
+		if pr = m.servingPrimary(); err != nil || pr == nil || h.DestEpoch != pr.state.Epoch() {
+			r.release()
+			return nil, WaitError(ctx)
+		}
+	}
+	pr.countCall()
+	pr.state.Receive(h.Session, h.HeldUpTo, wire.Envelopes(h.DestOrderInfo)) // FIG. 9
+	return pr, nil
+}
+
+// classify determines whether a request is new. If so, it waits for MinInSync and for log space.
+func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict, error) {
+	m, p, id := pr.m, pr.state, r.MessageID
+	if pr.refuted {
+		return 0, ErrNotPrimary
+	}
+	if id.SeqNum == 0 {
+		if !p.History().Known(id.Session) || !pr.isEstablished(id.Session) {
+			return orderstate.Unknown, nil
+		}
+		return orderstate.Fresh, r.checkRead(pr)
+	}
+	if err := r.awaitThrottle(ctx, pr); err != nil {
+		return 0, err
+	}
+	for {
+		v := p.Classify(id, r.AnsweredUpTo)
+		if v != orderstate.Fresh {
+			return v, nil
+		}
+		done, arriving := pr.arriving[id]
+		if !arriving {
+			break
+		}
+		// Another attempt of this request is pending. Wait for its outcome.
+		if done == nil {
+			done = make(chan struct{})
+			pr.arriving[id] = done
+		}
+		m.mu.Unlock()
+		select {
+		case <-done:
+		case <-ctx.Done():
+		}
+		m.mu.Lock()
+		if ctx.Err() != nil || pr.isOver() {
+			return 0, WaitError(ctx)
+		}
+	}
+	if !pr.isEstablished(id.Session) {
+		return orderstate.Unknown, nil // no client can have received this session number yet
+	}
+	if err := r.checkJournal(pr); err != nil {
+		return 0, err
+	}
+	if err := r.awaitFloor(ctx, pr); err != nil {
+		return 0, err
+	}
+	if err := pr.awaitLogSpace(ctx, r.account.Load()); err != nil {
+		return 0, err
+	}
+	pr.arriving[id], r.stage = nil, requestPending
+	return orderstate.Fresh, nil
+}
+
+// isKnown reports whether the request was ordered or another attempt of it is pending.
+func (pr *Primary) isKnown(r *Request) bool {
+	_, arriving := pr.arriving[r.MessageID]
+	return arriving || pr.state.Classify(r.MessageID, r.AnsweredUpTo) != orderstate.Fresh
+}
+
+// finishArrival wakes the retries of a request that has been executed or dropped.
+func (pr *Primary) finishArrival(id orderstate.MessageID) {
+	if done := pr.arriving[id]; done != nil {
+		close(done)
+	}
+	delete(pr.arriving, id)
+}
+
+// Admitted reports whether Admit has succeeded.
+func (r *Request) Admitted() bool { return r.primary != nil }
+
+// TakeTurn locks the request's keys and orders it (FIG. 7). On success the caller must run the turn
+// and call EndTurn, even if ctx ends, because the backups execute it too.
+func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
+	t := r.primary.m.Executor.NewTurn(&r.Message)
+	if err := r.chargeKeys(t.Keys()); err != nil {
+		return nil, err
+	}
+	var waiting context.Context
+	for {
+		err := r.lock(ctx, t)
+		if err == nil {
+			err = r.order(t, t.TimeoutMs(ctx))
+		}
+		if err == nil {
+			return t, nil
+		}
+		if t.Unlock(); !r.noShed && isShed(err) && t.IsRepeat() {
+			r.noShed = true // the caller would conclude that its call was never executed
+			continue
+		}
+		full, isFull := err.(admission.WaitError)
+		if !isFull && !errors.Is(err, errReplyQuota) {
+			return nil, err
+		}
+		if waiting == nil { // one timeout covers all iterations
+			var cancel context.CancelFunc
+			waiting, cancel = withQuotaTimeout(ctx, r.primary.m.Timeouts().Reconcile())
+			defer cancel()
+		}
+		if isFull {
+			err = r.awaitKeyQuota(ctx, waiting, full)
+		} else {
+			err = r.awaitReplyQuota(ctx, waiting)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+}
+
+// awaitKeyQuota waits until the idempotency table may have room for the request, or waiting ends.
+func (r *Request) awaitKeyQuota(ctx, waiting context.Context, full admission.WaitError) error {
+	r.throttled = true
+	select {
+	case <-full.Freed:
+		return nil
+	case <-r.primary.Ctx.Done():
+	case <-waiting.Done():
+		if ctx.Err() == nil {
+			return full.Rejection
+		}
+	}
+	return WaitError(ctx)
+}
+
+// MayRepeat reports whether another attempt with the idempotency key of a rejected unary request
+// may be executed. It does so for any key of an unverified principal, whose keys are private.
+func (m *Member) MayRepeat(r *Request, claimed string, body *wire.Body) bool {
+	a := r.account.Load()
+	return a != nil && (a.Principal() != claimed || m.Executor.NewTurn(&orderstate.Message{Body: body}).IsRepeat())
+}
+
+// lock waits until t can begin.
+func (r *Request) lock(ctx context.Context, t *executor.Turn) error {
+	err := t.LockRequest(ctx, r.primary.Ctx, r.arrival())
+	if err == nil {
+		err = t.Enter(ctx)
+	}
+	switch {
+	case ctx.Err() != nil: // locking can succeed after ctx has ended
+		return status.FromContextError(ctx.Err()).Err()
+	case err != nil && (!isDeadlock(err) && !isShed(err) || r.primary.Ctx.Err() != nil):
+		return ErrNotPrimary
+	}
+	return err
+}
+
+func (r *Request) arrival() executor.Arrival {
+	return executor.Arrival{Session: r.Session, At: r.received, Connection: r.connection,
+		Sheddable: !r.noShed, Delayed: r.throttled}
+}
+
+func isShed(err error) bool {
+	e, ok := err.(*admission.Error)
+	return ok && e.Reason == admission.Overload
+}
+
+func isDeadlock(err error) bool {
+	_, ok := err.(executor.DeadlockError)
+	return ok
+}
+
+// awaitReplyQuota waits until the client has acknowledged enough replies or waiting ends. It does
+// not check that this replica is still the primary; order does.
+func (r *Request) awaitReplyQuota(ctx, waiting context.Context) error {
+	switch {
+	case r.primary.m.Executor.AwaitQuota(waiting, r.Session, r.account.Load()):
+		return nil
+	case ctx.Err() != nil:
+		return status.FromContextError(ctx.Err()).Err()
+	default:
+		a := r.account.Load()
+		return errQuota("reply quota exceeded: the %v has %d bytes of unacknowledged replies, and may have %d",
+			a.User.Kind, a.Replies.Bytes(), a.BacklogLimit())
+	}
+}
+
+// order assigns the request its order number (FIG. 7) and begins t. It acquires mu.
+func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
+	pr := r.primary
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	if pr.isOver() || !pr.serving || r.stage == requestDropped {
+		return ErrNotPrimary
+	}
+	if pr.isSettled(r.MessageID) {
+		return verdictError(orderstate.Answered)
+	}
+	now := pr.now()
+	if err := t.Check(now); err != nil && r.stage == requestPending {
+		return err
+	}
+	if err := pr.checkReplyQuota(r.Message, r.account.Load()); err != nil {
+		return err
+	}
+	if reply := t.Postponed(r.MessageID); reply != nil && pr.state.Classify(r.MessageID, 0) == orderstate.Fresh {
+		r.stage = requestDropped
+		pr.finishArrival(r.MessageID)
+		return PostponedError{reply}
+	}
+	pr.state.SetQuota(t.DecideQuota())
+	o, v, ch := pr.state.OrderWithTimeout(r.Message, now, timeoutMs)
+	push := ch.Push || r.stable
+	switch v {
+	case orderstate.Fresh:
+		r.stage = requestOrdered
+		t.Begin(o)
+		pr.m.clients.chargeLog(r.account.Load(), o.OrderNum, r.Size)
+		if !pr.m.Executor.HasTables() { // with tables a session can have many open turns, which outlast the log
+			r.release() // now charged to the log
+		}
+		if ch.Push { // always set if the session is detached at a backup
+			pr.Backups.sendToDetached(r.MessageID)
+		}
+		pr.Backups.relay(r, !push)
+		pr.wakeSuccessor(r.MessageID)
+	case orderstate.Duplicate:
+		r.stage = requestOrdered
+		pr.finishArrival(r.MessageID)
+	}
+	push = push && !pr.m.clients.bySession[r.Session].deferPush()
+	// A change of the stable point is signalled when the turn ends.
+	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})
+	pr.Backups.flushPending = pr.Backups.flushPending || r.stable
+	if v != orderstate.Fresh {
+		return verdictError(v)
+	}
+	return nil
+}
+
+// EndTurn releases the turn. It must be called however the handler ends.
+func (r *Request) EndTurn(t *executor.Turn) {
+	pr, m := r.primary, r.primary.m
+	m.mu.Lock()
+	r.release()
+	m.finishTurn()
+	pr.finishArrival(r.MessageID)
+	m.mu.Unlock()
+	t.Unlock()
+}
+
+// Read executes a read-only method on the committed state. It returns the attempt if reply asks
+// the call to wait.
+func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *replies.Reply) (*waiters.Attempt, error) {
+	pr, m := r.primary, r.primary.m
+	slot, err := m.Executor.AcquireRead(ctx, i)
+	if isDeadlock(err) {
+		return nil, err
+	} else if err != nil {
+		return nil, status.FromContextError(err).Err()
+	}
+	defer m.Executor.ReleaseRead(slot)
+	reader, err := m.Executor.StartRead(ctx, i, r.arrival())
+	if isShed(err) {
+		return nil, err
+	} else if err != nil {
+		return nil, status.FromContextError(err).Err()
+	}
+	defer reader.Stop()
+	m.Stats.Reads.Add(1)
+	m.mu.Lock()
+	serving := !pr.isOver() && pr.serving
+	var now int64
+	if serving {
+		now = pr.now()
+	}
+	m.mu.Unlock()
+	if !serving {
+		return nil, ErrNotPrimary
+	}
+	return m.Executor.Read(ctx, i, now, reply), nil
+}
+
+// Drop abandons the request. If it is not ordered yet, it never will be, and Drop returns true.
+func (r *Request) Drop() (dropped bool) {
+	pr, m := r.primary, r.primary.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	r.release()
+	if r.stage == requestPending {
+		r.stage = requestDropped
+		pr.finishArrival(r.MessageID)
+	}
+	return r.stage == requestDropped
+}
+
+// IsOrdered reports whether this or another attempt of the request was ordered.
+func (r *Request) IsOrdered() bool {
+	if r.primary == nil {
+		return false
+	}
+	r.primary.m.mu.Lock()
+	defer r.primary.m.mu.Unlock()
+	return r.stage == requestOrdered
+}
+
+// Reject releases the quota of a rejected request, and returns the epoch to report to the client.
+func (m *Member) Reject(r *Request) orderstate.Epoch {
+	m.Stats.Rejected.Add(1)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	r.release()
+	return m.role.epoch()
+}
+
+// updateBudget publishes the memory usage of requests. It must follow every change of that usage,
+// before the budget is next consulted.
+func (cl *clients) updateBudget() {
+	memory, waiting := cl.m.Memory, cl.partial
+	if h := cl.m.role.history(); h != nil {
+		memory.Log.Set(h.Logged())
+		waiting += h.Bytes() - h.Logged()
+	}
+	memory.Waiting.Set(waiting)
+}
+
+// withQuotaTimeout limits a call's wait for memory. A deadline extends the limit, as far as
+// admission.MaxDelay allows.
+func withQuotaTimeout(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = max(limit, admission.MaxDelay(time.Until(deadline), 0))
+	}
+	return context.WithTimeout(ctx, limit)
+}

@@ -1,0 +1,322 @@
+package member
+
+import (
+	"cmp"
+	"context"
+	"crypto/subtle"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// NewClientStream returns the state for a session stream whose first message was hello. The
+// stream comes from host, and holds the given bytes.
+func (m *Member) NewClientStream(
+	hello *pb.Hello, host admission.User, bytes int, cancelStream context.CancelCauseFunc,
+) (*ClientStream, error) {
+	if g := hello.GetGroup(); g != 0 && g != m.group {
+		return nil, status.Errorf(codes.FailedPrecondition,
+			"understudy: client is attached to group %x, but this replica belongs to group %x", g, m.group)
+	}
+	m.observeClientStoreVersion(hello)
+	var expired orderstate.Nonce
+	copy(expired[:], hello.GetExpiredNonce())
+	return &ClientStream{
+		m: m, nonce: orderstate.Nonce(hello.GetNonce()), callerEpoch: hello.GetSourceEpoch(),
+		protocol: hello.GetProtocol(), host: host, bytes: bytes,
+		session: orderstate.Session(hello.GetSession()), expired: expired,
+		out:                newSendQueue[pb.AttachResponse](&m.Memory.Queues, cancelStream),
+		knownEpoch:         orderstate.Epoch(hello.GetKnownEpoch()),
+		unreachablePrimary: hello.GetUnreachablePrimary(),
+	}, nil
+}
+
+// Attach binds the stream to a new or existing session and queues the Welcome. It waits until the
+// session is open here, and rejects an unknown session. Detach must follow, even after an error.
+func (cs *ClientStream) Attach(ctx context.Context) error {
+	m, cl := cs.m, &cs.m.clients
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	cl.attached[cs] = struct{}{}
+	cs.recordUnreachable(cs.unreachablePrimary)
+	if m.suspicion != nil && cs.unreachablePrimary != 0 {
+		signal(m.suspicion.confirmed)
+	}
+	if err := cs.admit(); err != nil {
+		return err
+	}
+	opening, began := false, m.Clock()
+	defer func() {
+		if opening {
+			<-cl.openings
+		}
+	}()
+	for {
+		s, known := m.role.history().Opened(cs.nonce)
+		pr := m.servingPrimary()
+		switch {
+		case known && cs.session != 0 && cs.session != s:
+			return status.Errorf(codes.PermissionDenied, "understudy: session %d belongs to another client", cs.session)
+		case known:
+			resumed := cs.session != 0
+			cs.session = s
+			return cl.welcome(ctx, cs, resumed)
+		// A serving primary knows every open session.
+		case cs.session != 0 && (m.role.history().Last() >= orderstate.OrderNum(cs.session) || pr != nil):
+			cause := errSessionLost("understudy: session %d is unknown: it was never opened, or it expired", cs.session)
+			return &UnknownSessionError{cause,
+				&pb.AttachResponse{Welcome: cl.newWelcome(cs, cl.m.seal.Token(cs.session, cs.nonce))}}
+		// Limit concurrent session opens: each waits for replication, which slows down other calls.
+		case cs.session == 0 && pr != nil && !opening:
+			m.mu.Unlock()
+			select {
+			case cl.openings <- struct{}{}:
+				opening = true
+			case <-ctx.Done():
+			case <-m.ctx.Done():
+			}
+			m.mu.Lock()
+			if !opening {
+				return cmp.Or(context.Cause(ctx), context.Cause(m.ctx))
+			}
+			continue
+		case cs.session == 0 && pr != nil:
+			if err := pr.Backups.checkOpen(); err != nil {
+				return err
+			}
+			m.mu.Unlock()
+			t := m.Executor.NewOpenTurn(cs.nonce)
+			err := pr.controlTurn(ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
+				o, v, _ := pr.state.Open(cs.nonce, m.seal.DigestOpening(cs.nonce), nil, at)
+				if v != orderstate.Fresh {
+					return orderstate.OrderInfo{}, false
+				}
+				cl.chargeSession(o.Session, cs)
+				cl.notifyOpened(cs.nonce)
+				cl.absent[o.Session] = m.runTime() // expires if the client has already disconnected
+				pr.Backups.sendControl(o)
+				return o, false
+			})
+			m.mu.Lock()
+			if err != nil && m.primary() != nil {
+				return err
+			}
+			continue
+		}
+		if err := m.faultError(); err != nil && cs.session == 0 && !m.upstream.isConnected() {
+			return err
+		}
+		if m.Clock()-began > cs.m.Timeouts().Reconcile() { // free the slot; the session may never be opened
+			return cmp.Or(m.faultError(),
+				status.Error(codes.Unavailable, "understudy: this replica does not know the session yet"))
+		}
+		if err := cl.awaitSession(ctx, cs.nonce); err != nil {
+			return err
+		}
+	}
+}
+
+// welcome confirms the session to the client. The primary first waits until every in-sync backup
+// knows the session, so that no takeover can overlook it (the session tracking rule).
+func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) error {
+	var fault error
+	err := cl.m.awaitProgress(ctx, func() bool {
+		switch role := cl.m.role.(type) {
+		case *backup, *Takeover:
+			return true
+		case *Primary:
+			if fault = cl.m.faultError(); fault != nil {
+				return true
+			}
+			return role.serving &&
+				(role.state.Stable() >= orderstate.OrderNum(cs.session) || resumed && role.isEstablished(cs.session))
+		}
+		return false
+	})
+	err = cmp.Or(err, fault)
+	if err != nil {
+		return err
+	}
+	if !cl.m.role.history().Known(cs.session) {
+		return errSessionLost("understudy: session %d expired before it was established", cs.session)
+	}
+	if pr := cl.m.primary(); pr != nil && pr.evicted[cs.session] {
+		return executor.ErrEvicted
+	}
+	token := cl.token(cs.session, cs.nonce)
+	if err := cl.known[cs.session].fenceCaller(cs); err != nil {
+		return err
+	}
+	if old := cl.bySession[cs.session]; old != nil && old != cs {
+		old.out.cancel(status.Error(codes.Aborted,
+			"understudy: the session was attached by another stream, which replaces this one"))
+		if bk := cl.m.backup(); bk != nil {
+			bk.detach(cs.session)
+		}
+	}
+	cl.bySession[cs.session] = cs
+	cl.chargeSession(cs.session, cs)
+	if cs.nonce.IsForwarding() {
+		cl.forwarding[cs.session] = struct{}{}
+	}
+	delete(cl.absent, cs.session)
+	cs.bound, cs.activeAt = true, cl.m.Clock()
+	welcome := cl.newWelcome(cs, token)
+	if bk := cl.m.backup(); bk != nil {
+		cs.acknowledge(bk.state)
+	}
+	out := cs.out.enqueue()
+	out.Welcome, out.StoreVersion = welcome, cl.m.sealedStoreVersion()
+	cs.token = welcome.Token
+	if pr := cl.m.primary(); pr != nil {
+		pr.updateMode()
+		cs.announceRelay(pr)
+	}
+	return nil
+}
+
+// fenceCaller rejects a deposed primary of a calling group (the group session rule).
+func (s *sessionInfo) fenceCaller(cs *ClientStream) error {
+	if cs.callerEpoch < s.callerEpoch {
+		return status.Error(codes.FailedPrecondition,
+			"understudy: the calling replica is no longer the primary of its group")
+	}
+	if cs.callerEpoch > s.callerEpoch { // the new primary resends the calls that its predecessor has abandoned
+		s.settled = nil
+	}
+	s.callerEpoch = cs.callerEpoch
+	return nil
+}
+
+// newWelcome builds the first response on a session stream.
+func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
+	welcome := &pb.Welcome{
+		Protocol: cl.m.protocol(), Session: uint64(cs.session), Group: cl.m.group, Replica: cl.m.Self.Name,
+		Incarnation: cl.m.Self.Incarnation,
+		Level:       pb.Level(cl.m.level() + 1),
+		Token:       token, Metadata: cl.m.Metadata, MaxRequest: uint64(cl.m.MaxRequest),
+		MaxWaiting: uint64(cl.m.Memory.Limit() / 8), Methods: cl.m.Release.GetMethods(),
+		Primary: newEpochToProto(cl.m.role.epoch(), cl.m.knownPrimary, cl.m.fence),
+	}
+	switch role := cl.m.role.(type) {
+	case *Primary:
+		welcome.EpochStart, welcome.RequiredSet = cs.filterStarts(role.start), role.required()
+		welcome.Expired = cl.m.Executor.ExpiredSession(cs.expired)
+	case *backup:
+		welcome.EpochStart = cs.filterStarts(role.start)
+	}
+	return welcome
+}
+
+// token returns the token that authenticates an open session's requests. It is cached.
+func (cl *clients) token(s orderstate.Session, n orderstate.Nonce) uint64 { return cl.info(s, n).token }
+
+// info returns the local state of an open session, and creates it if necessary.
+func (cl *clients) info(s orderstate.Session, n orderstate.Nonce) *sessionInfo {
+	info := cl.known[s]
+	if info == nil {
+		info = &sessionInfo{token: cl.m.seal.Token(s, n), forwarding: n.IsForwarding(), own: cl.ownAccount(s)}
+		cl.known[s] = info
+	}
+	return info
+}
+
+// checkToken verifies that a request comes from the session's owner, because session numbers are
+// guessable. The primary rejects unknown sessions later, in classify.
+func (cl *clients) checkToken(h *wire.Header) error {
+	nonce, open := cl.m.role.history().Nonce(h.Session)
+	switch {
+	case !open && cl.m.primary() != nil:
+		return nil
+	case !open: // reject at once: an in-sync replica would know the session if it had been confirmed to a client
+		return ErrNotPrimary
+	}
+	if d := h.Token ^ cl.token(h.Session, nonce); subtle.ConstantTimeEq(int32(d), 0)&subtle.ConstantTimeEq(int32(d>>32),
+		0) == 0 {
+		if cl.m.primary() == nil { // the takeover may still replace the session's entry
+			return errWrongToken(h.Session, pb.RejectReason_REJECT_REASON_NOT_PRIMARY)
+		}
+		return errWrongToken(h.Session, pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION)
+	}
+	return nil
+}
+
+// Detach unregisters the stream after it has ended.
+func (cs *ClientStream) Detach() {
+	m, cl := cs.m, &cs.m.clients
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	delete(cl.attached, cs)
+	delete(cl.blocked, cs)
+	cs.closed = true
+	cs.charge.Release()
+	cs.waiters.Close()
+	m.releaseHeld()
+	cl.partial -= cs.partial
+	cs.partial = 0
+	m.clients.updateBudget()
+	cs.out.drop()
+	cs.replies.small = nil
+	cs.replies.large = nil
+	cs.replies.size = 0
+	if pr := m.primary(); pr != nil {
+		delete(pr.stableWaiters, cs)
+		delete(pr.Backups.quorumWaiters, cs)
+	}
+	if !cs.bound || cl.bySession[cs.session] != cs {
+		return
+	}
+	delete(cl.bySession, cs.session)
+	delete(cl.forwarding, cs.session)
+	cl.absent[cs.session] = m.runTime()
+	switch role := m.role.(type) {
+	case *Primary:
+		role.Backups.pushSession(cs.session)
+	case *backup:
+		role.detach(cs.session)
+	case *Takeover:
+		m.notify(changes{state: true}) // the takeover has a shorter timeout for disconnected clients
+	}
+}
+
+// CloseSession ends the session of a client that has closed gracefully, so that no takeover waits
+// for it. It waits briefly for the backups to acknowledge the expiry, because until then their
+// pre-vote needs this client as a witness. It has no effect on a backup.
+func (cs *ClientStream) CloseSession(ctx context.Context) {
+	m, cl := cs.m, &cs.m.clients
+	m.mu.Lock()
+	pr := m.primary()
+	m.mu.Unlock()
+	if pr == nil { // the session will time out
+		return
+	}
+	for _, id := range m.Executor.KeyedStreams(cs.session) {
+		pr.Reaper.abortKeyed(ctx, id, orderstate.CallerGone)
+	}
+	var last orderstate.OrderNum
+	t := m.Executor.NewControlTurn(orderstate.Expire)
+	_ = pr.controlTurn(ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
+		pr.Backups.pushSession(cs.session) // the client will not resend its requests
+		if !pr.mayExpire(cs.session) {
+			return orderstate.OrderInfo{}, true // the session will time out
+		}
+		o, v, _ := pr.state.Expire(cs.session, at)
+		if v == orderstate.Fresh {
+			delete(cl.bySession, cs.session)
+			delete(cl.forwarding, cs.session)
+		}
+		last = pr.state.Last()
+		return o, true
+	})
+	ctx, cancel := context.WithTimeout(ctx, cs.m.Timeouts().Step())
+	defer cancel()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	_ = m.awaitProgress(ctx, func() bool { return pr.isOver() || pr.state.Stable() >= last })
+}

@@ -1,0 +1,314 @@
+package member
+
+import (
+	"log/slog"
+	"strings"
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// This file charges requests and sessions to their users; see package admission.
+//
+// A request is admitted before the server's interceptors have verified its principal. Until then it
+// is charged to its session, unless the same principal was the last to be verified there.
+
+const (
+	// maxFreeInput is the size up to which a stream's input is always admitted. Such an input may
+	// acknowledge outputs, and the stream's window bounds their total.
+	maxFreeInput = 1 << 10
+	// lockNodeBytes is the memory of a node in the tree of locks, which has one for each segment of
+	// a key. admission.Overhead covers the first freeLockNodes.
+	lockNodeBytes = 192
+	freeLockNodes = 8
+)
+
+// ownAccount returns the account for the anonymous and the unverified calls of a session.
+func (cl *clients) ownAccount(s orderstate.Session) *admission.Account {
+	return cl.m.Executor.Ledger.AccountOf("", uint64(s), nil)
+}
+
+// admit charges a request to its user, or returns an error if it exceeds the user's share. info is
+// nil if the session is unknown.
+func (cl *clients) admit(r *Request, info *sessionInfo, claimed string) (err error) {
+	a := r.account.Load()
+	if a == nil {
+		a = cl.accountOf(r.Session, info, claimed)
+		r.account.Store(a)
+	}
+	if !r.MidStream {
+		err = cl.admitCall(r, a)
+	} else if r.bytes > maxFreeInput {
+		err = a.AdmitInput(int(r.bytes))
+	}
+	if err == nil {
+		r.acquire()
+	}
+	return err
+}
+
+// admitCall checks a's share, if necessary after freeing the replies that r acknowledges.
+func (cl *clients) admitCall(r *Request, a *admission.Account) error {
+	if a.Usage().Fits(int(r.bytes)) {
+		return nil
+	}
+	if cl.m.Executor.Stream(r.MessageID) != nil { // the client must resume it to read, which frees memory
+		return a.AdmitInput(int(r.bytes))
+	}
+	cl.m.Executor.DiscardReplies(r.Session, r.AnsweredUpTo, nil)
+	return a.Admit(int(r.bytes))
+}
+
+// accountOf returns the account for a call that claims a principal, which may be empty.
+func (cl *clients) accountOf(s orderstate.Session, info *sessionInfo, claimed string) *admission.Account {
+	switch {
+	case info == nil: // the request is about to be rejected
+		return cl.ownAccount(0)
+	case claimed == "":
+		return info.own
+	case info.verified != nil && info.verified.User.Name == claimed:
+		return info.verified
+	case info.forwarding:
+		return cl.verify(s, claimed)
+	default:
+		return info.own
+	}
+}
+
+// acquire charges the request without checking the share. It is idempotent.
+func (r *Request) acquire() {
+	if !r.charged {
+		r.charged = true
+		r.account.Load().Calls.Add(int(r.bytes))
+	}
+}
+
+// release undoes acquire. It is idempotent.
+func (r *Request) release() {
+	if r.charged {
+		r.charged = false
+		r.account.Load().Calls.Add(-int(r.bytes))
+	}
+}
+
+// Verified charges the request to its principal, which the server has verified and may be empty. It
+// rejects a new request that exceeds the principal's share.
+func (r *Request) Verified(principal string, isNew bool) error {
+	if r.account.Load().Principal() == principal {
+		return nil
+	}
+	m := r.primary.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	a, charged := m.clients.verify(r.Session, principal), r.charged
+	r.release()
+	r.account.Store(a)
+	if isNew && r.stage == requestPending {
+		if err := m.clients.admitCall(r, a); err != nil {
+			return err
+		}
+	}
+	if charged {
+		r.acquire()
+	}
+	return nil
+}
+
+// chargeKeys adds the nodes that keys need in the tree of locks to the request's charge.
+func (r *Request) chargeKeys(keys []string) error {
+	nodes := len(keys)
+	for _, key := range keys {
+		nodes += strings.Count(key, "/")
+	}
+	if nodes <= freeLockNodes {
+		return nil
+	}
+	r.primary.m.mu.Lock()
+	defer r.primary.m.mu.Unlock()
+	if r.stage != requestPending || !r.charged {
+		return nil
+	}
+	if err := r.account.Load().Admit(nodes * lockNodeBytes); err != nil {
+		return err
+	}
+	r.release()
+	r.bytes += uint32(nodes * lockNodeBytes)
+	r.acquire()
+	return nil
+}
+
+// loggedRequest is the charge for a request in the log.
+type loggedRequest struct {
+	orderNum orderstate.OrderNum
+	charge   admission.Charge
+}
+
+// chargeLog charges the request of entry k to a until releaseLog. It skips a short log, for which
+// no call waits.
+func (cl *clients) chargeLog(a *admission.Account, k orderstate.OrderNum, size int) {
+	if memory := cl.m.Memory; memory.Log.Bytes()+size > memory.Limit()/64 {
+		r := loggedRequest{orderNum: k}
+		r.charge.Set(&a.Log, size)
+		cl.logged = append(cl.logged, r)
+	}
+}
+
+// releaseLog releases the charges for the entries up to k.
+func (cl *clients) releaseLog(k orderstate.OrderNum) {
+	for len(cl.logged) > 0 && cl.logged[0].orderNum <= k {
+		cl.logged[0].charge.Release()
+		cl.logged = cl.logged[1:]
+	}
+}
+
+// verify records that a call of session s comes from principal, and returns that one's account.
+// A session's only principal pays for it in place of the host, if it has room. The host pays for a
+// shared session, so that the eviction of one principal does not end the calls of the others.
+func (cl *clients) verify(s orderstate.Session, principal string) *admission.Account {
+	ledger, info := cl.m.Executor.Ledger, cl.known[s]
+	if info == nil { // it has expired
+		return ledger.AccountOf(principal, uint64(s), nil)
+	}
+	a := ledger.AccountOf(principal, uint64(s), info.verified)
+	info.shared = info.shared || info.verified != nil && info.verified != a
+	switch info.verified = a; {
+	case info.payer == nil || info.forwarding:
+	case info.shared && info.payer != info.host:
+		cl.setPayer(s, info, info.host)
+	case !info.shared && info.payer == info.host && a.Usage().Fits(info.bytes):
+		cl.setPayer(s, info, a)
+	}
+	return a
+}
+
+// admit charges a stream to its host. It rejects one that exceeds the host's share, unless the
+// group has already admitted its session.
+func (cs *ClientStream) admit() error {
+	a := cs.m.Executor.Ledger.Account(cs.host)
+	if !cs.nonce.IsForwarding() && !cs.m.clients.hasSession(cs.nonce) {
+		if err := a.Admit(cs.bytes); err != nil {
+			return err
+		}
+	}
+	cs.charge.Set(&a.Sessions, cs.bytes)
+	return nil
+}
+
+// chargeSession makes session s take over the charge of its stream. The charge lasts until the
+// session expires, so that a client gains nothing by reconnecting.
+func (cl *clients) chargeSession(s orderstate.Session, cs *ClientStream) {
+	cs.charge.Release()
+	info := cl.info(s, cs.nonce)
+	payer := info.payer
+	if info.bytes = cs.bytes; payer == nil {
+		info.host = cl.m.Executor.Ledger.Account(cs.host)
+		payer = info.host
+	}
+	cl.setPayer(s, info, payer)
+}
+
+func (cl *clients) setPayer(s orderstate.Session, info *sessionInfo, a *admission.Account) {
+	info.discharge()
+	info.payer = a
+	info.charge.Set(&a.Sessions, info.bytes)
+	if cs := cl.bySession[s]; cs != nil {
+		cs.out.setAccount(&info.reader().Queues)
+	}
+	if !info.forwarding {
+		evict := func() int { return cl.evict(s, info) }
+		info.releases = []func(){a.Hold(evict), info.own.Hold(evict)}
+	}
+}
+
+// reader returns the account that pays for the session's send queue.
+func (s *sessionInfo) reader() *admission.Account {
+	if s.payer != nil && s.payer.User.Kind == admission.Principal {
+		return s.payer
+	}
+	return s.own
+}
+
+// discharge undoes setPayer. s may be nil.
+func (s *sessionInfo) discharge() {
+	if s == nil {
+		return
+	}
+	s.charge.Release()
+	s.frames.Release()
+	for _, release := range s.releases {
+		release()
+	}
+}
+
+// backlogLimit returns how many bytes the stream's send queue may hold: what the other queues of
+// its user leave.
+func (cs *ClientStream) backlogLimit() int {
+	info := cs.m.clients.known[cs.session]
+	if info == nil {
+		info = &sessionInfo{own: cs.m.clients.ownAccount(cs.session)}
+	}
+	a := info.reader()
+	return max(a.BacklogLimit()-max(a.Queues.Bytes()-cs.out.size, 0), admission.Overhead)
+}
+
+// evict makes the primary expire a session, and returns how many bytes that will free. The calls in
+// progress would end with Unknown, so the client first gets time to read and acknowledge: evict
+// acts only if it is called again after Set.ClientAck.
+func (cl *clients) evict(s orderstate.Session, info *sessionInfo) (freed int) {
+	pr, cs := cl.m.servingPrimary(), cl.bySession[s]
+	if pr == nil {
+		return 0
+	}
+	switch now, grace := cl.m.runTime(), cl.m.Timeouts().ClientAck(); {
+	case info.evictAt == 0 || now > info.evictAt+2*grace:
+		info.evictAt = now + grace
+	case now >= info.evictAt:
+		if pr.evicted[s] = true; cs != nil {
+			cs.out.cancel(executor.ErrEvicted)
+		}
+	}
+	if freed = info.bytes + cl.m.Executor.ReplyBytes(s); cs != nil {
+		freed += cs.out.size
+	}
+	return freed
+}
+
+// isOverdue reports whether a session that has been disconnected for d must expire. That happens
+// early if its user's sessions leave little of the share for new ones.
+func (pr *Primary) isOverdue(s orderstate.Session, d time.Duration) bool {
+	if t := pr.m.Timeouts(); d > t.Session() || pr.evicted[s] {
+		return true
+	} else if d <= t.ClientAck() {
+		return false
+	}
+	info := pr.m.clients.known[s]
+	return info != nil && info.payer != nil && info.payer.Sessions.Bytes() > info.payer.Usage().Share()/2
+}
+
+// ReclaimEarly evicts without waiting for the next periodic round if streams have outgrown the
+// memory limit since the last one. A stream grows after it is admitted, when its client is not
+// reading.
+func (m *Member) ReclaimEarly() {
+	if m.Executor.Ledger.IsOverrun() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.reclaim()
+	}
+}
+
+// reclaim evicts streams and sessions of the largest users if others need their memory.
+func (m *Member) reclaim() {
+	for s, info := range m.clients.known { // a passive backup executes no expiry, and a failover can lose a session
+		if m.clients.bySession[s] == nil && !m.role.history().Known(s) {
+			m.forgetSession(s)
+		} else if info.frames.Bytes() > 0 {
+			m.clients.chargeFrames(s, info, m.role.history().Usage(s).WaitingBytes)
+		}
+	}
+	if b, n := m.Executor.Ledger.Reclaim(); n > 0 {
+		m.logThrottled(slog.LevelWarn, "evicting streams or sessions of a user that exceeds its share of memory",
+			"kind", b.User.Kind.String(), "user", b.User.Name, "bytes", b.Bytes, "count", n)
+	}
+}

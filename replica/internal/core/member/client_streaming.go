@@ -1,0 +1,210 @@
+package member
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// StreamingCall is the primary's state for one RPC that carries a streaming call. Each message from
+// the client is a Request, and each output is released like a reply.
+type StreamingCall struct {
+	Ctx    context.Context      // ends with the primary role, or when the RPC is displaced or evicted
+	Call   orderstate.MessageID // the request that opened the call
+	Number uint64               // increases with each admitted RPC
+
+	m        *Member
+	pr       *Primary
+	rpc      *streamRPC
+	heldUpTo orderstate.OrderNum // the client has, or was sent, the order up to this entry
+	stable   bool                // at level Stable
+	info     *sessionInfo
+
+	isNew   bool               // the call is read-only, or has not been ordered
+	account *admission.Account // of the user; constant after Verify
+	charge  admission.Charge   // of bytes to account
+	bytes   int
+	sending atomic.Int64 // see ChargeSend
+	release func()       // ends the registration for eviction; may be nil
+}
+
+// AdmitStream waits until the primary is serving, and admits the RPC of a new or resumed streaming
+// call. h is the header from the RPC's metadata. The RPC holds the given bytes.
+func (m *Member) AdmitStream(ctx context.Context, h *wire.Header, bytes int) (*StreamingCall, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	r := Request{bytes: uint32(bytes), stable: h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable}
+	r.MessageID, r.AnsweredUpTo = h.Request()
+	pr, err := r.enter(ctx, m, h, "")
+	r.release()
+	if err != nil {
+		return nil, err
+	}
+	id, answeredUpTo := h.Request()
+	isNew, info := id.SeqNum > 0 && m.Executor.Stream(id) == nil, m.clients.known[id.Session]
+	switch v := pr.state.Classify(id, answeredUpTo); {
+	case info == nil || !pr.state.History().Known(id.Session) || !pr.isEstablished(id.Session):
+		return nil, errUnknownSession
+	case v == orderstate.Answered && isNew:
+		return nil, ErrAnswered
+	}
+	const capacity = 2 * wire.MaxStreams // clients report finished calls with a delay
+	if len(info.streamRPCs) >= capacity {
+		for _, old := range info.streamRPCs[:capacity-wire.MaxStreams] { // only the newest can still be in use
+			old.cancel(nil)
+		}
+		return nil, errTooManyStreamRPCs
+	}
+	m.clients.streamRPCCount++
+	rpcCtx, cancel := context.WithCancelCause(pr.Ctx)
+	rpc := &streamRPC{cancel}
+	info.streamRPCs = append(info.streamRPCs, rpc)
+	s := &StreamingCall{Ctx: rpcCtx, Call: id, Number: m.clients.streamRPCCount, m: m, pr: pr, heldUpTo: h.HeldUpTo,
+		stable: r.stable, info: info, rpc: rpc, isNew: id.SeqNum == 0 || !pr.isKnown(&r), account: info.own,
+		bytes: bytes}
+	s.charge.Set(&s.account.Streams, bytes)
+	return s, nil
+}
+
+// Verify charges the RPC and its inputs to the caller's verified principal, which may be empty. It
+// must be called once, before the first input, and rejects a new call that exceeds the share.
+func (s *StreamingCall) Verify(principal string) error {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	if principal != "" {
+		a := s.m.clients.verify(s.Call.Session, principal)
+		if err := a.Admit(s.bytes); err != nil && s.isNew {
+			return err
+		}
+		s.account = a
+		s.charge.Set(&a.Streams, s.bytes)
+	}
+	if s.Call.SeqNum == 0 { // the executor evicts the other calls
+		s.release = s.account.Hold(func() int {
+			s.rpc.cancel(executor.ErrEvicted)
+			return s.bytes + int(s.sending.Load())
+		})
+	}
+	return nil
+}
+
+// Account returns the account of the call's user. Verify must have returned.
+func (s *StreamingCall) Account() *admission.Account { return s.account }
+
+// AdmitInput is like Member.Admit for an input of the call.
+func (s *StreamingCall) AdmitInput(
+	ctx context.Context, r *Request, h *wire.Header, bytes int,
+) (before orderstate.OrderNum, err error) {
+	r.account.Store(s.account)
+	return s.m.Admit(ctx, r, h, "", bytes)
+}
+
+// Grow admits and charges more bytes for the input with header h, until the RPC ends.
+func (s *StreamingCall) Grow(h *wire.Header, bytes int) error {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	if s.Ctx.Err() != nil {
+		return ErrNotPrimary
+	}
+	if err := s.account.AdmitInput(bytes); err != nil {
+		var r Request
+		r.MessageID, r.AnsweredUpTo = h.Request()
+		if r.Session = s.Call.Session; !s.isNew && s.pr.isKnown(&r) {
+			return ErrNotPrimary // the input may have been executed, so make the client retry
+		}
+		return err
+	}
+	s.add(bytes)
+	return nil
+}
+
+// Charge is like Grow, but does not check the share. It releases bytes if they are negative.
+func (s *StreamingCall) Charge(bytes int) {
+	s.m.mu.Lock()
+	if s.Ctx.Err() == nil {
+		s.add(bytes)
+	}
+	s.m.mu.Unlock()
+	s.m.ReclaimEarly()
+}
+
+// add changes the RPC's charge. It requires mu.
+func (s *StreamingCall) add(bytes int) {
+	s.bytes += bytes
+	s.charge.Set(&s.account.Streams, s.bytes)
+}
+
+// ChargeSend charges the bytes that a send holds while the client is not reading, or releases them
+// if negative.
+func (s *StreamingCall) ChargeSend(bytes int) {
+	s.sending.Add(int64(bytes))
+	s.account.Streams.Add(bytes)
+	s.m.ReclaimEarly()
+}
+
+// Close must be called when the RPC ends.
+func (s *StreamingCall) Close() {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	s.info.streamRPCs = slices.DeleteFunc(s.info.streamRPCs, func(other *streamRPC) bool { return other == s.rpc })
+	s.rpc.cancel(nil)
+	if s.charge.Release(); s.release != nil {
+		s.release()
+	}
+}
+
+// SetHeldUpTo records that the client has the order entries up to upTo.
+func (s *StreamingCall) SetHeldUpTo(upTo orderstate.OrderNum) {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	s.heldUpTo = max(s.heldUpTo, upTo)
+}
+
+// Release waits until an output may be sent and completes its header, like Request.Reply. The lease
+// is relative to the client's newest tick. otherSession marks an output caused by another session's
+// request: backups do not acknowledge that to this client, so at Stable it waits to be stable.
+//
+// An output of a read-only call depends on all entries ordered so far. It also waits while the
+// session is detached at a backup, because a takeover there would not wait for the client.
+func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, otherSession bool) error {
+	pr, m := s.pr, s.m
+	if s.Call.SeqNum == 0 {
+		if err := m.Executor.AwaitOrdered(ctx); err != nil {
+			return err
+		}
+	}
+	m.mu.Lock()
+	kind := streamOutput
+	if s.Call.SeqNum == 0 {
+		kind, h.OrderNum = readOnlyOutput, pr.state.Last()
+	}
+	k := h.OrderNum
+	output := pendingOutput{pr, s.Call.Session, k, s.stable, otherSession || kind == readOnlyOutput}
+	if err := output.awaitRelease(ctx, kind, nil); err != nil {
+		m.mu.Unlock()
+		return err
+	}
+	client := m.clients.bySession[s.Call.Session]
+	h.Tick = client.ticks.newest
+	h.SetLeaseRemaining(pr.lease.Expiry() - client.ticks.at)
+	run, scratch := pr.prepareHeader(s.Call.Session, client, s.heldUpTo, h)
+	s.heldUpTo = max(s.heldUpTo, k) // the stream delivers these entries before the next output
+	m.mu.Unlock()
+	pr.sealHeader(client, run, h)
+	entryPool.Put(scratch)
+	return nil
+}
+
+// hasFreshTick reports whether the session is connected and has sent a heartbeat (tick) recently.
+func (cl *clients) hasFreshTick(s orderstate.Session, now time.Duration) bool {
+	cs := cl.bySession[s]
+	return cs != nil && cs.ticks.isFresh(now)
+}

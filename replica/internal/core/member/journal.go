@@ -1,0 +1,226 @@
+package member
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
+)
+
+// startBackupJournal records that the journal already holds the backup's initial state.
+func (m *Member) startBackupJournal(b *orderstate.Backup) {
+	m.Journal.StartAt(b.History(), m.Executor.Checksums.Last())
+	if p := m.prefix; p != nil {
+		m.Journal.AddPrefix(p.after, p.size)
+	}
+	if m.Journal.Enabled() {
+		b.SetDurable(0, b.Last())
+	}
+}
+
+// scheduleJournal writes new entries now or later. alone means that this is a primary without
+// backups, whose unwritten entries would be lost with the process.
+func (m *Member) scheduleJournal(alone bool) {
+	h := m.role.history()
+	switch unwritten := m.Journal.HasUnwritten(h); {
+	case unwritten && (alone || m.Journal.IsUrgent(h)):
+		m.flushJournal()
+	case unwritten || m.hasUnwrittenChecksums() || m.Journal.LacksStable(h, m.role.stable()):
+		signal(m.signals.journal)
+	}
+}
+
+// flushJournal writes the unwritten entries now, or as soon as the record in flight is durable.
+func (m *Member) flushJournal() {
+	if h := m.role.history(); m.Journal.Flush(h) {
+		m.writeRecord(h)
+	}
+}
+
+// writeRecord writes as many entries as fit in one record.
+func (m *Member) writeRecord(h *orderstate.History) {
+	w := m.Journal
+	b := w.Next(h)
+	if w.HasNewEpoch(h) {
+		if errors.As(context.Cause(m.ctx), new(*orderstate.DivergedError)) {
+			// The new epoch discards entries that this journal holds, and recording its start would
+			// make them unrecoverable.
+			w.Close()
+			return
+		}
+		b.Store = m.storeVersion()
+	}
+	m.dropSuperseded(h)
+	b.Version, b.Stable, b.Checksums = m.version(), m.role.stable(), m.nextChecksums(w.Checksummed(), b.Last)
+	b.Sync = !w.SurvivesPowerLoss() && hasShardUpdate(h, b.Entries)
+	m.writeBegan = max(m.runTime(), 1)
+	if err := w.Write(h, b, m.seal); err != nil {
+		w.Close()
+		m.end(err)
+	}
+}
+
+// hasUnwrittenChecksums reports whether there are new checksums of written entries.
+func (m *Member) hasUnwrittenChecksums() bool {
+	return m.Journal.LacksChecksums() && m.Journal.Checksummed() < m.Executor.Checksums.Last()
+}
+
+// writeChecksums writes the checksums that were not known when their entries were written.
+func (m *Member) writeChecksums() {
+	for w := m.Journal; m.hasUnwrittenChecksums(); {
+		w.WriteChecksums(m.nextChecksums(w.Checksummed(), w.Written()))
+	}
+}
+
+// writeExceeds reports whether a record has been in flight for longer than limit at the time now.
+func (m *Member) writeExceeds(now, limit time.Duration) bool {
+	return m.writeBegan != 0 && now-m.writeBegan > limit
+}
+
+// diskLatency returns how long journal writes have recently taken, or 0 if that is unknown.
+func (m *Member) diskLatency(now time.Duration) time.Duration {
+	return m.writes.Value(now-cmp.Or(m.writeBegan, now), now)
+}
+
+// SetDurable records that the journal is durable up to record upTo, and acknowledges its entries.
+func (m *Member) SetDurable(upTo uint64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	before := m.Journal.Durable()
+	if !m.Journal.SetDurable(upTo) {
+		return
+	}
+	if m.writeBegan != 0 {
+		now := m.runTime()
+		m.writes.Observe(now-m.writeBegan, now)
+	}
+	if m.writeBegan = 0; m.ctx.Err() != nil {
+		return
+	}
+	if m.diskHangs {
+		m.diskHangs = false
+		m.setJournalFailed(false, false)
+	}
+	ch, now := orderstate.Changes{}, m.Journal.Durable()
+	if pr := m.primary(); pr != nil {
+		ch = pr.state.SetDurable(now.Epoch, now.Last)
+	} else if bk := m.role.asBackup(); bk != nil {
+		bk.state.SetDurable(now.Epoch, now.Last)
+		if now.Epoch > before.Epoch {
+			m.upstream.scheduleAck()
+		}
+		bk.acknowledgeRange(before.Last, now.Last)
+	}
+	m.notify(changes{Changes: ch, compactable: true})
+	if pr := m.primary(); pr != nil {
+		pr.Backups.updateQuorum()
+	}
+}
+
+// JournalDue returns a channel that is signalled when there is non-urgent data to write. The caller
+// may delay FlushJournal to batch it.
+func (m *Member) JournalDue() <-chan struct{} { return m.signals.journal }
+
+// FlushJournal writes pending entries, checksums and the stable point.
+func (m *Member) FlushJournal() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.ctx.Err() == nil {
+		m.flushJournal()
+		m.writeChecksums()
+		m.Journal.WriteStable(m.role.history(), m.role.stable())
+	}
+}
+
+// CheckDiskStall reports whether a journal write has stalled. It ends the incarnation of a primary
+// whose disk keeps falling behind: a handover would block calls until that disk has caught up.
+func (m *Member) CheckDiskStall() (stalled bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	pr := m.primary()
+	if pr != nil && !m.journalFailed && pr.Backups.tracker.IsPrimaryFallingBehind(m.floor(), m.runTime()) {
+		m.end(membership.ErrFallingBehind)
+	}
+	return m.isDiskStalled()
+}
+
+// isDiskStalled reports whether a write has timed out, and may still complete.
+func (m *Member) isDiskStalled() bool {
+	return (!m.journalFailed || m.diskHangs) && m.writeExceeds(m.runTime(), m.Timeouts().Stall())
+}
+
+// CheckpointDue returns the end of the journal, and whether the journal needs a new checkpoint.
+func (m *Member) CheckpointDue() (wal.Position, bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	w := m.Journal
+	return w.End(), w.CheckpointDue(m.primary() != nil) && m.role.stable() > w.CheckpointAt()
+}
+
+// JournalHas reports whether the journal's log contains entry k, and can be read.
+func (m *Member) JournalHas(k orderstate.OrderNum) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return !m.journalFailed && m.Journal.Has(k)
+}
+
+// CheckpointOptions returns the options to capture a checkpoint that replaces the journal up to at.
+// Streaming calls are aborted only if the journal is full. It returns false on a passive backup and
+// for a quarantined state.
+func (m *Member) CheckpointOptions(at wal.Position) (o CaptureOptions, ok bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	o = CaptureOptions{AtLeast: at.Last, Epoch: m.role.epoch(), Confirm: ConfirmOutput}
+	if m.Journal.IsFull() {
+		o.Streams = AbortStreams
+	}
+	return o, !(m.backup() != nil && m.standby.isIdle()) && m.Quarantine.Evidence().State == nil
+}
+
+// IsStable reports whether entry k is known to be stable (committed). A checkpoint may contain only
+// stable entries, because a later epoch can replace the others.
+func (m *Member) IsStable(k orderstate.OrderNum) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.role.stable() >= k
+}
+
+// NeedsCheckpoint returns false if a newer checkpoint or a resync has superseded position at.
+func (m *Member) NeedsCheckpoint(at wal.Position) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return !m.Journal.IsSuperseded(at)
+}
+
+// RecordCheckpoint records that a checkpoint has replaced the journal up to the given position.
+func (m *Member) RecordCheckpoint(at wal.Position) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.Journal.SetCheckpoint(at)
+}
+
+// SetCheckpointSize records the size in bytes of the latest checkpoint that was saved or installed.
+func (m *Member) SetCheckpointSize(size int64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.Journal.SetCheckpointSize(size)
+}
+
+// MaxLogAge returns the age of the log at which a checkpoint is due. See wal.Writer.MaxAge.
+func (m *Member) MaxLogAge(cost time.Duration) time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.Journal.MaxAge(cost)
+}
+
+// HasLog reports whether there are entries after the journal's checkpoint.
+func (m *Member) HasLog() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	h := m.role.history()
+	return h != nil && h.Last() > m.Journal.CheckpointAt()
+}

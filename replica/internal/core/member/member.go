@@ -1,0 +1,367 @@
+package member
+
+import (
+	"cmp"
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
+)
+
+// Member is the protocol state of one incarnation of a replica. It is safe for concurrent use.
+type Member struct {
+	*common
+	mu      sync.Mutex
+	standby *standby // nil unless the replica is passive
+	signals signals
+	role    role
+
+	view     election.State // newest accepted view of the store; may be out of date
+	storeErr error          // non-nil while the store is stale
+	contact  lease.Contact
+	time     groupTime
+
+	rtt time.Duration // round-trip time to the primary
+
+	knownPrimary election.Member // of the acknowledged epoch
+	fence        int64           // in-sync revision that the primary read after its election
+	upstream     *Upstream       // to the primary; nil without one
+
+	readIndex orderstate.OrderNum // the highest result of LocalRead.ReadIndex
+
+	suspicion *Suspicion // evidence that the primary has failed; nil while its messages arrive
+	stopping  bool       // a graceful stop has begun
+
+	writes           membership.Latency // of the journal's records
+	writeBegan       time.Duration      // when the journal record in flight was written; 0 if there is none
+	journalFailed    bool               // see SetJournalFailed
+	refusesWrites    bool               // see SetJournalFailed
+	diskHangs        bool               // see SetDiskHung
+	clients          clients
+	held             heldReplies
+	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
+	checkpointing    bool             // between RequestCheckpoint and EndCheckpoint
+	creditUnlimited  bool             // updateCredit has lifted any limit, also that of an earlier incarnation
+	prefix           *Prefix          // nil unless a long log was recovered
+	taken            []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine
+}
+
+// New returns a member without a state. ctx spans the incarnation, and end must cancel it.
+func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
+	c.Quarantine, c.Timeline = cmp.Or(c.Quarantine, new(Quarantine)), cmp.Or(c.Timeline, new(Timeline))
+	c.Journal = cmp.Or(c.Journal, new(wal.Writer))
+	c.NeverPrimary = cmp.Or(c.NeverPrimary, new(atomic.Bool))
+	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
+	m.replay.Build = c.Build
+	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1),
+		journal: make(chan struct{}, 1)}
+	m.time = groupTime{Group: clock.NewGroup(c.Wall, c.Clock), peers: map[*membership.Peer]clock.Reading{}}
+	m.clients = newClients(m)
+	if c.Standby != SemiActive {
+		m.standby = &standby{common: m.common}
+	}
+	return m
+}
+
+// Close flushes the journal and stops the member. The incarnation's context must have ended.
+func (m *Member) Close() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for h := m.role.history(); m.Journal.HasUnwritten(h); { // the next incarnation reads the journal
+		m.writeRecord(h)
+	}
+	m.writeChecksums()
+	m.Journal.WriteStable(m.role.history(), m.role.stable())
+	m.Journal.Close()
+	m.role = stopped{m.role}
+	m.Executor.Close()
+	m.notify(changes{state: true})
+}
+
+// changes describes the effects of an event, so that notify can wake the right waiters.
+type changes struct {
+	orderstate.Changes
+	state       bool // infrequent: role, epoch, serving, lease, membership or store view
+	executed    bool // entries were executed
+	acked       bool // a joiner acknowledged entries
+	runnable    bool // entries already in the log may now be executed
+	compactable bool // less of the log must be retained
+}
+
+// signals holds the channels on which goroutines wait for changes.
+type signals struct {
+	changed    chan struct{} // closed and replaced when changes.state is set
+	progress   chan struct{} // closed and replaced when execution or replication advances
+	replicated chan struct{} // like progress, but ignores execution; nil unless a goroutine waits
+	waiting    int           // goroutines waiting on progress
+	ackWaiters int           // those of them that need acknowledgements from backups
+	work       chan struct{} // capacity 1; signalled when there may be entries to execute
+	journal    chan struct{} // capacity 1; see JournalDue
+}
+
+// notify schedules the writes and messages that follow from a change, and wakes the waiters.
+func (m *Member) notify(ch changes) {
+	pr := m.primary()
+	if m.Journal.Enabled() && m.ctx.Err() == nil {
+		m.scheduleJournal(pr != nil && !pr.peers().HasMembers())
+	}
+	if bk := m.role.asBackup(); bk != nil && (ch.Appended > 0 || ch.Missing) {
+		bk.handleLogGrowth(ch.Changes)
+	}
+	if bk := m.backup(); bk != nil && bk.catchingUp && m.upstream != nil {
+		signal(m.upstream.replayDue)
+	}
+	if ch.Required && pr != nil {
+		pr.broadcastRequired()
+	}
+	if ch.executed || ch.Stable || ch.compactable {
+		m.compactLog()
+	}
+	m.clients.updateBudget()
+	if ch.Stable && pr != nil {
+		for cs := range pr.stableWaiters {
+			cs.sendStable(pr.state)
+		}
+		clear(pr.stableWaiters)
+	}
+	if (ch.Stable || ch.Ready) && pr != nil && !pr.serving { // StartServing or a handover may be waiting
+		ch.state = true
+	}
+	if ch.Push && pr != nil {
+		signal(pr.push)
+	}
+	if pr != nil && !pr.checkingIdle {
+		pr.signalUnsent()
+	}
+	if ch.runnable || ch.Appended > 0 {
+		signal(m.signals.work)
+	}
+	if m.signals.waiting > 0 && (ch.executed || ch.Stable || ch.Ready || ch.Replies || ch.acked) {
+		close(m.signals.progress)
+		m.signals.progress = make(chan struct{})
+	}
+	if m.signals.replicated != nil && (ch.Stable || ch.Ready || ch.Replies || ch.acked) {
+		close(m.signals.replicated)
+		m.signals.replicated = nil
+	}
+	if len(m.held.list)+len(m.held.needLease) > 0 && (ch.Stable || ch.Ready || ch.Replies || ch.acked || ch.state) {
+		m.releaseHeld()
+	}
+	if ch.state {
+		close(m.signals.changed)
+		m.signals.changed = make(chan struct{})
+		if pr != nil {
+			pr.signalDepartures()
+		}
+	}
+}
+
+// compactLog drops the entries that are executed, stable and not needed by a joiner. It keeps
+// entries that are not in the journal yet, which can be stable while this replica is joining.
+func (m *Member) compactLog() {
+	executed := m.Executor.Executed()
+	if m.Journal.Enabled() {
+		executed = min(executed, m.Journal.Written())
+	}
+	if bk := m.role.asBackup(); bk != nil {
+		bk.state.Compact(executed)
+	}
+	if pr := m.primary(); pr != nil {
+		pr.state.Compact(min(executed, pr.Backups.tracker.CompactionLimit()))
+	}
+	if h := m.role.history(); h != nil {
+		m.clients.releaseLog(h.CompactedTo())
+		m.compactChecksums(min(h.CompactedTo(), m.stateOrderNum(m.standby))) // a prefix may be unexecuted
+	}
+}
+
+// await releases mu until cond is true, or until ctx or the incarnation ends. It re-evaluates cond
+// only when changes.state is signalled.
+func (m *Member) await(ctx context.Context, cond func() bool) error {
+	for !cond() {
+		if err := m.awaitSignal(ctx, m.signals.changed, nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// awaitProgress is like await, but also wakes when execution or replication advances. It asks the
+// backups to acknowledge immediately.
+func (m *Member) awaitProgress(ctx context.Context, cond func() bool) error {
+	if cond() {
+		return nil
+	}
+	m.signals.ackWaiters++
+	defer func() { m.signals.ackWaiters-- }()
+	m.wakeBackups()
+	return m.awaitDisk(ctx, cond)
+}
+
+// awaitReplication is like awaitProgress for a condition that does not depend on execution. Many
+// calls can wait at once, and every step would otherwise wake them all.
+func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
+	if cond() {
+		return nil
+	}
+	m.signals.ackWaiters++
+	defer func() { m.signals.ackWaiters-- }()
+	m.requestCopies(true)
+	for !cond() {
+		if m.signals.replicated == nil {
+			m.signals.replicated = make(chan struct{})
+		}
+		if err := m.awaitSignal(ctx, m.signals.changed, m.signals.replicated); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// requestCopies flushes the journal and, if acks is set, wakes the senders that request the
+// backups' acknowledgements. It omits what the next SendNull does anyway.
+func (m *Member) requestCopies(acks bool) {
+	pr := m.primary()
+	if acks && pr != nil && pr.Backups.expedited < pr.state.Last() && !pr.collectsAcks() {
+		m.wakeBackups()
+	}
+	if pr == nil || !pr.Backups.flushPending {
+		m.flushJournal()
+	}
+}
+
+// awaitDisk is like awaitProgress, but only flushes the journal and requests no acknowledgements.
+func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
+	if cond() {
+		return nil
+	}
+	m.signals.waiting++
+	defer func() { m.signals.waiting-- }()
+	m.requestCopies(false)
+	for !cond() {
+		if err := m.awaitSignal(ctx, m.signals.changed, m.signals.progress); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// awaitChange releases mu until signals.changed is signalled or the timeout expires.
+func (m *Member) awaitChange(ctx context.Context, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return m.awaitSignal(ctx, m.signals.changed, nil)
+}
+
+// awaitSignal releases mu until either channel is signalled, or until ctx or the incarnation ends.
+func (m *Member) awaitSignal(ctx context.Context, one, other <-chan struct{}) error {
+	m.mu.Unlock()
+	select {
+	case <-one:
+	case <-other:
+	case <-ctx.Done():
+	case <-m.ctx.Done():
+	}
+	m.mu.Lock()
+	if m.ctx.Err() != nil {
+		return context.Cause(m.ctx)
+	}
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	return nil
+}
+
+// role holds the state that is specific to the member's current role. It is guarded by mu.
+type role interface {
+	public() Role
+	epoch() orderstate.Epoch      // the acknowledged one; 0 without a state
+	history() *orderstate.History // the log; nil without a state
+	stable() orderstate.OrderNum
+	wasInSync() bool         // has been in-sync during this incarnation
+	peers() membership.Peers // nil except at the primary and during a takeover
+
+	// asBackup returns the state in which a backup logs requests, also during its takeover. It
+	// returns nil in other roles; the primary receives requests as calls.
+	asBackup() *backup
+}
+
+// Role identifies a replica's function in its group.
+type Role int
+
+// The roles, in lifecycle order.
+const (
+	RoleJoining Role = iota
+	RoleBackup
+	RoleTakingOver
+	RolePrimary
+	RoleStopped
+)
+
+// joining is a replica without a state.
+type joining struct{}
+
+func (joining) public() Role                 { return RoleJoining }
+func (joining) epoch() orderstate.Epoch      { return 0 }
+func (joining) history() *orderstate.History { return nil }
+func (joining) stable() orderstate.OrderNum  { return 0 }
+func (joining) wasInSync() bool              { return false }
+func (joining) peers() membership.Peers      { return nil }
+func (joining) asBackup() *backup            { return nil }
+
+// stopped wraps the last role of a closed member.
+type stopped struct{ role }
+
+func (stopped) public() Role            { return RoleStopped }
+func (stopped) peers() membership.Peers { return nil }
+func (stopped) asBackup() *backup       { return nil }
+
+// primary returns the primary role, or nil.
+func (m *Member) primary() *Primary {
+	pr, _ := m.role.(*Primary)
+	return pr
+}
+
+// servingPrimary returns the primary role if it is accepting calls, or nil.
+func (m *Member) servingPrimary() *Primary {
+	if pr := m.primary(); pr != nil && pr.serving {
+		return pr
+	}
+	return nil
+}
+
+// backup returns the backup role, or nil.
+func (m *Member) backup() *backup {
+	bk, _ := m.role.(*backup)
+	return bk
+}
+
+// NotifyExecuted wakes the goroutines that wait for entries to be executed.
+func (m *Member) NotifyExecuted() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.notifyExecuted()
+}
+
+func (m *Member) notifyExecuted() {
+	bk := m.backup()
+	if bk != nil {
+		bk.compareDigests()
+	}
+	pr := m.primary()
+	m.notify(changes{executed: true, state: pr != nil && pr.tail != nil && !pr.served}) // StartServing may be waiting
+}
+
+// finishTurn records that a turn that this replica ordered has ended.
+func (m *Member) finishTurn() {
+	m.Stats.Turns.Add(1)
+	m.notifyExecuted()
+}

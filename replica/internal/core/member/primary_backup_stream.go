@@ -1,0 +1,374 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// BackupStream is the primary's end of the replication stream of a backup or a joiner.
+type BackupStream struct {
+	Member  election.Member
+	Primary *Primary
+
+	// The member's mu guards the remaining fields.
+	peer          *membership.Peer
+	out           sendQueue[pb.ReplicateResponse]
+	maxQueued     int                             // limit of out in bytes; constant
+	sent          orderstate.OrderNum             // last order entry queued on this stream
+	expedited     orderstate.OrderNum             // the last entry that sendExpedited has covered
+	relayed       []orderstate.MessageID          // requests to send with the next order entries
+	streamReports map[orderstate.Session]struct{} // sessions whose open streams must be forwarded
+	stamp         time.Duration                   // the newest stamp sent
+	removed       bool                            // the stream is no longer in Backups.streams
+
+	nextDigest   orderstate.OrderNum // the first entry whose digest was not sent
+	wantsDigests bool                // the peer needs earlier digests to locate a mismatch
+	askedDigests bool                // its last message asked for them
+	sums         []uint64            // reusable buffer for digests
+
+	wantsChecksums bool
+	checksummed    orderstate.OrderNum // the stream has carried the checksums up to this entry
+
+	release    *pb.Schema   // from the backup's hello
+	timeline   *pb.Timeline // the last one sent
+	stateQuota uint64       // the backup's own
+}
+
+// AcceptBackup registers a replication stream at the primary. During a takeover, or while a
+// joiner's former incarnation is still in-sync, it waits briefly and returns nil, nil. The caller
+// must then send a heartbeat and retry.
+func (m *Member) AcceptBackup(
+	ctx context.Context, hello *pb.ReplicateHello, cancelStream context.CancelCauseFunc,
+) (*BackupStream, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if hello != nil { // check first: the other fields depend on the protocol version
+		if err := m.CheckProtocol("the backup", hello.GetProtocol()); err != nil {
+			return nil, err
+		}
+	}
+	if err := m.checkGroup(hello.GetGroup()); err != nil {
+		return nil, err
+	}
+	m.ObserveStoreVersion(hello.GetStoreVersion())
+	other := election.Member{Name: hello.GetReplica(), Incarnation: hello.GetIncarnation()}
+	notYet := func() bool {
+		p := m.role.peers().Get(other)
+		// A member that was down during the takeover, but not evicted, will soon receive Prepare.
+		missedTakeover := p != nil && p.IsRetained() && hello.GetEpoch() < uint64(m.role.epoch())
+		// Recovery from a power failure would need the journal that this joiner will overwrite.
+		overwrites := hello.GetJoining() && m.Journal.Enabled() && m.role.peers().HasFormerIncarnation(other)
+		return m.takeover() != nil || missedTakeover || overwrites
+	}
+	if notYet() {
+		ctx, cancel := context.WithTimeout(ctx, m.Timeouts().Heartbeat())
+		defer cancel()
+		_ = m.await(ctx, func() bool { return !notYet() })
+		return nil, nil
+	}
+	pr := m.primary()
+	if pr == nil {
+		return nil, status.Error(codes.Unavailable, ErrNotPrimary.Text)
+	}
+	epoch := orderstate.Epoch(hello.GetEpoch())
+	p := pr.peers().Get(other)
+	member := p != nil && p.IsMember()
+	switch {
+	case other.Validate() != nil || other == m.Self:
+		return nil, status.Errorf(codes.InvalidArgument, "understudy: %v cannot be a backup of %v", other, m.Self)
+	case epoch > pr.Epoch:
+		pr.Handover.stepDown()
+		return nil, status.Error(codes.Unavailable, ErrDeposed.Error())
+	case !hello.GetJoining() && (!member || epoch < pr.Epoch), p != nil && p.IsRevoked():
+		return nil, errEvicted
+	case hello.GetJoining() && !VersionsCompatible(hello.GetVersions(), m.Versions):
+		return nil, status.Errorf(codes.FailedPrecondition, "understudy: the group's version is now one of %q",
+			m.Versions)
+	}
+	if err := m.checkJoinerFits(hello); err != nil {
+		return nil, err
+	}
+	return pr.addStream(other, hello, cancelStream), nil
+}
+
+// addStream registers the stream of a backup or a joiner, and chooses a joiner's snapshot donor.
+func (pr *Primary) addStream(
+	other election.Member, hello *pb.ReplicateHello, cancelStream context.CancelCauseFunc,
+) *BackupStream {
+	m, b := pr.m, pr.Backups
+	if old := b.streamOf(pr.peers().Get(other)); old != nil {
+		old.out.cancel(errors.New("replica: replaced by a newer stream from the same backup"))
+		b.removeStream(old)
+	}
+	p := b.tracker.Connect(membership.Hello{
+		Member: other, Process: hello.GetProcessId(), Standing: membership.Standing(hello.GetStanding()),
+	}, b.input())
+	if m.recordWall(p, hello.GetWall()); pr.state.History().LastTime() == 0 {
+		_ = pr.adjustTime(pr.Ctx) // before the first entry fixes the time; it orders nothing until then
+	}
+	bs := &BackupStream{Member: other, Primary: pr, peer: p, streamReports: map[orderstate.Session]struct{}{},
+		out:       newSendQueue[pb.ReplicateResponse](&m.Memory.Queues, cancelStream),
+		maxQueued: min(MaxQueueBytes, m.Memory.Limit()/4), sent: pr.state.Stable(), release: hello.GetRelease()}
+	for s := range m.clients.openStreams {
+		bs.streamReports[s] = struct{}{}
+	}
+	w := &pb.ReplicateWelcome{Protocol: m.protocol(), Group: m.group, Secret: m.secret, StoreVersion: m.storeVersion(),
+		Build: m.Build, Schema: pr.schemaFor(bs), Incarnation: m.Self.Incarnation}
+	if bs.isJoining() {
+		bs.sent = p.Received()
+		w.RetainedAbove, w.Donor, w.DonorAddr = uint64(bs.sent), m.Self.Name, m.PeerAddr
+		// After a digest mismatch, only the primary's state is known to be correct.
+		if r, ok := b.tracker.Donor(m.view, hello.GetAvoidDonor(), m.floor()); ok && !hello.GetDigestMismatch() {
+			w.Donor, w.DonorAddr = r.Name, r.PeerAddr
+		}
+	}
+	if from := orderstate.OrderNum(hello.GetChecksumsFrom()); from > 0 {
+		bs.wantsChecksums, bs.checksummed = true, max(from-1, p.Received())
+	}
+	out := bs.out.enqueue()
+	out.Welcome, out.EpochStart = w, pr.start
+	b.streams, bs.stateQuota = append(b.streams, bs), hello.GetStateQuota()
+	m.updateStateQuota()
+	bs.relayed = m.clients.relayedMessages(pr.state.PendingSourceOrder()) // the old stream may have lost them
+	b.catchUp(bs)
+	m.notify(changes{state: true}) // a joiner ends the steady state
+	return bs
+}
+
+// Receive processes a backup's acknowledgement and session changes. It returns true when a joiner
+// has entered the required set and the caller must add it to the in-sync set in the store.
+func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error) {
+	pr, m, b, p := bs.Primary, bs.Primary.m, bs.Primary.Backups, bs.peer
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if pr.isOver() || bs.removed {
+		return false, errEvicted
+	}
+	now := m.Clock()
+	b.apply(b.tracker.Report(p, bs.decodeReport(req), m.Executor.Executed(), m.runTimeAt(now)))
+	m.updateCredit()
+	if req.GetNeedsDigests() && !bs.askedDigests {
+		signal(bs.out.wake)
+	}
+	bs.wantsDigests, bs.askedDigests = req.GetNeedsDigests(), req.GetNeedsDigests()
+	if req.GetBlockedClients() > 0 {
+		signal(pr.blocked.reported)
+	}
+	if req.GetStateQuota() > 0 {
+		bs.stateQuota = req.GetStateQuota()
+		m.updateStateQuota()
+	}
+	m.recordWall(p, req.GetWall())
+	b.updateAttached(bs, req)
+	a := req.GetAcknowledgement()
+	if a == nil || orderstate.Epoch(a.GetEpoch()) != pr.Epoch {
+		return false, nil
+	}
+	r, err := b.tracker.Acknowledge(p, membership.Ack{
+		UpTo: orderstate.OrderNum(a.GetOrderNum()), Held: orderstate.OrderNum(req.GetHeld()),
+		HasClients: p.Stage() < membership.Required && b.allAttached(bs),
+	}, m.floor())
+	if errors.Is(err, membership.ErrBehind) {
+		return false, errEvicted
+	}
+	bs.receiveEcho(req, now)
+	b.apply(r)
+	b.updateQuorum()
+	return slices.ContainsFunc(r.Actions, func(a membership.Action) bool { return a.Kind == membership.Admit }), err
+}
+
+func (bs *BackupStream) decodeReport(req *pb.ReplicateRequest) membership.Report {
+	r := membership.Report{
+		Standing: membership.Standing(req.GetStanding()), Restored: req.GetRestored(),
+		Executed: orderstate.OrderNum(req.GetExecuted()), LogFull: req.GetLogFull(), Resyncing: req.GetResyncing(),
+		NeedsBarrier: req.GetNeedsBarrier(), Paused: req.GetPaused(), WantsPause: req.GetWantsPause(),
+		CatchingUp: req.GetCatchingUp(), Received: orderstate.OrderNum(req.GetReceived()),
+		ReceivedBytes: req.GetReceivedBytes(), Sent: bs.sent, DiskLatency: time.Duration(req.GetDiskLatencyNs()),
+	}
+	r.BlockedClients = int(min(req.GetBlockedClients(), maxReportedClients))
+	if r.Restored && !r.CatchingUp {
+		r.Received = orderstate.OrderNum(req.GetAcknowledgement().GetOrderNum())
+	}
+	return r
+}
+
+// Ready returns a channel that is signalled when a message is due before the next heartbeat.
+func (bs *BackupStream) Ready() <-chan struct{} { return bs.out.wake }
+
+// Next dequeues the next message, which is at least a heartbeat. Oversized content is returned in
+// parts, which must be sent first.
+func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.ReplicateResponse) {
+	bs.Primary.m.mu.Lock()
+	if bs.peer.IsCatchingUp() && !bs.removed {
+		bs.fillFromLog()
+	}
+	bs.out.message().Stable = uint64(bs.Primary.state.Stable())
+	last = bs.out.take()
+	last.TurnTimeUs = proto.Uint64(uint64(bs.Primary.m.Executor.TurnTime() / time.Microsecond))
+	last.Clients = uint32(len(bs.Primary.m.clients.bySession) - len(bs.Primary.m.clients.forwarding))
+	last.MayPause = bs.peer.MayPause()
+	last.IsSuccessor = bs.Primary.Handover.to == bs
+	if bs.Primary.served { // send no digests before serving: the primary's own state may still prove wrong
+		bs.sendDigests(bs.Primary.m.Executor.Digests, last)
+	}
+	bs.sendStamp(last)
+	bs.Primary.sendTime(last)
+	bs.sendTimeline(last)
+	bs.sendChecksums(last)
+	bs.sendOpenStreams(bs.Primary.m.clients.openStreams, last)
+	if bs.Primary.m.signals.ackWaiters > 0 || len(bs.Primary.stableWaiters) > 0 || !bs.Primary.serving ||
+		bs.expedited > bs.Primary.state.Stable() || bs.Primary.collectsAcks() || bs.Primary.m.held.needAcks ||
+		bs.Primary.Backups.tracker.SkipsSlowestDisk(bs.Primary.m.floor()) {
+		last.Acknowledge = uint64(bs.Primary.state.Last())
+	}
+	if bs.Primary.collectsAcks() {
+		last.CollectAfter = new(uint64(bs.Primary.load.collectAfter))
+	}
+	bs.Primary.m.mu.Unlock()
+	return splitResponse(last), last
+}
+
+// AwaitCaughtUp waits until a joiner has all entries ordered so far and may be added to the in-sync
+// set. It returns false if the joiner disconnects or ctx ends.
+func (bs *BackupStream) AwaitCaughtUp(ctx context.Context) bool {
+	pr, p := bs.Primary, bs.peer
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	if bs.removed {
+		return false // removeStream has taken it out of the required set
+	}
+	pr.Backups.catchUp(bs)
+	target := pr.state.Last()
+	err := pr.m.awaitProgress(ctx, func() bool {
+		isDurable := pr.m.Journal.IsDurable(target) || pr.m.journalFailed // the joiner is to replace this primary
+		return bs.removed || pr.Backups.tracker.MayAdmit(p, target, isDurable, pr.Backups.input()) && pr.isConfirmed()
+	})
+	if err != nil || bs.removed {
+		return false
+	}
+	pr.Backups.tracker.BeginAdd(p)
+	return true
+}
+
+// FinishAdd applies the result of adding a joiner to the in-sync set. It returns false if the
+// store did not answer and the joiner is still connected; the caller must then retry.
+func (bs *BackupStream) FinishAdd(err error) (settled bool) {
+	pr, m, p := bs.Primary, bs.Primary.m, bs.peer
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	timedOut := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
+	switch {
+	case err == nil && p.HasStream():
+		pr.Backups.streamOf(p).enqueue(0).InSync = true
+		pr.Backups.apply(pr.Backups.tracker.FinishAdd(p))
+		m.Timeline.expect(pr.Backups.availableNames())
+		m.updateStateQuota()
+		m.recordEvent(&pb.Event{Kind: EventJoin, Replica: p.Member.Name})
+		signal(pr.Backups.Departures) // failed members that were kept for MinInSync may be evicted now
+		m.Log.Info("added joiner to the in-sync set", "joiner", p.Member.String())
+	case (timedOut || election.IsUnknown(err)) && !bs.removed:
+		return false
+	case err == nil || election.IsUnknown(err):
+		pr.Backups.apply(pr.Backups.tracker.AbandonAdd(p, true))
+		bs.out.cancel(errors.New("replica: the joiner disconnected or etcd is unreachable"))
+	default:
+		m.Log.Warn("failed to add joiner to the in-sync set", "joiner", p.Member.String(), "err", err)
+		bs.out.cancel(err)
+		pr.Backups.apply(pr.Backups.tracker.AbandonAdd(p, false))
+	}
+	return true
+}
+
+// Close unregisters the stream after it has ended.
+func (bs *BackupStream) Close() {
+	m := bs.Primary.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	bs.Primary.Backups.removeStream(bs)
+}
+
+// AwaitSuccessor waits for a connected joiner if no backup is in-sync. It reports whether this
+// primary remains the last in-sync replica. From now on the primary never evicts its last backup.
+func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
+	m.awaitSuccessorReplay(ctx)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.markStopping()
+	pr := m.primary()
+	if pr == nil {
+		return false
+	}
+	pr.Backups.awaitResynced(ctx)
+	for pr.Backups.isLast() {
+		if !pr.Backups.expectsSuccessor() || ctx.Err() != nil {
+			return true
+		}
+		wait, cancel := context.WithTimeout(ctx, PollInterval)
+		_ = m.await(wait, func() bool { return !pr.Backups.isLast() })
+		cancel()
+	}
+	return false
+}
+
+// isJoining reports whether the peer is not yet in-sync. The primary keeps the log for a joiner,
+// and sends it all requests along with their order.
+func (bs *BackupStream) isJoining() bool { return bs.peer.IsJoining() }
+
+// sendDigests adds the digests of newly executed entries to resp. The first call always adds one,
+// from which the backup learns that the primary serves.
+func (bs *BackupStream) sendDigests(d *executor.Digests, resp *pb.ReplicateResponse) {
+	if d.Last() >= bs.nextDigest || bs.wantsDigests {
+		last, sums := d.Newest(bs.wantsDigests, bs.sums) // the previous message was sent, so reuse its buffer
+		resp.Executed, resp.Digests, bs.sums = uint64(last), sums, sums
+		bs.nextDigest, bs.wantsDigests = last+1, false
+	}
+}
+
+// sendOpenStreams forwards the clients' latest reports of their open streaming calls.
+func (bs *BackupStream) sendOpenStreams(open map[orderstate.Session]*pb.OpenStreams, resp *pb.ReplicateResponse) {
+	for s := range bs.streamReports {
+		if len(resp.OpenStreams) == maxStreamReports {
+			return // the next heartbeat carries the rest
+		}
+		delete(bs.streamReports, s)
+		if t := open[s]; t != nil { // nil if the session has ended
+			resp.OpenStreams = append(resp.OpenStreams, t)
+		}
+	}
+}
+
+// maxStreamReports limits the reports per message. Each can list wire.MaxStreams calls.
+const maxStreamReports = 64
+
+// enqueue is like reserve, and also wakes the sender.
+func (bs *BackupStream) enqueue(bytes int) *pb.ReplicateResponse {
+	signal(bs.out.wake)
+	return bs.reserve(bytes)
+}
+
+// reserve accounts for more bytes and returns the pending message to add them to. It closes the
+// stream if the queue overflows, so that a slow backup cannot delay calls.
+func (bs *BackupStream) reserve(bytes int) *pb.ReplicateResponse {
+	bs.out.addSize(bytes)
+	if bs.out.size > bs.maxQueued && !bs.peer.IsCatchingUp() {
+		bs.out.cancel(errors.New("replica: the backup's send queue is full"))
+	}
+	return bs.out.message()
+}
+
+func (bs *BackupStream) enqueueRun(sealed *pb.Run) {
+	out := bs.enqueue(len(sealed.Sealed))
+	out.SourceOrderInfo = append(out.SourceOrderInfo, sealed)
+}

@@ -1,0 +1,131 @@
+package member
+
+import (
+	"context"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// AwaitEffect implements executor.EffectLog.
+func (m *Member) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	pr := m.primary()
+	if pr == nil {
+		return ErrNotPrimary
+	}
+	b := pr.Backups
+	b.expedite(k)
+	b.waitingEffects++
+	defer func() { b.waitingEffects-- }()
+	isLost := func() bool { return m.refusesWrites && !m.Journal.IsDurable(k) }
+	err := m.awaitReplication(ctx, func() bool {
+		return pr.isOver() || isLost() ||
+			b.tracker.MayRunEffect(k, m.Journal.IsDurable(k), b.input()) && !pr.Handover.paused && !m.Quarantined()
+	})
+	if err != nil || ctx.Err() != nil || pr.Ctx.Err() != nil {
+		return m.effectWaitError(ctx)
+	}
+	if isLost() {
+		return executor.ErrNotDurable
+	}
+	return nil
+}
+
+// effectWaitError returns the error for an interrupted wait for a side effect's result.
+func (cm *common) effectWaitError(ctx context.Context) error {
+	if ctx.Err() != nil {
+		return status.FromContextError(ctx.Err()).Err()
+	}
+	return status.Error(codes.Canceled, "understudy: this replica is no longer a member of the group")
+}
+
+// OrderCommand implements executor.EffectLog.
+func (m *Member) OrderCommand(
+	ctx context.Context, s orderstate.Session, payload []byte, apply func(orderstate.OrderNum),
+) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	pr := m.primary()
+	switch {
+	case pr == nil || pr.Ctx.Err() != nil || ctx.Err() != nil:
+		return ErrNotPrimary
+	case pr.Handover.paused:
+		return executor.ErrPaused
+	}
+	if step := executor.TimeStep(payload); step != 0 {
+		pr.stepTime(pr.state.Last()+1, step)
+	}
+	o, ch := pr.orderCommand(payload, pr.now())
+	apply(o.OrderNum)
+	ch.Push = !m.clients.bySession[s].deferPush()
+	m.notify(changes{Changes: ch, executed: true})
+	return nil
+}
+
+// orderCommand appends a Command entry, whose message the next SendNull sends to the backups.
+func (pr *Primary) orderCommand(payload []byte, now int64) (orderstate.OrderInfo, orderstate.Changes) {
+	logged := pr.m.Message(orderstate.MessageID{Session: orderstate.Session(pr.state.Last() + 1)}, 0, "", payload)
+	o, ch := pr.state.OrderCommand(logged.Digest, logged.Body, logged.Size, now)
+	pr.Backups.expedited = o.OrderNum
+	return o, ch
+}
+
+// AwaitLogSpace implements executor.EffectLog.
+func (m *Member) AwaitLogSpace(ctx context.Context) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if pr := m.primary(); pr != nil {
+		_ = pr.awaitLogSpace(ctx, nil) // after a timeout the result is ordered anyway
+	}
+}
+
+// EffectQuota implements executor.EffectLog.
+func (m *Member) EffectQuota() int {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.Memory.LogLimit() / 2
+}
+
+// Now implements executor.EffectLog.
+func (m *Member) Now() int64 {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if pr := m.primary(); pr != nil {
+		return pr.now()
+	}
+	return 0
+}
+
+// Group implements executor.EffectLog.
+func (m *Member) Group() uint64 { return m.group }
+
+// expedite makes the entries up to k stable as soon as possible: the next SendNull sends their
+// messages too. Backups would otherwise wait for the clients, which batch their copies.
+func (b *Backups) expedite(k orderstate.OrderNum) {
+	if k > b.pr.state.Stable() {
+		b.expedited = max(b.expedited, k)
+		signal(b.pr.push)
+	}
+}
+
+// sendExpedited queues the messages of the expedited entries whose order the backup was sent.
+func (b *Backups) sendExpedited(bs *BackupStream) {
+	p := b.pr.state
+	after, upTo := max(bs.expedited, p.Stable()), min(b.expedited, bs.sent)
+	if after >= upTo || bs.isJoining() { // a joiner receives all messages anyway
+		return
+	}
+	bs.expedited = upTo
+	for _, o := range p.History().Between(after, upTo) {
+		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.ID, o.Session) &&
+			!b.m.clients.known[o.Session].shouldRelay(o.SeqNum)
+		if o.Kind == orderstate.Command || fromClient && bs.out.size < bs.maxQueued/2 {
+			b.sendMessage(bs, o.Message())
+		}
+	}
+}

@@ -1,0 +1,235 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// input returns the facts that the tracker's decisions depend on.
+func (b *Backups) input() membership.Input {
+	m := b.m
+	return membership.Input{
+		Now: m.runTime(), Floor: m.floor(), Serving: b.pr.serving, Executed: m.Executor.Executed(),
+		Arriving: len(b.pr.arriving), MaxLogBytes: m.Memory.LogLimit(), MaxLogEntries: maxLog,
+		EffectWaits: b.waitingEffects > 0,
+		// With tables, only a snapshot that needs a barrier waits, because that locks every key.
+		SnapshotNeedsHandlers: !m.Executor.HasTables() || m.blockedSnapshots > 0,
+	}
+}
+
+// apply carries out the tracker's actions and wakes the waiters. It leaves Admit and Evict, which
+// write to the store, to its caller.
+func (b *Backups) apply(r membership.Result) {
+	m := b.m
+	for _, a := range r.Actions {
+		switch p, name := a.Peer, a.Peer.Member.String(); a.Kind {
+		case membership.Admit, membership.Evict:
+		case membership.Expel:
+			b.closeStream(p, errEvicted)
+		case membership.Reset:
+			b.closeStream(p, a.Cause)
+		case membership.Drop:
+			m.Log.Warn("disconnected joiner", "joiner", name, "err", a.Cause)
+			b.closeStream(p, a.Cause)
+		case membership.Stream:
+			b.catchUp(b.streamOf(p))
+		case membership.PermitPause:
+			signal(b.streamOf(p).out.wake)
+		case membership.Retain:
+			m.Log.Warn("failed member retained; calls stop until it resumes or another replica joins",
+				"member", name, "min_in_sync", m.floor().Size(), "err", a.Cause)
+		case membership.Resume:
+			m.Log.Info("retained member resumed acknowledging entries after its failure", "member", name)
+		case membership.Revoke:
+			m.Log.Warn("retained member is no longer eligible for election as primary",
+				"member", name, "err", membership.ErrBlocksJoiner)
+		case membership.Throttle:
+			m.logThrottled(slog.LevelInfo, "throttling calls until a joiner has caught up", "joiner", name,
+				"backlog", p.Backlog())
+		}
+	}
+	ch := changes{Changes: r.Changes, state: r.Peers, acked: r.Progress, compactable: r.Compactable}
+	if ch != (changes{}) {
+		m.notify(ch)
+	}
+}
+
+// FailedMember is a member that must be evicted, with the cause.
+type FailedMember struct {
+	Member election.Member
+	Cause  error
+}
+
+// CheckMembers returns the members to evict. See membership.Tracker.CheckMembers.
+func (b *Backups) CheckMembers() (failed []FailedMember) {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	b.appliedFloor = b.m.floor().Size()
+	r := b.tracker.CheckMembers(b.input())
+	b.apply(r)
+	for _, a := range r.Actions {
+		if a.Kind == membership.Evict {
+			failed = append(failed, FailedMember{a.Peer.Member, a.Cause})
+		}
+	}
+	return failed
+}
+
+// UntilNextCheck returns when CheckMembers is due in a group that is not steady: after interval, or
+// earlier if a member's heartbeat times out.
+func (b *Backups) UntilNextCheck(interval time.Duration) time.Duration {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	return min(interval, b.tracker.UntilDeadline(b.m.runTime())+timerSlack)
+}
+
+// DropFailedJoiners disconnects unreachable or stalled joiners.
+func (b *Backups) DropFailedJoiners() {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	b.apply(b.tracker.CheckJoiners(b.input()))
+}
+
+// FinishEviction records that a member was removed from the in-sync set, and closes its stream.
+func (b *Backups) FinishEviction(failed FailedMember) {
+	m := b.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.recordEviction(failed.Member, failed.Cause)
+	r, probation := b.tracker.FinishEviction(failed.Member, failed.Cause, m.runTime())
+	if b.apply(r); b.tracker.Peers.Get(failed.Member) != nil { // it was only revoked
+		return
+	}
+	if !errors.Is(failed.Cause, membership.ErrLeft) {
+		m.Stats.Evictions.Add(1)
+	}
+	if probation > 0 {
+		m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", failed.Member.String(),
+			"probation", probation)
+	}
+	m.Log.Info("evicted member", "member", failed.Member.String(), "err", failed.Cause)
+	b.lastLoss = fmt.Sprintf("%s was evicted: %v", failed.Member.Name, failed.Cause)
+}
+
+// MarkEvictionUnknown records that an attempt to evict a member had an unknown outcome.
+func (m *Member) MarkEvictionUnknown(other election.Member) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.role.peers().Get(other).SetEvictionUnknown(true)
+}
+
+// UnresolvedEvictions returns the connected members whose eviction had an unknown outcome. Such an
+// eviction may have committed, or may still commit.
+func (b *Backups) UnresolvedEvictions() []election.Member {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	return b.tracker.Peers.UnresolvedEvictions()
+}
+
+// CancelEviction records that a member was added again, so that no earlier eviction can commit.
+func (b *Backups) CancelEviction(other election.Member) {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	b.tracker.Peers.Get(other).SetEvictionUnknown(false)
+}
+
+// InSyncBackups returns the backups that are in-sync or are being added, sorted by name.
+func (b *Backups) InSyncBackups() []election.Member {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	return b.tracker.Peers.Members()
+}
+
+// WarnIfUnprotected logs a warning when the primary loses the last backup that could take over.
+func (b *Backups) WarnIfUnprotected() {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	ok, causes := b.tracker.CanFailOver(b.m.runTime())
+	if ok {
+		b.unprotected, b.lastLoss = false, ""
+	} else if b.lastLoss != "" {
+		causes = append(causes, b.lastLoss)
+	}
+	if b.unprotected || len(causes) == 0 || b.pr.isOver() { // causes is empty if the group never had a backup
+		return
+	}
+	b.unprotected = true
+	slices.Sort(causes)
+	b.m.Log.Warn("primary has no backup that can take over", "cause", strings.Join(causes, "; "))
+}
+
+// WarnIfAlone logs a warning, once per epoch, if the group runs with one copy. Every group starts
+// that way, so the other replicas first get as long to join as they would to recover.
+func (b *Backups) WarnIfAlone() {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	switch now := b.m.runTime(); {
+	case !b.hasOneCopy():
+		b.aloneSince = 0
+	case b.aloneSince == 0:
+		b.aloneSince = now
+	case !b.warnedAlone && now-b.aloneSince >= b.m.Timeouts().Recovery() && !b.m.view.Group.Development:
+		b.warnedAlone = true
+		b.m.Log.Warn("group runs with one copy; start more replicas")
+	}
+}
+
+// isLast reports whether the primary has no connected backup that is certain to be in-sync.
+func (b *Backups) isLast() bool {
+	return b.m.ctx.Err() == nil && !b.pr.isOver() && !b.tracker.HasBackup(b.m.runTime())
+}
+
+// expectsSuccessor reports whether a joiner is connected and the primary can use the store to add
+// it. Stopping without a journal discards the state, so the primary then also allows for a short
+// outage of the store, and for the return of an evicted backup.
+func (b *Backups) expectsSuccessor() bool {
+	joins, returns := b.tracker.ExpectsBackup(b.m.runTime())
+	if b.m.Journal.Enabled() {
+		return joins && b.pr.lease.TrustsStore(b.m.Clock())
+	}
+	return (joins || returns) && b.pr.lease.TrustsStore(b.m.Clock()-b.m.Timeouts().Reconcile())
+}
+
+// wantsBarrier reports whether streaming calls block a backup's snapshot.
+func (b *Backups) wantsBarrier() bool {
+	return slices.ContainsFunc(b.streams, func(bs *BackupStream) bool { return bs.peer.Report().NeedsBarrier })
+}
+
+// awaitThrottle delays a new request while a joiner or the last backup needs time to catch up.
+func (r *Request) awaitThrottle(ctx context.Context, pr *Primary) error {
+	admissible := func() bool { return pr.isOver() || !pr.isThrottled() || pr.isKnown(r) }
+	if admissible() && !pr.isOver() {
+		return nil
+	}
+	if r.throttled = true; pr.m.awaitDisk(ctx, admissible) != nil || pr.isOver() {
+		return WaitError(ctx)
+	}
+	return nil
+}
+
+// updateCredit limits new calls to the pace of the slowest backup, or lifts that limit.
+func (m *Member) updateCredit() {
+	calls, limited := math.MaxInt, false
+	if pr := m.primary(); pr != nil {
+		calls, limited = pr.Backups.tracker.Credit(m.Executor.Executed(), m.runTime())
+	}
+	if limited || !m.creditUnlimited {
+		m.Executor.SetCredit(calls)
+	}
+	m.creditUnlimited = !limited
+}
+
+// isThrottled reports whether new work must wait for a peer to catch up.
+func (pr *Primary) isThrottled() bool {
+	t := pr.Backups.tracker
+	return t.ThrottledBy() != nil && t.MustDelay(pr.Backups.input())
+}

@@ -1,0 +1,134 @@
+package member
+
+import (
+	"context"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// floor returns the minimum size of the in-sync set.
+func (m *Member) floor() membership.Floor {
+	return membership.Floor{MinInSync: m.minInSync, Stopping: m.stopping, JournalsMayLag: m.journalsMayLag}
+}
+
+func (m *Member) markStopping() {
+	m.stopping = true
+	m.notify(changes{state: true})
+}
+
+// HasHigherFloor reports whether the floor has risen above the one that the latest CheckMembers
+// applied. Its evictions must then be reconsidered.
+func (b *Backups) HasHigherFloor() bool {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	return b.hasHigherFloor()
+}
+
+func (b *Backups) hasHigherFloor() bool { return b.m.floor().Size() > b.appliedFloor }
+
+// AwaitHigherFloor waits until HasHigherFloor is true, or until ctx ends.
+func (b *Backups) AwaitHigherFloor(ctx context.Context) {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	_ = b.m.await(ctx, b.hasHigherFloor)
+}
+
+func (b *Backups) belowFloor() bool { return b.tracker.IsBelow(b.m.floor()) }
+
+// hasOneCopy reports whether the primary accepts writes although no backup receives them.
+func (b *Backups) hasOneCopy() bool { return b.tracker.Available() == 1 && !b.belowFloor() }
+
+// floorAllows reports whether MinInSync permits a reply that depends on the entries up to k.
+func (b *Backups) floorAllows(k orderstate.OrderNum, stable bool) bool {
+	return b.tracker.MayReply(k, stable, b.m.floor())
+}
+
+// floorError returns the error for new calls, or nil if MinInSync replicas are available.
+func (b *Backups) floorError() error {
+	if !b.tracker.MustRefuseCalls(b.m.floor()) {
+		return nil
+	}
+	err := errMinInSync(b.tracker.Available(), b.m.minInSync)
+	if b.tracker.HasUnknownLog() {
+		return err // not a definite "not executed": the failed member's log may hold an earlier attempt of the call
+	}
+	return err.GRPCStatus().Err()
+}
+
+// awaitFloor returns nil once the group may order a request. It refuses a new call below MinInSync.
+// A message of an open stream waits instead, and so does a call to a stopping primary.
+func (r *Request) awaitFloor(ctx context.Context, pr *Primary) error {
+	if !pr.Backups.belowFloor() {
+		return nil
+	}
+	if err := pr.Backups.floorError(); err != nil && !r.MidStream {
+		return err
+	}
+	if pr.m.await(ctx, func() bool { return pr.isOver() || !pr.Backups.belowFloor() }) != nil || pr.isOver() {
+		return WaitError(ctx)
+	}
+	return nil
+}
+
+// checkRead rejects a read-only call whose reply would block until MinInSync replicas are back.
+func (r *Request) checkRead(pr *Primary) error {
+	err, last := pr.Backups.floorError(), pr.state.Last()
+	if err == nil || pr.Backups.floorAllows(last, r.stable) && pr.state.CanReply(r.Session, last) {
+		return nil
+	}
+	return err
+}
+
+// checkOpen rejects a new session while its first entry cannot be committed.
+func (b *Backups) checkOpen() error {
+	if b.pr.refuted {
+		return b.m.faultError()
+	}
+	if b.m.refusesWrites {
+		return errJournalFailed
+	}
+	if b.tracker.MustRefuseSessions(b.m.floor()) {
+		return errMinInSync(b.tracker.Available(), b.m.minInSync)
+	}
+	return nil
+}
+
+// isEstablished reports whether the opening of session s may have been confirmed to its client: its
+// entry is stable, or is from an earlier epoch, where a failed member can keep it unstable.
+func (pr *Primary) isEstablished(s orderstate.Session) bool {
+	return orderstate.OrderNum(s) <= max(pr.state.Stable(), pr.state.First()-1)
+}
+
+// recordSnapshotRequest records when a joiner requested the primary's snapshot. It takes mu.
+func (m *Member) recordSnapshotRequest(req *pb.FetchCheckpointRequest) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	joiner := election.Member{Name: req.GetReplica(), Incarnation: req.GetIncarnation()}
+	m.role.peers().Get(joiner).RecordSnapshotRequest(m.runTime())
+}
+
+// Retain lets the takeover continue without an answer from a peer, if too few others have answered
+// to evict it. It reports whether the peer is retained, also after the takeover has finished.
+func (t *Takeover) Retain(other election.Member) bool {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	p := t.members.Get(other)
+	switch {
+	case p == nil || t.m.role.epoch() != t.election.Epoch:
+		return false
+	case t.isOver():
+		return t.m.floor().Size() > 1 && !p.HasAcknowledgedEpoch()
+	case p.IsRetained():
+		return true
+	}
+	waiting, _ := t.state.Waiting()
+	if !t.members.RetainUnanswered(p, waiting, t.m.floor()) {
+		return false
+	}
+	t.state.FinishPeer(p.ID)
+	t.m.notify(changes{state: true})
+	return true
+}

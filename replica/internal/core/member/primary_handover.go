@@ -1,0 +1,279 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// Handover transfers the primary role to a backup. It implements the atomic handover rule.
+type Handover struct {
+	pr      *Primary
+	end     context.CancelCauseFunc // cancels Primary.Ctx
+	paused  bool                    // side effects neither start nor have their results ordered
+	offered bool                    // the handover transaction may have been committed
+	to      *BackupStream           // the chosen successor; a passive one starts executing
+}
+
+// AwaitSuccessor returns the named in-sync backup, or the best candidate if name is empty. It waits
+// until that backup has executed as far as the primary had on entry, so that calls are not blocked
+// while it catches up. It also gives clients a short time to connect to that backup.
+func (h *Handover) AwaitSuccessor(
+	ctx context.Context, name string, pings membership.Pings,
+) (to election.Member, err error) {
+	pr, m := h.pr, h.pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	defer func() {
+		if err != nil {
+			h.to = nil
+		}
+	}()
+	wanted := membership.Handover{
+		Name: name, Clients: m.activeClients(), Pings: pings, MustLeave: m.stopping || pr.withheld,
+	}
+	// Wait for a joiner that is being added: the caller may already see it as in-sync in etcd.
+	for ctx.Err() == nil && m.ctx.Err() == nil && pr.isConfirmed() {
+		if p, _ := pr.Backups.successor(wanted); p != nil || !pr.Backups.tracker.IsAdding(name) {
+			break
+		}
+		_ = m.awaitChange(ctx, PollInterval/4)
+	}
+	for target, began := m.Executor.Executed(), m.runTime(); ; {
+		wanted.Clients = slices.DeleteFunc(wanted.Clients, func(s orderstate.Session) bool {
+			return m.clients.bySession[s] == nil
+		})
+		p, err := pr.Backups.successor(wanted)
+		unreachable, isUnreachable := errors.AsType[membership.UnreachableError](err)
+		switch {
+		case pr.isOver() || !pr.serving && !pr.withheld:
+			return election.Member{}, ErrNotPrimary
+		case isUnreachable && len(unreachable.Members) == 0 && m.runTime()-began < m.Timeouts().Reconcile():
+			if _ = m.awaitChange(ctx, PollInterval/20); ctx.Err() != nil || m.ctx.Err() != nil {
+				return election.Member{}, errors.Join(err, context.Cause(ctx))
+			}
+			continue
+		case err != nil:
+			return election.Member{}, err
+		case p.Report().Executed >= target:
+			return p.Member, nil
+		}
+		if bs := pr.Backups.streamOf(p); h.to != bs {
+			h.to = bs
+			signal(bs.out.wake)
+		}
+		err = m.awaitChange(ctx, PollInterval/4) // heartbeats report the successor's progress
+		switch {
+		case m.ctx.Err() != nil:
+			return election.Member{}, err
+		case ctx.Err() != nil:
+			return election.Member{}, fmt.Errorf("replica: handover: %v has executed up to entry %d of %d: %w",
+				p.Member, p.Report().Executed, target, context.Cause(ctx))
+		}
+	}
+}
+
+// Successor returns the best candidate for a stopping primary, without waiting for it to catch up.
+func (h *Handover) Successor(pings membership.Pings) (election.Member, error) {
+	h.pr.m.mu.Lock()
+	defer h.pr.m.mu.Unlock()
+	p, err := h.pr.Backups.successor(h.pr.m.lastResort(pings))
+	if err != nil {
+		return election.Member{}, err
+	}
+	return p.Member, nil
+}
+
+// MarkStopping records that a graceful stop has begun.
+func (h *Handover) MarkStopping() {
+	h.pr.m.mu.Lock()
+	defer h.pr.m.mu.Unlock()
+	h.pr.m.markStopping()
+}
+
+// CheckProtocolUpgrade returns an error if a connected client does not support the protocol
+// version. The store checks the replicas.
+func (h *Handover) CheckProtocolUpgrade(protocol uint32) error {
+	h.pr.m.mu.Lock()
+	defer h.pr.m.mu.Unlock()
+	old := 0
+	for cs := range h.pr.m.clients.attached {
+		if cs.protocol < protocol {
+			old++
+		}
+	}
+	if old > 0 {
+		return fmt.Errorf("replica: %d connected clients do not support protocol %d; rebuild them with a newer "+
+			"version of Understudy, or stop them", old, protocol)
+	}
+	return nil
+}
+
+// ServingPrimary returns the primary role, or nil unless this replica is serving as primary.
+func (m *Member) ServingPrimary() *Primary {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.servingPrimary()
+}
+
+// successor returns the backup that should become primary in a handover, or why there is none.
+func (b *Backups) successor(h membership.Handover) (*membership.Peer, error) {
+	return b.tracker.Successor(h, b.m.runTime())
+}
+
+// activeClients returns the connected clients that have recently shown that they are running. The
+// stream of a client whose host has failed can stay open indefinitely. A forwarding session belongs
+// to a replica, which pings the successor instead.
+func (m *Member) activeClients() (active []orderstate.Session) {
+	now := m.Clock()
+	for s, cs := range m.clients.bySession {
+		if !cs.nonce.IsForwarding() && now-max(cs.activeAt, cs.lastFrameAt, cs.ticks.at) <= m.Timeouts().Session() {
+			active = append(active, s)
+		}
+	}
+	return active
+}
+
+// lastResort describes the handover of a primary that is about to stop.
+func (m *Member) lastResort(pings membership.Pings) membership.Handover {
+	return membership.Handover{Clients: m.activeClients(), Pings: pings, MustLeave: true}
+}
+
+// Offer stops serving, waits until every in-sync replica has the whole log, and returns the first
+// order number of the next epoch. The caller then runs the store transaction, followed by StepDown
+// or Abort. If ctx ends first, serving resumes unless stopping is set.
+func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.OrderNum, err error) {
+	pr, m := h.pr, h.pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if pr.isOver() || !pr.serving && !pr.withheld {
+		return 0, ErrNotPrimary
+	}
+	pr.serving = false
+	for _, bs := range pr.Backups.streams { // send the requests too, because their clients may have disconnected
+		pr.Backups.catchUp(bs)
+		pr.Backups.sendMessages(bs, func(orderstate.Session) bool { return true })
+	}
+	h.drain(ctx)
+	err = m.awaitProgress(ctx, func() bool {
+		var ok bool
+		first, ok = pr.state.HandoverPoint()
+		return pr.isOver() || ok && h.mayLeaveTurns(stopping) && pr.isConfirmed()
+	})
+	switch {
+	case pr.isOver():
+		return 0, ErrNotPrimary
+	case err != nil && !stopping:
+		h.abort()
+	}
+	h.offered, h.paused = err == nil, err == nil
+	return first, err
+}
+
+// drain gives the open turns of a service with tables a short time to end, and leaves the rest to
+// the successor, which repeats their side effects. All keys are blocked in the meantime.
+func (h *Handover) drain(ctx context.Context) {
+	m := h.pr.m
+	if !m.Executor.HasTables() || h.pr.withheld {
+		return
+	}
+	limit := m.Timeouts().Step() / 2 // a stopping replica has one step for the whole handover
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = min(time.Until(deadline)/2, m.Timeouts().Handover())
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	_ = m.awaitProgress(ctx, func() bool { return h.pr.isOver() || !m.Executor.HasOpenTurns() })
+	h.paused = true
+}
+
+// mayLeaveTurns reports whether the successor can take over the open turns. It could serve no call
+// before a running step has ended, nor before a turn that locks the whole state has.
+func (h *Handover) mayLeaveTurns(stopping bool) bool {
+	ex := h.pr.m.Executor
+	if stopping {
+		return !ex.InSideEffect()
+	}
+	return h.pr.withheld || ex.Executed() == h.pr.state.Last() && !ex.IsStateLocked()
+}
+
+// Cancel ends a handover before its Offer. Unlike Abort, it leaves a concurrent handover's offer
+// in place.
+func (h *Handover) Cancel() {
+	h.pr.m.mu.Lock()
+	defer h.pr.m.mu.Unlock()
+	h.to = nil
+}
+
+// Abort resumes serving. The caller must ensure that the handover transaction can no longer commit.
+func (h *Handover) Abort() {
+	h.pr.m.mu.Lock()
+	defer h.pr.m.mu.Unlock()
+	if !h.pr.isOver() {
+		h.abort()
+	}
+}
+
+func (h *Handover) abort() {
+	h.pr.serving, h.offered, h.paused, h.to = h.pr.served, false, false, nil
+	h.pr.m.notify(changes{state: true})
+}
+
+// StepDown ends the primary role after the store has moved to another epoch.
+func (h *Handover) StepDown() {
+	h.pr.m.mu.Lock()
+	defer h.pr.m.mu.Unlock()
+	if !h.pr.isOver() {
+		h.stepDown()
+	}
+}
+
+// stepDown ends the incarnation, unless the primary has offered a handover. In that case it becomes
+// a backup in its own epoch and waits for the successor's Prepare. If an election replaced it
+// instead of the handover, the new primary rejects it as evicted.
+func (h *Handover) stepDown() {
+	pr, m := h.pr, h.pr.m
+	if !h.offered {
+		m.end(ErrDeposed)
+		return
+	}
+	b, err := pr.state.Demote()
+	if err != nil {
+		m.end(err)
+		return
+	}
+	f := newBackup(m, b, pr.start)
+	f.inSync = true
+	f.live.Demoted(pr.Epoch)
+	if m.standby.reset(b.Last(), nil); m.standby != nil {
+		m.standby.executing = m.Executor.IsStateLocked()
+	}
+	m.role, pr.serving = f, false
+	pr.lease.Release()
+	pr.Backups.tracker.Stop()
+	for _, p := range pr.peers() {
+		pr.Backups.closeStream(p, errNewEpoch)
+	}
+	// The primary acknowledged client frames without logging them, so the clients must resend them.
+	for cs := range m.clients.attached {
+		cs.out.cancel(ErrHandedOver)
+	}
+	h.end(ErrHandedOver)
+	m.notify(changes{state: true, runnable: true})
+}
+
+// PrepareToSucceed makes a backup that a member has pinged for a handover report all connected
+// clients as attached. The primary would otherwise take a fetchPenalty for a network fault.
+func (m *Member) PrepareToSucceed() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if bk := m.backup(); bk != nil {
+		bk.expirePenalties(true)
+	}
+}

@@ -1,0 +1,149 @@
+package member
+
+import (
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/timeouts"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
+)
+
+// Confirm renews the lease from start, the beginning of a read of the store that named this
+// primary. It returns false if the primary's trust in the store has lapsed and peersPolled is not
+// set.
+func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	now := pr.m.Clock()
+	if !pr.lease.TrustsStore(now) && !peersPolled {
+		return false
+	}
+	awaited, expired := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0, !pr.lease.IsValid(now)
+	if pr.lease.Confirm(start); awaited || expired {
+		pr.m.notify(changes{state: true})
+	}
+	if awaited {
+		signal(pr.Backups.Departures)
+	}
+	return true
+}
+
+func (pr *Primary) isConfirmed() bool { return pr.lease.ConfirmedFor(pr.m.Clock()) > 0 }
+
+// copyLease returns a copy of the primary's lease. It acquires mu.
+func (pr *Primary) copyLease() *lease.Lease {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	return new(pr.lease)
+}
+
+// ConfirmedFor returns how long this primary may still change the group's record.
+func (pr *Primary) ConfirmedFor() time.Duration { return pr.copyLease().ConfirmedFor(pr.m.Clock()) }
+
+// HasLease reports whether this primary may send replies.
+func (pr *Primary) HasLease() bool { return pr.copyLease().IsValid(pr.m.Clock()) }
+
+// IsInGap reports whether a read of the store is overdue, and echoes have not replaced it.
+func (pr *Primary) IsInGap() bool { return pr.copyLease().IsInGap(pr.m.Clock()) }
+
+// HasRecentGap reports whether the primary may have missed an election that a rollback of the store
+// has since erased.
+func (pr *Primary) HasRecentGap() bool { return pr.copyLease().HasRecentGap(pr.m.Clock()) }
+
+// evidence returns what the primary knows about possible successors.
+func (pr *Primary) evidence() lease.Evidence {
+	m, known := pr.m, pr.m.Store.Known()
+	return lease.Evidence{
+		Echoes: pr.peers().Echoes(), NewerEpoch: known.Epoch > uint64(pr.Epoch),
+		NewerInSync: known.InSyncRevision > m.view.InSyncRevision, StoreIsStale: m.storeErr != nil,
+		ReadsFail: m.contact.ReadsFail(),
+	}
+}
+
+func (pr *Primary) renewFromEchoes(now time.Duration) {
+	expired := !pr.lease.IsValid(now)
+	if pr.lease.Renew(pr.evidence(), now); expired && pr.lease.IsValid(now) {
+		pr.m.notify(changes{state: true})
+	}
+}
+
+// sendStamp adds the primary's clock and the state of its lease to resp.
+func (bs *BackupStream) sendStamp(resp *pb.ReplicateResponse) {
+	pr := bs.Primary
+	bs.stamp = pr.m.Clock()
+	resp.Stamp, resp.RttNs = int64(bs.stamp), int64(bs.peer.RTT())
+	resp.StoreUnavailable = pr.m.contact.Err() != nil
+	resp.LeaseExpired = !pr.lease.IsValid(bs.stamp) || pr.shouldYield()
+}
+
+// receiveEcho processes the echo in a message that acknowledges the primary's epoch.
+func (bs *BackupStream) receiveEcho(req *pb.ReplicateRequest, now time.Duration) {
+	ret := lease.Return{Stamp: time.Duration(req.GetEcho()), Held: time.Duration(req.GetEchoDelayNs()), Sent: bs.stamp}
+	if pr := bs.Primary; pr.Backups.tracker.Echo(bs.peer, ret, now) {
+		pr.renewFromEchoes(now)
+	}
+}
+
+// receiveStamp is the backup's side of sendStamp. It echoes about one stamp per heartbeat at once,
+// so that the primary receives the echoes while it is still awake from sending.
+func (u *Upstream) receiveStamp(resp *pb.ReplicateResponse) {
+	u.stamp, u.stampedAt = time.Duration(resp.GetStamp()), u.m.Clock()
+	if u.stampedAt-u.promptedAt >= u.m.Timeouts().Heartbeat()*3/4 {
+		u.promptedAt = u.stampedAt
+		signal(u.due)
+	}
+	u.m.rtt = min(time.Duration(resp.GetRttNs()), timeouts.Max)
+	u.m.contact.ObservePrimary(resp.GetStoreUnavailable(), resp.GetLeaseExpired())
+}
+
+// steadyFor returns how long the group stays steady (see package lease) if no further echo arrives.
+// The result is not positive if it is not steady now. Code that ends the steady state should signal
+// changes.state; otherwise it takes effect at the next tick.
+func (pr *Primary) steadyFor(now time.Duration) time.Duration {
+	m := pr.m
+	if !pr.serving || m.stopping || pr.confirmationUsers > 0 || m.view.Primary != m.Self ||
+		pr.Backups.tracker.NeedsChecks(m.view, pr.Backups.input()) {
+		return 0
+	}
+	return pr.lease.SteadyFor(pr.evidence(), now)
+}
+
+// IsSteady reports whether the group is steady.
+func (pr *Primary) IsSteady() bool {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	return pr.steadyFor(pr.m.Clock()) > 0
+}
+
+// SleepIfSteady returns false at once if the group is not steady. Otherwise it returns true after
+// the next tick, or as soon as the group may have stopped being steady.
+func (pr *Primary) SleepIfSteady() bool {
+	pr.m.mu.Lock()
+	left, changed := pr.steadyFor(pr.m.Clock()), pr.m.signals.changed
+	pr.m.mu.Unlock()
+	if left <= 0 || pr.Ctx.Err() != nil {
+		return false
+	}
+	timer := time.NewTimer(min(left, pr.m.UntilTick()))
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+	case <-changed: // also signalled when the role ends
+	case <-pr.Ctx.Done():
+	}
+	return true
+}
+
+// KeepConfirmed makes the primary read the store frequently until release is called. Call it before
+// changing the group's record for a reason other than the state of a peer.
+func (pr *Primary) KeepConfirmed() (release func()) {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	pr.confirmationUsers++
+	pr.m.notify(changes{state: true})
+	return func() {
+		pr.m.mu.Lock()
+		defer pr.m.mu.Unlock()
+		pr.confirmationUsers--
+	}
+}

@@ -1,0 +1,127 @@
+package member
+
+import (
+	"log/slog"
+	"math"
+	"time"
+
+	"google.golang.org/grpc/peer"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/load"
+)
+
+// loadState feeds package load, and holds the consequences of its decision.
+type loadState struct {
+	meter load.Meter
+	mode  load.Mode
+	batch map[orderstate.Session]struct{} // reused by countBatch
+
+	// Backups acknowledge the entries in (collectAfter, collectUpTo] to the primary only. No reply
+	// that depends on one of them was released before the range included it.
+	collectAfter, collectUpTo orderstate.OrderNum
+}
+
+// countCall counts a call or a stream message.
+func (pr *Primary) countCall() {
+	if pr.load.meter.AddCall() || pr.m.AssumedLoad != nil {
+		pr.updateMode()
+	}
+}
+
+// countBatch counts the sessions that wait for the acknowledgement of a run.
+func (pr *Primary) countBatch(r orderstate.Run) {
+	if pr.m.level() != understudy.Stable {
+		return
+	}
+	for _, o := range r.Entries {
+		if o.Kind == orderstate.Request {
+			pr.load.batch[o.Session] = struct{}{}
+		}
+	}
+	pr.load.meter.AddBatch(len(pr.load.batch))
+	clear(pr.load.batch)
+}
+
+// updateMode switches the mode if a sample of the load is complete.
+func (pr *Primary) updateMode() {
+	l := &pr.load
+	sample, complete := l.meter.Take(pr.m.Clock())
+	if assumed := pr.m.AssumedLoad; assumed != nil {
+		sample.CallsPerSecond, sample.SessionsPerBatch = assumed()
+	} else if !complete {
+		return
+	}
+	l.mode = l.mode.Next(sample)
+	switch collects := l.mode.CollectsAcks() && pr.m.level() == understudy.Stable; {
+	case collects && !pr.collectsAcks():
+		l.collectAfter, l.collectUpTo = pr.state.Last(), math.MaxUint64
+		pr.m.wakeBackups() // to request the acknowledgements of earlier entries; see requestCopies
+	case !collects && pr.collectsAcks():
+		l.collectUpTo = pr.state.Last()
+	}
+}
+
+// collectsAcks reports whether backups acknowledge new entries to the primary only.
+func (pr *Primary) collectsAcks() bool { return pr.load.collectUpTo == math.MaxUint64 }
+
+// mayLackAcks reports whether a client may receive no acknowledgements of entry k. It is also true
+// for the entries before the current range, because an earlier range may have contained them.
+func (pr *Primary) mayLackAcks(k orderstate.OrderNum) bool { return k <= pr.load.collectUpTo }
+
+// announceRelay tells the client whether the primary relays its requests, if that has changed.
+func (cs *ClientStream) announceRelay(pr *Primary) {
+	if relays := pr.load.mode.Relays(); relays != cs.relays {
+		cs.relays = relays
+		cs.out.enqueue().Relay = new(relays)
+	}
+}
+
+// Grants are a session stream's permissions to multiplex calls (the multiplexing grant rule). Set
+// the exported fields before Attach.
+type Grants struct {
+	Conn     *peer.Peer // identifies the stream's connection; nil if its calls must be RPCs
+	Obstacle string     // why Conn is nil, for the log; empty if the user has chosen that
+
+	grantedAt map[string]time.Duration // when each method's last granting RPC arrived
+}
+
+// RPC identifies the method and the connection of a unary RPC.
+type RPC struct {
+	Method  string
+	Conn    *peer.Peer
+	Arrived time.Duration // when its header did; a client can delay the message past a proxy's check
+}
+
+// grant lets the client multiplex a method whose RPC has succeeded, and reports whether it did.
+func (cs *ClientStream) grant(r *Request, rpc RPC) bool {
+	g := &cs.Grants
+	switch {
+	case !r.primary.load.mode.Multiplexes():
+		return false
+	case g.Obstacle != "":
+		cs.m.logThrottled(slog.LevelInfo, "cannot multiplex a client's calls", "session", cs.session,
+			"reason", g.Obstacle)
+		g.Obstacle = ""
+		return false
+	case g.Conn == nil || g.Conn != rpc.Conn:
+		return false
+	case g.grantedAt == nil:
+		g.grantedAt = map[string]time.Duration{}
+	}
+	g.grantedAt[rpc.Method] = max(g.grantedAt[rpc.Method], rpc.Arrived)
+	return true
+}
+
+// CountMultiplexed counts multiplexed calls that have been accepted.
+func (cs *ClientStream) CountMultiplexed(calls int) { cs.m.Stats.Multiplexed.Add(uint64(calls)) }
+
+// IsGranted reports whether the client may multiplex a call of the method now.
+func (cs *ClientStream) IsGranted(method string) bool {
+	cs.m.mu.Lock()
+	defer cs.m.mu.Unlock()
+	at, ok := cs.Grants.grantedAt[method]
+	return ok && cs.m.Clock()-at < wire.GrantDuration
+}

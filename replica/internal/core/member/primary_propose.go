@@ -1,0 +1,115 @@
+package member
+
+import (
+	"context"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// The primary creates some entries of its own accord, for example when a timer is due. Whatever
+// does so follows the same steps:
+//
+//  1. AwaitWritable, before it locks any keys, because it may wait for a long time.
+//  2. Propose or ProposeTurn, while it holds the keys.
+//  3. AwaitStable, before it reports the outcome or proposes too many further entries.
+//
+// Aborts, expiries and the results of side effects omit the first step, because they free
+// resources. A request has its own check, which also charges its caller; see Request.classify.
+
+// Member returns the member whose role pr is.
+func (pr *Primary) Member() *Member { return pr.m }
+
+// AwaitWritable waits until this primary has a lease, no peer needs time to catch up, and the log
+// has space. It returns a status error as soon as CheckWritable would, or if the log stays full.
+func (pr *Primary) AwaitWritable(ctx context.Context) error {
+	m := pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	isRefused := func() bool { return pr.checkWritable() != nil }
+	isCurrent := func() bool { return pr.lease.IsValid(m.Clock()) || pr.isConfirmed() }
+	if m.awaitReplication(ctx, func() bool { return isRefused() || isCurrent() }) != nil {
+		return WaitError(ctx)
+	}
+	if m.awaitDisk(ctx, func() bool { return isRefused() || !pr.isThrottled() }) != nil {
+		return WaitError(ctx)
+	}
+	if err := pr.checkWritable(); err != nil {
+		return err
+	}
+	if err := pr.awaitLogSpace(ctx, nil); err != nil {
+		return err
+	}
+	return pr.checkWritable() // the wait has released mu
+}
+
+// CheckWritable returns a status error if this primary refuses writes: it is not serving, its
+// journal has failed, or the group is below its in-sync floor. It does not wait.
+func (pr *Primary) CheckWritable() error {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	return pr.checkWritable()
+}
+
+func (pr *Primary) checkWritable() error {
+	switch {
+	case pr.isOver() || !pr.serving:
+		return ErrNotPrimary
+	case pr.m.refusesWrites:
+		return errJournalFailed
+	case pr.m.journalFailed: // another replica is about to take over
+		return ErrNotPrimary
+	case !pr.Backups.belowFloor():
+		return nil
+	}
+	if err := pr.Backups.floorError(); err != nil {
+		return status.Error(codes.Unavailable, status.Convert(err).Message())
+	}
+	return ErrNotPrimary // only this replica's stop has raised the floor
+}
+
+// Propose appends a command that starts no turn to the log, and returns its entry once this replica
+// has applied it. The caller must hold the keys of the rows that c changes. ctx must be derived
+// from pr.Ctx, so that the command cannot enter the log of a later epoch.
+func (pr *Primary) Propose(ctx context.Context, c *pb.Command) (orderstate.OrderNum, error) {
+	return pr.m.Executor.Propose(ctx, c)
+}
+
+// ProposeTurn locks the keys of t, appends the command that starts t to the log, and runs t.
+//
+// Once the keys are locked, it calls accept with the order number that the entry will have. If
+// accept returns false, ProposeTurn appends nothing and returns nil. No entry is ordered while
+// accept runs, so it must neither block nor call the member.
+func (pr *Primary) ProposeTurn(t *executor.Turn, accept func(orderstate.OrderNum) bool) error {
+	encoded := t.EncodeCommand()
+	return pr.controlTurn(pr.Ctx, t, func(now int64) (o orderstate.OrderInfo, push bool) {
+		if !accept(pr.state.Last() + 1) {
+			return o, false
+		}
+		o, _ = pr.orderCommand(encoded, now)
+		return o, true
+	})
+}
+
+// AwaitStable waits until no failover can lose entry k or an entry of an earlier epoch, and the
+// lease rules out a newer primary. It returns ErrNotPrimary if ctx or the epoch ends first.
+//
+// A stable ShardUpdate also survives a power failure, because a replica acknowledges it only after
+// it has synced its journal.
+func (pr *Primary) AwaitStable(ctx context.Context, k orderstate.OrderNum) error {
+	m := pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	k = max(k, pr.state.First()-1)
+	err := m.awaitReplication(ctx, func() bool {
+		return pr.isOver() || pr.state.Stable() >= k && pr.Backups.floorAllows(k, true) && pr.lease.IsValid(m.Clock())
+	})
+	if err != nil || pr.isOver() {
+		return ErrNotPrimary
+	}
+	return nil
+}

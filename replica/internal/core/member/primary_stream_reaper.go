@@ -1,0 +1,174 @@
+package member
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// StreamReaper aborts streaming calls whose client has disappeared or that block a snapshot.
+type StreamReaper struct {
+	pr    *Primary
+	began time.Duration // start of the epoch; disconnect timeouts count from here at the earliest
+	// blockedSince is when non-resumable calls began to block a snapshot, or 0.
+	blockedSince time.Duration
+	lastCheck    time.Duration
+	aborting     sync.Map // the IDs of the calls whose abort waits for a key
+}
+
+// StreamAborts lists abandoned streaming calls. If Join is set, all non-resumable calls must also
+// be aborted, so that a replica can join.
+type StreamAborts struct {
+	Calls   []orderstate.MessageID
+	Evicted []orderstate.MessageID // their callers hold too much memory
+	Join    bool
+}
+
+// Due returns the calls to abort now.
+func (r *StreamReaper) Due() (due StreamAborts) {
+	m := r.pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	elapsed := m.Clock()
+	now := m.runTimeAt(elapsed)
+	if !r.pr.serving || now-r.lastCheck < PollInterval { // there may be thousands of sessions
+		return due
+	}
+	r.lastCheck = now
+	isAborting := func(id orderstate.MessageID) bool {
+		_, waiting := r.aborting.Load(id)
+		return waiting
+	}
+	due.Evicted = slices.DeleteFunc(m.Executor.TakeEvicted(), isAborting)
+	add := func(s orderstate.Session, calls []orderstate.SeqNum) {
+		for _, q := range calls {
+			if id := (orderstate.MessageID{Session: s, SeqNum: q}); !isAborting(id) {
+				due.Calls = append(due.Calls, id)
+			}
+		}
+	}
+	for cs := range m.clients.attached {
+		add(cs.session, m.clients.pruneAbandoned(cs.session))
+		if cs.ticks.isFresh(elapsed) {
+			continue
+		}
+		run := m.Executor.RunningStreams(cs.session)
+		if cs.ticks.checkTimeout(now, m.Timeouts().OrphanStream(), len(run) > 0) {
+			add(cs.session, run)
+		}
+	}
+	for s, since := range m.clients.absent {
+		if now-max(since, r.began) > m.Timeouts().OrphanStream() {
+			add(s, m.Executor.RunningStreams(s))
+		}
+	}
+	switch {
+	case m.blockedSnapshots == 0 && !r.pr.Backups.wantsBarrier():
+		r.blockedSince = 0
+	case r.blockedSince == 0:
+		r.blockedSince = now
+	case now-r.blockedSince > streamDrainTimeout,
+		r.pr.Backups.belowFloor(): // no call can finish until the joiner is in-sync
+		due.Join, r.blockedSince = true, 0
+	}
+	return due
+}
+
+// IsEmpty reports whether there is nothing to abort.
+func (d StreamAborts) IsEmpty() bool { return len(d.Calls)+len(d.Evicted) == 0 && !d.Join }
+
+// Abort orders the aborts, followed by a checkpoint barrier if due.Join. Each handler finishes its
+// cleanup before the next abort is ordered, because a backup executes the entries in that order.
+// With tables, spawn starts a goroutine for each abort, so that a busy key delays no other.
+func (r *StreamReaper) Abort(due StreamAborts, spawn func(func())) {
+	pr := r.pr
+	if pr.m.Executor.HasTables() && !due.Join {
+		for _, id := range due.Calls {
+			spawn(func() { r.abortKeyed(pr.Ctx, id, orderstate.CallerGone) })
+		}
+		for _, id := range due.Evicted {
+			spawn(func() { r.abortKeyed(pr.Ctx, id, orderstate.OverShare) })
+		}
+		return
+	}
+	all := pr.m.Executor.NewControlTurn(orderstate.Barrier) // keeps new streams from opening before the barrier
+	defer all.Unlock()
+	if all.Lock(pr.Ctx, pr.Ctx) != nil || r.abortEach(due.Calls, orderstate.CallerGone) != nil ||
+		r.abortEach(due.Evicted, orderstate.OverShare) != nil || !due.Join {
+		return
+	}
+	method, calls := pr.m.Executor.NonResumableStreams()
+	if r.abortEach(calls, orderstate.ReplicaJoins) != nil {
+		return
+	}
+	pr.m.Log.Warn("aborted non-resumable streaming calls so that a replica can join",
+		"method", method, "calls", len(calls))
+	_ = pr.runTurn(pr.Ctx, all, func(at int64) (orderstate.OrderInfo, bool) {
+		o, _, _ := pr.state.OrderBarrier(at)
+		return o, true
+	})
+}
+
+// abortEach aborts the calls in order. The caller must have locked the whole state.
+func (r *StreamReaper) abortEach(calls []orderstate.MessageID, cause orderstate.Cause) error {
+	for _, id := range calls {
+		if err := r.runAbort(r.pr.m.Executor.NewAbortTurn(id), id, cause); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// abortKeyed waits for a call's key and aborts the call.
+func (r *StreamReaper) abortKeyed(ctx context.Context, id orderstate.MessageID, cause orderstate.Cause) {
+	r.aborting.Store(id, nil)
+	defer r.aborting.Delete(id)
+	t := r.pr.m.Executor.NewAbortTurn(id)
+	defer t.Unlock()
+	if t.Lock(ctx, r.pr.Ctx) == nil {
+		_ = r.runAbort(t, id, cause) // after a failure the call becomes due again
+	}
+}
+
+func (r *StreamReaper) runAbort(t *executor.Turn, id orderstate.MessageID, cause orderstate.Cause) error {
+	return r.pr.runTurn(r.pr.Ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
+		o, _, ch := r.pr.state.OrderAbort(id.Session, id.SeqNum, cause, at)
+		return o, ch.Push
+	})
+}
+
+// ticks tracks the numbered heartbeats that a client sends while it has streaming calls. The lease
+// in a stream output is relative to the newest tick.
+type ticks struct {
+	newest uint64
+	at     time.Duration // when the newest heartbeat arrived
+	missed time.Duration // run time when the wait for the client's next heartbeat began, or 0
+}
+
+// record stores client heartbeat n, and reports whether the previous one was missing or too old.
+func (t *ticks) record(n uint64, now time.Duration) (isNew bool) {
+	if n <= t.newest {
+		return false
+	}
+	isNew = !t.isFresh(now)
+	t.newest, t.at, t.missed = n, now, 0
+	return isNew
+}
+
+func (t *ticks) isFresh(now time.Duration) bool { return t.newest != 0 && now-t.at < maxTickAge }
+
+// checkTimeout reports whether an expected heartbeat is so late that the client counts as
+// disconnected. Its connection may be half-open.
+func (t *ticks) checkTimeout(now, timeout time.Duration, expected bool) bool {
+	switch {
+	case !expected:
+		t.missed = 0
+	case t.missed == 0:
+		t.missed = now
+	}
+	return t.missed > 0 && now-t.missed > timeout
+}

@@ -1,0 +1,360 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
+)
+
+// Recovery rebuilds a backup from the journal of an earlier incarnation that is still in-sync. The
+// backup executes nothing until it learns where the current epoch starts or is elected itself.
+type Recovery struct {
+	Staleness Staleness // set before Start
+	// Prefix is nil if the whole log is in memory. Otherwise the caller must run its Feed method.
+	Prefix *Prefix
+
+	m      *Member
+	group  uint64
+	backup *orderstate.Backup
+	past   executor.ProtocolState
+	view   election.State
+
+	schemas schemaLog
+
+	otherVersion *string // a declared version, not this replica's, that logged entries after the checkpoint
+
+	localLast orderstate.OrderNum // last entry from this replica's own journal
+	fromPeer  bool                // BeginPeerRecords has been called
+	overlaps  bool                // the peer's records include localLast
+
+	results []*pb.RecoveryResult // appended after the last entry by an interrupted GroupRecovery
+}
+
+// NewRecovery begins a recovery at the journal's checkpoint. m must have no state yet. Call
+// ReplayRecord for each later record and then Start, or discard the Recovery.
+func NewRecovery(
+	m *Member, group uint64, secret []byte, past executor.ProtocolState, view election.State,
+) (*Recovery, error) {
+	history, err := orderstate.NewHistory(past.Executed, past.LastTime, past.Starts, past.Sessions)
+	if err != nil {
+		return nil, err
+	}
+	b, err := orderstate.RecoverBackup(history, orderstate.Epoch(view.Epoch), m.Journal.Enabled())
+	if err != nil {
+		return nil, err
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.secret, m.seal = secret, wire.NewSeal(secret)
+	m.resetChecksums(history, b.Epoch())
+	if past.Store != nil && view.Group.ID == group {
+		m.recoverStoreVersion(group, past.Store)
+	}
+	return &Recovery{m: m, group: group, backup: b, past: past, view: view,
+		schemas: schemaLog{{at: past.Executed, record: past.Schema}}}, nil
+}
+
+var errJournalGap = errors.New("replica: the peer's journal does not continue the local journal")
+
+// ReplayRecord adds a record of the replica's own journal to the log.
+func (rec *Recovery) ReplayRecord(record wal.Record) error {
+	entries, err := record.Open(rec.m.seal)
+	if err != nil {
+		return err
+	}
+	order := entries.Order
+	if record.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // another group may use another store
+		rec.m.recoverStoreVersion(rec.group, record.GetStoreVersion())
+	}
+	if result := record.GetRecoveryResult(); result != nil {
+		rec.results = append(rec.results, result)
+	} else if len(order) > 0 {
+		rec.results = nil // the group ran again after an interrupted GroupRecovery, so drop that recovery's results
+	}
+	if len(order) > 0 && rec.localLast != 0 && !rec.overlaps {
+		if order[0].OrderNum > rec.localLast || order[len(order)-1].OrderNum < rec.localLast {
+			return errJournalGap
+		}
+		rec.overlaps = true
+	}
+	if err := rec.backup.Replay(entries.Starts, order, entries.Messages); err != nil {
+		return err
+	}
+	for _, o := range order {
+		if o.OrderNum > rec.past.Executed {
+			rec.schemas.add(o.OrderInfo, rec.backup.History())
+		}
+	}
+	rec.checkVersion(record.GetVersion(), order)
+	rec.m.mu.Lock()
+	defer rec.m.mu.Unlock()
+	rec.m.storeChecksums(record.GetChecksums(), rec.Last())
+	rec.m.recovered.Store(uint64(rec.Last()))
+	if !rec.fromPeer {
+		rec.trimLog(orderstate.OrderNum(record.GetStable()))
+	}
+	return nil
+}
+
+// Last returns the order number of the last recovered entry.
+func (rec *Recovery) Last() orderstate.OrderNum { return rec.backup.Last() }
+
+// LastTime returns the recorded time of the last entry, in microseconds since 1970.
+func (rec *Recovery) LastTime() int64 { return rec.backup.History().LastTime() }
+
+// BeginPeerRecords prepares for AddPeerRecord. After an error of either, the replica must join from
+// a checkpoint instead.
+func (rec *Recovery) BeginPeerRecords() error {
+	rec.m.mu.Lock()
+	defer rec.m.mu.Unlock()
+	rec.localLast, rec.fromPeer = rec.Last(), true
+	return rec.checkJoinable()
+}
+
+// AddPeerRecord adds a record of another replica's journal to the log and to the local journal. The
+// first record with entries must include the last local entry.
+func (rec *Recovery) AddPeerRecord(record wal.Record) error {
+	if err := rec.ReplayRecord(record); err != nil {
+		return err
+	}
+	rec.m.mu.Lock()
+	defer rec.m.mu.Unlock()
+	if err := rec.checkJoinable(); err != nil {
+		return err
+	}
+	rec.m.Journal.Copy(record)
+	return nil
+}
+
+// checkJoinable returns an error if another release accepted a recovered entry, or if the peer's
+// records have filled half of the log's memory.
+func (rec *Recovery) checkJoinable() error {
+	if r, ok := rec.m.replay.OtherRelease(rec.past.Executed, rec.Last()); ok {
+		return fmt.Errorf("replica: the log has entries of another release (version %q, build %x)",
+			r.Version, r.Build)
+	}
+	if rec.backup.History().Logged() >= rec.m.Memory.LogLimit()/2 {
+		return errors.New("replica: too many journal entries since the last checkpoint")
+	}
+	return nil
+}
+
+// Join returns the recovered log as a backup of a running epoch. The log must reach entry minimum,
+// and the peer's records must have confirmed the last local entry.
+func (rec *Recovery) Join(
+	start *pb.EpochStart, minimum orderstate.OrderNum,
+) (b *orderstate.Backup, absent map[orderstate.Session]time.Duration, err error) {
+	if !rec.overlaps || rec.backup.Last() < minimum {
+		return nil, nil, errJournalGap
+	}
+	_, err = rec.backup.Start(orderstate.Epoch(start.GetEpoch()), orderstate.OrderNum(start.GetFirstOrderNum()),
+		wire.StartsFromProto(start.GetEarlier()))
+	return rec.backup, rec.past.Absent, err
+}
+
+// Start makes the member an in-sync backup with the recovered log. later is the checkpoint, or nil
+// if the service has already restored it.
+func (rec *Recovery) Start(later Staged) {
+	m, bk := rec.m, newBackup(rec.m, rec.backup, nil)
+	bk.inSync, bk.recovering, bk.staleness = true, true, rec.Staleness
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	now := m.runTime()
+	for _, s := range rec.backup.History().Sessions() { // all clients are disconnected after a restart
+		m.clients.absent[s] = now
+	}
+	m.role, m.group, m.knownPrimary, m.fence = bk, rec.group, rec.view.Primary, rec.view.InSyncRevision
+	m.applyGroupRecord(rec.view.Group) // clients can attach now, and need the protocol version
+	m.prefix = rec.Prefix
+	m.startBackupJournal(rec.backup)
+	m.standby.reset(rec.past.Executed, later)
+	rec.requireConsent()
+	m.notify(changes{state: true})
+}
+
+// ExecuteAll executes the whole recovered log without a primary, and waits until that is done. The
+// incarnation cannot join a group afterwards. later is as in Start.
+func (rec *Recovery) ExecuteAll(ctx context.Context, later Staged) error {
+	if _, err := rec.backup.Start(recoveryEpoch, rec.backup.Last()+1, nil); err != nil {
+		return err
+	}
+	m, bk := rec.m, newBackup(rec.m, rec.backup, nil)
+	bk.inSync = true
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.Journal.Close() // the log is another journal's, and this one may hold a copy of the old group
+	rec.requireConsent()
+	if err := m.await(ctx, func() bool { return !m.Quarantine.Evidence().AwaitsConsent }); err != nil {
+		return err
+	}
+	m.role, m.group, m.prefix = bk, rec.group, rec.Prefix
+	if m.standby.reset(rec.past.Executed, later); m.standby != nil {
+		m.standby.awake = true
+	}
+	m.notify(changes{state: true, runnable: true})
+	return m.awaitProgress(ctx, func() bool { return m.Executor.Executed() >= rec.backup.Last() && !m.Quarantined() })
+}
+
+// AwaitPeers waits until every in-sync replica is registered, possibly as a recovered incarnation.
+func (rec *Recovery) AwaitPeers(ctx context.Context) {
+	m := rec.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	_ = m.await(ctx, func() bool {
+		for _, other := range m.view.InSync {
+			if r, ok := m.view.Replica(other.Name); !ok || !r.Is(other) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// mayBeIncomplete reports whether this recovering replica may be missing acknowledged writes. If
+// so, its takeover must wait for all in-sync replicas, unless an operator accepts data loss. A
+// journal is known to have every acknowledged write only at level Stable, and only if the group's
+// record promises synced journals and this one is not stale.
+func (bk *backup) mayBeIncomplete() bool { return bk.mayLackWrites(bk.isBehind()) }
+
+func (bk *backup) mayLackWrites(behind bool) bool {
+	stale := bk.staleness.Copied || behind || bk.isRefuted()
+	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.Durability == "sync"
+	return bk.recovering && (bk.m.level() != understudy.Stable || !synced || stale) && !bk.m.Plan.WithoutAny
+}
+
+// ForceRecover lets a recovery continue without the named replica, at the risk of losing writes.
+// It returns the other missing replicas for which the recovery still waits.
+func (m *Member) ForceRecover(name string) (missing []string, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if p := m.unobtainableProof(); !p.IsZero() { // the operator has not consented to that loss
+		return nil, fmt.Errorf("replica: force recovery: this replica is %s; %s", describeProof(p), ProofRemedy)
+	}
+	t := m.takeover()
+	if t == nil || !t.needsJournals() {
+		return nil, errors.New("replica: force recovery: this replica is not waiting for any peer")
+	}
+	if !slices.Contains(t.plan.Without, name) {
+		if !slices.Contains(t.missingJournals(), name) {
+			return nil, fmt.Errorf("replica: force recovery: this replica is not waiting for %q", name)
+		}
+		t.plan.Without = append(slices.Clip(t.plan.Without), name)
+	}
+	return t.missingJournals(), nil
+}
+
+// MissingJournals returns the replicas for which a takeover waits until ForceRecover names them.
+func (m *Member) MissingJournals() []string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if t := m.takeover(); t != nil {
+		return t.missingJournals()
+	}
+	return nil
+}
+
+// hasCompared returns lifecycle.PeerWait.Compared.
+func (t *Takeover) hasCompared() bool {
+	for _, trusted := range t.shown {
+		if trusted {
+			return true
+		}
+	}
+	return !t.hasUnseen()
+}
+
+// hasUnseen returns lifecycle.PeerWait.HasUnseen.
+func (t *Takeover) hasUnseen() bool {
+	for _, p := range t.members {
+		if _, ok := t.shown[p.Member]; !ok && !slices.Contains(t.plan.Without, p.Member.Name) {
+			return true
+		}
+	}
+	return false
+}
+
+// needsJournals reports whether the takeover waits for a peer's journal without a timeout.
+func (t *Takeover) needsJournals() bool {
+	w := t.peerWait(election.Member{})
+	return w.LogIncomplete || w.NeedsSecondJournal() || w.NeedsAllJournals()
+}
+
+// missingJournals returns the sorted names of the peers that have not returned with their journals,
+// and without which the takeover continues only after ForceRecover.
+func (t *Takeover) missingJournals() (names []string) {
+	if !t.needsJournals() {
+		return nil
+	}
+	for _, p := range t.members {
+		r, ok := t.m.view.Replica(p.Member.Name)
+		if (!ok || !r.Is(p.Member)) && !slices.Contains(t.plan.Without, p.Member.Name) {
+			names = append(names, p.Member.Name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
+// absentPeers is like missingJournals, but includes the peers for which the takeover waits because
+// too few replicas are running.
+func (t *Takeover) absentPeers() (names []string) {
+	for _, p := range t.members {
+		r, ok := t.m.view.Replica(p.Member.Name)
+		w := t.peerWait(p.Member)
+		if (!ok || !r.Is(p.Member)) && w.Awaited && w.Timeout() == lifecycle.Forever {
+			names = append(names, p.Member.Name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
+// PeerWait returns the takeover's inputs to the decision about peer.
+func (t *Takeover) PeerWait(peer election.Member) lifecycle.PeerWait {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	return t.peerWait(peer)
+}
+
+func (t *Takeover) peerWait(peer election.Member) lifecycle.PeerWait {
+	m, p := t.m, t.members.Get(peer)
+	return lifecycle.PeerWait{Peer: peer, Epoch: uint64(t.election.Epoch), Acknowledged: uint64(m.role.epoch()),
+		Complete: t.isOver(), Awaited: !t.isOver() && p != nil && !p.IsRetained(),
+		Recovering: t.former.recovering, LogIncomplete: t.former.mayBeIncomplete(), Compared: t.hasCompared(),
+		Logs: slices.Collect(maps.Values(t.logs)), HasUnseen: t.hasUnseen(),
+		View: m.view, Plan: t.plan, MinInSync: m.minInSync, Timeouts: m.Timeouts()}
+}
+
+// MarkForced records that the takeover in progress, if any, continues only with an operator's
+// consent.
+func (m *Member) MarkForced() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if t := m.takeover(); t != nil {
+		t.forced = true
+	}
+}
+
+// Adopt makes the takeover wait for recovered, which has replaced peer in the store's in-sync set.
+func (t *Takeover) Adopt(peer, recovered election.Member) {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	if t.isOver() {
+		return
+	}
+	delete(t.members, membership.ID(peer))
+	t.state.ReplacePeer(membership.ID(peer), t.members.AddInSync(recovered).ID)
+}

@@ -1,0 +1,116 @@
+package member
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"sync"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
+)
+
+// recoveryEpoch is the last epoch of a group that is being recovered. It is higher than any elected
+// epoch, so other groups accept its nested calls and reject those of former primaries.
+const recoveryEpoch = math.MaxInt64
+
+// GroupRecovery replays the journal of a lost group and completes the work that the group left
+// unfinished. It implements executor.EffectLog: the group has no primary, so this replica performs
+// the side effects whose results are not in the log, under their original idempotency keys.
+//
+// It appends their results to the old journal. A recovery that is interrupted and repeated reads
+// them back; otherwise it would perform their side effects again.
+type GroupRecovery struct {
+	executor.EffectLog
+	m       *Member
+	log     *Recovery
+	journal *wal.Writer
+
+	mu      sync.Mutex          // held while a result is ordered; guards the fields below
+	settled orderstate.OrderNum // the last entry before the results that are being ordered
+	last    orderstate.OrderNum // the newest entry, including results
+}
+
+// NewGroupRecovery prepares to recover log, which was read from the journal of old. Call it before
+// log.ExecuteAll.
+func NewGroupRecovery(log *Recovery, old *wal.Writer) *GroupRecovery {
+	r := &GroupRecovery{EffectLog: log.m, m: log.m, log: log, journal: old}
+	log.m.Executor.SetEffectLog(r)
+	return r
+}
+
+// Finish completes the parked turns, ends the streaming calls, and returns the library state for
+// executor.Machine.Import. Call it after the log has been executed.
+func (r *GroupRecovery) Finish(ctx context.Context) (*pb.CheckpointHeader, error) {
+	m := r.m
+	m.mu.Lock()
+	h := r.log.backup.History()
+	past := executor.ProtocolState{LastTime: h.LastTime(), Sessions: h.SessionStates(h.Last())}
+	m.mu.Unlock()
+
+	if err := r.settle(m.ctx); err != nil {
+		return nil, err
+	}
+	settle := func() error { return r.settle(ctx) }
+	if err := m.Executor.AbortStreams(ctx, recoveryEpoch, past.LastTime, settle); err != nil {
+		return nil, err
+	}
+
+	if err := m.Executor.LockState(ctx); err != nil {
+		return nil, err
+	}
+	defer m.Executor.UnlockState()
+	past.Executed = m.Executor.Executed()
+	return m.Executor.Export(past)
+}
+
+// settle completes the open turns: first with the results that an interrupted recovery has saved,
+// and then by performing their side effects.
+func (r *GroupRecovery) settle(ctx context.Context) error {
+	ex := r.m.Executor
+	at := ex.Executed()
+	for ; len(r.log.results) > 0 && r.log.results[0].GetTurn() <= uint64(at); r.log.results = r.log.results[1:] {
+		k := ex.Executed() + 1
+		o := orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.Command}
+		err := ex.Step(ctx, executor.Entry{Ordered: orderstate.Ordered{OrderInfo: o, Epoch: recoveryEpoch},
+			Logged: r.m.Message(o.Message(), 0, "", r.log.results[0].GetCommand())})
+		if err != nil {
+			return err
+		}
+	}
+	r.mu.Lock()
+	r.settled, r.last = at, ex.Executed()
+	r.mu.Unlock()
+	return ex.CompleteTurns(ctx, recoveryEpoch)
+}
+
+// AwaitEffect implements executor.EffectLog. It blocks only while the state is quarantined.
+func (r *GroupRecovery) AwaitEffect(ctx context.Context, _ orderstate.OrderNum) error {
+	r.m.mu.Lock()
+	defer r.m.mu.Unlock()
+	if r.m.await(ctx, func() bool { return !r.m.Quarantined() }) != nil || r.m.ctx.Err() != nil {
+		return r.m.effectWaitError(ctx)
+	}
+	return nil
+}
+
+// OrderCommand implements executor.EffectLog. It applies the result once it is durable.
+func (r *GroupRecovery) OrderCommand(
+	ctx context.Context, _ orderstate.Session, outcome []byte, apply func(orderstate.OrderNum),
+) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if ctx.Err() != nil || r.m.ctx.Err() != nil {
+		return ErrNotPrimary
+	}
+	number := r.journal.WriteResult(&pb.RecoveryResult{Turn: uint64(r.settled), Command: outcome})
+	if err := r.journal.Await(r.m.ctx, number); err != nil {
+		r.m.end(fmt.Errorf("replica: WithRecoverFrom: %w", err))
+		return ErrNotPrimary
+	}
+	r.last++
+	apply(r.last)
+	return nil
+}

@@ -1,0 +1,132 @@
+package member
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// schemaFor returns the record against which a backup must check its release. For a joiner it has
+// the declarations of the other backups too, which during an upgrade may exceed the primary's.
+//
+// Only a joiner learns which tables have rows. An in-sync backup that lacks such a table is
+// quarantined instead, because its acknowledgements may be needed.
+func (pr *Primary) schemaFor(bs *BackupStream) *pb.Schema {
+	record := pr.m.Executor.Schema()
+	if !pr.served { // the state may be outdated
+		record = nil
+	}
+	if name := pr.starting.GetName(); name != "" && schema.FindMigration(record, name) == nil {
+		record = schema.Apply(record, &pb.SchemaUpdate{Migration: pr.starting})
+	}
+	all := schema.Merge(record, pr.m.Release)
+	if !bs.isJoining() {
+		return all
+	}
+	for _, other := range pr.Backups.streams {
+		if other.peer.IsMember() {
+			all = schema.Extend(all, other.release)
+		}
+	}
+	return schema.MarkRows(all, func(table string) bool {
+		return slices.ContainsFunc(record.GetTables(), func(t *pb.TableSchema) bool {
+			return t.GetName() == table && t.GetHasRows()
+		})
+	})
+}
+
+// mergeSchema adds this release to the schema record. It releases mu meanwhile.
+func (pr *Primary) mergeSchema() error {
+	pr.m.mu.Unlock()
+	err := pr.m.Executor.MergeSchema(pr.Ctx, pr.m.Executor.App().Release())
+	if pr.m.mu.Lock(); pr.isOver() {
+		return ErrNotPrimary
+	}
+	return err
+}
+
+// SharedSchema returns the schema record without its files, and without the empty tables that a
+// member does not declare. Rows from another group must fit it.
+func (pr *Primary) SharedSchema() *pb.Schema {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	record := schema.WithoutFiles(pr.m.Executor.Schema())
+	for _, bs := range pr.Backups.streams {
+		record.Tables = slices.DeleteFunc(record.Tables, func(t *pb.TableSchema) bool {
+			return bs.peer.IsMember() && !t.GetHasRows() && !schema.HasTable(bs.release, t.GetName())
+		})
+	}
+	return record
+}
+
+// AnnounceMigration checks that all members, joiners and registered replicas declare a migration.
+// From then on schemaFor has it, so that a replica that connects before the entry is refused too.
+func (pr *Primary) AnnounceMigration(next *pb.Migration) error {
+	m := pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	var missing []string
+	isMissing := func(bs *BackupStream) bool { return bs == nil || !schema.CanStart(next, bs.release) }
+	for _, p := range pr.peers() {
+		if isMissing(pr.Backups.streamOf(p)) {
+			missing = append(missing, p.Member.Name)
+		}
+	}
+	for _, r := range m.view.Replicas {
+		if r.Member != m.Self && pr.peers().Get(r.Member) == nil {
+			missing = append(missing, r.Name)
+		}
+	}
+	if len(missing) > 0 {
+		return fmt.Errorf("waiting for replicas that are disconnected or do not declare it: %s",
+			strings.Join(slices.Compact(slices.Sorted(slices.Values(missing))), ", "))
+	}
+	pr.starting = next
+	return nil
+}
+
+// schemaLog follows the schema record through a recovered log.
+type schemaLog []schemaVersion
+
+// schemaVersion is the record as of an entry.
+type schemaVersion struct {
+	at     orderstate.OrderNum
+	record *pb.Schema
+	used   bool // entries were logged under its method options
+}
+
+// add appends an entry of h that follows the checkpoint. It may replace earlier ones.
+func (l *schemaLog) add(o orderstate.OrderInfo, h *orderstate.History) {
+	for (*l)[len(*l)-1].at >= o.OrderNum {
+		*l = (*l)[:len(*l)-1]
+	}
+	last := &(*l)[len(*l)-1]
+	if o.Kind != orderstate.Command {
+		last.used = true
+	} else if msg, ok := h.Lookup(o.Message()); ok {
+		u := executor.SchemaUpdateIn(msg.Body.(*wire.Body).Payload)
+		if u != nil && len(u.GetMigration().GetAfter()) == 0 { // a batch changes only the cursor
+			*l = append(*l, schemaVersion{at: o.OrderNum, record: schema.Apply(last.record, u)})
+		}
+	}
+}
+
+// Conflict returns why this release must not execute the recovered log, or nil. With other keys,
+// for example, the logged order of results could deadlock.
+func (rec *Recovery) Conflict() *schema.Conflict {
+	for _, v := range rec.schemas {
+		if c := schema.CheckMethods(v.record, rec.m.Release); c != nil && v.used {
+			return c
+		}
+		if c := schema.Check(v.record, rec.m.Release); c != nil {
+			return c
+		}
+	}
+	return nil
+}

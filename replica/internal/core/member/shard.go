@@ -1,0 +1,85 @@
+package member
+
+import (
+	"context"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// AbortMovingStreams orders the abort of each stream whose key is in slots. The caller must have
+// locked those slots.
+func (pr *Primary) AbortMovingStreams(slots *slot.Set) error {
+	return pr.Reaper.abortEach(pr.m.Executor.RunningStreamsIn(slots), orderstate.SlotMoves)
+}
+
+// RetentionTime returns the current retention time in microseconds; see
+// executor.Machine.RetentionTime.
+func (pr *Primary) RetentionTime() int64 {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	return pr.m.Executor.RetentionTime(pr.now())
+}
+
+// suspendSlots suspends the group's slots after a forced recovery, whose log may lack a move. It
+// releases mu meanwhile.
+func (pr *Primary) suspendSlots(ctx context.Context) error {
+	pr.m.mu.Unlock()
+	n, err := pr.m.Executor.SuspendSlots(ctx)
+	pr.m.mu.Lock()
+	if err == nil && n > 0 {
+		pr.m.Log.Warn("suspended the group's slots after a forced recovery", "slots", n)
+	}
+	if err == nil && pr.isOver() {
+		return ErrNotPrimary
+	}
+	pr.suspendedAt = pr.state.Last()
+	return err
+}
+
+// AwaitSuspended waits until every future primary will have the suspension that StartServing has
+// logged. It fails if the epoch ends first.
+func (pr *Primary) AwaitSuspended() error { return pr.AwaitStable(pr.Ctx, pr.suspendedAt) }
+
+// ClearForced records that the store no longer marks a forced recovery, which lets slots change.
+func (pr *Primary) ClearForced() {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	pr.Forced = false
+	pr.m.notify(changes{state: true})
+}
+
+// AwaitUnforced waits until the store does not mark a forced recovery. Until then the slots must
+// not change, because a successor would suspend them again.
+func (pr *Primary) AwaitUnforced(ctx context.Context) error {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	if pr.m.await(ctx, func() bool { return !pr.Forced || pr.isOver() }) != nil || pr.isOver() {
+		return ErrNotPrimary
+	}
+	return nil
+}
+
+// hasShardUpdate reports whether one of the entries changes the group's slots.
+func hasShardUpdate(h *orderstate.History, entries []orderstate.Ordered) bool {
+	for _, o := range entries {
+		if o.Kind != orderstate.Command {
+			continue
+		}
+		msg, ok := h.Lookup(o.Message())
+		if ok && executor.PeekCommand(msg.Body.(*wire.Body).Payload).GetShard() != nil {
+			return true
+		}
+	}
+	return false
+}
+
+// NeedsSync reports whether the journal must be synced before SetDurable(upTo), although it is
+// asynchronous. A power failure that undid a move would leave a slot with two owners or none.
+func (m *Member) NeedsSync(upTo uint64) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.Journal.TakeSync(upTo)
+}

@@ -1,0 +1,82 @@
+package member
+
+import (
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// Standing returns the conditions that currently limit this replica's roles.
+func (m *Member) Standing() membership.Standing {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.standing()
+}
+
+func (m *Member) standing() membership.Standing {
+	s := membership.Quarantined.If(m.Quarantined()) |
+		membership.NeverPrimary.If(m.NeverPrimary.Load()) |
+		membership.JournalFailed.If(m.journalFailed) |
+		membership.Passive.If(m.Standby != SemiActive)
+	if bk := m.backup(); bk != nil {
+		lag := bk.lag
+		if m.upstream != nil {
+			lag = m.upstream.lag.lag
+		}
+		s |= membership.LogIncomplete.If(bk.mayBeIncomplete() || bk.isBehind()) |
+			membership.Lagging.If(lag > m.Timeouts().Failure())
+	}
+	return s
+}
+
+// SetNeverPrimary sets or clears the never-primary mark, and reports it to the primary.
+func (m *Member) SetNeverPrimary(never bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.NeverPrimary.Store(never)
+	m.upstream.scheduleAck()
+}
+
+// fault completes the sentence "The replica is ..." with the reason why it cannot serve without an
+// operator. It returns "" if there is none. A serving primary can have one.
+func (m *Member) fault() string {
+	if p := m.unobtainableProof(); !p.IsZero() {
+		return describeProof(p)
+	}
+	if t := m.takeover(); t != nil {
+		if names := t.absentPeers(); len(names) > 0 {
+			return "waiting for an operator to start the in-sync replicas whose journals may be newer: " +
+				strings.Join(names, ", ")
+		}
+	}
+	return m.standing().Faults().String()
+}
+
+// AnnounceFault sends clients the replica's fault if it has one, or if it had one at the previous
+// call. It returns the fault for the next call.
+func (m *Member) AnnounceFault(previous string) string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	fault := m.fault()
+	if fault != "" || previous != "" {
+		for _, cs := range m.clients.bySession {
+			cs.out.enqueue().Fault = &fault
+		}
+	}
+	return fault
+}
+
+// faultError returns the error for a client that gets no stream from a replica with a fault. It
+// returns nil if the replica has none, or is a primary that serves despite it.
+func (m *Member) faultError() error {
+	if pr := m.servingPrimary(); pr != nil && !pr.refuted {
+		return nil
+	}
+	if fault := m.fault(); fault != "" {
+		return status.Errorf(codes.Unavailable, "understudy: this replica is %s (see understudyctl status)", fault)
+	}
+	return nil
+}

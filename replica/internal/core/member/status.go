@@ -1,0 +1,223 @@
+package member
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// Status is a point-in-time summary of a member.
+type Status struct {
+	Role       Role
+	Level      understudy.Level // the group's
+	MinInSync  int              // the group's floor, or 0 if it is not known
+	Protocol   uint32           // the active version
+	Primary    string           // as this replica knows it
+	Epoch      orderstate.Epoch
+	InSync     []string // according to the store, excluding Retained
+	Retained   []string // at the primary: failed members that stay eligible
+	Standing   membership.Standing
+	Joined     bool                // has been in-sync during this incarnation
+	Ordered    orderstate.OrderNum // the log is complete up to this entry
+	Lag        time.Duration       // time between the first unexecuted entry and the last entry
+	Stable     orderstate.OrderNum
+	StoreError error // non-nil while the store is stale
+	Detached   int   // at the primary: number of (session, backup) pairs that are disconnected
+	Outbox     executor.OutboxStatus
+	Sessions   int // open sessions
+	Waiting    int // streams that wait for their sessions
+	// For a passive backup: the estimated time to replay its log, and the method whose streaming
+	// calls block its next checkpoint.
+	Behind    time.Duration
+	BlockedBy string
+	// ColdCheckpoint is the last entry in the checkpoint of a cold backup.
+	ColdCheckpoint orderstate.OrderNum
+
+	Degraded     string        // why the store cannot be used, or ""
+	StoreReadAge time.Duration // since the start of the last successful read
+
+	Transfer    *Transfer             // nil unless the member is a joiner that is connected to the primary
+	ThrottledBy string                // at the primary: the replica for which new calls are delayed
+	Slow        []membership.Slowness // at the primary
+	Unreachable string                // at the primary: see replica.Status
+	Risks       []string              // at the primary: see replica.Status
+}
+
+// Transfer is the progress of a joiner. See replica.TransferStatus.
+type Transfer struct {
+	Phase      TransferPhase
+	SpoolBytes int64
+	Backlog    uint64
+}
+
+// TransferPhase is a step of a state transfer.
+type TransferPhase int
+
+// The phases, in order.
+const (
+	TransferFetching TransferPhase = iota
+	TransferRestoring
+	TransferReplaying
+	TransferAdmitting
+)
+
+func (m *Member) transferStatus() *Transfer {
+	u, bk := m.upstream, m.backup()
+	if u == nil || !u.connected || m.role.wasInSync() {
+		return nil
+	}
+	done := u.spooled.base
+	if bk != nil {
+		done = m.stateOrderNum(m.standby)
+	}
+	t := &Transfer{SpoolBytes: u.spooled.unread, Backlog: uint64(max(u.lag.head, done) - done)}
+	switch {
+	case bk == nil && m.isPaused():
+		t.Phase = TransferRestoring
+	case bk != nil && bk.catchingUp:
+		t.Phase = TransferReplaying
+	case bk != nil:
+		t.Phase = TransferAdmitting
+	}
+	return t
+}
+
+// risks describes the ways in which the group can lose acknowledged writes at any level.
+func (pr *Primary) risks() (risks []string) {
+	if pr.m.view.Group.Durability == "" {
+		risks = append(risks, "the group runs without disks: its state is lost if all in-sync replicas stop")
+	}
+	if pr.Backups.hasOneCopy() {
+		risks = append(risks, "the group runs with one copy: writes are lost with the primary's machine")
+	}
+	return risks
+}
+
+// Status returns the member's current status.
+func (m *Member) Status() Status {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	s := Status{
+		Role: m.role.public(), Level: m.level(), Protocol: m.protocol(), Primary: m.knownPrimary.Name,
+		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
+		Transfer: m.transferStatus(), Outbox: m.Executor.Outbox(), Standing: m.standing(),
+		Degraded: m.degradedReason(), StoreReadAge: m.contact.Age(m.Clock()), MinInSync: m.minInSync,
+	}
+	if h := m.role.history(); h != nil {
+		s.Sessions, s.Ordered = h.OpenSessions(), h.Last()
+		if next := m.Executor.Executed() + 1; next < h.Last() {
+			s.Lag = time.Duration(h.LastTime()-h.TimeAt(next)) * time.Microsecond
+		}
+	}
+	if b := m.standby; b != nil && m.backup() != nil {
+		s.Behind, s.BlockedBy = b.behind, b.blockedBy
+		s.Lag = b.behind // it executes nothing until it takes over
+		if m.Standby == Cold {
+			s.ColdCheckpoint = b.at
+		}
+	}
+	if pr := m.primary(); pr != nil {
+		now := m.runTime()
+		s.Unreachable, s.Risks = pr.describeBlocked(), pr.risks()
+		s.Slow = pr.Backups.tracker.Slow(m.Self.Name, m.diskLatency(now), now)
+		if p := pr.Backups.tracker.ThrottledBy(); p != nil {
+			s.ThrottledBy = p.Member.Name
+		}
+		for _, n := range pr.state.History().Sessions() {
+			if !pr.state.History().IsForwarding(n) {
+				s.Detached += len(pr.state.DetachedAt(n))
+			}
+		}
+	}
+	for _, c := range m.clients.waiters {
+		s.Waiting += c.streams
+	}
+	for _, other := range m.view.InSync {
+		if p := m.role.peers().Get(other); p != nil && p.IsRetained() {
+			s.Retained = append(s.Retained, other.Name)
+		} else {
+			s.InSync = append(s.InSync, other.Name)
+		}
+	}
+	return s
+}
+
+// Context returns a context that ends with the incarnation.
+func (m *Member) Context() context.Context { return m.ctx }
+
+// AwaitState waits until this replica has a state that clients may attach to. The state of a
+// group that is being recovered does not count, nor does that of a joiner with a backlog.
+func (m *Member) AwaitState(ctx context.Context) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.await(ctx, func() bool {
+		bk := m.backup()
+		return m.role != joining{} && m.role.epoch() != recoveryEpoch && (bk == nil || !bk.catchingUp)
+	})
+}
+
+// NotReadyReason returns why this replica can neither serve nor take over, or "" if this replica
+// is ready. joins reports that it has no state, or is restarting without having been in-sync.
+func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	switch {
+	case m.diskHangs && m.ctx.Err() == nil:
+		return "its journal has failed: the disk hangs; it keeps its state in memory until the disk responds " +
+			"or another replica can serve", false
+	case m.journalFailed && m.ctx.Err() == nil:
+		return "its journal has failed; it keeps its state in memory until another replica can serve", false
+	case m.storeErr != nil && !m.isServing():
+		return m.storeErr.Error(), false
+	case m.ctx.Err() != nil:
+		return "it is rejoining the group or stopping", !m.role.wasInSync()
+	}
+	if reason := m.Quarantine.Reason(); reason != "" {
+		return "it is quarantined: " + reason, !m.role.wasInSync()
+	}
+	if p := m.unobtainableProof(); !p.IsZero() {
+		return "it is " + describeProof(p) + "; " + ProofRemedy, false
+	}
+	switch role := m.role.(type) {
+	case stopped:
+		return "it is rejoining the group or stopping", !role.wasInSync()
+	case joining:
+		return "it is waiting for a primary and a state transfer", true
+	case *backup:
+		switch {
+		case role.epoch() == recoveryEpoch:
+			return "it is replaying a snapshot, or the journal given to WithRecoverFrom", false
+		case !role.inSync:
+			return "it is catching up and is not in-sync yet", false
+		case !m.upstream.isConnected() && role.isBehind():
+			return "its journal lacks entries that " + role.staleness.Behind.Peer + " has; see that replica", false
+		case !m.upstream.isConnected():
+			return "it is not connected to the primary", false
+		case m.standby == nil && uint64(m.Executor.Executed()) < m.recovered.Load():
+			return "it is replaying its journal", false
+		case m.upstream.isLagging() && m.isPaused():
+			return "a slow Snapshot or Restore would delay a takeover", false
+		case m.upstream.isLagging():
+			return "its backlog of unexecuted entries would delay a takeover", false
+		}
+	case *Takeover:
+		if names := role.missingJournals(); len(names) > 0 {
+			return "it is waiting for in-sync replicas whose journals may be newer: " + strings.Join(names, ", ") +
+				"; start them with their directories or, if those are lost, use understudyctl force-recover", false
+		}
+		return "it is the primary but is not serving", false
+	case *Primary:
+		switch {
+		case !role.serving:
+			return "it is the primary but is not serving", false
+		case role.lease.Expiry() <= m.Clock():
+			return "its primary lease has expired; check the connections to etcd and the backups", false
+		}
+	}
+	return "", false
+}

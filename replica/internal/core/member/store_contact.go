@@ -1,0 +1,64 @@
+package member
+
+import (
+	"time"
+
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
+)
+
+// RecordStoreRead records the result of a read of the store that began at start.
+func (m *Member) RecordStoreRead(start time.Duration, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	before, now := m.contact, m.Clock()
+	if pr := m.primary(); pr != nil && err == nil {
+		pr.lease.RecordRead(now)
+	}
+	m.contact.RecordRead(lease.Read{Start: start, End: now, RunTime: m.runTimeAt(now), Err: err}, m.Timeouts())
+	switch {
+	case before.Err() == nil && m.contact.Err() != nil && m.storeErr == nil:
+		m.Log.Warn("cannot read etcd; do not restart replicas until it is back", "err", err)
+	case before.Err() != nil && m.contact.Err() == nil:
+		m.Log.Info("etcd is readable again", "outage", before.Age(now))
+	}
+}
+
+// StoreCheckDue reports whether a backup should read the store. The primary has its own reads.
+func (m *Member) StoreCheckDue() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.primary() == nil && m.contact.IsReadDue(m.Clock())
+}
+
+// ShouldReplacePrimary reports whether the primary counts as failed although it responds.
+func (m *Member) ShouldReplacePrimary() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.shouldReplacePrimary()
+}
+
+func (m *Member) shouldReplacePrimary() bool {
+	return m.contact.IsPrimaryStranded() &&
+		m.contact.ShouldReplacePrimary(m.Timeouts(), m.clients.countBlocked(m.knownPrimary.Incarnation) > 0)
+}
+
+// degradedReason returns why the group may be unable to change its members, or "".
+func (m *Member) degradedReason() string {
+	switch {
+	case m.storeErr != nil:
+		return m.storeErr.Error()
+	case m.contact.Err() != nil:
+		return "it cannot read etcd: " + m.contact.Err().Error()
+	case m.contact.IsPrimaryCutOff():
+		return "the primary cannot read etcd"
+	}
+	return ""
+}
+
+// isServing reports whether this replica is, or follows, a primary that may reply.
+func (m *Member) isServing() bool {
+	if pr := m.primary(); pr != nil {
+		return pr.lease.IsValid(m.Clock())
+	}
+	return m.upstream.isConnected() && !m.contact.IsPrimaryStranded()
+}

@@ -1,0 +1,339 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// Takeover is the role of an elected backup while it collects the previous epoch's entries from
+// peers and clients. It ends when the start of the new epoch is determined.
+type Takeover struct {
+	// These statistics are valid once the takeover is complete.
+	PeersAnswered, SessionsAwaited, SessionsTimedOut int
+
+	m         *Member
+	former    *backup // holds the log
+	election  Election
+	state     *orderstate.Takeover
+	members   membership.Peers                  // in-sync, and not evicted
+	peerLogs  []peerLog                         // of the peers that have answered
+	plan      lifecycle.Plan                    // the member's, with the names passed to ForceRecover
+	shown     map[election.Member]bool          // peers that have shown their logs; false if known to be incomplete
+	logs      map[election.Member]lifecycle.Log // see lifecycle.PeerWait.Logs
+	collected bool                              // see lifecycle.Rollback.Collected
+	forced    bool                              // see MarkForced
+	resending map[orderstate.Session]bool       // sessions asked to resend their requests; false once done
+	awaited   int                               // session acknowledgements left before Reconcile is woken
+}
+
+// Election describes the election that this replica has won.
+type Election struct {
+	Epoch      orderstate.Epoch
+	View       election.State // after the election
+	Former     election.Member
+	Dismissed  election.Member // the primary that the candidate asked the store to remove, if any
+	ReadAt     time.Duration   // when the read of View started, on the member's clock
+	ObservedAt time.Duration   // when this replica learned the result, on the member's clock
+}
+
+// takeover returns the takeover in progress, or nil.
+func (m *Member) takeover() *Takeover {
+	t, _ := m.role.(*Takeover)
+	return t
+}
+
+func (*Takeover) public() Role                   { return RoleTakingOver }
+func (t *Takeover) epoch() orderstate.Epoch      { return t.former.epoch() }
+func (t *Takeover) history() *orderstate.History { return t.former.history() }
+func (t *Takeover) stable() orderstate.OrderNum  { return t.former.stable() }
+func (*Takeover) wasInSync() bool                { return true }
+func (t *Takeover) peers() membership.Peers      { return t.members }
+func (t *Takeover) asBackup() *backup            { return t.former }
+
+func (t *Takeover) isOver() bool { return t.m.role != role(t) }
+
+// IsComplete reports whether the takeover has ended. From then on the primary evicts failed peers.
+func (t *Takeover) IsComplete() bool {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	return t.isOver()
+}
+
+// handleSessionAck records that a client has acknowledged the new epoch.
+func (t *Takeover) handleSessionAck(s orderstate.Session) {
+	t.markAnswered(s)
+	if t.awaited--; t.awaited <= 0 {
+		t.m.notify(changes{state: true})
+	}
+}
+
+// markAnswered stops waiting for a session that has answered or timed out.
+func (t *Takeover) markAnswered(s orderstate.Session) {
+	t.state.FinishSession(s)
+	if t.resending[s] {
+		t.resending[s] = false
+	}
+}
+
+// BeginTakeover announces the new epoch to the clients, which fences the old primary (the takeover
+// prepare rule). It returns the peers to which the caller must send Prepare.
+func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	bk := m.backup()
+	if bk == nil {
+		return nil, nil, context.Cause(m.ctx)
+	}
+	t := &Takeover{m: m, former: bk, election: e, plan: m.Plan, members: membership.Peers{},
+		resending: map[orderstate.Session]bool{}, shown: map[election.Member]bool{},
+		logs: map[election.Member]lifecycle.Log{m.Self: logOf(bk.history())}}
+	var peers []election.Member
+	var ids []orderstate.Replica
+	for _, other := range e.View.InSync { // includes the former primary after a handover
+		if other != m.Self {
+			peers, ids = append(peers, other), append(ids, t.members.AddInSync(other).ID)
+		}
+	}
+	if err := t.begin(ids); err != nil {
+		return nil, nil, err
+	}
+	if p := t.members.Get(e.Dismissed); p != nil && m.journalsMayLag { // the store kept it only for its journal
+		p.Skip()
+		t.state.FinishPeer(p.ID)
+	}
+	m.role, m.knownPrimary, m.fence = t, m.Self, e.View.InSyncRevision
+	m.suspicion = nil
+	m.contact.ObservePrimary(false, false)
+	for cs := range m.clients.attached {
+		cs.sendNewEpoch()
+	}
+	m.notify(changes{state: true})
+	_, sessions := t.state.Waiting()
+	t.SessionsAwaited = len(sessions)
+	t.markAcknowledged(sessions)
+	return t, peers, nil
+}
+
+// begin initializes the takeover. After a handover it waits for neither peers nor clients.
+func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
+	m, b, e := t.m, t.former.state, t.election
+	// At Stable the peers have every acknowledged write. Clients still matter if they could accept
+	// a stale read from the old primary, or if a handover may just have changed the level.
+	wasStable := m.level() == understudy.Stable
+	m.applyGroupRecord(e.View.Group) // applies to the new epoch only
+	waitForSessions := !wasStable || m.level() != understudy.Stable || m.HasReadOnly || e.View.FirstOrderNum != 0
+	if e.View.FirstOrderNum != 0 {
+		if t.state, err = b.AcceptHandover(e.Epoch, orderstate.OrderNum(e.View.FirstOrderNum), peers); err == nil {
+			return nil
+		}
+		m.Log.Error("cannot start at the handover point; falling back to a full takeover", "err", err)
+	}
+	if t.state, err = b.BeginTakeover(e.Epoch, peers, waitForSessions); err != nil {
+		return err
+	}
+	for _, s := range b.History().Sessions() {
+		if waitForSessions && b.Detached(s) {
+			m.logThrottled(slog.LevelInfo, "takeover skips detached session", "session", uint64(s))
+		}
+	}
+	return nil
+}
+
+// PrepareRequest builds the request that announces the new epoch to a peer.
+func (t *Takeover) PrepareRequest() *pb.PrepareRequest {
+	return &pb.PrepareRequest{
+		Group: t.m.group, StoreVersion: t.m.storeVersion(),
+		NewEpoch: newEpochToProto(t.election.Epoch, t.m.Self, t.election.View.InSyncRevision),
+	}
+}
+
+// Receive processes one part of a peer's Prepare response, and reports whether it was the last.
+func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done bool, err error) {
+	if resp.GetStoreVersion() != nil {
+		return false, t.m.abandonStaleElection(peer, resp.GetStoreVersion())
+	}
+	announced, err := wire.RunsFromProto(resp.GetOrder())
+	if err != nil {
+		return false, err
+	}
+	runs := t.m.verifyRuns(announced)
+	if len(runs) < len(announced) { // ignoring the invalid part could lose entries
+		return false, errors.New("replica: takeover: the peer's response has an invalid seal")
+	}
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	if t.isOver() {
+		return true, nil
+	}
+	trusted := !membership.Standing(resp.GetStanding()).Has(membership.LogIncomplete)
+	if err := t.compareLogs(peer, resp); err != nil {
+		if errors.Is(err, ErrPeerBehind) { // it has nothing to add
+			t.shown[peer] = trusted
+		}
+		return false, err
+	}
+	t.m.recordWall(t.members.Get(peer), resp.GetWall())
+	err = t.state.MergePeer(wire.StartsFromProto(resp.GetStarts()), runs)
+	switch {
+	case errors.As(err, new(*orderstate.UnstableError)):
+		return false, err // this replica's state is kept; the peer is asked again, or evicted
+	case err != nil:
+		t.m.end(err) // the logs conflict, so continuing would be unsafe
+		return false, err
+	case resp.GetDone():
+		t.state.FinishPeer(membership.ID(peer))
+		t.members.Get(peer).RecordAnswer()
+		t.shown[peer] = trusted
+		t.m.notify(changes{state: true})
+	}
+	return resp.GetDone(), nil
+}
+
+// FinishEviction stops waiting for a peer that was removed from the in-sync set.
+func (t *Takeover) FinishEviction(peer election.Member) {
+	t.m.Stats.Evictions.Add(1)
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	if !t.isOver() {
+		t.state.RemovePeer(membership.ID(peer))
+		delete(t.members, membership.ID(peer))
+	}
+	t.m.notify(changes{state: true})
+}
+
+// Reconcile waits for peers and clients (the takeover wait rule) and makes this replica the
+// primary. It also waits while the log lacks a stable entry (the rollback proof rule). If ordered
+// requests are missing, it returns their IDs instead. The caller must fetch them from the peers
+// (¶47) and call Reconcile again with those IDs.
+func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
+	pr *Primary, missing []orderstate.MessageID, err error,
+) {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	left := t.state.Missing(1)
+	fetchFailed := len(fetched) > 0 && len(left) > 0 && left[0] == fetched[0]
+	for {
+		peers, sessions := t.state.Waiting()
+		for s, isAwaited := range t.resending {
+			if isAwaited && !slices.Contains(sessions, s) {
+				sessions = append(sessions, s)
+			}
+		}
+		t.awaited = len(sessions)
+		wait := t.timeOutSessions(sessions)
+		// Fetch missing requests from peers now: that can end the wait for a disconnected client.
+		if len(peers) == 0 && !fetchFailed {
+			if missing := t.state.Missing(FetchBatch); len(missing) > 0 {
+				return nil, missing, nil
+			}
+		}
+		t.collected = len(peers) == 0 && wait == 0 && !t.requestResend()
+		if t.collected {
+			if err := t.checkCollected(); err != nil {
+				return nil, nil, err
+			}
+			if !t.m.lacksStableEntries() {
+				break
+			}
+		}
+		fetchFailed = false
+		if len(peers) > 0 || t.collected {
+			_ = t.m.awaitSignal(t.m.ctx, t.m.signals.changed, nil)
+		} else {
+			_ = t.m.awaitChange(t.m.ctx, max(wait, time.Millisecond))
+		}
+		if t.m.ctx.Err() != nil {
+			return nil, nil, context.Cause(t.m.ctx)
+		}
+	}
+	pr, err = t.complete()
+	return pr, nil, err
+}
+
+// requestResend closes the streams of clients whose ordered requests this replica dropped for lack
+// of memory. They reconnect and resend all unacknowledged requests. It asks each client once, and
+// reports whether it asked any.
+func (t *Takeover) requestResend() (requested bool) {
+	for _, id := range t.state.Missing(FetchBatch) {
+		cs := t.m.clients.bySession[id.Session]
+		if _, asked := t.resending[id.Session]; cs != nil && cs.dropped && !asked {
+			t.resending[id.Session], requested = true, true
+			cs.out.cancel(errResend)
+		}
+	}
+	return requested
+}
+
+// Peers returns the registrations of the in-sync peers that have not failed.
+func (t *Takeover) Peers() (peers []election.Replica) {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	for _, p := range t.members {
+		if r, ok := t.m.view.Locate(p.Member); ok && !p.IsRetained() {
+			peers = append(peers, r)
+		}
+	}
+	return peers
+}
+
+// timeOutSessions abandons overdue sessions, and returns the time until the next timeout, or 0 if
+// no session remains. A disconnected client is awaited until the old primary's lease has certainly
+// expired, after which it accepts no old replies. A connected client has longer.
+func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration {
+	passed := t.m.Clock() - t.election.ObservedAt
+	var wait time.Duration
+	for _, s := range sessions {
+		limit, hasStream := t.m.Timeouts().Reconcile(), t.m.clients.bySession[s] != nil
+		if !hasStream {
+			limit = lease.SuccessorWait(t.election.View.Group)
+		}
+		if passed > limit {
+			t.m.logThrottled(slog.LevelInfo, "takeover timed out waiting for session",
+				"session", uint64(s), "connected", hasStream)
+			t.SessionsTimedOut++
+			t.awaited--
+			t.markAnswered(s)
+			continue
+		}
+		if left := limit - passed + time.Millisecond; wait == 0 || left < wait {
+			wait = left
+		}
+	}
+	return wait
+}
+
+// markAcknowledged stops waiting for clients that have already acknowledged the new epoch.
+func (t *Takeover) markAcknowledged(sessions []orderstate.Session) {
+	for _, s := range sessions {
+		if cs := t.m.clients.bySession[s]; cs != nil && cs.acknowledged >= t.epoch() {
+			t.state.FinishSession(s)
+		}
+	}
+}
+
+// complete determines where the new epoch starts, and switches to the primary role.
+func (t *Takeover) complete() (*Primary, error) {
+	primary, tail, err := t.state.Complete(t.m.pendingMax())
+	if err != nil {
+		return nil, err
+	}
+	t.PeersAnswered = len(t.members.Available())
+	pr := newPrimary(t.m, primary, tail, t.members)
+	pr.holdIfHandedOver(t.election)
+	pr.Forced = t.forced || t.election.View.Group.Forced
+	pr.Backups.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
+	pr.lease.Confirm(t.election.ReadAt) // saves the first replies an etcd read
+	return pr, nil
+}

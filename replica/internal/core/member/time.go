@@ -1,0 +1,169 @@
+package member
+
+import (
+	"context"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// This file keeps the group's time (the group time rule). Heartbeats carry it to the backups, so
+// that a successor continues it, and they carry the backups' wall clocks to the primary.
+
+// groupTime is a member's estimate of the group's time.
+type groupTime struct {
+	*clock.Group
+	isKnown  bool // a primary has sent or determined it
+	isSkewed bool // the wall clock differed from it at the last reading
+
+	peers map[*membership.Peer]clock.Reading // their wall clocks, as they last reported
+}
+
+func (g *groupTime) set(t time.Time) {
+	g.Set(t)
+	g.isKnown = true
+}
+
+// readTime returns the group's time, and warns when the wall clock starts to differ from it.
+func (m *Member) readTime() time.Time {
+	now, skew := m.time.Now()
+	isSkewed := skew != 0 && m.time.isKnown
+	if isSkewed && !m.time.isSkewed {
+		m.Log.Warn("wall clock differs from the group's time; ignoring it", "ahead", skew.Round(time.Second))
+	}
+	m.time.isSkewed = isSkewed
+	return now
+}
+
+// ObserveTime returns the group's time for a report. Unlike GroupTime and Now, it does not raise
+// the timestamps of later entries, so a primary may call it before it has determined the time.
+func (m *Member) ObserveTime() time.Time {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.readTime()
+}
+
+// GroupTime returns the time for a read-only handler.
+func (m *Member) GroupTime() time.Time {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if pr := m.primary(); pr != nil {
+		return time.UnixMicro(pr.now())
+	}
+	return m.readTime()
+}
+
+// now returns the timestamp for the next entry, in microseconds since 1970.
+func (pr *Primary) now() int64 { return pr.steady.Next(pr.state.History().LastTime()) }
+
+// sendTime adds the group's time to a heartbeat. It withholds a step that a failover could lose,
+// because the successor would then step without an entry.
+func (pr *Primary) sendTime(resp *pb.ReplicateResponse) {
+	if pr.m.time.isKnown && pr.steppedAt <= pr.state.Stable() {
+		resp.Time = pr.m.readTime().UnixMicro()
+	}
+}
+
+// receiveTime is the backup's side of sendTime.
+func (m *Member) receiveTime(resp *pb.ReplicateResponse) {
+	if resp.GetTime() == 0 {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.primary() != nil { // the message precedes this replica's takeover
+		return
+	}
+	if t := time.UnixMicro(resp.GetTime()); m.time.isKnown {
+		m.time.Follow(t)
+	} else {
+		m.time.set(t)
+	}
+	m.readTime()
+}
+
+// recordWall records the wall clock in a peer's message, if it has one.
+func (m *Member) recordWall(p *membership.Peer, wall int64) {
+	if p != nil && wall != 0 {
+		m.time.peers[p] = m.time.Reading(time.UnixMicro(wall))
+	}
+}
+
+// CheckTime steps the group's time if most wall clocks have contradicted it for long enough. It may
+// wait for a checkpoint, and must not be called concurrently.
+func (pr *Primary) CheckTime() {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	if pr.serving && !pr.isOver() && !pr.Handover.paused {
+		_ = pr.adjustTime(pr.Ctx) // fails only if the epoch has ended
+	}
+}
+
+// startTime determines the time of a group that has restarted. If its clock shows a gap, a primary
+// that took over alone first waits briefly for the clocks of the replicas that are about to join.
+func (pr *Primary) startTime(ctx context.Context) error {
+	const enough = 2 // to outvote this replica
+	m := pr.m
+	waiting, cancel := context.WithTimeout(ctx, m.Timeouts().Failure())
+	defer cancel()
+	_ = m.await(waiting, func() bool {
+		_, skew := m.time.Now()
+		return pr.isOver() || skew == 0 || len(pr.walls()) >= min(enough, len(m.view.Replicas)-1)
+	})
+	if pr.isOver() {
+		return ErrNotPrimary
+	}
+	return pr.adjustTime(ctx)
+}
+
+// walls returns the wall clocks of the peers that have reported theirs and have not failed.
+func (pr *Primary) walls() (walls []clock.Reading) {
+	for p, wall := range pr.m.time.peers {
+		if pr.peers()[p.ID] != p {
+			delete(pr.m.time.peers, p)
+		} else if !p.IsRetained() {
+			walls = append(walls, wall)
+		}
+	}
+	return walls
+}
+
+// adjustTime polls the wall clocks, and follows them at once if the group has no time to continue.
+// It releases mu while it orders a step.
+func (pr *Primary) adjustTime(ctx context.Context) error {
+	m := pr.m
+	now, isEmpty := m.readTime(), pr.state.History().LastTime() == 0
+	step, isDue := m.time.Poll(pr.walls(), !m.time.isKnown && !isEmpty)
+	switch {
+	case isDue:
+		m.Log.Warn("stepping the group's time to follow most wall clocks", "step", step.Round(time.Second))
+	case m.time.isKnown && (!isEmpty || step.Abs() <= clock.Tolerance):
+		return nil
+	}
+	target := now.Add(step)
+	if isEmpty {
+		m.time.set(target)
+		return nil
+	}
+	if step = target.Sub(time.UnixMicro(pr.now())); step <= clock.Tolerance {
+		m.time.set(target)
+		pr.now() // after a step back, half speed begins with the first reading
+		return nil
+	}
+	m.mu.Unlock()
+	err := m.Executor.OrderTimeStep(ctx, step)
+	m.mu.Lock()
+	if err == nil && pr.isOver() {
+		return ErrNotPrimary
+	}
+	return err
+}
+
+// stepTime applies the step that entry k is about to record. No other entry may come between them.
+func (pr *Primary) stepTime(k orderstate.OrderNum, step time.Duration) {
+	pr.m.time.set(time.UnixMicro(pr.now()).Add(step))
+	pr.steppedAt = k
+}

@@ -1,0 +1,155 @@
+package lifecycle
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// Candidate holds the inputs of one attempt of a backup to replace the primary that it has lost.
+// The attempt gathers evidence from the cheapest source to the slowest, and ends as soon as any
+// shows that it is not needed.
+type Candidate struct {
+	Self  record.Replica
+	Epoch uint64 // whose primary the backup has lost
+
+	// Acknowledged and AcknowledgedEpoch name the newest primary that has prepared the backup.
+	Acknowledged      record.Member
+	AcknowledgedEpoch uint64
+
+	Standing membership.Standing
+	Ahead    string // the name of a peer that has stable entries which this replica lacks, or ""
+
+	// PreVote holds the record, and the responses of peers and clients.
+	PreVote
+
+	// These fields record the actions that the attempt has performed.
+	AcknowledgedPing, RecordedPing            Ping
+	Read, Replayed, Yielded, Polled, Listened bool
+}
+
+// Ping is the result of asking a primary whether it still acts as one.
+type Ping uint8
+
+// The results of a ping.
+const (
+	NotPinged Ping = iota
+	PingFailed
+	PingAnswered
+)
+
+// A CandidateAction is what a candidate does next.
+type CandidateAction uint8
+
+// These actions gather an input. The caller then asks again.
+const (
+	// PingAcknowledged sets AcknowledgedPing, from the acknowledged primary.
+	PingAcknowledged CandidateAction = iota
+	// ReadRecord sets View, with a linearizable read.
+	ReadRecord
+	// PingRecorded sets RecordedPing, from the primary of View.
+	PingRecorded
+	// ReplayLog executes the entries of another release. An election removes other replicas from
+	// the in-sync set, and those may run the only code that can replay the log.
+	ReplayLog
+	// Yield gives a faster backup one failure timeout to be elected.
+	Yield
+	// PollPeers sets Peers, from the registrations that Voters returns.
+	PollPeers
+	// AwaitClients waits briefly for Verdict to change.
+	AwaitClients
+)
+
+// These actions end the attempt.
+const (
+	// Reconnect means that the primary is alive, or that a new one has prepared the backup.
+	Reconnect CandidateAction = iota + AwaitClients + 1
+	// Follow means that another replica was elected, and will prepare the backup.
+	Follow
+	// Rejoin means that the backup was evicted.
+	Rejoin
+	// Pause means to wait briefly before the next attempt.
+	Pause
+	// AwaitPromotion is like Pause for a quarantined backup, which only an operator can release.
+	AwaitPromotion
+	// Abstain means that the pre-vote has failed.
+	Abstain
+	// Elect means to ask the store for the primary role.
+	Elect
+	// TakeOver means that the record names this backup, after a handover or an election whose
+	// response was lost.
+	TakeOver
+)
+
+// Next returns the next action. For Pause it also returns the reason, unless that is routine.
+func (c Candidate) Next() (_ CandidateAction, reason string) {
+	switch view := c.View; {
+	case view.Primary == c.Self.Member && (c.Read || view.Epoch > c.Epoch):
+		return TakeOver, ""
+	case c.AcknowledgedPing == NotPinged:
+		return PingAcknowledged, ""
+	case c.AcknowledgedPing == PingAnswered: // only the connection failed
+		return Reconnect, ""
+	case !c.Read:
+		return ReadRecord, ""
+	case !view.Eligible(c.Self):
+		return Rejoin, ""
+	case c.AcknowledgedEpoch > c.Epoch:
+		return Reconnect, ""
+	case view.Epoch < c.AcknowledgedEpoch: // the store was replaced or rolled back
+		return Pause, fmt.Sprintf("the store has epoch %d, older than acknowledged epoch %d", view.Epoch,
+			c.AcknowledgedEpoch)
+	case view.Primary != c.Acknowledged, c.RecordedPing == PingAnswered:
+		return Follow, ""
+	case view.Epoch > c.AcknowledgedEpoch && c.RecordedPing == NotPinged: // it may have failed before it prepared us
+		return PingRecorded, ""
+	}
+	return c.stand()
+}
+
+// stand decides once the record has confirmed that the lost primary has no successor.
+func (c Candidate) stand() (_ CandidateAction, reason string) {
+	ahead, registered := c.View.Replica(c.Ahead)
+	switch {
+	case !c.Replayed:
+		return ReplayLog, ""
+	case c.Standing.Has(membership.Quarantined):
+		return AwaitPromotion, ""
+	case registered && c.View.Eligible(ahead):
+		return Pause, ""
+	case c.Standing.IsSlowToServe() && !c.Yielded && slices.ContainsFunc(c.View.Replicas, c.isActiveBackup):
+		return Yield, ""
+	case !c.Polled:
+		return PollPeers, ""
+	}
+	switch verdict := c.Verdict(); {
+	case verdict == Pending && !c.Listened:
+		return AwaitClients, ""
+	case verdict == Pending, verdict == Vetoed:
+		return Abstain, ""
+	case !c.Standing.MayLead():
+		return Pause, "this replica is " + c.Standing.Obstacles().String()
+	}
+	return Elect, ""
+}
+
+func (c Candidate) isActiveBackup(r record.Replica) bool {
+	return c.View.IsInSync(r.Member) && !r.Passive && r.Member != c.View.Primary && r.Member != c.Self.Member
+}
+
+// Voters returns the registrations to poll: those of the other in-sync backups or of the processes
+// that have recovered their journals, and that of a process that has taken the primary's name.
+func (c Candidate) Voters() (voters []record.Replica) {
+	for _, m := range c.View.InSync {
+		r, registered := c.View.Replica(m.Name)
+		if !registered {
+			r, _ = c.View.Locate(m)
+		}
+		if !r.IsZero() && m.Name != c.Self.Name && r.Member != c.View.Primary && (r.Is(m) || m == c.View.Primary) {
+			voters = append(voters, r)
+		}
+	}
+	return voters
+}

@@ -1,0 +1,308 @@
+package membership
+
+import (
+	"errors"
+	"math"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
+)
+
+// A Tracker makes the membership decisions of one primary in one epoch. It is the only code that
+// changes the required set of the primary's ordering state.
+type Tracker struct {
+	Peers Peers // read-only for the caller
+
+	order    *orderstate.Primary
+	timeouts timeouts.Set
+	began    time.Duration
+
+	quorum  orderstate.OrderNum // see Quorum
+	diskLag diskLag             // of the primary
+
+	evictions evictions
+	rejoinBy  time.Duration // until then, a backup that was evicted with an open stream may return
+	throttle  throttle
+	draining  *Peer // a spared backup, while new calls wait for space in its log
+	slowest   *Peer // the backup that limited the last result of Credit
+	ownPause  bool  // see BeginOwnPause
+}
+
+// An Input holds the facts about the primary that a decision needs, apart from its ordering state.
+type Input struct {
+	Now      time.Duration
+	Floor    Floor
+	Serving  bool                // the primary accepts calls
+	Executed orderstate.OrderNum // its last executed entry
+	Arriving int                 // requests that it has admitted but not finished
+
+	MaxLogBytes, MaxLogEntries int
+
+	EffectWaits           bool // a side effect waits for MayRunEffect
+	SnapshotNeedsHandlers bool // the primary cannot take a snapshot until its handlers have returned
+}
+
+// A Result tells the caller what has changed and what it must do.
+type Result struct {
+	orderstate.Changes
+	Peers       bool // a peer's stage, stream, standing or retention changed
+	Progress    bool // MustDelay, MayAdmit or MayRunEffect may have changed
+	Compactable bool // CompactionLimit may have advanced
+	Actions     []Action
+}
+
+// An Action is a decision about one peer.
+type Action struct {
+	Kind  Kind
+	Peer  *Peer
+	Cause error // set for Evict, Reset, Drop and Retain
+}
+
+// A Kind is the type of an Action.
+type Kind int
+
+// Kinds that the caller must carry out.
+const (
+	Admit       Kind = iota // once MayAdmit is true: call BeginAdd, and add the peer in the store
+	Evict                   // remove the peer from the store's in-sync set, and call FinishEviction
+	Expel                   // close the peer's stream, and tell it to join again
+	Reset                   // close a retained member's stream, so that it reconnects or campaigns
+	Drop                    // close a joiner's stream
+	Stream                  // a joiner has caught up: send it each new entry from now on
+	PermitPause             // tell the peer that MayPause is true
+
+	// The remaining kinds only report a decision.
+
+	Retain
+	Resume // a retained member is available again
+	Revoke
+	Throttle // new calls are delayed for a joiner
+)
+
+func (r *Result) add(k Kind, p *Peer, cause error) {
+	r.Actions = append(r.Actions, Action{k, p, cause})
+}
+
+func (r *Result) merge(ch orderstate.Changes) { r.Changes = r.Merge(ch) }
+
+// NewTracker returns the tracker of an epoch that starts now, with the peers of its takeover.
+func NewTracker(order *orderstate.Primary, peers Peers, t timeouts.Set, now time.Duration) (*Tracker, Result) {
+	tr := &Tracker{Peers: peers, order: order, timeouts: t, began: now, evictions: evictions{}}
+	var r Result
+	for _, p := range peers {
+		if p.retained = p.retained && !p.skipped; p.retained {
+			tr.retain(p, ErrHeartbeatTimeout, &r)
+		}
+	}
+	return tr, r
+}
+
+// A Hello opens a replication stream.
+type Hello struct {
+	Member   record.Member
+	Process  uint64
+	Standing Standing
+}
+
+// Connect records a new stream. The caller must have disconnected any earlier one of that replica.
+// A replica that is not a member starts as an empty joiner.
+func (tr *Tracker) Connect(h Hello, in Input) *Peer {
+	p := tr.Peers.Get(h.Member)
+	if p == nil || !p.IsMember() {
+		p = tr.Peers.add(h.Member, Empty)
+	}
+	tr.countReconnect(p, in.Now)
+	p.process, p.standing, p.lostAt = h.Process, h.Standing, 0
+	p.stream = stream{open: true, lastRecv: in.Now}
+	if s := &p.stream; p.IsJoining() {
+		s.received = tr.order.History().CompactedTo()
+		if tr.hasRetained(in.Floor) {
+			// Start the joiner at the log's end. It may overwrite a failed member's journal, so it
+			// needs every acknowledged write.
+			s.received = tr.order.Last()
+		}
+		s.catchingUp, s.receivedAt = !p.IsMember(), in.Now
+		s.pace, s.lastAtConnect = pace{at: in.Now, last: tr.order.Last()}, tr.order.Last()
+	}
+	return p
+}
+
+// Disconnect records that a peer's stream has ended. A joiner is forgotten.
+func (tr *Tracker) Disconnect(p *Peer, now time.Duration) (r Result) {
+	tr.disconnect(p, now, &r)
+	return r
+}
+
+func (tr *Tracker) disconnect(p *Peer, now time.Duration, r *Result) {
+	p.stream = stream{}
+	tr.stopThrottle(p, r)
+	r.Peers, r.Compactable = true, true
+	switch {
+	case p.IsMember():
+		p.lostAt, p.pinged = now, false
+	case p.stage == Required:
+		tr.remove(p, r) // safe without an eviction, because it was never in-sync
+	default:
+		delete(tr.Peers, p.ID)
+		tr.order.DetachAll(p.ID)
+	}
+}
+
+// Stop records that the primary has handed over, and has closed all streams.
+func (tr *Tracker) Stop() {
+	for _, p := range tr.Peers {
+		p.stream = stream{}
+	}
+}
+
+// remove forgets a peer that the store certainly does not list as in-sync.
+func (tr *Tracker) remove(p *Peer, r *Result) {
+	delete(tr.Peers, p.ID)
+	if p.stream.open {
+		p.stream = stream{}
+		tr.stopThrottle(p, r)
+		r.add(Expel, p, nil)
+	}
+	r.merge(tr.order.Release(p.ID))
+	r.Peers = true
+}
+
+// ErrBehind rejects the acknowledgement of a retained member that can no longer catch up from the
+// log. The caller must close its stream as for Expel.
+var ErrBehind = errors.New("replica: retained member is missing compacted entries")
+
+// An Ack is a peer's acknowledgement in the primary's epoch.
+type Ack struct {
+	UpTo orderstate.OrderNum // the last entry on its disk, or in its memory if it has no disk
+	Held orderstate.OrderNum // the last entry in its memory
+	// HasClients reports whether all clients of the primary are attached to the peer. It matters
+	// only before the stage Required.
+	HasClients bool
+}
+
+// Acknowledge records an acknowledgement that arrived with the peer's latest report. It makes a
+// joiner required once that has caught up.
+func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
+	if (p.retained || p.skipped && !p.inEpoch) && a.UpTo < max(tr.order.Stable(), tr.order.History().CompactedTo()) {
+		return r, ErrBehind
+	}
+	p.inEpoch, p.held, p.stream.durable = true, max(p.held, min(a.Held, tr.order.Last())), a.UpTo
+	if s := &p.stream; p.stage < Required {
+		if s.catchingUp || a.UpTo < s.received || a.UpTo > tr.order.Last() || tr.isOnProbation(p, f) {
+			return r, nil
+		}
+		if s.lastRecv-s.caughtUpAt < tr.timeouts.Failure() && !a.HasClients {
+			return r, nil // let clients connect to the joiner first, or admitting it would delay their replies
+		}
+		p.stage = Required
+		r.merge(tr.order.Require(p.ID))
+		r.add(Admit, p, nil)
+	}
+	ch, err := tr.order.Acknowledge(p.ID, tr.order.Epoch(), a.UpTo)
+	r.merge(ch)
+	r.Progress = p.IsJoining() || tr.hasRetained(f) // the stable point may not have moved
+	return r, err
+}
+
+// Echo records a returned stamp, and reports whether Peers.Echoes has changed. elapsed is the time
+// on the clock of the stamps.
+func (tr *Tracker) Echo(p *Peer, ret lease.Return, elapsed time.Duration) bool {
+	if !p.echo.Receive(ret, elapsed, tr.timeouts) {
+		return false
+	}
+	p.stream.roundTrips.Observe(ret.RoundTrip(elapsed, tr.timeouts), p.stream.lastRecv)
+	return true
+}
+
+// MayAdmit reports whether a required joiner may be added to the in-sync set. k is the end of the
+// log when the joiner became required, and isDurable reports whether the primary's journal has it.
+//
+// The joiner may lack entries that became stable before it was required. Its checkpoint may also
+// include entries that another backup lacks, and that the joiner could not supply as primary. So
+// all must have entry k. To avoid deadlock, retained members are exempt, and the primary need not
+// be serving while a side effect waits for more replicas.
+func (tr *Tracker) MayAdmit(p *Peer, k orderstate.OrderNum, isDurable bool, in Input) bool {
+	return tr.hasAcknowledged(p, k) && tr.isStableWithout((*Peer).IsRetained, k, isDurable) &&
+		(in.Serving || in.EffectWaits && tr.IsBelow(in.Floor))
+}
+
+// BeginAdd must precede the write that adds a joiner to the in-sync set. From now on the joiner is
+// a member, even if its stream closes.
+func (tr *Tracker) BeginAdd(p *Peer) { p.stage = Adding }
+
+// FinishAdd records that the store lists a connected joiner as in-sync, in place of its earlier
+// incarnations.
+func (tr *Tracker) FinishAdd(joiner *Peer) Result {
+	joiner.stage = InSync
+	r := Result{Peers: true, Compactable: true}
+	for _, p := range tr.Peers {
+		if p != joiner && p.stage == InSync && p.Member.Name == joiner.Member.Name {
+			tr.remove(p, &r)
+		}
+	}
+	return r
+}
+
+// AbandonAdd ends the attempt to add a joiner, whose stream the caller has closed. If the write may
+// have committed, the joiner counts as in-sync until it is evicted.
+func (tr *Tracker) AbandonAdd(p *Peer, mayHaveCommitted bool) (r Result) {
+	if mayHaveCommitted {
+		p.stage = InSync
+	} else {
+		tr.remove(p, &r)
+	}
+	return r
+}
+
+// FinishEviction records that the store has carried out an Evict action with the given cause. It
+// returns the probation that the replica's process must serve before it is required again.
+func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duration) (r Result, probation time.Duration) {
+	p := tr.Peers.Get(m)
+	if p != nil && errors.Is(cause, ErrBlocksJoiner) {
+		p.revoked, p.evictionUnknown = true, false
+		r.add(Revoke, p, nil)
+		if p.stream.open {
+			r.add(Expel, p, nil)
+		}
+		return r, 0
+	}
+	r.Peers, r.Compactable = true, true // its next incarnation may wait to join
+	if p == nil {
+		return r, 0
+	}
+	if p.process != 0 && !errors.Is(cause, ErrLeft) {
+		probation = tr.evictions.record(p.process, now, tr.timeouts.Probation(), errors.Is(cause, ErrFallingBehind))
+	}
+	tr.remove(p, &r)
+	return r, probation
+}
+
+// CompactionLimit returns the entry above which joiners need the log.
+func (tr *Tracker) CompactionLimit() orderstate.OrderNum {
+	limit := orderstate.OrderNum(math.MaxUint64)
+	for _, p := range tr.Peers {
+		if p.stream.open && p.IsJoining() {
+			limit = min(limit, p.stream.received)
+		}
+	}
+	return limit
+}
+
+func (tr *Tracker) hasAcknowledged(p *Peer, k orderstate.OrderNum) bool {
+	held, _ := tr.order.Acknowledged(p.ID)
+	return held >= k
+}
+
+// isStableWithout reports whether entry k would be stable without the exempt peers.
+func (tr *Tracker) isStableWithout(exempt func(*Peer) bool, k orderstate.OrderNum, isDurable bool) bool {
+	return tr.order.Stable() >= k || isDurable &&
+		!tr.Peers.has(func(p *Peer) bool { return p.stage >= Required && !exempt(p) && !tr.hasAcknowledged(p, k) })
+}
+
+// isConnected reports whether the peer has a stream that is within the heartbeat timeout.
+func (tr *Tracker) isConnected(p *Peer, now time.Duration) bool {
+	return p.stream.open && now-p.stream.lastRecv <= tr.timeouts.Failure()
+}
