@@ -54,7 +54,8 @@ func (g group) dial() *grpc.ClientConn {
 // serve runs a group of one replica.
 func serve(s *service) (client testpb.TestServiceClient, stop func()) {
 	g := group{memory.NewStore(), s.register, pingStreams}
-	stopReplica, conn := g.join("alone"), g.dial()
+	stopReplica := g.join("alone")
+	conn := g.dial()
 	return testpb.NewTestServiceClient(conn), func() {
 		must(conn.Close())
 		stopReplica()

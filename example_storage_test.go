@@ -39,7 +39,8 @@ func ExampleRecordWrite() {
 		return g.joinWith(name, replica.LogReplay(register, 64<<20), pingStreams,
 			replica.WithPrimaryOnly(testpb.TestService_Ping_FullMethodName))
 	}
-	stopA, conn := join("a"), g.dial()
+	stopA := join("a")
+	conn := g.dial()
 	sign := func(name string) {
 		reply, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), &testpb.PingRequest{Value: name})
 		must(err)

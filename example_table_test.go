@@ -91,7 +91,8 @@ func ExampleIndex() {
 
 // With a key option, a handler that waits blocks only its own key.
 func ExampleTable_keys() {
-	waiting, proceed := make(chan struct{}), make(chan struct{})
+	waiting := make(chan struct{})
+	proceed := make(chan struct{})
 	call, stop := serveTable(func(ctx context.Context, name string) error {
 		visits.Put(ctx, name, wrapperspb.Int64(1))
 		_, err := understudy.SideEffect(ctx, "wait", func(context.Context) ([]byte, error) {
@@ -120,7 +121,8 @@ func ExampleTable_keys() {
 func ExampleTable_stream() {
 	// Each call counts a visit, and waits for a second visitor with the same key.
 	meet := func(_ any, stream grpc.ServerStream) error {
-		ctx, req := stream.Context(), new(testpb.PingListRequest)
+		ctx := stream.Context()
+		req := new(testpb.PingListRequest)
 		if err := stream.RecvMsg(req); err != nil {
 			return err
 		}
@@ -166,7 +168,8 @@ func serveTable(handle func(context.Context, string) error, opts ...replica.Opti
 		}))
 	g := group{etcd: memory.NewStore(),
 		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
-	stopReplica, conn := g.joinWith("alone", replica.Tables(visits, mostVisited), opts...), g.dial()
+	stopReplica := g.joinWith("alone", replica.Tables(visits, mostVisited), opts...)
+	conn := g.dial()
 	call := func(value string) error {
 		_, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), &testpb.PingRequest{Value: value})
 		return err

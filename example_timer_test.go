@@ -39,7 +39,8 @@ func ExampleTimer() {
 	desc := testservice.Describe(testpb.TestService_ServiceDesc.ServiceName, testservice.Unary("Ping", hold))
 	g := group{etcd: memory.NewStore(),
 		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
-	stop, conn := g.joinWith("alone", replica.Tables(holds, holdEnd.Handle(release))), g.dial()
+	stop := g.joinWith("alone", replica.Tables(holds, holdEnd.Handle(release)))
+	conn := g.dial()
 	defer stop()
 	defer conn.Close()
 

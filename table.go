@@ -94,7 +94,8 @@ func (t *Table[V]) Put(ctx context.Context, key string, value V, opts ...PutOpti
 		last = opts[len(opts)-1]
 	}
 	tx := t.tx(ctx)
-	if tx.Put(t.name, key, value); last.set {
+	tx.Put(t.name, key, value)
+	if last.set {
 		tx.SetTTL(t.name, key, Now(ctx).Add(last.ttl).UnixMicro())
 	} else if !last.keep && !tx.KeepsTTL {
 		tx.CancelTTL(t.name, key)

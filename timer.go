@@ -61,7 +61,8 @@ func (t *Timer) Set(ctx context.Context, key string, at time.Time) {
 	const maxSeconds = 1 << 42 // about 140,000 years; UnixMicro would overflow soon after
 	row := &pb.Timer{DueUs: min(max(at.Unix(), -maxSeconds), maxSeconds)*1e6 + int64(at.Nanosecond()/1e3)}
 	if current := turn.FromContext(ctx); current != nil {
-		row.SetBy, row.Id = uint64(current.OrderNum()), current.ID()
+		row.SetBy = uint64(current.OrderNum())
+		row.Id = current.ID()
 	}
 	t.set(ctx, key, row)
 }

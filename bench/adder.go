@@ -199,6 +199,7 @@ func (a *adder) Restore(in io.Reader) error {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.summary, a.values = w.Summary, w.Values
+	a.summary = w.Summary
+	a.values = w.Values
 	return nil
 }

@@ -97,7 +97,8 @@ func checkpointPause(ctx context.Context, tables bool, rows int) (_ time.Duratio
 
 // serveRows starts a replica of a rowService in this process.
 func serveRows(ctx context.Context, etcd string, tables bool) (peerAddr string, stop func(), err error) {
-	service, kind := new(rowService), replica.Tables(rowTable)
+	service := new(rowService)
+	kind := replica.Tables(rowTable)
 	if !tables {
 		service.rows, kind = map[string]*counter.AddRequest{}, replica.State(service)
 	}
@@ -134,7 +135,8 @@ func longestCall(call, during func() error) (longest time.Duration, err error) {
 	for {
 		started := time.Now()
 		err := call()
-		if longest = max(longest, time.Since(started)); err != nil || len(done) > 0 {
+		longest = max(longest, time.Since(started))
+		if err != nil || len(done) > 0 {
 			return longest, errors.Join(err, <-done)
 		}
 	}

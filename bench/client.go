@@ -60,7 +60,9 @@ func clientMain(cfg clientConfig, in io.Reader, out io.Writer) error {
 		clients = append(clients, stubs[0])
 	}
 	l := newLoad(clients, cfg)
-	l.streams, l.ownKeys, l.hotKey = streams, s.workload.keyPerCaller, s.workload.hotKey
+	l.streams = streams
+	l.ownKeys = s.workload.keyPerCaller
+	l.hotKey = s.workload.hotKey
 	return serve(context.Background(), in, out, m, l.handle)
 }
 
@@ -179,7 +181,8 @@ func (l *load) next(c *caller, callers int) (counter.CounterClient, *counter.Add
 // call runs one caller's closed loop and makes at least one call. It continues past end until every
 // connection has been used twice, so that all connection setup falls in the first warm-up.
 func (l *load) call(ctx context.Context, c *caller, callers int, end time.Time) error {
-	c.latencies, c.sum = c.latencies[:0], 0
+	c.latencies = c.latencies[:0]
+	c.sum = 0
 	for c.last = time.Now(); len(c.latencies) == 0 || c.last.Add(l.think).Before(end) || c.next < 2*len(l.clients); {
 		client, r := l.next(c, callers)
 		started := time.Now()

@@ -45,7 +45,8 @@ type collections struct {
 
 // collectionsMain prints the cost of waiting calls, indexes and timers as name=value lines.
 func collectionsMain(args []string, out, errOut io.Writer) (err error) {
-	c, only := &collections{out: out, progress: errOut}, ""
+	c := &collections{out: out, progress: errOut}
+	only := ""
 	if err := parse("collections", args, errOut, func(f *flag.FlagSet) {
 		f.IntVar(&c.workers, "workers", 900, "number of waiting calls")
 		f.IntVar(&c.timers, "timers", 1_000_000, "number of timers; a multiple of 1000")
@@ -77,7 +78,8 @@ func collectionsMain(args []string, out, errOut io.Writer) (err error) {
 		for _, g := range c.groups {
 			g.stop()
 		}
-		if c.groups = nil; err != nil {
+		c.groups = nil
+		if err != nil {
 			return fmt.Errorf("%s: %w", part.name, err)
 		}
 		fmt.Fprintf(errOut, "%s took %.0f s\n", part.name, time.Since(began).Seconds())
@@ -114,7 +116,8 @@ func (c *collections) measureRuns(ctx context.Context) error {
 	if err := g.startWorkers(ctx, c.workers, func(int) string { return "q" }, taken); err != nil {
 		return err
 	}
-	n, worst := c.calls/40, 0.0
+	n := c.calls / 40
+	worst := 0.0
 	for _, producers := range []int{1, 16} {
 		before, err := g.settle(ctx)
 		if err != nil {
@@ -152,7 +155,8 @@ func (c *collections) measureTimers(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	queues, began := c.timers/timersPerQueue, time.Now()
+	queues := c.timers / timersPerQueue
+	began := time.Now()
 	set := func(due time.Time) error {
 		return inParallel(4, queues, func(_, i int) error {
 			_, err := g.SetTimers(ctx,
@@ -221,7 +225,8 @@ func (c *collections) compare(ctx context.Context, name string, g *jobGroup, cal
 	if err != nil {
 		return err
 	}
-	groups, cpu := []*jobGroup{g, baseline}, make([]time.Duration, 2)
+	groups := []*jobGroup{g, baseline}
+	cpu := make([]time.Duration, 2)
 	addCPU := func(sign time.Duration) error {
 		for i, g := range groups {
 			s, err := g.await(ctx, func(jobGroupState) bool { return true })
@@ -310,7 +315,8 @@ func (g *jobGroup) await(ctx context.Context, accept func(jobGroupState) bool) (
 			if err != nil {
 				return err
 			}
-			if cpu += r.CPU; r.IsPrimary {
+			cpu += r.CPU
+			if r.IsPrimary {
 				s = jobGroupState{r, i}
 			}
 		}
@@ -322,10 +328,12 @@ func (g *jobGroup) await(ctx context.Context, accept func(jobGroupState) bool) (
 
 // settle waits until the primary has executed nothing for 200 ms.
 func (g *jobGroup) settle(ctx context.Context) (jobGroupState, error) {
-	executed, since := uint64(0), time.Now()
+	executed := uint64(0)
+	since := time.Now()
 	return g.await(ctx, func(s jobGroupState) bool {
 		if s.Executed != executed {
-			executed, since = s.Executed, time.Now()
+			executed = s.Executed
+			since = time.Now()
 		}
 		return time.Since(since) > 200*time.Millisecond
 	})

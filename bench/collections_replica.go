@@ -126,7 +126,8 @@ func jobReplicaMain(args []string, in io.Reader, out, errOut io.Writer) error {
 	if err != nil {
 		return err
 	}
-	s, service := grpc.NewServer(interceptor.ServerOptions(r)...), new(jobService)
+	s := grpc.NewServer(interceptor.ServerOptions(r)...)
+	service := new(jobService)
 	jobs.RegisterJobsServer(r.Registrar(s), service)
 	served := make(chan error, 1)
 	go func() { served <- r.Serve(ctx, s, lis) }()

@@ -25,7 +25,8 @@ var defaultsSystems = []system{
 }
 
 func stockAtPrimary(s system) system {
-	s.stock, s.dial = true, dialPlain
+	s.stock = true
+	s.dial = dialPlain
 	return s
 }
 
@@ -140,7 +141,9 @@ func (d *defaultsRun) start(ctx context.Context, ratios []ratio, cfg config) ([]
 			}
 		}
 	}
-	cfg.Replicas, cfg.Request, cfg.Deadline = 3, 100, 10*time.Second
+	cfg.Replicas = 3
+	cfg.Request = 100
+	cfg.Deadline = 10 * time.Second
 	return startFleets(ctx, names, cfg, d.etcd)
 }
 
@@ -149,7 +152,8 @@ func (d *defaultsRun) start(ctx context.Context, ratios []ratio, cfg config) ([]
 func (d *defaultsRun) interleave(
 	fleets []*fleet, unit string, measure func(*fleet) (float64, error),
 ) (map[string][]float64, error) {
-	results, order := map[string][]float64{}, slices.Clone(fleets)
+	results := map[string][]float64{}
+	order := slices.Clone(fleets)
 	for round := range d.rounds {
 		for _, f := range order {
 			v, err := measure(f)

@@ -18,7 +18,8 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 		t.Fatal(err)
 	}
 	root := t.TempDir()
-	readme, dir := filepath.Join(root, "README.md"), filepath.Join(root, "bench")
+	readme := filepath.Join(root, "README.md")
+	dir := filepath.Join(root, "bench")
 	begin, end := sectionMarkers("defaults")
 	if err := os.WriteFile(readme, []byte("before\n"+begin+"old"+end+"\nafter"), 0o644); err != nil {
 		t.Fatal(err)

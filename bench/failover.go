@@ -79,7 +79,9 @@ func (cfg failoverConfig) cases() (all []*failoverCase) {
 // failoverMain runs the failover subcommand and writes its section of RESULTS.md and its plots.
 func failoverMain(args []string, errOut io.Writer) error {
 	cfg := failoverConfig{}
-	levels, peers, only := "reflected,stable", "hashicorp,etcdraft,dragonboat,etcd", ""
+	levels := "reflected,stable"
+	peers := "hashicorp,etcdraft,dragonboat,etcd"
+	only := ""
 	err := parse("failover", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&cfg.dir, "folder", ".", "output `directory` for "+resultsFile+" and "+plotsDir)
 		f.IntVar(&cfg.runs, "runs", 30, "trials per fault for Understudy")
@@ -239,8 +241,10 @@ func failoverTable(b *strings.Builder, cases []*failoverCase) {
 	rows := [][]string{{"ms", "runs", "slowest call: p50", "p90", "p99", "max", "first reply: p50", "max",
 		"failed calls", "duplicates"}}
 	for _, c := range cases {
-		slowest, first := c.sorted(slowestCall), c.sorted(func(t trial) time.Duration { return t.Gap.FirstReply })
-		failed, duplicates := 0, int64(0)
+		slowest := c.sorted(slowestCall)
+		first := c.sorted(func(t trial) time.Duration { return t.Gap.FirstReply })
+		failed := 0
+		duplicates := int64(0)
 		for _, t := range c.trials {
 			failed += t.Gap.Failed
 			duplicates += t.Duplicates

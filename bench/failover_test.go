@@ -109,7 +109,8 @@ func TestRetryingClientFindsLeader(t *testing.T) {
 	follower := func(context.Context) error { return errNotLeader }
 	elections := 3
 	elected := func(context.Context) error {
-		if elections--; elections >= 0 {
+		elections--
+		if elections >= 0 {
 			return errNotLeader
 		}
 		return nil

@@ -80,7 +80,8 @@ func figureOf(m metric, rounds []round) figure {
 		return figure{Metric: m.name}
 	}
 	f := figure{Metric: m.name, System: rounds[0].Window.System, Callers: rounds[0].Window.Callers}
-	plains, values := []float64{m.value(rounds[0].Before)}, []float64{}
+	plains := []float64{m.value(rounds[0].Before)}
+	values := []float64{}
 	for _, r := range rounds {
 		plains = append(plains, m.value(r.After))
 		values = append(values, m.value(r.Window))
@@ -116,7 +117,8 @@ func relativeRatio(m metric, rounds, others []round) float64 {
 func relativeRatios(m metric, rounds, others []round) (ratios []float64) {
 	for _, r := range rounds {
 		for _, o := range others {
-			ratio, otherRatio := m.ratio(r), m.ratio(o)
+			ratio := m.ratio(r)
+			otherRatio := m.ratio(o)
 			if r.Number == o.Number && r.Window.Callers == o.Window.Callers && otherRatio > 0 {
 				ratios = append(ratios, ratio/otherRatio)
 			}

@@ -117,7 +117,8 @@ func parse(subcommand string, args []string, errOut io.Writer, declare func(*fla
 }
 
 func parseBench(args []string, errOut io.Writer) (cfg config, err error) {
-	systems, callers := strings.Join(levelNames(), ","), "1,16,64"
+	systems := strings.Join(levelNames(), ",")
+	callers := "1,16,64"
 	err = parse("", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&systems, "systems", systems, "comma-separated `names` of systems to compare with plain gRPC: "+
 			strings.Join(comparedNames(), ", "))
@@ -188,7 +189,8 @@ func (cfg config) limit() time.Duration {
 
 func parseServer(args []string, errOut io.Writer) (cfg serverConfig, err error) {
 	if len(args) > 0 {
-		cfg.system, args = args[0], args[1:]
+		cfg.system = args[0]
+		args = args[1:]
 	}
 	err = parse("server", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&cfg.name, "name", "", "the server's `name`")
@@ -212,7 +214,8 @@ func parseServer(args []string, errOut io.Writer) (cfg serverConfig, err error) 
 
 func parseClient(args []string, errOut io.Writer) (cfg clientConfig, err error) {
 	if len(args) > 0 {
-		cfg.system, args = args[0], args[1:]
+		cfg.system = args[0]
+		args = args[1:]
 	}
 	err = parse("client", args, errOut, func(f *flag.FlagSet) {
 		f.Func("servers", "comma-separated server `addresses`, primary first", func(s string) error {
@@ -240,7 +243,8 @@ func parseClient(args []string, errOut io.Writer) (cfg clientConfig, err error) 
 
 func parseBreakdown(args []string, errOut io.Writer) (cfg breakdownConfig, err error) {
 	if len(args) > 0 {
-		cfg.dir, args = args[0], args[1:]
+		cfg.dir = args[0]
+		args = args[1:]
 	}
 	err = parse("breakdown DIR", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&cfg.resource, "of", "cpu", "`resource` to break down: cpu, allocs or bytes")

@@ -134,7 +134,8 @@ func (f *fleet) startClient(name string) (*child, error) {
 // startFleets starts the named systems concurrently. The caller must call stopFleets even if it
 // returns an error.
 func startFleets(ctx context.Context, names []string, cfg config, etcd string) ([]*fleet, error) {
-	fleets, errs := make([]*fleet, len(names)), make([]error, len(names))
+	fleets := make([]*fleet, len(names))
+	errs := make([]error, len(names))
 	var starting sync.WaitGroup
 	for i, name := range names {
 		s, _ := findSystem(name)
@@ -305,7 +306,8 @@ func (f *fleet) burst(ctx context.Context, callers int, d time.Duration) (loadRe
 			return errors.Join(v.checkFormed(), v.checkConverged(f.expect.Adds))
 		})
 		if err == nil {
-			f.expect.Adds, f.expect.Sum = v[0].State.Adds, v[0].State.Sum
+			f.expect.Adds = v[0].State.Adds
+			f.expect.Sum = v[0].State.Sum
 		}
 		return *e.Load, v, err
 	}
@@ -443,7 +445,8 @@ func requestAll(ctx context.Context, all []*child, c command, timeout time.Durat
 	for i, p := range all {
 		wg.Go(func() {
 			e, err := p.request(ctx, c, timeout)
-			if errs[i] = err; err == nil {
+			errs[i] = err
+			if err == nil {
 				then(i, e)
 			}
 		})
@@ -458,7 +461,8 @@ func (f *fleet) profile(ctx context.Context, dir string, callers int, warmUp, d 
 	if err != nil {
 		return err
 	}
-	parts, backups := []string{}, 0
+	parts := []string{}
+	backups := 0
 	for i := range f.servers {
 		if i == v.leader() {
 			parts = append(parts, "primary")

@@ -99,7 +99,8 @@ func (l *load) callThrough(ctx context.Context, c *caller, callers int) (gapRepo
 			l.gaps.calls.Add(1)
 			if faultAt := l.gaps.faultAt.Load(); faultAt != nil && started.After(*faultAt) {
 				later++
-				if r.Recovered = later >= settleCalls && ended.Sub(*faultAt) > settleFor; r.Recovered {
+				r.Recovered = later >= settleCalls && ended.Sub(*faultAt) > settleFor
+				if r.Recovered {
 					break
 				}
 			}
@@ -131,7 +132,8 @@ func p99Before(all []callSpan, faultAt time.Time) time.Duration {
 // the fault.
 func gapOf(all []callSpan, faultAt time.Time) (slowest, first time.Duration) {
 	slices.SortFunc(all, func(a, b callSpan) int { return a.ended.Compare(b.ended) })
-	last, longestPause := faultAt, time.Duration(-1)
+	last := faultAt
+	longestPause := time.Duration(-1)
 	for _, c := range all {
 		if c.ended.Before(faultAt) {
 			continue

@@ -112,7 +112,8 @@ func (c joinCase) rows(all, first []rejoinResult) (found []resultRow) {
 	if c.maxExtraMiB > 0 {
 		lo := first[0]
 		for _, b := range first {
-			lo.Joiner, lo.Others = min(lo.Joiner, b.Joiner), min(lo.Others, b.Others)
+			lo.Joiner = min(lo.Joiner, b.Joiner)
+			lo.Others = min(lo.Others, b.Others)
 		}
 		add("- extra memory of the joiner, MiB", "%.0f", c.maxExtraMiB, func(b rejoinResult) float64 {
 			return (float64(b.Joiner) - float64(lo.Joiner)) / (1 << 20)
@@ -224,7 +225,8 @@ func (f *fleet) killAndRejoin(ctx context.Context, c joinCase, warmUp time.Durat
 	}
 	peaks := make([]uint64, len(f.servers))
 	err = f.eachServer(ctx, command{Do: doPeak}, requestTimeout, func(i int, e event) { peaks[i] = e.Memory })
-	b.Joiner, peaks[victims[0]] = peaks[victims[0]], 0
+	b.Joiner = peaks[victims[0]]
+	peaks[victims[0]] = 0
 	b.Others = slices.Max(peaks)
 	return b, err
 }

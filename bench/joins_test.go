@@ -47,7 +47,8 @@ func TestWriteJoins(t *testing.T) {
 	small := []rejoinResult{{Joiner: 50 << 20, Others: 60 << 20}, {Joiner: 55 << 20, Others: 55 << 20}}
 	large := []rejoinResult{{Recovery: 2 * time.Second, P99Before: 2, P99During: 3, Joiner: 150 << 20,
 		Others: 70 << 20}}
-	dir, c := t.TempDir(), joinCase{name: "a backup", goal: 3, maxSlowdown: 2, maxExtraMiB: 64}
+	dir := t.TempDir()
+	c := joinCase{name: "a backup", goal: 3, maxSlowdown: 2, maxExtraMiB: 64}
 	if err := writeJoins(dir, &conditions{}, c.rows(large, small)); err != nil {
 		t.Fatal(err)
 	}

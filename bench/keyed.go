@@ -38,7 +38,9 @@ func keyedSystem(name string, w workload) system {
 
 func withWorkload(s system, w workload) system {
 	newServer := s.server
-	s.workload, s.unary, s.passive = w, true, w.primaryOnly
+	s.workload = w
+	s.unary = true
+	s.passive = w.primaryOnly
 	s.server = func(cfg serverConfig, app *adder, m *meter) (server, error) {
 		app.workload = w
 		return newServer(cfg, app, m)

@@ -25,7 +25,9 @@ var keysFigures = []keysFigure{
 
 // keysMain runs the keys subcommand, which prints the cost of tables and keys as name=value lines.
 func keysMain(args []string, out, errOut io.Writer) error {
-	cfg, rows, only := quickConfig(), 1_000_000, ""
+	cfg := quickConfig()
+	rows := 1_000_000
+	only := ""
 	err := parse("keys", args, errOut, func(f *flag.FlagSet) {
 		f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of measurement windows per system")
 		f.DurationVar(&cfg.Window, "window", 500*time.Millisecond, "duration of one measurement window")
@@ -65,7 +67,8 @@ func keysMain(args []string, out, errOut io.Writer) error {
 
 // write measures and prints the figure.
 func (f keysFigure) write(cfg config, out, progress io.Writer) error {
-	cfg.Systems, cfg.Callers = []string{f.system, f.baseline}, []int{f.callers}
+	cfg.Systems = []string{f.system, f.baseline}
+	cfg.Callers = []int{f.callers}
 	ctx, cancel := interruptible(cfg.limit())
 	defer cancel()
 	r, err := measure(ctx, cfg, progress)
@@ -73,7 +76,8 @@ func (f keysFigure) write(cfg config, out, progress io.Writer) error {
 		return err
 	}
 	// Compare the windows directly: a workload that waits does not scale with the machine's speed.
-	m, ratios := findMetric(f.metric), []float64(nil)
+	m := findMetric(f.metric)
+	ratios := []float64(nil)
 	for _, a := range r.roundsFor(f.system, f.callers) {
 		for _, b := range r.roundsFor(f.baseline, f.callers) {
 			if a.Number == b.Number {

@@ -28,14 +28,18 @@ type nested struct {
 // nestedIn returns a variant of base that runs two chained services.
 func nestedIn(base system, name string) system {
 	s := base
-	s.name, s.unary, s.nested = name, true, true
+	s.name = name
+	s.unary = true
+	s.nested = true
 	s.server = func(cfg serverConfig, app *adder, m *meter) (server, error) {
 		lis, err := net.Listen("tcp", anyPort)
 		if err != nil {
 			return nil, err
 		}
-		n, other := &nested{app: app, downstream: m.listen(lis)}, cfg
-		other.group, other.peers = groupName(cfg.group, cfg.groups), anyPort
+		n := &nested{app: app, downstream: m.listen(lis)}
+		other := cfg
+		other.group = groupName(cfg.group, cfg.groups)
+		other.peers = anyPort
 		if n.second, err = base.server(other, newAdder(), m); err != nil {
 			return nil, err
 		}
@@ -88,14 +92,16 @@ func (n *nested) serve(ctx context.Context, lis net.Listener) error {
 
 // status returns the first service's status, with the events of both.
 func (n *nested) status() groupStatus {
-	s, other := n.first.status(), n.second.status()
+	s := n.first.status()
+	other := n.second.status()
 	s.Events += other.Events + other.Epoch
 	return s
 }
 
 // state summarizes the calls that both services have executed.
 func (n *nested) state() state {
-	s, other := n.first.state(), n.second.state()
+	s := n.first.state()
+	other := n.second.state()
 	return state{Adds: min(s.Adds, other.Adds), Sum: min(s.Sum, other.Sum), History: fold(s.History, other.History)}
 }
 
@@ -109,14 +115,16 @@ func (n nestedRaft) peerAddr() string {
 }
 
 func (n nestedRaft) join(ctx context.Context, all []peer) error {
-	firsts, seconds, downstream := make([]peer, len(all)), make([]peer, len(all)),
-		&retryingClient{attempt: requestTimeout}
+	firsts := make([]peer, len(all))
+	seconds := make([]peer, len(all))
+	downstream := &retryingClient{attempt: requestTimeout}
 	for i, p := range all {
 		addrs := strings.Fields(p.Addr)
 		if len(addrs) != 3 {
 			return fmt.Errorf("join: got %q, want three addresses", p.Addr)
 		}
-		firsts[i], seconds[i] = p, p
+		firsts[i] = p
+		seconds[i] = p
 		firsts[i].Addr, seconds[i].Addr = addrs[0], addrs[1]
 		c, err := n.client(addrs[2])
 		if err != nil {

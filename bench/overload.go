@@ -59,7 +59,9 @@ type overloadRun struct {
 // Understudy's figures as name=value lines.
 func overloadMain(args []string, out, errOut io.Writer) (err error) {
 	r := overloadRun{loads: []float64{lightLoad, 1.2, 2, overload}, progress: errOut, goodput: overload, quiet: 1}
-	names, path, short := "key,cpu", filepath.Join(plotsDir, "overload.svg"), false
+	names := "key,cpu"
+	path := filepath.Join(plotsDir, "overload.svg")
+	short := false
 	err = parse("overload", args, errOut, func(f *flag.FlagSet) {
 		f.DurationVar(&r.window, "window", 4*time.Second, "duration of each load; twice that at 3 times the capacity")
 		f.StringVar(&names, "bottlenecks", names, "comma-separated `names`: key, cpu")
@@ -80,8 +82,10 @@ func overloadMain(args []string, out, errOut io.Writer) (err error) {
 	}
 	defer func() { err = errors.Join(err, etcd.Stop()) }()
 	compared := []string{"understudy", "plain", "hashicorp"}
-	if r.etcd = etcd.Addr; short {
-		compared, r.loads = compared[:1], []float64{lightLoad, overload}
+	r.etcd = etcd.Addr
+	if short {
+		compared = compared[:1]
+		r.loads = []float64{lightLoad, overload}
 	}
 	var charts []chart
 	for bottleneck := range strings.SplitSeq(names, ",") {
@@ -194,7 +198,8 @@ func offer(ctx context.Context, f *fleet, l openLoad, drain bool) (step loadStep
 		u = u.since(append(usedBefore.servers, usedBefore.client)[i])
 		step.cpu = append(step.cpu, (u.User + u.System).Round(time.Millisecond))
 	}
-	if step.openReport = *e.Open; !drain {
+	step.openReport = *e.Open
+	if !drain {
 		return step, nil
 	}
 	var executed uint64
@@ -205,7 +210,8 @@ func offer(ctx context.Context, f *fleet, l openLoad, drain bool) (step loadStep
 			sum += server.State.Adds
 		}
 		if sum != executed || changedAt.IsZero() {
-			executed, changedAt = sum, time.Now()
+			executed = sum
+			changedAt = time.Now()
 		}
 		return errors.Join(v.checkFormed(), errorIf(time.Since(changedAt) < 10*pollInterval, "calls are running"))
 	})

@@ -90,7 +90,8 @@ func (l *load) offerAs(
 			now := time.Now()
 			mu.Lock()
 			defer mu.Unlock()
-			if o.Offered++; status.Code(err) == codes.ResourceExhausted {
+			o.Offered++
+			if status.Code(err) == codes.ResourceExhausted {
 				o.Rejected++
 			} else if err == nil {
 				o.Succeeded, o.Slowest = o.Succeeded+1, max(o.Slowest, now.Sub(arrival))

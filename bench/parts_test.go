@@ -19,7 +19,9 @@ func add(t *testing.T, a *adder, key string, delta int64) {
 
 func TestAdderHistoryAndSnapshot(t *testing.T) {
 	t.Parallel()
-	a, b, other := newAdder(), newAdder(), newAdder()
+	a := newAdder()
+	b := newAdder()
+	other := newAdder()
 	add(t, a, "x", 1)
 	add(t, a, "y", 2)
 	add(t, other, "y", 2)
@@ -59,7 +61,8 @@ func TestFillAddsKeysWithoutCountingCalls(t *testing.T) {
 // A process counts its own side of each connection.
 func TestMeterCountsTraffic(t *testing.T) {
 	t.Parallel()
-	servers, clients := newMeter(0), newMeter(0)
+	servers := newMeter(0)
+	clients := newMeter(0)
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

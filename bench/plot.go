@@ -68,13 +68,15 @@ func writeGrid(path string, columns int, charts []chart) error {
 		if err != nil {
 			return err
 		}
-		p.X.Min, p.Legend = 0, plot.NewLegend()
+		p.X.Min = 0
+		p.Legend = plot.NewLegend()
 		p.Draw(tiles.At(canvas, i%columns, i/columns))
 	}
 	entries := draw.Tiles{Rows: 1, Cols: len(charts[0].lines), PadLeft: 3 * chartMargin, PadTop: chartMargin / 2}
 	for i, l := range charts[0].lines {
 		p := plot.New()
-		p.Legend.Top, p.Legend.Left = true, true
+		p.Legend.Top = true
+		p.Legend.Left = true
 		if err := charts[0].add(p, i, l); err != nil {
 			return err
 		}
@@ -114,12 +116,15 @@ func (c chart) plot() (*plot.Plot, error) {
 	p := plot.New()
 	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = c.title, c.x, c.y
 	p.BackgroundColor = color.White
-	p.Legend.Top, p.Legend.Left = true, true
+	p.Legend.Top = true
+	p.Legend.Left = true
 	if c.logX {
-		p.X.Scale, p.X.Tick.Marker = plot.LogScale{}, plot.TickerFunc(logTicks)
+		p.X.Scale = plot.LogScale{}
+		p.X.Tick.Marker = plot.TickerFunc(logTicks)
 	}
 	if c.logY {
-		p.Y.Scale, p.Y.Tick.Marker = plot.LogScale{}, plot.TickerFunc(logTicks)
+		p.Y.Scale = plot.LogScale{}
+		p.Y.Tick.Marker = plot.TickerFunc(logTicks)
 	}
 	p.Add(plotter.NewGrid())
 	for i, l := range c.lines {
@@ -149,7 +154,8 @@ func (c chart) add(p *plot.Plot, i int, l line) error {
 		return err
 	}
 	drawn.Color, points.Color = plotutil.Color(i), plotutil.Color(i)
-	drawn.Dashes, points.Shape = plotutil.Dashes(i/7), plotutil.Shape(i)
+	drawn.Dashes = plotutil.Dashes(i / 7)
+	points.Shape = plotutil.Shape(i)
 	if c.steps {
 		drawn.StepStyle = plotter.PostStep
 		p.Add(drawn)

@@ -37,7 +37,8 @@ func (p *profiler) begin(path string) error {
 	if err != nil {
 		return err
 	}
-	p.path, p.cpu = path, f
+	p.path = path
+	p.cpu = f
 	runtime.SetMutexProfileFraction(mutexFraction)
 	return pprof.StartCPUProfile(f)
 }

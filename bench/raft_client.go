@@ -42,7 +42,8 @@ func (r *retryingClient) Add(
 			return reply, err
 		}
 		if status.Code(err) == codes.DeadlineExceeded {
-			slow, since = index+1, time.Now()
+			slow = index + 1
+			since = time.Now()
 		}
 		n := int64(len(r.servers))
 		next := (index + 1) % n

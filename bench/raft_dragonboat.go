@@ -68,7 +68,8 @@ func startDragonboat(cfg serverConfig, app *adder, m *meter) (string, startNode,
 	return addr, func(_ context.Context, self peer, all []peer) (consensusNode, error) {
 		hostConfig := dragonconfig.NodeHostConfig{NodeHostDir: "/dragonboat", RTTMillisecond: tick, RaftAddress: addr,
 			ListenAddress: listen}
-		hostConfig.Expert.FS, hostConfig.Expert.LogDBFactory = vfs.NewMem(), tan.Factory
+		hostConfig.Expert.FS = vfs.NewMem()
+		hostConfig.Expert.LogDBFactory = tan.Factory
 		host, err := dragonboat.NewNodeHost(hostConfig)
 		if err != nil {
 			return nil, err
@@ -77,7 +78,10 @@ func startDragonboat(cfg serverConfig, app *adder, m *meter) (string, startNode,
 		for _, p := range all {
 			members[p.ID] = p.Addr
 		}
-		n.host, n.session, n.self, n.nodes = host, host.GetNoOPSession(dragonShard), self.ID, len(all)
+		n.host = host
+		n.session = host.GetNoOPSession(dragonShard)
+		n.self = self.ID
+		n.nodes = len(all)
 		return n, host.StartReplica(members, false, func(uint64, uint64) statemachine.IStateMachine {
 			return dragonboatFSM{app}
 		}, dragonconfig.Config{

@@ -138,12 +138,15 @@ func (n *etcdMember) add(ctx context.Context, r *counter.AddRequest) (int64, err
 		case err != nil:
 			return 0, err
 		case t.Succeeded:
-			k.value, k.revision = value, t.Header.GetRevision()
+			k.value = value
+			k.revision = t.Header.GetRevision()
 			return value, nil
 		}
-		k.value, k.revision = 0, 0
+		k.value = 0
+		k.revision = 0
 		for _, kv := range t.Responses[0].GetResponseRange().GetKvs() {
-			k.value, k.revision = valueOf(kv.GetValue()), kv.GetModRevision()
+			k.value = valueOf(kv.GetValue())
+			k.revision = kv.GetModRevision()
 		}
 	}
 }

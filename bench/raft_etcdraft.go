@@ -80,7 +80,8 @@ func startEtcdraft(cfg serverConfig, app *adder, m *meter) (string, startNode, e
 		n.tick = tightElection / raftElectionTicks
 	}
 	return lis.Addr().String(), func(_ context.Context, self peer, all []peer) (consensusNode, error) {
-		n.self, n.nodes = self.ID, len(all)
+		n.self = self.ID
+		n.nodes = len(all)
 		core, err := raft.NewRawNode(&raft.Config{
 			ID: self.ID, ElectionTick: raftElectionTicks, HeartbeatTick: 1, Storage: n.storage,
 			MaxSizePerMsg: raftMessage, MaxInflightMsgs: raftInflight,
@@ -178,7 +179,8 @@ func (n *raftNode) propose(p proposal) {
 		id := n.self<<56 | n.lastID
 		binary.BigEndian.PutUint64(p.request, id)
 		n.waiting[id] = p.done
-		entries, ids = append(entries, &raftpb.Entry{Data: p.request}), append(ids, id)
+		entries = append(entries, &raftpb.Entry{Data: p.request})
+		ids = append(ids, id)
 		if len(entries) == raftQueue {
 			break
 		}
@@ -304,7 +306,8 @@ func (n *raftNode) snapshot() error {
 }
 
 func (n *raftNode) restore(s *raftpb.Snapshot) error {
-	n.applied, n.members = s.GetMetadata().GetIndex(), s.GetMetadata().GetConfState()
+	n.applied = s.GetMetadata().GetIndex()
+	n.members = s.GetMetadata().GetConfState()
 	n.snapshotIndex = n.applied
 	return errors.Join(n.storage.ApplySnapshot(s), n.adder.Restore(bytes.NewReader(s.GetData())))
 }

@@ -65,12 +65,16 @@ func newHashicorp(cfg serverConfig, app *adder, m *meter, onDisk bool) (string, 
 	n.transport = raft.NewNetworkTransportWithLogger(stream, hashicorpPool, hashicorpTimeout, log)
 	return lis.Addr().String(), func(_ context.Context, self peer, all []peer) (consensusNode, error) {
 		c := raft.DefaultConfig()
-		c.LocalID, c.Logger = raft.ServerID(self.Name), log
+		c.LocalID = raft.ServerID(self.Name)
+		c.Logger = log
 		if cfg.tight {
-			c.HeartbeatTimeout, c.ElectionTimeout, c.LeaderLeaseTimeout = tightElection, tightElection, tightElection
+			c.HeartbeatTimeout = tightElection
+			c.ElectionTimeout = tightElection
+			c.LeaderLeaseTimeout = tightElection
 			c.CommitTimeout = tightElection / 10
 		}
-		store, snapshots := hashicorpStore(raft.NewInmemStore()), raft.SnapshotStore(raft.NewInmemSnapshotStore())
+		store := hashicorpStore(raft.NewInmemStore())
+		snapshots := raft.SnapshotStore(raft.NewInmemSnapshotStore())
 		if onDisk {
 			var err error
 			if snapshots, err = n.open(filepath.Join(cfg.dir, self.Name), log); err != nil {
@@ -91,7 +95,8 @@ func newHashicorp(cfg serverConfig, app *adder, m *meter, onDisk bool) (string, 
 		if app.kv {
 			return n.startKV(c, self, store, snapshots)
 		}
-		c.SnapshotThreshold, c.SnapshotInterval = snapshotEntries, time.Second
+		c.SnapshotThreshold = snapshotEntries
+		c.SnapshotInterval = time.Second
 		n.raft, err = raft.NewRaft(c, hashicorpFSM{app}, store, store, snapshots, n.transport)
 		return n, err
 	}, nil

@@ -32,7 +32,9 @@ func TestRaftSystemsReplicateCalls(t *testing.T) {
 		}
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c.cfg.Request, c.cfg.Deadline, c.cfg.Tight = 100, 10*time.Second, true
+			c.cfg.Request = 100
+			c.cfg.Deadline = 10 * time.Second
+			c.cfg.Tight = true
 			s, ok := findSystem(c.system)
 			if !ok {
 				t.Fatal("unknown system")

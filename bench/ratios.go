@@ -107,7 +107,8 @@ func (r ratios) pairsFor(system string, callers int) (pairs []windowPair) {
 // must have at least minRounds elements.
 func medianInterval(values []float64) (low, high float64) {
 	slices.Sort(values)
-	n, k := len(values), 0
+	n := len(values)
+	k := 0
 	below := 0.0 // probability that at most k samples are below the median
 	for ; ; k++ {
 		below += math.Exp(logChoose(n, k) - float64(n)*math.Ln2)

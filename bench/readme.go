@@ -169,7 +169,9 @@ func (all figures) bars(rows []readmeRow) (*plot.Plot, error) {
 		if err != nil {
 			return nil, err
 		}
-		bars.Horizontal, bars.Color, bars.LineStyle.Width = true, plotutil.Color(2-i), 0
+		bars.Horizontal = true
+		bars.Color = plotutil.Color(2 - i)
+		bars.LineStyle.Width = 0
 		bars.Offset = barWidth/2 - vg.Length(i)*barWidth
 		p.Add(bars)
 		p.Legend.Add(series.title, bars)

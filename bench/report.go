@@ -52,7 +52,8 @@ func (r *report) writeJSON(out io.Writer) error {
 }
 
 func (r *report) writeText(out io.Writer) error {
-	m, cfg := r.Machine, r.Config
+	m := r.Machine
+	cfg := r.Config
 	fmt.Fprintf(out, "\n%v\n", m)
 	fmt.Fprintf(out, "%s, duration %v; load average %s before, %s after\n",
 		r.Begun.UTC().Format("2006-01-02 15:04 MST"), r.Took.Round(time.Second), r.LoadBefore, r.LoadAfter)

@@ -67,7 +67,8 @@ func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
 	cfg := revisionsConfig{config: config{
 		WarmUp: 100 * time.Millisecond, Replicas: 3, Request: 100, Deadline: 10 * time.Second,
 	}}
-	systems, callers := "reflected,stable", "1,16,64"
+	systems := "reflected,stable"
+	callers := "1,16,64"
 	err := parse("revisions", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&cfg.base, "base", "", "the `commit` that the working tree is compared with")
 		f.StringVar(&systems, "systems", systems, "comma-separated `names` of systems that exist in both revisions")

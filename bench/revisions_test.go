@@ -82,7 +82,8 @@ func TestCompareRevisionsAlternatesOrder(t *testing.T) {
 		t.Errorf("%d rounds, want %d", len(pairs), cfg.Rounds)
 	}
 	for _, p := range r.pairs {
-		first, second := p.windows[p.number%2], p.windows[1-p.number%2]
+		first := p.windows[p.number%2]
+		second := p.windows[1-p.number%2]
 		if ratio := p.ratio(revisionCPU); ratio <= 0 || !first.At.Before(second.At) {
 			t.Errorf("round %d: ratio %v, windows at %v and %v; want a positive ratio and ascending times",
 				p.number, ratio, first.At, second.At)

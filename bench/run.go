@@ -55,7 +55,8 @@ func (b *bench) run(ctx context.Context) (err error) {
 			}
 		}
 	}
-	b.report.LoadAfter, b.report.Took = loadAverage(), time.Since(b.report.Begun)
+	b.report.LoadAfter = loadAverage()
+	b.report.Took = time.Since(b.report.Begun)
 	for _, f := range b.fleets {
 		err = errors.Join(err, f.check(ctx))
 	}
@@ -105,14 +106,17 @@ func (b *bench) round(ctx context.Context, number, callers int) error {
 				f.system.name, callers, callRate.value(w), callRate.value(after))
 		} else {
 			b.report.Disturbed++
-			if repeats++; repeats <= maxRetries {
+			repeats++
+			if repeats <= maxRetries {
 				before = after
 				continue
 			}
 			b.note("%s has no valid window in round %d at %d callers; the machine is too busy", f.system.name, number+1,
 				callers)
 		}
-		before, i, repeats = after, i+1, 0
+		before = after
+		i = i + 1
+		repeats = 0
 	}
 	return nil
 }

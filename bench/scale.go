@@ -40,7 +40,8 @@ var scales = []series{
 			scaleCallers, scaleThink,
 		),
 		set: func(c *config, n int) {
-			c.Sessions, c.Think = n, scaleThink
+			c.Sessions = n
+			c.Think = scaleThink
 		},
 	},
 	{
@@ -124,11 +125,13 @@ func (s series) table(b *strings.Builder, reports []*report) {
 		row := []string{fmt.Sprint(s.values[i]), formatNumber(r.plain(findMetric("cpu"), scaleCallers))}
 		for _, system := range r.Config.Systems {
 			rounds := r.roundsFor(system, scaleCallers)
-			cpu, primary := figureOf(findMetric("cpu"), rounds), figureOf(findMetric("bytes_primary"), rounds)
-			headers, backups := fmt.Sprintf("%.0f", primary.Value-primary.Plain),
-				formatNumber(figureOf(findMetric("bytes_backups"), rounds).Value)
+			cpu := figureOf(findMetric("cpu"), rounds)
+			primary := figureOf(findMetric("bytes_primary"), rounds)
+			headers := fmt.Sprintf("%.0f", primary.Value-primary.Plain)
+			backups := formatNumber(figureOf(findMetric("bytes_backups"), rounds).Value)
 			if s.multiPrimary {
-				headers, backups = "", ""
+				headers = ""
+				backups = ""
 			}
 			row = append(row, fmt.Sprintf("%s × %.2f (%.2f-%.2f)",
 				formatNumber(cpu.Value), cpu.Ratio, cpu.Min, cpu.Max),

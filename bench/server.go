@@ -18,8 +18,10 @@ func serverMain(cfg serverConfig, in io.Reader, out, _ io.Writer) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	s, _ := findSystem(cfg.system)
-	m, app := newMeter(cfg.delay), newAdder()
-	app.cpuTime, app.bulk = cfg.turn, cfg.bulk
+	m := newMeter(cfg.delay)
+	app := newAdder()
+	app.cpuTime = cfg.turn
+	app.bulk = cfg.bulk
 	app.fill(cfg.filled)
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

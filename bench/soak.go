@@ -162,7 +162,8 @@ func (s *soak) members(ctx context.Context) (n int, leader *soakReplica) {
 		}
 		e, err := r.child.request(ctx, command{Do: doStatus}, requestTimeout)
 		if err == nil && e.Server != nil && e.Server.Status.IsLeader {
-			n, leader = e.Server.Status.Members, r
+			n = e.Server.Status.Members
+			leader = r
 		}
 	}
 	return n, leader
@@ -414,8 +415,10 @@ func (s *soak) evaluate(out io.Writer) error {
 	var early, late, hi float64 // maxima over the replicas
 	var err error
 	for i, r := range s.replicas {
-		before, after := r.average(1, 1+some), r.average(cycles-some, cycles)
-		early, late = max(early, before), max(late, after)
+		before := r.average(1, 1+some)
+		after := r.average(cycles-some, cycles)
+		early = max(early, before)
+		late = max(late, after)
 		for _, p := range r.curve {
 			hi = max(hi, p.Y)
 		}

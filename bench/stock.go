@@ -33,7 +33,8 @@ func addIdempotencyKey(ctx context.Context, method string, req, reply any, conn 
 
 // stockMain runs the stock subcommand, which prints the cost of stock clients as name=value lines.
 func stockMain(args []string, out, errOut io.Writer) error {
-	cfg, kills := quickConfig(), 15
+	cfg := quickConfig()
+	kills := 15
 	err := parse("stock", args, errOut, func(f *flag.FlagSet) {
 		f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of measurement windows per system")
 		f.DurationVar(&cfg.Window, "window", cfg.Window, "duration of one measurement window")
@@ -55,7 +56,8 @@ func stockMain(args []string, out, errOut io.Writer) error {
 
 func writeStockCPU(ctx context.Context, cfg config, out, progress io.Writer) error {
 	const callers = 64
-	cfg.Systems, cfg.Callers = []string{"hashicorp", "stock", "stock-idempotent"}, []int{callers}
+	cfg.Systems = []string{"hashicorp", "stock", "stock-idempotent"}
+	cfg.Callers = []int{callers}
 	r, err := measure(ctx, cfg, progress)
 	if err != nil {
 		return err
@@ -83,7 +85,8 @@ func writeStockPause(ctx context.Context, kills int, out, progress io.Writer) er
 			pauses[s] = append(pauses[s], 1000*c.trials[0].Gap.Slowest.Seconds())
 		}
 	}
-	stock, library := median(pauses["stock-idempotent"]), median(pauses["reflected"])
+	stock := median(pauses["stock-idempotent"])
+	library := median(pauses["reflected"])
 	fmt.Fprintf(out, "stock_pause_ms=%.1f\nlibrary_pause_ms=%.1f\nstock_pause_x_library=%.2f\n",
 		stock, library, stock/library)
 	return nil

@@ -111,12 +111,15 @@ func (cfg streamsConfig) measureMessages(ctx context.Context, progress io.Writer
 	if err != nil {
 		return nil, err
 	}
-	load.Systems, load.Callers, load.Sessions = load.Systems[:1], []int{singleStreams}, singleStreams
+	load.Systems = load.Systems[:1]
+	load.Callers = []int{singleStreams}
+	load.Sessions = singleStreams
 	many, err := measure(ctx, load, progress)
 	if err != nil {
 		return nil, err
 	}
-	cpu, p50 := findMetric("cpu"), findMetric("p50")
+	cpu := findMetric("cpu")
+	p50 := findMetric("p50")
 	row := func(label string, r *report, m metric, callers int, goal float64) resultRow {
 		rounds := r.roundsFor(cfg.system, callers)
 		return resultRow{label, figureOf(m, rounds).Plain, "×%.2f", m.ratios(rounds), goal}
@@ -190,7 +193,10 @@ func (f *fleet) measureSlowReader(ctx context.Context, cfg streamsConfig) ([]flo
 		}
 		if disturbed == nil {
 			rounds = append(rounds, round{Before: windows[0], Window: windows[1], After: windows[2]})
-		} else if disturbances++; disturbances > maxRetries {
+			continue
+		}
+		disturbances++
+		if disturbances > maxRetries {
 			return nil, disturbed
 		}
 	}

@@ -264,7 +264,8 @@ func (r *report) plots(dir string) error {
 	cpu := chart{title: "CPU per call against load", x: "callers", y: "CPU of all processes, µs/call", logX: true,
 		logY: true}
 	for _, name := range append([]string{systems[0].name}, r.Config.Systems...) {
-		latencies, cpus := line{name: name}, line{name: name}
+		latencies := line{name: name}
+		cpus := line{name: name}
 		for _, callers := range r.Config.Callers {
 			of := func(m metric) float64 {
 				if name == systems[0].name {

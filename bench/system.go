@@ -212,7 +212,8 @@ type replicaServer struct {
 }
 
 func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (server, error) {
-	logged, takeover := &eventLog{}, &atomic.Pointer[failover]{}
+	logged := &eventLog{}
+	takeover := &atomic.Pointer[failover]{}
 	onFailover := func(f replica.Failover) {
 		takeover.Store(&failover{Epoch: f.Epoch, Suspected: f.SuspectedAt, Elected: f.ElectedAt, Serving: f.ServingAt})
 	}

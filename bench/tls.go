@@ -17,7 +17,8 @@ import (
 // withTLS returns s with TLS on all connections except those to etcd. Only Understudy and
 // hashicorp/raft support it.
 func withTLS(s system) system {
-	newServer, dial := s.server, s.dial
+	newServer := s.server
+	dial := s.dial
 	s.name += "-tls"
 	s.server = func(cfg serverConfig, app *adder, m *meter) (server, error) {
 		cfg.tls = true

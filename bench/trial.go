@@ -157,11 +157,13 @@ func (f *fleet) revive(k fault, leader int) error {
 // finishTrial waits for the live servers to converge, verifies their state, and fills in t's phases
 // and duplicates.
 func (f *fleet) finishTrial(ctx context.Context, k fault, leader int, at time.Time, t *trial) error {
-	live, accept := f, view.checkFormed
+	live := f
+	accept := view.checkFormed
 	if f.system.raft && !k.stop {
 		rest := *f
 		rest.servers = append(append([]*child(nil), f.servers[:leader]...), f.servers[leader+1:]...)
-		live, accept = &rest, view.checkLeader
+		live = &rest
+		accept = view.checkLeader
 	}
 	known := f.expect.Adds + uint64(t.Gap.Calls)
 	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, errStateMismatch)
@@ -183,7 +185,8 @@ func (f *fleet) finishTrial(ctx context.Context, k fault, leader int, at time.Ti
 	if exactly && (t.Duplicates != 0 || now.Sum != f.expect.Sum+t.Gap.Sum) {
 		return fmt.Errorf("%w: state is %+v after %d successful calls", errStateMismatch, now, known)
 	}
-	f.expect.Adds, f.expect.Sum = now.Adds, now.Sum
+	f.expect.Adds = now.Adds
+	f.expect.Sum = now.Sum
 	return nil
 }
 

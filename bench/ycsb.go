@@ -183,7 +183,8 @@ func (f *fleet) ycsb(ctx context.Context, c command) (ycsbReport, error) {
 		err := v.checkExecuted(f.expect.Adds, false)
 		// The count is not part of a table, so a replica that has fetched a checkpoint has lost it.
 		if err != nil && !f.system.raft && v.events() != f.startEvents && v.haveExecutedEqually() {
-			f.rejoined, err = true, nil
+			f.rejoined = true
+			err = nil
 		}
 		return errors.Join(v.checkFormed(), err)
 	})

@@ -145,7 +145,8 @@ func (c *ycsbClient) offer(
 			writes++
 		}
 		time.Sleep(time.Until(at))
-		if queue <- op; l.Rate == 0 {
+		queue <- op
+		if l.Rate == 0 {
 			at = time.Now()
 		} else {
 			at = at.Add(time.Duration(c.random.ExpFloat64() / l.Rate * float64(time.Second)))

@@ -54,7 +54,8 @@ func throughputAt(points []ycsbPoint, limit time.Duration) (rate float64) {
 		if p.P99 > limit {
 			continue
 		}
-		if rate = float64(p.Offered); i+1 < len(points) && points[i+1].P99 > limit {
+		rate = float64(p.Offered)
+		if i+1 < len(points) && points[i+1].P99 > limit {
 			next := points[i+1]
 			part := math.Log(float64(limit)/float64(p.P99)) / math.Log(float64(next.P99)/float64(p.P99))
 			rate += part * float64(next.Offered-p.Offered)
@@ -81,7 +82,8 @@ func (r ycsbResults) writeRatios(out io.Writer) {
 	r.each(func(name, _ string, p ycsbPanel) {
 		for _, limit := range ycsbLimits {
 			for _, pair := range [][2]string{{"default", "hashicorp"}, {"rpc", "hashicorp"}, {"default", "rpc"}} {
-				a, b := throughputAt(p.Curves[pair[0]], limit), throughputAt(p.Curves[pair[1]], limit)
+				a := throughputAt(p.Curves[pair[0]], limit)
+				b := throughputAt(p.Curves[pair[1]], limit)
 				if a > 0 && b > 0 {
 					fmt.Fprintf(out, "ycsb_%s_%s_x_%s_%v=%.2f\n", name, pair[0], pair[1], limit, a/b)
 				}
@@ -132,7 +134,8 @@ func (p ycsbPanel) table() [][]string {
 	}
 	rows[0] = append(rows[0], "p50 at its lowest load, ms")
 	for _, curve := range ycsbCurves {
-		row, points := []string{curve.title}, p.Curves[curve.name]
+		row := []string{curve.title}
+		points := p.Curves[curve.name]
 		if len(points) == 0 { // the panel was saved before the system was added or renamed
 			continue
 		}

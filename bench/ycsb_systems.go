@@ -130,7 +130,8 @@ func (n *hashicorp) startKV(
 	c *raft.Config, self peer, store hashicorpStore, snapshots raft.SnapshotStore,
 ) (consensusNode, error) {
 	c.SnapshotThreshold = math.MaxUint64 // see snapshotIfDue
-	c.BatchApplyCh, c.MaxAppendEntries = true, ycsbWorkers
+	c.BatchApplyCh = true
+	c.MaxAppendEntries = ycsbWorkers
 	log, err := raft.NewLogCache(2*ycsbWorkers, store)
 	if err != nil {
 		return nil, err
@@ -195,8 +196,10 @@ func (n *hashicorpKV) Apply(l *raft.Log) any {
 // snapshotIfDue gives Raft the checkpoint policy of Understudy: a snapshot is due when the log has
 // twice the size of the state, and at least 32 MiB.
 func (n *hashicorpKV) snapshotIfDue(entrySize int) {
-	if n.logged += entrySize; n.logged >= max(32<<20, int(n.snapshotRatio*float64(len(n.records)*recordSize))) {
-		n.logged, n.snapshotRatio = 0, 2
+	n.logged += entrySize
+	if n.logged >= max(32<<20, int(n.snapshotRatio*float64(len(n.records)*recordSize))) {
+		n.logged = 0
+		n.snapshotRatio = 2
 		go n.raft.Snapshot() // waits for this goroutine, and logs a failure
 	}
 }
@@ -205,7 +208,8 @@ func (n *hashicorpKV) snapshotIfDue(entrySize int) {
 func (n *hashicorpKV) Snapshot() (raft.FSMSnapshot, error) {
 	n.recordsMu.RLock()
 	defer n.recordsMu.RUnlock()
-	records, writes := maps.Clone(n.records), n.adder.state().Adds
+	records := maps.Clone(n.records)
+	writes := n.adder.state().Adds
 	return hashicorpSnapshot(func(w io.Writer) error {
 		if err := binary.Write(w, binary.BigEndian, writes); err != nil {
 			return err
@@ -240,7 +244,8 @@ func (n *hashicorpKV) Restore(snapshot io.ReadCloser) error {
 	defer n.recordsMu.Unlock()
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.records, n.summary.Adds = records, writes
+	n.records = records
+	n.summary.Adds = writes
 	return nil
 }
 

@@ -60,7 +60,8 @@ func (a *authenticator) getToken(ctx, clientCtx context.Context, conn *grpc.Clie
 		a.login = &login{conn: conn, done: make(chan struct{})}
 		go a.logIn(clientCtx, a.login, min(a.failures, maxLoginDoublings))
 	}
-	token, l := a.token, a.login
+	token := a.token
+	l := a.login
 	a.mu.Unlock()
 	if token != "" {
 		return token, nil
@@ -95,15 +96,22 @@ func (a *authenticator) logIn(ctx context.Context, l *login, doublings int) {
 	case errors.Is(cause, rpctypes.ErrAuthNotEnabled):
 		l.token = placeholderToken
 	case errors.Is(ctx.Err(), context.Canceled):
-		l.err, a.login = errLoginAbandoned, nil
+		l.err = errLoginAbandoned
+		a.login = nil
 		return
 	case isRejected(cause):
-		l.err, l.retryAt = err, time.Now().Add(jitter(loginBackoff<<doublings))
+		l.err = err
+		l.retryAt = time.Now().Add(jitter(loginBackoff << doublings))
 	default:
-		l.err, l.retryAt = err, time.Now().Add(jitter(hedgeDelay<<doublings))
+		l.err = err
+		l.retryAt = time.Now().Add(jitter(hedgeDelay << doublings))
 	}
-	if a.failures++; l.err == nil {
-		a.token, a.login, a.failures, a.stalledSince = l.token, nil, 0, time.Time{}
+	a.failures++
+	if l.err == nil {
+		a.token = l.token
+		a.login = nil
+		a.failures = 0
+		a.stalledSince = time.Time{}
 	}
 }
 

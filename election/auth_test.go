@@ -42,7 +42,8 @@ func TestClientsShareOneLogin(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, etcd := grpc.NewServer(), &loginServer{stalled: make(chan struct{})}
+	s := grpc.NewServer()
+	etcd := &loginServer{stalled: make(chan struct{})}
 	pb.RegisterAuthServer(s, etcd)
 	pb.RegisterKVServer(s, etcd)
 	go func() { _ = s.Serve(lis) }()

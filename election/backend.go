@@ -253,7 +253,8 @@ func (e *election) Watch(ctx context.Context) <-chan State {
 	out := make(chan State, 1) // buffers the latest State
 	var last *Contents
 	e.backend.Watch(ctx, func(c Contents) {
-		if e.watchErr.Store(&c.Err); c.Err != nil {
+		e.watchErr.Store(&c.Err)
+		if c.Err != nil {
 			return
 		}
 		if last != nil && last.Record.Encoded() == c.Record.Encoded() && slices.Equal(last.Replicas, c.Replicas) {

@@ -96,7 +96,8 @@ type endpoint struct {
 
 func encodeReplica(r Replica) string {
 	e := endpoint{Addr: r.Addr, Metadata: r}
-	e.Metadata.Name, e.Metadata.Addr = "", ""
+	e.Metadata.Name = ""
+	e.Metadata.Addr = ""
 	b, err := json.Marshal(e)
 	if err != nil {
 		panic(err) // strings and integers always marshal
@@ -114,6 +115,7 @@ func decodeReplica(name, value string) (Replica, error) {
 		err = fmt.Errorf("unsupported Op %d", e.Op)
 	}
 	r := e.Metadata
-	r.Name, r.Addr = name, e.Addr
+	r.Name = name
+	r.Addr = e.Addr
 	return r, cmp.Or(err, r.Validate())
 }

@@ -65,7 +65,8 @@ func TestStoredFormat(t *testing.T) {
 
 func TestMalformedRegistrationsAreIgnored(t *testing.T) {
 	t.Parallel()
-	k, valid := keysOf(DefaultPrefix, "g"), encodeReplica(Replica{Member: a255, Addr: "h:1"})
+	k := keysOf(DefaultPrefix, "g")
+	valid := encodeReplica(Replica{Member: a255, Addr: "h:1"})
 	for _, tt := range []struct{ name, value string }{
 		{"a", valid + strings.Repeat(" ", maxRegistration)},
 		{"a", "[]"},

@@ -93,7 +93,8 @@ func acquireClient(endpoints []string, a account) (*sharedClient, error) {
 
 // release requires sharedClients.
 func (c *sharedClient) release() {
-	if c.users--; c.users == 0 {
+	c.users--
+	if c.users == 0 {
 		delete(sharedClients.open, c.account)
 		_ = c.Close() // fails only if it is already closed
 	}

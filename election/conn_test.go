@@ -27,11 +27,13 @@ func TestConnsShareClientUntilLastCloses(t *testing.T) {
 	if secondClient() != shared || otherEndpoint() == shared || otherUser() == shared {
 		t.Fatal("want a shared client exactly for equal endpoints and credentials")
 	}
-	_, _ = first.Close(), first.Close()
+	_ = first.Close()
+	_ = first.Close()
 	if shared.Ctx().Err() != nil {
 		t.Fatal("the client was closed while in use")
 	}
-	if _ = second.Close(); shared.Ctx().Err() == nil {
+	_ = second.Close()
+	if shared.Ctx().Err() == nil {
 		t.Error("the client outlives its last user")
 	}
 	if _, client := connect(t, "127.0.0.1:1", ""); client() == shared {
@@ -54,7 +56,8 @@ func TestSetEndpointsMovesOnlyItsOwnGroups(t *testing.T) {
 	if err := moving.SetEndpoints(nil); err == nil || moved().Ctx().Err() != nil {
 		t.Errorf("without endpoints: got %v, want an error and an open client", err)
 	}
-	if _ = moving.Close(); moving.SetEndpoints([]string{"127.0.0.1:3"}) == nil {
+	_ = moving.Close()
+	if moving.SetEndpoints([]string{"127.0.0.1:3"}) == nil {
 		t.Error("a closed connection acquired a client")
 	}
 }

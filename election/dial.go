@@ -45,7 +45,8 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 	var stream []grpc.StreamClientInterceptor
 	auth := &clientAuth{account: account{tls: tls, user: username, password: password}}
 	if username != "" {
-		unary, stream = append(unary, auth.unary), append(stream, auth.stream)
+		unary = append(unary, auth.unary)
+		stream = append(stream, auth.stream)
 	}
 	client, err := clientv3.New(clientv3.Config{
 		TLS:                  tls,
@@ -71,7 +72,8 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 	if err != nil {
 		return nil, err
 	}
-	redial.client, auth.client = client, client
+	redial.client = client
+	auth.client = client
 	context.AfterFunc(client.Ctx(), auth.release)
 	return client, nil
 }

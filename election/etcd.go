@@ -116,7 +116,8 @@ func (e *etcd) Problem(ctx context.Context) error {
 func (e *etcd) Commit(ctx context.Context, c Commit) error {
 	// Revisions can coincide in a replacement store, so also compare the record's value, which
 	// includes the offset, and the registrations' leases.
-	all, key := c.Base.Version.(entries), e.keys.record()
+	all := c.Base.Version.(entries)
+	key := e.keys.record()
 	conditions := []clientv3.Cmp{unchanged(key, all[key].mod)}
 	if stored, ok := all[key]; ok {
 		conditions = append(conditions, clientv3.Compare(clientv3.Value(key), "=", stored.value))

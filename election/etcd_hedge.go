@@ -72,13 +72,16 @@ func hedge[T any](
 		took      time.Duration
 		abandoned bool // canceled or timed out by hedge itself
 	}
-	results, returned := make(chan result), make(chan struct{})
+	results := make(chan result)
+	returned := make(chan struct{})
 	defer close(returned)
 	outstanding := map[int]context.CancelFunc{}
-	oldest, limit := 0, attemptTimeout
+	oldest := 0
+	limit := attemptTimeout
 	delay := latency.hedgeDelay()
 	if deadline, ok := ctx.Deadline(); ok { // let the first attempt run until the deadline: etcd may only be slow
-		oldest, limit = 1, max(attemptTimeout, time.Until(deadline))
+		oldest = 1
+		limit = max(attemptTimeout, time.Until(deadline))
 		delay = max(hedgeDelay, min(delay, time.Until(deadline)/3)) // the estimate may be outdated
 	}
 	startAttempt := func() {
@@ -128,7 +131,8 @@ func hedge[T any](
 			if r.abandoned { // wait for another attempt
 				continue
 			}
-			resp, err = r.resp, r.err
+			resp = r.resp
+			err = r.err
 			if v == attemptRejected {
 				counts.rejected++
 				timer.Reset(r.took + hedgeDelay) // the outcome is known only if the others respond too

@@ -24,7 +24,8 @@ func runHedge(
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
-	start, next := time.Now(), make(chan fakeMember, 1000)
+	start := time.Now()
+	next := make(chan fakeMember, 1000)
 	for _, m := range members {
 		next <- m
 	}
@@ -56,7 +57,8 @@ func runHedge(
 // failure is returned immediately. Delays have 20% jitter.
 func TestHedge(t *testing.T) {
 	t.Parallel()
-	never, quick := fakeMember{after: -1}, fakeMember{after: time.Millisecond}
+	never := fakeMember{after: -1}
+	quick := fakeMember{after: time.Millisecond}
 	for _, test := range []struct {
 		name    string
 		limit   time.Duration
@@ -134,7 +136,8 @@ func TestHedgeAdaptsToSlowStore(t *testing.T) {
 				t.Errorf("request %d to a slow store made %d attempts, want 1", i, counts.started)
 			}
 		}
-		never, quick := fakeMember{after: -1}, fakeMember{after: time.Millisecond}
+		never := fakeMember{after: -1}
+		quick := fakeMember{after: time.Millisecond}
 		for i, limit := range []time.Duration{3 * time.Second, 2 * hedgeDelay} { // the first hedge finds a fast member
 			if _, _, _, err := runHedge(t, &latency, limit, never, quick); err != nil {
 				t.Errorf("request %d to a fast store with a hung member: %v", i, err)
@@ -154,7 +157,8 @@ func TestHedgeAvoidsHungMemberAfterSlowPeriod(t *testing.T) {
 			for range test.slowRequests {
 				latency.observe(4 * time.Second)
 			}
-			never, quick := fakeMember{after: -1}, fakeMember{after: time.Millisecond}
+			never := fakeMember{after: -1}
+			quick := fakeMember{after: time.Millisecond}
 			if _, _, took, err := runHedge(t, &latency, test.limit, never, quick); err != nil || took > test.within {
 				t.Errorf("%+v: hedge returned after %v with error %v", test, took, err)
 			}

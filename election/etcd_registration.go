@@ -178,7 +178,8 @@ func (r *registration) run(ctx context.Context, l *lease) {
 			return
 		}
 		r.e.log.Warn("registration lapsed; re-registering", "replica", r.replica.Member, "err", err)
-		if l = r.reregister(ctx); l == nil {
+		l = r.reregister(ctx)
+		if l == nil {
 			return
 		}
 	}
@@ -192,7 +193,8 @@ func (r *registration) reregister(ctx context.Context) *lease {
 		cancel()
 		if err == nil {
 			r.mu.Lock()
-			r.lease, r.newest = l.id, max(r.newest, l.rev)
+			r.lease = l.id
+			r.newest = max(r.newest, l.rev)
 			r.mu.Unlock()
 			return l
 		}
@@ -227,7 +229,8 @@ const renewalsPerKeyCheck = 3
 // returns the cause. It polls the key, because a watch could be stuck on a hung etcd member.
 // The registrations of a process are renewed together, so that their requests share wake-ups.
 func (r *registration) keepAlive(ctx context.Context, l *lease) error {
-	interval, now := min(l.ttl/3, time.Second).Round(100*time.Millisecond), clock.System()
+	interval := min(l.ttl/3, time.Second).Round(100 * time.Millisecond)
+	now := clock.System()
 	for renewals, start := 1, l.renewed; ; renewals++ {
 		select {
 		case <-time.After(min(now.UntilTick(interval), interval-time.Since(start))): // skip no tick if etcd is slow

@@ -19,7 +19,8 @@ func ExampleElection_handover() {
 		}
 	}
 	e := memory.NewStore().Client("greeter") // in production: election.NewEtcd
-	a, b := election.Member{Name: "a", Incarnation: 1}, election.Member{Name: "b", Incarnation: 1}
+	a := election.Member{Name: "a", Incarnation: 1}
+	b := election.Member{Name: "b", Incarnation: 1}
 	primary, err := e.Register(ctx, election.Replica{Member: a, Addr: "a:7000"}, election.Member{})
 	check(err)
 	_, err = e.Register(ctx, election.Replica{Member: b, Addr: "b:7000"}, election.Member{})

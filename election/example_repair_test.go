@@ -11,15 +11,21 @@ import (
 
 // A restored store lists an evicted replica as in sync. Repair writes the latest record back.
 func ExampleElection_repair() {
-	a, b := election.Member{Name: "a", Incarnation: 1}, election.Member{Name: "b", Incarnation: 1}
+	a := election.Member{Name: "a", Incarnation: 1}
+	b := election.Member{Name: "b", Incarnation: 1}
 	store := memory.NewStore()
 	store.Tamper("greeter", func(s *election.State) {
-		s.Group.ID, s.Primary, s.Epoch, s.InSyncRevision, s.InSync = 1, a, 2, 2, []election.Member{a, b}
+		s.Group.ID = 1
+		s.Primary = a
+		s.Epoch = 2
+		s.InSyncRevision = 2
+		s.InSync = []election.Member{a, b}
 	})
 
 	stale := store.State("greeter")
 	latest := stale
-	latest.Revision, latest.InSync = 10, []election.Member{a}
+	latest.Revision = 10
+	latest.InSync = []election.Member{a}
 	if err := store.Client("greeter").Repair(context.Background(), stale, latest); err != nil {
 		log.Fatal(err)
 	}

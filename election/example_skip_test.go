@@ -10,7 +10,9 @@ import (
 
 // An operator's tool skips the entry that the replicas have reported in replica.Status.Poison.
 func ExampleElection_skip() {
-	ctx, store := context.Background(), memory.NewStore().Client("greeter") // in production: election.NewEtcd
+	// in production: election.NewEtcd
+	ctx := context.Background()
+	store := memory.NewStore().Client("greeter")
 	if err := store.Skip(ctx, "call-42-9f3a61c0", true); err != nil {
 		log.Fatal(err)
 	}

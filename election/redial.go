@@ -44,7 +44,8 @@ func (r *redialer) pick(conn *grpc.ClientConn) *grpc.ClientConn {
 
 func (r *redialer) unary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
 	invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	conn, responses := r.pick(conn), r.responses.Load()
+	conn = r.pick(conn)
+	responses := r.responses.Load()
 	defer time.AfterFunc(redialDelay, func() { r.redial(conn, responses) }).Stop()
 	err := invoke(ctx, method, req, reply, conn, opts...)
 	if err == nil {

@@ -139,7 +139,8 @@ type exitingStream struct {
 }
 
 func (s *exitingStream) RecvMsg(m any) error {
-	if s.calls++; s.calls == 2 {
+	s.calls++
+	if s.calls == 2 {
 		runtime.Goexit()
 	}
 	return s.ServerStream.RecvMsg(m)

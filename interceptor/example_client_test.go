@@ -19,7 +19,8 @@ import (
 )
 
 func ExampleUnaryClientInterceptor() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	stop := servePings(ctx, store)
 	defer stop()
 
@@ -42,7 +43,8 @@ func ExampleUnaryClientInterceptor() {
 }
 
 func ExampleStreamClientInterceptor() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	stop := servePings(ctx, store)
 	defer stop()
 

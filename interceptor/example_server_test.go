@@ -18,7 +18,9 @@ import (
 
 // The interceptors chain with other middleware.
 func ExampleUnaryServerInterceptor() {
-	ctx, store, service := context.Background(), memory.NewStore(), &visits{}
+	ctx := context.Background()
+	store := memory.NewStore()
+	service := &visits{}
 	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), pingStreams,
 		replica.WithStore(store.Client("visits")))
 	if err != nil {
@@ -56,7 +58,9 @@ func ExampleUnaryServerInterceptor() {
 
 // A server needs both interceptors, even if it has no streaming methods.
 func ExampleStreamServerInterceptor() {
-	ctx, store, service := context.Background(), memory.NewStore(), &visits{}
+	ctx := context.Background()
+	store := memory.NewStore()
+	service := &visits{}
 	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), pingStreams,
 		replica.WithStore(store.Client("visits")))
 	if err != nil {

@@ -54,7 +54,8 @@ func (*Memory) RequestSync() {}
 func (m *Memory) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		m.mu.Lock()
-		last, closed := m.last, m.closed
+		last := m.last
+		closed := m.closed
 		if m.changed == nil {
 			m.changed = make(chan struct{})
 		}

@@ -60,7 +60,9 @@ func NewBackup(h *History, epoch Epoch, start OrderNum) (*Backup, error) {
 		if err := b.adopt(table); err != nil {
 			return nil, err
 		}
-		b.started, b.validIn, b.base = true, epoch, start-1
+		b.started = true
+		b.validIn = epoch
+		b.base = start - 1
 	}
 	return b, nil
 }
@@ -373,10 +375,12 @@ func (b *Backup) Compact(k OrderNum) { b.h.compact(min(k, b.stable, b.executed))
 
 // LearnStable records the stable point reported by the primary of the given epoch.
 func (b *Backup) LearnStable(epoch Epoch, stable OrderNum) Changes {
-	if stable = min(stable, b.Last()); epoch != b.acknowledged || !b.started || stable <= b.stable {
+	stable = min(stable, b.Last())
+	if epoch != b.acknowledged || !b.started || stable <= b.stable {
 		return Changes{}
 	}
-	b.stable, b.stableIn = stable, epoch
+	b.stable = stable
+	b.stableIn = epoch
 	return Changes{Stable: true}
 }
 
@@ -407,7 +411,8 @@ func (b *Backup) Prepare(e Epoch) ([]Ordered, error) {
 		return nil, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
 	}
 	if e > b.acknowledged {
-		b.acknowledged, b.started = e, false
+		b.acknowledged = e
+		b.started = false
 	}
 	if b.diverged != 0 {
 		return nil, &DivergedError{b.diverged}
@@ -439,12 +444,15 @@ func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error
 	if err := b.checkStable(table); err != nil {
 		return Changes{}, err
 	}
-	b.acknowledged, b.started = e, false
+	b.acknowledged = e
+	b.started = false
 	if err := b.adopt(table); err != nil {
 		return Changes{}, err
 	}
 	b.h.prune(b.pendingDestOrder)
-	b.started, b.validIn, b.base = true, e, first-1
+	b.started = true
+	b.validIn = e
+	b.base = first - 1
 	clear(b.attached)
 	last := b.Last()
 	err = b.advance()
@@ -504,7 +512,8 @@ func (b *Backup) adopt(table epochTable) error {
 func (b *Backup) Clone() *Backup {
 	c := *b
 	c.h = b.h.clone()
-	c.pendingDestOrder, c.pendingByID = maps.Clone(b.pendingDestOrder), nil
+	c.pendingDestOrder = maps.Clone(b.pendingDestOrder)
+	c.pendingByID = nil
 	c.early = make(map[Session][]SeqNum, len(b.early))
 	for n, early := range b.early {
 		c.early[n] = slices.Clone(early)

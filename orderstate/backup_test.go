@@ -66,7 +66,8 @@ func TestSnapshotBeyondTheNewEpochHasDiverged(t *testing.T) {
 }
 
 func TestOrderedOpenMessageIsNotOverwritten(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	feed(t, b, p, 0)
 	b.AddMessage(opening(1, 'z'))
 	if m, _ := b.h.Lookup(MessageID{1, 0}); m.Nonce != (Nonce{'a'}) {
@@ -86,7 +87,8 @@ func TestOrderedOpenMessageIsNotOverwritten(t *testing.T) {
 }
 
 func TestNextReturnsEntriesWithoutMessages(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	order(t, p, message(1, 1, 0))
 	p.OrderAbort(1, 1, CallerGone, 1)
 	p.OrderBarrier(1)
@@ -102,7 +104,8 @@ func TestNextReturnsEntriesWithoutMessages(t *testing.T) {
 }
 
 func TestCompactKeepsUndispatchedEntries(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	feed(t, b, p, 0)
 	b.LearnStable(1, 1)
 	b.Compact(1)
@@ -112,7 +115,8 @@ func TestCompactKeepsUndispatchedEntries(t *testing.T) {
 }
 
 func TestBackupDefersEntriesUntilEpochStarts(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	_, err := b.Prepare(2)
 	must(t, err)
 	p2, err := NewPrimary(p.h, 2, 0, []Replica{"S2"}, 32)
@@ -173,7 +177,8 @@ func TestBackupRejectsMalformedEntryBatches(t *testing.T) {
 }
 
 func TestMessageWithOrderedDigestIsNotReplaced(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	feed(t, b, p, 0)
 	order(t, p, message(1, 1, 0)) // 2
 	order(t, p, message(1, 2, 0)) // 3
@@ -197,7 +202,8 @@ func TestBackupOfACorruptPrimaryDiverges(t *testing.T) {
 		"bad abort":      {OrderNum: 3, Session: 2, SeqNum: 1, Kind: Abort, First: 1, Time: 1},
 		"early barrier":  {OrderNum: 3, Kind: Barrier, First: 1, Time: 0},
 	} {
-		p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+		p := newPrimary(t, []Replica{"S2"}, 'a')
+		b := newBackup(t)
 		order(t, p, message(1, 1, 0))
 		feed(t, b, p, 0)
 		b.AddMessage(message(1, 2, 0))
@@ -212,7 +218,8 @@ func TestBackupOfACorruptPrimaryDiverges(t *testing.T) {
 // An epoch that discards stable entries has a primary that was not in-sync. The backup rejects it
 // without changing its own state.
 func TestEpochBelowTheStablePointIsRefused(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	for q := range SeqNum(2) {
 		b.AddMessage(message(1, q+1, 0))
 		order(t, p, message(1, q+1, 0)) // 2 and 3
@@ -239,7 +246,8 @@ func TestEpochBelowTheStablePointIsRefused(t *testing.T) {
 
 // The lazily built index stays correct as entries are added and removed.
 func TestIsAnnouncedTracksPendingEntries(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	feed(t, b, p, 0)
 	announced := func(when string, want ...SeqNum) {
 		t.Helper()
@@ -248,7 +256,8 @@ func TestIsAnnouncedTracksPendingEntries(t *testing.T) {
 			if got := b.IsAnnounced(m); got != slices.Contains(want, q) {
 				t.Errorf("%s: unexpected IsAnnounced(%d) = %v", when, q, got)
 			}
-			if m.Digest++; b.IsAnnounced(m) {
+			m.Digest++
+			if b.IsAnnounced(m) {
 				t.Errorf("%s: IsAnnounced(%d) = true for a different digest", when, q)
 			}
 		}

@@ -120,7 +120,8 @@ func (a attachments) add(r Replica, n Session) {
 }
 
 func (a attachments) remove(r Replica, n Session) {
-	if delete(a[r], n); len(a[r]) == 0 {
+	delete(a[r], n)
+	if len(a[r]) == 0 {
 		delete(a, r)
 	}
 }

@@ -50,14 +50,16 @@ func TestRepliesWaitForEarlierOpenings(t *testing.T) {
 	if !p.CanReply(1, before) || p.CanReply(1, after) {
 		t.Error("want CanReply only for the request before the opening")
 	}
-	if acknowledgeAll(t, p, "S2", "S3"); !p.CanReply(1, after) {
+	acknowledgeAll(t, p, "S2", "S3")
+	if !p.CanReply(1, after) {
 		t.Error("reply is still blocked although the opening is stable")
 	}
 	must(t, p.Valid())
 }
 
 func TestSessionsBeginDetached(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	if b.Attach(1) {
 		t.Error("Attach succeeded for an unknown session")
 	}
@@ -110,16 +112,19 @@ func TestDetachNeedsConfirmationAndEntries(t *testing.T) {
 	if b.Detached(1) {
 		t.Error("Detached = true before the confirmation")
 	}
-	if b.ConfirmDetach(1, number+1, upTo); b.Detached(1) {
+	b.ConfirmDetach(1, number+1, upTo)
+	if b.Detached(1) {
 		t.Error("confirmation with the wrong number was accepted")
 	}
-	if b.ConfirmDetach(1, number, upTo); b.Detached(1) {
+	b.ConfirmDetach(1, number, upTo)
+	if b.Detached(1) {
 		t.Error("Detached = true before the backup holds the confirmed entries")
 	}
 	if _, ok := b.Detach(1); ok {
 		t.Error("Detach repeated a confirmed request")
 	}
-	if feed(t, b, p, 0); !b.Detached(1) || b.Detached(2) {
+	feed(t, b, p, 0)
+	if !b.Detached(1) || b.Detached(2) {
 		t.Error("want only session 1 detached after the backup caught up")
 	}
 	must(t, b.Valid())
@@ -160,14 +165,17 @@ func TestStaleDetachConfirmationIsIgnored(t *testing.T) {
 	p, b, first := detached(t)
 	upTo, _ := p.Detach("S2", 1)
 	b.Attach(1)
-	if b.ConfirmDetach(1, first, upTo); b.Detached(1) {
+	b.ConfirmDetach(1, first, upTo)
+	if b.Detached(1) {
 		t.Error("stale confirmation detached a reattached session")
 	}
 	second, _ := b.Detach(1)
-	if b.ConfirmDetach(1, first, upTo); b.Detached(1) || first == second {
+	b.ConfirmDetach(1, first, upTo)
+	if b.Detached(1) || first == second {
 		t.Error("stale confirmation completed a newer detach request")
 	}
-	if b.ConfirmDetach(1, second, upTo); !b.Detached(1) {
+	b.ConfirmDetach(1, second, upTo)
+	if !b.Detached(1) {
 		t.Error("Detached = false after the current confirmation")
 	}
 }
@@ -189,7 +197,8 @@ func TestNewStreamRepeatsDetachRequest(t *testing.T) {
 		t.Errorf("detach request %d was repeated as %d, %v; want the same number", number, again, ok)
 	}
 	upTo, _ := p.Detach("S2", 1)
-	if b.ConfirmDetach(1, number, upTo); !b.Detached(1) || !slices.Equal(b.Attached(), []Session{2}) {
+	b.ConfirmDetach(1, number, upTo)
+	if !b.Detached(1) || !slices.Equal(b.Attached(), []Session{2}) {
 		t.Error("want only session 1 detached after the confirmation")
 	}
 	must(t, p.Valid())
@@ -263,7 +272,8 @@ func TestNothingIsDetachedBeforeAnEpochHasStarted(t *testing.T) {
 	if b.Detached(1) || b.Attach(1) {
 		t.Error("Detached or Attach returned true before Start")
 	}
-	if mustChange(t)(b.Start(1, 1, nil)); !b.Detached(1) {
+	mustChange(t)(b.Start(1, 1, nil))
+	if !b.Detached(1) {
 		t.Error("Detached = false after Start")
 	}
 }

@@ -32,7 +32,8 @@ func CountDiverged(own []Start, last OrderNum, group []Start) (uint64, error) {
 	if last > 0 && EpochAt(group, last+1) == 0 {
 		return 0, errors.New("orderstate: the log ends before the oldest epoch that the group has retained")
 	}
-	all, common := slices.Concat(own, group), last
+	all := slices.Concat(own, group)
+	common := last
 	for common > 0 {
 		if a, b := EpochAt(own, common), EpochAt(group, common); a == b || a == 0 || b == 0 {
 			break

@@ -34,7 +34,8 @@ func TestDurableHistoryRetainsRecentStarts(t *testing.T) {
 		t.Fatal(err)
 	}
 	h.durable.learn(0, 0)
-	if h.prune(nil); len(h.Starts()) != retainedStarts {
+	h.prune(nil)
+	if len(h.Starts()) != retainedStarts {
 		t.Errorf("%d starts remain, want %d", len(h.Starts()), retainedStarts)
 	}
 }

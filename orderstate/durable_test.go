@@ -4,7 +4,8 @@ import "testing"
 
 func TestBackupAcknowledgesOnlyDurableEntries(t *testing.T) {
 	t.Parallel()
-	p, b := newPrimary(t, []Replica{"S2"}, 'a', 'b'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a', 'b')
+	b := newBackup(t)
 	feed(t, b, p, 0)
 	if _, k, ok := b.Acknowledgement(); k != 2 || !ok {
 		t.Errorf("Acknowledgement without a journal = %d, %v; want 2, true", k, ok)
@@ -50,7 +51,8 @@ func TestStablePointWaitsForPrimaryDisk(t *testing.T) {
 // The new primary may have the only copy of an entry, so it must wait for its disk.
 func TestTakeoverPreservesDurableIndex(t *testing.T) {
 	t.Parallel()
-	p, b := newPrimary(t, []Replica{"S2"}, 'a', 'b'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a', 'b')
+	b := newBackup(t)
 	feed(t, b, p, 0)
 	b.SetDurable(1, 1)
 	takeover, err := b.BeginTakeover(2, nil, false)

@@ -174,7 +174,8 @@ func TestEncodePrimary(t *testing.T) {
 
 // populatedBackup returns a backup with pending entries, early messages and an attachment.
 func populatedBackup(t *testing.T) *Backup {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	order(t, p, message(1, 1, 0))
 	feed(t, b, p, 0)
 	order(t, p, message(1, 2, 0)) // entry 3, whose message the backup never receives
@@ -233,7 +234,8 @@ func TestEncodeTakeover(t *testing.T) {
 
 // The encoding identifies the role and is independent of the order of events.
 func TestEncodingDependsOnlyOnState(t *testing.T) {
-	a, b := newBackup(t), newBackup(t)
+	a := newBackup(t)
+	b := newBackup(t)
 	p := newPrimary(t, []Replica{"S2"}, 'a')
 	order(t, p, message(1, 1, 0))
 	order(t, p, message(1, 2, 0))
@@ -247,7 +249,8 @@ func TestEncodingDependsOnlyOnState(t *testing.T) {
 	b.AddMessage(opening(1, 'a'))
 	b.AddMessage(message(1, 2, 0))
 	b.AddMessage(message(1, 1, 0))
-	am, bm := a.h.messages.held[MessageID{1, 0}], b.h.messages.held[MessageID{1, 0}]
+	am := a.h.messages.held[MessageID{1, 0}]
+	bm := b.h.messages.held[MessageID{1, 0}]
 	if am.Digest != bm.Digest || string(a.AppendTo(nil)) != string(b.AppendTo(nil)) {
 		t.Errorf("equal states have different encodings:\n%q\n%q", a.AppendTo(nil), b.AppendTo(nil))
 	}

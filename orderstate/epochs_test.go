@@ -12,7 +12,8 @@ func TestPruningEpochTablePreservesSupersededEntries(t *testing.T) {
 	for seed := range uint64(2000) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		var pruned, whole epochTable
-		epoch, above := Epoch(0), OrderNum(0)
+		epoch := Epoch(0)
+		above := OrderNum(0)
 		for range 1 + random.IntN(12) {
 			switch random.IntN(3) {
 			case 0:
@@ -107,7 +108,8 @@ func TestPruneKeepsEmptyEpochThatSentInheritedEntries(t *testing.T) {
 		must(t, err)
 		b := newBackup(t)
 		mustChange(t)(b.Start(2, p.First(), nil))
-		if mustChange(t)(b.Receive(p.run(0, p.Last(), nil))); hasMessage {
+		mustChange(t)(b.Receive(p.run(0, p.Last(), nil)))
+		if hasMessage {
 			feed(t, b, p, 0)
 		}
 		mustChange(t)(b.Start(3, p.First(), nil))

@@ -47,7 +47,8 @@ func Example() {
 	message := func(q orderstate.SeqNum, body string) orderstate.Message {
 		return orderstate.Message{MessageID: orderstate.MessageID{Session: opened.Session, SeqNum: q}, Body: body}
 	}
-	m1, m2 := message(1, "m1"), message(2, "m2")
+	m1 := message(1, "m1")
+	m2 := message(2, "m2")
 
 	// The replicas receive the messages in different orders.
 	primary.Order(m1, 2000)

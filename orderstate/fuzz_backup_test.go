@@ -68,7 +68,8 @@ func (in *fuzzInput) message(b *Backup) Message {
 		m.SeqNum, m.AnsweredUpTo = SeqNum(in.number()), SeqNum(in.number())
 	}
 	if in.rarely(6) { // a message that opens a session
-		m.Session, m.SeqNum = Session(b.Last())+1+Session(in.byte()%4), 0
+		m.Session = Session(b.Last()) + 1 + Session(in.byte()%4)
+		m.SeqNum = 0
 	}
 	return m
 }
@@ -88,14 +89,17 @@ func (in *fuzzInput) run(b *Backup, epoch Epoch) Run {
 		case 0, 1, 2:
 			o.Kind, o.Session, o.SeqNum = Open, Session(o.OrderNum), 0
 		case 3:
-			o.Kind, o.SeqNum = Expire, 0
+			o.Kind = Expire
+			o.SeqNum = 0
 		case 4:
 			o.Kind, o.SeqNum, o.Time, o.First = Kind(in.byte()%8), SeqNum(in.number()), int64(in.byte()%3),
 				Epoch(in.number())
 		case 5:
 			o.Kind = Abort
 		case 6:
-			o.Kind, o.Session, o.SeqNum = Barrier, 0, 0
+			o.Kind = Barrier
+			o.Session = 0
+			o.SeqNum = 0
 		}
 		r.Entries = append(r.Entries, o)
 	}
@@ -154,11 +158,16 @@ func fuzzBackup(t *testing.T, data []byte) {
 		}
 		return b
 	}
-	messages, entries, executed := 0, 0, b.executed
+	messages := 0
+	entries := 0
+	executed := b.executed
 	for len(in.data) > 0 {
-		state, copied := role().AppendTo(nil), clone(role())
+		state := role().AppendTo(nil)
+		copied := clone(role())
 		before := b.Last()
-		wasStarted, missing, stable := b.Started(), len(b.Missing(1)) > 0, b.Stable()
+		wasStarted := b.Started()
+		missing := len(b.Missing(1)) > 0
+		stable := b.Stable()
 		var changes Changes
 		message := func(m Message) {
 			_, more := b.AddMessage(m)

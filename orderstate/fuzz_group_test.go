@@ -135,7 +135,8 @@ func choose(commands []string, n int) string {
 	}
 	n %= total
 	for _, c := range commands {
-		if n -= weight(c); n < 0 {
+		n -= weight(c)
+		if n < 0 {
 			return c
 		}
 	}
@@ -167,7 +168,8 @@ func explore(data []byte) (script []string, err error) {
 	script = append(script, "# level="+w.level)
 	left := budget{calls: 8, crashes: 2, elections: 3, evictions: 1, joins: 1, timeouts: 1, expiries: 1, controls: 3}
 	if data[0]&128 != 0 {
-		left.timeouts, left.expiries = 0, 0
+		left.timeouts = 0
+		left.expiries = 0
 	}
 	do := func(command string) bool {
 		script = append(script, command)
@@ -201,7 +203,8 @@ func quiesce(w *world, do func(string) bool) error {
 				}
 			}
 		}
-		if pending = w.pendingWork(); pending == nil {
+		pending = w.pendingWork()
+		if pending == nil {
 			return nil
 		}
 		var commands []string

@@ -70,7 +70,8 @@ func (o *oracle) learnStable(k OrderNum) {
 	case !o.verified:
 		o.deferredStable = max(o.deferredStable, k)
 	case k > o.stable:
-		o.stable, o.stableIn = k, o.epoch
+		o.stable = k
+		o.stableIn = o.epoch
 	}
 }
 
@@ -125,7 +126,8 @@ func TestSourceMatchesReferenceModel(t *testing.T) {
 const orders = 24 // a small range of order numbers, so that runs overlap
 
 func compareSources(t *testing.T, data []byte) {
-	s, o := NewSource(), newOracle()
+	s := NewSource()
+	o := newOracle()
 	streams := map[int]uint64{} // the Multicast cursor of each of three streams
 	reflected := map[int]map[string]bool{0: {}, 1: {}, 2: {}}
 	starts := map[Epoch]OrderNum{1: 1} // the true starts, which the source may not have received
@@ -145,15 +147,20 @@ func compareSources(t *testing.T, data []byte) {
 		return starts[e]
 	}
 	for len(data) > 0 {
-		state, copied := s.AppendTo(nil), s.Clone()
+		state := s.AppendTo(nil)
+		copied := s.Clone()
 		var err, lost error
 		switch op := next() % 16; op {
 		case 0: // a new epoch
 			e := s.Epoch() + Epoch(next()%3)
 			log = append(log, fmt.Sprintf("NewEpoch(%d)", e))
 			if s.NewEpoch(e) {
-				o.epoch, o.first, o.verified, o.deferredStable = e, 0, len(o.accepted) == 0 && o.stable == 0, 0
-				o.number, o.required = 0, nil
+				o.epoch = e
+				o.first = 0
+				o.verified = len(o.accepted) == 0 && o.stable == 0
+				o.deferredStable = 0
+				o.number = 0
+				o.required = nil
 				clear(o.acked)
 			}
 		case 1: // the starts of the current and earlier epochs
@@ -210,18 +217,22 @@ func compareSources(t *testing.T, data []byte) {
 		case 7:
 			if next()%4 == 0 { // a new stream
 				i := next() % 3
-				streams[i], reflected[i] = 0, map[string]bool{}
+				streams[i] = 0
+				reflected[i] = map[string]bool{}
 			}
 			continue
 		case 8:
-			n, m := uint64(next()%3), []Replica{"S2", "S3", "S4"}[:next()%4]
+			n := uint64(next() % 3)
+			m := []Replica{"S2", "S3", "S4"}[:next()%4]
 			log = append(log, fmt.Sprintf("Require(%d, %v)", n, m))
 			s.Require(s.Epoch(), n, m)
 			if n > o.number {
-				o.number, o.required = n, m
+				o.number = n
+				o.required = m
 			}
 		case 9:
-			m, k := []Replica{"S2", "S3", "S4"}[next()%3], OrderNum(next()%orders)
+			m := []Replica{"S2", "S3", "S4"}[next()%3]
+			k := OrderNum(next() % orders)
 			log = append(log, fmt.Sprintf("Acknowledge(%s, %d)", m, k))
 			s.Acknowledge(m, s.Epoch(), k)
 			s.Acknowledge(m, s.Epoch()+1, orders)
@@ -241,7 +252,8 @@ func compareSources(t *testing.T, data []byte) {
 			err = s.Receive(a)
 			if e == s.Epoch() && e != 0 {
 				if o.first == 0 {
-					o.first, o.starts[e] = a.EpochFirst, a.EpochFirst
+					o.first = a.EpochFirst
+					o.starts[e] = a.EpochFirst
 				}
 				o.arrived = append(o.arrived, pendingRun{Announcement: a})
 			}

@@ -29,7 +29,9 @@ func (p *Primary) Demote() (*Backup, error) {
 	if err != nil {
 		return nil, err
 	}
-	b.executed, b.stable, b.stableIn = b.Last(), b.Last(), p.epoch
+	b.executed = b.Last()
+	b.stable = b.Last()
+	b.stableIn = p.epoch
 	if p.h, err = NewHistory(b.Last(), b.h.lastTime, b.h.epochs.clone().starts, nil); err != nil {
 		return nil, err
 	}
@@ -45,7 +47,8 @@ func (p *Primary) Demote() (*Backup, error) {
 // changes nothing. The caller can then fall back to BeginTakeover, unless the error is a
 // [FencedError] or [DivergedError].
 func (b *Backup) AcceptHandover(e Epoch, first OrderNum, peers []Replica) (*Takeover, error) {
-	in, last := b.acknowledged, b.Last()
+	in := b.acknowledged
+	last := b.Last()
 	if (!b.started || last+1 != first) && !without(r14Stable) {
 		return nil, fmt.Errorf("orderstate: handover starts epoch %d at %d, but the local log ends at %d",
 			e, first, last)
@@ -54,7 +57,8 @@ func (b *Backup) AcceptHandover(e Epoch, first OrderNum, peers []Replica) (*Take
 	if err != nil {
 		return nil, err
 	}
-	b.stable, b.stableIn = last, in
+	b.stable = last
+	b.stableIn = in
 	for _, r := range peers {
 		t.inSync[r] = true
 	}

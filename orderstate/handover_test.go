@@ -9,7 +9,8 @@ import (
 // is missing the last one if lagging is set.
 func handoverPair(t *testing.T, lagging bool) (*Primary, *Backup) {
 	t.Helper()
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	order(t, p, message(1, 1, 0))
 	feed(t, b, p, 0)
 	if _, err := p.Acknowledge("S2", 1, b.Last()); err != nil {

@@ -100,7 +100,8 @@ func runs(known []Ordered, h *History) []Run {
 				panic(fmt.Sprintf("entry %v: the start of epoch %d is missing from %v", o, o.Epoch,
 					h.Starts()))
 			}
-			rs, last = append(rs, Run{Envelope: Envelope{Epoch: o.Epoch, EpochFirst: first, First: o.OrderNum}}), last+1
+			rs = append(rs, Run{Envelope: Envelope{Epoch: o.Epoch, EpochFirst: first, First: o.OrderNum}})
+			last = last + 1
 		}
 		rs[last].Count++
 		rs[last].Entries = append(rs[last].Entries, o.OrderInfo)

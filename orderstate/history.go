@@ -184,7 +184,8 @@ func (h *History) Above(k OrderNum) []Ordered {
 // Between returns the uncompacted entries in (after, upTo]. The slice is read-only and valid until
 // the history changes.
 func (h *History) Between(after, upTo OrderNum) []Ordered {
-	after, upTo = max(after, h.compacted), min(upTo, h.Last())
+	after = max(after, h.compacted)
+	upTo = min(upTo, h.Last())
 	if after >= upTo {
 		return nil
 	}

@@ -19,7 +19,8 @@ func TestLowWaterMarkJumpKeepsOrderedMessages(t *testing.T) {
 }
 
 func TestMaximumLowWaterMarkDoesNotOverflow(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
 	order(t, p, message(1, math.MaxUint64-1, math.MaxUint64-2))
 	feed(t, b, p, 0)
 	// A correct primary never orders a message at its own low-water mark.

@@ -144,7 +144,8 @@ func (p *Primary) Order(m Message, now int64) (o OrderInfo, v Verdict, changes C
 
 // OrderWithTimeout is like [Primary.Order], and sets the entry's TimeoutMs.
 func (p *Primary) OrderWithTimeout(m Message, now int64, timeoutMs uint32) (o OrderInfo, v Verdict, changes Changes) {
-	if v = p.classify(m.MessageID, m.AnsweredUpTo); v != Fresh {
+	v = p.classify(m.MessageID, m.AnsweredUpTo)
+	if v != Fresh {
 		return OrderInfo{}, p.Classify(m.MessageID, m.AnsweredUpTo), Changes{}
 	}
 	p.h.messages.add(p.h.sessions.known[m.Session], m) // replaces any unordered copy of m
@@ -220,7 +221,8 @@ func (p *Primary) OrderBarrier(now int64) (o OrderInfo, v Verdict, changes Chang
 // pendingSourceOrder, and requests a push to the backups if too many entries are unsent.
 func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	o.OrderNum = p.Last() + 1
-	o.First, o.Quota = p.epoch, p.quota
+	o.First = p.epoch
+	o.Quota = p.quota
 	o.Time = max(now, p.h.lastTime)
 	p.h.append(Ordered{o, p.epoch})
 	if p.h.holdsReplies(o) {
@@ -435,8 +437,11 @@ func (p *Primary) Compact(k OrderNum) { p.h.compact(min(k, p.stable)) }
 func (p *Primary) Clone() *Primary {
 	c := *p
 	c.h = p.h.clone()
-	c.members, c.reflected, c.declared = maps.Clone(p.members), maps.Clone(p.reflected), maps.Clone(p.declared)
-	c.held, c.effects = maps.Clone(p.held), slices.Clone(p.effects)
+	c.members = maps.Clone(p.members)
+	c.reflected = maps.Clone(p.reflected)
+	c.declared = maps.Clone(p.declared)
+	c.held = maps.Clone(p.held)
+	c.effects = slices.Clone(p.effects)
 	c.attached = make(attachments, len(p.attached))
 	for r, sessions := range p.attached {
 		c.attached[r] = maps.Clone(sessions)

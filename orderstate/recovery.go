@@ -52,7 +52,8 @@ func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) err
 // have been stable, and the caller must execute them before any entry that Next returns.
 func (b *Backup) SkipStable(k OrderNum) {
 	b.h.compact(k)
-	b.executed, b.validIn = b.h.compacted, b.h.epochs.newest()
+	b.executed = b.h.compacted
+	b.validIn = b.h.epochs.newest()
 }
 
 // restoreEntry validates a previously ordered entry and appends it.

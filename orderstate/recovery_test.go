@@ -68,7 +68,8 @@ func TestRecoveredBackupExecutesJournalAfterElection(t *testing.T) {
 	if o, m, ok := tail.Next(); !ok || o.OrderNum != 1 || m.Nonce != (Nonce{1}) {
 		t.Errorf("Next = %v, %v; want the Open entry", o, m)
 	}
-	if p.SetDurable(2, 2); !p.ReadyToServe() {
+	p.SetDurable(2, 2)
+	if !p.ReadyToServe() {
 		t.Error("ReadyToServe = false after SetDurable")
 	}
 }

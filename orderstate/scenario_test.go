@@ -28,7 +28,8 @@ func TestScenarios(t *testing.T) {
 				}
 				for command := range strings.Lines(d.Input) {
 					output, err := w.do(command)
-					if out.WriteString(output); err != nil {
+					out.WriteString(output)
+					if err != nil {
 						d.Fatalf(t, "%s: %v", command, err)
 					}
 				}

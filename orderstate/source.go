@@ -77,13 +77,17 @@ func (s *Source) NewEpoch(e Epoch) bool {
 	if e <= s.epoch {
 		return false
 	}
-	s.epoch, s.started, s.first = e, false, 0
+	s.epoch = e
+	s.started = false
+	s.first = 0
 	if !without(r2HeldFromZero) {
 		s.held = 0
 	}
 	s.verified = len(s.accepted) == 0 && s.stable == 0
 	s.deferredStable = 0
-	s.number, s.required, s.quorum = 0, nil, 0
+	s.number = 0
+	s.required = nil
+	s.quorum = 0
 	if !without(r1bInEpoch) {
 		clear(s.acked)
 	}
@@ -122,7 +126,8 @@ func (s *Source) learn(first OrderNum, starts ...Start) error {
 	s.epochs = table
 	s.pendingRemoteOrder.deleteFunc(s.obsolete)
 	if !s.started {
-		s.started, s.first = true, first
+		s.started = true
+		s.first = first
 		if !without(r2HeldFromZero) {
 			s.held = s.stable
 		}
@@ -182,9 +187,11 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 		s.deferredStable = max(s.deferredStable, stable)
 		return
 	}
-	s.stable, s.stableIn = stable, e
+	s.stable = stable
+	s.stableIn = e
 	s.forgetStable()
-	list, n := s.pendingRemoteOrder.all(), 0
+	list := s.pendingRemoteOrder.all()
+	n := 0
 	for n < len(list) && s.obsolete(n, list[n]) {
 		n++
 	}
@@ -297,7 +304,8 @@ func (s *Source) PendingRemoteOrder() []Announcement {
 // the figure, forwarded entries stay in pendingRemoteOrder until they are committed.
 func (s *Source) Multicast(reflected uint64) (destOrderInfo []Announcement, now uint64) {
 	list := s.pendingRemoteOrder.all()
-	from, n := len(list), 0
+	from := len(list)
+	n := 0
 	for from > 0 && list[from-1].newest > reflected { // recent arrivals are usually at the end
 		from--
 		if list[from].arrival > reflected {
@@ -393,7 +401,8 @@ func (s *Source) LearnQuorum(e Epoch, k OrderNum) {
 // from other epochs and older versions are ignored.
 func (s *Source) Require(e Epoch, number uint64, members []Replica) {
 	if e == s.epoch && number > s.number {
-		s.number, s.required = number, slices.Clone(members)
+		s.number = number
+		s.required = slices.Clone(members)
 	}
 }
 
@@ -424,6 +433,8 @@ func (s *Source) Clone() *Source {
 	c := *s
 	c.epochs = s.epochs.clone()
 	c.pendingRemoteOrder = s.pendingRemoteOrder.clone()
-	c.accepted, c.acked, c.required = maps.Clone(s.accepted), maps.Clone(s.acked), slices.Clone(s.required)
+	c.accepted = maps.Clone(s.accepted)
+	c.acked = maps.Clone(s.acked)
+	c.required = slices.Clone(s.required)
 	return &c
 }

@@ -39,7 +39,8 @@ func (b *Backup) BeginTakeover(e Epoch, peers []Replica, waitForSessions bool) (
 	if b.diverged != 0 {
 		return nil, &DivergedError{b.diverged}
 	}
-	b.acknowledged, b.started = e, false
+	b.acknowledged = e
+	b.started = false
 	t := &Takeover{b: b, epoch: e, peers: map[Replica]bool{}, inSync: map[Replica]bool{},
 		sessions: map[Session]bool{}}
 	for _, p := range peers {
@@ -187,7 +188,9 @@ func (t *Takeover) Complete(pendingSourceOrderMax int) (*Primary, *Tail, error) 
 	}
 	p.h.dropWaiting()
 	tail := newTail(b.h, b.executed)
-	*b, t.b = Backup{}, nil // the primary owns the history now
+	// the primary owns the history now
+	*b = Backup{}
+	t.b = nil
 	return p, tail, nil
 }
 
@@ -195,7 +198,9 @@ func (t *Takeover) Complete(pendingSourceOrderMax int) (*Primary, *Tail, error) 
 func (t *Takeover) Clone() *Takeover {
 	c := *t
 	c.b = t.b.Clone()
-	c.peers, c.inSync, c.sessions = maps.Clone(t.peers), maps.Clone(t.inSync), maps.Clone(t.sessions)
+	c.peers = maps.Clone(t.peers)
+	c.inSync = maps.Clone(t.inSync)
+	c.sessions = maps.Clone(t.sessions)
 	return &c
 }
 

@@ -99,7 +99,8 @@ func TestTakeoverKeepsMessagesOfNewlyDiscoveredSessions(t *testing.T) {
 
 // Even if all earlier entries are stable, every peer must acknowledge the epoch's start.
 func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
-	p, b := newPrimary(t, []Replica{"S2", "S3"}, 'a'), newBackup(t)
+	p := newPrimary(t, []Replica{"S2", "S3"}, 'a')
+	b := newBackup(t)
 	feed(t, b, p, 0)
 	b.LearnStable(1, 1)
 	taken, err := b.BeginTakeover(2, []Replica{"S3", "S4"}, false)
@@ -122,7 +123,8 @@ func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
 	if np.ReadyToServe() || changes != (Changes{}) {
 		t.Error("ready or changed before S4 acknowledged")
 	}
-	if changes = np.Clone().Release("S4"); !changes.Ready {
+	changes = np.Clone().Release("S4")
+	if !changes.Ready {
 		t.Error("Release of the last pending peer did not set Changes.Ready")
 	}
 	changes, err = np.Acknowledge("S4", 2, 1)
@@ -130,7 +132,8 @@ func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
 	if !np.ReadyToServe() || !changes.Ready {
 		t.Error("want ReadyToServe and Changes.Ready after the last acknowledgement")
 	}
-	if np.Require("S1"); !np.ReadyToServe() {
+	np.Require("S1")
+	if !np.ReadyToServe() {
 		t.Error("ReadyToServe = false after adding a joiner")
 	}
 }
@@ -138,7 +141,8 @@ func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
 // A failed member keeps the stable point from advancing, so only Changes.Ready wakes the primary.
 func TestReadyIsReportedWhenBackupCatchesUp(t *testing.T) {
 	for _, first := range []OrderNum{0, 1} {
-		p, b := newPrimary(t, []Replica{"S2"}, 'a', 'b'), newBackup(t)
+		p := newPrimary(t, []Replica{"S2"}, 'a', 'b')
+		b := newBackup(t)
 		feed(t, b, p, 0)
 		taken, err := b.BeginTakeover(2, []Replica{"S3", "S4"}, false)
 		must(t, err)

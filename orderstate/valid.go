@@ -14,7 +14,8 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 		errs = append(errs, check(ok, invariant, format, args...))
 	}
 	add(h.Last() >= h.compacted, "H1", "log ends at %d, before the compaction point %d", h.Last(), h.compacted)
-	seen, ended := map[MessageID]OrderNum{}, map[Session]OrderNum{}
+	seen := map[MessageID]OrderNum{}
+	ended := map[Session]OrderNum{}
 	for i, o := range h.order.all() {
 		k := h.compacted + OrderNum(i) + 1
 		add(o.OrderNum == k, "H1", "%v is stored at order number %d", o, k)
@@ -101,7 +102,8 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 // checkCounters recomputes the message counters and compares them with the stored ones.
 func (l *messageLog) checkCounters(sessions map[Session]*session, ordered map[MessageID]OrderNum) error {
 	var waiting load
-	logged, of := 0, map[Session]*session{}
+	logged := 0
+	of := map[Session]*session{}
 	for n, s := range sessions {
 		of[n] = &session{}
 		for q, k := range s.calls {

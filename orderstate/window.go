@@ -26,14 +26,16 @@ func (w *window[T]) replace(i, j int, v T) {
 	if len(w.items) == cap(w.items) && w.head > w.len() { // reclaim the dropped prefix instead of growing
 		n := copy(w.items, w.all())
 		clear(w.items[n:])
-		w.items, w.head = w.items[:n], 0
+		w.items = w.items[:n]
+		w.head = 0
 	}
 	w.items = slices.Replace(w.items, w.head+i, w.head+j, v)
 }
 
 // deleteFunc removes the elements for which drop returns true.
 func (w *window[T]) deleteFunc(drop func(i int, v T) bool) {
-	list, n := w.all(), 0
+	list := w.all()
+	n := 0
 	for i, v := range list {
 		if !drop(i, v) {
 			list[n] = v

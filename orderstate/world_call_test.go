@@ -36,7 +36,8 @@ func (w *world) issue(s *source, m Message) {
 		r := w.replicas[name]
 		list, now := s.state.Multicast(s.reflected[name])
 		s.reflected[name] = now
-		epoch, held := s.state.Epoch(), s.state.HeldUpTo()
+		epoch := s.state.Epoch()
+		held := s.state.HeldUpTo()
 		what := "with " + w.announcements(list)
 		if len(list) == 0 {
 			what = "alone"
@@ -262,7 +263,9 @@ func (w *world) push(name, _, _ string) error {
 }
 
 func (w *world) toBackups(r *replica, label string, run Run, messages []Message) {
-	p, epoch, stable := r.primary, r.primary.Epoch(), r.primary.Stable()
+	p := r.primary
+	epoch := r.primary.Epoch()
+	stable := r.primary.Stable()
 	_, members := p.Required()
 	for _, m := range members {
 		b := w.replicas[m]
@@ -289,12 +292,14 @@ func (w *world) stable(r *replica, epoch Epoch, stable OrderNum) {
 
 // nested sends a request to another group, with the order that it depends on (¶28, ¶73).
 func (w *world) nested(name, label, to string) error {
-	r, s := w.replicas[Replica(name)], w.sources[to]
+	r := w.replicas[Replica(name)]
+	s := w.sources[to]
 	if r == nil || s == nil || r.primary == nil {
 		return fmt.Errorf("%w: nested: %s is not a primary, or %s is not a client", errWorld, name, to)
 	}
 	run := r.primary.Multicast(s.session, s.state.HeldUpTo(), r.primary.Last(), nil)
-	a, stable := w.seal(run), r.primary.Stable()
+	a := w.seal(run)
+	stable := r.primary.Stable()
 	w.logf("%s sends %s to %s with %s", name, label, to, w.run(run))
 	w.send(name, to, label, func() bool {
 		w.deliverToSource(s, a, stable)

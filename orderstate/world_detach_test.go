@@ -3,7 +3,8 @@ package orderstate
 import "fmt"
 
 func (w *world) backupAndSource(name, target string) (*replica, *source, error) {
-	r, s := w.replicas[Replica(name)], w.sources[target]
+	r := w.replicas[Replica(name)]
+	s := w.sources[target]
 	if r == nil || r.dead || r.backup == nil || r.takeover != nil || s == nil {
 		return nil, nil, fmt.Errorf("%w: %s is not a live backup, or %s is not a client", errWorld, name, target)
 	}
@@ -73,7 +74,8 @@ func (w *world) stream(name, _, _ string) error {
 func (w *world) sendToPrimary(r *replica, label string, deliver func(p *replica)) {
 	p := w.replicas[w.primary]
 	r.sent++
-	at, epoch := r.sent, r.backup.Epoch()
+	at := r.sent
+	epoch := r.backup.Epoch()
 	w.send(string(r.name), string(p.name), label, func() bool {
 		if p.primary == nil || p.primary.Epoch() != epoch || p.received[r.name] >= at {
 			return true

@@ -13,7 +13,8 @@ func (w *world) crash(name, _, _ string) error {
 		return nil
 	}
 	if s := w.sources[name]; s != nil {
-		s.dead, w.lossAllowed = true, true
+		s.dead = true
+		w.lossAllowed = true
 		return nil
 	}
 	return fmt.Errorf("%w: crash: unknown process %s", errWorld, name)
@@ -26,7 +27,8 @@ func (w *world) elect(name, _, _ string) error {
 		return fmt.Errorf("%w: elect: %s is not a live in-sync backup", errWorld, name)
 	}
 	delete(w.inSync, w.primary)
-	w.epoch, w.primary = w.epoch+1, r.name
+	w.epoch = w.epoch + 1
+	w.primary = r.name
 	t, err := r.backup.BeginTakeover(w.epoch, w.peers(r), w.level != "stable")
 	if err != nil {
 		return fmt.Errorf("an in-sync replica cannot take over: %w", err)
@@ -91,7 +93,8 @@ func (w *world) preparePeer(p, r *replica, epoch Epoch) bool {
 		w.logf("%s: %v", p.name, err)
 		return true
 	}
-	starts, messages := slices.Clone(p.backup.History().Starts()), slices.Collect(maps.Values(p.backup.h.messages.held))
+	starts := slices.Clone(p.backup.History().Starts())
+	messages := slices.Collect(maps.Values(p.backup.h.messages.held))
 	rs := runs(known, p.backup.h)
 	w.logf("%s answers epoch %d with %s", p.name, epoch, w.list(rs))
 	w.send(string(p.name), string(r.name), fmt.Sprint("answer ", epoch), func() bool {
@@ -158,7 +161,8 @@ func (s *source) messages() []Message {
 // timeOut stops a takeover from waiting for a session. The old primary's lease has expired by then,
 // so the client accepts no more replies from older epochs.
 func (w *world) timeOut(name, target, _ string) error {
-	r, s := w.replicas[Replica(name)], w.sources[target]
+	r := w.replicas[Replica(name)]
+	s := w.sources[target]
 	if r == nil || r.takeover == nil || r.primary != nil || s == nil {
 		return fmt.Errorf("%w: timeout: %s is not taking over, or %s is not a client", errWorld, name, target)
 	}
@@ -170,7 +174,8 @@ func (w *world) timeOut(name, target, _ string) error {
 
 // evict removes a replica from the in-sync set in etcd, and then from the required set.
 func (w *world) evict(name, target, _ string) error {
-	r, out := w.replicas[Replica(name)], Replica(target)
+	r := w.replicas[Replica(name)]
+	out := Replica(target)
 	if r == nil || r.dead || w.primary != r.name || out == r.name || w.replicas[out] == nil {
 		return fmt.Errorf("%w: evict: %s is not the live primary, or %s is not its peer", errWorld, name, target)
 	}
@@ -196,7 +201,9 @@ func (w *world) oldStore(target, _, _ string) error {
 	if r == nil || w.inSync[r.name] {
 		return fmt.Errorf("%w: oldstore: replica %s is unknown or already in-sync", errWorld, target)
 	}
-	w.inSync[r.name], w.storeRestored, w.lossAllowed = true, true, true
+	w.inSync[r.name] = true
+	w.storeRestored = true
+	w.lossAllowed = true
 	return nil
 }
 
@@ -233,7 +240,8 @@ func (w *world) complete(name, _, _ string) error {
 	if err != nil {
 		return fmt.Errorf("an in-sync replica cannot take over: %w", err)
 	}
-	r.primary, r.backup = p, nil
+	r.primary = p
+	r.backup = nil
 	w.logf("%s: epoch %d starts at %d", name, p.Epoch(), p.First())
 	w.executeAll(r, tail)
 	w.sendStart(r)
@@ -243,8 +251,11 @@ func (w *world) complete(name, _, _ string) error {
 // sendStart sends the epoch's start, the unstable entries and the messages to the peers.
 func (w *world) sendStart(r *replica) {
 	p := r.primary
-	epoch, first, push, starts, messages := p.Epoch(), p.First(), p.Push(p.Stable()), slices.Clone(p.h.Starts()),
-		slices.Collect(maps.Values(p.h.messages.held))
+	epoch := p.Epoch()
+	first := p.First()
+	push := p.Push(p.Stable())
+	starts := slices.Clone(p.h.Starts())
+	messages := slices.Collect(maps.Values(p.h.messages.held))
 	_, members := p.Required()
 	for _, m := range members {
 		b := w.replicas[m]
@@ -281,7 +292,10 @@ func (w *world) serve(name, _, _ string) error {
 		w.logf("%s is not ready to serve", name)
 		return nil
 	}
-	epoch, first, stable, starts := p.Epoch(), p.First(), p.Stable(), slices.Clone(p.History().Starts())
+	epoch := p.Epoch()
+	first := p.First()
+	stable := p.Stable()
+	starts := slices.Clone(p.History().Starts())
 	for _, to := range sorted(maps.Keys(w.sources)) {
 		s := w.sources[to]
 		w.send(name, to, fmt.Sprint("start ", epoch), func() bool {
@@ -309,7 +323,8 @@ func (w *world) serve(name, _, _ string) error {
 
 // reconnect opens a new stream from a client, which resends all its messages and announcements.
 func (w *world) reconnect(name, to, _ string) error {
-	s, r := w.sources[name], w.replicas[Replica(to)]
+	s := w.sources[name]
+	r := w.replicas[Replica(to)]
 	if s == nil || s.dead || s.sessionErr != nil || r == nil {
 		return fmt.Errorf("%w: reconnect: %s is not a live client, or %s is not a replica", errWorld, name, to)
 	}
@@ -333,14 +348,16 @@ func (w *world) reconnect(name, to, _ string) error {
 
 // join creates a replica from a donor's snapshot and adds it to the required set.
 func (w *world) join(name, primary, donor string) error {
-	r, d := w.replicas[Replica(primary)], w.replicas[Replica(donor)]
+	r := w.replicas[Replica(primary)]
+	d := w.replicas[Replica(donor)]
 	if r == nil || r.dead || r.primary == nil || d == nil || d.dead || w.replicas[Replica(name)] != nil ||
 		w.primary != r.name || d.history().epochs.newest() != w.epoch {
 		return fmt.Errorf("%w: join: %s already exists, or its primary or donor is down or outdated", errWorld, name)
 	}
 	r.primary.Require(Replica(name))
 	w.sendRequired(r)
-	h, k := d.history(), OrderNum(len(d.executed))
+	h := d.history()
+	k := OrderNum(len(d.executed))
 	joined := &replica{
 		name: Replica(name), executed: slices.Clone(d.executed), joining: k,
 		backup: must1(NewBackup(must1(NewHistory(k, h.TimeAt(k), h.Starts(), h.SessionStates(k))), w.epoch,
@@ -367,7 +384,8 @@ func (w *world) join(name, primary, donor string) error {
 
 // admit adds a joiner to the in-sync set if it has caught up and its snapshot is stable.
 func (w *world) admit(name, primary, _ string) error {
-	r, j := w.replicas[Replica(primary)], w.replicas[Replica(name)]
+	r := w.replicas[Replica(primary)]
+	j := w.replicas[Replica(name)]
 	if r == nil || r.primary == nil || r.dead || j == nil || w.primary != r.name {
 		return fmt.Errorf("%w: admit: %s is not the live primary, or %s is not a replica", errWorld, primary, name)
 	}
@@ -383,7 +401,8 @@ func (w *world) admit(name, primary, _ string) error {
 
 // expire ends a session.
 func (w *world) expire(name, target, _ string) error {
-	r, s := w.replicas[Replica(name)], w.sources[target]
+	r := w.replicas[Replica(name)]
+	s := w.sources[target]
 	if r == nil || r.primary == nil || s == nil {
 		return fmt.Errorf("%w: expire: %s is not a primary, or %s is not a client", errWorld, name, target)
 	}
@@ -396,7 +415,8 @@ func (w *world) expire(name, target, _ string) error {
 
 // abort ends the streaming call that the labelled message opened.
 func (w *world) abort(name, label, _ string) error {
-	r, id := w.replicas[Replica(name)], MessageID{}
+	r := w.replicas[Replica(name)]
+	id := MessageID{}
 	for named, as := range w.names {
 		if as == label {
 			id = named
@@ -465,7 +485,8 @@ func (w *world) executeControl(r *replica, o OrderInfo, changes Changes) {
 
 // pull offers a donor's checkpoint to a passive backup.
 func (w *world) pull(name, donor, _ string) error {
-	r, d := w.replicas[Replica(name)], w.replicas[Replica(donor)]
+	r := w.replicas[Replica(name)]
+	d := w.replicas[Replica(donor)]
 	if r == nil || r.dead || r.backup == nil || d == nil || d.dead || d == r {
 		return fmt.Errorf("%w: pull: %s is not a live backup, or %s is not a live peer", errWorld, name, donor)
 	}

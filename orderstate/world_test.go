@@ -107,7 +107,9 @@ func newWorld(level string, maxPending int, replicas []Replica, sources []string
 	p, _ := NewPrimary(must1(NewHistory(0, 0, nil, nil)), 1, 0, replicas[1:], maxPending)
 	for i, name := range replicas {
 		r := &replica{name: name}
-		if w.replicas[name], w.inSync[name] = r, true; i == 0 {
+		w.replicas[name] = r
+		w.inSync[name] = true
+		if i == 0 {
 			r.primary = p
 		} else {
 			r.backup = must1(NewBackup(must1(NewHistory(0, 0, nil, nil)), 1, 1))
@@ -163,7 +165,8 @@ func (w *world) do(command string) (output string, err error) {
 	w.output.Reset()
 	defer func() {
 		if broken := recover(); broken != nil {
-			output, err = w.output.String(), fmt.Errorf("%v", broken)
+			output = w.output.String()
+			err = fmt.Errorf("%v", broken)
 		}
 	}()
 	words := append(strings.Fields(command), "", "", "")

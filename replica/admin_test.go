@@ -91,7 +91,8 @@ func TestAdminReplaceGroup(t *testing.T) {
 		wantStatus(t, "another group", replace(1, s.group+1), codes.FailedPrecondition, "the current group is")
 		late := make(chan error)
 		go func() { late <- replace(2, s.group) }()
-		err, other := replace(1, s.group), <-late
+		err := replace(1, s.group)
+		other := <-late
 		first := 1
 		if err != nil {
 			first, err, other = 2, other, err
@@ -136,7 +137,8 @@ func TestAdminSetLevel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnv(t)
 		took := func(opts ...grpc.CallOption) time.Duration {
-			v, start := fmt.Sprint("timed ", len(s.wrote)), time.Now()
+			v := fmt.Sprint("timed ", len(s.wrote))
+			start := time.Now()
 			if err := s.good.Invoke(t.Context(), write, wrapperspb.String(v), new(wrapperspb.Int64Value),
 				opts...); err != nil {
 				t.Fatal(err)

@@ -18,7 +18,8 @@ import (
 func WithCallees(conns ...*grpc.ClientConn) Option {
 	return func(c *config) {
 		for _, conn := range conns {
-			if c.check("WithCallees", conn != nil, msgNil); conn == nil {
+			c.check("WithCallees", conn != nil, msgNil)
+			if conn == nil {
 				continue
 			}
 			callee, err := nested.CalleeOf(conn)

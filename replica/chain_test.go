@@ -199,7 +199,8 @@ func TestCallIsRetriedAfterInterceptorPanic(t *testing.T) {
 		recovered := recovery.UnaryServerInterceptor(recovery.WithRecoveryHandler(func(p any) error {
 			return status.Errorf(codes.Unavailable, "%v", p)
 		}))
-		a, panicked := new(arrivals), false
+		a := new(arrivals)
+		panicked := false
 		panicOnce := onValue("bad",
 			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 				if !panicked {
@@ -237,8 +238,9 @@ func TestUnauthenticatedCallsAreNotExecuted(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := startPings(t, nil, understudytest.ServerOptions(serverSide(new(counter))["auth"][pos],
 					grpc.ChainStreamInterceptor(auth.StreamServerInterceptor(checkToken))))
-				good, bad, none := c.Dial("good", grpc.WithPerRPCCredentials(token("good"))),
-					c.Dial("bad", grpc.WithPerRPCCredentials(token("bad"))), c.Dial("none")
+				good := c.Dial("good", grpc.WithPerRPCCredentials(token("good")))
+				bad := c.Dial("bad", grpc.WithPerRPCCredentials(token("bad")))
+				none := c.Dial("none")
 				mustSend(t, good, "first")
 				for range 3 {
 					_, err := send(t.Context(), bad, "bad")
@@ -347,7 +349,8 @@ func (k sessionOnly) GetRequestMetadata(ctx context.Context, uri ...string) (map
 func TestInterceptorsInEitherPositionSeeEveryAttempt(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		before, after := new(arrivals), new(arrivals)
+		before := new(arrivals)
+		after := new(arrivals)
 		l := &replyLoss{value: "x"}
 		l.c = startPings(t, l.hook,
 			understudytest.ServerOptions(grpc.UnaryInterceptor(before.record),

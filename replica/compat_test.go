@@ -95,7 +95,8 @@ func TestDialOptionsServeManyConnections(t *testing.T) {
 		opts := simulatedDialOptions(c, transport.WithStore(c.Store().Client("test")))
 		var pool [4]*grpc.ClientConn
 		for i := range pool {
-			if pool[i] = dialGroup(t, "test", opts...); i%2 == 0 {
+			pool[i] = dialGroup(t, "test", opts...)
+			if i%2 == 0 {
 				pool[i].Connect() // as grpc.Dial does
 			}
 		}

@@ -33,7 +33,8 @@ func TestNowAndRandMatchOnAllReplicas(t *testing.T) {
 					time.Sleep(time.Millisecond)
 					return nil
 				}, understudytest.Level(level))
-				first, second := c.Dial("first"), c.Dial("second")
+				first := c.Dial("first")
+				second := c.Dial("second")
 				var values []string
 				var calls sync.WaitGroup
 				var accepted sync.Map
@@ -69,7 +70,8 @@ func TestNowAndRandMatchOnAllReplicas(t *testing.T) {
 				rands := map[uint64]bool{}
 				byValue := map[string]turnRecord{}
 				for _, p := range turns {
-					rands[p.Rand], byValue[p.Value] = true, p
+					rands[p.Rand] = true
+					byValue[p.Value] = p
 				}
 				if len(rands) != len(turns) {
 					t.Errorf("%d calls drew only %d distinct random numbers", len(turns), len(rands))

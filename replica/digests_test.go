@@ -76,7 +76,8 @@ func TestOtherBuildMayDifferInErrorText(t *testing.T) {
 				return []replica.Option{pingStreams,
 					replica.WithBuild(uint64(len(host)) + uint64(host[len(host)-1]))}
 			}))
-		conn, before := c.Dial("client"), fmt.Sprint(c.View().InSync)
+		conn := c.Dial("client")
+		before := fmt.Sprint(c.View().InSync)
 		for range 3 {
 			_, _ = send(t.Context(), conn, "keys")
 			time.Sleep(2 * time.Second)

@@ -22,8 +22,10 @@ func ExampleWithDevelopment() {
 }
 
 func ExampleWithNeverPrimary() {
-	ctx, store := context.Background(), memory.NewStore()
-	near, far := startReplica(store, "near"), startReplica(store, "far", replica.WithNeverPrimary())
+	ctx := context.Background()
+	store := memory.NewStore()
+	near := startReplica(store, "near")
+	far := startReplica(store, "far", replica.WithNeverPrimary())
 	fmt.Println(near.Handover(ctx, "far"))
 	_ = far.Stop(ctx)
 	_ = near.Stop(ctx)

@@ -41,7 +41,8 @@ func (echoService) PingStream(
 
 // serveEcho starts a group of one replica and connects a client.
 func serveEcho(opt replica.Option) (client testpb.TestServiceClient, stop func()) {
-	ctx, etcd := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	etcd := memory.NewStore()
 	r, err := replica.New(ctx, "etcd:///echo", replica.Stateless(), pingStreams,
 		replica.WithStore(etcd.Client("echo")), opt)
 	if err != nil {
@@ -49,7 +50,8 @@ func serveEcho(opt replica.Option) (client testpb.TestServiceClient, stop func()
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	testpb.RegisterTestServiceServer(r.Registrar(s), echoService{})
-	lis, served := listen(), make(chan error, 1)
+	lis := listen()
+	served := make(chan error, 1)
 	go func() { served <- r.Serve(ctx, s, lis) }()
 	conn, err := grpc.NewClient("replicated:///echo", append(interceptor.DialOptions(
 		transport.WithStore(etcd.Client("echo"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)

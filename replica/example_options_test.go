@@ -46,7 +46,8 @@ func startReplica(store *memory.Store, name string, opts ...replica.Option) *rep
 
 // New validates a configuration without contacting etcd.
 func ExampleNew() {
-	ctx, start := context.Background(), time.Now()
+	ctx := context.Background()
+	start := time.Now()
 	r, err := replica.New(ctx, "etcd://127.0.0.1:2379/echo", replica.Stateless(),
 		replica.WithName("a"),
 
@@ -86,7 +87,9 @@ func ExampleNew() {
 
 // The primary hands over to a passive backup, whose failover hook reports the change.
 func ExampleReplica_Handover() {
-	ctx, store, failovers := context.Background(), memory.NewStore(), make(chan replica.Failover, 1)
+	ctx := context.Background()
+	store := memory.NewStore()
+	failovers := make(chan replica.Failover, 1)
 	a := startReplica(store, "a")
 	b := startReplica(store, "b", replica.WithPassive(replica.Warm),
 		replica.WithFailoverHook(func(f replica.Failover) { failovers <- f }))
@@ -121,7 +124,8 @@ func ExampleWithSessionAuth() {
 
 // A group without journals loses its state with its last replica, and must then be replaced.
 func ExampleWithReplaceGroup() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	err := startReplica(store, "a").Stop(ctx)
 	fmt.Println("state lost:", errors.Is(err, replica.ErrLastInSync))
 
@@ -136,7 +140,8 @@ func ExampleWithReplaceGroup() {
 
 // A group is re-created in an empty etcd from a journal. Real programs use package journal/disk.
 func ExampleWithRecoverFrom() {
-	ctx, disk := context.Background(), fakedisk.New(journal.Sync, 0)
+	ctx := context.Background()
+	disk := fakedisk.New(journal.Sync, 0)
 	_ = startReplica(memory.NewStore(), "a", replica.WithJournal(disk.Open())).Stop(ctx)
 	disk.Crash()
 
@@ -149,7 +154,9 @@ func ExampleWithRecoverFrom() {
 
 // A replica restarts from its journal. It would wait at most 10 s for other in-sync replicas.
 func ExampleWithForceRecovery() {
-	ctx, store, disk := context.Background(), memory.NewStore(), fakedisk.New(journal.Async, 0)
+	ctx := context.Background()
+	store := memory.NewStore()
+	disk := fakedisk.New(journal.Async, 0)
 	_ = startReplica(store, "a", replica.WithJournal(disk.Open())).Stop(ctx)
 	disk.Crash()
 

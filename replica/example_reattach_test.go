@@ -9,7 +9,8 @@ import (
 )
 
 func ExampleReplica_Reattach() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	a := startReplica(store, "a")
 	for len(a.Status().InSync) == 0 || a.Ready(ctx) != nil {
 		time.Sleep(time.Millisecond)

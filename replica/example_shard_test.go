@@ -43,7 +43,8 @@ func (hotel) PingList(req *testpb.PingListRequest, s grpc.ServerStreamingServer[
 	sent := 0
 	for name := range byName.Scan(s.Context(), "", understudy.After(req.Value)) {
 		err := s.Send(&testpb.PingListResponse{Value: name})
-		if sent++; err != nil || sent == 2 {
+		sent++
+		if err != nil || sent == 2 {
 			return err
 		}
 	}
@@ -53,7 +54,8 @@ func (hotel) PingList(req *testpb.PingListRequest, s grpc.ServerStreamingServer[
 // Two groups share the keys of one service. Calls with a key find their group, and transport.Scan
 // merges the results of a call without one.
 func ExampleWithShard() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	for _, shard := range []string{"s1", "s2"} {
 		r, err := replica.New(ctx, "hotel", replica.Tables(guests, byName), replica.WithShard(shard),
 			replica.WithStore(store), replica.WithKey(testpb.TestService_Ping_FullMethodName, "value"),

@@ -32,7 +32,8 @@ func ExampleWithHealthServer() {
 
 	probes := grpc.NewServer()
 	healthpb.RegisterHealthServer(probes, statuses)
-	lis, probed := listen(), listen()
+	lis := listen()
+	probed := listen()
 	go func() { _ = probes.Serve(probed) }()
 	defer probes.Stop()
 	served := make(chan error, 1)

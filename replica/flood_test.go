@@ -106,7 +106,8 @@ func TestClientsCannotFloodTheLog(t *testing.T) {
 					return nil
 				}, understudytest.Stateless(), understudytest.Load(fakeload.Busy),
 					understudytest.ReplicaOptions(replica.WithLogger(slog.New(recordCounter{&records}))))
-				conn, raw := c.Dial("stranger"), c.DialStock("stranger", []int{0})
+				conn := c.Dial("stranger")
+				raw := c.DialStock("stranger", []int{0})
 				synctest.Wait()
 				records.Store(0)
 				start := time.Now()

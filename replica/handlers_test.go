@@ -39,7 +39,8 @@ func TestHandlerGoexitGivesSameErrorOnAllReplicas(t *testing.T) {
 					return nil
 				}, understudytest.Level(level))
 				c := l.c
-				conn, other := c.Dial("client"), c.Dial("other")
+				conn := c.Dial("client")
+				other := c.Dial("other")
 				mustSend(t, other, "first")
 				start := time.Now()
 				_, bad := send(t.Context(), conn, "bad")

@@ -98,7 +98,8 @@ func TestInvalidReplicationHandshakeIsRejected(t *testing.T) {
 			}), codes.InvalidArgument, "cannot be a backup of"},
 			{"the primary itself", hello(func(h *pb.ReplicateHello) {
 				m := s.member(0)
-				h.Replica, h.Incarnation = m.Name, m.Incarnation
+				h.Replica = m.Name
+				h.Incarnation = m.Incarnation
 			}), codes.InvalidArgument, "cannot be a backup of"},
 			{"not a member", hello(func(h *pb.ReplicateHello) { h.Joining = false }), codes.Aborted, "evicted"},
 			{"a member's other incarnation", hello(func(h *pb.ReplicateHello) {

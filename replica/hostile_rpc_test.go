@@ -64,7 +64,8 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 				h.SeqNum = 0
 			})}, codes.InvalidArgument, "seqNum 0 cannot have 1 outstanding", 0},
 			{"write marked read-only", []string{marshal(func(h *pb.Header) {
-				h.SeqNum, h.Outstanding = 0, 0
+				h.SeqNum = 0
+				h.Outstanding = 0
 			})}, codes.InvalidArgument, "is not read-only", 0},
 			{"zero outstanding", []string{marshal(func(h *pb.Header) {
 				h.Outstanding = 0

@@ -54,17 +54,23 @@ func TestRequestWithWrongSessionTokenIsRejected(t *testing.T) {
 		for what, token := range tokens {
 			next := uint64(len(s.wrote) + 1) // the victim's next sequence number
 			for name, change := range map[string]func(*pb.Header){
-				"next seqNum":      func(h *pb.Header) { h.SeqNum = next },
-				"used seqNum":      func(h *pb.Header) { h.SeqNum = next - 1 },
-				"distant seqNum":   func(h *pb.Header) { h.SeqNum = 1 << 40 },
-				"maximum seqNum":   func(h *pb.Header) { h.SeqNum = math.MaxUint64 },
-				"maximum HeldUpTo": func(h *pb.Header) { h.SeqNum, h.HeldUpTo = next, math.MaxUint64 },
+				"next seqNum":    func(h *pb.Header) { h.SeqNum = next },
+				"used seqNum":    func(h *pb.Header) { h.SeqNum = next - 1 },
+				"distant seqNum": func(h *pb.Header) { h.SeqNum = 1 << 40 },
+				"maximum seqNum": func(h *pb.Header) { h.SeqNum = math.MaxUint64 },
+				"maximum HeldUpTo": func(h *pb.Header) {
+					h.SeqNum = next
+					h.HeldUpTo = math.MaxUint64
+				},
 				"read, maximum HeldUpTo": func(h *pb.Header) {
-					h.SeqNum, h.Outstanding, h.HeldUpTo = 0, 0, math.MaxUint64
+					h.SeqNum = 0
+					h.Outstanding = 0
+					h.HeldUpTo = math.MaxUint64
 				},
 			} {
 				h := s.header(0)
-				h.Session, h.Token = victim, token
+				h.Session = victim
+				h.Token = token
 				change(h)
 				s.method = write
 				if h.SeqNum == 0 {

@@ -49,7 +49,9 @@ func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 				substr string
 			}{
 				{"another protocol", hello(func(h *pb.Hello) {
-					h.Protocol, h.Nonce = 3, nil // the protocol version must be checked before other fields
+					// the protocol version must be checked before other fields
+					h.Protocol = 3
+					h.Nonce = nil
 				}), codes.FailedPrecondition, "the group's protocol is 1, but the client supports 2 and 3"},
 				{"no protocol", hello(func(h *pb.Hello) {
 					h.Protocol = 0

@@ -97,7 +97,8 @@ func (rec *recorder) runCommand(ctx context.Context, stream grpc.ServerStream, l
 	case "wait for a panic":
 		calls := 0
 		return understudy.Wait(ctx, 0, func() bool {
-			if calls++; calls > 1 {
+			calls++
+			if calls > 1 {
 				panic(line)
 			}
 			return false
@@ -204,7 +205,9 @@ func newHostileChatEnv(t *testing.T, opts ...understudytest.Option) *hostileEnv 
 // startRPC opens the RPC for a streaming call without sending a message.
 func (env *hostileEnv) startRPC(method string, h *pb.Header) *hostileCall {
 	env.t.Helper()
-	h.Type, h.Outstanding = typeOpen, h.SeqNum // mark earlier calls as unfinished, as their RPCs may arrive later
+	// mark earlier calls as unfinished, as their RPCs may arrive later
+	h.Type = typeOpen
+	h.Outstanding = h.SeqNum
 	v, err := marshalHeader(h)
 	if err != nil {
 		env.t.Fatal(err)
@@ -274,7 +277,8 @@ func (c *hostileCall) recv() (string, error) {
 			return "", err
 		}
 		header, message, err := wire.SplitHeader(b)
-		h, text := new(pb.Header), new(wrapperspb.StringValue)
+		h := new(pb.Header)
+		text := new(wrapperspb.StringValue)
 		if err := errors.Join(err, proto.Unmarshal(header, h), proto.Unmarshal(message, text)); err != nil {
 			c.env.t.Fatalf("decode stream message: %v", err)
 		}
@@ -326,11 +330,15 @@ func TestInvalidStreamMessageFailsOnlyItsCall(t *testing.T) {
 				input(c, func(in *wire.Input) { in.Number = math.MaxUint64 })
 			}, codes.InvalidArgument, "skipped a stream message"},
 			{"credit for unsent messages", func(c *hostileCall) {
-				input(c, func(in *wire.Input) { in.Type, in.Accepted = typeCredit, 7 })
+				input(c, func(in *wire.Input) {
+					in.Type = typeCredit
+					in.Accepted = 7
+				})
 			}, codes.InvalidArgument, "acknowledged one that was never sent"},
 			{"maximum credit", func(c *hostileCall) {
 				input(c, func(in *wire.Input) {
-					in.Type, in.Accepted = typeCredit, math.MaxUint64
+					in.Type = typeCredit
+					in.Accepted = math.MaxUint64
 				})
 			}, codes.InvalidArgument, "acknowledged one that was never sent"},
 			{"more than a window", func(c *hostileCall) {

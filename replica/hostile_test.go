@@ -132,7 +132,10 @@ func newHostileEnvWith(
 	}
 	var w *pb.Welcome
 	s.attached, w = s.attach(0, &pb.Hello{Protocol: wire.Protocol, Nonce: s.nonce})
-	s.session, s.token, s.group, s.epoch = w.Session, w.Token, w.Group, w.Primary.Epoch
+	s.session = w.Session
+	s.token = w.Token
+	s.group = w.Group
+	s.epoch = w.Primary.Epoch
 	return s
 }
 

@@ -40,7 +40,8 @@ type traffic struct {
 func makeCalls(t *testing.T, c *understudytest.Cluster, conns []*grpc.ClientConn, rounds int,
 	interval time.Duration,
 ) traffic {
-	before, writes := c.Replica(0).Status(), c.Network().Writes()
+	before := c.Replica(0).Status()
+	writes := c.Network().Writes()
 	r := traffic{calls: rounds * len(conns)}
 	for range rounds {
 		began := time.Now()
@@ -53,8 +54,10 @@ func makeCalls(t *testing.T, c *understudytest.Cluster, conns []*grpc.ClientConn
 		time.Sleep(interval - time.Since(began))
 	}
 	after := c.Replica(0).Status()
-	r.multiplexed, r.relayed = int(after.Multiplexed-before.Multiplexed), int(after.Relayed-before.Relayed)
-	to, from := simnet.Link{From: "client0", To: "replica1"}, simnet.Link{From: "replica1", To: "client0"}
+	r.multiplexed = int(after.Multiplexed - before.Multiplexed)
+	r.relayed = int(after.Relayed - before.Relayed)
+	to := simnet.Link{From: "client0", To: "replica1"}
+	from := simnet.Link{From: "replica1", To: "client0"}
 	r.toBackup, r.fromBackup = c.Network().Writes()[to]-writes[to], c.Network().Writes()[from]-writes[from]
 	return r
 }
@@ -191,7 +194,8 @@ func TestCallsRemainRPCs(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				opts, dial := []understudytest.Option{understudytest.Load(fakeload.Busy)}, []grpc.DialOption(nil)
+				opts := []understudytest.Option{understudytest.Load(fakeload.Busy)}
+				dial := []grpc.DialOption(nil)
 				if tt.group != nil {
 					opts = append(opts, tt.group)
 				}

@@ -154,7 +154,8 @@ func TestJoinerWithOtherMethodOptionsIsRefused(t *testing.T) {
 
 func TestBackupsMustAgreeOnMethodThatPrimaryLacks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		desc, opts := testpb.TestService_ServiceDesc, []replica.Option(nil)
+		desc := testpb.TestService_ServiceDesc
+		opts := []replica.Option(nil)
 		desc.Methods = nil
 		c := newReflected(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			s.RegisterService(&desc, foreignService{})
@@ -171,7 +172,8 @@ func TestBackupsMustAgreeOnMethodThatPrimaryLacks(t *testing.T) {
 func TestJournalIsNotReplayedWithOtherMethodOptions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := []replica.Option{replica.WithKey(foreignPing, "value")}
-		opts, changed := old, []replica.Option{replica.WithPrimaryOnly(foreignPing)}
+		opts := old
+		changed := []replica.Option{replica.WithPrimaryOnly(foreignPing)}
 		s := foreignService{handle: func(context.Context, string) error { return nil }}
 		c := understudytest.New(t, 1, s.register, foreignTables, foreignOptions(),
 			understudytest.Journals(journal.Sync), understudytest.Level(understudy.Stable),

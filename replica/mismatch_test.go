@@ -117,7 +117,8 @@ type wallets struct {
 func withWallets(t *testing.T, n int, d disks.Durability, test func(*testing.T, *wallets)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		g, started := &wallets{t: t, builds: map[string]uint64{}}, int64(0)
+		g := &wallets{t: t, builds: map[string]uint64{}}
+		started := int64(0)
 		g.Cluster = understudytest.New(t, n, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			started++
 			a := &wallet{id: started}

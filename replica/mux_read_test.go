@@ -114,7 +114,8 @@ func TestBlockedMultiplexedReadDelaysNoOtherAndCanBeCanceled(t *testing.T) {
 		for range 20 {
 			others.Go(func() { mustSend(t, conn, "fast") })
 		}
-		if others.Wait(); time.Since(began) > 5*time.Millisecond {
+		others.Wait()
+		if time.Since(began) > 5*time.Millisecond {
 			t.Errorf("the other reads took %v, want at most 5ms", time.Since(began))
 		}
 		cancel()

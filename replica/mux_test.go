@@ -59,7 +59,8 @@ func (r *statsRecorder) HandleRPC(ctx context.Context, s stats.RPCStats) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.ended == nil {
-		r.ended, r.saw = map[string][]codes.Code{}, map[string]int{}
+		r.ended = map[string][]codes.Code{}
+		r.saw = map[string]int{}
 	}
 	if !strings.HasPrefix(method, "/understudy.") {
 		r.saw[fmt.Sprintf("%T", s)]++
@@ -364,7 +365,8 @@ func TestInvalidMultiplexedCallClosesStream(t *testing.T) {
 		s.obtainGrant()
 		sendAttach(t, st, calls(func(r *pb.AttachRequest) { r.Frames = []*pb.Frame{s.frame(2, "x"), s.frame(2, "x")} }))
 		time.Sleep(time.Second)
-		if s.c.AwaitExecuted(); len(s.c.State(0).(*recorder).read()) > len(s.wrote) {
+		s.c.AwaitExecuted()
+		if len(s.c.State(0).(*recorder).read()) > len(s.wrote) {
 			s.wrote = append(s.wrote, "x")
 		}
 		s.checkServing()

@@ -403,7 +403,8 @@ func WithReplaceGroup(id string) Option { return func(c *config) { c.replace = i
 // and also pass its ID to [WithReplaceGroup].
 func WithRecoverFrom(old journal.Journal) Option {
 	return func(c *config) {
-		if c.check("WithRecoverFrom", old != nil, msgNil); old == nil {
+		c.check("WithRecoverFrom", old != nil, msgNil)
+		if old == nil {
 			return
 		}
 		contents, err := old.Load()
@@ -414,7 +415,8 @@ func WithRecoverFrom(old journal.Journal) Option {
 		c.check("WithRecoverFrom", err != nil || !contents.IsEmpty(),
 			"the journal has no state: it is empty; check its path")
 		c.RecoverGroupID = contents.Owner.Group
-		c.RecoverFrom, c.replace = old, cmp.Or(c.replace, strconv.FormatUint(contents.Owner.Group, 16))
+		c.RecoverFrom = old
+		c.replace = cmp.Or(c.replace, strconv.FormatUint(contents.Owner.Group, 16))
 	}
 }
 

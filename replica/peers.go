@@ -22,7 +22,9 @@ func WithPeerListener(lis net.Listener, client, server credentials.TransportCred
 		c.check("WithPeerListener", lis != nil, "listener is nil")
 		c.check("WithPeerListener", (client == nil) == (server == nil),
 			"only one of the client and server credentials is set; pass both or neither")
-		c.PeerListener, c.PeerAuth.Client, c.PeerAuth.Server = lis, client, server
+		c.PeerListener = lis
+		c.PeerAuth.Client = client
+		c.PeerAuth.Server = server
 	}
 }
 

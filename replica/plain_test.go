@@ -111,7 +111,8 @@ func runSteps(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ..
 	}
 	for step := range strings.SplitSeq(steps, ", ") {
 		what, text, _ := strings.Cut(step, " ")
-		value, start := "", time.Now()
+		value := ""
+		start := time.Now()
 		switch what {
 		case "send":
 			err = testservice.Send(stream, text)
@@ -361,7 +362,8 @@ func TestNilRequestIsSentAsEmptyMessage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newReflected(t, 3, registerScript,
 			understudytest.ReplicaOptions(replica.WithIncomingMetadata("user")))
-		conn, ctx := c.Dial("client"), metadata.AppendToOutgoingContext(t.Context(), "user", "me")
+		conn := c.Dial("client")
+		ctx := metadata.AppendToOutgoingContext(t.Context(), "user", "me")
 		for range 2 {
 			if err := conn.Invoke(ctx, write, nil, new(wrapperspb.Int64Value)); err != nil {
 				t.Error(err)

@@ -106,7 +106,8 @@ func TestReadOnlyStreamMessagesAreNeverOrdered(t *testing.T) {
 
 // ticks sends an increasing number every second, and resumes after the last one delivered.
 func (*recorder) ticks(stream grpc.ServerStream) error {
-	last, next := new(wrapperspb.Int64Value), int64(0)
+	last := new(wrapperspb.Int64Value)
+	next := int64(0)
 	if understudy.LastDelivered(stream.Context(), last) {
 		next = last.Value + 1
 	}

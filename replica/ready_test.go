@@ -69,7 +69,8 @@ func TestReadyOnceInSync(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		p := newTestEnv(t)
-		ha, hb := health.NewServer(), health.NewServer()
+		ha := health.NewServer()
+		hb := health.NewServer()
 		a, _, link := p.startWithLink("a", &recorder{}, replica.WithHealthServer(ha), replica.WithMinInSync(2))
 		if err := a.Ready(t.Context()); err != nil || !inSync(a) {
 			t.Fatalf("first replica: Ready = %v, status %+v; want ready and in-sync", err, a.Status())
@@ -107,7 +108,8 @@ func TestNotReadyWhileDisconnected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		p := newTestEnv(t)
-		ha, hb := health.NewServer(), health.NewServer()
+		ha := health.NewServer()
+		hb := health.NewServer()
 		a, endedA := p.start("a", &recorder{}, replica.WithHealthServer(ha))
 		waitFor(t, "primary", func() bool { return readyNow(a) == nil })
 		b, endedB := p.start("b", &recorder{}, replica.WithHealthServer(hb))
@@ -252,7 +254,8 @@ func TestRollingUpgradeFailsNoCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newTestEnv(t)
 		names := []string{"a", "b", "c"}
-		replicas, states := map[string]*replica.Replica{}, map[string]*recorder{}
+		replicas := map[string]*replica.Replica{}
+		states := map[string]*recorder{}
 		start := func(name string, version int) {
 			states[name] = &recorder{}
 			replicas[name], _ = p.start(name, states[name], replica.WithVersion(fmt.Sprint(version)),
@@ -265,7 +268,8 @@ func TestRollingUpgradeFailsNoCall(t *testing.T) {
 			start(name, 1)
 		}
 		conn := p.dial("client")
-		stop, wrote := make(chan struct{}), make(chan []string)
+		stop := make(chan struct{})
+		wrote := make(chan []string)
 		go func() {
 			var all []string
 			defer func() { wrote <- all }()

@@ -31,7 +31,8 @@ func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 					t.Cleanup(d.Crash)
 					return d.Open()
 				}
-				p, old := newTestEnv(t), fakedisk.New(disks.Sync, 0)
+				p := newTestEnv(t)
+				old := fakedisk.New(disks.Sync, 0)
 				a, ended := p.start("a", &recorder{}, replica.WithJournal(open(old)))
 				waitFor(t, "primary", func() bool { return inSync(a) })
 				conn := p.dial("client")

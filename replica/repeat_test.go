@@ -78,7 +78,8 @@ func TestRepeatedAttemptOutlastsTemporaryRejection(t *testing.T) {
 						return ctx, nil
 					}})
 				e.wantReply(e.call(asUser(t, "ada")), "secret")
-				if e.c.AwaitExecuted(); attempts.Load() != 5 || len(e.visits()) != 3 {
+				e.c.AwaitExecuted()
+				if attempts.Load() != 5 || len(e.visits()) != 3 {
 					t.Errorf("got %d attempts and %d executions, want 5 and one per replica", attempts.Load(),
 						len(e.visits()))
 				}

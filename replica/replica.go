@@ -57,7 +57,9 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	}
 	r := new(Replica)
 	c := &r.config
-	c.Level, c.Build, c.Journal = understudy.Stable, buildID(), new(journal.Memory)
+	c.Level = understudy.Stable
+	c.Build = buildID()
+	c.Journal = new(journal.Memory)
 	c.Protocol = wire.Protocol
 	c.Server.Metadata = []string{wire.IdempotencyKey}
 	c.Server.Unreplicated = method.UnreplicatedServices()
@@ -223,7 +225,9 @@ func (c *config) complete(target string) error {
 	if err != nil {
 		return fmt.Errorf("replica: %w", err)
 	}
-	if c.Service, c.Group = t.Group, t.Group; c.shard != "" {
+	c.Service = t.Group
+	c.Group = t.Group
+	if c.shard != "" {
 		c.Group += "." + c.shard
 		if err := election.ValidName(c.Group); err != nil {
 			return fmt.Errorf("replica: WithShard: %w", err)

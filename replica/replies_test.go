@@ -63,7 +63,8 @@ func TestUnacknowledgedRepliesAreLimitedByQuota(t *testing.T) {
 		calls := uint64(0)
 		for ; err == nil && calls < 100; calls++ {
 			h := s.header(calls + 1)
-			h.Outstanding, h.HeldUpTo = calls+1, 1<<62
+			h.Outstanding = calls + 1
+			h.HeldUpTo = 1 << 62
 			_, err = s.callRaw(0, []byte{0x08, 0x80, 0x80, 0x40}, header(t, h)) // 1 MiB
 		}
 		wantStatus(t, "over quota", err, codes.ResourceExhausted, "bytes of unacknowledged replies",
@@ -144,7 +145,8 @@ func TestBurstOfCallsRunsConcurrently(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
-		inside, most := 0, 0
+		inside := 0
+		most := 0
 		c := newReflected(t, 2, registerLarge, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
 			func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 				mu.Lock()

@@ -44,7 +44,8 @@ func (a *arrivals) record(
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		if a.seqNums == nil {
-			a.seqNums, a.codes = map[string][]uint64{}, map[string][]codes.Code{}
+			a.seqNums = map[string][]uint64{}
+			a.codes = map[string][]codes.Code{}
 		}
 		a.seqNums[r.Value] = append(a.seqNums[r.Value], seqNum)
 		a.codes[r.Value] = append(a.codes[r.Value], status.Code(err))
@@ -91,8 +92,9 @@ func (r *rejecter) reject(
 func TestRetryAfterInterceptorRejection(t *testing.T) {
 	t.Parallel()
 	retries := retry.UnaryClientInterceptor(retryOptions...)
-	outside, inside, none := grpc.WithUnaryInterceptor(retries), grpc.WithChainUnaryInterceptor(retries),
-		grpc.EmptyDialOption{}
+	outside := grpc.WithUnaryInterceptor(retries)
+	inside := grpc.WithChainUnaryInterceptor(retries)
+	none := grpc.EmptyDialOption{}
 	for _, tt := range []struct {
 		name    string
 		code    codes.Code
@@ -117,7 +119,8 @@ func TestRetryAfterInterceptorRejection(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				a, r := new(arrivals), &rejecter{first: 2, code: tt.code}
+				a := new(arrivals)
+				r := &rejecter{first: 2, code: tt.code}
 				chain := []grpc.ServerOption{grpc.UnaryInterceptor(a.record), grpc.ChainUnaryInterceptor(r.reject)}
 				if tt.before {
 					chain = []grpc.ServerOption{grpc.UnaryInterceptor(func(ctx context.Context, req any,

@@ -56,7 +56,8 @@ func startOrder(t *testing.T, calls []scheduledCall, opts ...understudytest.Opti
 				ctx, cancel := context.WithTimeout(t.Context(), call.timeout)
 				defer cancel()
 				ctx = metadata.AppendToOutgoingContext(ctx, "value", call.value)
-				conn, req := conns[call.client], &testpb.PingRequest{Value: call.value}
+				conn := conns[call.client]
+				req := &testpb.PingRequest{Value: call.value}
 				if err := conn.Invoke(ctx, call.method, req, new(emptypb.Empty)); err != nil {
 					t.Error(err)
 				} else if err := transport.Flush(ctx, conn); err != nil {

@@ -414,7 +414,8 @@ func TestSnapshotFailureOnlyDelaysJoin(t *testing.T) {
 					m := &faultyState{}
 					r, _ := p.start(fmt.Sprint("replica", i), m, log)
 					waitFor(t, "replica", func() bool { return inSync(r) })
-					states, replicas = append(states, m), append(replicas, r)
+					states = append(states, m)
+					replicas = append(replicas, r)
 				}
 				conn := p.dial("client")
 				mustWrite(t, conn, "first")

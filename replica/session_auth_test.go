@@ -114,7 +114,8 @@ func TestExpiredCredentialsEndAllAccess(t *testing.T) {
 			}
 			return nil
 		})))
-		backup, reserve := env.attachOwn(1), env.open(0)
+		backup := env.attachOwn(1)
+		reserve := env.open(0)
 		view, err := pb.NewConnectionClient(env.conns[1]).View(t.Context())
 		if err == nil {
 			err = view.Send(&pb.ViewRequest{Group: env.c.Group()})

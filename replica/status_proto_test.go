@@ -39,7 +39,8 @@ func TestStatusProtoHasEveryField(t *testing.T) {
 	setAllFields(reflect.ValueOf(&want).Elem())
 	message := new(pb.ReplicaStatus)
 	protostruct.Encode(message, want)
-	if protostruct.Decode(&got, message); !reflect.DeepEqual(got, want) {
+	protostruct.Decode(&got, message)
+	if !reflect.DeepEqual(got, want) {
 		t.Errorf("status.proto lacks a field:\n got %+v\nwant %+v", got, want)
 	}
 }

@@ -55,7 +55,8 @@ func (env *testEnv) startThree(
 	for _, host := range []string{"a", "b", "c"} {
 		r, end := env.start(host, s(), opts...)
 		waitFor(env.t, "replica", func() bool { return inSync(r) })
-		all, ended = append(all, r), append(ended, end)
+		all = append(all, r)
+		ended = append(ended, end)
 	}
 	return all, ended
 }

@@ -188,7 +188,8 @@ func (*payloads) HandleConn(context.Context, stats.ConnStats)                   
 func TestStreamsAreCompressed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		client, server := new(payloads), new(payloads)
+		client := new(payloads)
+		server := new(payloads)
 		c := startPings(t, nil, understudytest.ServerOptions(grpc.StatsHandler(server)))
 		streamAcrossFailover(t, c, c.Dial("client", grpc.WithStatsHandler(client)), grpc.UseCompressor(gzip.Name))
 		for side, p := range map[string]*payloads{"client": client, "server": server} {

@@ -32,7 +32,8 @@ func TestConcurrentRepliesHaveSmallTrailers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const callers = 64
-		c, meter := startPings(t, nil), new(trailerMeter)
+		c := startPings(t, nil)
+		meter := new(trailerMeter)
 		conn := c.Dial("client", grpc.WithStatsHandler(meter))
 		mustSend(t, conn, "first")
 		time.Sleep(time.Second)
@@ -40,13 +41,15 @@ func TestConcurrentRepliesHaveSmallTrailers(t *testing.T) {
 		mustSend(t, conn, "alone")
 		alone := time.Since(began)
 
-		began, values := time.Now(), []string{"first", "alone"}
+		began = time.Now()
+		values := []string{"first", "alone"}
 		var calls sync.WaitGroup
 		for i := range callers {
 			values = append(values, fmt.Sprint(i))
 			calls.Go(func() { mustSend(t, conn, fmt.Sprint(i)) })
 		}
-		if calls.Wait(); time.Since(began) > alone {
+		calls.Wait()
+		if time.Since(began) > alone {
 			t.Errorf("concurrent calls took %v, and a single one %v", time.Since(began), alone)
 		}
 		if mean := meter.bytes.Load() / callers; mean > 100 {

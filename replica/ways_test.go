@@ -305,7 +305,8 @@ func TestEveryWayAppliesEveryCheck(t *testing.T) {
 			t.Run(name+"/"+w.name, func(t *testing.T) {
 				t.Parallel()
 				if fakeload.Selected != nil { // the carrier then varies
-					w.load, w.multiplexed = fakeload.Selected, false
+					w.load = fakeload.Selected
+					w.multiplexed = false
 				}
 				synctest.Test(t, func(t *testing.T) { check(t, w) })
 			})
@@ -371,7 +372,8 @@ func vaultStream(name string) testservice.Method {
 			}
 			reply, err := v.open(stream.Context(), request)
 			_ = stream.SetHeader(v.hint())
-			if stream.SetTrailer(v.hint()); err != nil {
+			stream.SetTrailer(v.hint())
+			if err != nil {
 				return err
 			}
 			return stream.SendMsg(reply)
@@ -713,7 +715,8 @@ func (e *wayEnv) send(ctx context.Context) (r outcome) {
 		reply := new(wrapperspb.StringValue)
 		r.err = e.conn.Invoke(ctx, e.method, wrapperspb.String(e.request), reply, grpc.Header(&r.header),
 			grpc.Trailer(&r.trailer))
-		if r.reply = reply.GetValue(); r.err == nil && e.method == vaultPost {
+		r.reply = reply.GetValue()
+		if r.err == nil && e.method == vaultPost {
 			r.err = transport.Flush(ctx, e.conn)
 		}
 		return r
@@ -724,7 +727,8 @@ func (e *wayEnv) send(ctx context.Context) (r outcome) {
 	}
 	_ = testservice.Send(stream, e.request) // Receive returns the status
 	_ = stream.CloseSend()
-	if r.reply, r.err = testservice.Receive(stream); r.err == nil {
+	r.reply, r.err = testservice.Receive(stream)
+	if r.err == nil {
 		_, _ = testservice.Receive(stream) // the trailer follows the end
 		r.header, _ = stream.Header()
 		r.trailer = stream.Trailer()

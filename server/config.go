@@ -91,7 +91,8 @@ func (c *Config) declare(f *flag.FlagSet) {
 // withDefaults returns c with the defaults filled in.
 func (c Config) withDefaults() Config {
 	if c.Dev {
-		c.Listen, c.Peers = cmp.Or(c.Listen, "127.0.0.1:0"), cmp.Or(c.Peers, "127.0.0.1:0")
+		c.Listen = cmp.Or(c.Listen, "127.0.0.1:0")
+		c.Peers = cmp.Or(c.Peers, "127.0.0.1:0")
 		c.Monitoring = cmp.Or(c.Monitoring, off)
 	}
 	c.Listen = cmp.Or(c.Listen, defaultListen)
@@ -106,7 +107,8 @@ func (c Config) withDefaults() Config {
 func (c Config) check() error {
 	common := settings.Common(c.Config)
 	p := common.Check()
-	listen, advertised := settings.Host(c.Listen), settings.Host(cmp.Or(c.Advertise, c.Listen))
+	listen := settings.Host(c.Listen)
+	advertised := settings.Host(cmp.Or(c.Advertise, c.Listen))
 	peers := settings.Host(c.Peers)
 	if c.Dev {
 		p.AddIf(c.Journal != "", "-dev discards the state, which contradicts -journal; remove -dev")

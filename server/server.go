@@ -109,7 +109,8 @@ Each of the server's flags has an environment variable: -etcd-tls is UNDERSTUDY_
 // slog.Default write JSON to standard error, or text in development mode. Unless GOMEMLIMIT is set,
 // it keeps that limit at 90 % of the cgroup's.
 func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) {
-	c, level := Config{Service: service}, slog.LevelInfo
+	c := Config{Service: service}
+	level := slog.LevelInfo
 	process := new(flag.FlagSet)
 	process.TextVar(&level, "log-level", level, "lowest `level` to log: debug, info, warn or error")
 	process.VisitAll(func(f *flag.Flag) { flag.Var(f.Value, f.Name, f.Usage) })
@@ -296,7 +297,8 @@ func (c Config) listen() (l listeners, err error) {
 		}
 		return lis
 	}
-	l.clients, l.peers = open("-listen", c.Listen), open("-peers", c.Peers)
+	l.clients = open("-listen", c.Listen)
+	l.peers = open("-peers", c.Peers)
 	if c.Monitoring != off {
 		l.monitoring = open("-monitoring", c.Monitoring)
 	}

@@ -139,7 +139,8 @@ func wantTotal(t *testing.T, conn *grpc.ClientConn, want int64) {
 func TestOneConfigurationServesFromCreationToRestart(t *testing.T) {
 	t.Parallel()
 	d := newDeployment(t)
-	a, b := d.config("a"), d.config("b")
+	a := d.config("a")
+	b := d.config("b")
 	var intercepted atomic.Int64
 	var waiting atomic.Pointer[replica.Replica]
 	tookOver := make(chan string, 8)
@@ -170,7 +171,8 @@ func TestOneConfigurationServesFromCreationToRestart(t *testing.T) {
 	defer conn.Close()
 	wantTotal(t, conn, 1)
 	stock := d.dialStock(b.Listen, app.TLS)
-	if wantTotal(t, stock, 2); intercepted.Load() < 2 {
+	wantTotal(t, stock, 2)
+	if intercepted.Load() < 2 {
 		t.Errorf("the interceptor saw %d calls, want 2", intercepted.Load())
 	}
 	health, err := healthpb.NewHealthClient(stock).Check(t.Context(), new(healthpb.HealthCheckRequest))
@@ -202,8 +204,10 @@ func TestOneConfigurationServesFromCreationToRestart(t *testing.T) {
 
 func TestPortsRequireTheRightCertificate(t *testing.T) {
 	t.Parallel()
-	d, clients := newDeployment(t), certstest.NewCA(t)
-	closed, open := d.config("a"), d.config("b")
+	d := newDeployment(t)
+	clients := certstest.NewCA(t)
+	closed := d.config("a")
+	open := d.config("b")
 	closed.Shard, open.Shard, open.AnonymousClients = "s1", "s1", true
 	closed.ClientCA = filepath.Join(clients.Issue(t.TempDir(), "none", "app"), "ca.crt")
 	d.create("counter.s1")
@@ -224,7 +228,8 @@ func TestPortsRequireTheRightCertificate(t *testing.T) {
 		_, err := pb.NewAdminClient(conn).Status(t.Context(), &pb.StatusRequest{Group: "counter.s1"})
 		return err
 	}
-	anonymous, app := trusting(t.TempDir()), trusting(clients.Issue(t.TempDir(), "operator", "app"))
+	anonymous := trusting(t.TempDir())
+	app := trusting(clients.Issue(t.TempDir(), "operator", "app"))
 	for _, c := range []struct {
 		who, addr, dir string
 		call           func(*grpc.ClientConn) error
@@ -249,7 +254,8 @@ func TestPortsRequireTheRightCertificate(t *testing.T) {
 func TestObserverCertificateCannotCallTheService(t *testing.T) {
 	t.Parallel()
 	d := newDeployment(t)
-	closed, open := d.config("a"), d.config("b")
+	closed := d.config("a")
+	open := d.config("b")
 	open.AnonymousClients = true
 	d.create("counter")
 	d.start(closed)
@@ -271,7 +277,8 @@ func TestObserverCertificateCannotCallTheService(t *testing.T) {
 
 func TestUnsafeConfigurationsAreRefused(t *testing.T) {
 	ca := certstest.NewCA(t)
-	valid, foreign := ca.Issue(t.TempDir(), "replica", "counter"), ca.Issue(t.TempDir(), "replica", "counter")
+	valid := ca.Issue(t.TempDir(), "replica", "counter")
+	foreign := ca.Issue(t.TempDir(), "replica", "counter")
 	check(t, os.WriteFile(filepath.Join(foreign, "ca.crt"), certstest.NewCA(t).PEM, 0o600))
 	journal := filepath.Join(t.TempDir(), "journal")
 	production := fmt.Sprintf("-etcd e:2379 -etcd-tls %s -tls %[1]s -journal %s -advertise a ", valid, journal)
@@ -346,8 +353,10 @@ func TestGuideListsEveryFlag(t *testing.T) {
 func TestMainRunsAProcess(t *testing.T) {
 	t.Parallel()
 	command := func(args ...string) (*exec.Cmd, *strings.Builder) {
-		cmd, out := exec.CommandContext(t.Context(), os.Args[0], args...), new(strings.Builder)
-		cmd.Env, cmd.Stderr = append(os.Environ(), runMain+"=1", "UNDERSTUDY_LOG_LEVEL=debug", "GOMEMLIMIT=1GiB"), out
+		cmd := exec.CommandContext(t.Context(), os.Args[0], args...)
+		out := new(strings.Builder)
+		cmd.Env = append(os.Environ(), runMain+"=1", "UNDERSTUDY_LOG_LEVEL=debug", "GOMEMLIMIT=1GiB")
+		cmd.Stderr = out
 		return cmd, out
 	}
 	for _, c := range []struct {
@@ -360,7 +369,8 @@ func TestMainRunsAProcess(t *testing.T) {
 		{"-etcd 127.0.0.1:1 -insecure -in-memory -listen 127.0.0.1:x", `"level":"ERROR","msg":"replica failed"`, 1},
 	} {
 		cmd, out := command(strings.Fields(c.args)...)
-		if _ = cmd.Run(); cmd.ProcessState.ExitCode() != c.code || !strings.Contains(out.String(), c.want) {
+		_ = cmd.Run()
+		if cmd.ProcessState.ExitCode() != c.code || !strings.Contains(out.String(), c.want) {
 			t.Errorf("%q: %v, want code %d and %q in:\n%s", c.args, cmd.ProcessState, c.code, c.want, out)
 		}
 	}

@@ -86,8 +86,12 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 		return r.invokeLocal(ctx, h)
 	}
 	a := new(attempt)
-	a.request, a.Group, a.Replica, a.AnswerKey = r, r.group, replica, wire.HeaderKey
-	if a.OnPick = r.Queued; a.OnPick != nil { // run Queued as soon as gRPC has picked a connection
+	a.request = r
+	a.Group = r.group
+	a.Replica = replica
+	a.AnswerKey = wire.HeaderKey
+	a.OnPick = r.Queued
+	if a.OnPick != nil { // run Queued as soon as gRPC has picked a connection
 		defer a.OnPick()
 	}
 	var prefix []byte
@@ -140,8 +144,10 @@ func classifySizeError(result *client.AttemptResult, trailer metadata.MD) {
 	if result.Failure != client.FailureExhausted {
 		return
 	}
-	h, text := result.Header, status.Convert(result.Err).Message()
-	sending, receiving := grpcprobe.IsSendLimit(text), grpcprobe.IsReceiveLimit(text)
+	h := result.Header
+	text := status.Convert(result.Err).Message()
+	sending := grpcprobe.IsSendLimit(text)
+	receiving := grpcprobe.IsReceiveLimit(text)
 	trailersOnly := trailer["content-type"] != nil
 	switch {
 	case !sending && !receiving:
@@ -180,7 +186,8 @@ func withHeader(ctx context.Context, h *wire.Header) context.Context {
 func readTrailer(result *client.AttemptResult, trailer metadata.MD, h *wire.Header) {
 	if values := trailer[wire.HeaderKey]; len(values) > 0 {
 		// A server interceptor that retries the handler adds several headers; the last one counts.
-		if result.HeaderErr = h.FromMetadata(values[len(values)-1:]); result.HeaderErr == nil {
+		result.HeaderErr = h.FromMetadata(values[len(values)-1:])
+		if result.HeaderErr == nil {
 			result.Header = h
 		}
 	}

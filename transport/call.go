@@ -83,15 +83,28 @@ func (c *serviceConn) invoke(
 	ownStream := from.ticket == nil || from.ticket.Channel.(*channel).to.c.serviceConn == c
 	multiplex := ownStream && config.RetryPolicy == nil // gRPC retries only RPCs
 	r := new(request)
-	r.message, r.response, r.conn, r.invoker, r.opts = req, resp, conn, invoker, opts
-	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), from.readOnly || wire.ReadOnly(method)
+	r.message = req
+	r.response = resp
+	r.conn = conn
+	r.invoker = invoker
+	r.opts = opts
+	r.Method = method
+	r.Level = c.levelOf(opts)
+	r.ReadOnly = from.readOnly || wire.ReadOnly(method)
 	if t := from.ticket; t != nil {
 		r.ReadOnly = false
-		r.SeqNum, r.LowWater, r.Session, r.MaybeExecuted = t.SeqNum, t.LowWater, sessionOf(t.Session), t.MaybeExecuted
+		r.SeqNum = t.SeqNum
+		r.LowWater = t.LowWater
+		r.Session = sessionOf(t.Session)
+		r.MaybeExecuted = t.MaybeExecuted
 	}
-	r.Queued, r.Resend = from.queued, from.resend
-	r.OneWay, r.Nested, r.FanOut = from.oneWay, from.nested, c.cfg.fanOut
-	r.MayEnqueue, r.MayWait = from.mayEnqueue, from.ticket == nil && from.oneWay == nil && !from.nested
+	r.Queued = from.queued
+	r.Resend = from.resend
+	r.OneWay = from.oneWay
+	r.Nested = from.nested
+	r.FanOut = c.cfg.fanOut
+	r.MayEnqueue = from.mayEnqueue
+	r.MayWait = from.ticket == nil && from.oneWay == nil && !from.nested
 	r.forwarded = c.cfg.forwarding
 	r.canonical = !c.cfg.forwarding && hasIdempotencyKey(ctx)
 	if err := r.encode(limitsOf(opts, config.MaxReqSize, config.MaxRespSize)); err != nil {
@@ -102,7 +115,8 @@ func (c *serviceConn) invoke(
 	} else {
 		ch := from.ticket.Channel.(*channel)
 		err = ch.to.c.call(ctx, ch.client, r, multiplex)
-		from.result.NoEffect, from.result.Retryable = r.NoEffect, r.Retryable
+		from.result.NoEffect = r.NoEffect
+		from.result.Retryable = r.Retryable
 	}
 	if errors.Is(err, client.ErrOneWay) { // the queued call is counted and finished instead
 		c.calls.Add(^uint64(0))
@@ -163,13 +177,15 @@ func (c *groupConn) call(ctx context.Context, cl *client.Client, r *request, mul
 		c.began.Add(1)
 		defer c.ended.Add(1)
 	}
-	if r.local = nil; c.cfg.local != nil && c.cfg.local.Group == c.name {
+	r.local = nil
+	if c.cfg.local != nil && c.cfg.local.Group == c.name {
 		r.local = c.cfg.local
 	}
 	if multiplex {
 		r.enableMux(ctx, c.serviceConn, cl)
 	}
-	r.group, r.MayMove = c.id, cl == c.client
+	r.group = c.id
+	r.MayMove = cl == c.client
 	err := cl.Call(ctx, &r.Request, r)
 	if err == client.ErrPinned {
 		err = c.overflow(&r.Request, func(cl *client.Client) error { return cl.CallDiverted(ctx, &r.Request, r) })

@@ -83,7 +83,8 @@ func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 					a.delay = 100 * time.Millisecond
 					return a
 				}
-				if tries++; tries < 3 {
+				tries++
+				if tries < 3 {
 					return &answer{err: status.Error(codes.Unavailable, "try again")}
 				}
 				return nil
@@ -104,7 +105,8 @@ func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 				t.Errorf("retry of seqNum %d differs from the first attempt: %d bytes, %d outstanding",
 					n, len(q.payload), q.header.Outstanding)
 			}
-			sent[n], marks[n] = q.payload, q.header.Outstanding
+			sent[n] = q.payload
+			marks[n] = q.header.Outstanding
 		}
 		if len(c.received()) != 5 || marks[2] != 1 || marks[3] != 2 {
 			t.Errorf("got %d attempts with outstanding %v, want 5 with 2:1 and 3:2", len(c.received()), marks)
@@ -138,7 +140,8 @@ func TestRequestIsMarshalledOnce(t *testing.T) {
 		c := newCluster(t, "a", "b")
 		tries := 0
 		c.answer = func(q *request) *answer {
-			if tries++; tries < 10 {
+			tries++
+			if tries < 10 {
 				return &answer{err: status.Error(codes.Unavailable, "again")}
 			}
 			return nil
@@ -260,7 +263,10 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 				wantBlocked("c has acknowledged in another epoch")
 				ack("c", 10, 1)
 				wantBlocked("c has acknowledged an earlier entry")
-				c.set(func() { c.number, c.required = 2, c.required[:1] }) // c is evicted
+				c.set(func() {
+					c.number = 2
+					c.required = c.required[:1]
+				}) // c is evicted
 				c.broadcast(&pb.AttachResponse{RequiredSet: c.requiredSet()})
 				wantReply(t, "hello from a", <-call)
 			})
@@ -282,7 +288,8 @@ func TestRepliesOfOlderEpochsAreDropped(t *testing.T) {
 			return nil
 		}
 		conn := c.dial()
-		first, second := callEchoAsync(ctx, conn, "first"), callEchoAsync(ctx, conn, "second")
+		first := callEchoAsync(ctx, conn, "first")
+		second := callEchoAsync(ctx, conn, "second")
 		synctest.Wait()
 		c.elect("b", 2)
 		c.startServing()
@@ -358,7 +365,9 @@ func TestRepliesAfterLeaseExpiryAreDropped(t *testing.T) {
 				a.delay = 50 * time.Millisecond
 			case 2:
 				a.delay = 30 * time.Millisecond
-				a.header.OrderNum, a.header.SourceOrderInfo = 7, nil // waits for missing order entries
+				// waits for missing order entries
+				a.header.OrderNum = 7
+				a.header.SourceOrderInfo = nil
 			}
 			return a
 		}
@@ -618,7 +627,8 @@ func TestInnerInterceptorsSeeEachAttempt(t *testing.T) {
 			}
 			return nil
 		}
-		outer, inner := 0, 0
+		outer := 0
+		inner := 0
 		conn := c.dialWith([]grpc.DialOption{
 			grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn,
 				invoker grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -677,7 +687,10 @@ func TestHeadersAreSmall(t *testing.T) {
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		const big = 1<<49 - 1000
-		c.epoch, c.first, c.order, c.stable = big, big-5000, big-10, big-10
+		c.epoch = big
+		c.first = big - 5000
+		c.order = big - 10
+		c.stable = big - 10
 		conn := c.dial()
 		calls := make([]<-chan result, 100)
 		for i := range calls {

@@ -61,7 +61,8 @@ func (to *callee) methodOptions(method string) (_ client.MethodOptions, final bo
 	cl := to.informed.Load()
 	o, known := cmp.Or(cl, to.c.client).MethodOptions(method)
 	if !known && to.c.isSharded() { // Plan has waited for the options of some shard
-		if o, known = to.c.methodOptions(method); !known {
+		o, known = to.c.methodOptions(method)
+		if !known {
 			return own, true
 		}
 	} else if !known {
@@ -124,7 +125,8 @@ func (r *outboxRoute) Locate(ctx context.Context) (_ turn.Callee, slot int, err 
 	if err := r.resolve(ctx, r.c); err != nil {
 		return nil, 0, err
 	}
-	if r.table = r.c.currentTable(); r.slot == slotNone {
+	r.table = r.c.currentTable()
+	if r.slot == slotNone {
 		r.last = r.c.group(r.keylessGroup)
 	} else if r.last, err = r.choose(ctx, r.c); err != nil {
 		return nil, 0, err
@@ -205,7 +207,8 @@ func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket, resend
 	results := make([]turn.EffectResult, len(calls))
 	var sending sync.WaitGroup
 	for i, call := range calls {
-		res, entry := &results[i], &client.OneWay{Size: len(call.GetMessage())}
+		res := &results[i]
+		entry := &client.OneWay{Size: len(call.GetMessage())}
 		entry.Send = func() {
 			defer sending.Done()
 			defer ch.client.Finish(entry, nil)
@@ -233,12 +236,16 @@ func (ch *channel) send(call *pb.OneWayCall, from caller) error {
 
 // setResult records the error of the call with ticket t, and whether its session has ended.
 func (ch *channel) setResult(res *turn.EffectResult, t turn.Ticket, err error) {
-	res.Err, res.NotExecuted = err, err == errSessionExpired
+	res.Err = err
+	res.NotExecuted = err == errSessionExpired
 	if moved, ok := err.(*client.MovedError); ok {
-		res.Err, res.NotExecuted, res.Moved = moved.Status, true, true
+		res.Err = moved.Status
+		res.NotExecuted = true
+		res.Moved = true
 	}
 	res.NoEffect = res.NoEffect || res.NotExecuted
-	if res.SessionEnded = !ch.HasSession(t.Session); err == nil {
+	res.SessionEnded = !ch.HasSession(t.Session)
+	if err == nil {
 		ch.to.informed.Store(ch.client)
 	}
 }

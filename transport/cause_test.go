@@ -51,7 +51,8 @@ func (l staticElection) Watch(ctx context.Context) <-chan election.State {
 func TestErrorListsDialFailureOfEachReplica(t *testing.T) {
 	t.Parallel()
 	tls := httptest.NewUnstartedServer(http.NotFoundHandler()) // with an untrusted certificate
-	tls.EnableHTTP2, tls.Config.ErrorLog = true, log.New(io.Discard, "", 0)
+	tls.EnableHTTP2 = true
+	tls.Config.ErrorLog = log.New(io.Discard, "", 0)
 	tls.StartTLS()
 	t.Cleanup(tls.Close)
 	closed, err := net.Listen("tcp", "127.0.0.1:0")

@@ -47,7 +47,8 @@ func TestCertificatesWithoutAUsableNameHaveDistinctPrincipals(t *testing.T) {
 		{{RawSubjectPublicKeyInfo: []byte{1}}, {RawSubjectPublicKeyInfo: []byte{2}}},
 		{{DNSNames: []string{long + "1"}}, {DNSNames: []string{long + "2"}}},
 	} {
-		a, b := transport.CertificatePrincipal(pair[0]), transport.CertificatePrincipal(pair[1])
+		a := transport.CertificatePrincipal(pair[0])
+		b := transport.CertificatePrincipal(pair[1])
 		if a == b || len(a) > 1024 {
 			t.Errorf("the principals are %q and %q, want two short ones", a, b)
 		}

@@ -82,7 +82,8 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 	}
 	// Find out in the background why the store is unreachable, so that a call that times out can
 	// report the cause without overrunning its deadline.
-	problem, delay := make(chan string, 1), time.Second
+	problem := make(chan string, 1)
+	delay := time.Second
 	if deadline, ok := ctx.Deadline(); ok {
 		delay = min(delay, time.Until(deadline)/2)
 	} else if c.cfg.timeout > 0 {
@@ -237,10 +238,13 @@ func (c *serviceConn) openTarget(target string, publish func([]route.Address) er
 		return err
 	}
 	c.mu.Lock()
-	c.target, c.addresses.publish = t, publish
-	c.home.name, c.byName[t.Group] = t.Group, c.home
+	c.target = t
+	c.addresses.publish = publish
+	c.home.name = t.Group
+	c.byName[t.Group] = c.home
 	c.mu.Unlock()
-	if c.home.start(); c.home.startErr != nil {
+	c.home.start()
+	if c.home.startErr != nil {
 		return c.home.startErr
 	}
 	if c.manual {

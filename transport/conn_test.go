@@ -352,7 +352,8 @@ func TestCloseEndsSessionAtPrimary(t *testing.T) {
 					c.set(func() { c.answer = hangAtA })
 					callEchoAsync(ctx, conn, "hello")
 				}
-				a, b := c.stream("a"), c.stream("b")
+				a := c.stream("a")
+				b := c.stream("b")
 				start := time.Now()
 				_ = conn.Close()
 				if took := time.Since(start); took != tt.took {

@@ -60,7 +60,8 @@ func (s *connSet) get(conn *grpc.ClientConn) *serviceConn {
 // routes returns the callbacks for the ClientConn whose resolver receives resolverConn. If this
 // version of gRPC does not reveal the ClientConn, the options serve only one connection.
 func (s *connSet) routes(resolverConn any) *route.Client {
-	c, conn := s.first, s.first.prober.ClientConn(resolverConn)
+	c := s.first
+	conn := s.first.prober.ClientConn(resolverConn)
 	if conn != nil {
 		c = s.get(conn)
 		_, _ = c.lifecycle.bind(conn) // Open and every call report the error

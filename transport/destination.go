@@ -104,7 +104,8 @@ func (d *destination) resolve(ctx context.Context, c *serviceConn) error {
 		return err
 	}
 	var keys []string
-	switch d.slot = slotUnknown; {
+	d.slot = slotUnknown
+	switch {
 	case o == nil:
 	case !o.IsKeyed():
 		d.slot = slotNone
@@ -133,7 +134,8 @@ func (d *destination) redirect(c *serviceConn, moved error) {
 	d.moves++
 	d.retryAt = time.Time{}
 	if t := c.currentTable(); d.moves > maxImmediate || d.slot < 0 || t.owner(d.slot) == d.last {
-		d.backoff.Base, d.backoff.Max = minMovedBackoff, maxMovedBackoff
+		d.backoff.Base = minMovedBackoff
+		d.backoff.Max = maxMovedBackoff
 		d.retryAt = time.Now().Add(d.backoff.Next())
 	}
 }
@@ -193,7 +195,8 @@ func (c *serviceConn) keyOptions(ctx context.Context, name string, stream *grpc.
 		if err := c.awaitMethods(ctx); err != nil {
 			return nil, err
 		}
-		if declared, known = c.methodOptions(name); !known {
+		declared, known = c.methodOptions(name)
+		if !known {
 			return nil, nil
 		}
 	}
@@ -207,11 +210,13 @@ func (c *serviceConn) keyOptions(ctx context.Context, name string, stream *grpc.
 
 // methodOptions returns a method's options, and false if no group has sent any.
 func (c *serviceConn) methodOptions(name string) (o client.MethodOptions, known bool) {
-	if o, known = c.home.client.MethodOptions(name); known || !c.isSharded() {
+	o, known = c.home.client.MethodOptions(name)
+	if known || !c.isSharded() {
 		return o, known
 	}
 	for _, g := range c.table.Load().groups {
-		if o, known = g.client.MethodOptions(name); known {
+		o, known = g.client.MethodOptions(name)
+		if known {
 			break
 		}
 	}
@@ -238,10 +243,12 @@ func (c *serviceConn) awaitMethods(ctx context.Context) error {
 		g.markCalled()
 		step, cancel := context.WithTimeout(ctx, methodsInterval)
 		_, err := g.client.Open(step)
-		if failures++; err == nil || step.Err() != nil {
+		failures++
+		if err == nil || step.Err() != nil {
 			failures = 0
 		}
-		if cancel(); err == nil {
+		cancel()
+		if err == nil {
 			return nil
 		} else if ctx.Err() != nil || failures >= len(t.owners) {
 			return c.statusOf(ctx, err)

@@ -15,7 +15,8 @@ import (
 )
 
 func ExampleNewResolver() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	stop := serveAudit(ctx, store)
 	defer stop()
 
@@ -37,7 +38,8 @@ func ExampleNewResolver() {
 }
 
 func ExampleWithFanOut() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	stop := serveAudit(ctx, store)
 	defer stop()
 
@@ -58,7 +60,8 @@ func ExampleWithFanOut() {
 }
 
 func ExampleWithSeeds() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	stop := serveAudit(ctx, store)
 	defer stop()
 	seed := awaitReplica(ctx, store) // normally from the client's configuration

@@ -35,7 +35,8 @@ func (auditLog) record(_ context.Context, event *wrapperspb.StringValue) (*empty
 var auditDesc = testservice.Describe("example.Audit", testservice.Unary("Record", auditLog.record).OneWay())
 
 func ExampleFlush() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	conn, err := grpc.NewClient("replicated:///audit", append(
 		transport.DialOptions(transport.WithStore(store.Client("audit"))),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))...)

@@ -31,7 +31,8 @@ func dialPlaintext(target string, opts []grpc.DialOption) *grpc.ClientConn {
 }
 
 func ExampleDialOptions() {
-	ctx, store := context.Background(), memory.NewStore()
+	ctx := context.Background()
+	store := memory.NewStore()
 	stop := serveAudit(ctx, store)
 	defer stop()
 

@@ -219,7 +219,8 @@ func (s store) Read(context.Context) (election.State, error) {
 }
 
 func (s store) Watch(ctx context.Context) <-chan election.State {
-	ch, out := make(chan election.State, 100), make(chan election.State)
+	ch := make(chan election.State, 100)
+	out := make(chan election.State)
 	if !s.away {
 		s.c.mu.Lock()
 		if s.c.now.Revision > 0 {
@@ -312,9 +313,14 @@ func (c *cluster) crash(name string) {
 // streams.
 func (c *cluster) elect(name string, first uint64) {
 	c.mu.Lock()
-	c.primary, c.epoch, c.first, c.number, c.protocol = name, c.epoch+10, first, 1, c.nextProtocol
+	c.primary = name
+	c.epoch = c.epoch + 10
+	c.first = first
+	c.number = 1
+	c.protocol = c.nextProtocol
 	c.order = first - 1
-	c.required, c.serving = nil, make(chan struct{})
+	c.required = nil
+	c.serving = make(chan struct{})
 	c.mu.Unlock()
 	c.broadcast(&pb.AttachResponse{NewEpoch: c.newEpoch()})
 }

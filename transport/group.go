@@ -49,7 +49,8 @@ const homeID = 0
 func (c *serviceConn) addGroup() *groupConn {
 	g := &groupConn{serviceConn: c, id: c.nextID, called: make(chan struct{}), redials: new(redials),
 		groups: map[*client.Client]struct{}{}}
-	if g.ctx = c.lifecycle.ctx; g.id != homeID {
+	g.ctx = c.lifecycle.ctx
+	if g.id != homeID {
 		g.ctx, g.cancel = context.WithCancel(g.ctx)
 	}
 	g.client = client.New(g.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
@@ -79,7 +80,8 @@ func (c *groupConn) watchStore() error {
 		return err
 	}
 	c.mu.Lock()
-	c.store, c.guard = use, storeguard.New(elect)
+	c.store = use
+	c.guard = storeguard.New(elect)
 	if shared, ok := elect.(*store); ok {
 		c.redials = &shared.redials
 	}

@@ -87,11 +87,14 @@ func TestReplacedGroupReturnsDataLossOnce(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
-		conn, idle := c.dial(), c.dial()
+		conn := c.dial()
+		idle := c.dial()
 		idle.Connect()
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		other := c.now
-		other.Revision, other.Group.ID = 1, 0xcafe // as in a re-created store
+		// as in a re-created store
+		other.Revision = 1
+		other.Group.ID = 0xcafe
 		c.publish(other)
 		time.Sleep(time.Second)
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello")) // the record does not name the old group yet

@@ -22,7 +22,8 @@ import (
 // enableMux marks the call for multiplexing, if the primary has granted that for its method and
 // the call uses no feature of gRPC that needs an RPC.
 func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Client) {
-	r.Mux, r.Metadata = nil, nil
+	r.Mux = nil
+	r.Metadata = nil
 	on, granted := cl.UseGrant(&r.Request)
 	if !granted || len(r.Message) > wire.MaxInMessage {
 		return
@@ -37,7 +38,8 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 			on.(*peer.Peer), r.message, len(r.Message))
 	}
 	md, _ := metadata.FromOutgoingContext(ctx)
-	if delete(md, wire.ChainKey); len(md) > 0 { // handlers receive the chain in the request itself
+	delete(md, wire.ChainKey)
+	if len(md) > 0 { // handlers receive the chain in the request itself
 		if turn.CheckMetadata(md) != nil { // let gRPC report the error
 			return
 		}
@@ -80,7 +82,8 @@ func (r *request) HandleReply(reply *pb.Reply, h *wire.Header) (f client.Failure
 
 // unpack copies a multiplexed reply, if any, into the caller's response, header and trailer.
 func (r *request) unpack(err error) (end error) {
-	a, maxSize := r.muxReply, r.limits.receive
+	a := r.muxReply
+	maxSize := r.limits.receive
 	defer func() { r.stats.end(a, r.response, end) }()
 	if a == nil {
 		return err

@@ -62,7 +62,8 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 			return p, err
 		}
 	}
-	if c.startGroups(); c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions() {
+	c.startGroups()
+	if c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions() {
 		if err := g.whenConnected(ctx, c.awaitMethods); err != nil {
 			return p, err
 		}
@@ -193,11 +194,13 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 func (g *groupCall) send(
 	ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption,
 ) {
-	c, conn := g.to.c, g.to.conn
+	c := g.to.c
+	conn := g.to.conn
 	o.NoEffect = !info.Ticket.MaybeExecuted // unless the call is sent below
 	ctx, stop, err := c.connectNested(ctx, conn, g.method)
 	defer stop()
-	if o.Err = err; err != nil {
+	o.Err = err
+	if err != nil {
 		return
 	}
 	calls := newChain(g.ctx, info.ID, g.to)
@@ -206,7 +209,8 @@ func (g *groupCall) send(
 	switch ch, _ := info.Ticket.Channel.(*channel); {
 	case ch != nil:
 		if c.isSharded() && !info.Ticket.MaybeExecuted { // Plan may have lacked the group's ID
-			if o.Err = calls.check(g.method, info.Ticket.Session.Group); o.Err != nil {
+			o.Err = calls.check(g.method, info.Ticket.Session.Group)
+			if o.Err != nil {
 				return
 			}
 		}
@@ -217,7 +221,8 @@ func (g *groupCall) send(
 			o.NoEffect = false
 		}
 	case c.cfg.isUnreplicated(g.method):
-		if ctx, o.Err = c.routeUnreplicated(ctx, g.method, conn, opts); o.Err == nil {
+		ctx, o.Err = c.routeUnreplicated(ctx, g.method, conn, opts)
+		if o.Err == nil {
 			o.NoEffect = false
 			o.Err = g.invoker(ctx, g.method, g.req, resp, conn, opts...)
 		}
@@ -380,7 +385,8 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 			m = m.ProtoReflect().New().Interface()
 			others, _ := splitOnFinish(n.opts) // deliver runs the callbacks on every replica
 			opts := append(withoutResultOptions(others), grpc.Header(&o.Header), grpc.Trailer(&o.Trailer))
-			if invoke(ctx, info, &o, m, opts); o.Err == nil {
+			invoke(ctx, info, &o, m, opts)
+			if o.Err == nil {
 				o.Message, o.Err = wire.MarshalInput(m) // a backup may copy its unknown fields too
 			}
 			return o

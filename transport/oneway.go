@@ -101,7 +101,8 @@ func (c *serviceConn) invokeOneWay(
 	if err := proto.Unmarshal(r.Message, copied); err != nil {
 		return statusMarshal(err)
 	}
-	req, opts = copied, withoutResultOptions(opts)
+	req = copied
+	opts = withoutResultOptions(opts)
 	md, _ := metadata.FromOutgoingContext(ctx)
 	detached := metadata.NewOutgoingContext(context.WithoutCancel(ctx), md)
 
@@ -139,7 +140,8 @@ func (c *serviceConn) invokeOneWay(
 func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r *request) error {
 	if !c.isSharded() {
 		c.home.markCalled()
-		if c.home.client.AwaitFirstSession(ctx, c.unsharded.replaced); !c.isSharded() {
+		c.home.client.AwaitFirstSession(ctx, c.unsharded.replaced)
+		if !c.isSharded() {
 			return nil
 		}
 	}
@@ -154,7 +156,8 @@ func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r 
 	if err != nil {
 		return err
 	}
-	call.Routed, call.Lane = true, d.slot
+	call.Routed = true
+	call.Lane = d.slot
 	g.markCalled()
 	g.client.AwaitFirstSession(ctx, nil)
 	return nil

@@ -108,7 +108,8 @@ func WithStore(s election.Store) Option {
 	return func(c *config) {
 		c.check("WithStore", s != nil, nilArgument)
 		f, ok := s.(client.ForwardingStore)
-		c.forwarding, c.local = ok, f.Local
+		c.forwarding = ok
+		c.local = f.Local
 		c.openElection = func(t locator.Target) (election.Election, io.Closer, error) {
 			return s.Open(t.Group, election.Config{Logger: c.log.Logger}), nil, nil
 		}
@@ -136,7 +137,8 @@ func WithServiceConfig(json string) Option { return func(c *config) { c.serviceC
 func WithDefaultTimeout(d time.Duration) Option {
 	return func(c *config) {
 		c.check("WithDefaultTimeout", d >= 0, fmt.Sprintf("negative timeout %v; use 0 for no timeout", d))
-		c.timeout, c.timeoutSet = d, true
+		c.timeout = d
+		c.timeoutSet = true
 	}
 }
 

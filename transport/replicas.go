@@ -90,7 +90,8 @@ func (p *addressPublisher) update(id int, cl *client.Client, addrs map[string]cl
 		delete(g.all, cl)
 		return nil
 	}
-	g.all[cl], g.replicas = addrs, nil
+	g.all[cl] = addrs
+	g.replicas = nil
 	for name, a := range addrs {
 		for _, others := range g.all {
 			if b := others[name]; b.Addr == a.Addr {
@@ -169,6 +170,7 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *st
 				c.maintainStream(l)
 			})
 		}
-		published, publishedGroup = addrs, group
+		published = addrs
+		publishedGroup = group
 	}
 }

@@ -42,7 +42,8 @@ func Scan[T any](ctx context.Context, conn *grpc.ClientConn, after T, compare fu
 				break
 			}
 			if current, groupsErr := Groups(ctx, conn); groupsErr == nil && !slices.Equal(current, groups) {
-				groups, err = current, nil
+				groups = current
+				err = nil
 			}
 		}
 		var zero T
@@ -63,7 +64,8 @@ var errPageOrder = status.Error(codes.Internal,
 
 // run yields the items that follow m.last. It returns nil at their end, and if yield returns false.
 func (m *merge[T]) run(ctx context.Context, groups []string, yield func(T, error) bool) error {
-	pages, errs := make([][]T, len(groups)), make([]error, len(groups))
+	pages := make([][]T, len(groups))
+	errs := make([]error, len(groups))
 	var wg sync.WaitGroup
 	for i, group := range groups {
 		wg.Go(func() { pages[i], errs[i] = m.page(ctx, m.last, CallGroup(group)) })
@@ -83,10 +85,13 @@ func (m *merge[T]) run(ctx context.Context, groups []string, yield func(T, error
 		if m.yielded && m.compare(m.last, item) >= 0 {
 			return errPageOrder
 		}
-		if m.last, m.yielded = item, true; !yield(item, nil) {
+		m.last = item
+		m.yielded = true
+		if !yield(item, nil) {
 			return nil
 		}
-		if pages[next] = pages[next][1:]; len(pages[next]) == 0 {
+		pages[next] = pages[next][1:]
+		if len(pages[next]) == 0 {
 			pages[next], err = m.page(ctx, item, CallGroup(groups[next]))
 		}
 	}

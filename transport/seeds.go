@@ -135,14 +135,16 @@ func (s *seedStore) follow(ctx context.Context, to route.Address, deliver func(e
 		if err != nil {
 			return err
 		}
-		if silence.Reset(seedTimeout); len(msg.GetRecord()) == 0 {
+		silence.Reset(seedTimeout)
+		if len(msg.GetRecord()) == 0 {
 			continue
 		}
 		view, err := groupview.Unmarshal(msg.GetRecord(), msg.GetRevision())
 		if err != nil {
 			return err
 		}
-		if deliver(view, msg.GetCached()); msg.GetCached() {
+		deliver(view, msg.GetCached())
+		if msg.GetCached() {
 			return errSeedCached
 		}
 	}
@@ -180,7 +182,8 @@ func (s *seedStore) Read(ctx context.Context) (_ election.State, err error) {
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer func() {
-		if cancel(); err != nil {
+		cancel()
+		if err != nil {
 			from.abandon(err)
 		}
 	}()

@@ -34,7 +34,8 @@ func TestOnlyThePrimaryOpensASession(t *testing.T) {
 			t.Fatalf("session opened before the primary's Welcome; %d calls arrived", n)
 		}
 		c.mu.Lock()
-		a, b := hellos["a"][0], hellos["b"][0]
+		a := hellos["a"][0]
+		b := hellos["b"][0]
 		c.mu.Unlock()
 		c.stream("a").send(&pb.AttachResponse{Welcome: c.named("a").welcome(a)})
 		wantReply(t, "hello from a", <-call)
@@ -70,7 +71,10 @@ func TestWelcomeFromOldEpochOpensNoSession(t *testing.T) {
 		conn := c.dial()
 		call := callEchoAsync(ctx, conn, "hello")
 		time.Sleep(time.Second)
-		c.set(func() { c.epoch, c.primary = 20, "b" })
+		c.set(func() {
+			c.epoch = 20
+			c.primary = "b"
+		})
 		c.broadcast(&pb.AttachResponse{NewEpoch: c.newEpoch()})
 		time.Sleep(time.Second)
 		if s := c.mon.Stats(); s.Session != 0 || s.Epoch != 20 {
@@ -78,8 +82,14 @@ func TestWelcomeFromOldEpochOpensNoSession(t *testing.T) {
 		}
 		// The log entry that opened the session was lost in the failover, so the session gets a new
 		// number.
-		c.set(func() { c.first, c.order, c.sessions, c.serving = 7, 6, map[string]uint64{}, make(chan struct{}) })
-		b, other := c.stream("b"), c.stream("c")
+		c.set(func() {
+			c.first = 7
+			c.order = 6
+			c.sessions = map[string]uint64{}
+			c.serving = make(chan struct{})
+		})
+		b := c.stream("b")
+		other := c.stream("c")
 		c.mu.Lock()
 		close(c.serving)
 		c.mu.Unlock()
@@ -208,7 +218,8 @@ func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 		}
 		c.set(func() { c.answer = hangAtA })
 		large := strings.Repeat("x", 200<<10) // only one fits in a stream message
-		first, second := callEchoAsync(ctx, conn, large), callEchoAsync(ctx, conn, large)
+		first := callEchoAsync(ctx, conn, large)
+		second := callEchoAsync(ctx, conn, large)
 		time.Sleep(100 * time.Microsecond) // the frames are still waiting for their batch
 		c.elect("b", 5)
 		synctest.Wait()
@@ -319,7 +330,9 @@ func TestIdleClientDetectsExpiredSession(t *testing.T) {
 		conn := c.dial()
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		c.mu.Lock()
-		c.primary, c.epoch, c.first = "b", 20, 3
+		c.primary = "b"
+		c.epoch = 20
+		c.first = 3
 		c.sessions = map[string]uint64{}
 		c.mu.Unlock()
 		for _, s := range c.streams() {
@@ -480,7 +493,8 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 				tries := 0
 				c.hello = func(s *stream, h *pb.Hello) bool {
 					w := s.replica.welcome(h)
-					if tries++; tries == 1 {
+					tries++
+					if tries == 1 {
 						change(w)
 					}
 					s.send(&pb.AttachResponse{Welcome: w})
@@ -503,8 +517,10 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 				w := s.replica.welcome(h)
 				if s.replica.member.Name == "b" && h.Session != 0 {
 					c.set(func() {
-						if tries++; tries == 1 {
-							w.Session, wrong = 99, s
+						tries++
+						if tries == 1 {
+							w.Session = 99
+							wrong = s
 						}
 					})
 				}
@@ -529,7 +545,8 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 			c := newCluster(t, "a")
 			tries := 0
 			c.hello = func(s *stream, h *pb.Hello) bool {
-				if tries++; tries > 1 {
+				tries++
+				if tries > 1 {
 					return false
 				}
 				s.send(&pb.AttachResponse{FramesUpTo: 1})

@@ -59,7 +59,8 @@ func declareScope(ctx context.Context, opts []grpc.CallOption) context.Context {
 	}
 	md, _ := metadata.FromOutgoingContext(ctx)
 	md = metadata.Join(md) // not nil
-	if delete(md, wire.GroupKey); scope != "" {
+	delete(md, wire.GroupKey)
+	if scope != "" {
 		group := scope.Group() // need not be ASCII
 		md.Set(wire.GroupKey, url.PathEscape(group)+string(scope[len(group):]))
 	}
@@ -228,7 +229,8 @@ func (c *serviceConn) observeMap(m election.ShardMap) {
 			continue
 		}
 		// A group that is added again may have been re-created, so it gets a new connection.
-		if delete(c.byName, name); g != c.home && c.lifecycle.ctx.Err() == nil {
+		delete(c.byName, name)
+		if g != c.home && c.lifecycle.ctx.Err() == nil {
 			c.work.Go(g.closeWhenIdle)
 		}
 	}
@@ -280,7 +282,8 @@ func (c *serviceConn) groupLocked(name string) *groupConn {
 	g := c.byName[name]
 	if g == nil {
 		g = c.addGroup()
-		g.name, c.byName[name] = name, g
+		g.name = name
+		c.byName[name] = g
 	}
 	return g
 }

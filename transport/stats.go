@@ -51,7 +51,8 @@ func (m *Monitor) Stats() Stats {
 		return Stats{}
 	}
 	c.mu.Lock()
-	s, groups := c.closedStats, slices.Collect(maps.Values(c.open))
+	s := c.closedStats
+	groups := slices.Collect(maps.Values(c.open))
 	c.mu.Unlock()
 	s.Calls = c.calls.Load()
 	s.Primary, s.Epoch, s.Session = c.home.client.Current()

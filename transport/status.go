@@ -134,7 +134,8 @@ func statusCanceled(ctx context.Context, sent bool, reason string) error {
 // that would wrongly promise that the call was not executed: ResourceExhausted, and any rejection
 // if the call had an earlier attempt.
 func statusExternal(err error, repeated bool) error {
-	s, code := status.Convert(err), codes.Unknown
+	s := status.Convert(err)
+	code := codes.Unknown
 	switch s.Code() {
 	case codes.ResourceExhausted:
 		code = codes.Internal

@@ -195,7 +195,8 @@ func (s *store) unwatch(out chan election.State) {
 
 // cloneState returns a copy that a watcher may modify.
 func cloneState(s election.State) election.State {
-	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas)
+	s.InSync = slices.Clone(s.InSync)
+	s.Replicas = slices.Clone(s.Replicas)
 	s.Unregistered = slices.Clone(s.Unregistered)
 	return s
 }

@@ -99,7 +99,8 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 		return false, err
 	}
 	conn, _ := peer.FromContext(stream.Context())
-	if l.SetConn(conn); conn != nil && conn.LocalAddr != nil {
+	l.SetConn(conn)
+	if conn != nil && conn.LocalAddr != nil {
 		hello.LocalAddr = strings.ToValidUTF8(conn.LocalAddr.String(), "?")
 	}
 	receive := func() (*pb.AttachResponse, error) {

@@ -73,7 +73,8 @@ func (l *leg) send(f func(*client.Stream) error) (*leg, error) {
 		if !errors.Is(err, client.ErrEnded) {
 			return l, err
 		}
-		if <-l.ended; l.next == nil {
+		<-l.ended
+		if l.next == nil {
 			return l, err
 		}
 		<-l.resent
@@ -205,14 +206,16 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 
 // begin starts the call. message is the only request of a method without client streaming.
 func (s *streamingCall) begin(message []byte) error {
-	s.request.Message, s.to.message = message, message
+	s.request.Message = message
+	s.to.message = message
 	l, err := s.open()
 	if err != nil {
 		s.failed = s.statusOf(err)
 		close(s.begun)
 		return err
 	}
-	s.sendLeg, s.recvLeg = l, l
+	s.sendLeg = l
+	s.recvLeg = l
 	close(s.begun)
 	go s.run(l, s.c.addWork())
 	return nil
@@ -253,7 +256,8 @@ func (s *streamingCall) run(l *leg, done func()) {
 	err := statusExited(s.request.Method) // reported only if an interceptor calls runtime.Goexit
 	defer func() {
 		l.group.ended.Add(1)
-		if done(); l.next == nil {
+		done()
+		if l.next == nil {
 			close(l.ended)
 			s.end(err)
 		}
@@ -268,7 +272,8 @@ func (s *streamingCall) run(l *leg, done func()) {
 // reopen continues the call in a new leg, to which it resends the messages of l. If that fails, it
 // records and returns the error.
 func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
-	if l.err = s.c.checkMoved(moved); l.err != moved {
+	l.err = s.c.checkMoved(moved)
+	if l.err != moved {
 		return l.err
 	}
 	messages, closed, ok := l.Unreceived()
@@ -277,7 +282,8 @@ func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
 		return l.err
 	}
 	s.to.redirect(s.c, moved.Status)
-	if l.next, l.err = s.open(); l.err != nil {
+	l.next, l.err = s.open()
+	if l.err != nil {
 		return l.err
 	}
 	l.resent = make(chan struct{})
@@ -404,7 +410,8 @@ func (s *streamingCall) attemptResult(stream grpc.ClientStream, err error, to *r
 		a.Failure = client.FailureCanceled // this client canceled the attempt
 		return a
 	case errors.Is(err, errNoHeader):
-		a.Err, a.HeaderErr = nil, err
+		a.Err = nil
+		a.HeaderErr = err
 		return a
 	case errors.Is(err, io.EOF):
 		a.Err = nil
@@ -443,7 +450,8 @@ func (c *carrier) Send(h *wire.Header, message []byte) error {
 
 func (c *carrier) send(h *wire.Header, message []byte) error {
 	var raw wire.Raw
-	if h.BodyFollows = c.separateBody || len(message) > wire.MaxInMessage; !h.BodyFollows {
+	h.BodyFollows = c.separateBody || len(message) > wire.MaxInMessage
+	if !h.BodyFollows {
 		raw.Init(message)
 		raw.Header = h
 		return c.stream.SendMsg(&raw)
@@ -491,7 +499,8 @@ func (s *streamingCall) SendMsg(v any) error {
 		}
 		return nil
 	case !s.claimStart():
-		if <-s.begun; s.failed != nil {
+		<-s.begun
+		if s.failed != nil {
 			return s.failed
 		}
 		return s.abort(status.Errorf(codes.Internal,
@@ -728,7 +737,8 @@ func (s *streamingCall) receiveFromLegs() (part pb.StreamMessageType, message []
 		if _, moved := err.(*client.MovedError); !moved {
 			return part, message, err
 		}
-		if <-s.recvLeg.ended; s.recvLeg.next == nil {
+		<-s.recvLeg.ended
+		if s.recvLeg.next == nil {
 			return part, nil, s.recvLeg.err
 		}
 	}

@@ -23,8 +23,12 @@ func (c *serviceConn) retryOnChange(ctx context.Context, r *request, multiplex b
 	}
 	for began := time.Now(); r.Sleeper != nil; {
 		r.stats.end(r.muxReply, nil, err)
-		sleeper, deadline := r.Sleeper, began.Add(r.Sleeper.Timeout)
-		r.muxReply, r.Sleeper, r.MaybeExecuted, r.Woken = nil, nil, false, true
+		sleeper := r.Sleeper
+		deadline := began.Add(r.Sleeper.Timeout)
+		r.muxReply = nil
+		r.Sleeper = nil
+		r.MaybeExecuted = false
+		r.Woken = true
 		sleeper.Sleep(ctx, deadline, draining)
 		select {
 		case <-ctx.Done():

@@ -15,7 +15,8 @@ import (
 
 // This example collects a replica's metrics. To use etcd, omit replica.WithStore.
 func Example() {
-	ctx, reader := context.Background(), metric.NewManualReader()
+	ctx := context.Background()
+	reader := metric.NewManualReader()
 	observer, err := understudyotel.New(metric.NewMeterProvider(metric.WithReader(reader)), noop.NewTracerProvider())
 	if err != nil {
 		fmt.Println(err)

@@ -233,7 +233,8 @@ func newMetricSet[T any](m metric.Meter, defs []metricDef[T]) (metricSet[T], err
 		default:
 			i, err = m.Int64ObservableGauge(r.name, metric.WithUnit(r.unit), metric.WithDescription(r.help))
 		}
-		all.instruments, errs = append(all.instruments, i), errors.Join(errs, err)
+		all.instruments = append(all.instruments, i)
+		errs = errors.Join(errs, err)
 	}
 	return all, errs
 }

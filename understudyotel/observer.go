@@ -73,7 +73,8 @@ func New(meters metric.MeterProvider, tracers trace.TracerProvider) (*Observer, 
 	o.stats, err = newMetricSet(o.meter, statsMetrics)
 	errs = errors.Join(errs, err)
 	o.clients, err = newMetricSet(o.meter, clientMetrics)
-	if errs = errors.Join(errs, err); errs != nil {
+	errs = errors.Join(errs, err)
+	if errs != nil {
 		return nil, fmt.Errorf("understudyotel: %w", errs)
 	}
 	return o, nil

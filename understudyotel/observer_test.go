@@ -55,7 +55,8 @@ func register(s grpc.ServiceRegistrar) replica.Snapshotter {
 // metrics.
 func TestFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		spans, collect := tracetest.NewSpanRecorder(), metric.NewManualReader()
+		spans := tracetest.NewSpanRecorder()
+		collect := metric.NewManualReader()
 		observer, err := understudyotel.New(metric.NewMeterProvider(metric.WithReader(collect)),
 			trace.NewTracerProvider(trace.WithSpanProcessor(spans)))
 		if err != nil {
@@ -74,7 +75,8 @@ func TestFailover(t *testing.T) {
 		}
 		call := func() {
 			t.Helper()
-			in, out := wrapperspb.String("so"), new(wrapperspb.StringValue)
+			in := wrapperspb.String("so")
+			out := new(wrapperspb.StringValue)
 			if err := conn.Invoke(t.Context(), "/test.Echo/Say", in, out); err != nil {
 				t.Fatal(err)
 			}
@@ -82,11 +84,13 @@ func TestFailover(t *testing.T) {
 		call()
 		c.AwaitInSync(3)
 		c.AwaitExecuted()
-		first, before := c.Primary(), collectValues(t, collect)
+		first := c.Primary()
+		before := collectValues(t, collect)
 		c.Kill(first)
 		call()
 		synctest.Wait()
-		second, after := c.Primary(), collectValues(t, collect)
+		second := c.Primary()
+		after := collectValues(t, collect)
 
 		name := func(i int) string { return fmt.Sprintf("understudy.replica.name=replica%d,", i) }
 		of := "understudy.group=test,"
@@ -120,7 +124,9 @@ func TestFailover(t *testing.T) {
 		if len(ended) != 3 {
 			t.Fatalf("got %d spans, want 3", len(ended))
 		}
-		election, takeover, root := ended[0], ended[1], ended[2]
+		election := ended[0]
+		takeover := ended[1]
+		root := ended[2]
 		if root.Name() != "failover" || root.Parent().IsValid() || election.Name() != "election" ||
 			takeover.Name() != "takeover" || !election.EndTime().Equal(takeover.StartTime()) ||
 			!election.StartTime().Equal(root.StartTime()) || !takeover.EndTime().Equal(root.EndTime()) {

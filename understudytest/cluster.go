@@ -250,9 +250,11 @@ func (c *Cluster) Start(i int) {
 	if n.disk != nil {
 		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
-	release, releaseOpts := &Release{Register: c.register}, []replica.Option(nil)
+	release := &Release{Register: c.register}
+	releaseOpts := []replica.Option(nil)
 	if n.release != nil {
-		release, releaseOpts = n.release, n.release.options()
+		release = n.release
+		releaseOpts = n.release.options()
 	}
 	r, err := replica.New(ctx, "etcd:///"+c.service, c.kind(release, late), append([]replica.Option{
 		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithStore(store),
@@ -268,7 +270,9 @@ func (c *Cluster) Start(i int) {
 	n.state = release.Register(r.Registrar(s))
 	late.Snapshotter = n.state
 	ended := make(chan error, 1)
-	n.ended, n.dead = ended, false // only now, because the cleanup must not stop a failed start
+	// only now, because the cleanup must not stop a failed start
+	n.ended = ended
+	n.dead = false
 	go func() {
 		ended <- r.Serve(context.Background(), s, lis)
 		close(ended) // Kill may be called after AwaitExit has consumed the result

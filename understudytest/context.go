@@ -68,7 +68,8 @@ const maxTimerChain = 10_000
 // It stops at the first error of a handler and returns it. That timer is neither rolled back nor
 // retried. It also fails if handlers set a timer that is already due 10,000 times in a row.
 func FireTimers(ctx context.Context, d time.Duration) error {
-	u, nowUs := ctx.Value(unitKey{}).(*unit), turn.ClockFromContext(ctx)
+	u := ctx.Value(unitKey{}).(*unit)
+	nowUs := turn.ClockFromContext(ctx)
 	endUs := nowUs.Load() + max(d, 0).Microseconds()
 	for chain := 0; ; chain++ {
 		timers, dueUs := u.nextTimers()
@@ -118,7 +119,8 @@ func (u *unit) nextTimers() (next []tables.Row, dueUs int64) {
 	u.use(nil)
 	for r := range u.db.All(tables.IsTimerTable) {
 		if due := tables.DecodeTimer(r.Value).GetDueUs(); next == nil || due < dueUs {
-			next, dueUs = []tables.Row{r}, due
+			next = []tables.Row{r}
+			dueUs = due
 		} else if due == dueUs {
 			next = append(next, r)
 		}
@@ -129,7 +131,8 @@ func (u *unit) nextTimers() (next []tables.Row, dueUs int64) {
 
 // fire fires a timer, unless it has been replaced or canceled.
 func (u *unit) fire(ctx context.Context, r tables.Row) error {
-	if u.use(nil); !u.db.IsCurrent(r) {
+	u.use(nil)
+	if !u.db.IsCurrent(r) {
 		return nil
 	}
 	var keys []string

@@ -141,7 +141,9 @@ func (g notesGroup) call(method, text string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	_, _ = testservice.Send(s, text), s.CloseSend() // Receive reports a failure
+	// Receive reports a failure
+	_ = testservice.Send(s, text)
+	_ = s.CloseSend()
 	return testservice.Receive(s)
 }
 
@@ -194,7 +196,8 @@ func TestRecordedWritesSurviveErrorsAndPanics(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				g, all := startNotes(t, add, primaryOnlyNotes, opt), ""
+				g := startNotes(t, add, primaryOnlyNotes, opt)
+				all := ""
 				for text, want := range map[string]codes.Code{
 					"ok": codes.OK, "error": codes.NotFound, "panic": codes.Internal, "huge": codes.ResourceExhausted,
 				} {
@@ -241,7 +244,8 @@ func TestUnreplicatedWritesAreNeverReadAndAreUndone(t *testing.T) {
 func testUnreplicatedWrites(t *testing.T, opts ...understudytest.Option) {
 	synctest.Test(t, func(t *testing.T) {
 		var runs atomic.Int32
-		written, release := make(chan struct{}), make(chan struct{})
+		written := make(chan struct{})
+		release := make(chan struct{})
 		g := startNotes(t, func(ctx context.Context, n *notes, _ string) (string, error) {
 			if runs.Add(1) > 1 {
 				return "", n.record(ctx, "kept")

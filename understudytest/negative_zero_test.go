@@ -121,7 +121,8 @@ func TestEveryKindOfCallDeliversNegativeZero(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := startGauge(t, "gauge", nil)
-				conn, calls := c.Dial("client"), 1
+				conn := c.Dial("client")
+				calls := 1
 				ctx := metadata.AppendToOutgoingContext(t.Context(), "gauge", "x")
 				if tt.stock {
 					conn = c.DialStock("stock", []int{1})
@@ -130,7 +131,8 @@ func TestEveryKindOfCallDeliversNegativeZero(t *testing.T) {
 					conn = startGauge(t, "caller", conn).Dial("client")
 				}
 				if tt.key {
-					ctx, calls = metadata.AppendToOutgoingContext(ctx, "idempotency-key", "1"), 2
+					ctx = metadata.AppendToOutgoingContext(ctx, "idempotency-key", "1")
+					calls = 2
 				}
 				for range calls {
 					if err := sendNegativeZero(ctx, conn, tt.method); err != nil {

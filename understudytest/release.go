@@ -53,7 +53,9 @@ func (c *Cluster) Deploy(r Release, replicas ...int) error {
 				replicas = append(replicas, i)
 			}
 		}
-		replicas, shards, c.release = append(replicas, primary...), c.shards, &r
+		replicas = append(replicas, primary...)
+		shards = c.shards
+		c.release = &r
 	}
 	var stopped, running []int
 	for _, i := range replicas {

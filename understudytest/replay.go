@@ -100,7 +100,8 @@ func (r *replayer) newHooks() *replay.Hooks {
 
 // newExecutor returns an executor for a fresh service instance that is not connected to a group.
 func (r *replayer) newExecutor() replay.Replayer {
-	test, late := r.newHooks(), &lateState{}
+	test := r.newHooks()
+	late := &lateState{}
 	kind := r.c.kind(&Release{Register: r.c.register}, late)
 	joined, err := replica.New(replay.NewContext(context.Background(), test), "etcd:///"+group, kind,
 		append([]replica.Option{replica.WithName("replay"), replica.WithStore(memory.NewStore()),

@@ -75,7 +75,8 @@ var faultyDesc = testservice.Describe("test.Faulty",
 		(*faultyService).talk))
 
 func (c *faultyService) talk(stream grpc.ServerStream) error {
-	resumed, n := understudy.StreamState(stream.Context(), new(wrapperspb.Int64Value)), 0
+	resumed := understudy.StreamState(stream.Context(), new(wrapperspb.Int64Value))
+	n := 0
 	if c.fault == "goroutine" && !resumed {
 		go func() { _ = testservice.Send(stream, "hello") }()
 	}

@@ -16,7 +16,8 @@ import (
 )
 
 func TestFireTimersRunsEachTimerAtItsTime(t *testing.T) {
-	rows, tick := understudy.NewTable[*wrapperspb.StringValue]("a/b"), understudy.NewTimer("tick")
+	rows := understudy.NewTable[*wrapperspb.StringValue]("a/b")
+	tick := understudy.NewTimer("tick")
 	var fired []string
 	var start time.Time
 	ctx := understudytest.Context(t, rows, tick.Handle(func(ctx context.Context, key string) error {
@@ -54,7 +55,8 @@ func TestFireTimersRunsEachTimerAtItsTime(t *testing.T) {
 func TestFireTimersStopsAtAnErrorOrAnEndlessChain(t *testing.T) {
 	failure := errors.New("failure")
 	for _, result := range []error{failure, nil} {
-		tick, runs := understudy.NewTimer("tick"), 0
+		tick := understudy.NewTimer("tick")
+		runs := 0
 		ctx := understudytest.Context(t, tick.Handle(func(ctx context.Context, key string) error {
 			runs++
 			tick.Set(ctx, key, understudy.Now(ctx))
@@ -81,7 +83,8 @@ func (r *recorder) Errorf(format string, args ...any) { r.errors += fmt.Sprintf(
 func (r *recorder) Cleanup(f func())                  { r.cleanup = f }
 
 func TestWithKeysLimitsCallsAndTheirTimers(t *testing.T) {
-	rows, tick := understudy.NewTable[*wrapperspb.StringValue]("rows"), understudy.NewTimer("tick")
+	rows := understudy.NewTable[*wrapperspb.StringValue]("rows")
+	tick := understudy.NewTimer("tick")
 	r := &recorder{TB: t}
 	ctx := understudytest.Context(r, rows, tick.Handle(func(ctx context.Context, _ string) error {
 		rows.Get(ctx, "timer")
@@ -92,14 +95,16 @@ func TestWithKeysLimitsCallsAndTheirTimers(t *testing.T) {
 	row, _ := rows.Get(call, "a/1")
 	rows.Put(call, "a/2", row)
 	tick.Set(call, "a", understudy.Now(ctx))
-	if row, _ = rows.Get(ctx, "a/2"); row.Value != "x" {
+	row, _ = rows.Get(ctx, "a/2")
+	if row.Value != "x" {
 		t.Errorf("the copy is %v", row)
 	}
 	rows.Get(call, "b")
 	if err := understudytest.FireTimers(ctx, time.Hour); err == nil {
 		t.Error("the timer has read outside its keys")
 	}
-	if r.cleanup(); !strings.Contains(r.errors, `key "b" is not covered`) {
+	r.cleanup()
+	if !strings.Contains(r.errors, `key "b" is not covered`) {
 		t.Errorf("the test has the errors %q", r.errors)
 	}
 }

@@ -55,7 +55,8 @@ func main() {
 	testing.Main(nil, []testing.InternalTest{{Name: "slowdisk", F: func(t *testing.T) {
 		var write, read float64
 		for _, s := range scenarios {
-			ours, raft := measure(t, s, "understudy", startUnderstudy), measure(t, s, "raft", startRaft)
+			ours := measure(t, s, "understudy", startUnderstudy)
+			raft := measure(t, s, "raft", startRaft)
 			write = max(write, ours.writes.percentile(99)/raft.writes.percentile(99))
 			read = max(read, ours.reads.percentile(99)/raft.reads.percentile(99))
 		}
@@ -84,12 +85,14 @@ func measure(t *testing.T, s scenario, system string, start func(*testing.T, sce
 
 // offerLoad starts operations in an open loop. The first fifth of them only warms the system up.
 func offerLoad(t *testing.T, client kv.KVClient) (r result) {
-	random, keys := rand.New(rand.NewSource(1)), generator.NewScrambledZipfian(0, records-1, generator.ZipfianConstant)
+	random := rand.New(rand.NewSource(1))
+	keys := generator.NewScrambledZipfian(0, records-1, generator.ZipfianConstant)
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	for i := range operations {
 		time.Sleep(time.Duration(random.ExpFloat64() * float64(interval)))
-		key, isRead := fmt.Sprint(keys.Next(random)), random.Intn(2) == 0
+		key := fmt.Sprint(keys.Next(random))
+		isRead := random.Intn(2) == 0
 		wg.Go(func() {
 			began := time.Now()
 			if err := call(t.Context(), client, key, isRead); err != nil {

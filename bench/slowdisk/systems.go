@@ -168,9 +168,11 @@ func startRaftNode(
 	c := raft.DefaultConfig()
 	c.LocalID, c.Logger, c.BatchApplyCh, c.MaxAppendEntries = raft.ServerID(host), hclog.NewNullLogger(), true, 512
 	if i > 0 {
-		c.HeartbeatTimeout, c.ElectionTimeout = 5*time.Second, 5*time.Second
+		c.HeartbeatTimeout = 5 * time.Second
+		c.ElectionTimeout = 5 * time.Second
 	}
-	store, snapshots := raft.NewInmemStore(), raft.NewInmemSnapshotStore()
+	store := raft.NewInmemStore()
+	snapshots := raft.NewInmemSnapshotStore()
 	check(t, raft.BootstrapCluster(c, store, store, snapshots, transport, members))
 	log := slowStore{store, func() time.Duration { return s.sync(i) }}
 	node, err := raft.NewRaft(c, emptyFSM{}, log, store, snapshots, transport)

@@ -34,12 +34,14 @@ This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl backup greeter /backups --keep 24`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			service, dir := args[0], args[1]
+			service := args[0]
+			dir := args[1]
 			name := service + "-" + time.Now().UTC().Format(backupTimeFormat)
 			var sharded bool
 			err := flags.withTransfer(cmd, service, func(ctx context.Context, g *group) error {
 				view, err := g.readOnce(ctx)
-				if sharded = !view.ShardMap.IsZero(); sharded {
+				sharded = !view.ShardMap.IsZero()
+				if sharded {
 					return nil
 				} else if err != nil {
 					return err

@@ -46,7 +46,8 @@ applies: see --client-cert, --header and --principal.`,
   understudyctl call bank bank.v1.Bank/Total --group bank.s1 --header "authorization=Bearer $TOKEN"`,
 		Args: usage(cobra.RangeArgs(2, 3)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			creds, input := insecure.NewCredentials(), io.Reader(strings.NewReader("{}"))
+			creds := insecure.NewCredentials()
+			input := io.Reader(strings.NewReader("{}"))
 			if clientTLS.isSet() {
 				config, err := clientTLS.config()
 				if err != nil {
@@ -109,7 +110,8 @@ type remoteMethod struct {
 
 // findMethod asks the groups of a service for a method's descriptor until one responds.
 func (g *group) findMethod(ctx context.Context, name string) (*remoteMethod, error) {
-	s, attempt := &liveSource{group: g}, 0
+	s := &liveSource{group: g}
+	attempt := 0
 	defer s.close()
 	var resp *pb.InspectResponse
 	err := s.visit(ctx, func(owners []string, inspect inspectFunc) (err error) {

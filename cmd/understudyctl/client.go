@@ -75,7 +75,8 @@ func (c *tlsFiles) config() (*tls.Config, error) {
 		if err != nil {
 			return nil, err
 		}
-		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(b) {
+		config.RootCAs = x509.NewCertPool()
+		if !config.RootCAs.AppendCertsFromPEM(b) {
 			return nil, fmt.Errorf("%s contains no PEM certificate", c.ca)
 		}
 	}

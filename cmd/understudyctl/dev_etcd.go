@@ -15,7 +15,8 @@ func init() { startEtcd = startEmbeddedEtcd }
 
 func startEmbeddedEtcd(ctx context.Context, addr, dir string) (endpoint string, stop func(), err error) {
 	config := embed.NewConfig()
-	config.Dir, config.UnsafeNoFsync = dir, true
+	config.Dir = dir
+	config.UnsafeNoFsync = true
 	config.AutoCompactionRetention = "1h"
 	config.EnableGRPCGateway = false // any web page could post to it
 	config.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())

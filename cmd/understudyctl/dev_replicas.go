@@ -128,7 +128,9 @@ func (s *supervisor) runOnce(ctx context.Context, r devReplica, onReady func()) 
 		<-copied
 	}()
 	cmd := exec.CommandContext(ctx, s.command[0], s.command[1:]...)
-	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), r.env...), logWriter, logWriter
+	cmd.Env = append(os.Environ(), r.env...)
+	cmd.Stdout = logWriter
+	cmd.Stderr = logWriter
 	cmd.WaitDelay = devPollInterval // a child of the command may hold the pipe open
 	if err := cmd.Start(); err != nil {
 		return err

@@ -58,7 +58,8 @@ type groupList []*groupStatus
 // collectGroups calls collect for several groups at a time. A failed group has unknown health.
 func collectGroups(names []string, collect func(name string) (*groupStatus, error)) groupList {
 	const concurrency = 16
-	list, slots := make(groupList, len(names)), make(chan struct{}, concurrency)
+	list := make(groupList, len(names))
+	slots := make(chan struct{}, concurrency)
 	var wg sync.WaitGroup
 	for i, name := range names {
 		slots <- struct{}{}

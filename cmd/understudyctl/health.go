@@ -36,7 +36,8 @@ func (s *groupStatus) assess() {
 	if newest := s.newest(); newest == nil {
 		s.Health = unknown
 	} else {
-		s.Events, s.Expected = newest.Events, len(newest.Expected)
+		s.Events = newest.Events
+		s.Expected = len(newest.Expected)
 		s.addMissing(newest.Expected)
 		if state := newest.State; state.Enforced && state.Bytes >= state.Quota {
 			s.addProblem("the state has reached its quota, so calls that grow it fail; delete rows, or add memory")
@@ -62,7 +63,8 @@ func (s *groupStatus) assess() {
 	s.countInSync()
 	for i, r := range s.Replicas {
 		problem := r.problem(s.Available)
-		if s.Replicas[i].Ready = problem == ""; problem != "" {
+		s.Replicas[i].Ready = problem == ""
+		if problem != "" {
 			s.addProblem(problem)
 		}
 		if r.Status != nil && r.Status.Degraded != "" {
@@ -90,7 +92,8 @@ func describeSlow(m replica.SlowMember) string {
 const stuckMoveTimeout = 10 * time.Second
 
 func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
-	if s.Shard = shard; shard == nil {
+	s.Shard = shard
+	if shard == nil {
 		return
 	}
 	if shard.ReleasedFor > stuckMoveTimeout {
@@ -104,14 +107,16 @@ func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 }
 
 func (s *groupStatus) addProblem(text string) {
-	if s.Problems = append(s.Problems, text); s.Health == healthy {
+	s.Problems = append(s.Problems, text)
+	if s.Health == healthy {
 		s.Health = degraded
 	}
 }
 
 // expect raises the expected number of replicas to n.
 func (s *groupStatus) expect(n int) {
-	if s.Expected = max(s.Expected, n); s.Available < n {
+	s.Expected = max(s.Expected, n)
+	if s.Available < n {
 		s.addProblem(fmt.Sprintf("fewer than %d replicas are in-sync", n))
 	}
 }
@@ -143,7 +148,8 @@ func (s *groupStatus) countInSync() {
 		if !r.InSync {
 			continue
 		}
-		if members++; !r.Gone && !r.Retained {
+		members++
+		if !r.Gone && !r.Retained {
 			s.Available++
 		}
 	}

@@ -40,7 +40,8 @@ func TestHealth(t *testing.T) {
 		}
 		s.assess()
 		var out strings.Builder
-		if s.table(&out); !regexp.MustCompile(`(?s)` + tt.want).MatchString(out.String()) {
+		s.table(&out)
+		if !regexp.MustCompile(`(?s)` + tt.want).MatchString(out.String()) {
 			t.Errorf("output does not match %q:\n%s", tt.want, &out)
 		}
 	}
@@ -79,7 +80,8 @@ func TestGroupListShowsVersions(t *testing.T) {
 		`VERSIONS\n.* 1,2\n.* -,1\n.* 2\n.* -\n$`: {group("2", "1", "2"), group("1", ""), group("2", "2"), group()},
 	} {
 		var out strings.Builder
-		if list.table(&out); !regexp.MustCompile(want).MatchString(out.String()) {
+		list.table(&out)
+		if !regexp.MustCompile(want).MatchString(out.String()) {
 			t.Errorf("the table does not match %q:\n%s", want, &out)
 		}
 	}

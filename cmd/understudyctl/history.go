@@ -12,7 +12,8 @@ import (
 )
 
 func newHistory(flags *globalFlags) *cobra.Command {
-	p, query := &printer{}, &statusQuery{}
+	p := &printer{}
+	query := &statusQuery{}
 	cmd := &cobra.Command{
 		Use:   "history GROUP",
 		Short: "Show a group's failovers, evictions and joins",
@@ -46,9 +47,11 @@ type history []replica.Event
 func (h history) table(w *strings.Builder) {
 	rows := [][]string{{"TIME", "EPOCH", "EVENT", "REPLICA", "TOOK", "REASON"}}
 	for _, e := range h {
-		name, took := e.Replica, "-"
+		name := e.Replica
+		took := "-"
 		if e.From != "" {
-			name, took = e.From+" -> "+name, e.Duration.Round(100*time.Microsecond).String()
+			name = e.From + " -> " + name
+			took = e.Duration.Round(100 * time.Microsecond).String()
 		}
 		rows = append(rows, []string{clockTime(e.At), fmt.Sprint(e.Epoch), string(e.Kind), name, took, e.Reason})
 	}

@@ -77,12 +77,15 @@ type directories []*directory
 func (d *directory) read(contents journal.Contents, durability string) error {
 	d.Durability = durability
 	if owner := contents.Owner; owner.Group != 0 {
-		d.Group, d.ID, d.Replica = owner.Service, strconv.FormatUint(owner.Group, 16), owner.Replica
+		d.Group = owner.Service
+		d.ID = strconv.FormatUint(owner.Group, 16)
+		d.Replica = owner.Replica
 	}
 	if contents.Corrupt != nil {
 		d.Corrupt = contents.Corrupt.Error()
 	}
-	if d.Incarnations = len(contents.Incarnations); d.Incarnations == 0 {
+	d.Incarnations = len(contents.Incarnations)
+	if d.Incarnations == 0 {
 		return nil
 	}
 	if contents.Checkpoint != nil {
@@ -100,7 +103,8 @@ func (d *directory) read(contents journal.Contents, durability string) error {
 		}
 		d.observeEpochs(rec.GetStarts())
 		for _, r := range rec.GetOrder() {
-			d.LastEntry, d.Epoch = max(d.LastEntry, r.GetFirst()+uint64(r.GetCount())-1), max(d.Epoch, r.GetEpoch())
+			d.LastEntry = max(d.LastEntry, r.GetFirst()+uint64(r.GetCount())-1)
+			d.Epoch = max(d.Epoch, r.GetEpoch())
 		}
 	}
 	return nil
@@ -117,8 +121,10 @@ func (d *directory) readCheckpoint(open func() (journal.File, error)) error {
 		return fmt.Errorf("%s: %w", d.Path, err)
 	}
 	h := state.Header
-	d.Checkpoint, d.CheckpointBytes = h.GetExecuted(), file.Size()
-	d.Sessions, d.LastEntry = len(h.GetSessions()), h.GetExecuted()
+	d.Checkpoint = h.GetExecuted()
+	d.CheckpointBytes = file.Size()
+	d.Sessions = len(h.GetSessions())
+	d.LastEntry = h.GetExecuted()
 	d.observeEpochs(h.GetStarts())
 	return nil
 }

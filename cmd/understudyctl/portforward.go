@@ -109,7 +109,8 @@ func (p *portForwarder) run(to podAddr, f *portForward) {
 	cmd := exec.CommandContext(p.ctx, "kubectl", "port-forward", "--namespace="+p.namespace, "--address=127.0.0.1",
 		"pod/"+to.pod, ":"+port)
 	var stderr strings.Builder
-	cmd.Stderr, cmd.WaitDelay = &stderr, time.Second
+	cmd.Stderr = &stderr
+	cmd.WaitDelay = time.Second
 	stdout, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()

@@ -48,7 +48,8 @@ func (g *group) collectByAddress(ctx context.Context, addrs []string) (*groupSta
 	deadline, _ := ctx.Deadline()
 	seedCtx, cancel := context.WithTimeout(ctx, time.Until(deadline)/2) // one of them may hang
 	defer cancel()
-	responses, errs := make([]*pb.StatusResponse, len(addrs)), make([]error, len(addrs))
+	responses := make([]*pb.StatusResponse, len(addrs))
+	errs := make([]error, len(addrs))
 	var wg sync.WaitGroup
 	for i, addr := range addrs {
 		seed := election.Replica{Member: election.Member{Name: "the replica"}, PeerAddr: addr}

@@ -24,7 +24,8 @@ import (
 // which understudyctl trusts it.
 func serveWithUnit(t *testing.T, unit string) (addr, flags string) {
 	check := func(err error) {
-		if t.Helper(); err != nil {
+		t.Helper()
+		if err != nil {
 			t.Fatal(err)
 		}
 	}

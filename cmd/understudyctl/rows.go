@@ -94,7 +94,8 @@ func newGet(flags *globalFlags) *cobra.Command {
 		Example: `  understudyctl get bank accounts alice`,
 	}
 	return (&sourceFlags{globalFlags: flags}).command(cmd, 2, 2, func(s source, args []string) error {
-		req, found := &pb.InspectRequest{Table: args[0], Key: parseKey(args[1]), Exact: true}, false
+		req := &pb.InspectRequest{Table: args[0], Key: parseKey(args[1]), Exact: true}
+		found := false
 		_, err := scanRows(cmd.Context(), s, req, 1, func(r row) error {
 			found = true
 			return printJSON(cmd.OutOrStdout(), r)
@@ -203,7 +204,8 @@ func listTables(ctx context.Context, s source) (all []*tableInfo, err error) {
 			}
 			for _, size := range resp.GetSizes() {
 				if t := byName[size.GetTable()]; t != nil {
-					t.Rows, t.Bytes = t.Rows+size.GetRows(), t.Bytes+size.GetBytes()
+					t.Rows = t.Rows + size.GetRows()
+					t.Bytes = t.Bytes + size.GetBytes()
 				}
 			}
 		}
@@ -230,11 +232,14 @@ type row struct {
 func decodeRow(d *schema.Decoder, table string, stored *pb.InspectResponse_Row) row {
 	r := row{key: stored.GetKey(), Key: string(stored.GetKey())}
 	if !utf8.Valid(r.key) {
-		r.Key, r.KeyBase64 = "", r.key
+		r.Key = ""
+		r.KeyBase64 = r.key
 	}
 	var err error
 	if r.Value, err = d.JSON(table, stored.GetValue()); err != nil {
-		r.Value, r.ValueBase64, r.Error = nil, stored.GetValue(), err.Error()
+		r.Value = nil
+		r.ValueBase64 = stored.GetValue()
+		r.Error = err.Error()
 	} else if tables.IsTimerTable(table) {
 		r.Value = withTextKeys(r.Value)
 	}
@@ -269,7 +274,8 @@ func withTextKeys(timer json.RawMessage) json.RawMessage {
 func scanRows(
 	ctx context.Context, s source, req *pb.InspectRequest, limit uint, emit func(row) error,
 ) (more bool, _ error) {
-	first, end := 0, slot.Count
+	first := 0
+	end := slot.Count
 	if len(req.Key) > 0 || req.Exact {
 		first = int(slot.Of(string(req.Key)))
 		end = first + 1
@@ -277,20 +283,24 @@ func scanRows(
 		first = int(slot.Of(string(req.After)))
 	}
 	for emitted := uint(0); first < end; {
-		if req.Limit = inspect.MaxRows; limit > 0 {
+		req.Limit = inspect.MaxRows
+		if limit > 0 {
 			req.Limit = uint32(min(max(limit-emitted, 1), inspect.MaxRows))
 		}
 		var page *pb.InspectResponse
 		var next int // the first slot that the request omits
 		err := s.visit(ctx, func(owners []string, inspect inspectFunc) (err error) {
-			if req.Slots, next = nil, end; owners != nil && tables.IsGroupTable(req.Table) {
+			req.Slots = nil
+			next = end
+			if owners != nil && tables.IsGroupTable(req.Table) {
 				return fmt.Errorf("each group has its own table %s; name a group, or pass --replica", req.Table)
 			} else if owners != nil {
 				slots := new(slot.Set)
 				for next = first; next < end && owners[next] == owners[first]; next++ {
 					slots.Add(slot.ID(next))
 				}
-				req.Group, req.Slots = owners[first], &pb.SlotSet{Words: slots[:]}
+				req.Group = owners[first]
+				req.Slots = &pb.SlotSet{Words: slots[:]}
 			}
 			page, err = inspect(req)
 			return err
@@ -303,13 +313,15 @@ func scanRows(
 			return false, err
 		}
 		for _, stored := range page.GetRows() {
-			if emitted++; limit > 0 && emitted > limit {
+			emitted++
+			if limit > 0 && emitted > limit {
 				return true, nil
 			}
 			if err := emit(decodeRow(decoder, req.Table, stored)); err != nil {
 				return false, err
 			}
-			req.After, first = stored.GetKey(), int(slot.Of(string(stored.GetKey())))
+			req.After = stored.GetKey()
+			first = int(slot.Of(string(stored.GetKey())))
 		}
 		if !page.GetMore() {
 			first = next

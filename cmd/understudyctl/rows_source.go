@@ -82,7 +82,8 @@ func (s *liveSource) owners(ctx context.Context) (owners []string, _ error) {
 
 func (s *liveSource) view(ctx context.Context, name string) (election.State, error) {
 	if s.views == nil {
-		s.views, s.conns = map[string]election.State{}, map[string]*grpc.ClientConn{}
+		s.views = map[string]election.State{}
+		s.conns = map[string]*grpc.ClientConn{}
 	}
 	view, ok := s.views[name]
 	if !ok {
@@ -101,7 +102,8 @@ func (s *liveSource) inspect(ctx context.Context, req *pb.InspectRequest) (*pb.I
 		return nil, err
 	}
 	r, ok := view.Locate(view.Primary)
-	if req.Local = s.replica != ""; req.Local {
+	req.Local = s.replica != ""
+	if req.Local {
 		all := view.Addressable()
 		i := slices.IndexFunc(all, func(r election.Replica) bool { return r.Name == s.replica })
 		if i < 0 {
@@ -134,7 +136,8 @@ func (s *liveSource) close() {
 	for _, conn := range s.conns {
 		_ = conn.Close()
 	}
-	s.views, s.conns = nil, nil
+	s.views = nil
+	s.conns = nil
 }
 
 // savedSource holds the contents of snapshot files in memory.

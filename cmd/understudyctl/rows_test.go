@@ -82,7 +82,8 @@ var shopDesc = testservice.Describe("test.Shop", testservice.Unary("Add", addIte
 	}).ReadOnly(),
 	testservice.Streaming[any, *item, *item]("List", false, true, listItems).ReadOnly(),
 	testservice.Streaming[any, *item, *item]("Sum", true, false, func(_ any, stream grpc.ServerStream) error {
-		in, sum := new(item), new(item)
+		in := new(item)
+		sum := new(item)
 		for stream.RecvMsg(in) == nil {
 			sum.Number += in.GetNumber()
 		}
@@ -191,14 +192,16 @@ func TestReadRowsAndCall(t *testing.T) {
 	defer g.close()
 	var visited []string
 	must(t, g.eachGroup(t.Context(), func(g *group) error { visited = append(visited, g.name); return nil }))
-	if want(exitOK, "^no dead letters", "dead-letters list shop"); !slices.Equal(visited, []string{"shop", "shop.s2"}) {
+	want(exitOK, "^no dead letters", "dead-letters list shop")
+	if !slices.Equal(visited, []string{"shop", "shop.s2"}) {
 		t.Errorf("dead-letters reads the groups %q, want both shards", visited)
 	}
 	live := &liveSource{group: g}
 	defer live.close()
 	var got []string
 	_, err = scanRows(t.Context(), live, &pb.InspectRequest{Table: "items"}, 0, func(r row) error {
-		if got = append(got, r.Key); len(got) == 1 {
+		got = append(got, r.Key)
+		if len(got) == 1 {
 			want(exitOK, "", "shards move shop shop.s2 --key k0 --key k3 --key k4 --key k5")
 		}
 		return nil

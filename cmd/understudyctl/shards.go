@@ -97,7 +97,8 @@ func (c consent) ask(r *shardsRun) (bool, error) {
 	}
 	fmt.Fprint(r.out, "Continue? [y/N] ")
 	answer, _ := bufio.NewReader(r.in).ReadString('\n')
-	if answer = strings.ToLower(strings.TrimSpace(answer)); answer != "y" && answer != "yes" {
+	answer = strings.ToLower(strings.TrimSpace(answer))
+	if answer != "y" && answer != "yes" {
 		return false, errors.New("not confirmed, so nothing was changed; pass --yes in scripts")
 	}
 	return true, nil

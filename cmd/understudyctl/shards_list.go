@@ -136,7 +136,8 @@ func formatSlots(slots []int) string {
 		if n > 1 {
 			text += "-" + strconv.Itoa(slots[n-1])
 		}
-		ranges, slots = append(ranges, text), slots[n:]
+		ranges = append(ranges, text)
+		slots = slots[n:]
 	}
 	return strings.Join(ranges, ",")
 }

@@ -51,7 +51,8 @@ If FILE is -, the snapshot is verified in the temporary directory and then writt
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Group = args[0]
-			path, summary := args[1], cmd.OutOrStdout()
+			path := args[1]
+			summary := cmd.OutOrStdout()
 			if path == stdio {
 				if isTerminal(cmd.OutOrStdout()) {
 					return usageError{errors.New("a snapshot is binary; redirect the standard output")}
@@ -61,12 +62,14 @@ If FILE is -, the snapshot is verified in the temporary directory and then writt
 					return err
 				}
 				defer os.RemoveAll(dir)
-				path, summary = filepath.Join(dir, "snapshot"), cmd.ErrOrStderr()
+				path = filepath.Join(dir, "snapshot")
+				summary = cmd.ErrOrStderr()
 			}
 			return flags.withTransfer(cmd, args[0], func(ctx context.Context, g *group) error {
 				bar := newProgressBar(cmd.ErrOrStderr(), "saving", -1)
 				info, err := g.saveSnapshot(ctx, from, req, path, bar)
-				if _ = bar.Close(); err != nil {
+				_ = bar.Close()
+				if err != nil {
 					return err
 				}
 				if args[1] == stdio {

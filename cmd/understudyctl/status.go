@@ -18,7 +18,8 @@ import (
 )
 
 func newStatus(flags *globalFlags) *cobra.Command {
-	p, query := &printer{}, &statusQuery{}
+	p := &printer{}
+	query := &statusQuery{}
 	cmd := &cobra.Command{
 		Use:   "status GROUP",
 		Short: "Show a group and its replicas",
@@ -179,7 +180,8 @@ func (s *groupStatus) markGone(view election.State) {
 		case i < 0:
 			s.Replicas = append(s.Replicas, gone)
 		case replicas[i].Member != m:
-			s.Replicas[i].InSync, s.Replicas[i].Gone = true, true
+			s.Replicas[i].InSync = true
+			s.Replicas[i].Gone = true
 		case s.Replicas[i].Registered:
 		case s.Replicas[i].Status == nil || s.Replicas[i].Status.Role == replica.RoleJoining:
 			s.Replicas[i] = gone

@@ -134,7 +134,8 @@ func (r *replicaStatus) row(primary string) []string {
 		}
 		return "no"
 	}
-	inSync, st := yes(r.InSync), r.Status
+	inSync := yes(r.InSync)
+	st := r.Status
 	if r.Gone {
 		inSync = "gone"
 	} else if r.Retained {

@@ -30,7 +30,8 @@ func TestStatusRequestUsesCommandTimeout(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, operator := grpc.NewServer(), deadlineAdmin{deadline: make(chan time.Time, 1)}
+	s := grpc.NewServer()
+	operator := deadlineAdmin{deadline: make(chan time.Time, 1)}
 	pb.RegisterAdminServer(s, operator)
 	go func() { _ = s.Serve(lis) }()
 	defer s.Stop()

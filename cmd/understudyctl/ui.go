@@ -124,10 +124,12 @@ func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
 		return nil, err
 	}
 	add := func(r row) error {
-		page.Rows, page.Next = append(page.Rows, r), r.key
+		page.Rows = append(page.Rows, r)
+		page.Next = r.key
 		return nil
 	}
-	if req.After = after; len(req.Key) > 0 && len(after) == 0 {
+	req.After = after
+	if len(req.Key) > 0 && len(after) == 0 {
 		own := &pb.InspectRequest{Table: req.Table, Key: req.Key, Exact: true}
 		if _, err := scanRows(ctx, s, own, 1, add); err != nil {
 			return nil, err
@@ -168,7 +170,8 @@ func (p *poller) poll(ctx context.Context) overview {
 	if len(names) == 0 {
 		var err error
 		if names, err = p.cluster.listGroups(ctx); err != nil {
-			names, next.Error = slices.Sorted(maps.Keys(p.addresses)), "Cannot read etcd: "+err.Error()
+			names = slices.Sorted(maps.Keys(p.addresses))
+			next.Error = "Cannot read etcd: " + err.Error()
 		}
 	}
 	next.Groups = collectGroups(names, func(name string) (*groupStatus, error) {

@@ -10,7 +10,9 @@ import (
 )
 
 func newWatch(flags *globalFlags) *cobra.Command {
-	p, query, interval := &printer{}, &statusQuery{}, time.Second
+	p := &printer{}
+	query := &statusQuery{}
+	interval := time.Second
 	cmd := &cobra.Command{
 		Use:   "watch GROUP",
 		Short: "Show a group's status periodically",

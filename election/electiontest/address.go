@@ -9,7 +9,9 @@ import (
 )
 
 func addressOutlivesRegistration(t *testing.T, h *harness) {
-	a, b, outsider := h.node(t, "a", 1), h.node(t, "b", 2), h.node(t, "c", 3)
+	a := h.node(t, "a", 1)
+	b := h.node(t, "b", 2)
+	outsider := h.node(t, "c", 3)
 	want := func(replicas ...election.Replica) {
 		t.Helper()
 		if got := read(t, h.ctx, a).Unregistered; !slices.Equal(got, replicas) {

@@ -155,7 +155,8 @@ func wantOneWinner(t *testing.T, call string, errs []error, want error) int {
 
 func createHasOneWinner(t *testing.T, h *harness) {
 	nodes := []*node{h.node(t, "a", 1), h.node(t, "b", 2), h.node(t, "c", 3)}
-	epochs, errs := make([]uint64, len(nodes)), make([]error, len(nodes))
+	epochs := make([]uint64, len(nodes))
+	errs := make([]error, len(nodes))
 	race(nodes, func(i int, n *node) {
 		epochs[i], errs[i] = n.Create(h.ctx, election.Group{ID: n.me.Incarnation}, n.self)
 	})
@@ -182,7 +183,9 @@ func createNeedsLiveRegistration(t *testing.T, h *harness) {
 
 func elect(t *testing.T, h *harness) {
 	nodes, first := h.bootstrap(t, "a", "b", "c")
-	a, b, c := nodes[0], nodes[1], nodes[2]
+	a := nodes[0]
+	b := nodes[1]
+	c := nodes[2]
 	before := a.read()
 	second := b.elect(first)
 	if second <= uint64(before.Revision) {
@@ -219,7 +222,8 @@ func electHasOneWinner(t *testing.T, h *harness) {
 				racers = append(racers, n)
 			}
 		}
-		epochs, errs := make([]uint64, len(racers)), make([]error, len(racers))
+		epochs := make([]uint64, len(racers))
+		errs := make([]error, len(racers))
 		race(racers, func(i int, n *node) { epochs[i], errs[i] = n.Elect(h.ctx, n.self, epoch, false) })
 		w := wantOneWinner(t, "Elect", errs, election.ErrElectionLost)
 		if epochs[w] <= epoch {
@@ -258,7 +262,8 @@ func electNeedsInSync(t *testing.T, h *harness) {
 // Elect fails once the lease has expired, even if the registration has not noticed.
 func electNeedsLiveRegistration(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
-	a, b := nodes[0], h.shortLeaseNode(t, "b", 2)
+	a := nodes[0]
+	b := h.shortLeaseNode(t, "b", 2)
 	a.addAlive(epoch, b.me)
 	b.Partition()
 	await(t, h.ctx, a, "b's expiry", alive(b.me, false))
@@ -284,7 +289,8 @@ func electNeedsThisLease(t *testing.T, h *harness) {
 
 func electRemovesOnlyFormer(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	if err := a.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
@@ -320,14 +326,17 @@ func epochsGrow(t *testing.T, h *harness) {
 		t.Errorf("Primary = %v, %d, %v; Read has %v, %d", m, e, err, s.Primary, s.Epoch)
 	}
 	revision := s.Revision
-	if s = nodes[0].read(); s.Revision != revision {
+	s = nodes[0].read()
+	if s.Revision != revision {
 		t.Errorf("reading moved the revision from %d to %d", revision, s.Revision)
 	}
 }
 
 func inSync(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
-	a, b, c := nodes[0], h.node(t, "b", 2), h.node(t, "c", 3)
+	a := nodes[0]
+	b := h.node(t, "b", 2)
+	c := h.node(t, "c", 3)
 	a.add(epoch, c.me)
 	a.add(epoch, b.me)
 	a.add(epoch, b.me) // idempotent
@@ -349,7 +358,9 @@ func inSync(t *testing.T, h *harness) {
 
 func inSyncDeposed(t *testing.T, h *harness) {
 	nodes, first := h.bootstrap(t, "a", "b", "c")
-	a, b, c := nodes[0], nodes[1], nodes[2]
+	a := nodes[0]
+	b := nodes[1]
+	c := nodes[2]
 	d := h.node(t, "d", 4)
 	second := b.elect(first)
 	for _, epoch := range []uint64{0, first, first + 1, second + 1, 1 << 63, 1<<64 - 1} {
@@ -389,7 +400,8 @@ func inSyncConcurrently(t *testing.T, h *harness) {
 
 func inSyncIncarnations(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b1 := nodes[0], nodes[1]
+	a := nodes[0]
+	b1 := nodes[1]
 	if err := b1.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
@@ -424,7 +436,8 @@ func unknownCreate(t *testing.T, h *harness) {
 
 func unknownElect(t *testing.T, h *harness) {
 	nodes, first := h.bootstrap(t, "a", "b", "c")
-	b, c := nodes[1], nodes[2]
+	b := nodes[1]
+	c := nodes[2]
 
 	// The delayed transaction commits, and Read shows the result.
 	release := b.HoldNext()
@@ -454,7 +467,9 @@ func unknownElect(t *testing.T, h *harness) {
 // is missing acknowledged writes.
 func unknownAdd(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
-	a, b, c := nodes[0], h.node(t, "b", 2), h.node(t, "c", 3)
+	a := nodes[0]
+	b := h.node(t, "b", 2)
+	c := h.node(t, "c", 3)
 
 	release := a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
@@ -488,7 +503,8 @@ func unknownAdd(t *testing.T, h *harness) {
 // A delayed AddInSync fails once another incarnation has registered under the name.
 func unknownAddOfOldIncarnation(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
-	a, b := nodes[0], h.node(t, "b", 2)
+	a := nodes[0]
+	b := h.node(t, "b", 2)
 	release := a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
 	if err := b.self.Close(h.ctx); err != nil {
@@ -501,7 +517,8 @@ func unknownAddOfOldIncarnation(t *testing.T, h *harness) {
 
 func unknownRemove(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 
 	release := a.HoldNext()
 	wantUnknown(t, "RemoveInSync", a.RemoveInSync(h.ctx, epoch, b.me))
@@ -519,7 +536,8 @@ func unknownRemove(t *testing.T, h *harness) {
 
 func unknownOfAnotherKind(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	release := b.HoldNext()
 	_, err := b.Elect(h.ctx, b.self, epoch, false)
 	wantUnknown(t, "Elect", err)
@@ -530,7 +548,8 @@ func unknownOfAnotherKind(t *testing.T, h *harness) {
 
 func unknownReplace(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
-	a, b := nodes[0], h.node(t, "b", 2)
+	a := nodes[0]
+	b := h.node(t, "b", 2)
 	wantErr(t, "Close", a.self.Close(h.ctx), nil)
 	release := b.HoldNext()
 	_, err := b.Create(h.ctx, election.Group{ID: 7}.Replacing(testGroup.ID, testGroup), b.self)
@@ -702,7 +721,8 @@ func sameIncarnation(t *testing.T, h *harness) {
 
 func closeRegistration(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	if err := b.self.Close(h.ctx); err != nil {
 		t.Errorf("Close = %v", err)
 	}
@@ -725,7 +745,9 @@ func closeRegistration(t *testing.T, h *harness) {
 }
 
 func closeDuringPartition(t *testing.T, h *harness) {
-	a, b, c := h.node(t, "a", 1), h.shortLeaseNode(t, "b", 2), h.node(t, "c", 3)
+	a := h.node(t, "a", 1)
+	b := h.shortLeaseNode(t, "b", 2)
+	c := h.node(t, "c", 3)
 	const timeout = 50 * time.Millisecond
 	for _, n := range []*node{b, c} { // c's TTL is far longer than the timeout
 		n.Partition()
@@ -751,7 +773,8 @@ func closeDuringPartition(t *testing.T, h *harness) {
 
 func leaseReplaced(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
-	a, b := nodes[0], h.shortLeaseNode(t, "b", 2)
+	a := nodes[0]
+	b := h.shortLeaseNode(t, "b", 2)
 	a.addAlive(epoch, b.me)
 	for range 2 {
 		b.Partition()
@@ -774,7 +797,8 @@ func watch(t *testing.T, h *harness) {
 		t.Helper()
 		var open bool
 		for {
-			if s, open = <-states; !open {
+			s, open = <-states
+			if !open {
 				t.Fatalf("the channel was closed before %s", what)
 			}
 			if ok(s) {
@@ -819,7 +843,8 @@ func watch(t *testing.T, h *harness) {
 // A slow receiver skips intermediate states and receives the latest.
 func watchCoalesced(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	slow, cancel := context.WithCancel(h.ctx)
 	defer cancel()
 	states := h.Client(t, group).Watch(slow)
@@ -843,7 +868,8 @@ func watchCoalesced(t *testing.T, h *harness) {
 
 func watchSurvivesPartition(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	c := h.Client(t, group)
 	ctx, cancel := context.WithCancel(h.ctx)
 	defer cancel()
@@ -871,7 +897,8 @@ func watchSurvivesPartition(t *testing.T, h *harness) {
 // During an outage every method returns when its context is done.
 func storeUnavailable(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	fresh := h.Client(t, group) // without a connection yet
 	later := a.read()
 	later.Epoch++ // use a wrong epoch, so that the Handover below cannot commit after the outage

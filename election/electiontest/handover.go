@@ -28,7 +28,9 @@ func wantFirst(t *testing.T, s election.State, m election.Member, epoch, first u
 
 func handover(t *testing.T, h *harness) {
 	nodes, _ := h.bootstrap(t, "a", "b", "c")
-	a, b, c := nodes[0], nodes[1], nodes[2]
+	a := nodes[0]
+	b := nodes[1]
+	c := nodes[2]
 	before := a.read()
 	second := a.handOver(b.me, 7)
 	s := a.read()
@@ -55,7 +57,8 @@ func handover(t *testing.T, h *harness) {
 	}
 	s = c.read()
 	raised := testGroup
-	if raised.Level = "higher"; s.Group != raised {
+	raised.Level = "higher"
+	if s.Group != raised {
 		t.Errorf("the group is %+v, want %+v", s.Group, raised)
 	}
 	wantFirst(t, s, c.me, fourth, 10)
@@ -63,7 +66,8 @@ func handover(t *testing.T, h *harness) {
 
 	// An election resets FirstOrderNum.
 	fifth := b.elect(fourth)
-	if s = c.read(); s.Group != raised {
+	s = c.read()
+	if s.Group != raised {
 		t.Errorf("after an election the group is %+v, want %+v", s.Group, raised)
 	}
 	wantFirst(t, s, b.me, fifth, 0)
@@ -72,7 +76,9 @@ func handover(t *testing.T, h *harness) {
 
 func handoverNeedsASuccessor(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b", "c")
-	a, b, d := nodes[0], nodes[1], h.node(t, "d", 4)
+	a := nodes[0]
+	b := nodes[1]
+	d := h.node(t, "d", 4)
 	seen := a.read()
 	_, err := a.Handover(h.ctx, seen, d.me, 7, false, election.Group{})
 	wantErr(t, "Handover to a replica that is not in sync", err, election.ErrNotInSync)
@@ -97,7 +103,8 @@ func handoverNeedsASuccessor(t *testing.T, h *harness) {
 
 // The protocol can be raised only if every registered or in-sync replica is known to support it.
 func handoverRaisesTheProtocol(t *testing.T, h *harness) {
-	a, b := h.node(t, "a", 1), h.node(t, "b", 3)
+	a := h.node(t, "a", 1)
+	b := h.node(t, "b", 3)
 	a.add(a.create(), b.me)
 	raise := election.Group{Protocol: testGroup.Protocol + 1}
 	refused := func(call, name string) {
@@ -174,7 +181,8 @@ func handoverOrElection(t *testing.T, h *harness) {
 // resume.
 func unknownHandover(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b", "c")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 
 	release := a.HoldNext()
 	_, err := a.Handover(h.ctx, a.read(), b.me, 7, false, election.Group{})
@@ -192,7 +200,8 @@ func unknownHandover(t *testing.T, h *harness) {
 	release()
 	wantErr(t, "AddInSync after a handover", a.AddInSync(h.ctx, epoch, a.me), election.ErrDeposed)
 	s = a.read()
-	if wantFirst(t, s, b.me, s.Epoch, 7); s.Epoch <= epoch {
+	wantFirst(t, s, b.me, s.Epoch, 7)
+	if s.Epoch <= epoch {
 		t.Errorf("epoch = %d, want more than %d", s.Epoch, epoch)
 	}
 	wantInSync(t, s, a.me, b.me, nodes[2].me)

@@ -49,7 +49,8 @@ func wantMalformed(t *testing.T, call string, err error, key string) {
 // Handover must accept a successor whose registration contains unknown fields.
 func handoverToALaterVersion(t *testing.T, h *harness) {
 	nodes, _ := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	h.put(t, prefix+"replicas/b", fmt.Sprintf(`{"Op":0,"Addr":"h:1","Metadata":{"incarnation":"%d","new":{"is":1}}}`,
 		b.me.Incarnation))
 	a.handOver(b.me, 7)
@@ -57,7 +58,8 @@ func handoverToALaterVersion(t *testing.T, h *harness) {
 
 func malformedReplica(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	for name, value := range map[string]string{
 		"c": "", "d": "{", "e": long, "f": `{"Op":0,"Addr":"h:1","Metadata":null}`, "g/h": `{}`, "": "{}", "\x00": "{}",
 		"k" + long[:1000]: "{}",
@@ -78,7 +80,8 @@ func malformedReplica(t *testing.T, h *harness) {
 
 func malformedRecord(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	const key = prefix + "record"
 	for _, value := range []string{"", "[]", long, `{"group":{"id":"0"}}`,
 		`{"primary":{"name":"a/b","incarnation":"1","epoch":1}}`, `{"inSync":[{"name":"b","incarnation":"a1"}]}`} {
@@ -121,7 +124,8 @@ func unknownKeys(t *testing.T, h *harness) {
 
 func tooManyKeys(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	fill := func(dir string) {
 		many := map[string]string{}
 		for i := range 1030 {

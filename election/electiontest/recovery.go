@@ -9,7 +9,8 @@ import (
 // recoveredNode registers a replica that has recovered an earlier incarnation's state from disk.
 func (h *harness) recoveredNode(t *testing.T, of election.Member, incarnation uint64) *node {
 	t.Helper()
-	c, r := h.Client(t, group), replica(member(of.Name, incarnation))
+	c := h.Client(t, group)
+	r := replica(member(of.Name, incarnation))
 	r.RecoveredFrom = of.Incarnation
 	self, err := c.Register(h.ctx, r, of)
 	if err != nil {
@@ -23,7 +24,9 @@ func (h *harness) recoveredNode(t *testing.T, of election.Member, incarnation ui
 // removes no other member.
 func electRecoveredReplica(t *testing.T, h *harness) {
 	nodes, first := h.bootstrap(t, "a", "b", "c")
-	a, b, c := nodes[0], nodes[1], nodes[2]
+	a := nodes[0]
+	b := nodes[1]
+	c := nodes[2]
 	again := h.recoveredNode(t, b.me, 11)
 	s := c.read()
 	if r, ok := s.Replica("b"); !ok || r.RecoveredFrom != b.me.Incarnation || !s.Eligible(r) || s.IsInSync(r.Member) {

@@ -13,15 +13,19 @@ import (
 // on the result.
 func repair(t *testing.T, h *harness) {
 	nodes, first := h.bootstrap(t, "a", "b", "c")
-	a, b, c := nodes[0], nodes[1], nodes[2]
+	a := nodes[0]
+	b := nodes[1]
+	c := nodes[2]
 	// restore calls Repair as if b had won an election that the store then lost in a rollback.
 	restore := func() election.State {
 		t.Helper()
 		seen := b.read()
 		want := seen
 		want.Revision, want.Epoch = seen.Revision+5, uint64(seen.Revision+3)
-		want.Primary, want.InSync = b.me, []election.Member{b.me, c.me}
-		want.Versions, want.FirstOrderNum = replica(b.me).Versions, 0
+		want.Primary = b.me
+		want.InSync = []election.Member{b.me, c.me}
+		want.Versions = replica(b.me).Versions
+		want.FirstOrderNum = 0
 		want.Skipped = []string{fmt.Sprint("entry", seen.Revision)}
 		if err := b.Repair(h.ctx, seen, want); err != nil {
 			t.Fatalf("Repair = %v", err)
@@ -71,7 +75,8 @@ func repair(t *testing.T, h *harness) {
 
 // repairEmptyStore checks that epochs continue above those of a store that was lost.
 func repairEmptyStore(t *testing.T, h *harness) {
-	a, b := h.node(t, "a", 1), h.node(t, "b", 2)
+	a := h.node(t, "a", 1)
+	b := h.node(t, "b", 2)
 	empty := a.read()
 	want := election.State{Revision: 1 << 40, Epoch: 1 << 30, Group: testGroup, Primary: a.me,
 		Versions: replica(a.me).Versions, InSync: []election.Member{a.me, b.me}, Replicas: empty.Replicas}

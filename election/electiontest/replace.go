@@ -9,7 +9,9 @@ import (
 
 // Create replaces only the group named in Replaces, and only once that group is down.
 func replaceGroup(t *testing.T, h *harness) {
-	a, b, c := h.node(t, "a", 1), h.node(t, "b", 2), h.node(t, "c", 3)
+	a := h.node(t, "a", 1)
+	b := h.node(t, "b", 2)
+	c := h.node(t, "c", 3)
 	first := a.create()
 	if err := a.AddInSync(h.ctx, first, b.me); err != nil {
 		t.Fatal(err)

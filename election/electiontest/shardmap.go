@@ -66,7 +66,8 @@ func shardMap(t *testing.T, h *harness) {
 
 // delayedShardMap checks that a delayed write cannot overwrite a later one.
 func delayedShardMap(t *testing.T, h *harness) {
-	a, b := h.node(t, "a", 1), h.node(t, "b", 2)
+	a := h.node(t, "a", 1)
+	b := h.node(t, "b", 2)
 	release := a.HoldNext()
 	if err := a.SetShardMap(h.ctx, largestShardMap(1)); !election.IsUnknown(err) {
 		t.Fatalf("delayed SetShardMap = %v, want an unknown outcome", err)

@@ -10,7 +10,8 @@ import (
 func watermark(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
 	a := nodes[0]
-	revision, want := a.read().InSyncRevision, election.Watermark{Member: a.me, OrderNum: 7}
+	revision := a.read().InSyncRevision
+	want := election.Watermark{Member: a.me, OrderNum: 7}
 	if err := a.SetWatermark(h.ctx, want); err != nil {
 		t.Fatal(err)
 	}
@@ -24,7 +25,8 @@ func watermark(t *testing.T, h *harness) {
 
 func forcedRecovery(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
-	a, b := nodes[0], nodes[1]
+	a := nodes[0]
+	b := nodes[1]
 	unmarked := a.read()
 	wantErr(t, "Configure without a group", a.Configure(h.ctx, election.State{}, record.Forced(true)),
 		election.ErrStaleView)
@@ -38,7 +40,8 @@ func forcedRecovery(t *testing.T, h *harness) {
 	}
 	wantErr(t, "Configure of a deposed primary", a.Configure(h.ctx, marked, record.Forced(false)),
 		election.ErrStaleView)
-	if marked = b.read(); !marked.Group.Forced {
+	marked = b.read()
+	if !marked.Group.Forced {
 		t.Fatalf("group = %+v, want Forced", marked.Group)
 	}
 	if err := b.Configure(h.ctx, marked, record.Forced(false)); err != nil {

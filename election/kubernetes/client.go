@@ -74,13 +74,17 @@ func (s *Store) initClient(config *rest.Config) error {
 		ContentType:          runtime.ContentTypeJSON,
 		NegotiatedSerializer: serializer.NewCodecFactory(scheme).WithoutConversion(),
 	}
-	config.QPS, config.RateLimiter, config.Timeout = -1, nil, 0
-	config.WarningHandler, config.WarningHandlerWithContext = nil, rest.NoWarnings{}
+	config.QPS = -1
+	config.RateLimiter = nil
+	config.Timeout = 0
+	config.WarningHandler = nil
+	config.WarningHandlerWithContext = rest.NoWarnings{}
 	if config.UserAgent == "" {
 		config.UserAgent = manager
 	}
 	var err error
-	if s.transport = config.Transport; s.transport == nil {
+	s.transport = config.Transport
+	if s.transport == nil {
 		if s.transport, err = newTransport(config); err != nil {
 			return err
 		}

@@ -64,7 +64,8 @@ func (s *fakeServer) RoundTrip(req *http.Request) (*http.Response, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	key, name := req.URL.Path, path.Base(req.URL.Path)
+	key := req.URL.Path
+	name := path.Base(req.URL.Path)
 	old, exists := s.objects[key]
 	var o fakeObject
 	if req.Method == http.MethodPut || req.Method == http.MethodPatch {
@@ -82,7 +83,8 @@ func (s *fakeServer) RoundTrip(req *http.Request) (*http.Response, error) {
 	case name == configMaps.name:
 		return s.list(req), nil
 	case req.Method == http.MethodPatch:
-		o.UID, o.Data = old.UID, old.Data
+		o.UID = old.UID
+		o.Data = old.Data
 	case !exists:
 		return respondError(apierrors.NewNotFound(schema.GroupResource{}, name)), nil
 	case req.Method == http.MethodGet:
@@ -94,9 +96,11 @@ func (s *fakeServer) RoundTrip(req *http.Request) (*http.Response, error) {
 	case o.ResourceVersion != "" && o.ResourceVersion != old.ResourceVersion, o.UID != "" && o.UID != old.UID:
 		return respondError(apierrors.NewConflict(schema.GroupResource{}, name, nil)), nil
 	}
-	if o.ResourceVersion = old.ResourceVersion; !reflect.DeepEqual(o, old) { // a no-op keeps the version
+	o.ResourceVersion = old.ResourceVersion
+	if !reflect.DeepEqual(o, old) { // a no-op keeps the version
 		s.version++
-		if o.ResourceVersion = strconv.Itoa(s.version); !exists {
+		o.ResourceVersion = strconv.Itoa(s.version)
+		if !exists {
 			o.UID = types.UID("uid-" + o.ResourceVersion)
 		}
 		s.objects[key] = o
@@ -140,8 +144,11 @@ func (s *fakeServer) watch(req *http.Request) *http.Response {
 	if req.URL.Query().Get("resourceVersion") != "0" {
 		events <- event("ERROR", apierrors.NewResourceExpired("too old").Status())
 		close(events)
-	} else if s.watches[events] = key; s.objects[key].UID != "" {
-		events <- event("ADDED", s.objects[key])
+	} else {
+		s.watches[events] = key
+		if s.objects[key].UID != "" {
+			events <- event("ADDED", s.objects[key])
+		}
 	}
 	r, w := io.Pipe()
 	go func() {

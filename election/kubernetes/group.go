@@ -114,8 +114,10 @@ func (g *group) put(ctx context.Context, op string, base *contents, data map[str
 		return election.ErrConflict
 	}
 	object := base.object
-	data[nameKey], data[revisionKey] = g.name, strconv.FormatInt(base.revision+1, 10)
-	object.Data, object.Labels = data, maps.Clone(object.Labels)
+	data[nameKey] = g.name
+	data[revisionKey] = strconv.FormatInt(base.revision+1, 10)
+	object.Data = data
+	object.Labels = maps.Clone(object.Labels)
 	metav1.SetMetaDataLabel(&object.ObjectMeta, managedBy, manager)
 	object.ManagedFields = nil // the API server then keeps them
 	for delay := newBackoff(); ctx.Err() == nil; sleep(ctx, delay.Step()) {

@@ -27,7 +27,8 @@ var useAPIServer = flag.Bool("apiserver", false, "test against a real kube-apise
 var server *apiserver.Server // nil without -apiserver
 
 func TestMain(m *testing.M) {
-	if flag.Parse(); *useAPIServer {
+	flag.Parse()
+	if *useAPIServer {
 		var err error
 		if server, err = apiserver.Start(); err != nil {
 			log.Fatal(err)
@@ -61,7 +62,8 @@ func newEnv(t *testing.T) *env {
 		return newFakeEnv(t)
 	}
 	e := newFakeEnv(t)
-	e.namespace, e.restart = strings.ToLower(rand.Text()), server.Restart
+	e.namespace = strings.ToLower(rand.Text())
+	e.restart = server.Restart
 	e.config = &rest.Config{Host: server.URL, BearerToken: server.AdminToken,
 		TLSClientConfig: rest.TLSClientConfig{CAFile: server.CAFile}}
 	_, _, err := server.Do(server.AdminToken, http.MethodPost, "/api/v1/namespaces",
@@ -197,7 +199,8 @@ func (c *client) setIntercept(f func(*http.Request) (*http.Response, error)) {
 func (c *client) takeRequests() (requests []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	requests, c.requests = c.requests, nil
+	requests = c.requests
+	c.requests = nil
 	return requests
 }
 
@@ -240,7 +243,8 @@ type node struct {
 
 func (e *env) node(group, name string, ttl time.Duration) *node {
 	e.t.Helper()
-	c, r := e.client(group, ttl), testReplica(name, 1)
+	c := e.client(group, ttl)
+	r := testReplica(name, 1)
 	self, err := c.Register(e.ctx, r, election.Member{})
 	e.check(err)
 	n := &node{c, self, r.Member}

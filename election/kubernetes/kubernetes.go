@@ -131,7 +131,8 @@ func (s *Store) ListGroups(ctx context.Context) ([]string, error) {
 				names = append(names, name)
 			}
 		}
-		if next = page.Metadata.Continue; next == "" {
+		next = page.Metadata.Continue
+		if next == "" {
 			slices.Sort(names)
 			return names, nil
 		}

@@ -44,7 +44,8 @@ func TestContract(t *testing.T) {
 func TestMetadataEditChangesNothing(t *testing.T) {
 	run(t, func(t *testing.T, e *env) {
 		a, b, epoch := e.bootstrap(longTTL)
-		before, version := a.read(), a.configMap().ResourceVersion
+		before := a.read()
+		version := a.configMap().ResourceVersion
 		a.edit(func(c *configMap) { c.Annotations = map[string]string{"team": "payments"} })
 		if after := a.read(); a.configMap().ResourceVersion == version || !reflect.DeepEqual(after, before) {
 			t.Errorf("after an edit: %+v, want a new resourceVersion and %+v", after, before)
@@ -112,7 +113,8 @@ func TestDelayedCreationKeepsRecord(t *testing.T) {
 // A delayed heartbeat creates a deleted Lease again, but only the ConfigMap holds registrations.
 func TestLeaseIsOnlyAHeartbeat(t *testing.T) {
 	run(t, func(t *testing.T, e *env) {
-		a, b := e.node("g", "a", longTTL), e.client("g", longTTL)
+		a := e.node("g", "a", longTTL)
+		b := e.client("g", longTTL)
 		release := b.hold(http.MethodPatch)
 		self, err := b.Register(e.ctx, testReplica("b", 1), election.Member{})
 		e.check(err)
@@ -283,7 +285,8 @@ func TestWatchIgnoresOutdatedEvents(t *testing.T) {
 		for _, kind := range []string{"ADDED", "DELETED"} {
 			_, err = cache.Write(event(kind, old))
 			e.check(err)
-			if synctest.Wait(); len(states) > 0 {
+			synctest.Wait()
+			if len(states) > 0 {
 				t.Errorf("an outdated %s event produced %+v", kind, <-states)
 			}
 		}
@@ -294,7 +297,8 @@ func TestRateLimitIsIgnored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newFakeEnv(t)
 		e.config.RateLimiter = flowcontrol.NewTokenBucketRateLimiter(5, 10)
-		c, start := e.client("g", 0), time.Now()
+		c := e.client("g", 0)
+		start := time.Now()
 		for range 100 {
 			c.read()
 		}
@@ -344,7 +348,8 @@ func TestResponsesToAWrite(t *testing.T) {
 				if req.Method != http.MethodPut {
 					return nil, nil
 				}
-				if b.setIntercept(nil); test.commits {
+				b.setIntercept(nil)
+				if test.commits {
 					_, _ = b.next.RoundTrip(req)
 				}
 				resp := respondError(test.status)
@@ -403,7 +408,8 @@ func TestNamesAndListGroups(t *testing.T) {
 			}
 		}
 		listed, err := e.node("not-created", "a", longTTL).store.ListGroups(e.ctx)
-		if slices.Sort(groups); err != nil || !slices.Equal(listed, groups) {
+		slices.Sort(groups)
+		if err != nil || !slices.Equal(listed, groups) {
 			t.Errorf("ListGroups = %q, %v; want %q", listed, err, groups)
 		}
 	})
@@ -443,7 +449,8 @@ func TestRestoredHolderDoesNotTakeTheName(t *testing.T) {
 		e := newFakeEnv(t)
 		first := e.node("g", "a", shortTTL)
 		first.kill()
-		old, c := first.configMap().Data, e.client("g", shortTTL)
+		old := first.configMap().Data
+		c := e.client("g", shortTTL)
 		self, err := c.Register(e.ctx, testReplica("a", 2), first.me)
 		e.check(err)
 		defer self.Close(e.ctx)

@@ -44,7 +44,8 @@ func (g *group) startMonitor(self string) (release func()) {
 	if self != "" {
 		m.self.Store(&self)
 	}
-	if m.users++; m.users == 1 {
+	m.users++
+	if m.users == 1 {
 		ctx, cancel := context.WithCancel(context.Background())
 		var running sync.WaitGroup
 		running.Go(func() {
@@ -58,7 +59,8 @@ func (g *group) startMonitor(self string) (release func()) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		m.self.CompareAndSwap(&self, nil)
-		if m.users--; m.users == 0 {
+		m.users--
+		if m.users == 0 {
 			m.stop()
 		}
 	}
@@ -121,7 +123,8 @@ func (g *group) observe(ctx context.Context, before map[entry]observation) map[e
 
 // ring returns the registrations, starting after the handle's own.
 func (m *monitor) ring() []entry {
-	all, self := m.entries.Load(), m.self.Load()
+	all := m.entries.Load()
+	self := m.self.Load()
 	if all == nil {
 		return nil
 	}

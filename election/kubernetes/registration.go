@@ -50,7 +50,8 @@ func (g *group) Register(
 			return &election.NameTakenError{Holder: e.Replica}
 		}
 		// Report a missing permission now. An earlier renewal would keep a dead holder alive.
-		if reg.owner = c.object.UID; reg.owner != "" {
+		reg.owner = c.object.UID
+		if reg.owner != "" {
 			if err := retry(ctx, isTransient, func() error { return reg.renew(ctx) }); err != nil {
 				return fmt.Errorf("election: register: %w", err)
 			}
@@ -187,7 +188,8 @@ func (reg *registration) lose(cause error) (closed bool) {
 		reg.err = cause
 		close(reg.lost)
 	}
-	closed, reg.closed = reg.closed, reg.closed || cause == election.ErrClosed
+	closed = reg.closed
+	reg.closed = reg.closed || cause == election.ErrClosed
 	return closed
 }
 

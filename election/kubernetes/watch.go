@@ -118,6 +118,7 @@ func (w *watcher) refresh(ctx context.Context) error {
 }
 
 func (w *watcher) send(c *contents) {
-	w.last, w.failing = c, false
+	w.last = c
+	w.failing = false
 	w.deliver(c.export())
 }

@@ -71,7 +71,8 @@ func (c *Client) HoldNext() (release func()) {
 		c.store.mu.Lock()
 		defer c.store.mu.Unlock()
 		held := c.held
-		c.holding, c.held = false, nil
+		c.holding = false
+		c.held = nil
 		for _, transaction := range held {
 			transaction()
 		}
@@ -157,7 +158,8 @@ func (b backend) Register(
 }
 
 func (b backend) Watch(ctx context.Context, send func(election.Contents), done func()) {
-	c, s := b.c, b.c.store
+	c := b.c
+	s := b.c.store
 	if c.invalid() != nil {
 		context.AfterFunc(ctx, done)
 		return
@@ -203,7 +205,8 @@ func (c *Client) do(ctx context.Context, transaction string, f func(*group) erro
 	var result error
 	late := false // f is deferred until the test releases it
 	if err := c.transmit(ctx, func() {
-		if late = transaction != "" && c.holding; late {
+		late = transaction != "" && c.holding
+		if late {
 			c.holding = false
 			c.held = append(c.held, func() { _ = f(c.store.group(c.name)) })
 			return

@@ -141,7 +141,8 @@ func (s *Store) Restore(b *Backup) {
 		}
 		watchers[name] = g.watchers
 	}
-	s.rev, s.groups = b.rev, cloneGroups(b.groups)
+	s.rev = b.rev
+	s.groups = cloneGroups(b.groups)
 	for name, ws := range watchers {
 		s.group(name).watchers = ws
 	}
@@ -155,16 +156,21 @@ func (s *Store) Delete(name string, parts ...string) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		g := s.group(name)
-		g.record, g.written = record.Record{}, 0
+		g.record = record.Record{}
+		g.written = 0
 		s.commit(g)
 		return
 	}
 	s.Tamper(name, func(state *election.State) {
 		if slices.Contains(parts, "id") {
-			state.Group, state.InSyncRevision = election.Group{}, 0
+			state.Group = election.Group{}
+			state.InSyncRevision = 0
 		}
 		if slices.Contains(parts, "primary") {
-			state.Primary, state.Epoch, state.FirstOrderNum, state.Versions = election.Member{}, 0, 0, ""
+			state.Primary = election.Member{}
+			state.Epoch = 0
+			state.FirstOrderNum = 0
+			state.Versions = ""
 		}
 		if slices.Contains(parts, "insync") {
 			state.InSync = nil
@@ -192,7 +198,8 @@ func cloneGroups(groups map[string]*group) map[string]*group {
 	clones := map[string]*group{}
 	for name, g := range groups {
 		clone := newGroup()
-		clone.record, clone.written = g.record, g.written
+		clone.record = g.record
+		clone.written = g.written
 		clones[name] = clone
 	}
 	return clones
@@ -236,14 +243,16 @@ func (s *Store) contents(g *group) election.Contents {
 	v := version{g.written, map[string]int64{}}
 	c := election.Contents{Revision: s.rev, Record: g.record, Version: v}
 	for _, name := range slices.Sorted(maps.Keys(g.registrations)) {
-		c.Replicas, v.leases[name] = append(c.Replicas, g.registrations[name].replica), g.lease(name)
+		c.Replicas = append(c.Replicas, g.registrations[name].replica)
+		v.leases[name] = g.lease(name)
 	}
 	return c
 }
 
 // write replaces the record of g.
 func (s *Store) write(g *group, r record.Record) {
-	g.record, g.written = r, s.rev+1
+	g.record = r
+	g.written = s.rev + 1
 	s.commit(g)
 }
 
@@ -295,7 +304,8 @@ type watcher struct {
 // notifyWatcher delivers g's current contents to w after the latency, if w is then reachable.
 func (s *Store) notifyWatcher(w *watcher, g *group) {
 	w.seq++
-	seq, contents := w.seq, s.contents(g)
+	seq := w.seq
+	contents := s.contents(g)
 	latency := time.Duration(s.latency.Load())
 	if latency == 0 {
 		w.deliver(seq, contents)
@@ -376,7 +386,8 @@ func (r *registration) put(g *group) {
 		}
 	}
 	r.client.store.leases++
-	g.registrations[r.replica.Name], r.lease = r, r.client.store.leases
+	g.registrations[r.replica.Name] = r
+	r.lease = r.client.store.leases
 	r.updateLeaseTimer()
 	r.client.store.commit(g)
 }

@@ -43,7 +43,8 @@ func settle(d time.Duration) {
 func TestLeaseExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.TTL(4 * time.Second))
-		a, b := store.Client("g"), store.Client("g")
+		a := store.Client("g")
+		b := store.Client("g")
 		register(t, a, "a")
 		settle(time.Hour)
 		if !alive(t, b, "a") {
@@ -78,7 +79,9 @@ func TestLeaseExpires(t *testing.T) {
 func TestLeaseDoesNotExpireWhileStoreIsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.TTL(4 * time.Second))
-		a, b, c := store.Client("g"), store.Client("g"), store.Client("g")
+		a := store.Client("g")
+		b := store.Client("g")
+		c := store.Client("g")
 		register(t, a, "a")
 		closed := register(t, b, "b")
 		a.Partition()
@@ -106,7 +109,8 @@ func TestLeaseDoesNotExpireWhileStoreIsDown(t *testing.T) {
 func TestTransactionCommitsDespiteLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.Latency(10 * time.Millisecond))
-		a, b := store.Client("g"), store.Client("g")
+		a := store.Client("g")
+		b := store.Client("g")
 		self := register(t, a, "a")
 		time.AfterFunc(35*time.Millisecond, a.Partition) // after the write commits, before its response
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -129,7 +133,8 @@ func TestTransactionCommitsDespiteLostResponse(t *testing.T) {
 func TestRegistrationExpiresAfterLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.Latency(10*time.Millisecond), memory.TTL(4*time.Second))
-		a, b := store.Client("g"), store.Client("g")
+		a := store.Client("g")
+		b := store.Client("g")
 		time.AfterFunc(35*time.Millisecond, a.Partition) // after the write commits, before its response
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -151,7 +156,8 @@ func TestRegistrationExpiresAfterLostResponse(t *testing.T) {
 func TestLatency(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.Latency(10 * time.Millisecond))
-		a, b := store.Client("g"), store.Client("g")
+		a := store.Client("g")
+		b := store.Client("g")
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		states := b.Watch(ctx)
@@ -189,8 +195,10 @@ func TestHandoverTakesOneRoundTrip(t *testing.T) {
 func TestRestoreRollsBackStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore()
-		a, b := store.Client("g"), store.Client("g")
-		selfA, selfB := register(t, a, "a"), register(t, b, "b")
+		a := store.Client("g")
+		b := store.Client("g")
+		selfA := register(t, a, "a")
+		selfB := register(t, b, "b")
 		first, err := a.Create(t.Context(), election.Group{ID: 1}, selfA)
 		if err != nil {
 			t.Fatal(err)
@@ -237,7 +245,8 @@ func TestRestoreRollsBackStore(t *testing.T) {
 func Example() {
 	ctx := context.Background()
 	store := memory.NewStore()
-	a, b := store.Client("greeter"), store.Client("greeter")
+	a := store.Client("greeter")
+	b := store.Client("greeter")
 
 	// a creates the group and adds b to the in-sync set.
 	selfA, _ := a.Register(ctx,
@@ -272,8 +281,10 @@ func Example() {
 func TestElectFailsAfterGroupIDIsDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore()
-		a, b := store.Client("g"), store.Client("g")
-		first, second := register(t, a, "a"), register(t, b, "b")
+		a := store.Client("g")
+		b := store.Client("g")
+		first := register(t, a, "a")
+		second := register(t, b, "b")
 		epoch, err := a.Create(t.Context(), election.Group{ID: 7}, first)
 		if err == nil {
 			err = a.AddInSync(t.Context(), epoch, member("b"))

@@ -117,7 +117,8 @@ func Decode(key, value string) (Record, error) {
 			if f.value != &r.shardMap {
 				return Record{}, bad
 			}
-			r.shardMap, r.ignored = ShardMap{}, bad
+			r.shardMap = ShardMap{}
+			r.ignored = bad
 		}
 	}
 	return r, nil
@@ -172,7 +173,8 @@ func (r Record) Update(revision int64, next State) (Record, error) {
 	for _, m := range next.InSync {
 		updated.inSync = append(updated.inSync, next.lastRegistration(m))
 	}
-	raw, before := map[string]json.RawMessage{}, r.fields()
+	raw := map[string]json.RawMessage{}
+	before := r.fields()
 	maps.Copy(raw, r.raw)
 	for i, f := range updated.fields() {
 		switch {

@@ -44,8 +44,10 @@ func TestEveryFieldIsStored(t *testing.T) {
 		Durability: "sync", Replaces: "a,b", Recovered: true, Reserved: true, Development: true, Forced: true,
 		MinInSync: 2, FloorLowered: true, Proof: proof, LossAcceptedBefore: 5}
 	want.MayCreate = true
-	want.InSync[2], want.Unregistered[0] = full.Member, full
-	want.FirstOrderNum, want.Skipped = math.MaxUint64, []string{"call-1-0123abcd"}
+	want.InSync[2] = full.Member
+	want.Unregistered[0] = full
+	want.FirstOrderNum = math.MaxUint64
+	want.Skipped = []string{"call-1-0123abcd"}
 	want.Watermark = record.Watermark{Member: full.Member, OrderNum: math.MaxUint64}
 	want.ShardMap = record.ShardMap{Version: 1, Groups: []string{"g"}, Owners: make([]uint8, record.Slots)}
 	for _, v := range []any{want, want.Group, full, proof} {

@@ -3,7 +3,8 @@ package record
 import "testing"
 
 func TestDurabilityRisesOnlyWhenAllReplicasHaveIt(t *testing.T) {
-	a, b := Member{"a", 1}, Member{"b", 1}
+	a := Member{"a", 1}
+	b := Member{"b", 1}
 	s := State{Group: Group{ID: 1}, Primary: a, Epoch: 1, InSync: []Member{a, b},
 		Replicas: []Replica{{Member: a, Durability: "sync"}}}
 	if _, err := Configure(s, s, Durability("sync")); err == nil {
@@ -26,7 +27,8 @@ func TestDurabilityRisesOnlyWhenAllReplicasHaveIt(t *testing.T) {
 
 // The replica has checked its journal against a view from before the durability was raised.
 func TestLessDurableRecoveredReplicaIsNotElected(t *testing.T) {
-	old, recovered := Member{Name: "a", Incarnation: 1}, Member{Name: "a", Incarnation: 2}
+	old := Member{Name: "a", Incarnation: 1}
+	recovered := Member{Name: "a", Incarnation: 2}
 	for durability, elected := range map[string]bool{"async": false, "sync": true} {
 		s := State{Group: Group{ID: 1, Durability: "sync"}, Primary: old, Epoch: 1, InSync: []Member{old},
 			Replicas: []Replica{{Member: recovered, RecoveredFrom: 1, Durability: durability}}}

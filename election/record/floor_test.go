@@ -21,7 +21,9 @@ func TestThirdMemberSetsDefaultFloor(t *testing.T) {
 		{"higher floor", []record.Member{a.Member, b.Member}, d, 3, 3},
 	} {
 		s := running()
-		s.InSync, s.Unregistered, s.Group.MinInSync = tt.inSync, nil, tt.minInSync
+		s.InSync = tt.inSync
+		s.Unregistered = nil
+		s.Group.MinInSync = tt.minInSync
 		if got, err := record.AddInSync(s, s.Epoch, tt.add.Member); err != nil || got.Group.MinInSync != tt.want {
 			t.Errorf("%s: MinInSync = %d, %v; want %d", tt.name, got.Group.MinInSync, err, tt.want)
 		}

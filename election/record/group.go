@@ -73,7 +73,8 @@ const maxReplaces = 16
 
 // Raised returns g with Level, Protocol and FailureTimeout overridden by the nonzero values in by.
 func (g Group) Raised(by Group) Group {
-	g.Level, g.Protocol = cmp.Or(by.Level, g.Level), cmp.Or(by.Protocol, g.Protocol)
+	g.Level = cmp.Or(by.Level, g.Level)
+	g.Protocol = cmp.Or(by.Protocol, g.Protocol)
 	g.FailureTimeout = cmp.Or(by.FailureTimeout, g.FailureTimeout)
 	return g
 }

@@ -30,7 +30,10 @@ func (s State) nextInSync(unchanged ...string) Change {
 }
 
 func (c *Change) startEpoch(primary Replica, first uint64) {
-	c.Primary, c.Versions, c.Epoch, c.FirstOrderNum = primary.Member, primary.Versions, uint64(c.Revision), first
+	c.Primary = primary.Member
+	c.Versions = primary.Versions
+	c.Epoch = uint64(c.Revision)
+	c.FirstOrderNum = first
 }
 
 // add puts r in the in-sync set, in place of any other incarnation of its name. If r is not
@@ -131,7 +134,10 @@ func Create(s State, g Group, self Member) (Change, error) {
 			c.Unchanged = append(c.Unchanged, former.Name)
 		}
 	}
-	c.Group, c.MayCreate, c.InSync, c.Unregistered = g, false, nil, nil
+	c.Group = g
+	c.MayCreate = false
+	c.InSync = nil
+	c.Unregistered = nil
 	c.add(r)
 	c.startEpoch(r, 0)
 	return c, nil
@@ -333,9 +339,15 @@ func Repair(s, seen, want State) (Change, error) {
 	}
 	s.Revision = max(s.Revision, want.Revision)
 	c := s.nextInSync()
-	c.Group, c.Skipped = want.Group, slices.Sorted(slices.Values(want.Skipped))
-	c.Primary, c.Versions, c.Epoch, c.FirstOrderNum = want.Primary, want.Versions, want.Epoch, want.FirstOrderNum
-	c.MayCreate, c.InSync, c.Unregistered = false, nil, nil
+	c.Group = want.Group
+	c.Skipped = slices.Sorted(slices.Values(want.Skipped))
+	c.Primary = want.Primary
+	c.Versions = want.Versions
+	c.Epoch = want.Epoch
+	c.FirstOrderNum = want.FirstOrderNum
+	c.MayCreate = false
+	c.InSync = nil
+	c.Unregistered = nil
 	for _, m := range want.InSync {
 		r, ok := want.Locate(m)
 		if !ok {

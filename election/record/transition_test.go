@@ -73,15 +73,25 @@ func TestTransitions(t *testing.T) {
 	}
 	repair := func(seen S) transition {
 		want := running()
-		want.Revision, want.Epoch, want.Primary, want.InSync = 99, 50, b.Member, []record.Member{c.Member, b.Member}
+		want.Revision = 99
+		want.Epoch = 50
+		want.Primary = b.Member
+		want.InSync = []record.Member{c.Member, b.Member}
 		return func(s S) (record.Change, error) { return record.Repair(s, seen, want) }
 	}
 	empty := func(s *S) { *s = S{Revision: 20, Replicas: s.Replicas} }
-	noGroup := func(s *S) { s.Group, s.InSyncRevision = record.Group{}, 0 }
-	down := func(s *S) { s.Replicas, s.Unregistered = []record.Replica{d}, []record.Replica{a, b, c} }
+	noGroup := func(s *S) {
+		s.Group = record.Group{}
+		s.InSyncRevision = 0
+	}
+	down := func(s *S) {
+		s.Replicas = []record.Replica{d}
+		s.Unregistered = []record.Replica{a, b, c}
+	}
 	recovered := replica("c", 2)
 	recovered.RecoveredFrom = c.Incarnation
-	first, second := record.Group{ID: 7}, record.Group{ID: 8}.Replacing(7, record.Group{})
+	first := record.Group{ID: 7}
+	second := record.Group{ID: 8}.Replacing(7, record.Group{})
 
 	for _, test := range []struct {
 		name   string
@@ -141,7 +151,8 @@ func TestTransitions(t *testing.T) {
 		{"repair a store that has changed", nil, repair(S{}), record.ErrStaleView},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			s, unmodified := running(), running()
+			s := running()
+			unmodified := running()
 			if test.before != nil {
 				test.before(&s)
 				test.before(&unmodified)

@@ -83,7 +83,9 @@ func (a *accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*
 }
 
 func checkTransfer(req *bankpb.TransferRequest) error {
-	from, to, amount := req.GetFrom(), req.GetTo(), req.GetAmount()
+	from := req.GetFrom()
+	to := req.GetTo()
+	amount := req.GetAmount()
 	switch {
 	case !slices.Contains(owners, from) || !slices.Contains(owners, to) || from == to || amount <= 0:
 		return status.Errorf(codes.InvalidArgument, "%q cannot pay %q %d", from, to, amount)
@@ -98,7 +100,9 @@ func move(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, *b
 	if err := checkTransfer(req); err != nil {
 		return nil, nil, err
 	}
-	from, to, amount := getAccount(ctx, req.GetFrom()), getAccount(ctx, req.GetTo()), req.GetAmount()
+	from := getAccount(ctx, req.GetFrom())
+	to := getAccount(ctx, req.GetTo())
+	amount := req.GetAmount()
 	if from.Balance < amount {
 		return nil, nil, status.Errorf(codes.FailedPrecondition, "%s has %d and cannot pay %d", req.GetFrom(),
 			from.Balance, amount)
@@ -134,7 +138,8 @@ func describe(p *bankpb.Posting) string {
 // Statement is read-only, so it runs only on the primary and does not wait for transfers. After a
 // failover, the new primary resumes after the last entry that the client received.
 func (a *accounts) Statement(req *bankpb.StatementRequest, stream grpc.ServerStreamingServer[bankpb.Entry]) error {
-	ctx, owner := stream.Context(), req.GetAccount()
+	ctx := stream.Context()
+	owner := req.GetAccount()
 	if !slices.Contains(owners, owner) {
 		return status.Errorf(codes.NotFound, "account %q not found", owner)
 	}

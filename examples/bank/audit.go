@@ -110,13 +110,15 @@ func (a *auditor) checkPostings(callers receipts, ledger *ledgerDump) {
 		a.Duplicated += int(ledger.Duplicates)
 		a.Addf("the ledger received %d duplicate postings", ledger.Duplicates)
 	}
-	memos, paid := map[string]uint64{}, map[string]uint64{}
+	memos := map[string]uint64{}
+	paid := map[string]uint64{}
 	for _, p := range ledger.Postings {
 		if first := memos[p.Memo]; first != 0 {
 			a.reportDuplicate("%s was transferred twice, as postings %d and %d", p.Memo, first, p.Number)
 		}
 		paid[p.From]++
-		if memos[p.Memo] = p.Number; p.Number != paid[p.From] {
+		memos[p.Memo] = p.Number
+		if p.Number != paid[p.From] {
 			a.reportLost("posting %d of %s is at position %d", p.Number, p.From, paid[p.From])
 		}
 	}

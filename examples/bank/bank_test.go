@@ -129,7 +129,8 @@ func TestLedgerCatchesUp(t *testing.T) {
 		}
 		forEachLink := func(f func(simnet.Link)) {
 			for i := range 9 {
-				caller, callee := fmt.Sprint("accounts", i/3), fmt.Sprint("replica", i%3)
+				caller := fmt.Sprint("accounts", i/3)
+				callee := fmt.Sprint("replica", i%3)
 				f(simnet.Link{From: caller, To: callee})
 				f(simnet.Link{From: callee, To: caller})
 			}
@@ -217,7 +218,8 @@ func TestAuditDetectsInconsistencies(t *testing.T) {
 
 // consistentInput returns the audit input after three successful transfers.
 func consistentInput(t *testing.T) *auditInput {
-	n, ctx := newNotifier(), understudytest.Context(t, accountTable, postingTable, payerTable)
+	n := newNotifier()
+	ctx := understudytest.Context(t, accountTable, postingTable, payerTable)
 	var callers receipts
 	for i := range 3 {
 		p, payer, err := move(ctx, &bankpb.TransferRequest{

@@ -65,7 +65,8 @@ func (l *load) Start() {
 				began := time.Now()
 				err := call(ctx, fmt.Sprintf("invoice %d/%d", caller, n))
 				cancel()
-				if l.Add(began, err); err != nil {
+				l.Add(began, err)
+				if err != nil {
 					l.sleep(errorBackoff)
 				}
 			}

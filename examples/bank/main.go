@@ -55,7 +55,8 @@ func (c *replicaConfig) Flags(f *flag.FlagSet, group string) {
 func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 	name := ""
 	if len(args) > 0 && slices.Contains([]string{"replica", ledgerCommand, "client", "etcd"}, args[0]) {
-		name, args = args[0], args[1:]
+		name = args[0]
+		args = args[1:]
 	}
 	flags := flag.NewFlagSet(strings.TrimSpace("bank "+name), flag.ContinueOnError)
 	flags.SetOutput(errOut)

@@ -43,7 +43,8 @@ func schedulePayment(ctx context.Context, o *bankpb.StandingOrder) {
 func (a *accounts) pay(ctx context.Context, memo string) error {
 	o, _ := orderTable.Get(ctx, memo)
 	t := nextPayment(o)
-	if o.Times--; o.Times == 0 {
+	o.Times--
+	if o.Times == 0 {
 		orderTable.Delete(ctx, memo)
 	} else {
 		schedulePayment(ctx, o)

@@ -30,7 +30,8 @@ func post(ctx context.Context, room, name, text string) {
 		Name: truncate(name), Text: truncate(text)}
 	newest.Put(ctx, room, line)
 	recent, _ := archive.Get(ctx, room)
-	if recent.Lines = append(recent.Lines, line); len(recent.Lines) > maxArchived {
+	recent.Lines = append(recent.Lines, line)
+	if len(recent.Lines) > maxArchived {
 		recent.Lines = recent.Lines[1:]
 	}
 	archive.Put(ctx, room, recent)

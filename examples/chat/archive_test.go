@@ -16,7 +16,8 @@ func line(name, text string) *chatpb.Line {
 
 func TestArchiveFitsInOneRow(t *testing.T) {
 	t.Parallel()
-	ctx, long := understudytest.Context(t, newest, archive), strings.Repeat("😀", 2*maxText)
+	ctx := understudytest.Context(t, newest, archive)
+	long := strings.Repeat("😀", 2*maxText)
 	for range maxArchived + 1 {
 		post(ctx, "lobby", long, long)
 	}

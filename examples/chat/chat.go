@@ -31,7 +31,8 @@ type chat struct {
 // that joins the group calls Talk again for each open stream. StreamState then restores me, so the
 // handler reaches the same blocking call as on the other replicas.
 func (c *chat) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.Line]) error {
-	ctx, me := stream.Context(), new(chatpb.Guest)
+	ctx := stream.Context()
+	me := new(chatpb.Guest)
 	understudy.StreamState(ctx, me)
 	me.Room = metadata.ValueFromIncomingContext(ctx, roomKey)[0]
 	defer leave(ctx, me)
@@ -88,7 +89,8 @@ func (c *chat) follow(ctx context.Context, me *chatpb.Guest) {
 
 func (c *chat) enqueueNewest(ctx context.Context, me *chatpb.Guest) {
 	line, _ := newest.Get(ctx, me.Room)
-	if me.Seen = line.Number; len(me.Pending) < c.maxPending {
+	me.Seen = line.Number
+	if len(me.Pending) < c.maxPending {
 		me.Pending = append(me.Pending, line)
 	}
 }
@@ -121,7 +123,8 @@ func (c *chat) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingSe
 // Attach keeps the running size and checksum in its stream state, so that a replica can join during
 // an upload.
 func (c *chat) Attach(stream grpc.ClientStreamingServer[chatpb.Chunk, chatpb.Attachment]) error {
-	ctx, got := stream.Context(), new(chatpb.Attachment)
+	ctx := stream.Context()
+	got := new(chatpb.Attachment)
 	understudy.StreamState(ctx, got)
 	for {
 		chunk, err := stream.Recv()

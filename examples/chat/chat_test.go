@@ -206,7 +206,8 @@ func TestUploadSurvivesFailoverAndRejoin(t *testing.T) {
 		file := bytes.Repeat([]byte("0123456789"), 10_000)
 		chunks := 0
 		got, err := attach(inRoom(t.Context(), "lobby"), c.client("ada"), readerFunc(func(b []byte) (int, error) {
-			if chunks++; chunks%3 == 0 {
+			chunks++
+			if chunks%3 == 0 {
 				c.restartPrimary()
 			}
 			at := min((chunks-1)*len(b), len(file))

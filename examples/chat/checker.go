@@ -24,7 +24,8 @@ func newChecker() *checker { return &checker{rooms: map[string][]string{}} }
 func (c *checker) observe(name, room string, line *chatpb.Line, want uint64) (next uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	n, text := line.GetNumber(), formatLine(line)
+	n := line.GetNumber()
+	text := formatLine(line)
 	switch {
 	case want > 0 && n < want:
 		c.found.Duplicated++

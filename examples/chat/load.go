@@ -46,7 +46,9 @@ func (l *load) Start() {
 	for i := range l.guests {
 		g := &guest{load: l, name: fmt.Sprintf("guest%d", i), room: rooms[i%len(rooms)], linesPerVisit: 1000}
 		if i%4 == 3 {
-			g.name, g.slow, g.linesPerVisit = fmt.Sprintf("slow%d", i), true, 3
+			g.name = fmt.Sprintf("slow%d", i)
+			g.slow = true
+			g.linesPerVisit = 3
 		}
 		l.repeat(0, g.visit)
 	}

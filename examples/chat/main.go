@@ -42,7 +42,8 @@ const group = "chat"
 func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 	name := ""
 	if len(args) > 0 && slices.Contains([]string{"replica", "client", "etcd"}, args[0]) {
-		name, args = args[0], args[1:]
+		name = args[0]
+		args = args[1:]
 	}
 	flags := flag.NewFlagSet(strings.TrimSpace("chat "+name), flag.ContinueOnError)
 	flags.SetOutput(errOut)

@@ -15,7 +15,8 @@ import (
 // An HTTP client repeats a call with the same Idempotency-Key, and receives the stored reply.
 func Example() {
 	ctx, stop := context.WithCancel(context.Background())
-	lis, served := mustListen("127.0.0.1:0"), make(chan error)
+	lis := mustListen("127.0.0.1:0")
+	served := make(chan error)
 	c := server.Config{Config: client.Config{Dev: true}, Service: "httpjson"}
 	go func() { served <- serve(ctx, c, lis) }()
 

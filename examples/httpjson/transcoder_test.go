@@ -40,7 +40,8 @@ func TestInvalidJSONIsNeitherExecutedNorRetryable(t *testing.T) {
 		"empty":          {``, http.StatusBadRequest, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s, service := grpc.NewServer(), new(countingService)
+			s := grpc.NewServer()
+			service := new(countingService)
 			testpb.RegisterTestServiceServer(s, service)
 			transcoder, err := newTranscoder(testpb.TestService_ServiceDesc.ServiceName, s)
 			if err != nil {

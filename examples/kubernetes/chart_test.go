@@ -115,14 +115,16 @@ func (c *cluster) startLoad() *load {
 	c.configureClient()
 	conn, err := client.Dial(service, client.WithKubernetes(kubernetes.Connect))
 	c.check(err)
-	l, greeter := &load{c: c}, helloworld.NewGreeterClient(conn)
+	l := &load{c: c}
+	greeter := helloworld.NewGreeterClient(conn)
 	var callers sync.WaitGroup
 	for i := range l.calls {
 		callers.Go(func() {
 			for range time.Tick(50 * time.Millisecond) {
 				l.paused.RLock()
 				ctx, cancel := context.WithTimeout(c.t.Context(), timeout)
-				name, start := fmt.Sprint("caller", i), time.Now()
+				name := fmt.Sprint("caller", i)
+				start := time.Now()
 				reply, err := greeter.SayHello(ctx, &helloworld.HelloRequest{Name: name})
 				cancel()
 				l.paused.RUnlock()
@@ -183,7 +185,8 @@ func TestFailover(t *testing.T) {
 	c.install(`job.args=["groups"]`)
 	all := []string{"greeter-0", "greeter-1", "greeter-2"}
 	c.start(all...)
-	ctl, l := c.understudyctl(), c.startLoad()
+	ctl := c.understudyctl()
+	l := c.startLoad()
 	primary := func() string {
 		var status struct{ Primary string }
 		c.check(json.Unmarshal([]byte(ctl("status", service, "-o", "json")), &status))
@@ -270,7 +273,8 @@ func TestFailover(t *testing.T) {
 	}
 	before, uid := record(), account()
 	c.run("helm", "uninstall", service)
-	if c.install(); record() != before || account() != uid {
+	c.install()
+	if record() != before || account() != uid {
 		t.Error("a reinstallation changed the record, or the account of the clients' tokens")
 	}
 }

@@ -78,7 +78,8 @@ func newCluster(t *testing.T) *cluster {
 	c.writeCertificate()
 	t.Cleanup(func() {
 		for name, p := range c.pods {
-			if p.KillAndWait(); t.Failed() {
+			p.KillAndWait()
+			if t.Failed() {
 				t.Logf("log of %s:\n%s", name, p.Log())
 			}
 		}
@@ -113,7 +114,9 @@ func (c *cluster) writeCertificate() {
 			NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour)}
 	}
 	ca := template("understudy-replica")
-	ca.DNSNames, ca.IsCA, ca.BasicConstraintsValid = []string{service}, true, true
+	ca.DNSNames = []string{service}
+	ca.IsCA = true
+	ca.BasicConstraintsValid = true
 	caCert, err := x509.CreateCertificate(rand.Reader, ca, ca, key.Public(), key)
 	c.check(err)
 	operatorCert, err := x509.CreateCertificate(rand.Reader, template("understudy-operator"), ca, key.Public(), key)
@@ -288,7 +291,8 @@ func (c *cluster) launch(names ...string) {
 		spec := c.podSpec("statefulset/" + name[:strings.LastIndex(name, "-")])
 		p := &pod{ip: c.ips[0].String()}
 		probe := spec.Containers[0].ReadinessProbe.HTTPGet
-		c.ips, p.probe = c.ips[1:], fmt.Sprint("http://", p.ip, ":", probe.Port, probe.Path)
+		c.ips = c.ips[1:]
+		p.probe = fmt.Sprint("http://", p.ip, ":", probe.Port, probe.Path)
 		var err error
 		p.Process, err = process.Start(process.Spec{Name: name, Program: "env", Args: c.command(spec, name, p.ip)})
 		c.check(err)

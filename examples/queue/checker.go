@@ -83,7 +83,8 @@ func (c *checker) watched(queue string, e *pb.Event) (finishes bool) {
 	c.with(queue, func(h *history) {
 		expect(&c.verdict, h.lastEvent+1, e.Number, "%s: the number of events received", queue)
 		h.lastEvent = e.Number
-		if h.job(e.Job).events[e.State]++; finishes {
+		h.job(e.Job).events[e.State]++
+		if finishes {
 			h.finished++
 		}
 	})
@@ -130,8 +131,10 @@ func (c *checker) observations() observations {
 		h := c.queues[queue]
 		o.Queues[queue] = queueState{LastJob: h.enqueued, LastEvent: h.lastEvent}
 		for id := uint64(1); id <= h.enqueued; id++ {
-			j, v := h.job(id), &o.Verdict
-			done, leases := j.events[pb.State_DONE], j.events[pb.State_LEASED]
+			j := h.job(id)
+			v := &o.Verdict
+			done := j.events[pb.State_DONE]
+			leases := j.events[pb.State_LEASED]
 			expect(v, done+j.events[pb.State_FAILED], 1, "%s: the number of times that job %d finished", queue, id)
 			expect(v, j.acks, done, "%s: the number of acknowledgements of job %d", queue, id)
 			expect(v, j.leases, leases, "%s: the number of workers that received job %d", queue, id)
@@ -157,7 +160,8 @@ func readState(ctx context.Context, cfg demo.ReplicaConfig) replicaState {
 	for queue, c := range counters.Scan(ctx, "") {
 		q := queueState{LastJob: c.LastJob, LastEvent: c.LastEvent}
 		for _, j := range jobs.Scan(ctx, queue) {
-			if q.Jobs++; j.MaxAttempts > 0 {
+			q.Jobs++
+			if j.MaxAttempts > 0 {
 				q.Limited++
 			}
 		}
@@ -170,7 +174,8 @@ func readState(ctx context.Context, cfg demo.ReplicaConfig) replicaState {
 func verify(o observations, states map[string]replicaState, _ string) demo.Verdict {
 	v := o.Verdict
 	for _, queue := range allQueues {
-		want, shards := o.Queues[queue], map[string]bool{}
+		want := o.Queues[queue]
+		shards := map[string]bool{}
 		for _, s := range states {
 			if _, found := s.Queues[queue]; found {
 				shards[s.Shard] = true

@@ -174,7 +174,8 @@ func (l *load) work(queue string) error {
 	if j == nil {
 		return err
 	}
-	if l.checker.leased(j); j.Id%abandonEvery == 0 && j.Attempt == 1 {
+	l.checker.leased(j)
+	if j.Id%abandonEvery == 0 && j.Attempt == 1 {
 		return nil
 	}
 	// The lease can also expire during a failover.
@@ -214,7 +215,8 @@ func (l *load) list(queue string) (listed []*pb.Job, err error) {
 			if err != nil {
 				return nil, err
 			}
-			listed, token = append(listed, page.Jobs...), page.NextPageToken
+			listed = append(listed, page.Jobs...)
+			token = page.NextPageToken
 		}
 	}
 	return listed, nil

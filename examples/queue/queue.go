@@ -77,9 +77,11 @@ func requeue(ctx context.Context, key string) error {
 }
 
 func (queues) List(ctx context.Context, req *pb.ListRequest) (*pb.Page, error) {
-	page, queue := new(pb.Page), understudy.Key(req.Queue)
+	page := new(pb.Page)
+	queue := understudy.Key(req.Queue)
 	for key, j := range byOwner.Scan(ctx, queue, understudy.Equal(req.Owner), understudy.After(req.PageToken)) {
-		if page.Jobs = append(page.Jobs, j); len(page.Jobs) == pageSize {
+		page.Jobs = append(page.Jobs, j)
+		if len(page.Jobs) == pageSize {
 			page.NextPageToken = key
 			break
 		}
@@ -89,7 +91,8 @@ func (queues) List(ctx context.Context, req *pb.ListRequest) (*pb.Page, error) {
 
 // Watch keeps its position in its stream state, so that it continues on a replica that joins later.
 func (queues) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.Event]) error {
-	ctx, w := stream.Context(), &pb.Watcher{After: req.After}
+	ctx := stream.Context()
+	w := &pb.Watcher{After: req.After}
 	understudy.StreamState(ctx, w)
 	hasNext := func() bool {
 		if w.Next == nil {
@@ -104,7 +107,8 @@ func (queues) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.E
 		if err := stream.Send(w.Next); err != nil {
 			return err
 		}
-		w.After, w.Next = w.Next.Number, nil
+		w.After = w.Next.Number
+		w.Next = nil
 	}
 }
 

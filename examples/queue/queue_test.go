@@ -68,7 +68,8 @@ func ack(j *pb.Job) *pb.AckRequest {
 }
 
 func TestJobsAreLeasedByPriorityAndThenByAge(t *testing.T) {
-	ctx, s := understudytest.Context(t, release1...), queues{}
+	ctx := understudytest.Context(t, release1...)
+	s := queues{}
 	for _, priority := range []int32{0, 5, -1, 5} {
 		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Priority: priority}))
 	}
@@ -85,7 +86,8 @@ func TestJobsAreLeasedByPriorityAndThenByAge(t *testing.T) {
 }
 
 func TestLeasesAndFinishedJobsExpire(t *testing.T) {
-	ctx, s := understudytest.WithKeys(understudytest.Context(t, release1...), "q"), queues{}
+	ctx := understudytest.WithKeys(understudytest.Context(t, release1...), "q")
+	s := queues{}
 	must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
 	stale := must(s.Dequeue(ctx, dequeue))
 	must(0, understudytest.FireTimers(ctx, time.Second))
@@ -103,7 +105,8 @@ func TestLeasesAndFinishedJobsExpire(t *testing.T) {
 }
 
 func TestListPagesThroughOneOwnersJobs(t *testing.T) {
-	ctx, s := understudytest.Context(t, release1...), queues{}
+	ctx := understudytest.Context(t, release1...)
+	s := queues{}
 	for i := range 2*pageSize + 2 {
 		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Owner: owners[i%2]}))
 	}
@@ -167,7 +170,8 @@ func TestAcknowledgedJobsSurviveAndAreNotRepeated(t *testing.T) {
 				t.Errorf("Enqueue() = %v, want job %d", j, key)
 			}
 		}
-		producer, primary := pb.NewQueueClient(c.Dial("producer")), c.Primary()
+		producer := pb.NewQueueClient(c.Dial("producer"))
+		primary := c.Primary()
 		for key := range 10 {
 			enqueue(producer, key+1)
 		}
@@ -195,7 +199,8 @@ func TestCheckerFindsLostAndDuplicatedWork(t *testing.T) {
 			s[j.Queue] = queueState{LastJob: 2, LastEvent: 3}
 		}, true, false},
 	} {
-		c, j := newChecker(), &pb.Job{Queue: busyQueues[0], Id: 1}
+		c := newChecker()
+		j := &pb.Job{Queue: busyQueues[0], Id: 1}
 		c.enqueued(j)
 		c.leased(j)
 		c.acknowledged(j)

@@ -26,9 +26,11 @@ var methodOptions = []replica.Option{
 // replicaMain runs the replica subcommand: one replica of one shard. A real service would have a
 // binary for each release; here --version selects it.
 func replicaMain(cfg demo.ReplicaConfig, in io.Reader, out, errOut io.Writer) int {
-	service, tables := pb.QueueServer(queues{}), release1
+	service := pb.QueueServer(queues{})
+	tables := release1
 	if cfg.Version == "2" {
-		service, tables = queues2{}, release2
+		service = queues2{}
+		tables = release2
 	}
 	p := demoserver.Process{Config: cfg, In: in, Out: out, ErrOut: errOut,
 		State: func(ctx context.Context) any { return readState(ctx, cfg) }}

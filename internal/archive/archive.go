@@ -106,7 +106,8 @@ func Open(r *io.SectionReader) (*Archive, error) {
 
 // verify checks the magic string and the checksum, and returns the footer.
 func verify(r *io.SectionReader) ([]byte, error) {
-	start, footer := make([]byte, len(magic)), make([]byte, footerSize)
+	start := make([]byte, len(magic))
+	footer := make([]byte, footerSize)
 	switch _, err := r.ReadAt(start, 0); {
 	case err != nil && !errors.Is(err, io.EOF):
 		return nil, err
@@ -115,7 +116,8 @@ func verify(r *io.SectionReader) ([]byte, error) {
 	case r.Size() < int64(len(magic)+lengthSize+footerSize):
 		return nil, ErrCorrupt
 	}
-	sum, all := sha256.New(), io.NewSectionReader(r, 0, r.Size())
+	sum := sha256.New()
+	all := io.NewSectionReader(r, 0, r.Size())
 	if _, err := io.CopyN(sum, all, r.Size()-footerSize); err != nil {
 		return nil, err
 	}

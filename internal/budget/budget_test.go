@@ -9,11 +9,13 @@ const testLimit = 128 << 20
 func TestLogAndCallersKeepTheirMinimum(t *testing.T) {
 	t.Parallel()
 	b := New(testLimit)
-	if b.Log.Set(testLimit / 2); b.CallerLimit() != testLimit/2 {
+	b.Log.Set(testLimit / 2)
+	if b.CallerLimit() != testLimit/2 {
 		t.Errorf("CallerLimit = %d, want what the log leaves", b.CallerLimit())
 	}
 	b.Streams.Add(10 * testLimit)
-	if b.Log.Set(testLimit); b.LogLimit() != testLimit/8 || b.CallerLimit() != testLimit/8 {
+	b.Log.Set(testLimit)
+	if b.LogLimit() != testLimit/8 || b.CallerLimit() != testLimit/8 {
 		t.Errorf("LogLimit = %d, CallerLimit = %d; want an eighth each", b.LogLimit(), b.CallerLimit())
 	}
 }

@@ -93,7 +93,8 @@ func (c *writer) write(b []byte) {
 		c.sum = crc32.Update(c.sum, castagnoli, b[:n])
 		c.chunk = append(c.chunk, b[:n]...)
 		c.written += int64(n)
-		if b = b[n:]; len(c.chunk) == cap(c.chunk) {
+		b = b[n:]
+		if len(c.chunk) == cap(c.chunk) {
 			c.flush()
 		}
 	}
@@ -152,7 +153,8 @@ func open(r io.ReaderAt, size int64, sum uint32) (*Checkpoint, error) {
 	if err != nil {
 		return nil, err
 	}
-	historyLen, stateLen := binary.LittleEndian.Uint64(footer), binary.LittleEndian.Uint64(footer[8:])
+	historyLen := binary.LittleEndian.Uint64(footer)
+	stateLen := binary.LittleEndian.Uint64(footer[8:])
 	if bodyLen := uint64(size - headerLen - footerLen); historyLen > bodyLen || stateLen != bodyLen-historyLen {
 		return nil, fmt.Errorf("%w: footer declares %d + %d bytes, found %d", ErrCorrupt, historyLen,
 			stateLen, bodyLen)

@@ -155,7 +155,8 @@ func (f failingWriter) Write([]byte) (int, error) { return 0, f.error }
 
 func TestSpoolSpillsToUnlinkedFile(t *testing.T) {
 	t.Parallel()
-	dir, account := t.TempDir(), budget.Account{}
+	dir := t.TempDir()
+	account := budget.Account{}
 	s := NewSpool(dir, maxMemory, &account)
 	for range 2 {
 		if _, err := s.Write(make([]byte, maxMemory/2+1)); err != nil {

@@ -62,9 +62,11 @@ func (q *Queue) Pop() ([]byte, error) {
 		return nil, fmt.Errorf("checkpoint: cannot read the spool in %s: %w", q.dir, err)
 	}
 	n := int64(recordHeaderSize + len(record))
-	q.offset, q.size = q.offset+n, q.size-n
+	q.offset = q.offset + n
+	q.size = q.size - n
 	if q.offset == s.size {
-		q.segments, q.offset = q.segments[1:], 0
+		q.segments = q.segments[1:]
+		q.offset = 0
 		err = s.Close()
 	}
 	return record, err
@@ -92,6 +94,8 @@ func (q *Queue) Close() (err error) {
 	for _, s := range q.segments {
 		err = errors.Join(err, s.Close())
 	}
-	q.segments, q.offset, q.size = nil, 0, 0
+	q.segments = nil
+	q.offset = 0
+	q.size = 0
 	return err
 }

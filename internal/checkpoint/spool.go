@@ -87,7 +87,8 @@ func (s *Spool) spill() error {
 	if err != nil {
 		return err
 	}
-	s.file, s.removeOnClose = f, os.Remove(f.Name()) != nil
+	s.file = f
+	s.removeOnClose = os.Remove(f.Name()) != nil
 	for _, part := range s.memory {
 		if _, err := f.Write(part); err != nil {
 			return err

@@ -30,7 +30,9 @@ type admissionWait struct {
 // failing, because a Down error promises the caller that the call was not executed.
 func (cl *Client) admit(size int, maybeExecuted bool) (until admissionWait, err error) {
 	s := cl.session
-	if err, cl.loss = cl.loss, nil; err != nil && !cl.forwarding { // a forwarded call has another caller
+	err = cl.loss
+	cl.loss = nil
+	if err != nil && !cl.forwarding { // a forwarded call has another caller
 		return until, err
 	}
 	if err = cl.checkAvailable(); err != nil && (!maybeExecuted || cl.group.replacedErr != nil) {
@@ -119,7 +121,8 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 		return c
 	}
 	c.retained = c.enqueue(r.Method, r.Message)
-	c.seqNum, c.outstanding = c.retained.frame.SeqNum, c.retained.frame.Outstanding
+	c.seqNum = c.retained.frame.SeqNum
+	c.outstanding = c.retained.frame.Outstanding
 	if c.stream != nil {
 		c.stream.bind(c)
 	}
@@ -134,7 +137,8 @@ func (c *call) enqueue(method string, message []byte) *retained {
 	r := s.frames.add(&pb.Frame{Group: s.client.group.id, Session: s.number, Method: method, Message: message,
 		Level: c.level, Relay: relayed}, c)
 	if c.SeqNum != 0 {
-		r.lowWater, r.frame.Outstanding = c.LowWater, c.SeqNum-c.LowWater
+		r.lowWater = c.LowWater
+		r.frame.Outstanding = c.SeqNum - c.LowWater
 	}
 	if !relayed {
 		s.fanOut(r.frame.SeqNum, c.isStable())

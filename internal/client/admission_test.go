@@ -65,7 +65,8 @@ func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 			go func() {
 				defer cancel()
 				_, err := cl.begin(ctx, &Request{Method: "/a/b", Message: make([]byte, size)}, false, new(prepared))
-				if cl.mu.Lock(); err == nil {
+				cl.mu.Lock()
+				if err == nil {
 					order = append(order, i)
 				} else {
 					canceledErr = err

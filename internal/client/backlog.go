@@ -50,7 +50,8 @@ func (b *backlog) recordSuccess() {
 	defer b.mu.Unlock()
 	b.stalls = time.Now().Add(backlogStallTimeout)
 	notify(b.freed)
-	if b.completed++; b.completed%4 == 0 {
+	b.completed++
+	if b.completed%4 == 0 {
 		notify(b.freed)
 	}
 }
@@ -61,7 +62,8 @@ func (b *backlog) join() bool {
 	defer b.mu.Unlock()
 	now := time.Now()
 	if now.Sub(b.last) > burstGap {
-		b.began, b.stalls = now, now.Add(backlogStallTimeout)
+		b.began = now
+		b.stalls = now.Add(backlogStallTimeout)
 	}
 	b.last = now
 	return now.Sub(b.began) < maxBurst

@@ -23,14 +23,16 @@ func TestBacklogAdmitsOnlyBursts(t *testing.T) {
 func TestBacklogRetriesFollowCompletions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const calls, pushback = 20, time.Second
-		b, results := newBacklog(), make(chan bool, calls)
+		b := newBacklog()
+		results := make(chan bool, calls)
 		for range calls {
 			b.join()
 			go func() { results <- b.wait(t.Context(), nil, time.Hour, pushback) }()
 		}
 		want := func(when string, n int, retry bool) {
 			t.Helper()
-			if synctest.Wait(); len(results) != n {
+			synctest.Wait()
+			if len(results) != n {
 				t.Errorf("%s: %d waits have ended, want %d", when, len(results), n)
 			}
 			for range len(results) {

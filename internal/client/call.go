@@ -136,7 +136,8 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 	if readOnly {
 		kind = kindRead
 	}
-	if until = p.acquire(s, len(r.Message), kind); until.full {
+	until = p.acquire(s, len(r.Message), kind)
+	if until.full {
 		return nil, until, nil
 	}
 	p.release()
@@ -206,8 +207,10 @@ func (c *call) prepareMux(l *Link) {
 		l.sender.reads = append(l.sender.reads, c)
 	} else {
 		f := c.retained.frame
-		f.TimeoutUs, f.After = c.timeoutUs(), c.predecessor()
-		f.NoShed, f.Connection = c.forbidsShedding(), c.connection()
+		f.TimeoutUs = c.timeoutUs()
+		f.After = c.predecessor()
+		f.NoShed = c.forbidsShedding()
+		f.Connection = c.connection()
 	}
 	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l, blocked: true}
 	c.wake = make(chan struct{}, 1)
@@ -230,7 +233,9 @@ func (c *call) prepareRPC(p *prepared) {
 	cl := s.client
 	p.ctx, c.attempt.cancel = context.WithCancel(c.ctx)
 	p.replica = cl.primary.Name
-	c.attempt.epoch, c.attempt.canceled, c.attempt.refused = s.order.Epoch(), false, false
+	c.attempt.epoch = s.order.Epoch()
+	c.attempt.canceled = false
+	c.attempt.refused = false
 	c.startKeepalive()
 	p.header = wire.Header{
 		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(c.seqNum), DestEpoch: c.attempt.epoch,
@@ -239,7 +244,8 @@ func (c *call) prepareRPC(p *prepared) {
 	}
 	if cl.callerEpoch == 0 { // nested calls omit HeldUpTo: the calling group's next primary may hold fewer entries
 		held := s.order.HeldUpTo()
-		p.header.HeldUpTo, p.header.DestOrderInfo = held, s.envelopes(held)
+		p.header.HeldUpTo = held
+		p.header.DestOrderInfo = s.envelopes(held)
 	}
 	if c.readID != 0 {
 		p.header.ReadNumber = c.readID - wire.MinReadID
@@ -272,7 +278,8 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 	for made := 0; ; c.prepareRetry(p) {
 		v := verdictRetry
 		if p.carrier != nil {
-			if made++; made > 1 {
+			made++
+			if made > 1 {
 				cl.Counts.Retries.Add(1)
 			}
 			v = p.carrier.roundTrip(c, a, *p)
@@ -399,7 +406,8 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 	if c.stream != nil {
 		c.stream.carrier = nil
 		if result.Header != nil && result.Header.OrderNum > 0 {
-			c.reply.sent, c.reply.ticked = cl.ticks.sentAt(result.Header.Tick), true
+			c.reply.sent = cl.ticks.sentAt(result.Header.Tick)
+			c.reply.ticked = true
 		}
 	}
 	return c.apply(c.classify(&result))
@@ -409,7 +417,8 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 // rule), an unexpired lease (the primary lease rule), all earlier order entries (the
 // order-before-reply rule) and, at Stable, an acknowledgement from every required backup.
 func (c *call) decide(now time.Duration) verdict {
-	h, s := c.reply.header, c.session
+	h := c.reply.header
+	s := c.session
 	// Retry if the primary's lease has expired. A reply that a server interceptor produced without
 	// running the handler has neither a lease nor an orderNum, and is exempt.
 	left := time.Duration(h.LeaseRemainingUs) * time.Microsecond
@@ -440,7 +449,8 @@ func (c *call) decide(now time.Duration) verdict {
 
 // apply records and returns v. It delivers the reply on verdictAccept and delays it on verdictWait.
 func (c *call) apply(v verdict) verdict {
-	switch c.verdict = v; v {
+	c.verdict = v
+	switch v {
 	case verdictAccept:
 		c.accept()
 	case verdictWait:

@@ -55,7 +55,8 @@ func TestCallIsRetriedAtNewPrimary(t *testing.T) {
 		if err != nil || len(to) < 2 || to[0] != "a" || to[len(to)-1] != "b" {
 			t.Errorf("Call = %v after attempts at %v, want success after a, then b", err, to)
 		}
-		failovers, retries := cl.Counts.Failovers.Load(), int(cl.Counts.Retries.Load())
+		failovers := cl.Counts.Failovers.Load()
+		retries := int(cl.Counts.Retries.Load())
 		if cl.Primary() != "b" || failovers != 1 || retries != len(to)-1 {
 			t.Errorf("got primary %s, %d failovers, %d retries; want b, 1, and every retry counted",
 				cl.Primary(), failovers, retries)
@@ -88,7 +89,8 @@ func TestErrorKindAfterPossibleExecution(t *testing.T) {
 				defer cancel()
 				made := 0
 				err := cl.Call(ctx, &Request{Method: "/a/b"}, attemptFunc(func(string, wire.Header) AttemptResult {
-					if made++; made == 1 { // the first attempt has an unknown outcome
+					made++
+					if made == 1 { // the first attempt has an unknown outcome
 						return AttemptResult{Err: broken, Failure: FailureUnavailable, Sent: true}
 					}
 					return tt.end

@@ -365,7 +365,8 @@ func New(ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Pref
 		addrsChanged: make(chan struct{}, 1), changed: make(chan struct{}),
 		closedGracefully: map[election.Member]bool{}, backlog: newBacklog()}
 	if ctx.Value(forwardingKey{}) != nil {
-		cl.forwarding, cl.prefix = true, forwardedPrefix
+		cl.forwarding = true
+		cl.prefix = forwardedPrefix
 	}
 	cl.session = newSession(cl)
 	cl.oneWay = oneWayQueue{admission: make(chan struct{}, 1), window: maxOneWayWindow}

@@ -38,7 +38,8 @@ func newOpenClient(tb testing.TB) (*Client, *Link) {
 	ctx, cancel := context.WithCancel(context.Background())
 	tb.Cleanup(cancel)
 	cl := New(ctx, logs.New(nil), clock.System(), nil)
-	cl.group.id, cl.group.guard = 1, storeguard.New(nil)
+	cl.group.id = 1
+	cl.group.guard = storeguard.New(nil)
 	l := cl.UpdateLinks(map[string]Address{"a": {Name: "a", Addr: "a:1"}})[0]
 	l.Begin(func() {})
 	primary := &pb.NewEpoch{Epoch: 10, Primary: "a", Incarnation: 1}
@@ -160,11 +161,15 @@ func FuzzReplyHeader(f *testing.F) {
 			message := protowire.AppendString(protowire.AppendTag(nil, protowire.MaxValidNumber, protowire.BytesType),
 				value)
 			var carried bool
-			if _, carried, end.HeaderErr = got.FromMessage(message); carried && end.HeaderErr == nil {
+			_, carried, end.HeaderErr = got.FromMessage(message)
+			if carried && end.HeaderErr == nil {
 				end.Header = &got
 			}
-		} else if end.HeaderErr = got.FromMetadata([]string{value}); end.HeaderErr == nil {
-			end.Header = &got
+		} else {
+			end.HeaderErr = got.FromMetadata([]string{value})
+			if end.HeaderErr == nil {
+				end.Header = &got
+			}
 		}
 		if c.handleResult(end, now, "a") != verdictAccept {
 			return
@@ -248,7 +253,9 @@ func BenchmarkFrames(b *testing.B) {
 			cl, l := newOpenClient(b)
 			l.peer.member = election.Member{Name: "b", Incarnation: 2} // only backups receive frames
 			l.restart = nil
-			s, payload, c := cl.session, make([]byte, 100), newUnaryCall(nil)
+			s := cl.session
+			payload := make([]byte, 100)
+			c := newUnaryCall(nil)
 			kept := make([]*retained, batchSize)
 			var out []byte
 			b.ReportAllocs()

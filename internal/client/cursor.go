@@ -55,7 +55,8 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 			c.next++
 			continue
 		}
-		if size += r.size(); size > wire.ChunkSize && len(msgs) > 0 {
+		size += r.size()
+		if size > wire.ChunkSize && len(msgs) > 0 {
 			return msgs, false
 		}
 		c.next++
@@ -104,7 +105,8 @@ func addMuxCall(msg *pb.AttachRequest, f *pb.Frame, metadata []*pb.MetadataEntry
 	msg.Frames = append(msg.Frames, f)
 	if len(metadata) > 0 {
 		md := &pb.CallMetadata{CallId: wire.CallID(f), Entries: metadata}
-		msg.Metadata, size = append(msg.Metadata, md), proto.Size(md)
+		msg.Metadata = append(msg.Metadata, md)
+		size = proto.Size(md)
 	}
 	return size + len(f.Message) + frameOverhead
 }
@@ -121,7 +123,8 @@ func (c *cursor) takeRuns(s *orderstate.Source, msgs []*pb.AttachRequest) []*pb.
 	last := msgs[len(msgs)-1]
 	size := 0
 	for _, r := range runs {
-		if size += len(r.Sealed); size > wire.ChunkSize && len(last.DestOrderInfo) > 0 {
+		size += len(r.Sealed)
+		if size > wire.ChunkSize && len(last.DestOrderInfo) > 0 {
 			last = new(pb.AttachRequest)
 			msgs = append(msgs, last)
 			size = len(r.Sealed)

@@ -63,7 +63,8 @@ func (f *frames) next() uint64 { return f.base + uint64(len(f.list)) }
 // skipTo advances the next seqNum, past those used by another process or by calls that never began.
 func (f *frames) skipTo(seqNum uint64) {
 	if len(f.list) == 0 {
-		f.base, f.lowWater = seqNum, seqNum-1
+		f.base = seqNum
+		f.lowWater = seqNum - 1
 		return
 	}
 	for f.next() < seqNum {
@@ -85,7 +86,8 @@ func (f *frames) isFull(size int) bool { return f.bytes > 0 && f.bytes+size+fram
 func (f *frames) add(frame *pb.Frame, c *call) *retained {
 	frame.SeqNum = f.next()
 	frame.Outstanding = frame.SeqNum - f.lowWater
-	f.unreported, f.belowLowWater = f.unreported-f.belowLowWater, 0
+	f.unreported = f.unreported - f.belowLowWater
+	f.belowLowWater = 0
 	r := &retained{frame: frame, call: c, lowWater: f.lowWater}
 	f.list = append(f.list, r)
 	f.bytes += r.size()
@@ -127,7 +129,8 @@ const (
 
 // end records the outcome of r's call. order is its orderNum if it was accepted.
 func (f *frames) end(r *retained, outcome callOutcome, order, stable orderstate.OrderNum) {
-	r.call, r.order = nil, order
+	r.call = nil
+	r.order = order
 	f.unreported += r.replyBytes
 	switch {
 	case outcome == endAbandoned:
@@ -176,7 +179,8 @@ func (f *frames) takeCompleted() *pb.CompletedCalls {
 			r.replyBytes = 0
 		}
 	}
-	f.unreported, f.belowLowWater = 0, 0
+	f.unreported = 0
+	f.belowLowWater = 0
 	return f.completed()
 }
 

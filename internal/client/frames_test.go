@@ -103,7 +103,8 @@ func TestFrameAccountingUnderRandomOperations(t *testing.T) {
 			stable += orderstate.OrderNum(rng.IntN(int(order-stable) + 1))
 			f.sweep(stable)
 		}
-		bytes, seen := 0, 0
+		bytes := 0
+		seen := 0
 		for i, r := range f.list {
 			if r.call != nil {
 				seen++

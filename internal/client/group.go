@@ -82,7 +82,9 @@ func (cl *Client) applyView(view election.State) error {
 	for _, r := range view.Addressable()[len(view.Replicas):] {
 		g.unregistered = append(g.unregistered, r.Name)
 	}
-	g.inSync, g.epoch, g.primary = view.InSync, view.Epoch, view.Primary
+	g.inSync = view.InSync
+	g.epoch = view.Epoch
+	g.primary = view.Primary
 	switch {
 	case !view.IsDown():
 		g.downSince = time.Time{}
@@ -101,14 +103,17 @@ func (cl *Client) handleReplacement(by uint64) {
 		return
 	}
 	if !g.hadSession {
-		g.id, g.minEpoch = by, 0
+		g.id = by
+		g.minEpoch = 0
 		cl.session.end(errUnknownSession)
-		cl.session.order, cl.primary = newSession(cl).order, election.Member{}
+		cl.session.order = newSession(cl).order
+		cl.primary = election.Member{}
 		return
 	}
 	cause := &replacedError{old: g.id, by: by}
 	cl.Counts.Lost.Add(1)
-	cl.loss, g.replacedErr = errReplaced(cause), errRedial(cause)
+	cl.loss = errReplaced(cause)
+	g.replacedErr = errRedial(cause)
 	cl.session.end(cause)
 }
 
@@ -164,7 +169,8 @@ func (cl *Client) mayBeReachable(name string) bool {
 // observeTimeout adopts the failure timeout of an epoch, unless that of a later one is known.
 func (g *group) observeTimeout(epoch uint64, failure time.Duration) {
 	if epoch >= g.timeoutsEpoch {
-		g.timeouts, g.timeoutsEpoch = timeouts.From(failure), epoch
+		g.timeouts = timeouts.From(failure)
+		g.timeoutsEpoch = epoch
 	}
 }
 
@@ -282,7 +288,8 @@ func (cl *Client) RecordDial(name, addr string, err error) {
 	defer cl.mu.Unlock()
 	for _, l := range cl.links {
 		if l.Name == name && l.Addr == addr {
-			if l.dialErr = err; err != nil && !l.up {
+			l.dialErr = err
+			if err != nil && !l.up {
 				cl.confirmProbes(l)
 			}
 		}

@@ -29,7 +29,10 @@ const unreachableChecks = 3 * lateChecks
 func (cl *Client) keepaliveInterval() time.Duration { return cl.group.timeouts.Keepalive() }
 
 // recordAnswer records that the primary has answered, or that it was replaced.
-func (ka *keepalive) recordAnswer() { ka.awaiting, ka.unanswered = false, 0 }
+func (ka *keepalive) recordAnswer() {
+	ka.awaiting = false
+	ka.unanswered = 0
+}
 
 // startKeepalive records the start of an attempt.
 func (c *call) startKeepalive() {
@@ -63,8 +66,10 @@ func (cl *Client) armKeepalive() {
 func (cl *Client) checkKeepalive() {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
-	ka, s := &cl.keepalive, cl.session
-	if ka.running = false; cl.ctx.Err() != nil {
+	ka := &cl.keepalive
+	s := cl.session
+	ka.running = false
+	if cl.ctx.Err() != nil {
 		return
 	}
 	ka.checks++
@@ -79,8 +84,10 @@ func (cl *Client) checkKeepalive() {
 	if l := cl.primaryLink(); l != nil && len(s.calls.open)+len(s.calls.reads) > 0 {
 		late = late || l.sender.tick // idle streaming calls need a liveness check too
 	}
-	active, ka.attempted = active || ka.attempted, false
-	if ka.awaiting = ka.awaiting || late; ka.awaiting && active {
+	active = active || ka.attempted
+	ka.attempted = false
+	ka.awaiting = ka.awaiting || late
+	if ka.awaiting && active {
 		ka.unanswered++
 	}
 	silent := active && ka.unanswered >= lateChecks
@@ -122,7 +129,8 @@ func (l *Link) checkPing(due bool) {
 	case !l.up:
 		l.pingedAt = 0
 	case l.pingedAt == 0 && due:
-		l.pingedAt, l.sender.ping = checks, true
+		l.pingedAt = checks
+		l.sender.ping = true
 		l.sender.flush()
 	case l.pingedAt != 0 && checks-l.pingedAt >= lateChecks:
 		l.pingedAt = 0

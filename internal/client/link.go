@@ -46,7 +46,8 @@ func (l *Link) MayLinger() bool {
 func (l *Link) Take() []*pb.AttachRequest {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
-	s, out := l.session, &l.sender
+	s := l.session
+	out := &l.sender
 	if s == nil || !l.up {
 		return nil
 	}
@@ -60,17 +61,30 @@ func (l *Link) Take() []*pb.AttachRequest {
 	}
 	unreachable := uint64(0)
 	if all {
-		out.queued, out.urgent = 0, false
-		unreachable, out.unreachable = out.unreachable, 0
+		out.queued = 0
+		out.urgent = false
+		unreachable = out.unreachable
+		out.unreachable = 0
 	}
 	ackEpoch := orderstate.Epoch(0)
 	if l.cursor.isFlushed() {
-		ackEpoch, out.ackEpoch = out.ackEpoch, 0
+		ackEpoch = out.ackEpoch
+		out.ackEpoch = 0
 	}
-	orderReq, completed, ping, tick, streams := out.orderRequest, out.completed, out.ping, out.tick, out.streams
-	cancelled, witness := out.cancelled, out.witness
+	orderReq := out.orderRequest
+	completed := out.completed
+	ping := out.ping
+	tick := out.tick
+	streams := out.streams
+	cancelled := out.cancelled
+	witness := out.witness
 	out.witness = 0
-	out.orderRequest, out.completed, out.ping, out.tick, out.streams, out.cancelled = nil, nil, false, false, false, nil
+	out.orderRequest = nil
+	out.completed = nil
+	out.ping = false
+	out.tick = false
+	out.streams = false
+	out.cancelled = nil
 	if len(msgs) == 0 && ackEpoch == 0 && orderReq == nil && completed == nil && !ping && !tick && !streams &&
 		len(cancelled) == 0 && witness == 0 && unreachable == 0 && len(out.probes) == 0 &&
 		len(out.discarded) == 0 {
@@ -89,10 +103,17 @@ func (l *Link) Take() []*pb.AttachRequest {
 	if ackEpoch != 0 {
 		last.KnownEpoch = uint64(s.knownEpoch)
 	}
-	last.AcknowledgedEpoch, last.OrderRequest, last.Completed, last.Ping = uint64(ackEpoch), orderReq, completed, ping
-	last.Cancelled, last.Witness, last.UnreachablePrimary = cancelled, witness, unreachable
-	last.DeadlockProbes, out.probes = out.probes, nil
-	last.Discarded, out.discarded = out.discarded, nil
+	last.AcknowledgedEpoch = uint64(ackEpoch)
+	last.OrderRequest = orderReq
+	last.Completed = completed
+	last.Ping = ping
+	last.Cancelled = cancelled
+	last.Witness = witness
+	last.UnreachablePrimary = unreachable
+	last.DeadlockProbes = out.probes
+	out.probes = nil
+	last.Discarded = out.discarded
+	out.discarded = nil
 	// A tick is a numbered message from whose arrival the primary counts the lease that it reports.
 	// A new primary has none yet, so one accompanies each epoch acknowledgement.
 	if tick || ackEpoch != 0 || multiplexed && l.client.elapsed()-out.lastTick >= tickInterval {

@@ -24,7 +24,8 @@ func (l *Link) handleReplies(msg *pb.AttachResponse) error {
 			return malformed("%w", err)
 		}
 	}
-	s, r := l.session, msg.Replies
+	s := l.session
+	r := msg.Replies
 	if r == nil {
 		return nil
 	}
@@ -43,8 +44,11 @@ func (l *Link) handleReplies(msg *pb.AttachResponse) error {
 		*h = wire.Header{SourceEpoch: orderstate.Epoch(common.GetSourceEpoch()),
 			FirstOrderNum: orderstate.OrderNum(common.GetFirstOrderNum()), RequiredSet: common.GetRequiredSet()}
 		h.SetLeaseRemaining(time.Duration(common.GetLeaseRemainingUs()) * time.Microsecond)
-		h.OrderNum, h.RejectReason = orderstate.OrderNum(one.GetOrderNum()), one.GetRejectReason()
-		h.Moved, h.Retryable, h.WaitMs = one.GetMoved(), one.GetRetryable(), one.GetWaitMs()
+		h.OrderNum = orderstate.OrderNum(one.GetOrderNum())
+		h.RejectReason = one.GetRejectReason()
+		h.Moved = one.GetMoved()
+		h.Retryable = one.GetRetryable()
+		h.WaitMs = one.GetWaitMs()
 		h.LoggedKiB = wire.ClampKiB(uint64(one.GetLoggedKib()))
 		if one.GetFromInterceptor() {
 			*h = wire.Header{} // as for an RPC without a valid trailer

@@ -16,10 +16,14 @@ func NewGroupClient(
 	ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Prefix, epoch uint64, at Session,
 ) *Client {
 	cl := New(ctx, log, elapsed, prefix)
-	if cl.callerEpoch = epoch; at.Number != 0 {
+	cl.callerEpoch = epoch
+	if at.Number != 0 {
 		s := cl.session
-		s.nonce, s.number, s.token = at.Nonce, at.Number, at.Token
-		cl.group.id, cl.group.hadSession = at.Group, true
+		s.nonce = at.Nonce
+		s.number = at.Number
+		s.token = at.Token
+		cl.group.id = at.Group
+		cl.group.hadSession = true
 	}
 	return cl
 }
@@ -30,7 +34,8 @@ func (cl *Client) Open(ctx context.Context) (at Session, err error) {
 		cl.mu.Lock()
 		s := cl.session
 		until, err := cl.admit(0, false)
-		if at = (Session{cl.group.id, s.number, s.token, s.nonce}); err != nil || s.isOpen() {
+		at = (Session{cl.group.id, s.number, s.token, s.nonce})
+		if err != nil || s.isOpen() {
 			cl.mu.Unlock()
 			return at, err
 		}

@@ -52,7 +52,8 @@ func TestNestedCallIsNotRetriedInNewSession(t *testing.T) {
 func TestNestedCallOmitsHeldUpTo(t *testing.T) {
 	t.Parallel()
 	cl, _ := newOpenClient(t)
-	cl.callerEpoch, cl.level = 2, pb.Level_LEVEL_STABLE
+	cl.callerEpoch = 2
+	cl.level = pb.Level_LEVEL_STABLE
 	held := cl.session.order.HeldUpTo()
 	_ = cl.Call(t.Context(), &Request{Method: "/a/b", SeqNum: 1, Session: Session{Nonce: cl.session.nonce}},
 		attemptFunc(func(_ string, h wire.Header) AttemptResult {
@@ -68,8 +69,10 @@ func TestNestedCallOmitsHeldUpTo(t *testing.T) {
 func TestNestedCallsEnterInTicketOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cl, _ := newOpenClient(t)
-		cl.callerEpoch, cl.level = 2, pb.Level_LEVEL_STABLE
-		at, sent := Session{Nonce: cl.session.nonce}, make(chan wire.Header, 2)
+		cl.callerEpoch = 2
+		cl.level = pb.Level_LEVEL_STABLE
+		at := Session{Nonce: cl.session.nonce}
+		sent := make(chan wire.Header, 2)
 		for _, seqNum := range []uint64{5, 6, 7} {
 			cl.Reserve(at.Nonce, seqNum)
 		}
@@ -81,7 +84,8 @@ func TestNestedCallsEnterInTicketOrder(t *testing.T) {
 						return AttemptResult{Err: errors.New("broken"), Sent: true}
 					}))
 			}()
-			if synctest.Wait(); len(sent) > 0 {
+			synctest.Wait()
+			if len(sent) > 0 {
 				t.Fatalf("call %d overtook call 5", seqNum)
 			}
 		}

@@ -76,7 +76,8 @@ type OneWay struct {
 // that ctx has left, and does not wait once a call has been accepted or stop is closed.
 func (cl *Client) AwaitFirstSession(ctx context.Context, stop <-chan struct{}) {
 	cl.mu.Lock()
-	accepted, begun := cl.oneWay.accepted, cl.session.begun
+	accepted := cl.oneWay.accepted
+	begun := cl.session.begun
 	cl.mu.Unlock()
 	if accepted > 0 {
 		return
@@ -127,8 +128,10 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 		q.joinLane(o)
 	}
 	q.accepted++
-	o.number, o.wake = q.accepted, make(chan struct{}, 1)
-	q.calls, q.bytes = append(q.calls, o), q.bytes+o.Size
+	o.number = q.accepted
+	o.wake = make(chan struct{}, 1)
+	q.calls = append(q.calls, o)
+	q.bytes = q.bytes + o.Size
 	q.resume(len(q.calls) - 1)
 	return o.started, nil
 }
@@ -140,7 +143,8 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	q := &cl.oneWay
 	o.markTried()
 	if err != nil {
-		q.failed, q.lastErr = q.failed+1, err
+		q.failed = q.failed + 1
+		q.lastErr = err
 	}
 	// The primary may not have ordered a retryable call, so the later ones must not wait for it.
 	if c := o.call; c != nil && c.reply.header != nil && c.reply.header.OrderNum > 0 && !c.reply.isRetryable() {
@@ -157,7 +161,8 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	}
 	copy(q.calls[1:], q.calls[:i])
 	q.calls[0] = nil
-	q.calls, q.bytes = q.calls[1:], q.bytes-o.Size
+	q.calls = q.calls[1:]
+	q.bytes = q.bytes - o.Size
 	// Wake the call queued behind o, and the one or two that have just entered the send window.
 	q.resume(i)
 	q.resume(q.window - 2)
@@ -184,8 +189,11 @@ func (cl *Client) Flush(ctx context.Context) (failed int, err error) {
 		return 0, errCanceled(true, fmt.Sprintf("%d one-way calls remain queued; %s",
 			len(q.calls), cl.diagnoseLocked()))
 	}
-	failed, q.reported = int(q.failed-reported), q.failed
-	if err, q.loss = q.loss, nil; err == nil && failed > 0 {
+	failed = int(q.failed - reported)
+	q.reported = q.failed
+	err = q.loss
+	q.loss = nil
+	if err == nil && failed > 0 {
 		err = q.lastErr
 	}
 	return failed, err
@@ -195,7 +203,8 @@ func (cl *Client) Flush(ctx context.Context) (failed int, err error) {
 func (cl *Client) TakeOneWayLoss() (err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
-	err, cl.oneWay.loss = cl.oneWay.loss, nil
+	err = cl.oneWay.loss
+	cl.oneWay.loss = nil
 	return err
 }
 

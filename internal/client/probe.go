@@ -42,7 +42,8 @@ func (l *Link) startProbe(req *pb.Probe) {
 // pingPrimary pings the primary, and reports it as unavailable to the backup at the other end of l
 // unless a message arrives in time. The backup pings concurrently, so this delays no failover.
 func (l *Link) pingPrimary(primary *Link) {
-	l.probe.pinging, primary.sender.ping = true, true
+	l.probe.pinging = true
+	primary.sender.ping = true
 	primary.sender.flush()
 	received := primary.received
 	time.AfterFunc(l.client.group.timeouts.PreVote(0), func() {
@@ -58,7 +59,8 @@ func (l *Link) pingPrimary(primary *Link) {
 // confirmProbe reports to the backup that the primary is unavailable.
 func (l *Link) confirmProbe() {
 	if l.probe.stamp != 0 {
-		l.sender.witness, l.probe.stamp = l.probe.stamp, 0
+		l.sender.witness = l.probe.stamp
+		l.probe.stamp = 0
 		l.sender.flush()
 	}
 }

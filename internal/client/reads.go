@@ -46,17 +46,26 @@ func (s *session) canMultiplexRead(method string) bool {
 // takeReads adds the queued read-only calls to msgs, which is the result of cursor.take. It reports
 // whether none is left to send.
 func (l *Link) takeReads(msgs []*pb.AttachRequest) (_ []*pb.AttachRequest, all bool) {
-	s, queue := l.session, l.sender.reads
+	s := l.session
+	queue := l.sender.reads
 	if len(msgs) == 0 {
 		msgs = append(msgs, newMuxRequest(s.order, len(queue)))
 	} else if msgs[0].CallEpoch == 0 {
 		return msgs, false
 	}
-	frames, n := make([]pb.Frame, len(queue)), 0
+	frames := make([]pb.Frame, len(queue))
+	n := 0
 	for size := 0; n < len(queue) && size < wire.ChunkSize; n++ {
-		c, f := queue[n], &frames[n]
-		f.Group, f.Session, f.ReadId, f.NoShed = s.client.group.id, s.number, c.readID, c.forbidsShedding()
-		f.Method, f.Message, f.Level, f.TimeoutUs = c.Method, c.Message, c.level, c.timeoutUs()
+		c := queue[n]
+		f := &frames[n]
+		f.Group = s.client.group.id
+		f.Session = s.number
+		f.ReadId = c.readID
+		f.NoShed = c.forbidsShedding()
+		f.Method = c.Method
+		f.Message = c.Message
+		f.Level = c.level
+		f.TimeoutUs = c.timeoutUs()
 		size += addMuxCall(msgs[0], f, c.Metadata)
 	}
 	l.sender.reads = slices.Delete(queue, 0, n)

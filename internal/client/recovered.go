@@ -25,7 +25,9 @@ func (cl *Client) resume(id uint64) {
 	cl.switchGroup(id, errRecovered)
 	s := cl.session
 	if cl.callerEpoch != 0 {
-		s.nonce, s.number = old.nonce, old.number // the next Welcome carries the new token
+		// the next Welcome carries the new token
+		s.nonce = old.nonce
+		s.number = old.number
 		return
 	}
 	cl.Counts.Lost.Add(1)
@@ -35,8 +37,11 @@ func (cl *Client) resume(id uint64) {
 // switchGroup ends the session with cause, and opens the next one at the group with the given ID.
 func (cl *Client) switchGroup(id uint64, cause error) {
 	cl.session.end(cause)
-	cl.group.id, cl.group.version, cl.group.minEpoch = id, nil, 0
-	cl.primary, cl.level = election.Member{}, pb.Level_LEVEL_UNSPECIFIED
+	cl.group.id = id
+	cl.group.version = nil
+	cl.group.minEpoch = 0
+	cl.primary = election.Member{}
+	cl.level = pb.Level_LEVEL_UNSPECIFIED
 	cl.session.order = orderstate.NewSource()
 }
 

@@ -28,7 +28,8 @@ func (r *relay) isRelayed(seqNum uint64) bool { return seqNum > r.fanOutUpTo }
 // are calls with a higher level than the group's default, because the backups would not learn that
 // they must acknowledge them at once.
 func (c *call) chooseRelay(size int) bool {
-	s, cl := c.session, c.session.client
+	s := c.session
+	cl := c.session.client
 	if cl.forwarding { // the primary sends the backups every request of a session that is not attached
 		return true
 	}

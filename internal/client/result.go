@@ -20,7 +20,8 @@ type AttemptResult struct {
 
 // classify decides after an attempt whether to deliver its reply, delay it, retry or fail the call.
 func (c *call) classify(result *AttemptResult) verdict {
-	s, h := c.session, c.reply.header
+	s := c.session
+	h := c.reply.header
 	headerless := h == nil || h.SourceEpoch == 0 && h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED
 	// Ignore the header if the handler succeeded but receiving failed, for example on a size limit.
 	// On a stream, a missing output shows the same. A retry would fail on that output again.
@@ -59,10 +60,12 @@ func (c *call) classify(result *AttemptResult) verdict {
 		if maybeExecutedBefore && !c.isReadOnly() || c.OneWay != nil {
 			return verdictRetry
 		}
-		c.maybeExecuted, c.pushback = false, time.Duration(h.WaitMs)*time.Millisecond
+		c.maybeExecuted = false
+		c.pushback = time.Duration(h.WaitMs) * time.Millisecond
 		return verdictRejected
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_REPEAT_DENIED:
-		if c.reply.failed = true; c.Resend != nil { // the outbox decides how long to retry
+		c.reply.failed = true
+		if c.Resend != nil { // the outbox decides how long to retry
 			return c.checkCanceled(verdictUnknown)
 		}
 		// Only the reply shows how a one-way call has ended, and no caller waits for the error.
@@ -131,8 +134,10 @@ func (c *call) classifyHeaderless(result *AttemptResult) verdict {
 		v = verdictRejected
 	}
 	// The error comes from gRPC or from an interceptor between our client and server middleware.
-	if v = c.checkCanceled(v); v == verdictUnknown || v == verdictRejected {
-		r.err, r.failed = errExternal(r.err, repeated), true
+	v = c.checkCanceled(v)
+	if v == verdictUnknown || v == verdictRejected {
+		r.err = errExternal(r.err, repeated)
+		r.failed = true
 	}
 	return v
 }

@@ -13,7 +13,8 @@ type resuming struct {
 func (r *resuming) add(delta int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.n += delta; r.n == 0 && r.done != nil {
+	r.n += delta
+	if r.n == 0 && r.done != nil {
 		close(r.done)
 		r.done = nil
 	}

@@ -114,7 +114,8 @@ func (s *session) end(cause error) {
 	if s.number == 0 {
 		close(s.begun)
 	} else if isUnknownSession(cause) && cl.callerEpoch != 0 {
-		cl.oneWay.expired, cl.lastExpired = s, s
+		cl.oneWay.expired = s
+		cl.lastExpired = s
 	} else if isUnknownSession(cause) && len(cl.oneWay.calls) > 0 {
 		cl.oneWay.expired = s
 	}

@@ -35,13 +35,15 @@ func (q *oneWayQueue) joinLane(o *OneWay) {
 	if q.lanes == nil {
 		q.lanes = map[int]chan struct{}{}
 	}
-	o.previous, o.finished = q.lanes[o.Lane], make(chan struct{})
+	o.previous = q.lanes[o.Lane]
+	o.finished = make(chan struct{})
 	q.lanes[o.Lane] = o.finished
 }
 
 // leaveLane lets the next call in the lane proceed.
 func (q *oneWayQueue) leaveLane(o *OneWay) {
-	if close(o.finished); q.lanes[o.Lane] == o.finished {
+	close(o.finished)
+	if q.lanes[o.Lane] == o.finished {
 		delete(q.lanes, o.Lane)
 	}
 }

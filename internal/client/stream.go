@@ -30,7 +30,8 @@ func (l *Link) Begin(restart context.CancelFunc) *pb.Hello {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	s := cl.session
-	l.session, l.restart = s, restart
+	l.session = s
+	l.restart = restart
 	hello := &pb.Hello{Protocol: cl.protocol, Nonce: s.nonce[:], Session: s.number, Group: cl.group.id,
 		StoreVersion: cl.group.version, KnownEpoch: uint64(s.knownEpoch), SourceEpoch: cl.callerEpoch}
 	l.probe.reported = cl.unreachablePrimary()
@@ -69,8 +70,14 @@ func (l *Link) End(e StreamEnd) {
 		l.withdrawCalls(s, e.Graceful)
 		notify(s.closing)
 	}
-	l.restart, l.session, l.up, l.streamErr, l.rejected = nil, nil, false, e.Err, e.Rejected
-	l.probe.stamp, l.sender.witness, l.sender.unreachable = 0, 0, 0
+	l.restart = nil
+	l.session = nil
+	l.up = false
+	l.streamErr = e.Err
+	l.rejected = e.Rejected
+	l.probe.stamp = 0
+	l.sender.witness = 0
+	l.sender.unreachable = 0
 	cl.confirmProbes(l)
 	if e.UnderReplicated && s != nil {
 		close(s.openRejected)
@@ -189,7 +196,8 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	}
 	l.handleAck(msg.FramesUpTo)
 	if msg.Relay != nil {
-		if l.relays = *msg.Relay; !l.relays {
+		l.relays = *msg.Relay
+		if !l.relays {
 			clear(l.grants) // the primary is no longer busy
 		}
 	}
@@ -224,7 +232,8 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	case s.number != 0 && w.Session != s.number:
 		return errWrongSession
 	}
-	if cl.keys = w.Metadata; s.knownEpoch < n.epoch || cl.level == pb.Level_LEVEL_UNSPECIFIED {
+	cl.keys = w.Metadata
+	if s.knownEpoch < n.epoch || cl.level == pb.Level_LEVEL_UNSPECIFIED {
 		cl.level = max(cl.level, w.Level) // until an epoch start gives it; a backup's may be outdated
 	}
 	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting}
@@ -253,12 +262,21 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 		}
 		cl.oneWay.expired = nil
 	}
-	l.up, l.streamErr, l.rejected, l.sessionUnknown = true, nil, false, false
-	l.began, l.relays, l.grants = cl.elapsed(), false, map[string]grant{}
-	l.cursor.acked, l.cursor.sent = 0, 0
+	l.up = true
+	l.streamErr = nil
+	l.rejected = false
+	l.sessionUnknown = false
+	l.began = cl.elapsed()
+	l.relays = false
+	l.grants = map[string]grant{}
+	l.cursor.acked = 0
+	l.cursor.sent = 0
 	out := &l.sender
 	out.discarded = nil // they may belong to an earlier session
-	out.orderRequest, out.queued, out.ping, out.completed = nil, 0, false, s.report.last
+	out.orderRequest = nil
+	out.queued = 0
+	out.ping = false
+	out.completed = s.report.last
 	l.reflect(true)
 	if l.isPrimary() {
 		s.wakeAll()
@@ -282,7 +300,9 @@ func (s *session) updateBufferLimit() {
 // which happens when an earlier opening was lost in a failover.
 func (s *session) adopt(number, token uint64) {
 	cl := s.client
-	s.number, s.token, cl.group.hadSession = number, token, true
+	s.number = number
+	s.token = token
+	cl.group.hadSession = true
 	s.frames.probedAt = cl.elapsed()
 	close(s.begun)
 	for _, l := range cl.links {
@@ -306,13 +326,15 @@ type epochUpdate struct {
 
 func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.RequiredSet) (n epochUpdate, err error) {
 	if newEpoch != nil {
-		n.epoch, n.fence = orderstate.Epoch(newEpoch.Epoch), newEpoch.InSyncRevision
+		n.epoch = orderstate.Epoch(newEpoch.Epoch)
+		n.fence = newEpoch.InSyncRevision
 		n.primary = election.Member{Name: newEpoch.Primary, Incarnation: newEpoch.Incarnation}
 		if n.epoch == 0 || n.primary.Validate() != nil {
 			return n, malformed("invalid NewEpoch: epoch %d, primary %q", n.epoch, newEpoch.Primary)
 		}
 	}
-	if n.start = start; start != nil {
+	n.start = start
+	if start != nil {
 		if len(start.Earlier) > maxStarts || start.Epoch == 0 || start.FirstOrderNum == 0 {
 			return n, malformed("invalid EpochStart: epoch %d, start %d, %d earlier epochs",
 				start.Epoch, start.FirstOrderNum,
@@ -320,7 +342,8 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 		}
 		n.earlier = wire.StartsFromProto(start.Earlier)
 	}
-	if n.set = set; set != nil {
+	n.set = set
+	if set != nil {
 		if len(set.Replicas) > maxReplicas {
 			return n, malformed("required set has too many members: %d", len(set.Replicas))
 		}

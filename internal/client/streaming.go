@@ -128,7 +128,8 @@ func (st *Stream) bind(c *call) {
 		c.session.refreshTick()
 		return
 	}
-	calls.open[c.seqNum], calls.used = c, true
+	calls.open[c.seqNum] = c
+	calls.used = true
 	st.inputs = append(st.inputs, input{number: 1, retained: c.retained, frame: c.retained.frame})
 	c.session.refreshTick()
 }
@@ -140,7 +141,8 @@ func (st *Stream) Run(a Attempt) error {
 	defer func() {
 		st.client.mu.Lock()
 		defer st.client.mu.Unlock()
-		st.ended, st.endErr = true, end
+		st.ended = true
+		st.endErr = end
 		notify(st.readable)
 		notify(st.writable)
 	}()
@@ -148,7 +150,8 @@ func (st *Stream) Run(a Attempt) error {
 	if v == verdictNewSession || v == verdictRetryOrdered {
 		err = errorf(Down, "understudy: the session ended before the call began; it was not executed")
 	}
-	if end = err; err == nil {
+	end = err
+	if err == nil {
 		end = io.EOF
 	}
 	return err
@@ -206,7 +209,8 @@ func (st *Stream) prepareNext() (message, last []byte) {
 		st.header = wire.Header{StreamFields: st.header.StreamFields}
 		return st.unnumbered(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, nil), nil
 	}
-	in, s := &pending[0], st.call.session
+	in := &pending[0]
+	s := st.call.session
 	st.sent = in.number
 	held := s.order.HeldUpTo()
 	st.header = wire.Header{SeqNum: orderstate.SeqNum(in.frame.SeqNum),
@@ -284,7 +288,8 @@ func (st *Stream) trySend(p *waiter, message []byte) (until admissionWait, err e
 		if slices.Contains(st.call.session.poison, st.call) {
 			kind = kindPoisonInput
 		}
-		if until = p.acquire(st.call.session, len(message), kind); until.full {
+		until = p.acquire(st.call.session, len(message), kind)
+		if until.full {
 			break
 		}
 		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, wire.WindowCost(len(message)))
@@ -331,7 +336,8 @@ func (st *Stream) addControl(part pb.StreamMessageType) {
 
 // sendControl waits for capacity and sends a control input, unless the call ends first.
 func (st *Stream) sendControl(part pb.StreamMessageType) {
-	cl, s := st.client, st.call.session
+	cl := st.client
+	s := st.call.session
 	var p waiter
 	defer st.Flush()
 	cl.mu.Lock()
@@ -396,7 +402,8 @@ func (st *Stream) canResume() bool {
 // classify stores the order entries that accompany a handler's message (FIG. 9), and decides
 // whether to deliver the message, delay it or retry the attempt.
 func (st *Stream) classify(h *wire.Header, message []byte, from string) verdict {
-	c, cl := st.call, st.client
+	c := st.call
+	cl := st.client
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	if st.carrier == nil {
@@ -458,7 +465,8 @@ func (st *Stream) isNextOutput(number uint64) bool {
 func (st *Stream) applyProgress(h *wire.Header) {
 	s := st.call.session
 	if upTo := min(h.Accepted, st.newest); upTo > st.ordered {
-		from, to := st.indexAfter(st.ordered), st.indexAfter(upTo)
+		from := st.indexAfter(st.ordered)
+		to := st.indexAfter(upTo)
 		for i := from; i < to; i++ {
 			if in := &st.inputs[i]; in.retained != nil {
 				s.frames.end(in.retained, endAccepted, h.OrderNum, s.order.Stable())
@@ -524,7 +532,8 @@ const promptReportStreams = 100
 // reportStreams sends the list of open streaming calls to every replica. The primary aborts the
 // unlisted calls, and all replicas discard their outputs.
 func (s *session) reportStreams() {
-	s.calls.ended, s.calls.retainedBytes = 0, 0
+	s.calls.ended = 0
+	s.calls.retainedBytes = 0
 	for _, l := range s.client.links {
 		if l.session == s && l.up {
 			l.sender.streams = true

@@ -122,7 +122,8 @@ func TestInputAckWaitsForEarlierOrderEntries(t *testing.T) {
 			First: 2, Count: 3}})
 		cl.session.advance()
 		cl.mu.Unlock()
-		if synctest.Wait(); err != nil || !<-accepted || p.st.ordered != 3 {
+		synctest.Wait()
+		if err != nil || !<-accepted || p.st.ordered != 3 {
 			t.Errorf("ordered = %d, %v after the order entries arrived; want 3", p.st.ordered, err)
 		}
 	})
@@ -347,7 +348,8 @@ func TestSenderMayStallAcrossAReconnect(t *testing.T) {
 		cl, _ := newOpenClient(t)
 		p := &fakePrimary{failAfter: 10}
 		startStream(t, cl, p)
-		stalled, next := make(stalledCarrier), new(fakePrimary)
+		stalled := make(stalledCarrier)
+		next := new(fakePrimary)
 		p.st.SetCarrier(stalled)
 		go p.st.Flush()
 		synctest.Wait()

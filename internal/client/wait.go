@@ -23,7 +23,8 @@ func (s *session) recheckHeld() {
 	now := s.client.elapsed()
 	remaining := s.waiting[:0]
 	for _, c := range s.waiting {
-		if c.verdict = c.decide(now); c.verdict == verdictWait {
+		c.verdict = c.decide(now)
+		if c.verdict == verdictWait {
 			remaining = append(remaining, c)
 			continue
 		}
@@ -38,7 +39,8 @@ func (c *call) await() verdict {
 	timer := time.NewTimer(c.heldAt + orderRequestDelay - c.session.client.elapsed())
 	defer timer.Stop()
 	for {
-		late, canceled := false, false
+		late := false
+		canceled := false
 		select {
 		case <-c.wake:
 		case <-timer.C:
@@ -62,7 +64,8 @@ func (c *call) recheck(late, canceled bool) verdict {
 	defer s.client.mu.Unlock()
 	if c.verdict == verdictWait {
 		now := s.client.elapsed()
-		switch c.verdict = c.decide(now); {
+		c.verdict = c.decide(now)
+		switch {
 		case c.verdict != verdictWait:
 		case canceled:
 			c.verdict = verdictCanceled

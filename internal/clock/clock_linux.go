@@ -71,7 +71,8 @@ func (c *bootClock) measure() *offsets {
 		b, err := c.boottime()
 		elapsed, wall := c.monotonic()
 		if took := elapsed - before; err == nil && (best == nil || took < least) { // System checked for errors
-			best, least = &offsets{boottime: b - elapsed, wall: wall - elapsed}, took
+			best = &offsets{boottime: b - elapsed, wall: wall - elapsed}
+			least = took
 		}
 		if least < tolerance/10 {
 			break

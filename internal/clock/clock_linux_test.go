@@ -29,7 +29,9 @@ func TestElapsedTimeIncludesSuspend(t *testing.T) {
 		}
 	}
 	check("initially", 1)
-	mono, wall = time.Second, time.Second+500*time.Microsecond // Linux's maximum slew rate
+	// Linux's maximum slew rate
+	mono = time.Second
+	wall = time.Second + 500*time.Microsecond
 	check("a second", 1)
 	suspended += 90 * time.Second
 	wall += suspended
@@ -37,7 +39,9 @@ func TestElapsedTimeIncludesSuspend(t *testing.T) {
 	check("the same moment", 2)
 	wall -= 24 * time.Hour
 	check("the wall clock set back", 3)
-	mono, wall, suspended = mono+time.Second, wall+time.Hour+time.Second, suspended+time.Hour
+	mono = mono + time.Second
+	wall = wall + time.Hour + time.Second
+	suspended = suspended + time.Hour
 	check("another suspend", 4)
 }
 
@@ -50,7 +54,8 @@ func TestMeasureRetriesAfterPreemption(t *testing.T) {
 		boottime: func() (time.Duration, error) {
 			b := mono
 			if len(delays) > 0 {
-				mono, delays = mono+delays[0], delays[1:]
+				mono = mono + delays[0]
+				delays = delays[1:]
 			}
 			return b, nil
 		},
@@ -64,7 +69,8 @@ func TestMeasureRetriesAfterPreemption(t *testing.T) {
 func TestSystemTracksRealTime(t *testing.T) {
 	t.Parallel()
 	const maxError = 5 * time.Millisecond
-	system, start := System(), time.Now()
+	system := System()
+	start := time.Now()
 	first := system()
 	inner := time.Now()
 	for last := first; time.Since(start) < 20*time.Millisecond; {

@@ -43,23 +43,30 @@ func (g *Group) Reading(t time.Time) Reading { return Reading{t.Round(0).Add(-g.
 
 // Set makes t the group's time.
 func (g *Group) Set(t time.Time) {
-	g.origin, g.readAt, g.gained, g.dispute = g.Reading(t), g.elapsed(), 0, 0
+	g.origin = g.Reading(t)
+	g.readAt = g.elapsed()
+	g.gained = 0
+	g.dispute = 0
 }
 
 // Now returns the group's time, and how far the wall clock is ahead of it. skew is 0 if the wall
 // clock is within Tolerance.
 func (g *Group) Now() (now time.Time, skew time.Duration) {
-	wall, elapsed := g.wall().Round(0), g.elapsed()
+	wall := g.wall().Round(0)
+	elapsed := g.elapsed()
 	if g.origin == (Reading{}) {
 		g.Set(wall)
 	}
 	drift := (elapsed - g.readAt) / 8 // covers the protocol's bound of 10% on the elapsed clock's error
-	now, g.readAt = g.origin.at.Add(elapsed), elapsed
-	if skew = wall.Sub(now); skew < -Tolerance-drift || skew > Tolerance+drift-g.gained {
+	now = g.origin.at.Add(elapsed)
+	g.readAt = elapsed
+	skew = wall.Sub(now)
+	if skew < -Tolerance-drift || skew > Tolerance+drift-g.gained {
 		g.gained = max(g.gained-drift, 0)
 		return now, skew
 	}
-	g.origin.at, g.gained = wall.Add(-elapsed), max(g.gained+skew-drift, 0)
+	g.origin.at = wall.Add(-elapsed)
+	g.gained = max(g.gained+skew-drift, 0)
 	return wall, 0
 }
 
@@ -79,11 +86,13 @@ func (g *Group) Poll(peers []Reading, restarted bool) (step time.Duration, isDue
 	for _, r := range append(peers, g.Reading(g.wall())) {
 		offsets = append(offsets, r.at.Sub(g.origin.at))
 	}
-	switch step = Vote(offsets, restarted); {
+	step = Vote(offsets, restarted)
+	switch {
 	case step.Abs() <= Tolerance:
 		g.dispute = 0
 	case g.dispute == 0 || (step-g.dispute).Abs() > Tolerance:
-		g.dispute, g.since = step, g.elapsed()
+		g.dispute = step
+		g.since = g.elapsed()
 	}
 	return step, g.dispute != 0 && g.elapsed()-g.since >= StepDelay
 }
@@ -95,7 +104,8 @@ func (g *Group) Poll(peers []Reading, restarted bool) (step time.Duration, isDue
 // behind it then loses a tie.
 func Vote(offsets []time.Duration, restarted bool) time.Duration {
 	slices.Sort(offsets)
-	low, high := offsets[(len(offsets)-1)/2], offsets[len(offsets)/2]
+	low := offsets[(len(offsets)-1)/2]
+	high := offsets[len(offsets)/2]
 	if restarted && low < -Tolerance {
 		return high
 	}

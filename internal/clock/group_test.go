@@ -59,7 +59,8 @@ func TestGroupTimeIgnoresAJumpUntilItLasts(t *testing.T) {
 		{StepDelay, -day, 0, -day, false}, // also for another value
 		{StepDelay, -day, 0, -day, true},
 	} {
-		elapsed, jump = elapsed+c.wait, c.jump
+		elapsed = elapsed + c.wait
+		jump = c.jump
 		now, skew := g.Now()
 		_, isDue := g.Poll(nil, false)
 		if ahead := now.Sub(start) - elapsed; ahead != c.ahead || skew != c.skew || isDue != c.isDue {

@@ -28,12 +28,15 @@ func (s *Steady) Next(floor int64) int64 {
 	s.last = max(s.last, floor)
 	wall := s.wall().UnixMicro()
 	if wall >= s.last {
-		s.last, s.behind = wall, false
+		s.last = wall
+		s.behind = false
 		return wall
 	}
 	now := s.elapsed()
 	if !s.behind {
-		s.behind, s.from, s.since = true, s.last, now
+		s.behind = true
+		s.from = s.last
+		s.since = now
 	}
 	s.last = max(s.last, s.from+(now-s.since).Microseconds()/2)
 	return s.last

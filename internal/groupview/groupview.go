@@ -22,15 +22,20 @@ const (
 // Marshal encodes the part of s that clients use. It omits the revision, so that the result changes
 // only when the record does.
 func Marshal(s election.State) ([]byte, error) {
-	s.Revision, s.Skipped, s.Watermark, s.StoreError = 0, nil, election.Watermark{}, nil
-	s.Replicas, s.Unregistered = withoutPeerAddrs(s.Replicas), withoutPeerAddrs(s.Unregistered)
+	s.Revision = 0
+	s.Skipped = nil
+	s.Watermark = election.Watermark{}
+	s.StoreError = nil
+	s.Replicas = withoutPeerAddrs(s.Replicas)
+	s.Unregistered = withoutPeerAddrs(s.Unregistered)
 	return json.Marshal(s)
 }
 
 func withoutPeerAddrs(all []election.Replica) []election.Replica {
 	all = slices.Clone(all)
 	for i := range all {
-		all[i].PeerAddr, all[i].Host = "", ""
+		all[i].PeerAddr = ""
+		all[i].Host = ""
 	}
 	return all
 }

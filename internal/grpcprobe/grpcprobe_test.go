@@ -27,7 +27,8 @@ func TestProbesMatchLinkedGRPC(t *testing.T) {
 	probe := func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
 		next grpc.UnaryInvoker, _ ...grpc.CallOption,
 	) error {
-		if got = append(got, p.IsFinalInvoker(next)); len(got) == 3 {
+		got = append(got, p.IsFinalInvoker(next))
+		if len(got) == 3 {
 			return nil
 		}
 		return next(ctx, method, req, reply, conn)

@@ -34,7 +34,8 @@ func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.Inspect
 	if req.GetMethod() != "" {
 		return resp, describeMethod(resp, req.GetMethod())
 	}
-	rows, slots := db.Capture(), slot.All()
+	rows := db.Capture()
+	slots := slot.All()
 	if req.GetSlots() != nil {
 		*slots = slot.Set{}
 		copy(slots[:], req.GetSlots().GetWords())
@@ -59,7 +60,8 @@ func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.Inspect
 		for _, name := range names {
 			size := &pb.InspectResponse_TableSize{Table: name}
 			for key, value := range rows.Rows(name, slotsOf(name), "", "") {
-				size.Rows, size.Bytes = size.Rows+1, size.Bytes+uint64(len(key)+len(value))
+				size.Rows = size.Rows + 1
+				size.Bytes = size.Bytes + uint64(len(key)+len(value))
 			}
 			resp.Sizes = append(resp.Sizes, size)
 		}
@@ -74,9 +76,11 @@ func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.Inspect
 		if err := tables.CheckBound(key, string(req.GetAfter())); err != nil {
 			return nil, status.Errorf(codes.InvalidArgument, "understudy: invalid scan of table %q: %v", table, err)
 		}
-		limit, size := int(min(cmp.Or(req.GetLimit(), MaxRows), MaxRows)), 0
+		limit := int(min(cmp.Or(req.GetLimit(), MaxRows), MaxRows))
+		size := 0
 		for key, value := range rows.Rows(table, slotsOf(table), key, string(req.GetAfter())) {
-			if resp.More = len(resp.Rows) == limit || size >= maxBytes; resp.More {
+			resp.More = len(resp.Rows) == limit || size >= maxBytes
+			if resp.More {
 				break
 			}
 			resp.Rows = append(resp.Rows, &pb.InspectResponse_Row{Key: []byte(key), Value: value})

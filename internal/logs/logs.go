@@ -28,7 +28,8 @@ type Logger struct {
 func New(user *slog.Logger) *Logger {
 	h := &handler{warning: &lastWarning{}}
 	if user != nil && user.Handler() != slog.DiscardHandler {
-		h.queue, h.user = &queue{}, user.Handler()
+		h.queue = &queue{}
+		h.user = user.Handler()
 	}
 	return &Logger{Logger: slog.New(h), queue: h.queue, warning: h.warning, limiter: &rateLimiter{}}
 }
@@ -127,7 +128,8 @@ func (q *queue) add(l line) {
 		q.dropped++
 		return
 	}
-	l.dropped, q.dropped = q.dropped, 0
+	l.dropped = q.dropped
+	q.dropped = 0
 	q.lines = append(q.lines, l)
 	if !q.running {
 		q.running = true
@@ -192,7 +194,9 @@ func (q *queue) next() (line, bool) {
 		q.dropped = 0
 		return l, true
 	}
-	q.lines, q.last, q.running = nil, nil, false
+	q.lines = nil
+	q.last = nil
+	q.running = false
 	if q.empty != nil {
 		close(q.empty)
 		q.empty = nil

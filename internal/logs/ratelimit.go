@@ -27,7 +27,8 @@ func (l *Logger) RateLimited(now time.Duration, level slog.Level, msg string, ar
 // records at once. Anonymous callers must not be able to choose source freely.
 func (l *Logger) PerSource(source string, burst int) *Logger {
 	derived := *l
-	derived.source, derived.burst = source, burst
+	derived.source = source
+	derived.burst = burst
 	return &derived
 }
 
@@ -75,6 +76,7 @@ func (r *rateLimiter) allow(key limitKey, burst int, now time.Duration) (suppres
 		return 0, false
 	}
 	suppressed = l.suppressed
-	l.idleAt, l.suppressed = max(l.idleAt, now)+time.Second, 0
+	l.idleAt = max(l.idleAt, now) + time.Second
+	l.suppressed = 0
 	return suppressed, true
 }

@@ -101,7 +101,9 @@ func parsePath(request protoreflect.MessageDescriptor, dotted string) (fieldPath
 		if field == nil {
 			return nil, fmt.Errorf("%s has no field %q", request.FullName(), dotted)
 		}
-		if path, message = append(path, field), field.Message(); field.IsMap() {
+		path = append(path, field)
+		message = field.Message()
+		if field.IsMap() {
 			break
 		}
 	}
@@ -209,7 +211,8 @@ func (s *keySet) collect(v protoreflect.Value, path fieldPath) error {
 		}
 		return s.add(tables.Key(v.Interface()))
 	}
-	if v = v.Message().Get(path[0]); !path[0].IsList() {
+	v = v.Message().Get(path[0])
+	if !path[0].IsList() {
 		return s.collect(v, path[1:])
 	}
 	for i := range v.List().Len() {

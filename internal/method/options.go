@@ -40,7 +40,8 @@ type Declarations map[string]Options
 // that is declared in Go replaces that of the descriptor; the other options accumulate.
 func (d Declarations) Resolve(fullMethod string, stream *grpc.StreamDesc) (Options, error) {
 	desc := descriptor(fullMethod)
-	o, declared := fromDescriptor(desc), d[fullMethod]
+	o := fromDescriptor(desc)
+	declared := d[fullMethod]
 	o.ReadOnly = o.ReadOnly || declared.ReadOnly
 	o.OneWay = o.OneWay || declared.OneWay
 	o.Ordered = o.Ordered || declared.Ordered

@@ -73,7 +73,8 @@ func (l *Layout) firstMap() (election.ShardMap, error) {
 		case !g.Info.GetSharded() && g.Name != l.Service:
 			return first, l.errNotAShard(g)
 		}
-		first.Groups, isNew = append(first.Groups, g.Name), isNew && len(g.Info.GetSlots()) == 0
+		first.Groups = append(first.Groups, g.Name)
+		isNew = isNew && len(g.Info.GetSlots()) == 0
 	}
 	unsharded := l.Unsharded()
 	if unsharded != nil && !isNew {
@@ -114,7 +115,8 @@ func (m *Mover) Init(ctx context.Context, groups ...string) error {
 	// unsharded group start as a shard.
 	if err := m.updateMap(ctx, func(next *election.ShardMap) error {
 		if next.IsZero() {
-			next.Groups, next.Owners = first.Groups, first.Owners
+			next.Groups = first.Groups
+			next.Owners = first.Owners
 		}
 		return nil
 	}); err != nil {

@@ -200,7 +200,8 @@ func (l *Layout) latest(id int) (holder *Group, record *pb.Slot) {
 		}
 		if s.GetGeneration() > record.GetGeneration() ||
 			s != nil && s.GetGeneration() == record.GetGeneration() && record.GetTo() == g.Name {
-			holder, record = g, s
+			holder = g
+			record = s
 		}
 	}
 	return holder, record
@@ -281,9 +282,11 @@ func (l *Layout) Interrupted() (moves []Move) {
 func addMove(moves []Move, from *Group, to string, id int) []Move {
 	i := slices.IndexFunc(moves, func(m Move) bool { return m.From == from.Name && m.To == to })
 	if i < 0 {
-		i, moves = len(moves), append(moves, Move{From: from.Name, To: to})
+		i = len(moves)
+		moves = append(moves, Move{From: from.Name, To: to})
 	}
-	moves[i].Slots, moves[i].Bytes = append(moves[i].Slots, id), moves[i].Bytes+from.Size(id)
+	moves[i].Slots = append(moves[i].Slots, id)
+	moves[i].Bytes = moves[i].Bytes + from.Size(id)
 	return moves
 }
 
@@ -296,7 +299,8 @@ func (l *Layout) split(move Move) (batches []Move) {
 			batches = append(batches, Move{From: move.From, To: move.To})
 			b = &batches[len(batches)-1]
 		}
-		b.Slots, b.Bytes = append(b.Slots, id), b.Bytes+from.Size(id)
+		b.Slots = append(b.Slots, id)
+		b.Bytes = b.Bytes + from.Size(id)
 	}
 	return batches
 }

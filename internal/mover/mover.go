@@ -109,7 +109,8 @@ func (m *Mover) Run(ctx context.Context, plan Planner, groups ...string) error {
 		if moved > 0 {
 			conflicts = 0
 		}
-		if conflicts++; err == nil && moved == 0 || err != nil && !errors.Is(err, errConflict) ||
+		conflicts++
+		if err == nil && moved == 0 || err != nil && !errors.Is(err, errConflict) ||
 			conflicts > maxConflicts {
 			return err
 		}
@@ -137,7 +138,8 @@ func (l *Layout) nextMoves(plan Planner) (moves []Move, interrupted bool, err er
 			return nil, false, l.errNotAShard(g)
 		}
 	}
-	if moves = l.Interrupted(); len(moves) > 0 || plan == nil {
+	moves = l.Interrupted()
+	if len(moves) > 0 || plan == nil {
 		return moves, len(moves) > 0, nil
 	}
 	if moves, err = plan(l); err == nil {
@@ -164,7 +166,8 @@ func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, e
 			if err := m.moveBatch(ctx, l, batch, resumed); err != nil {
 				return moved, err
 			}
-			if moved += len(batch.Slots); m.cfg.OnMoved != nil {
+			moved += len(batch.Slots)
+			if m.cfg.OnMoved != nil {
 				m.cfg.OnMoved(batch, remaining-moved)
 			}
 		}
@@ -174,7 +177,8 @@ func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, e
 
 // moveBatch moves slots that the source owns or, if released is set, has already released.
 func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool) error {
-	from, to := l.Group(b.From), l.Group(b.To)
+	from := l.Group(b.From)
+	to := l.Group(b.To)
 	slots := make([]*pb.Slot, len(b.Slots))
 	for i, id := range b.Slots {
 		slots[i] = &pb.Slot{Id: uint32(id), Generation: from.Slots[id].GetGeneration()}
@@ -183,7 +187,8 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 		}
 		// A target that has seen the generation would report the slot as installed without storing
 		// it.
-		if slots[i].Generation++; to.Slots[id].GetGeneration() >= slots[i].Generation {
+		slots[i].Generation++
+		if to.Slots[id].GetGeneration() >= slots[i].Generation {
 			return fmt.Errorf("%s has a later record of slot %d than its owner %s: %w", b.To, id, b.From, errConflict)
 		}
 	}
@@ -331,7 +336,8 @@ func assign(m *election.ShardMap, group string, slots []int) error {
 	}
 	i := slices.Index(m.Groups, group)
 	if i < 0 {
-		if i = len(m.Groups); i >= election.MaxShards {
+		i = len(m.Groups)
+		if i >= election.MaxShards {
 			return fmt.Errorf("cannot add %s: a service has at most %d groups", group, election.MaxShards)
 		}
 		m.Groups = append(m.Groups, group)

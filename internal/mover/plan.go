@@ -69,7 +69,8 @@ func Balance(drain ...string) Planner {
 		slices.SortStableFunc(stay, func(a, b *Group) int { return len(owned[b]) - len(owned[a]) })
 		quota := map[*Group]int{}
 		for i, g := range stay {
-			if quota[g] = election.Slots / len(stay); i < election.Slots%len(stay) {
+			quota[g] = election.Slots / len(stay)
+			if i < election.Slots%len(stay) {
 				quota[g]++
 			}
 		}

@@ -48,7 +48,8 @@ func (m *Mover) Save(ctx context.Context, l *Layout, save SaveFunc) error {
 		}
 	}
 	resume()
-	if saving.Wait(); ctx.Err() != nil {
+	saving.Wait()
+	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
 	after, err := m.Survey(ctx, false)

@@ -23,7 +23,8 @@ func (Codec) Marshal(v any) (mem.BufferSlice, error) {
 	if m == nil {
 		return nil, errNotMessage(v)
 	}
-	size, options := proto.Size(m), proto.MarshalOptions{UseCachedSize: true}
+	size := proto.Size(m)
+	options := proto.MarshalOptions{UseCachedSize: true}
 	if mem.IsBelowBufferPoolingThreshold(size) {
 		b, err := options.Marshal(m)
 		return mem.BufferSlice{mem.SliceBuffer(b)}, err

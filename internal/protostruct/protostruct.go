@@ -33,7 +33,9 @@ func assign(dst, src reflect.Value) {
 	if dst.Kind() == reflect.Pointer {
 		dst.Set(reflect.New(dst.Type().Elem()))
 	}
-	switch dst, src = reflect.Indirect(dst), reflect.Indirect(src); src.Kind() {
+	dst = reflect.Indirect(dst)
+	src = reflect.Indirect(src)
+	switch src.Kind() {
 	case reflect.Struct:
 		for i := range src.NumField() {
 			if f := src.Type().Field(i); f.IsExported() {

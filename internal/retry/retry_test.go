@@ -36,7 +36,8 @@ func TestBackoffGrowsAndEndsAtTheTimeout(t *testing.T) {
 		if delay < max(last, minDelay) || delay > maxDelay {
 			t.Fatalf("delay %v follows %v", delay, last)
 		}
-		b, last = b+Backoff(delay), delay
+		b = b + Backoff(delay)
+		last = delay
 	}
 	if over := time.Duration(b) - Timeout; over < 0 || over >= maxDelay || last != maxDelay {
 		t.Errorf("the delays add up to %v, and the last is %v", time.Duration(b), last)

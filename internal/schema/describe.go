@@ -18,7 +18,8 @@ import (
 
 // Describe returns a release with the given tables, by name.
 func Describe(tables map[string]protoreflect.MessageType) *pb.Schema {
-	s, types := new(pb.Schema), typeSet{}
+	s := new(pb.Schema)
+	types := typeSet{}
 	for _, name := range slices.Sorted(maps.Keys(tables)) {
 		d := tables[name].Descriptor()
 		s.Tables = append(s.Tables, &pb.TableSchema{Name: name, Message: string(d.FullName()), Fields: fieldsOf(d)})
@@ -42,10 +43,12 @@ func fieldsOf(d protoreflect.MessageDescriptor) (fields []*pb.FieldSchema) {
 	for queue := []nested{{types: []protoreflect.MessageDescriptor{d}}}; len(queue) > 0; queue = queue[1:] {
 		in := queue[0]
 		last := len(in.types) - 1
-		all, repeats := in.types[last].Fields(), slices.Contains(in.types[:last], in.types[last])
+		all := in.types[last].Fields()
+		repeats := slices.Contains(in.types[:last], in.types[last])
 		for i := range min(all.Len(), maxFields-len(fields)) {
 			f := all.Get(i)
-			path, name := fmt.Sprint(in.path, f.Number()), in.name+string(f.Name())
+			path := fmt.Sprint(in.path, f.Number())
+			name := in.name + string(f.Name())
 			fields = append(fields, &pb.FieldSchema{Path: path, Name: name, Type: typeOf(f)})
 			if o := f.ContainingOneof(); o != nil && !o.IsSynthetic() {
 				fields[len(fields)-1].Oneof = string(o.FullName())
@@ -95,7 +98,8 @@ func (s typeSet) add(d protoreflect.Descriptor) {
 
 // files returns the files that define the types, without their other definitions.
 func (s typeSet) files() *descriptorpb.FileDescriptorSet {
-	byPath, set := map[string]protoreflect.FileDescriptor{}, new(descriptorpb.FileDescriptorSet)
+	byPath := map[string]protoreflect.FileDescriptor{}
+	set := new(descriptorpb.FileDescriptorSet)
 	for _, d := range s {
 		if f := d.ParentFile(); f != nil {
 			byPath[f.Path()] = f
@@ -110,8 +114,12 @@ func (s typeSet) files() *descriptorpb.FileDescriptorSet {
 		f.EnumType = slices.DeleteFunc(f.EnumType, func(e *descriptorpb.EnumDescriptorProto) bool {
 			return isUnused(e.GetName())
 		})
-		f.Service, f.Extension, f.SourceCodeInfo = nil, nil, nil
-		f.Dependency, f.PublicDependency, f.WeakDependency = appendImports(nil, byPath[path], false), nil, nil
+		f.Service = nil
+		f.Extension = nil
+		f.SourceCodeInfo = nil
+		f.Dependency = appendImports(nil, byPath[path], false)
+		f.PublicDependency = nil
+		f.WeakDependency = nil
 		set.File = append(set.File, f)
 	}
 	return set

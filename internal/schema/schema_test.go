@@ -117,7 +117,8 @@ func TestCheckFollowsARecursiveField(t *testing.T) {
 		message_type { name: "Other" field { name: "text" number: 1 type: TYPE_STRING } }
 		message_type { name: "Row" field { name: "id" number: 1 type: TYPE_INT64 }
 			field { name: "next" number: 2 type: TYPE_MESSAGE type_name: %q } } }`
-	list, other := releaseOf(rowIn(t, fmt.Sprintf(files, ".Row"))), releaseOf(rowIn(t, fmt.Sprintf(files, ".Other")))
+	list := releaseOf(rowIn(t, fmt.Sprintf(files, ".Row")))
+	other := releaseOf(rowIn(t, fmt.Sprintf(files, ".Other")))
 	if Check(New(list), other) == nil || Check(New(other), list) == nil {
 		t.Error("field 2.1 may change between int64 and string")
 	}

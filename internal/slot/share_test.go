@@ -6,7 +6,9 @@ func TestScanMustCoverItsScope(t *testing.T) {
 	t.Parallel()
 	var some Set
 	some.Add(7)
-	whole, part, unsettled := &Share{Set: *All()}, &Share{Set: some}, &Share{Set: some, Unsettled: true}
+	whole := &Share{Set: *All()}
+	part := &Share{Set: some}
+	unsettled := &Share{Set: some, Unsettled: true}
 	for _, c := range []struct {
 		name  string
 		share *Share

@@ -70,10 +70,12 @@ func TestSet(t *testing.T) {
 	if got := slices.Collect(s.All()); !slices.Equal(got, []ID{0, 63, 64, Count - 1}) || s.Len() != 4 || s.Has(7) {
 		t.Errorf("set = %v", got)
 	}
-	if other.Add(1); s.Overlaps(&other) {
+	other.Add(1)
+	if s.Overlaps(&other) {
 		t.Error("disjoint sets overlap")
 	}
-	if other.Add(64); !s.Overlaps(&other) {
+	other.Add(64)
+	if !s.Overlaps(&other) {
 		t.Error("sets with a common slot do not overlap")
 	}
 }

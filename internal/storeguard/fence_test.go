@@ -25,7 +25,8 @@ func (s *oldStore) Primary(context.Context) (election.Member, uint64, error) {
 }
 
 func TestFenceRejectsOldStore(t *testing.T) {
-	ctx, a := t.Context(), election.Member{Name: "a", Incarnation: 1}
+	ctx := t.Context()
+	a := election.Member{Name: "a", Incarnation: 1}
 	record := election.State{Revision: 5, Epoch: 5, InSyncRevision: 5, Group: election.Group{ID: 1}, Primary: a,
 		InSync: []election.Member{a}}
 	store := &oldStore{record: record, onRead: func() {}}

@@ -82,7 +82,8 @@ func (g *Store) write(ctx context.Context, op string, before election.State, tra
 // started.
 func (g *Store) compareEpochs(before Version, s election.State) {
 	g.mu.Lock()
-	last, diverged := g.newest, false
+	last := g.newest
+	diverged := false
 	switch {
 	case s.Group.ID != last.Group.ID || s.Primary.IsZero() || g.checkFenceLocked(s) != nil:
 	case s.Epoch < last.Epoch && before.Epoch == last.Epoch:
@@ -90,7 +91,8 @@ func (g *Store) compareEpochs(before Version, s election.State) {
 	case s.Epoch > last.Epoch && s.Epoch != g.divergedEpoch:
 		// An epoch is the store revision of its election. If the new epoch precedes or lacks a
 		// known change of the in-sync set, its primary was elected from a rolled-back store.
-		if diverged = s.InSyncRevision < last.InSyncRevision || int64(s.Epoch) <= last.InSyncRevision; diverged {
+		diverged = s.InSyncRevision < last.InSyncRevision || int64(s.Epoch) <= last.InSyncRevision
+		if diverged {
 			g.divergedEpoch = s.Epoch
 		}
 	}

@@ -195,7 +195,8 @@ func (g *Store) Reset(v Version) {
 	defer g.mu.Unlock()
 	if v.Group != 0 && v.Group == g.known.Group {
 		v.development = g.known.development
-		g.known, g.inSync = v, nil
+		g.known = v
+		g.inSync = nil
 	}
 }
 
@@ -208,7 +209,9 @@ func (g *Store) Check(s election.State) error {
 // Primary is like Election.Primary, but validates an unexpected result with a full Read.
 func (g *Store) Primary(ctx context.Context) (election.Member, uint64, error) {
 	g.mu.Lock()
-	primary, known, staleErr := g.newest.Primary, g.known, g.staleErr
+	primary := g.newest.Primary
+	known := g.known
+	staleErr := g.staleErr
 	g.mu.Unlock()
 	p, epoch, err := g.Election.Primary(ctx)
 	// An epoch from before a re-attachment is in the old store too, so it needs the full Read.
@@ -391,7 +394,8 @@ func (w *guardedWatch) confirm(ctx context.Context) {
 		return
 	}
 	w.guard.mu.Lock()
-	if w.guard.staleErr = err; err != nil {
+	w.guard.staleErr = err
+	if err != nil {
 		s = w.guard.newest
 		s.StoreError = err
 	}
@@ -404,9 +408,11 @@ var errUnconfirmed = errors.New("election: store unavailable")
 
 // send replaces the buffered State with a copy of s, which the receiver owns.
 func (w *guardedWatch) send(s election.State) {
-	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas)
+	s.InSync = slices.Clone(s.InSync)
+	s.Replicas = slices.Clone(s.Replicas)
 	s.Unregistered = slices.Clone(s.Unregistered)
-	s.Skipped, s.ShardMap = slices.Clone(s.Skipped), s.ShardMap.Clone()
+	s.Skipped = slices.Clone(s.Skipped)
+	s.ShardMap = s.ShardMap.Clone()
 	select {
 	case <-w.out:
 	default:
@@ -445,7 +451,11 @@ func (g *Store) accept(s election.State) error {
 	case replaced && (!g.known.isReplacedBy(s.Group) || g.newest.Group.HasReplaced(s.Group.ID)):
 		return nil // s belongs to a group that has since been replaced
 	case replaced:
-		g.known, g.fence, g.wroteAfter, g.rolledBackEpoch, g.divergedEpoch = Version{}, 0, 0, 0, 0
+		g.known = Version{}
+		g.fence = 0
+		g.wroteAfter = 0
+		g.rolledBackEpoch = 0
+		g.divergedEpoch = 0
 	case s.Revision < g.known.Revision || s.Epoch < g.known.Epoch || s.InSyncRevision < g.known.InSyncRevision:
 		return nil
 	}
@@ -453,9 +463,12 @@ func (g *Store) accept(s election.State) error {
 		close(g.accepted)
 		g.accepted = nil
 	}
-	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas) // the caller of Read owns the originals
+	// the caller of Read owns the originals
+	s.InSync = slices.Clone(s.InSync)
+	s.Replicas = slices.Clone(s.Replicas)
 	s.ShardMap = s.ShardMap.Clone()
-	g.newest, g.staleErr = s, nil
+	g.newest = s
+	g.staleErr = nil
 	g.known = Version{Group: s.Group.ID, Revision: s.Revision, Epoch: s.Epoch, InSyncRevision: s.InSyncRevision,
 		development: s.Group.Development}
 	g.inSync = slices.Clone(s.InSync)

@@ -41,7 +41,8 @@ func IsOutboxTable(table string) bool { return table == Outbox || table == Group
 
 // NewCatalog returns a catalog that has only the library's tables.
 func NewCatalog() *Catalog {
-	timer, call := (*pb.Timer)(nil).ProtoReflect().Type(), (*pb.OneWayCall)(nil).ProtoReflect().Type()
+	timer := (*pb.Timer)(nil).ProtoReflect().Type()
+	call := (*pb.OneWayCall)(nil).ProtoReflect().Type()
 	return &Catalog{Timers: map[string]TimerFunc{},
 		Tables: map[string]protoreflect.MessageType{
 			TTLTable: timer, GroupTimers: timer, Outbox: call, GroupOutbox: call,

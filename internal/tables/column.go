@@ -108,7 +108,8 @@ func lookup(message []byte, field protowire.Number, want protowire.Type) (n uint
 		}
 		if number == field && wireType == want {
 			_, _, tag := protowire.ConsumeTag(message)
-			switch found = true; wireType {
+			found = true
+			switch wireType {
 			case protowire.BytesType:
 				data, _ = protowire.ConsumeBytes(message[tag:])
 			case protowire.StartGroupType:
@@ -129,7 +130,8 @@ func lookup(message []byte, field protowire.Number, want protowire.Type) (n uint
 // appendValue appends the column of a row whose field has the given Go value. It returns false if
 // the field cannot have it.
 func (c *column) appendValue(b []byte, value any) (_ []byte, ok bool) {
-	start, v := len(b), reflect.ValueOf(value)
+	start := len(b)
+	v := reflect.ValueOf(value)
 	if enum, ok := value.(protoreflect.Enum); ok &&
 		(c.field.Enum() == nil || c.field.Enum().FullName() != enum.Descriptor().FullName()) {
 		return b, false
@@ -227,7 +229,8 @@ func appendFloat(b []byte, f float64) []byte {
 
 func appendText(b, text []byte) []byte {
 	for _, c := range text {
-		if b = append(b, c); c == 0 {
+		b = append(b, c)
+		if c == 0 {
 			b = append(b, 0xff)
 		}
 	}

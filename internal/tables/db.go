@@ -73,7 +73,8 @@ func (s *DB) pin() (*view, *slot.Share) {
 func (s *DB) unpin(v *view) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if v.readers--; v.pin != nil && v.readers == 0 {
+	v.readers--
+	if v.pin != nil && v.readers == 0 {
 		s.expireIf(func(p *pin) bool { return p == v.pin })
 	}
 }
@@ -128,7 +129,8 @@ func (s *DB) write(r record) (growth int) {
 		s.watches.observe(entry, old, before)
 		s.retain(entry.id, old)
 	})
-	if s.publish(r, before.value); growth != 0 {
+	s.publish(r, before.value)
+	if growth != 0 {
 		s.footprint.Add(int64(growth))
 	}
 	return growth
@@ -144,7 +146,8 @@ func (s *DB) decode(records []record, w Writes) ([]record, error) {
 		if table, _ := r.id.split(); s.catalog.Tables[table] == nil {
 			return nil, fmt.Errorf("this release does not declare table %q", table)
 		}
-		records, w = append(records, r), rest
+		records = append(records, r)
+		w = rest
 	}
 	return records, nil
 }

@@ -56,11 +56,17 @@ func checkRows(t *testing.T, tx *Tx, want map[string]string) {
 }
 
 func TestTransactionsMatchMap(t *testing.T) {
-	s, committed, random := newStore(t, "a"), map[string]string{"a": "a"}, rand.New(rand.NewPCG(1, 1))
+	s := newStore(t, "a")
+	committed := map[string]string{"a": "a"}
+	random := rand.New(rand.NewPCG(1, 1))
 	for range 100 {
-		tx, pending, view, viewed := s.Begin(nil), maps.Clone(committed), s.BeginRead(nil), committed
+		tx := s.Begin(nil)
+		pending := maps.Clone(committed)
+		view := s.BeginRead(nil)
+		viewed := committed
 		for range 20 {
-			key, m := fmt.Sprint(random.IntN(200)), text("")
+			key := fmt.Sprint(random.IntN(200))
+			m := text("")
 			if want, ok := pending[key]; tx.Get("t", key, m) != ok || m.Value != want {
 				t.Fatalf("Get(%q) = %q, want %q, %v", key, m.Value, want, ok)
 			}
@@ -85,7 +91,8 @@ func TestTransactionsMatchMap(t *testing.T) {
 
 func TestKeyedReadIgnoresLaterWrites(t *testing.T) {
 	s := newStore(t, "a")
-	read, tx := s.BeginRead([]string{"a"}), s.Begin(nil)
+	read := s.BeginRead([]string{"a"})
+	tx := s.Begin(nil)
 	tx.Delete("tt", "a")
 	must(t, s.Apply(tx.TakeWrites()))
 	if !read.Get("tt", "a", newText()) {
@@ -95,7 +102,8 @@ func TestKeyedReadIgnoresLaterWrites(t *testing.T) {
 
 func TestConcurrentWritesEncodeDeterministically(t *testing.T) {
 	s := newStore(t)
-	serial, concurrent := s.Begin(nil), s.Begin(nil)
+	serial := s.Begin(nil)
+	concurrent := s.Begin(nil)
 	var wg sync.WaitGroup
 	for i := range 20 {
 		serial.Put("t", fmt.Sprint(19-i), text("v"))
@@ -108,7 +116,8 @@ func TestConcurrentWritesEncodeDeterministically(t *testing.T) {
 }
 
 func TestInvalidOperationFailsTransaction(t *testing.T) {
-	s, large := newStore(t, "a"), strings.Repeat("x", MaxValue)
+	s := newStore(t, "a")
+	large := strings.Repeat("x", MaxValue)
 	const invalid, precondition = codes.InvalidArgument, codes.FailedPrecondition
 	for want, c := range map[string]struct {
 		code codes.Code

@@ -71,7 +71,8 @@ func parseHeader(b []byte) (l layout, err error) {
 	l.value = l.key + int(binary.BigEndian.Uint16(b[1:]))
 	switch length := binary.BigEndian.Uint32(b[3:]); {
 	case length == tombstone:
-		l.end, l.deleted = l.value, true
+		l.end = l.value
+		l.deleted = true
 	case length > MaxValue:
 		return l, fmt.Errorf("value has %d bytes, the maximum is %d", length, MaxValue)
 	default:
@@ -86,7 +87,8 @@ func cutRecord(b []byte) (r record, rest []byte, err error) {
 	if err != nil || len(b) < l.end {
 		return r, nil, cmp.Or(err, io.ErrUnexpectedEOF)
 	}
-	table, key := string(b[headerSize:l.key]), string(b[l.key:l.value])
+	table := string(b[headerSize:l.key])
+	key := string(b[l.key:l.value])
 	if err := checkStored(table, key); err != nil {
 		return r, nil, err
 	}
@@ -123,7 +125,8 @@ func encodeRows(w io.Writer, rows *tree) error {
 // Restore replaces the rows with those of a checkpoint, or returns an error and changes nothing. It
 // accepts any table: a replica has checked the schema record before, and a tool declares none.
 func (s *DB) Restore(r io.Reader) error {
-	restored, size := New(s.catalog), 0
+	restored := New(s.catalog)
+	size := 0
 	rows := restored.live.rows
 	if err := (&decoder{in: bufio.NewReader(r)}).readRows(func(r record) {
 		rows.Load(r.id, r.value)

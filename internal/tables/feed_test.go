@@ -47,7 +47,8 @@ func TestWriteCancelsARestoredTTL(t *testing.T) {
 	must(t, restored.Restore(&checkpoint))
 	tx = restored.Begin(nil)
 	tx.CancelTTL("table", "key")
-	if must(t, restored.Apply(tx.TakeWrites())); restored.Len() > 0 {
+	must(t, restored.Apply(tx.TakeWrites()))
+	if restored.Len() > 0 {
 		t.Error("the TTL remains")
 	}
 }

@@ -86,7 +86,8 @@ func (c *Catalog) index(x *Index) *index {
 
 // appendPrefix appends what the IDs of the entries below key have in common.
 func (x *index) appendPrefix(b []byte, key string) []byte {
-	if b = binary.BigEndian.AppendUint32(append(b, 0), x.number); x.Depth == 0 {
+	b = binary.BigEndian.AppendUint32(append(b, 0), x.number)
+	if x.Depth == 0 {
 		return b
 	}
 	return append(append(binary.BigEndian.AppendUint16(b, uint16(slot.Of(key))), key...), 0)
@@ -117,7 +118,8 @@ func (x *index) rowKey(rest string) string {
 func (c *Catalog) reindex(r record, old []byte, apply func(record)) {
 	table, key := r.id.split()
 	for _, x := range c.indexes[table] {
-		was, is := x.appendEntry(make([]byte, 0, 128), key, old), x.appendEntry(make([]byte, 0, 128), key, r.value)
+		was := x.appendEntry(make([]byte, 0, 128), key, old)
+		is := x.appendEntry(make([]byte, 0, 128), key, r.value)
 		if len(was) > 0 && !bytes.Equal(was, is) {
 			apply(record{rowID(was), nil})
 		}
@@ -154,7 +156,8 @@ func findField(message protoreflect.MessageDescriptor, dotted string) (path []pr
 		case field.Cardinality() == protoreflect.Repeated:
 			return nil, fmt.Errorf("field %q is repeated", field.Name())
 		}
-		path, within = append(path, field), field.Message()
+		path = append(path, field)
+		within = field.Message()
 	}
 	return path, nil
 }

@@ -46,7 +46,8 @@ func (m *Migration) AddTable(table string, convert func(ctx context.Context, key
 	if m.Convert[table] != nil {
 		return fmt.Errorf("migration %q has two functions for table %q", m.Name, table)
 	}
-	m.Tables, m.Convert[table] = append(m.Tables, table), convert
+	m.Tables = append(m.Tables, table)
+	m.Convert[table] = convert
 	return nil
 }
 

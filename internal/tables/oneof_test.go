@@ -14,7 +14,8 @@ import (
 func TestPutReplacesAnUnknownMemberOfAOneof(t *testing.T) {
 	c := NewCatalog()
 	_ = c.AddTable("lists", new(structpb.ListValue).ProtoReflect().Type())
-	release, later := schema.Describe(c.Tables), schema.Describe(c.Tables)
+	release := schema.Describe(c.Tables)
+	later := schema.Describe(c.Tables)
 	later.Tables[0].Fields = append(later.Tables[0].Fields,
 		&pb.FieldSchema{Path: "1.20", Type: "bool", Oneof: "google.protobuf.Value.kind"})
 	db := New(c)

@@ -66,13 +66,15 @@ func (s *DB) repin(tx *Tx) {
 	s.live.readers++
 	p := &pin{Allowance: tx.view.pin.Allowance, tx: tx, number: s.pinCount}
 	p.view.Store(s.live)
-	s.pins, tx.view = append(s.pins, p), &view{pin: p, readers: 1}
+	s.pins = append(s.pins, p)
+	tx.view = &view{pin: p, readers: 1}
 	tx.owned.Store(s.Owned())
 }
 
 // failIfExpired must follow each read of v, which may be nil. The caller must hold tx.mu.
 func (tx *Tx) failIfExpired(v *view) (failed bool) {
-	if failed = v != nil && v.pin != nil && v.pin.view.Load() == expiredView; failed {
+	failed = v != nil && v.pin != nil && v.pin.view.Load() == expiredView
+	if failed {
 		tx.err = errExpired
 	}
 	return failed
@@ -142,7 +144,10 @@ func (s *DB) expireIf(match func(*pin) bool) {
 		}
 		p.Account.Add(-p.charged)
 		p.view.Store(expiredView)
-		if p.byOldest, p.empty, s.pins = nil, nil, slices.Delete(s.pins, i, i+1); i > 0 {
+		p.byOldest = nil
+		p.empty = nil
+		s.pins = slices.Delete(s.pins, i, i+1)
+		if i > 0 {
 			s.enforce(s.pins[i-1].Allowance)
 		}
 	}

@@ -24,7 +24,9 @@ func putLarge(t *testing.T, s *DB, key string) {
 }
 
 func TestLongReadsAreChargedOnceForEachFormerRow(t *testing.T) {
-	s, a, random := newStore(t), allowance(math.MaxInt), rand.New(rand.NewPCG(1, 1))
+	s := newStore(t)
+	a := allowance(math.MaxInt)
+	random := rand.New(rand.NewPCG(1, 1))
 	type read struct {
 		*Tx
 		versions [3]int
@@ -71,7 +73,8 @@ func TestLongReadsAreChargedOnceForEachFormerRow(t *testing.T) {
 }
 
 func TestRowThatIsOftenEmptyIsChargedOnce(t *testing.T) {
-	s, a := filledStore(t, 1000, "t"), allowance(math.MaxInt)
+	s := filledStore(t, 1000, "t")
+	a := allowance(math.MaxInt)
 	change := func(f func(*Tx)) {
 		tx := s.Begin(nil)
 		f(tx)
@@ -93,7 +96,8 @@ func TestRowThatIsOftenEmptyIsChargedOnce(t *testing.T) {
 }
 
 func TestOldestLongReadsOfAnAllowanceExpire(t *testing.T) {
-	s, a := newStore(t, "a", "b"), allowance(3e6)
+	s := newStore(t, "a", "b")
+	a := allowance(3e6)
 	putLarge(t, s, "a")
 	other := s.BeginLongRead(nil, allowance(3e6))
 	var reads []*Tx

@@ -123,7 +123,9 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 	}
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	if c.view, c.commits = tx.view, tx.commits; tx.size > 0 {
+	c.view = tx.view
+	c.commits = tx.commits
+	if tx.size > 0 {
 		c.writes = tx.cloneWrites(q.Index != nil)
 	}
 	if c.view != nil && c.view.pin != nil { // the scan may outlast a Refresh
@@ -132,7 +134,8 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 		tx.db.mu.Unlock()
 	}
 	if q.Key == "" {
-		if c.owned = tx.Owned(); tx.scope != nil {
+		c.owned = tx.Owned()
+		if tx.scope != nil {
 			return c, c.owned.CheckScan(*tx.scope)
 		}
 	}
@@ -200,7 +203,8 @@ func (c *cursor) match(values []any, scanned string) (s span, isOpen bool, _ err
 	if len(values) > len(columns)+1 {
 		return s, false, fmt.Errorf("%d values for %d index fields and the row key", len(values), len(columns))
 	}
-	id, ok := slices.Clone(c.prefix), false
+	id := slices.Clone(c.prefix)
+	ok := false
 	for i, value := range values[:min(len(values), len(columns))] {
 		if id, ok = columns[i].appendValue(id, value); !ok {
 			return s, false, fmt.Errorf("field %q cannot have this value of type %T", c.index.Fields[i], value)
@@ -236,7 +240,8 @@ func (tx *Tx) next(c *cursor) (r record) {
 	if c.commits != tx.commits {
 		c.writes = nil
 	}
-	if r = tx.db.first(c.view, c.span, c.reverse); tx.failIfExpired(c.view) {
+	r = tx.db.first(c.view, c.span, c.reverse)
+	if tx.failIfExpired(c.view) {
 		return record{}
 	}
 	if w := c.first(c.writes, c.reverse); w.id != "" && (r.id == "" || w.id == r.id || (w.id < r.id) != c.reverse) {
@@ -246,7 +251,8 @@ func (tx *Tx) next(c *cursor) (r record) {
 	switch {
 	case r.id == "":
 	case c.reverse:
-		c.hi, passed.lo = r.id, r.id
+		c.hi = r.id
+		passed.lo = r.id
 	default:
 		c.lo = r.id + "\x00"
 		passed.hi = c.lo

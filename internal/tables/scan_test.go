@@ -65,7 +65,8 @@ func compareParts(q Query, a, b []any) (c int) {
 		case int32:
 			c = cmp.Compare(v, a[i].(int32))
 		case string:
-			if c = cmp.Compare(a[i].(string), v); q.Index == nil && q.Key == "" {
+			c = cmp.Compare(a[i].(string), v)
+			if q.Index == nil && q.Key == "" {
 				c = cmp.Or(cmp.Compare(slot.Of(a[i].(string)), slot.Of(v)), c)
 			}
 		}
@@ -134,7 +135,8 @@ func TestScansMatchModel(t *testing.T) {
 		before := maps.Clone(m)
 		var got []string
 		for key, row := range tx.Scan(q, func() proto.Message { return new(typepb.Field) }) {
-			if got = append(got, key); !proto.Equal(row, before[key]) {
+			got = append(got, key)
+			if !proto.Equal(row, before[key]) {
 				t.Fatalf("%+v: row %q is %v, want %v", q, key, row, before[key])
 			}
 			if mayWrite && random.IntN(8) == 0 {
@@ -147,7 +149,10 @@ func TestScansMatchModel(t *testing.T) {
 	}
 	committed := model{}
 	for range 300 {
-		tx, pending, view, viewed := s.Begin(nil), maps.Clone(committed), s.BeginRead(nil), committed
+		tx := s.Begin(nil)
+		pending := maps.Clone(committed)
+		view := s.BeginRead(nil)
+		viewed := committed
 		for range random.IntN(8) {
 			write(tx, pending)
 			check(tx, pending, true)
@@ -197,8 +202,10 @@ func everyKind(t *testing.T) *dynamicpb.Message {
 }
 
 func TestIndexSortsEveryKindOfField(t *testing.T) {
-	int32s, uint32s := []any{int32(math.MinInt32), int32(-1), nil, int32(255)}, []any{nil, uint32(1), ^uint32(0)}
-	int64s, uint64s := []any{int64(math.MinInt64), int64(-1), nil, int64(1 << 40)}, []any{nil, uint64(1), ^uint64(0)}
+	int32s := []any{int32(math.MinInt32), int32(-1), nil, int32(255)}
+	uint32s := []any{nil, uint32(1), ^uint32(0)}
+	int64s := []any{int64(math.MinInt64), int64(-1), nil, int64(1 << 40)}
+	uint64s := []any{nil, uint64(1), ^uint64(0)}
 	for name, ascending := range map[string][]any{ // nil leaves the field unset
 		"int32": int32s, "sint32": int32s, "sfixed32": int32s, "uint32": uint32s, "fixed32": uint32s,
 		"int64": int64s, "sint64": int64s, "sfixed64": int64s, "uint64": uint64s, "fixed64": uint64s,
@@ -212,10 +219,13 @@ func TestIndexSortsEveryKindOfField(t *testing.T) {
 		"duration": {-time.Second - 1, -time.Second, time.Duration(-1), nil, time.Hour},
 		"preset":   {int32(6), nil, int32(8)},
 	} {
-		up, down, row := &Index{"t", 0, []string{name}}, &Index{"t", 0, []string{"-" + name}}, everyKind(t)
+		up := &Index{"t", 0, []string{name}}
+		down := &Index{"t", 0, []string{"-" + name}}
+		row := everyKind(t)
 		s, err := indexedDB(row, up, down)
 		must(t, err)
-		tx, field := s.Begin(nil), row.Descriptor().Fields().ByName(protoreflect.Name(name))
+		tx := s.Begin(nil)
+		field := row.Descriptor().Fields().ByName(protoreflect.Name(name))
 		var want []string
 		for i, value := range ascending {
 			switch v := value.(type) {
@@ -253,7 +263,9 @@ func TestEmptyRowKeyIsNoBound(t *testing.T) {
 	tx.Put("t", "a/1", new(typepb.Type))
 	for _, q := range []Query{{After: []any{""}}, {Before: []any{""}}, {Index: x, After: []any{"", ""}},
 		{Index: x, Equal: []any{""}, After: []any{""}, Before: []any{""}}} {
-		if q.Table, q.Key = "t", "a"; len(keysOf(tx, q)) != 1 {
+		q.Table = "t"
+		q.Key = "a"
+		if len(keysOf(tx, q)) != 1 {
 			t.Errorf("%+v skips the row: %v", q, tx.Err())
 		}
 	}
@@ -330,11 +342,13 @@ func TestIndexIsNotReplicated(t *testing.T) {
 
 func TestScanContinuesInCommittedRows(t *testing.T) {
 	s := newStore(t, "a/1", "a/3")
-	stream, other := s.Begin([]string{"a"}), s.Begin([]string{"a"})
+	stream := s.Begin([]string{"a"})
+	other := s.Begin([]string{"a"})
 	stream.Put("t", "a/4", text(""))
 	var got []string
 	for key := range stream.Rows(Query{Table: "t", Key: "a"}) {
-		if got = append(got, key); len(got) == 1 {
+		got = append(got, key)
+		if len(got) == 1 {
 			must(t, s.Apply(stream.TakeWrites()))
 			other.Put("t", "a/2", text(""))
 			other.Delete("t", "a/4")
@@ -350,11 +364,13 @@ func TestEndedReadsAndScansMakeNoWriteCopyNodes(t *testing.T) {
 	s := filledStore(t, 1000, "t")
 	tx := s.Begin(nil)
 	tx.Put("t", "1/x", text(""))
-	writes, before := tx.TakeWrites(), s.live.rows
+	writes := tx.TakeWrites()
+	before := s.live.rows
 	read := s.BeginRead([]string{"1"})
 	read.End()
 	keysOf(tx, Query{Table: "t", Key: "1"})
-	if must(t, s.Apply(writes)); s.live.rows != before {
+	must(t, s.Apply(writes))
+	if s.live.rows != before {
 		t.Error("the write copied the tree")
 	}
 	if read.Get("t", "1/x", newText()) || read.Err() == nil {
@@ -380,12 +396,14 @@ func TestReadsSeeOneStateDuringWrites(t *testing.T) {
 		})
 		wg.Go(func() {
 			for range 200 {
-				tx, values := s.BeginRead([]string{key}), map[string]int{}
+				tx := s.BeginRead([]string{key})
+				values := map[string]int{}
 				for _, value := range tx.Rows(Query{Table: "t", Key: key, Index: x}) {
 					values[string(value)]++
 					runtime.Gosched()
 				}
-				if tx.End(); len(values) > 0 && !slices.Equal(slices.Collect(maps.Values(values)), []int{70}) {
+				tx.End()
+				if len(values) > 0 && !slices.Equal(slices.Collect(maps.Values(values)), []int{70}) {
 					t.Errorf("a scan counted the values %v, want one 70 times", values)
 				}
 			}

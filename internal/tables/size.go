@@ -21,7 +21,8 @@ func footprint(id rowID, value []byte) int {
 	if value == nil {
 		return 0
 	}
-	n, overhead := len(id)+len(value), rowOverhead
+	n := len(id) + len(value)
+	overhead := rowOverhead
 	if id[0] == 0 { // an entry shares the value of its row
 		n = len(id)
 	} else if strings.HasPrefix(string(id), Reserved) {

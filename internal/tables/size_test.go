@@ -15,7 +15,8 @@ import (
 func indexedCatalog(t *testing.T) *Catalog {
 	c, err := Declare(DeclareFunc(func(c *Catalog) error {
 		value := (*wrapperspb.StringValue)(nil).ProtoReflect().Type()
-		_, _ = c.AddTable("plain", value), c.AddTable("indexed", value)
+		_ = c.AddTable("plain", value)
+		_ = c.AddTable("indexed", value)
 		return c.AddIndex(&Index{Table: "indexed", Fields: []string{"value"}})
 	}))
 	if err != nil {
@@ -52,10 +53,12 @@ func TestFootprintApproximatesTheHeap(t *testing.T) {
 		{"plain", "%d", 20_000, 0}, {"plain", "log/%08d", 20_000, 0}, {"plain", "%d", 10_000, 130},
 		{"indexed", "%d", 10_000, 20}, {"plain", "%d", 200, 24 << 10},
 	} {
-		db, before := New(indexedCatalog(t)), heap()
+		db := New(indexedCatalog(t))
+		before := heap()
 		putRows(t, db, tt.table, tt.keyFormat, tt.rows, tt.size)
 		ratio := float64(heap()-before) / float64(db.Footprint())
-		if t.Logf("%+v: the heap is %.2f times the footprint", tt, ratio); ratio < 0.5 || ratio > 1.1 {
+		t.Logf("%+v: the heap is %.2f times the footprint", tt, ratio)
+		if ratio < 0.5 || ratio > 1.1 {
 			t.Fail()
 		}
 	}
@@ -69,7 +72,9 @@ func TestFootprintDependsOnlyOnTheRows(t *testing.T) {
 	}
 	putRows(t, db, "indexed", "%d", 10, 100)
 	putRows(t, db, "indexed", "%d", 5, 10)
-	checkpoint, restored, bySlot := encode(t, db), New(db.Catalog()), 0
+	checkpoint := encode(t, db)
+	restored := New(db.Catalog())
+	bySlot := 0
 	measured, err := db.Catalog().Measure(bytes.NewReader(checkpoint))
 	if err != nil || restored.Restore(bytes.NewReader(checkpoint)) != nil {
 		t.Fatal("cannot read the checkpoint:", err)
@@ -80,7 +85,8 @@ func TestFootprintDependsOnlyOnTheRows(t *testing.T) {
 	if want := db.Footprint(); measured != want || restored.Footprint() != want || bySlot != want {
 		t.Errorf("measured %d, restored %d, by slot %d; want %d", measured, restored.Footprint(), bySlot, want)
 	}
-	if db.DeleteSlots(slot.All()); db.Footprint() != 0 {
+	db.DeleteSlots(slot.All())
+	if db.Footprint() != 0 {
 		t.Errorf("%d bytes remain without rows", db.Footprint())
 	}
 }

@@ -41,7 +41,8 @@ func rowsIn(rows *tree, slots *slot.Set) iter.Seq2[rowID, []byte] {
 func tableRows(rows *tree, table string, slots *slot.Set, key, after string) iter.Seq2[rowID, []byte] {
 	return func(yield func(rowID, []byte) bool) {
 		for id := range slots.All() {
-			prefix, more := firstRowID(table, id), true
+			prefix := firstRowID(table, id)
+			more := true
 			if key != "" && id != slot.Of(key) {
 				continue
 			} else if key != "" {
@@ -69,7 +70,8 @@ func tableRows(rows *tree, table string, slots *slot.Set, key, after string) ite
 func tablesOf(rows *tree) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		for table := ""; ; {
-			after, found := table, false
+			after := table
+			found := false
 			rows.Ascend(rowID(after+"\x01"), func(id rowID, _ []byte) bool {
 				table, _ = id.split()
 				found = true
@@ -89,7 +91,8 @@ func (s *DB) Export(slots *slot.Set) iter.Seq[Writes] {
 	return func(yield func(Writes) bool) {
 		var w Writes
 		for id, value := range rowsIn(rows, slots) {
-			if w = (record{id, value}).appendTo(w[:0]); !yield(w) {
+			w = (record{id, value}).appendTo(w[:0])
+			if !yield(w) {
 				return
 			}
 		}
@@ -139,7 +142,8 @@ func Filter(w Writes, slots *slot.Set) (Writes, error) {
 		if err != nil {
 			return nil, fmt.Errorf("decode table writes: %w", err)
 		}
-		if w = rest; slots.Has(r.id.slot()) && !IsGroupTable(string(r.id)) {
+		w = rest
+		if slots.Has(r.id.slot()) && !IsGroupTable(string(r.id)) {
 			kept = r.appendTo(kept)
 		}
 	}

@@ -39,8 +39,10 @@ func slotsExceptEvery(n slot.ID) *slot.Set {
 }
 
 func TestExportAndDeleteCoverEveryTable(t *testing.T) {
-	source, moving := filledStore(t, 500, "a", "a\x01", "ab", "\x01"), slotsExceptEvery(2)
-	before, rows := source.Sizes(), source.Export(moving)
+	source := filledStore(t, 500, "a", "a\x01", "ab", "\x01")
+	moving := slotsExceptEvery(2)
+	before := source.Sizes()
+	rows := source.Export(moving)
 	source.DeleteSlots(moving)
 	target := filledStore(t, 0, "a", "a\x01", "ab", "\x01")
 	for row := range rows {
@@ -48,7 +50,8 @@ func TestExportAndDeleteCoverEveryTable(t *testing.T) {
 			t.Fatalf("exported %q; Filter = %q, %v", row, kept, err)
 		}
 	}
-	stayed, moved := source.Sizes(), target.Sizes()
+	stayed := source.Sizes()
+	moved := target.Sizes()
 	for id, size := range before {
 		if has, lacks := moved[id], stayed[id]; moving.Has(slot.ID(id)) && (has != size || lacks != 0) ||
 			!moving.Has(slot.ID(id)) && (has != 0 || lacks != size) {
@@ -69,7 +72,8 @@ func TestDeleteSlotsFreesMemory(t *testing.T) {
 	full := heap()
 	s.DeleteSlots(slotsExceptEvery(4))
 	share := (heap() - empty) / (full - empty)
-	if t.Logf("a quarter of the slots takes %.2f of the memory", share); share > 0.35 {
+	t.Logf("a quarter of the slots takes %.2f of the memory", share)
+	if share > 0.35 {
 		t.Error("want at most 0.35")
 	}
 	runtime.KeepAlive(s)

@@ -125,7 +125,8 @@ func (tx *Tx) expire(key string) {
 
 // TakeTimer deletes the row of a timer that fires. For a TTL it also deletes the expired row.
 func (tx *Tx) TakeTimer(table, key string) {
-	if tx.PutRow(Row{Table: table, Key: key}); table == TTLTable {
+	tx.PutRow(Row{Table: table, Key: key})
+	if table == TTLTable {
 		tx.expire(key)
 	}
 }

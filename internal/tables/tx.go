@@ -73,12 +73,14 @@ func (tx *Tx) End() {
 	if tx.view == nil {
 		return
 	}
-	if tx.db.unpin(tx.view); tx.view.pin != nil { // an abandoned scan may hold an earlier pin
+	tx.db.unpin(tx.view)
+	if tx.view.pin != nil { // an abandoned scan may hold an earlier pin
 		tx.db.mu.Lock()
 		tx.db.expireIf(func(p *pin) bool { return p.tx == tx })
 		tx.db.mu.Unlock()
 	}
-	tx.view, tx.err = nil, cmp.Or(tx.err, errEnded)
+	tx.view = nil
+	tx.err = cmp.Or(tx.err, errEnded)
 }
 
 // WithScope makes a scan fail unless it covers scope, and returns tx. Call it before tx is used.
@@ -125,7 +127,8 @@ func (tx *Tx) Fail(err error) {
 	if first {
 		tx.err = err
 	}
-	if tx.mu.Unlock(); first && tx.OnFail != nil {
+	tx.mu.Unlock()
+	if first && tx.OnFail != nil {
 		tx.OnFail(err)
 	}
 }
@@ -240,7 +243,8 @@ func (tx *Tx) buffer(r record) {
 	if old, replaced := tx.writes.set(r); replaced {
 		tx.size -= record{r.id, old}.size()
 	}
-	if tx.size += r.size(); tx.size > MaxWrites {
+	tx.size += r.size()
+	if tx.size > MaxWrites {
 		tx.err = status.Errorf(codes.ResourceExhausted,
 			"understudy: the call's table writes exceed %d bytes; split the work into several calls", MaxWrites)
 	}
@@ -263,7 +267,9 @@ func (tx *Tx) TakeWrites() Writes {
 			w = record{id, value}.appendTo(w)
 		}
 	}
-	tx.writes, tx.entries, tx.size = writeSet{}, nil, 0
+	tx.writes = writeSet{}
+	tx.entries = nil
+	tx.size = 0
 	tx.commits++
 	return w
 }

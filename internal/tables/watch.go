@@ -34,10 +34,13 @@ func (tx *Tx) TakeReads() *Reads {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	r := tx.reads
-	if tx.reads = nil; r == nil {
+	tx.reads = nil
+	if r == nil {
 		return nil
 	}
-	if r.view, r.owned = tx.view, tx.Owned(); r.view != nil {
+	r.view = tx.view
+	r.owned = tx.Owned()
+	if r.view != nil {
 		tx.db.mu.Lock()
 		r.view.readers++
 		tx.db.mu.Unlock()
@@ -73,13 +76,15 @@ func (r *Reads) add(s span) {
 
 // nearest returns the position of the closest span in the table or index of id, or -1.
 func (r *Reads) nearest(id rowID) int {
-	best, longest := -1, strings.IndexByte(string(id), 0)
+	best := -1
+	longest := strings.IndexByte(string(id), 0)
 	if longest == 0 {
 		longest = 4 // the number of the index
 	}
 	for i, s := range r.spans {
 		if n := len(commonPrefix(id, s.lo)); n > longest {
-			best, longest = i, n
+			best = i
+			longest = n
 		}
 	}
 	return best
@@ -114,7 +119,8 @@ func (s *DB) IsOutdated(r *Reads) bool {
 	defer s.unpin(r.view)
 	return owned != r.owned || now != r.view && slices.ContainsFunc(r.spans, func(rest span) bool {
 		for {
-			was, is := s.first(r.view, rest, false), s.first(now, rest, false)
+			was := s.first(r.view, rest, false)
+			is := s.first(now, rest, false)
 			if differs := was.id != is.id || !bytes.Equal(was.value, is.value); differs || was.id == "" {
 				return differs
 			}
@@ -184,7 +190,8 @@ func (w *Watch) Stop() {
 	for _, span := range w.spans {
 		prefix := commonPrefix(span.lo, span.hi)
 		rest := slices.DeleteFunc(all.byPrefix[prefix], func(s watchedSpan) bool { return s.watch == w })
-		if all.byPrefix[prefix] = rest; len(rest) == 0 {
+		all.byPrefix[prefix] = rest
+		if len(rest) == 0 {
 			delete(all.byPrefix, prefix)
 		}
 		all.count(len(prefix), -1)
@@ -208,7 +215,10 @@ func (all *watches) count(bytes, spans int) {
 	i := slices.IndexFunc(all.lengths, func(l prefixLength) bool { return l.bytes == bytes })
 	if i < 0 {
 		all.lengths = append(all.lengths, prefixLength{bytes, spans})
-	} else if all.lengths[i].spans += spans; all.lengths[i].spans == 0 {
+		return
+	}
+	all.lengths[i].spans += spans
+	if all.lengths[i].spans == 0 {
 		all.lengths = slices.Delete(all.lengths, i, i+1)
 	}
 }
@@ -221,7 +231,8 @@ func (all *watches) observe(r record, old []byte, before record) {
 		}
 		for _, s := range all.byPrefix[r.id[:l.bytes]] {
 			if w := s.watch; s.contains(r.id) && w.observe(r, old, before) && !w.isDue {
-				w.isDue, all.due = true, append(all.due, w)
+				w.isDue = true
+				all.due = append(all.due, w)
 			}
 		}
 	}
@@ -239,14 +250,16 @@ func (w *Watch) observe(r record, old []byte, before record) bool {
 	initial, differed := w.differing[r.id]
 	if differed && isSame(initial, r.value) {
 		w.charge(-retainedSize(r.id, initial))
-		if delete(w.differing, r.id); len(w.differing) == 0 {
+		delete(w.differing, r.id)
+		if len(w.differing) == 0 {
 			clear(w.undo)
 			w.charge(-w.bytes)
 		}
 		return true
 	}
 	if w.differing == nil {
-		w.differing, w.undo = map[rowID][]byte{}, map[rowID][]byte{}
+		w.differing = map[rowID][]byte{}
+		w.undo = map[rowID][]byte{}
 	}
 	if !differed {
 		w.differing[r.id] = old
@@ -265,7 +278,9 @@ func (s *DB) unlockAndNotify() {
 	due := s.watches.due
 	changes := make([]int, len(due))
 	for i, w := range due {
-		changes[i], w.changes, w.isDue = w.changes, 0, false
+		changes[i] = w.changes
+		w.changes = 0
+		w.isDue = false
 	}
 	s.watches.due = nil
 	s.mu.Unlock()
@@ -297,7 +312,8 @@ func (s *DB) Rewind(undo Writes) (past *DB, resume func(*Watch), err error) {
 	now, _ := s.pin()
 	past = &DB{catalog: s.catalog, live: &view{}}
 	s.mu.Lock()
-	past.live.rows, past.live.entries = now.rows.Copy(), now.entries.Copy()
+	past.live.rows = now.rows.Copy()
+	past.live.entries = now.entries.Copy()
 	s.mu.Unlock()
 	return past, func(w *Watch) {
 		s.mu.Lock()

@@ -12,7 +12,8 @@ import (
 func randomReader(r *rand.Rand, x *Index, key func() string, reads int) func(*Tx) string {
 	var steps []func(*Tx) string
 	for range reads {
-		row, limit := key(), 1+r.IntN(3)
+		row := key()
+		limit := 1 + r.IntN(3)
 		q := Query{Table: "t", Key: row[:1], Reverse: r.IntN(2) == 0}
 		switch r.IntN(3) {
 		case 0:
@@ -29,7 +30,9 @@ func randomReader(r *rand.Rand, x *Index, key func() string, reads int) func(*Tx
 		steps = append(steps, func(tx *Tx) (found string) {
 			n := 0
 			for key, value := range tx.Rows(q) {
-				if found, n = fmt.Sprint(found, key, value), n+1; n == limit {
+				found = fmt.Sprint(found, key, value)
+				n = n + 1
+				if n == limit {
 					break
 				}
 			}
@@ -48,20 +51,24 @@ func randomReader(r *rand.Rand, x *Index, key func() string, reads int) func(*Tx
 func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(200) {
-		r, x := rand.New(rand.NewPCG(seed, 0)), &Index{Table: "t", Depth: 1, Fields: []string{"number"}}
+		r := rand.New(rand.NewPCG(seed, 0))
+		x := &Index{Table: "t", Depth: 1, Fields: []string{"number"}}
 		db, err := indexedDB(new(typepb.Field), x)
 		if err != nil {
 			t.Fatal(err)
 		}
-		keys, reads := 4, 1+r.IntN(3)
+		keys := 4
+		reads := 1 + r.IntN(3)
 		isExact := seed%100 > 0
 		if !isExact {
-			keys, reads = 1000, 5*maxSpans
+			keys = 1000
+			reads = 5 * maxSpans
 		}
 		key := func() string { return fmt.Sprintf("%c/%d", 'a'+r.IntN(2), r.IntN(keys)) }
 		write := func() {
 			tx := db.Begin(nil)
-			if tx.Delete("t", key()); r.IntN(3) > 0 {
+			tx.Delete("t", key())
+			if r.IntN(3) > 0 {
 				tx.Put("t", key(), &typepb.Field{Number: r.Int32N(3), Packed: r.IntN(4) == 0})
 			}
 			if err := db.Apply(tx.TakeWrites()); err != nil {
@@ -106,7 +113,8 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 				resume(w)
 			}
 		}
-		if w.Stop(); len(db.watches.byPrefix)+len(db.watches.lengths) > 0 {
+		w.Stop()
+		if len(db.watches.byPrefix)+len(db.watches.lengths) > 0 {
 			t.Fatalf("seed %d: Stop has left %+v", seed, db.watches)
 		}
 	}

@@ -15,7 +15,8 @@ func TestDefaultsAreDocumented(t *testing.T) {
 	}
 	set := reflect.ValueOf(Set{})
 	for i := range set.NumMethod() {
-		name, method := set.Type().Method(i).Name, set.Method(i)
+		name := set.Type().Method(i).Name
+		method := set.Method(i)
 		rtt := []reflect.Value{reflect.ValueOf(time.Duration(0))}
 		want := method.Call(rtt[:method.Type().NumIn()])[0].Interface()
 		row := regexp.MustCompile(`(?m)^\| .Set\.` + name + `. \|.*\| (\d+) (m?s) \|$`).FindStringSubmatch(string(page))

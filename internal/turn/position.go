@@ -28,17 +28,26 @@ type Position struct {
 func (p *Position) Reset(order orderstate.OrderInfo, secret []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.order, p.secret, p.rand, p.effects = order, secret, nil, 0
+	p.order = order
+	p.secret = secret
+	p.rand = nil
+	p.effects = 0
 }
 
 // CopyFrom moves p to other's turn, continuing its random sequence and its effect numbers.
 func (p *Position) CopyFrom(other *Position) {
 	other.mu.Lock()
-	order, secret, rand, effects := other.order, other.secret, other.rand, other.effects
+	order := other.order
+	secret := other.secret
+	rand := other.rand
+	effects := other.effects
 	other.mu.Unlock()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.order, p.secret, p.rand, p.effects = order, secret, rand, effects
+	p.order = order
+	p.secret = secret
+	p.rand = rand
+	p.effects = effects
 }
 
 // OrderNum returns the order number of the turn's log entry.

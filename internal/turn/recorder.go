@@ -49,7 +49,8 @@ func (r *Recorder) Record(write []byte, change func() error) error {
 	if err := change(); err != nil {
 		return err
 	}
-	r.writes, r.free = append(r.writes, bytes.Clone(write)), r.free-size
+	r.writes = append(r.writes, bytes.Clone(write))
+	r.free = r.free - size
 	return nil
 }
 

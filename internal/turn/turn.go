@@ -52,8 +52,10 @@ func New(method string, order orderstate.OrderInfo, secret []byte) *Turn {
 
 // Init is like New for a zero Turn.
 func (t *Turn) Init(method string, order orderstate.OrderInfo, secret []byte) {
-	t.method, t.Position = method, &t.position
-	t.position.secret, t.position.order = secret, order
+	t.method = method
+	t.Position = &t.position
+	t.position.secret = secret
+	t.position.order = order
 }
 
 // Streaming implements the streaming functions of package understudy, which documents them.
@@ -76,7 +78,8 @@ func NewStreaming(method string, pos *Position, stream Streaming) *Turn {
 // concurrently with other handlers. now returns the group's time.
 func NewStreamingRead(method string, stream Streaming, now func() time.Time) *Turn {
 	t := NewRead(method, orderstate.OrderInfo{})
-	t.stream, t.position.clock = stream, now
+	t.stream = stream
+	t.position.clock = now
 	return t
 }
 
@@ -197,7 +200,8 @@ func (t *Turn) Metadata() (header, trailer metadata.MD) {
 func (t *Turn) RestoreMetadata(header, trailer metadata.MD) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.header, t.trailer = header, trailer
+	t.header = header
+	t.trailer = trailer
 }
 
 // CheckMetadata rejects metadata that gRPC or a checkpoint cannot encode. Such metadata would be

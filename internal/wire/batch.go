@@ -22,7 +22,8 @@ func unmarshalRequest(req *pb.AttachRequest, b []byte) error {
 	for _, rest, ok := cutFrame(b); ok && n < maxSharedFrames; _, rest, ok = cutFrame(rest) {
 		n++
 	}
-	frames, method := make([]pb.Frame, n), ""
+	frames := make([]pb.Frame, n)
+	method := ""
 	req.Frames = make([]*pb.Frame, 0, n)
 	for i := range frames {
 		f := &frames[i]
@@ -30,7 +31,9 @@ func unmarshalRequest(req *pb.AttachRequest, b []byte) error {
 		if !decodeFrame(f, encoded, method) {
 			break
 		}
-		req.Frames, method, b = append(req.Frames, f), f.Method, rest
+		req.Frames = append(req.Frames, f)
+		method = f.Method
+		b = rest
 	}
 	return proto.UnmarshalOptions{Merge: true}.Unmarshal(b, req)
 }
@@ -54,7 +57,9 @@ func decodeFrame(f *pb.Frame, b []byte, method string) bool {
 	var name, message []byte
 	var level, relay uint64
 	for len(b) > 0 {
-		tag, value, n := b[0], b[1:], -1
+		tag := b[0]
+		value := b[1:]
+		n := -1
 		switch tag {
 		case 1<<3 | fixed:
 			f.Group, n = protowire.ConsumeFixed64(value)
@@ -65,8 +70,10 @@ func decodeFrame(f *pb.Frame, b []byte, method string) bool {
 		case 4<<3 | varint:
 			f.Outstanding, n = protowire.ConsumeVarint(value)
 		case 5<<3 | delimited:
-			if name, n = protowire.ConsumeBytes(value); string(name) != method {
-				if method = string(name); !utf8.ValidString(method) {
+			name, n = protowire.ConsumeBytes(value)
+			if string(name) != method {
+				method = string(name)
+				if !utf8.ValidString(method) {
 					return false
 				}
 			}
@@ -87,6 +94,8 @@ func decodeFrame(f *pb.Frame, b []byte, method string) bool {
 		}
 		b = value[n:]
 	}
-	f.Message, f.Level, f.Relay = bytes.Clone(message), pb.Level(level), protowire.DecodeBool(relay)
+	f.Message = bytes.Clone(message)
+	f.Level = pb.Level(level)
+	f.Relay = protowire.DecodeBool(relay)
 	return true
 }

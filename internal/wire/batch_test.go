@@ -22,8 +22,11 @@ func FuzzUnmarshalRequest(f *testing.F) {
 		f.Add(slices.Concat(mixed[:i], []byte{0xff}, mixed[i+1:]))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		got, want, buf := new(pb.AttachRequest), new(pb.AttachRequest), bytes.Clone(b)
-		err, wantErr := unmarshalRequest(got, buf), proto.Unmarshal(b, want)
+		got := new(pb.AttachRequest)
+		want := new(pb.AttachRequest)
+		buf := bytes.Clone(b)
+		err := unmarshalRequest(got, buf)
+		wantErr := proto.Unmarshal(b, want)
 		clear(buf) // the codec reuses it
 		if (err == nil) != (wantErr == nil) || err == nil && !proto.Equal(got, want) {
 			t.Errorf("got %v, %v; want %v, %v", got, err, want, wantErr)

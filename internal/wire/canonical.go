@@ -33,7 +33,8 @@ var deterministic = proto.MarshalOptions{AllowPartial: true, Deterministic: true
 // type is linked into the program. It returns encoded itself if m holds no Any.
 func Canonical(m proto.Message, encoded []byte) []byte {
 	l := layoutOf(m.ProtoReflect().Descriptor())
-	if l.sort(encoded, maxSortDepth); !l.mayHoldAny {
+	l.sort(encoded, maxSortDepth)
+	if !l.mayHoldAny {
 		return encoded
 	}
 	found := false
@@ -129,7 +130,9 @@ func (l *layout) sort(b []byte, depth int) {
 		if inner != nil && depth > 0 {
 			inner.sort(content, depth-1)
 		}
-		sorted, previous, rest = sorted && previous <= number, number, rest[size:]
+		sorted = sorted && previous <= number
+		previous = number
+		rest = rest[size:]
 	}
 	if !sorted {
 		sortFields(b)
@@ -193,7 +196,8 @@ func sortFields(b []byte) {
 	fields := make([]field, 0, 16)
 	for rest := bytes.Clone(b); len(rest) > 0; {
 		number, _, size := protowire.ConsumeField(rest)
-		fields, rest = append(fields, field{number, rest[:size]}), rest[size:]
+		fields = append(fields, field{number, rest[:size]})
+		rest = rest[size:]
 	}
 	slices.SortStableFunc(fields, func(a, b field) int { return cmp.Compare(a.number, b.number) })
 	for _, f := range fields {
@@ -211,7 +215,8 @@ func reencode(t protoreflect.MessageType, encoded []byte, depth int, discardUnkn
 	}
 	visitAny(m, func(a protoreflect.Message) {
 		fields := a.Descriptor().Fields()
-		url, value := fields.ByName("type_url"), fields.ByName("value")
+		url := fields.ByName("type_url")
+		value := fields.ByName("value")
 		if inner, err := protoregistry.GlobalTypes.FindMessageByURL(a.Get(url).String()); err == nil && depth > 0 {
 			a.Set(value, protoreflect.ValueOfBytes(reencode(inner, a.Get(value).Bytes(), depth-1, discardUnknown)))
 		} else if discardUnknown {

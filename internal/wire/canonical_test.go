@@ -61,7 +61,8 @@ func TestCanonicalDoesNotDependOnTheKnownFields(t *testing.T) {
 				t.Fatal(err)
 			}
 			encoded, _ := deterministic.Marshal(other)
-			got, decoded := Canonical(other, encoded), m.ProtoReflect().New().Interface()
+			got := Canonical(other, encoded)
+			decoded := m.ProtoReflect().New().Interface()
 			if err := proto.Unmarshal(got, decoded); err != nil || !bytes.Equal(got, want) || !proto.Equal(decoded, m) {
 				t.Errorf("%T as %T has the canonical form %x (%v), want %x", m, other, got, err, want)
 			}

@@ -80,7 +80,8 @@ func unmarshalChunk(m *pb.FetchCheckpointResponse, b []byte) bool {
 	if size != len(b)-n {
 		return false
 	}
-	m.Chunk, m.BlockingMethod = append(m.Chunk[:0], part...), ""
+	m.Chunk = append(m.Chunk[:0], part...)
+	m.BlockingMethod = ""
 	return true
 }
 

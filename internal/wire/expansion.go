@@ -57,7 +57,8 @@ func newSizer(d protoreflect.MessageDescriptor, seen map[protoreflect.FullName]*
 		}
 		if f.IsList() {
 			size, isVarint := elementSize(f.Kind())
-			c.bytes, c.packed = c.bytes+size, isVarint
+			c.bytes = c.bytes + size
+			c.packed = isVarint
 		}
 		if f.Message() != nil {
 			c.message = newSizer(f.Message(), seen)
@@ -132,16 +133,19 @@ func (s *Sizer) measure(b []byte, depth int) (size int64, rest []byte) {
 		if n < 0 {
 			break
 		}
-		if b = b[n:]; kind == protowire.EndGroupType {
+		b = b[n:]
+		if kind == protowire.EndGroupType {
 			return size, b
 		}
-		c, inner := s.fields[number], int64(0)
+		c := s.fields[number]
+		inner := int64(0)
 		if kind == protowire.StartGroupType && c.message != nil {
 			inner, b = c.message.measure(b, depth-1)
 			size += int64(c.bytes) + inner
 			continue
 		}
-		if n = protowire.ConsumeFieldValue(number, kind, b); n < 0 {
+		n = protowire.ConsumeFieldValue(number, kind, b)
+		if n < 0 {
 			break
 		}
 		if kind == protowire.BytesType && c.message != nil {
@@ -152,7 +156,8 @@ func (s *Sizer) measure(b []byte, depth int) (size int64, rest []byte) {
 				inner += int64(c.bytes) * int64(^x>>7) // the last byte of a varint
 			}
 		}
-		size, b = size+int64(c.bytes)+inner, b[n:]
+		size = size + int64(c.bytes) + inner
+		b = b[n:]
 	}
 	return size, nil
 }

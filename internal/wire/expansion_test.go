@@ -37,7 +37,8 @@ func TestExpansionMatchesTheHeap(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		sizer, decoded := SizerOf(m.ProtoReflect().Descriptor()), m.ProtoReflect().New().Interface()
+		sizer := SizerOf(m.ProtoReflect().Descriptor())
+		decoded := m.ProtoReflect().New().Interface()
 		before := liveHeap()
 		if err := proto.Unmarshal(b, decoded); err != nil {
 			t.Fatal(err)

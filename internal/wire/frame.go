@@ -27,7 +27,8 @@ func Chunks(f *pb.Frame) []*pb.Frame {
 		c := &pb.Frame{Message: rest[:n], RemainingBytes: uint32(len(rest) - n)}
 		if first {
 			c = withoutMessage(f)
-			c.Message, c.RemainingBytes = rest[:n], uint32(len(rest)-n)
+			c.Message = rest[:n]
+			c.RemainingBytes = uint32(len(rest) - n)
 		}
 		chunks = append(chunks, c)
 		rest = rest[n:]
@@ -121,7 +122,8 @@ func (a *Assembler) PendingSeqNum() orderstate.SeqNum {
 // Drop discards the incomplete frame, if any. Add validates and skips its remaining chunks.
 func (a *Assembler) Drop() {
 	if a.partial != nil {
-		a.partial.Message, a.dropped = nil, true
+		a.partial.Message = nil
+		a.dropped = true
 	}
 }
 
@@ -144,8 +146,10 @@ func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 		return nil, errors.New("wire: chunk does not continue the current frame")
 	}
 	if a.dropped {
-		if p.RemainingBytes = f.GetRemainingBytes(); p.RemainingBytes == 0 {
-			a.partial, a.dropped = nil, false
+		p.RemainingBytes = f.GetRemainingBytes()
+		if p.RemainingBytes == 0 {
+			a.partial = nil
+			a.dropped = false
 		}
 		return nil, nil
 	}
@@ -212,6 +216,7 @@ func IsCompleted(calls *pb.CompletedCalls, seqNum uint64) bool {
 	if seqNum <= calls.GetUpTo() {
 		return seqNum > 0
 	}
-	i, above := seqNum-calls.GetUpTo()-1, calls.GetAbove()
+	i := seqNum - calls.GetUpTo() - 1
+	above := calls.GetAbove()
 	return i/8 < uint64(len(above)) && above[i/8]&(1<<(i%8)) != 0
 }

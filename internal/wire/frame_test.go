@@ -258,12 +258,16 @@ func FuzzAssembler(f *testing.F) {
 		var a Assembler
 		var sent []byte
 		for len(data) >= 7 {
-			n, more, what := int(data[0])|int(data[1])<<8,
-				uint32(data[2])|uint32(data[3])<<8|uint32(data[4])<<16|uint32(data[5])<<24, data[6]
+			n := int(data[0]) | int(data[1])<<8
+			more := uint32(data[2]) | uint32(data[3])<<8 | uint32(data[4])<<16 | uint32(data[5])<<24
+			what := data[6]
 			data = data[7:]
 			c := &pb.Frame{Message: pattern(n), RemainingBytes: more}
 			if what&1 != 0 {
-				c.Session, c.SeqNum, c.Outstanding, c.Method = 1, 7, uint64(what>>1), "/m"
+				c.Session = 1
+				c.SeqNum = 7
+				c.Outstanding = uint64(what >> 1)
+				c.Method = "/m"
 			}
 			fresh := a.partial == nil
 			if fresh {

@@ -417,12 +417,14 @@ func rangeFields(b []byte, number func(protowire.Number, uint64), bytes func(pro
 		switch kind {
 		case protowire.VarintType:
 			var v uint64
-			if v, n = protowire.ConsumeVarint(b); n >= 0 {
+			v, n = protowire.ConsumeVarint(b)
+			if n >= 0 {
 				number(field, v)
 			}
 		case protowire.BytesType:
 			var v []byte
-			if v, n = protowire.ConsumeBytes(b); n >= 0 {
+			v, n = protowire.ConsumeBytes(b)
+			if n >= 0 {
 				if err := bytes(field, v); err != nil {
 					return err
 				}

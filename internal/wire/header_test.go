@@ -255,7 +255,9 @@ func FuzzParseHeader(f *testing.F) {
 	f.Add("\x3a\xff\xff\xff\xff\x0f", false)
 	f.Fuzz(func(t *testing.T, value string, inMessage bool) {
 		h := newStreamHeader() // Parse must overwrite existing values
-		h.Session, h.SourceOrderInfo, h.Number = 77, make([]orderstate.Announcement, 3), 7
+		h.Session = 77
+		h.SourceOrderInfo = make([]orderstate.Announcement, 3)
+		h.Number = 7
 		var err error
 		if inMessage {
 			message := protowire.AppendString(protowire.AppendTag(nil, protowire.MaxValidNumber, protowire.BytesType),

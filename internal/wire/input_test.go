@@ -25,7 +25,8 @@ func TestInputPrefixIsValidHeader(t *testing.T) {
 			t.Errorf("%+v: length %d, capacity %d; want equal", in, len(b), cap(b))
 		}
 		front, own, err := SplitHeader(b)
-		h, want := new(pb.Header), &pb.Header{Type: in.Type, Stream: uint64(in.Stream), Number: in.Number,
+		h := new(pb.Header)
+		want := &pb.Header{Type: in.Type, Stream: uint64(in.Stream), Number: in.Number,
 			Accepted: in.Accepted}
 		if err != nil || proto.Unmarshal(front, h) != nil || !proto.Equal(h, want) || !bytes.Equal(own, message) {
 			t.Errorf("%+v: got %v, %q, %v", in, h, own, err)

@@ -58,11 +58,17 @@ func MessageToProto(m orderstate.Message) *pb.LoggedMessage {
 
 // FillMessage is like MessageToProto, but reuses p.
 func FillMessage(p *pb.LoggedMessage, m orderstate.Message) {
-	p.Session, p.SeqNum, p.Outstanding = uint64(m.Session), uint64(m.SeqNum), uint64(m.SeqNum-m.AnsweredUpTo)
+	p.Session = uint64(m.Session)
+	p.SeqNum = uint64(m.SeqNum)
+	p.Outstanding = uint64(m.SeqNum - m.AnsweredUpTo)
 	if body, ok := m.Body.(*Body); ok {
-		p.Method, p.Message, p.IsCommand = body.Method, body.Payload, m.SeqNum == 0
+		p.Method = body.Method
+		p.Message = body.Payload
+		p.IsCommand = m.SeqNum == 0
 	} else {
-		p.Method, p.Message, p.IsCommand = "", m.Nonce[:], false
+		p.Method = ""
+		p.Message = m.Nonce[:]
+		p.IsCommand = false
 	}
 }
 

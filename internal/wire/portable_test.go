@@ -46,7 +46,8 @@ func atEveryDepth(a, b string, check func(a, b uint32)) {
 
 func TestPortableSumIgnoresTheChoicesOfEncoders(t *testing.T) {
 	t.Parallel()
-	name, count := bytesField(1, "name"), varintField(3, 300)
+	name := bytesField(1, "name")
+	count := varintField(3, 300)
 	for choice, m := range map[string][2]string{
 		"order of fields":  {name + count, count + name},
 		"order of a map":   {mapEntry("a", "1") + mapEntry("b", "2"), mapEntry("b", "2") + mapEntry("a", "1")},
@@ -67,7 +68,8 @@ func TestPortableSumIgnoresTheChoicesOfEncoders(t *testing.T) {
 
 func TestPortableSumDependsOnTheValues(t *testing.T) {
 	t.Parallel()
-	first, second := bytesField(5, varintField(3, 1)), bytesField(5, varintField(3, 2))
+	first := bytesField(5, varintField(3, 1))
+	second := bytesField(5, varintField(3, 2))
 	for difference, m := range map[string][2]string{
 		"number":            {varintField(1, 1), varintField(1, 2)},
 		"field":             {varintField(1, 1), varintField(2, 1)},

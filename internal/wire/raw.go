@@ -100,7 +100,8 @@ var _ proto.Message = (*Raw)(nil)
 // parseHeader decodes the header at the start of buf, and returns the rest.
 func (r *Raw) parseHeader(buf []byte) []byte {
 	message, found, err := r.Header.FromMessage(buf)
-	r.HasHeader, r.malformed = found, nil
+	r.HasHeader = found
+	r.malformed = nil
 	if err != nil {
 		r.malformed = new(error) // &err would allocate for valid headers too
 		*r.malformed = err

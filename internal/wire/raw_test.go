@@ -88,7 +88,8 @@ func BenchmarkReceive(b *testing.B) {
 	buf := append(h.Prefix(), make([]byte, 100)...)
 	b.ReportAllocs()
 	for range b.N {
-		r, got := new(Raw), new(Header)
+		r := new(Raw)
+		got := new(Header)
 		r.Init(nil)
 		r.Header = got
 		if err := proto.Unmarshal(buf, r); err != nil || !r.HasHeader {

@@ -129,7 +129,8 @@ func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 	if len(a.Sealed) < macSize {
 		return orderstate.Run{}, fmt.Errorf("%w: run %v has %d bytes", ErrForged, a.Envelope, len(a.Sealed))
 	}
-	packed, tag := a.Sealed[:len(a.Sealed)-macSize], a.Sealed[len(a.Sealed)-macSize:]
+	packed := a.Sealed[:len(a.Sealed)-macSize]
+	tag := a.Sealed[len(a.Sealed)-macSize:]
 	m := s.macs.Get().(*mac)
 	ok := hmac.Equal(tag, m.tag(a.Envelope, packed))
 	s.macs.Put(m)
@@ -182,7 +183,8 @@ func (t *table) find(s orderstate.Session) (int, bool) {
 func (t *table) add(s orderstate.Session) int {
 	i := t.n % tableSize
 	t.n++
-	t.sessions[i], t.last[i] = s, 0
+	t.sessions[i] = s
+	t.last[i] = 0
 	return i
 }
 
@@ -233,7 +235,8 @@ func pack(b []byte, r orderstate.Run) []byte {
 		}
 		b = append(b, byte(o.Digest>>40), byte(o.Digest>>32), byte(o.Digest>>24), byte(o.Digest>>16), byte(o.Digest>>8),
 			byte(o.Digest))
-		t.last[i], time = o.SeqNum, o.Time
+		t.last[i] = o.SeqNum
+		time = o.Time
 	}
 	return b
 }
@@ -290,7 +293,8 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 		if rd.short {
 			return orderstate.Run{}, fmt.Errorf("wire: run %v is malformed at entry %d", e, n)
 		}
-		t.last[i], time = o.SeqNum, o.Time
+		t.last[i] = o.SeqNum
+		time = o.Time
 		r.Entries[n] = o
 	}
 	if len(rd.b) != 0 {
@@ -318,7 +322,8 @@ func (r *reader) byte() byte {
 func (r *reader) uvarint() uint64 {
 	v, n := binary.Uvarint(r.b)
 	if n <= 0 {
-		r.short, r.b = true, nil
+		r.short = true
+		r.b = nil
 		return 0
 	}
 	r.b = r.b[n:]
@@ -328,7 +333,8 @@ func (r *reader) uvarint() uint64 {
 func (r *reader) varint() int64 {
 	v, n := binary.Varint(r.b)
 	if n <= 0 {
-		r.short, r.b = true, nil
+		r.short = true
+		r.b = nil
 		return 0
 	}
 	r.b = r.b[n:]

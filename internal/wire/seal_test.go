@@ -338,7 +338,10 @@ func entriesOf(data []byte) []orderstate.OrderInfo {
 	var entries []orderstate.OrderInfo
 	var last orderstate.OrderInfo
 	for len(data) >= 4 && len(entries) < MaxRun {
-		what, a, b, c := data[0], data[1], data[2], data[3]
+		what := data[0]
+		a := data[1]
+		b := data[2]
+		c := data[3]
 		data = data[4:]
 		o := orderstate.OrderInfo{
 			Kind: orderstate.Kind(what % (3 + lastControl)), Session: orderstate.Session(a),
@@ -346,16 +349,20 @@ func entriesOf(data []byte) []orderstate.OrderInfo {
 			First:  orderstate.Epoch(c % 4), Time: last.Time + int64(c), Digest: uint64(a)<<40 | uint64(b),
 		}
 		if what&0x10 != 0 {
-			o.Session, o.SeqNum = last.Session, last.SeqNum+1
+			o.Session = last.Session
+			o.SeqNum = last.SeqNum + 1
 		}
 		if what&0x20 != 0 {
 			o.Session |= 0xffffffffffffff00
 		}
 		if what&0x40 != 0 {
-			o.SeqNum, o.Time = o.SeqNum<<56, -last.Time
+			o.SeqNum = o.SeqNum << 56
+			o.Time = -last.Time
 		}
 		if what&0x80 != 0 {
-			o.First, o.Time, o.Digest = math.MaxUint64, math.MinInt64, digestMax
+			o.First = math.MaxUint64
+			o.Time = math.MinInt64
+			o.Digest = digestMax
 		}
 		entries = append(entries, o)
 		last = o
@@ -399,7 +406,8 @@ func FuzzUnpack(f *testing.F) {
 func BenchmarkSealClose(b *testing.B) {
 	for _, n := range []int{1, 16, 64} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
-			s, r := testSeal(), run(7, 1000, typicalEntries(n, 4)...)
+			s := testSeal()
+			r := run(7, 1000, typicalEntries(n, 4)...)
 			b.ReportAllocs()
 			for b.Loop() {
 				s.Close(r)
@@ -426,7 +434,8 @@ func BenchmarkSealOpen(b *testing.B) {
 func BenchmarkDigest(b *testing.B) {
 	for _, n := range []int{100, 64 << 10} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
-			s, payload := testSeal(), make([]byte, n)
+			s := testSeal()
+			payload := make([]byte, n)
 			b.SetBytes(int64(n))
 			b.ReportAllocs()
 			for b.Loop() {

@@ -62,7 +62,8 @@ func BenchmarkDisk(b *testing.B) {
 			if err := unix.Fallocate(int(f.Fd()), 0, 0, fileSize); err != nil {
 				b.Skip(err)
 			}
-			group, at := make([]byte, c.size*c.records), int64(0)
+			group := make([]byte, c.size*c.records)
+			at := int64(0)
 			b.SetBytes(int64(len(group)))
 			for b.Loop() {
 				if _, err := f.WriteAt(group, at); err != nil {
@@ -71,7 +72,8 @@ func BenchmarkDisk(b *testing.B) {
 				if err := unix.Fdatasync(int(f.Fd())); err != nil {
 					b.Fatal(err)
 				}
-				if at += int64(len(group)); at+int64(len(group)) > fileSize {
+				at += int64(len(group))
+				if at+int64(len(group)) > fileSize {
 					at = 0
 				}
 			}

@@ -61,7 +61,8 @@ func (j *Journal) CrashRecord() []byte {
 func (c *crashFile) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.closed = true; c.file != nil {
+	c.closed = true
+	if c.file != nil {
 		_ = c.file.Close()
 	}
 }

@@ -8,7 +8,8 @@ import (
 )
 
 func TestCrashRecordSurvivesReopenUnlessCorrupt(t *testing.T) {
-	dir, previous := t.TempDir(), ""
+	dir := t.TempDir()
+	previous := ""
 	for _, record := range []string{"call-42-9f3a61c0 2", "", "corrupted below"} {
 		j, err := Open(dir, Sync)
 		if err != nil {

@@ -278,7 +278,8 @@ func TestUnrelatedDirectoryIsNotModified(t *testing.T) {
 func TestFilePermissionsAreOwnerOnly(t *testing.T) {
 	t.Parallel()
 	for _, exists := range []bool{false, true} {
-		dir, top := filepath.Join(t.TempDir(), "journal"), os.FileMode(0o700)
+		dir := filepath.Join(t.TempDir(), "journal")
+		top := os.FileMode(0o700)
 		if exists {
 			top = 0o755
 			must(t, errors.Join(os.Mkdir(dir, top), os.Chmod(dir, top)))

@@ -42,7 +42,8 @@ func openDurableIndex(d directory) (*durableIndex, error) {
 			return nil, errors.Join(err, f.Close())
 		}
 		if upTo, ok := decodeSlot(b[:n]); ok && upTo >= m.upTo {
-			m.upTo, m.slot = upTo, 1-slot
+			m.upTo = upTo
+			m.slot = 1 - slot
 		}
 	}
 	if !exists {
@@ -64,7 +65,8 @@ func (x *durableIndex) set(upTo uint64) error {
 	if err := x.file.SyncData(); err != nil {
 		return err
 	}
-	x.upTo, x.slot = upTo, 1-x.slot
+	x.upTo = upTo
+	x.slot = 1 - x.slot
 	return nil
 }
 

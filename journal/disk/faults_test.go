@@ -105,7 +105,9 @@ func TestPowerLossAtAnyOperationKeepsDurableData(t *testing.T) {
 		t.Run(d.String(), func(t *testing.T) {
 			t.Parallel()
 			var mu sync.Mutex
-			crashes, ops, stride := 0, 0, testStride(t)
+			crashes := 0
+			ops := 0
+			stride := testStride(t)
 			rng := rand.New(rand.NewPCG(1, 2))
 			h := journaltest.NewWorkload(testOwner, 2)
 			mem := vfs.NewCrashableMem()
@@ -115,7 +117,8 @@ func TestPowerLossAtAnyOperationKeepsDurableData(t *testing.T) {
 				}
 				mu.Lock()
 				defer mu.Unlock()
-				if ops++; ops%stride != 0 || t.Failed() {
+				ops++
+				if ops%stride != 0 || t.Failed() {
 					return nil
 				}
 				for _, kept := range []int{0, 50, 100} {
@@ -147,7 +150,8 @@ func TestFailedOperationIsNeverReportedDurable(t *testing.T) {
 	for _, errno := range []syscall.Errno{syscall.EIO, syscall.ENOSPC} {
 		t.Run(errno.Error(), func(t *testing.T) {
 			t.Parallel()
-			harmless, stride := 0, testStride(t)
+			harmless := 0
+			stride := testStride(t)
 			for i := 1; !t.Failed(); i += stride {
 				failedOp, passed := failNthOp(t, errno, i)
 				if failedOp == "" {
@@ -182,7 +186,8 @@ func failNthOp(t *testing.T, errno syscall.Errno, i int) (failedOp string, passe
 		}
 		mu.Lock()
 		defer mu.Unlock()
-		if ops++; ops != i {
+		ops++
+		if ops != i {
 			return nil
 		}
 		failedOp = fmt.Sprintf("kind %d, %s", op.Kind, op.Path)

@@ -125,7 +125,9 @@ func TestEachFlippedBitIsDetectedOrHarmless(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
 	writeFixture(t, mem)
-	stride, bits, detected := testStride(t), 0, 0
+	stride := testStride(t)
+	bits := 0
+	detected := 0
 	if stride > 1 {
 		stride *= 97 // sample more sparsely, because most bits are alike
 	}
@@ -135,7 +137,8 @@ func TestEachFlippedBitIsDetectedOrHarmless(t *testing.T) {
 		must(t, err)
 		for bit := range len(content) * 8 {
 			footer := strings.HasSuffix(path, ".sst") && bit/8 >= len(content)-53 // can make Pebble panic
-			if bits++; bits%stride != 0 && !footer {
+			bits++
+			if bits%stride != 0 && !footer {
 				continue
 			}
 			left := mem.CrashClone(vfs.CrashCloneCfg{})
@@ -144,7 +147,8 @@ func TestEachFlippedBitIsDetectedOrHarmless(t *testing.T) {
 			b[bit/8] ^= 1 << (bit % 8)
 			what, err := openFlipped(left)
 			if err != nil {
-				if lost++; lost < 4 {
+				lost++
+				if lost < 4 {
 					t.Errorf("bit %d of byte %d of %s: %v", bit%8, bit/8, path, err)
 				}
 			}

@@ -228,7 +228,8 @@ func (e *expectation) check(path string, samples ...*sample) error {
 			return fmt.Errorf("%s was overwritten", path)
 		}
 	}
-	e.checked, e.dirty = sample{}, false
+	e.checked = sample{}
+	e.dirty = false
 	return nil
 }
 
@@ -243,7 +244,9 @@ type guardedFile struct {
 // Write implements vfs.File.
 func (f *guardedFile) Write(b []byte) (int, error) {
 	skip := max(0, len(b)-sampleSize)
-	head, tail := newSample(f.offset, b), newSample(f.offset+int64(skip), b[skip:]) // Write may modify b
+	// Write may modify b
+	head := newSample(f.offset, b)
+	tail := newSample(f.offset+int64(skip), b[skip:])
 	n, err := f.File.Write(b)
 	f.offset += int64(n)
 	if err != nil || n == 0 {
@@ -258,7 +261,8 @@ func (f *guardedFile) Write(b []byte) (int, error) {
 	if !e.dirty {
 		e.checked = e.tail
 	}
-	e.tail, e.dirty = tail, true
+	e.tail = tail
+	e.dirty = true
 	return n, nil
 }
 

@@ -97,7 +97,8 @@ func (h *head) commit(resetAt uint64, checkpoint *checkpointFile, upTo uint64) e
 		case s.ResetAt != resetAt:
 			return errReplaced
 		}
-		s.CompactedTo, s.Checkpoint = max(s.CompactedTo, upTo), checkpoint
+		s.CompactedTo = max(s.CompactedTo, upTo)
+		s.Checkpoint = checkpoint
 		return nil
 	})
 }
@@ -106,13 +107,15 @@ func (h *head) commit(resetAt uint64, checkpoint *checkpointFile, upTo uint64) e
 func (h *head) change(edit func(*state) error) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	next, before := h.state, h.state.Checkpoint
+	next := h.state
+	before := h.state.Checkpoint
 	if err := edit(&next); err != nil {
 		return err
 	}
 	n := h.queue.addChange(func(n uint64) *change {
 		if next.ResetAt == 0 {
-			next.ResetAt, next.CompactedTo = n, n
+			next.ResetAt = n
+			next.CompactedTo = n
 		}
 		next.CompactedTo = min(next.CompactedTo, n)
 		return &change{next.encode(), next.CompactedTo}

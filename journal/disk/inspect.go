@@ -60,7 +60,8 @@ func (d directory) inspect(visit func(journal.Contents, string) error) error {
 	if err != nil {
 		return err
 	}
-	contents.Incarnations, contents.Records = found.state.Incarnations, log.payloads(found.state.CompactedTo)
+	contents.Incarnations = found.state.Incarnations
+	contents.Records = log.payloads(found.state.CompactedTo)
 	if c := found.state.Checkpoint; c != nil {
 		contents.Copied = d.isCopy(c)
 		contents.Checkpoint = func() (journal.File, error) { return d.openCheckpoint(c.Number) }

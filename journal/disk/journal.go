@@ -146,7 +146,8 @@ func (j *Journal) writeLoop() {
 			return
 		}
 		var entries []entry
-		if entries, w.next = j.queue.take(spare); len(entries) > 0 {
+		entries, w.next = j.queue.take(spare)
+		if len(entries) > 0 {
 			if !w.writeAll(entries) {
 				return
 			}
@@ -183,7 +184,8 @@ func (j *Journal) flushLoop() {
 
 // updateIndex syncs the written records and stores their highest number in the durable index.
 func (j *Journal) updateIndex() {
-	upTo, err := j.queue.durableUpTo(), error(nil)
+	upTo := j.queue.durableUpTo()
+	err := error(nil)
 	if j.Durability() == Async {
 		err = j.store.wal.sync()
 	}

@@ -52,7 +52,8 @@ func open(d directory, durability journal.Durability, wait time.Duration) (*Jour
 	if durability != Async && durability != Sync {
 		return nil, fmt.Errorf("invalid durability %v; use Async or Sync", durability)
 	}
-	f, reserve := newFailure(), &ballast{dir: d}
+	f := newFailure()
+	reserve := &ballast{dir: d}
 	d.fs = reserve.wrapFS()
 	if err := d.claim(); err != nil {
 		return nil, err
@@ -82,7 +83,8 @@ func open(d directory, durability journal.Durability, wait time.Duration) (*Jour
 		}
 		return nil, err
 	}
-	j.lock, j.ballast = lock, reserve
+	j.lock = lock
+	j.ballast = reserve
 	if corruption != nil {
 		j.corrupt = corruption
 	}

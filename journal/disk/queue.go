@@ -96,7 +96,9 @@ func (q *queue) requestSync() {
 func (q *queue) take(into []entry) (entries []entry, first uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	entries, q.entries, q.bytes = q.entries, into[:0], 0
+	entries = q.entries
+	q.entries = into[:0]
+	q.bytes = 0
 	return entries, q.last + 1 - uint64(len(entries))
 }
 
@@ -123,7 +125,8 @@ func (q *queue) durableUpTo() uint64 {
 // flush blocks until all appended entries are durable.
 func (q *queue) flush() error {
 	q.mu.Lock()
-	last, durable := q.last, q.durable
+	last := q.last
+	durable := q.durable
 	q.mu.Unlock()
 	if last == durable {
 		return q.failure.get()

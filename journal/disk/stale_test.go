@@ -75,7 +75,8 @@ func TestChangedStorageFailsJournal(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
-			dir, old := filepath.Join(t.TempDir(), "data"), filepath.Join(t.TempDir(), "old")
+			dir := filepath.Join(t.TempDir(), "data")
+			old := filepath.Join(t.TempDir(), "old")
 			j := openWithState(t, dir, []journal.Durability{Sync, Async}[i%2])
 			must(t, os.CopyFS(old, os.DirFS(dir)))
 			must(t, appendDurably(j, "not in the copy"))
@@ -140,7 +141,8 @@ func TestSetAsideRetainsNewestAndLargest(t *testing.T) {
 			must(t, err)
 			location, err := j.SetAside(entries)
 			must(t, err)
-			locations, states = append(locations, location), append(states, state)
+			locations = append(locations, location)
+			states = append(states, state)
 			resetState(t, j, fmt.Sprint("state ", i))
 		}
 		left, err := filepath.Glob(filepath.Join(dir, "ahead*"))

@@ -100,7 +100,9 @@ func (h *harness) ok(err error) {
 func (h *harness) expect(got content, incarnations []uint64, checkpoint string, records ...string) {
 	h.Helper()
 	if h.Volatile {
-		incarnations, checkpoint, records = nil, "", nil
+		incarnations = nil
+		checkpoint = ""
+		records = nil
 	}
 	if !slices.Equal(got.incarnations, incarnations) || string(got.checkpoint) != checkpoint ||
 		!slices.Equal(got.records, records) {

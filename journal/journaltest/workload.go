@@ -62,7 +62,8 @@ func (w *Workload) addState(next content) int {
 func (w *Workload) guarantee(step int, powerLoss bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.written = max(w.written, step); powerLoss {
+	w.written = max(w.written, step)
+	if powerLoss {
 		w.durable = max(w.durable, step)
 	}
 }
@@ -85,7 +86,8 @@ func (w *Workload) Play(j journal.Journal, steps int) error {
 }
 
 func (w *Workload) step(j journal.Journal) error {
-	now, incarnation := w.current(), w.rng.Uint64()
+	now := w.current()
+	incarnation := w.rng.Uint64()
 	switch k := w.rng.IntN(20); {
 	case len(now.incarnations) == 0:
 		return w.reset(j, incarnation, nil)
@@ -119,7 +121,8 @@ func (w *Workload) randomBytes() []byte {
 }
 
 func (w *Workload) appendRecord(j journal.Journal, now content) {
-	b, next := w.randomBytes(), now
+	b := w.randomBytes()
+	next := now
 	next.records = append(slices.Clone(now.records), string(b))
 	next.numbers = append(slices.Clone(now.numbers), 0)
 	w.mu.Lock() // Check must not see the record before its state is recorded
@@ -132,7 +135,8 @@ func (w *Workload) appendRecord(j journal.Journal, now content) {
 // WaitDurable blocks until all appended records are durable, and updates Guaranteed.
 func (w *Workload) WaitDurable(j journal.Journal) error {
 	w.mu.Lock()
-	step, last := len(w.states)-1, w.states[len(w.states)-1].last
+	step := len(w.states) - 1
+	last := w.states[len(w.states)-1].last
 	w.mu.Unlock()
 	if last == 0 {
 		return nil
@@ -179,8 +183,11 @@ func (w *Workload) checkpoint(j journal.Journal, now content) error {
 	if n := len(now.records); n > 0 {
 		discarded = w.rng.IntN(n + 1)
 	}
-	next, upTo := now, uint64(0)
-	next.checkpoint, next.records, next.numbers = state, now.records[discarded:], now.numbers[discarded:]
+	next := now
+	upTo := uint64(0)
+	next.checkpoint = state
+	next.records = now.records[discarded:]
+	next.numbers = now.numbers[discarded:]
 	if discarded > 0 {
 		upTo = now.numbers[discarded-1]
 	}

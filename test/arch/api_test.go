@@ -133,9 +133,11 @@ func describeType(spec *ast.TypeSpec) (lines []string) {
 	var members []*ast.Field
 	switch typ := spec.Type.(type) {
 	case *ast.StructType:
-		lines, members = []string{name + " struct"}, typ.Fields.List
+		lines = []string{name + " struct"}
+		members = typ.Fields.List
 	case *ast.InterfaceType:
-		lines, members = []string{name + " interface"}, typ.Methods.List
+		lines = []string{name + " interface"}
+		members = typ.Methods.List
 	default:
 		if spec.Assign.IsValid() {
 			return []string{name + " = " + types.ExprString(typ)}

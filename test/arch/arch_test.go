@@ -405,7 +405,8 @@ func violations(t *testing.T, fsys fs.FS) []string {
 
 // checkPackageComments reports packages without a package comment, including test-only ones.
 func checkPackageComments(t *testing.T, fsys fs.FS) []string {
-	commented, packages := map[string]bool{}, []string{}
+	commented := map[string]bool{}
+	packages := []string{}
 	for _, f := range parse(t, fsys, true) {
 		if strings.HasSuffix(f.syntax.Name.Name, "_test") {
 			continue

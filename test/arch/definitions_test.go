@@ -207,7 +207,8 @@ func evalDuration(value ast.Expr, constants map[string]ast.Expr) time.Duration {
 	case *ast.SelectorExpr:
 		return map[string]time.Duration{"Second": time.Second, "Millisecond": time.Millisecond}[e.Sel.Name]
 	case *ast.BinaryExpr:
-		x, y := evalDuration(e.X, constants), evalDuration(e.Y, constants)
+		x := evalDuration(e.X, constants)
+		y := evalDuration(e.Y, constants)
 		switch {
 		case e.Op == token.MUL:
 			return x * y

@@ -108,7 +108,8 @@ func anchors(t *testing.T, fsys fs.FS, doc string) map[string]bool {
 // checkDocReferences reports links, tests and exported names in the docs that do not exist.
 func checkDocReferences(t *testing.T, fsys fs.FS) (found []string) {
 	t.Helper()
-	tests, exports := map[string]bool{}, map[string]bool{}
+	tests := map[string]bool{}
+	exports := map[string]bool{}
 	for _, f := range parse(t, fsys, true) {
 		dir := path.Base(f.dir)
 		if f.dir == "." {

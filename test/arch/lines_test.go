@@ -93,7 +93,8 @@ func rawStringLines(f file) map[int]bool {
 	lines := map[int]bool{}
 	ast.Inspect(f.syntax, func(n ast.Node) bool {
 		if lit, ok := n.(*ast.BasicLit); ok && lit.Kind == token.STRING && strings.HasPrefix(lit.Value, "`") {
-			first, last := f.set.Position(lit.Pos()).Line, f.set.Position(lit.End()).Line
+			first := f.set.Position(lit.Pos()).Line
+			last := f.set.Position(lit.End()).Line
 			for l := first; l <= last && first < last; l++ {
 				lines[l] = true
 			}

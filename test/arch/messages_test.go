@@ -87,8 +87,10 @@ func f(in *incarnation, level slog.Level, why error) error {
 // code and the reference pages.
 func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 	t.Helper()
-	lines, texts := map[string]string{}, map[string]string{} // message to file name
-	errs := map[string]string{}                              // error variable to message
+	// message to file name
+	lines := map[string]string{}
+	texts := map[string]string{}
+	errs := map[string]string{} // error variable to message
 	var files []file
 	for _, f := range parse(t, fsys, true) {
 		if f.test || !slices.Contains(messageDirs, f.dir) {
@@ -163,7 +165,8 @@ func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 	documented = tableKeys(readFile(t, fsys, errorPage))
 	inCode := map[string]bool{}
 	for s, where := range texts {
-		if s = stem(s); s == "" {
+		s = stem(s)
+		if s == "" {
 			continue
 		}
 		if inCode[s] {

@@ -48,7 +48,9 @@ func TestShortChaosRun(t *testing.T) {
 		}
 		if err := CheckNamespaces(); err == nil {
 			inside(t, "-chaos.dir="+c.Bin)
-			c.Duration, c.Levels, c.Groups = 2*time.Second, c.Levels[1:], 1
+			c.Duration = 2 * time.Second
+			c.Levels = c.Levels[1:]
+			c.Groups = 1
 		} else {
 			t.Log(err)
 		}

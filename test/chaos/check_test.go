@@ -63,8 +63,10 @@ func TestUnavailableRequiresAnOutage(t *testing.T) {
 		{outage{7, 9}, 1, 0},
 		{outage{6, 5}, 1, 1}, // a hung disk was repaired in time
 	} {
-		g.outage, front.history.NestedCalls = test.outage, append(front.history.NestedCalls, failed)
-		client, nested := p.failures(0), g.checkNestedCalls()
+		g.outage = test.outage
+		front.history.NestedCalls = append(front.history.NestedCalls, failed)
+		client := p.failures(0)
+		nested := g.checkNestedCalls()
 		if len(client) != test.client || len(nested) != test.nested {
 			t.Errorf("%+v: got the violations %v and %v", test, client, nested)
 		}

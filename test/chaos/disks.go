@@ -100,7 +100,8 @@ func (n *node) fill() error {
 
 // keepFull keeps allocating any freed space until freeDisk is called.
 func (n *node) keepFull() {
-	n.stopFill, n.fillDone = make(chan struct{}), make(chan struct{})
+	n.stopFill = make(chan struct{})
+	n.fillDone = make(chan struct{})
 	go func() {
 		defer close(n.fillDone)
 		for tick := time.Tick(time.Millisecond); ; {
@@ -124,7 +125,9 @@ func (n *node) freeDisk() {
 		n.filler.Close()
 		_ = os.Remove(n.filler.Name()) // a disk that stays full fails the run later
 	}
-	n.stopFill, n.fillDone, n.filler = nil, nil, nil
+	n.stopFill = nil
+	n.fillDone = nil
+	n.filler = nil
 }
 
 // killAll kills all replicas of a group, provided that it can recover from disk.
@@ -152,7 +155,8 @@ func fillDisk(ctx context.Context, p *phase) (string, error) {
 		return "", nil
 	}
 	if p.rng.IntN(2) == 0 {
-		r.diskFaulty, p.replicaImpaired = true, true
+		r.diskFaulty = true
+		p.replicaImpaired = true
 		return r.host, r.fill()
 	}
 	if !p.allowDiskFailure(ctx, r) {
@@ -181,8 +185,10 @@ func (p *phase) pickHealthyDisk() *node {
 // allowDiskFailure reports whether the group can survive r's exit, and if so marks r's disk faulty.
 func (p *phase) allowDiskFailure(ctx context.Context, r *node) bool {
 	r.diskFaulty = true
-	if r.diskFaulty = p.allowLoss(ctx, r); r.diskFaulty {
-		p.replicaImpaired, r.diskFailsAt = true, process.Now()
+	r.diskFaulty = p.allowLoss(ctx, r)
+	if r.diskFaulty {
+		p.replicaImpaired = true
+		r.diskFailsAt = process.Now()
 	}
 	return r.diskFaulty
 }
@@ -215,7 +221,9 @@ func injectDiskFault(d func(*phase) (ledger.Disk, string)) func(context.Context,
 		if r == nil || disk.Fails && !p.allowDiskFailure(ctx, r) {
 			return "", nil
 		}
-		if r.diskFaulty, p.replicaImpaired = true, true; disk.Hangs {
+		r.diskFaulty = true
+		p.replicaImpaired = true
+		if disk.Hangs {
 			r.diskFailsAt = process.Now() + hungDiskTimeout
 		}
 		return r.host + detail, r.command(ctx, ledger.Command{Do: ledger.DoDisk, Disk: &disk})

@@ -125,7 +125,8 @@ func draw(rng *rand.Rand, kinds []faultKind) faultKind {
 	}
 	at := rng.IntN(sum)
 	for _, k := range kinds {
-		if at -= k.weight; at < 0 {
+		at -= k.weight
+		if at < 0 {
 			return k
 		}
 	}
@@ -301,7 +302,8 @@ func partitionFromEtcd(_ context.Context, p *phase) (string, error) {
 
 // isolateClientWithPrimary partitions the primary and one client from all other hosts.
 func isolateClientWithPrimary(_ context.Context, p *phase) (string, error) {
-	r, x := p.primary(), p.client()
+	r := p.primary()
+	x := p.client()
 	if r == nil || x == nil {
 		return "", nil
 	}

@@ -190,7 +190,8 @@ func (g *group) checkNestedCalls() (violations []error) {
 	if g.caller == nil {
 		return nil
 	}
-	last, front := uint64(0), g.caller.name
+	last := uint64(0)
+	front := g.caller.name
 	for i, c := range g.caller.history.NestedCalls {
 		excused := i < g.nestedChecked || g.outage.overlaps(0, math.MaxInt64) // the calls have no timestamps
 		switch {

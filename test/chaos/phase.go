@@ -69,7 +69,9 @@ func (p *phase) run(ctx context.Context) error {
 	}
 	p.spared = true
 	for _, r := range p.w.replicas {
-		r.diskFaulty, r.diskFailsAt, r.group.outage = false, 0, outage{}
+		r.diskFaulty = false
+		r.diskFailsAt = 0
+		r.group.outage = outage{}
 	}
 	if err := p.injectFaults(ctx); err != nil {
 		return err
@@ -135,12 +137,15 @@ func (p *phase) injectFaults(ctx context.Context) error {
 // drawDuration returns a random fault duration. It is usually below the protocol's timeouts, and
 // sometimes above the 3 s that a takeover waits for a session.
 func (p *phase) drawDuration() time.Duration {
-	least, most := 50, 600
+	least := 50
+	most := 600
 	switch at := p.rng.IntN(10); {
 	case at >= 9:
-		least, most = 3200, 5000
+		least = 3200
+		most = 5000
 	case at >= 6:
-		least, most = 600, 2500
+		least = 600
+		most = 2500
 	}
 	return time.Duration(least+p.rng.IntN(most-least)) * time.Millisecond
 }
@@ -279,7 +284,8 @@ func (p *phase) verify(ctx context.Context, from time.Duration, before []electio
 		violations = append(violations,
 			fmt.Errorf("%d fully replicated calls of earlier phases were lost or moved", p.w.undone))
 	}
-	if violations = append(violations, p.failures(from)...); len(violations) > 0 {
+	violations = append(violations, p.failures(from)...)
+	if len(violations) > 0 {
 		return errors.Join(violations...)
 	}
 	for _, x := range p.w.clients {

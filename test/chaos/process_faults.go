@@ -37,7 +37,8 @@ func startDuplicate(ctx context.Context, p *phase) (string, error) {
 	if n == nil || len(p.faults) > 0 {
 		return "", nil
 	}
-	detail, args := "a second "+n.host, []string{}
+	detail := "a second " + n.host
+	args := []string{}
 	if p.rng.IntN(2) == 0 {
 		subdir := filepath.Join(p.w.dir, "others-tls")
 		if err := os.MkdirAll(subdir, 0o755); err != nil {
@@ -46,7 +47,8 @@ func startDuplicate(ctx context.Context, p *phase) (string, error) {
 		if err := ledger.WriteTLS(subdir); err != nil {
 			return "", err
 		}
-		detail, args = detail+", with other credentials", []string{"-peer-tls", subdir}
+		detail = detail + ", with other credentials"
+		args = []string{"-peer-tls", subdir}
 	}
 	subdir := fmt.Sprintf("duplicate%d", p.w.phases)
 	args = append(args, n.diskArguments(subdir)...)

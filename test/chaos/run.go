@@ -120,7 +120,8 @@ func (s scenario) String() string {
 // scenarios picks one scenario per level. Of every three, two have a second group, and each has a
 // different disk mode.
 func (c Config) scenarios(rng *rand.Rand) (all []scenario) {
-	seconds, disks := rng.Perm(3), rng.Perm(3)
+	seconds := rng.Perm(3)
+	disks := rng.Perm(3)
 	for i, level := range c.Levels {
 		s := scenario{level: level, second: c.Groups == 2 || c.Groups == 0 && seconds[i%3] > 0, disks: c.Disks,
 			tables: c.Tables && (c.Seed+uint64(i))%3 > 0}

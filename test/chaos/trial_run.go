@@ -180,7 +180,8 @@ func (n *node) succeeded() []ledger.Call {
 func (r *trialRun) problem() string {
 	for _, n := range r.replicas {
 		e, err := n.child.Call(r.ctx, ledger.Command{Do: ledger.DoExecuted})
-		if r.try(err); err != nil {
+		r.try(err)
+		if err != nil {
 			return ""
 		}
 		if text := describeProblem(*e.Status); text != "" {
@@ -222,7 +223,8 @@ func (r *trialRun) checkPauses(t Trial, from, to time.Duration, res *TrialResult
 func longestPause(calls []ledger.Call, from, to time.Duration) (longest time.Duration) {
 	for _, c := range calls {
 		if from < c.End && c.End < to {
-			longest, from = max(longest, c.End-from), c.End
+			longest = max(longest, c.End-from)
+			from = c.End
 		}
 	}
 	return max(longest, to-from)
@@ -252,9 +254,13 @@ func (r *trialRun) checkHistory(res *TrialResult) {
 	if r.ctx.Err() != nil {
 		return
 	}
-	v, reads := g.checkHistory(history), r.node(hostReader).succeeded()
-	res.Calls, res.Lost, res.Duplicated = v.Calls+len(reads), v.Lost+v.Contradicted+v.Excused, v.Duplicated
-	if res.Primary = g.inSync.Primary.Name; !v.OK() || v.Excused > 0 {
+	v := g.checkHistory(history)
+	reads := r.node(hostReader).succeeded()
+	res.Calls = v.Calls + len(reads)
+	res.Lost = v.Lost + v.Contradicted + v.Excused
+	res.Duplicated = v.Duplicated
+	res.Primary = g.inSync.Primary.Name
+	if !v.OK() || v.Excused > 0 {
 		res.failf("%v: %v", v, v.Findings)
 	}
 	if n := countStale(reads, writes); n > 0 {

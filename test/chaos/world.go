@@ -178,7 +178,8 @@ func (w *world) assignGroups() {
 		w.groups = append(w.groups, downstream)
 	}
 	for _, g := range w.groups {
-		w.replicas, w.clients = append(w.replicas, g.replicas...), append(w.clients, g.clients...)
+		w.replicas = append(w.replicas, g.replicas...)
+		w.clients = append(w.clients, g.clients...)
 	}
 }
 
@@ -349,7 +350,8 @@ func (n *node) launch() error {
 func (n *node) startChild(s process.Spec, onEvent func(ledger.Event)) error {
 	p, err := process.StartChild[ledger.Command](s, onEvent)
 	if err == nil {
-		n.process, n.child = p.Process, p
+		n.process = p.Process
+		n.child = p
 	}
 	return err
 }
@@ -383,12 +385,16 @@ func (n *node) start(ctx context.Context) error {
 // kill sends SIGKILL and waits for the process to exit.
 func (n *node) kill() {
 	n.process.KillAndWait()
-	n.process, n.child, n.stopped, n.clockSkewed = nil, nil, false, false
+	n.process = nil
+	n.child = nil
+	n.stopped = false
+	n.clockSkewed = false
 	n.w.mu.Lock()
 	defer n.w.mu.Unlock()
 	n.status = replica.Status{}
 	if n.isClient() {
-		n.ledger.Killed, n.ledger.LossAllowed = true, n.w.level < understudy.Stable
+		n.ledger.Killed = true
+		n.ledger.LossAllowed = n.w.level < understudy.Stable
 	}
 }
 

@@ -175,7 +175,8 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	env.start("b")
 	waiting := regexp.MustCompile(`(?s)b +joining +(gone|no) +no .*b is not ready: it is waiting for a primary`)
 	for code, out := 0, ""; !waiting.MatchString(out); {
-		if code, out, _ = ctl("status", "test"); code != exitNoPrimary {
+		code, out, _ = ctl("status", "test")
+		if code != exitNoPrimary {
 			t.Fatalf("exit code %d while the group is down, want 3:\n%s", code, out)
 		}
 	}
@@ -195,7 +196,8 @@ type lineLimiter struct {
 }
 
 func (l *lineLimiter) Write(b []byte) (int, error) {
-	if l.left -= bytes.Count(b, []byte("\n")); l.left <= 0 {
+	l.left -= bytes.Count(b, []byte("\n"))
+	if l.left <= 0 {
 		l.cancel()
 	}
 	return l.buf.Write(b)
@@ -208,7 +210,8 @@ func TestWatch(t *testing.T) {
 		t.Helper()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		o, e := &lineLimiter{left: lines, cancel: cancel}, &lineLimiter{left: lines, cancel: cancel}
+		o := &lineLimiter{left: lines, cancel: cancel}
+		e := &lineLimiter{left: lines, cancel: cancel}
 		if code := run(ctx, []string{"watch", "test", "--interval", "10ms", "-o", "json", "--etcd", env.etcd.Addr,
 			"--etcd-ca", env.pem.ca, "--etcd-cert", env.pem.cert, "--etcd-key", env.pem.key}, o, e); code != exitOK {
 			t.Errorf("exit code %d, want 0", code)
@@ -238,7 +241,8 @@ func TestWatch(t *testing.T) {
 func TestInspect(t *testing.T) {
 	env := newTestEnv(t)
 	env.setEnv()
-	dir, empty := t.TempDir(), t.TempDir()
+	dir := t.TempDir()
+	empty := t.TempDir()
 	wantOutput(t, exitFailed, "is not a journal directory", "inspect", dir)
 	j, err := disk.Open(dir, disk.Async)
 	if err != nil {

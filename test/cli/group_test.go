@@ -139,7 +139,8 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 		}
 		return lis
 	}
-	creds, peers := credentials.NewTLS(env.tls), listen()
+	creds := credentials.NewTLS(env.tls)
+	peers := listen()
 	env.peerAddr = peers.Addr().String()
 	kind := replica.Stateless()
 	if env.stateful {

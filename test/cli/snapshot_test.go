@@ -88,8 +88,10 @@ func TestSnapshotCommands(t *testing.T) {
 	env := newTestEnv(t)
 	env.setEnv()
 	env.stateful = true
-	files, dir := t.TempDir(), t.TempDir()
-	file, short := filepath.Join(files, "test.snap"), filepath.Join(files, "short.snap")
+	files := t.TempDir()
+	dir := t.TempDir()
+	file := filepath.Join(files, "test.snap")
+	short := filepath.Join(files, "short.snap")
 	stop := env.start("a", replica.WithVersion("1"))
 	env.invoke(counterAdd, 3)
 	wantOutput(t, exitOK, `checksum +[0-9a-f]{64}`, "snapshot", "save", "test", file)

@@ -17,7 +17,9 @@ import (
 func (env *testEnv) certFor(role string) string {
 	ca := env.tls.Certificates[0]
 	c := *ca.Leaf
-	c.IsCA, c.RawSubject, c.Subject.OrganizationalUnit = false, nil, []string{"understudy-" + role}
+	c.IsCA = false
+	c.RawSubject = nil
+	c.Subject.OrganizationalUnit = []string{"understudy-" + role}
 	der, err := x509.CreateCertificate(rand.Reader, &c, ca.Leaf, c.PublicKey, ca.PrivateKey)
 	if err != nil {
 		env.t.Fatal(err)

@@ -86,7 +86,8 @@ func runClient(addrs string) error {
 		case <-time.After(20 * time.Millisecond):
 		}
 		var trailer metadata.MD
-		req, reply := wrapperspb.String(rand.Text()), new(wrapperspb.StringValue)
+		req := wrapperspb.String(rand.Text())
+		reply := new(wrapperspb.StringValue)
 		switch err := conn.Invoke(context.Background(), "/clients.Ledger/Add", req, reply, grpc.Trailer(&trailer)); {
 		case err != nil:
 			fmt.Printf("failed %q\n", err)
@@ -114,7 +115,8 @@ func runStreams() error {
 				return err
 			}
 		}
-		req, reply := wrapperspb.String(rand.Text()), new(wrapperspb.StringValue)
+		req := wrapperspb.String(rand.Text())
+		reply := new(wrapperspb.StringValue)
 		_ = stream.SendMsg(req) // RecvMsg returns the status
 		if err := stream.RecvMsg(reply); err != nil {
 			return err

@@ -61,7 +61,8 @@ func (c *client) record(line string) {
 		c.streamed.Add(1)
 		return
 	}
-	if c.calls.Add(1); outcome == "replayed" {
+	c.calls.Add(1)
+	if outcome == "replayed" {
 		c.replayed++
 	}
 }
@@ -106,7 +107,8 @@ func awaitCalls(ctx context.Context, clients []*client) error {
 // stop lets the client finish its current call.
 func (c *client) stop() error {
 	_ = c.stdin.Close() // fails only if the process has exited
-	if <-c.done; c.err != nil {
+	<-c.done
+	if c.err != nil {
 		return fmt.Errorf("%s: %w", c.name, c.err)
 	}
 	return nil

@@ -118,7 +118,8 @@ func killAndRestart(ctx context.Context, g *group, clients []*client, n int) err
 		return err
 	}
 	victim := (primary + n%2) % groupSize
-	survivor, direct := g.addrs[(victim+1)%groupSize], clients[:languages]
+	survivor := g.addrs[(victim+1)%groupSize]
+	direct := clients[:languages]
 	if err := errors.Join(exchange(ctx, survivor, direct...), awaitCalls(ctx, clients)); err != nil {
 		return err
 	}

@@ -84,7 +84,8 @@ func serverCredentials(spec *pb.ServerCompatRequest) (credentials.TransportCrede
 	}
 	c := &tls.Config{Certificates: []tls.Certificate{own}, MinVersion: tls.VersionTLS12}
 	if cert := spec.GetClientTlsCert(); len(cert) > 0 {
-		c.ClientAuth, c.ClientCAs = tls.RequireAndVerifyClientCert, x509.NewCertPool()
+		c.ClientAuth = tls.RequireAndVerifyClientCert
+		c.ClientCAs = x509.NewCertPool()
 		if !c.ClientCAs.AppendCertsFromPEM(cert) {
 			return nil, errors.New("cannot parse the client certificate")
 		}

@@ -40,7 +40,8 @@ func (service) ClientStream(stream pb.ConformanceService_ClientStreamServer) err
 		if err != nil {
 			return err
 		}
-		if all = append(all, req); len(all) == 1 {
+		all = append(all, req)
+		if len(all) == 1 {
 			def = req.GetResponseDefinition()
 		}
 	}
@@ -75,8 +76,10 @@ func (service) BidiStream(stream pb.ConformanceService_BidiStreamServer) error {
 		if err != nil {
 			return err
 		}
-		if all = append(all, req); first {
-			a.def, fullDuplex = req.GetResponseDefinition(), req.GetFullDuplex()
+		all = append(all, req)
+		if first {
+			a.def = req.GetResponseDefinition()
+			fullDuplex = req.GetFullDuplex()
 			if err := setMetadata(ctx, a.def); err != nil {
 				return err
 			}

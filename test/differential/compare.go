@@ -66,7 +66,8 @@ func (c *comparison) failf(format string, args ...any) {
 }
 
 func (c *comparison) compareClient(i, copy int) {
-	narrow, wide := c.oracle.narrow.outcomes[i][copy], c.oracle.wide.outcomes[i][copy]
+	narrow := c.oracle.narrow.outcomes[i][copy]
+	wide := c.oracle.wide.outcomes[i][copy]
 	got := c.got.outcomes[i][copy]
 	if !slices.Equal(got.texts(), narrow.texts()) {
 		if d, ok := c.excuse(i, copy, narrow, got); ok {
@@ -128,7 +129,8 @@ func (s Script) slack(c Call) time.Duration {
 // excuse returns the inherent difference that explains why a call has failed on the group. What
 // the client received before must still be right.
 func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
-	s, call := c.script, c.script.Calls[i]
+	s := c.script
+	call := c.script.Calls[i]
 	received := got.messages()
 	if isFromScript(got.err) || commonPrefix(received, want.messages()) < len(received) {
 		return Difference{}, false
@@ -186,7 +188,8 @@ func (c *comparison) checkSuccesses(i int) {
 
 // compareHandlers compares what the handlers of call i have observed, as far as gRPC defines it.
 func (c *comparison) compareHandlers(i int) {
-	narrow, wide := c.oracle.narrow.servers[0], c.oracle.wide.servers[0]
+	narrow := c.oracle.narrow.servers[0]
+	wide := c.oracle.wide.servers[0]
 	got := c.got.servers[0]
 	if want := narrow.successes[i]; want == wide.successes[i] && want != got.successes[i] {
 		c.failf("call %d has had its effect %d times, and on plain gRPC %d times", i, got.successes[i], want)

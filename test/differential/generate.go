@@ -160,7 +160,8 @@ func (g *generator) conversation() (client, handler []Step) {
 	switch g.IntN(5) {
 	case 0: // the sides take turns
 		for range 1 + g.IntN(4) {
-			request, response := g.send(), g.send()
+			request := g.send()
+			response := g.send()
 			client = append(client, request, Step{Op: Recv, Count: response.Count})
 			handler = append(handler, Step{Op: Recv, Count: request.Count}, response)
 		}

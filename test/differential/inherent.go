@@ -217,7 +217,8 @@ func (s Script) isQueue() bool {
 	if len(s.Calls) != 2 || s.Kill > 0 {
 		return false
 	}
-	slow, waiting := s.Calls[0], s.Calls[1]
+	slow := s.Calls[0]
+	waiting := s.Calls[1]
 	areWrites := slow.Kind == Unary && waiting.Kind == Unary && slow.Class != ReadOnly && waiting.Class != ReadOnly
 	shareKey := slow.Key == waiting.Key && slow.Key != OwnKey
 	return areWrites && shareKey && slow.Copies == 1 && hasOp(slow.Handler, Pause) &&

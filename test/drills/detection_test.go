@@ -39,7 +39,8 @@ func reset(e *env) {
 	slow.Store(true)
 	var upstreams []*netfault.Link
 	for i, name := range names {
-		links, other := map[string]*netfault.Link{}, slowLink(rtt, &slow)
+		links := map[string]*netfault.Link{}
+		other := slowLink(rtt, &slow)
 		for _, member := range e.Etcds {
 			links[member.Addr()] = new(netfault.Link)
 		}

@@ -19,7 +19,8 @@ func join(e *env) {
 	memory := fmt.Sprint("-memory=", limit)
 	e.start(names[:2], memory)
 	x := e.load(ledger.Load{Callers: 24, Pause: 250 * time.Millisecond, Padding: size, Deadline: light.Deadline})
-	began, callsBefore := time.Now(), len(x.Calls())
+	began := time.Now()
+	callsBefore := len(x.Calls())
 	joiner := e.StartReplica("c", memory, "-restore-delay", restoreTime.String())
 	var peak uint64
 	var rate float64 // during Restore; the primary may throttle calls afterwards
@@ -52,7 +53,8 @@ func rollingRestart(e *env) {
 	x := e.load(light)
 	var times []time.Duration
 	for _, name := range slices.Backward(names) {
-		r, writer := e.Replica(name), e.StartClient("writer-"+name)
+		r := e.Replica(name)
+		writer := e.StartClient("writer-" + name)
 		writer.Load(ledger.Load{Callers: 1, Calls: entries, Deadline: light.Deadline})
 		e.Poll("the log is written", func() bool { return len(writer.Calls()) == entries })
 		killedAt := r.Kill()
@@ -77,7 +79,8 @@ func backup(e *env) {
 	x.Await(100)
 	scheduler.Load(ledger.Load{Callers: 1, Calls: timers, Timer: 20 * time.Second, Deadline: light.Deadline})
 	e.Poll("the timers are set", func() bool { return len(scheduler.Calls()) == timers })
-	file, acknowledged := filepath.Join(e.t.TempDir(), "snapshot"), len(x.Calls())+timers
+	file := filepath.Join(e.t.TempDir(), "snapshot")
+	acknowledged := len(x.Calls()) + timers
 	e.check(e.ctl("snapshot", "save", group, file))
 	x.Await(20)
 	e.finish() // also fails if a timer has already fired

@@ -54,7 +54,8 @@ func certificate(t *testing.T) (cert, key string, clientTLS *tls.Config) {
 		t.Fatal(err)
 	}
 	dir := t.TempDir()
-	cert, key = filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")
+	cert = filepath.Join(dir, "cert.pem")
+	key = filepath.Join(dir, "key.pem")
 	certPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 	for file, b := range map[string][]byte{cert: certPEM,
 		key: pem.EncodeToMemory(&pem.Block{Type: "EC PRIVATE KEY", Bytes: keyDER})} {
@@ -188,7 +189,8 @@ func TestEtcdAuthTokenIsReused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	addr, peers := etcd.Addr, etcd.Server.Peers[0].Addr().String()
+	addr := etcd.Addr
+	peers := etcd.Server.Peers[0].Addr().String()
 	admin, err := election.Dial([]string{addr})
 	if err != nil {
 		t.Fatal(err)

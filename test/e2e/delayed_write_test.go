@@ -29,14 +29,16 @@ func (r txnRecorder) Txn(ctx context.Context, in *pb.TxnRequest, opts ...grpc.Ca
 
 // A hedged copy of a write may reach etcd after a later write, and must not revert it.
 func TestEtcdIgnoresDelayedWrites(t *testing.T) {
-	ctx, addr := t.Context(), etcdproc.StartMembers(t, 1)[0].Addr()
+	ctx := t.Context()
+	addr := etcdproc.StartMembers(t, 1)[0].Addr()
 	check := func(err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	e, a := election.NewEtcd(dialEtcd(t, addr), "delayed"), election.Member{Name: "a", Incarnation: 1}
+	e := election.NewEtcd(dialEtcd(t, addr), "delayed")
+	a := election.Member{Name: "a", Incarnation: 1}
 	reg, err := e.Register(ctx, election.Replica{Member: a, Addr: "a:1", PeerAddr: "a:2"}, election.Member{})
 	check(err)
 	defer func() { check(reg.Close(ctx)) }()

@@ -35,7 +35,8 @@ func TestElectionMemoryMatchesEtcd(t *testing.T) {
 				for _, s := range backends {
 					s.do(t, ctx, op)
 				}
-				real, model := backends[0].results[step], backends[1].results[step]
+				real := backends[0].results[step]
+				model := backends[1].results[step]
 				if real != model {
 					t.Fatalf("step %d, %v:\netcd   %s\nmemory %s\nbefore:\n%s", step, op, real, model,
 						strings.Join(backends[0].results[max(0, step-20):step], "\n"))
@@ -183,7 +184,8 @@ func (b *backend) apply(t *testing.T, ctx context.Context, o op) string {
 		for _, release := range b.releases {
 			release()
 		}
-		b.releases, b.holding = nil, false
+		b.releases = nil
+		b.holding = false
 		return "ok"
 	}
 }

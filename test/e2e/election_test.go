@@ -44,7 +44,8 @@ func embeddedEtcd(t *testing.T) string {
 
 // useFastTimings shortens etcd's timeouts and disables fsync.
 func useFastTimings(cfg *embed.Config) {
-	cfg.TickMs, cfg.ElectionMs = 10, 100
+	cfg.TickMs = 10
+	cfg.ElectionMs = 100
 	cfg.UnsafeNoFsync = true
 }
 
@@ -99,7 +100,8 @@ func (kv *holdingKV) holdNext() (release func()) {
 		kv.mu.Lock()
 		defer kv.mu.Unlock()
 		held := kv.held
-		kv.holding, kv.held = false, nil
+		kv.holding = false
+		kv.held = nil
 		for _, txn := range held {
 			_, _ = txn.Commit() // the caller has already returned
 		}

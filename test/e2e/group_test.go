@@ -85,7 +85,8 @@ func TestPrimaryStopped(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c := cluster.New(t, l)
 		c.StartReplicas("a", "b", "c")
-		x, y := c.StartClient("x"), c.StartClient("y")
+		x := c.StartClient("x")
+		y := c.StartClient("y")
 
 		links := linksTo(t, c, y, "a", "b", "c")
 		for _, client := range []*cluster.Client{x, y} {
@@ -293,7 +294,8 @@ func TestAllKilled(t *testing.T) {
 	x.AwaitFailed(4) // these calls may have started before the restart
 	x.AwaitFailed(4)
 	x.Finish()
-	waited, refused := 0, 0
+	waited := 0
+	refused := 0
 	for _, call := range x.Calls() {
 		switch {
 		case call.Code == codes.OK:
@@ -476,7 +478,8 @@ func behindLinks(
 // bypasses its proxy.
 func linksTo(t *testing.T, c *cluster.Cluster, x *cluster.Client, names ...string) map[string]*proxy {
 	t.Helper()
-	links, routes := map[string]*proxy{}, map[string]string{}
+	links := map[string]*proxy{}
+	routes := map[string]string{}
 	for _, name := range names {
 		addr := c.Replica(name).Addr()
 		links[name] = newProxy(t, addr)

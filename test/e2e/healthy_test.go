@@ -89,7 +89,8 @@ func TestDuplicateReplicasAreRejected(t *testing.T) {
 	for _, credentials := range []string{"Same", "Others"} {
 		t.Run(credentials, func(t *testing.T) {
 			t.Parallel()
-			group, others := t.TempDir(), t.TempDir()
+			group := t.TempDir()
+			others := t.TempDir()
 			for _, dir := range []string{group, others} {
 				if err := ledger.WriteTLS(dir); err != nil {
 					t.Fatal(err)
@@ -165,7 +166,8 @@ func TestIdleClientRecoversFromHalfOpenConnections(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c := cluster.New(t, l)
 		c.StartReplicas("a", "b", "c")
-		x, y := c.StartClient("x"), c.StartClient("y")
+		x := c.StartClient("x")
+		y := c.StartClient("y")
 		y.Load(cluster.Steady)
 		x.Load(cluster.Steady)
 		x.Await(20)

@@ -37,7 +37,8 @@ func (t *fullTxn) Commit() (*clientv3.TxnResponse, error) {
 		return t.Txn.Commit()
 	}
 	if t.kv.fillOnNext {
-		t.kv.fillOnNext, t.kv.full = false, true
+		t.kv.fillOnNext = false
+		t.kv.full = true
 		if _, err := t.Txn.Commit(); err != nil {
 			return nil, err
 		}

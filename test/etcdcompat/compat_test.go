@@ -65,7 +65,8 @@ func TestChangedPasswordIsReportedAndRetriedWithBackoff(t *testing.T) {
 	client := ledger.NewClient(e.dialGroup(etcd.addr+"/g", transport.WithEtcd(nil, "root", "secret")))
 	e.must(client.Append(e.ctx, ledger.Entry{Client: "x", Call: 1}, ""))
 	e.must(e.dialAs("root", "secret", etcd.addr).UserChangePassword(e.ctx, "root", "other"))
-	start, before := time.Now(), etcd.logins()
+	start := time.Now()
+	before := etcd.logins()
 	for _, pattern := range []string{
 		"registration lapsed", "re-registration failed.*process=a.*authentication failed",
 		"etcd watch failed.*process=client.*authentication failed",
@@ -108,7 +109,8 @@ func TestClientLogsInToReplacedCluster(t *testing.T) {
 
 func TestGatewayWithFrozenMember(t *testing.T) {
 	e := newEnv(t)
-	m, addr := e.startCluster(3), e.freeAddr()
+	m := e.startCluster(3)
+	addr := e.freeAddr()
 	e.start(&server{args: []string{"gateway", "start", "--listen-addr", addr,
 		"--endpoints", m[0].addr + "," + m[1].addr + "," + m[2].addr}})
 	var stores []election.Election
@@ -160,7 +162,8 @@ func TestWatchStaysInNamespace(t *testing.T) {
 	e := newEnv(t)
 	addr := e.startCluster(1)[0].addr
 	client := e.dial(addr)
-	client.KV, client.Watcher = namespace.NewKV(client.KV, "/ns"), namespace.NewWatcher(client.Watcher, "/ns")
+	client.KV = namespace.NewKV(client.KV, "/ns")
+	client.Watcher = namespace.NewWatcher(client.Watcher, "/ns")
 	client.Lease = namespace.NewLease(client.Lease, "/ns")
 	inside := election.NewEtcd(client, "g")
 	views := inside.Watch(e.ctx)

@@ -48,7 +48,8 @@ func newEnv(t *testing.T) *env {
 	ctx, cancel := context.WithTimeout(t.Context(), 90*time.Second)
 	e := &env{T: t, ctx: ctx}
 	t.Cleanup(func() {
-		if cancel(); t.Failed() {
+		cancel()
+		if t.Failed() {
 			t.Log(e.logged())
 		}
 	})
@@ -215,7 +216,8 @@ func (e *env) dialGroup(target string, opts ...transport.Option) *grpc.ClientCon
 
 // connect returns a function that makes one call to the group, which must succeed.
 func (e *env) connect(target string, opts ...transport.Option) (call func()) {
-	conn, entry := e.dialGroup(target, opts...), ledger.Entry{Client: "x"}
+	conn := e.dialGroup(target, opts...)
+	entry := ledger.Entry{Client: "x"}
 	return func() {
 		e.Helper()
 		entry.Call++

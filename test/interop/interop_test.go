@@ -88,7 +88,8 @@ func run(t *testing.T, f testCase, level understudy.Level, k int) (sent int) {
 		}
 	}()
 	f(ctx, c)
-	if sent = c.Network().Writes()[toClient]; sent < k {
+	sent = c.Network().Writes()[toClient]
+	if sent < k {
 		t.Errorf("the primary was not killed: it sent only %d messages", sent)
 	}
 	return sent

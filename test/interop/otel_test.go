@@ -49,7 +49,8 @@ func TestSpansOfStreams(t *testing.T) {
 		served := 0
 		for _, attempt := range children[caller.SpanContext().SpanID().String()] {
 			for _, s := range children[attempt.SpanContext().SpanID().String()] {
-				if served++; s.Name() != "grpc.testing.TestService/FullDuplexCall" || s.Name() != attempt.Name() {
+				served++
+				if s.Name() != "grpc.testing.TestService/FullDuplexCall" || s.Name() != attempt.Name() {
 					t.Errorf("server span %s, client span %s; want FullDuplexCall for both", s.Name(), attempt.Name())
 				}
 			}
@@ -86,7 +87,8 @@ func TestSpansOfMultiplexedCalls(t *testing.T) {
 			t.Fatalf("got %d spans, want 3 (server, client, caller)", len(ended))
 		}
 		for i, name := range []string{"grpc.testing.TestService/EmptyCall", "grpc.testing.TestService/EmptyCall"} {
-			s, parent := ended[i], ended[i+1].SpanContext()
+			s := ended[i]
+			parent := ended[i+1].SpanContext()
 			if s.Name() != name || s.Parent().SpanID() != parent.SpanID() || s.Parent().TraceID() != parent.TraceID() {
 				t.Errorf("span %d is %s with parent %v, want parent %v",
 					i, s.Name(), s.Parent().SpanID(), parent.SpanID())

@@ -321,7 +321,8 @@ func (w *world) enabledReplicas(as []action) []action {
 func (w *world) apply(a action) (to *world) {
 	c := *w
 	to = &c
-	c.owned, c.violation = 0, nil
+	c.owned = 0
+	c.violation = nil
 	defer func() {
 		if p := recover(); p != nil {
 			c.fail("panic: %v", p)

@@ -68,7 +68,9 @@ func (w *world) reflect(s *source, to int8) []orderstate.Announcement {
 func (w *world) request(j int8, i int) {
 	s := w.s(j)
 	c := &s.calls[i]
-	c.flight, c.waiting, c.to = nil, orderstate.Reply{}, s.primaryID
+	c.flight = nil
+	c.waiting = orderstate.Reply{}
+	c.to = s.primaryID
 	if !w.alive(s.primaryID) || w.partitioned(s.primaryID, node(j)) {
 		return // retried in the next epoch or after reconnecting
 	}
@@ -92,7 +94,8 @@ func (w *world) retry(j int8) {
 // serve orders and executes a request at the primary, and queues its reply (FIG. 7 to 9).
 func (w *world) serve(j int8, i int) {
 	c := &w.s(j).calls[i]
-	p, to := c.flight, c.to
+	p := c.flight
+	to := c.to
 	c.flight = nil
 	r := w.r(to)
 	if r.primary == nil || r.primary.Epoch() != p.epoch {
@@ -118,7 +121,9 @@ func (w *world) serve(j int8, i int) {
 			return
 		}
 		if w.isReplaced(j) {
-			c.done, c.effect.result = true, rejected // the caller is a deposed primary whose successor has moved on
+			// the caller is a deposed primary whose successor has moved on
+			c.done = true
+			c.effect.result = rejected
 			return
 		}
 		w.fail("S%d classified pending call %s as %v", to+1, formatID(m.MessageID), v)
@@ -196,7 +201,8 @@ func (w *world) releaseReplies(i int8) {
 
 // trim returns the entries that fit in a reply header, and sends the rest on the session stream.
 func (w *world) trim(i int8, o pendingReply, r run) run {
-	p, n := w.replicas[i].primary, w.scope.Header
+	p := w.replicas[i].primary
+	n := w.scope.Header
 	if n == 0 || r.Count <= n {
 		return r
 	}
@@ -215,7 +221,9 @@ func (w *world) receiveReply(j int8, i int) {
 		return
 	}
 	if w.scope.Chat && without(s7) {
-		c.done, c.epoch, c.orderNum = true, p.epoch, p.k
+		c.done = true
+		c.epoch = p.epoch
+		c.orderNum = p.k
 		return
 	}
 	w.learn(j, p)
@@ -259,9 +267,12 @@ func (w *world) acceptReplies(j int8) {
 		case orderstate.Accept:
 			w.checkAccepted(j, c.waiting)
 			w.observeEffect(c.effect)
-			c.done, c.epoch, c.orderNum = true, c.waiting.Epoch, c.waiting.OrderNum
+			c.done = true
+			c.epoch = c.waiting.Epoch
+			c.orderNum = c.waiting.OrderNum
 			w.releaseReplyEarly(j, i)
-			if c.waiting = (orderstate.Reply{}); w.scope.Reads > 0 {
+			c.waiting = orderstate.Reply{}
+			if w.scope.Reads > 0 {
 				w.g().accepted = max(w.record.accepted, c.orderNum)
 			}
 		case orderstate.Drop:
@@ -276,7 +287,8 @@ func (w *world) acceptReplies(j int8) {
 func (w *world) ask(j int8) {
 	s := w.s(j)
 	r := w.replicas[s.primaryID]
-	p, held := r.primary, s.state.HeldUpTo()
+	p := r.primary
+	held := s.state.HeldUpTo()
 	if without(r2Sent) {
 		held = max(held, r.sent[j])
 	}

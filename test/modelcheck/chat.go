@@ -32,14 +32,16 @@ func (c *chat) appendTo(b []byte) []byte {
 		b = o.appendTo(b)
 	}
 	b = append(appendInts(b, len(c.ticks)), c.ticks...)
-	if b = appendBools(b, c.flight != nil); c.flight != nil {
+	b = appendBools(b, c.flight != nil)
+	if c.flight != nil {
 		b = appendInts(b, c.flight.id)
 	}
 	return b
 }
 
 func (c chat) clone() chat {
-	c.accepted, c.ticks = slices.Clone(c.accepted), slices.Clone(c.ticks)
+	c.accepted = slices.Clone(c.accepted)
+	c.ticks = slices.Clone(c.ticks)
 	return c
 }
 
@@ -79,7 +81,8 @@ func (w *world) sendOutputs(i int8) {
 // sendOutput sends client j the stream output of entry k, unless primary i must still wait for the
 // backups' acknowledgements or its lease has expired.
 func (w *world) sendOutput(i, j int8, k orderNum) {
-	p, t := w.replicas[i].primary, w.replicas[i].executed[k-1]
+	p := w.replicas[i].primary
+	t := w.replicas[i].executed[k-1]
 	number, members := p.Required()
 	out := &packet{kind: streamOutput, epoch: p.Epoch(), k: k, stable: p.Stable(), number: number, members: members,
 		turn: t}
@@ -94,11 +97,13 @@ func (w *world) sendOutput(i, j int8, k orderNum) {
 		out.sealed = []orderstate.Announcement{seal(p.Multicast(sessionOf(j), 0, k, nil))}
 	}
 	if w.scope.Time > 0 {
-		latest, until := w.replicas[i].ticked[j], w.leaseExpiry(i)
+		latest := w.replicas[i].ticked[j]
+		until := w.leaseExpiry(i)
 		if until <= w.record.now {
 			return
 		}
-		out.tick, out.left = latest.number, until-latest.at
+		out.tick = latest.number
+		out.left = until - latest.at
 	}
 	w.logf("S%d sends C%d the output of entry %d", i+1, j+1, k)
 	w.s(j).chat.flight = w.intern(out)
@@ -137,7 +142,8 @@ func (w *world) acceptOutput(j int8) {
 			w.fail("C%d accepted an output of epoch %d after its lease expired", j+1,
 				o.reply.Epoch)
 		}
-		s.chat.accepted, s.chat.waiting = append(s.chat.accepted, o), output{}
+		s.chat.accepted = append(s.chat.accepted, o)
+		s.chat.waiting = output{}
 	case orderstate.Drop:
 		s.chat.waiting = output{}
 	}
@@ -194,7 +200,8 @@ func (w *world) enabledControl(i int8, as []action) []action {
 	quiet := true
 	for j := range int8(w.scope.Sources) {
 		if _, running := w.replicas[i].outputs(j); running {
-			if quiet = false; left.Aborts > 0 {
+			quiet = false
+			if left.Aborts > 0 {
 				as = append(as, action{do: abortStream, x: i, y: j, optional: true})
 			}
 		}
@@ -207,7 +214,8 @@ func (w *world) enabledControl(i int8, as []action) []action {
 
 // orderControl orders a stream abort or a checkpoint barrier.
 func (w *world) orderControl(a action) {
-	r, left := w.r(a.x), &w.g().left
+	r := w.r(a.x)
+	left := &w.g().left
 	now := w.clock(a.x)
 	var o orderstate.OrderInfo
 	var changes orderstate.Changes
@@ -249,7 +257,8 @@ func (w *world) leaseExpiry(i int8) uint8 {
 // advanceTime advances the clock. Older leases expire leaseDuration after an election.
 func (w *world) advanceTime() {
 	g := w.g()
-	if g.now++; g.epoch > 1 && g.now >= g.elected+leaseDuration {
+	g.now++
+	if g.epoch > 1 && g.now >= g.elected+leaseDuration {
 		g.expiredBelow = g.epoch
 	}
 }
@@ -268,7 +277,8 @@ func (w *world) sendTick(j int8) {
 // opening request also serves as a lease-timing message (see sendTick).
 func (w *world) reopenStream(j int8) {
 	s := w.s(j)
-	if s.chat.flight = nil; w.scope.Time == 0 || !w.alive(s.primaryID) {
+	s.chat.flight = nil
+	if w.scope.Time == 0 || !w.alive(s.primaryID) {
 		return
 	}
 	s.chat.ticks = append(s.chat.ticks, w.record.now)

@@ -76,7 +76,8 @@ func (r *replica) checkpointAt(k orderNum) *journal {
 func (j *journal) with(h *orderstate.History) *journal {
 	c := *j
 	c.starts = slices.Clone(h.Starts())
-	c.order, c.messages = slices.Clone(j.order), slices.Clone(j.messages)
+	c.order = slices.Clone(j.order)
+	c.messages = slices.Clone(j.messages)
 	for _, o := range h.Above(j.last()) {
 		c.order = append(c.order, o)
 		if m, ok := h.Lookup(o.Message()); ok {
@@ -181,7 +182,8 @@ func (w *world) isDurable(i int8, k orderNum) bool {
 
 // restart restarts a crashed replica, with an empty disk if lost is set.
 func (w *world) restart(i int8, lost bool) {
-	g, r := w.g(), w.r(i)
+	g := w.g()
+	r := w.r(i)
 	g.left.Restarts--
 	if lost {
 		g.left.LostDisks--
@@ -193,7 +195,8 @@ func (w *world) restart(i int8, lost bool) {
 // newIncarnation recovers replica i from its journal if it has one and is still in-sync. Otherwise
 // the replica must rejoin. Unsynced writes survive if the process did not crash.
 func (w *world) newIncarnation(i int8) {
-	g, r := w.record, w.r(i)
+	g := w.record
+	r := w.r(i)
 	d := r.disk.written
 	*r = replica{status: absent}
 	if !w.inSync(i) || d == nil && !without(d4) {

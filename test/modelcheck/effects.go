@@ -50,7 +50,8 @@ func (w *world) enabledEffects(i int8, as []action) []action {
 
 // runEffect performs the side effect of primary i. Ordering its result is a separate step.
 func (w *world) runEffect(i int8) {
-	r, k := w.r(i), len(w.replicas[i].executed)
+	r := w.r(i)
+	k := len(w.replicas[i].executed)
 	if w.other != nil {
 		r.effectResult = 1 // a placeholder until the called group replies
 		w.called().callFor(i+1, seqNum(r.effectCount()+1), orderNum(k), r.executed[k-1])

@@ -23,7 +23,8 @@ type offer struct {
 
 // enabledHandover appends the handover actions of replica i.
 func (w *world) enabledHandover(i int8, as []action) []action {
-	r, g := w.replicas[i], w.record
+	r := w.replicas[i]
+	g := w.record
 	switch {
 	case r.primary == nil:
 		if r.backup != nil && g.primary == i && r.backup.Epoch() < g.epoch {
@@ -52,7 +53,8 @@ func (w *world) enabledHandover(i int8, as []action) []action {
 func (w *world) startHandover(i, to int8) {
 	w.g().left.Handovers--
 	r := w.r(i)
-	r.serving, r.handover = false, handover{to, draining}
+	r.serving = false
+	r.handover = handover{to, draining}
 	w.multicast(i, r.primary.Push(r.primary.Stable()), w.held(i))
 }
 
@@ -67,7 +69,8 @@ func (w *world) proposeHandover(i int8) {
 func (w *world) commitHandover() {
 	g := w.g()
 	o := g.offer
-	if g.offer = (offer{}); g.epoch != o.epoch || !w.inSync(o.to) {
+	g.offer = offer{}
+	if g.epoch != o.epoch || !w.inSync(o.to) {
 		w.logf("the transaction fails")
 		return
 	}
@@ -96,7 +99,8 @@ func (w *world) resolveHandover(i int8) {
 	if !without(r14Certain) {
 		w.g().offer = offer{}
 	}
-	r.serving, r.handover = true, handover{}
+	r.serving = true
+	r.handover = handover{}
 	w.releaseReplies(i)
 }
 
@@ -123,12 +127,17 @@ func (w *world) demote(i int8) {
 		return
 	}
 	r.acked = acked{r.primary.Epoch(), b.Last()}
-	r.backup, r.primary, r.handover, r.replies, r.primaryID = b, nil, handover{}, nil, i
+	r.backup = b
+	r.primary = nil
+	r.handover = handover{}
+	r.replies = nil
+	r.primaryID = i
 }
 
 // acceptHandover starts the takeover of a backup that etcd names as the successor.
 func (w *world) acceptHandover(i int8) {
-	r, g := w.r(i), w.record
+	r := w.r(i)
+	g := w.record
 	if without(r14Store) { // deliberate bug: learn the epoch's start from the former primary instead of etcd
 		former := false
 		for n := range int8(w.scope.Replicas) {

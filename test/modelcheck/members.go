@@ -82,7 +82,8 @@ func (w *world) connect(a, b int8) {
 		return
 	}
 	for _, ends := range [...][2]int8{{a, b}, {b, a}} {
-		i, to := ends[0], ends[1]
+		i := ends[0]
+		to := ends[1]
 		switch r := w.replicas[i]; {
 		case r.primary != nil && w.member(i, to) && !w.isRecovering(to):
 			w.sendStart(i, to)
@@ -231,7 +232,8 @@ func (w *world) counted(i, n int8) bool {
 // mayJoin reports whether replica n can start joining with a snapshot from donor.
 func (w *world) mayJoin(n, donor int8) bool {
 	i := w.record.primary
-	p, d := w.replicas[i], w.replicas[donor]
+	p := w.replicas[i]
+	d := w.replicas[donor]
 	if w.scope.Disks && w.counted(i, n) { // its previous incarnation is still a member
 		return false
 	}
@@ -252,7 +254,8 @@ func (w *world) join(n, donor int8) {
 	}
 
 	d := w.replicas[donor]
-	h, k := d.history(), orderNum(len(d.executed))
+	h := d.history()
+	k := orderNum(len(d.executed))
 	state, err := orderstate.NewHistory(k, h.TimeAt(k), h.Starts(), h.SessionStates(k))
 	must(err)
 	b, err := orderstate.NewBackup(state, p.Epoch(), p.First())
@@ -278,7 +281,8 @@ func (w *world) join(n, donor int8) {
 // mayAdmit reports whether joiner n may be added to the in-sync set.
 func (w *world) mayAdmit(n int8) bool {
 	i := w.record.primary
-	r, j := w.replicas[i], w.replicas[n]
+	r := w.replicas[i]
+	j := w.replicas[n]
 	if r.status != up || r.primary == nil || j.status != up || j.joining == 0 || w.inSync(n) {
 		return false
 	}
@@ -316,7 +320,8 @@ func (w *world) detach(i, j int8) {
 		return
 	}
 	r := w.r(i)
-	if r.answered[j] = 0; r.backup == nil {
+	r.answered[j] = 0
+	if r.backup == nil {
 		return
 	}
 	if number, ok := r.backup.Detach(sessionOf(j)); ok {

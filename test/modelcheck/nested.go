@@ -15,13 +15,17 @@ import (
 // called group's own client, then the nested calls.
 func nested(s, called Scope) Scope {
 	for _, g := range [...]*Scope{&s, &called} {
-		g.Replicas, g.Outstanding, g.Epochs = 2, 1, 2
+		g.Replicas = 2
+		g.Outstanding = 1
+		g.Epochs = 2
 		if g.Level != Stable {
 			g.Max = 8
 		}
 	}
 	called.Sources = maxSources
-	s.Effects, s.Called, s.Bound = true, &called, 2e6
+	s.Effects = true
+	s.Called = &called
+	s.Bound = 2e6
 	return s
 }
 
@@ -65,7 +69,8 @@ var calledNames = strings.NewReplacer("S1", "T1", "S2", "T2", "S3", "T3", "C1", 
 func (w *world) called() *world {
 	if !w.take(ownOther) {
 		c := *w.other
-		c.owned, c.violation = 0, nil
+		c.owned = 0
+		c.violation = nil
 		w.other = &c
 	}
 	if w.log != nil && w.other.log == nil {
@@ -79,7 +84,8 @@ func (w *world) internOther() uint32 {
 	if w.owned&(1<<ownOther) == 0 {
 		return w.otherID
 	}
-	c, g := w.other, w.universe.called
+	c := w.other
+	g := w.universe.called
 	v := c.vector()
 	id, ok := g.ids[v]
 	if !ok && c.violation == nil {
@@ -95,7 +101,8 @@ func (w *world) internOther() uint32 {
 		w.log.WriteString(calledNames.Replace(c.log.String()))
 		c.log = nil
 	}
-	w.other, w.otherID = g.states[id].world, id
+	w.other = g.states[id].world
+	w.otherID = id
 	return id
 }
 
@@ -118,11 +125,14 @@ func (w *world) enabledOther(as []action) []action {
 func (w *world) stepOther(a action) {
 	state := w.universe.called.states[w.otherID]
 	if to := state.to[a.number]; to != 0 && w.log == nil {
-		w.other, w.otherID = w.universe.called.states[to].world, to
+		w.other = w.universe.called.states[to].world
+		w.otherID = to
 		return
 	}
-	c, n := w.called(), a.number
-	a.other, a.number = false, 0
+	c := w.called()
+	n := a.number
+	a.other = false
+	a.number = 0
 	c.step(a)
 	c.settle()
 	if to := w.internOther(); w.violation == nil {
@@ -134,7 +144,8 @@ func (w *world) stepOther(a action) {
 // updateCallers connects this group's primary to the called group, and disconnects a former one.
 func (w *world) updateCallers() {
 	for i := range int8(maxSources - 1) {
-		r, st := w.replicas[i], w.other.sources[i+1].status
+		r := w.replicas[i]
+		st := w.other.sources[i+1].status
 		switch {
 		case st == up && r.primary == nil:
 			w.called().end(node(i+1), gone)
@@ -215,13 +226,15 @@ func (r *replica) effectCount() (n int) {
 
 // callFor issues the nested call of turn k. The message depends only on the calling group's order.
 func (w *world) callFor(j int8, q seqNum, k orderNum, t turn) {
-	s, mark := w.s(j), q-1
+	s := w.s(j)
+	mark := q - 1
 	if len(s.calls) < int(mark) {
 		if without(n3Mark) {
 			mark = 0
 		}
 		if without(n3Counts) {
-			q, mark = 1, 0
+			q = 1
+			mark = 0
 		}
 		s.calls = append(s.calls, make([]call, int(q)-1-len(s.calls))...) // made by the previous primary
 		for i := range s.calls {
@@ -261,7 +274,9 @@ func (w *world) timeOutCall(i int8) {
 	w.g().left.Timeouts--
 	s := w.called().s(i + 1)
 	c := &s.calls[len(s.calls)-1]
-	c.done, c.waiting, c.effect = true, orderstate.Reply{}, turn{result: timedOut}
+	c.done = true
+	c.waiting = orderstate.Reply{}
+	c.effect = turn{result: timedOut}
 }
 
 // dependsOn returns the data that the checker attaches to a reply: the result of a nested call, or

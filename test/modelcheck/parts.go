@@ -163,7 +163,8 @@ func (r *replica) clone() *replica {
 	case r.backup != nil:
 		c.backup = r.backup.Clone()
 	}
-	c.executed, c.replies = slices.Clone(r.executed), slices.Clone(r.replies)
+	c.executed = slices.Clone(r.executed)
+	c.replies = slices.Clone(r.replies)
 	return &c
 }
 
@@ -234,7 +235,8 @@ type source struct {
 }
 
 func (s *source) appendTo(b []byte) []byte {
-	if b = append(b, byte(s.status)); s.status != up {
+	b = append(b, byte(s.status))
+	if s.status != up {
 		return appendBools(b, s.lossReported)
 	}
 	b = s.state.AppendTo(b)

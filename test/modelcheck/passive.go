@@ -23,7 +23,8 @@ func (w *world) isPassive(i int8) bool { return int(i) >= w.scope.Replicas-w.sco
 
 // mayPull reports whether passive backup i can fetch a newer checkpoint from a donor in its epoch.
 func (w *world) mayPull(i, donor int8) bool {
-	r, d := w.replicas[i], w.replicas[donor]
+	r := w.replicas[i]
+	d := w.replicas[donor]
 	if i == donor || !w.isPassive(i) || r.status != up || r.backup == nil || d.status != up || !w.inSync(donor) ||
 		w.awaitsEffect(d) || len(d.executed) <= max(len(r.executed), len(r.pulled.executed)) {
 		return false
@@ -46,8 +47,10 @@ func (w *world) adoptCheckpoint(i int8) {
 	if r.status != up || r.backup == nil || r.pulled.in == 0 {
 		return
 	}
-	if r = w.r(i); r.backup.AdoptCheckpoint(orderNum(len(r.pulled.executed)), r.pulled.in) {
+	r = w.r(i)
+	if r.backup.AdoptCheckpoint(orderNum(len(r.pulled.executed)), r.pulled.in) {
 		w.logf("S%d adopts the checkpoint at %d", i+1, len(r.pulled.executed))
-		r.executed, r.pulled = r.pulled.executed, checkpoint{}
+		r.executed = r.pulled.executed
+		r.pulled = checkpoint{}
 	}
 }

@@ -32,7 +32,9 @@ func (w *world) issueRead(j int8) {
 
 func (w *world) requestRead(j int8) {
 	s := w.s(j)
-	s.read.flight, s.read.waiting, s.read.to = nil, orderstate.Reply{}, s.primaryID
+	s.read.flight = nil
+	s.read.waiting = orderstate.Reply{}
+	s.read.to = s.primaryID
 	if w.alive(s.primaryID) && !w.partitioned(s.primaryID, node(j)) {
 		s.read.flight = w.intern(&packet{kind: request, epoch: s.state.Epoch(), k: s.state.HeldUpTo()})
 	}
@@ -102,7 +104,8 @@ func (w *world) canServeRead(i, j int8) bool {
 // serveRead replies to the read of client j from the primary's current state.
 func (w *world) serveRead(j int8) {
 	s := w.s(j)
-	to, p := s.read.to, s.read.flight
+	to := s.read.to
+	p := s.read.flight
 	primary := w.replicas[to].primary
 	number, members := primary.Required()
 	w.logf("S%d serves a read of C%d at entry %d", to+1, j+1, primary.Last())

@@ -81,7 +81,9 @@ func Search(scope Scope, limits Limits) Result {
 	if !result.Complete && result.Violation == nil {
 		s.walks(&result, limits.Walks)
 	}
-	result.Scope, result.States, result.Time = scope.Name, s.seen.count, time.Since(begun)
+	result.Scope = scope.Name
+	result.States = s.seen.count
+	result.Time = time.Since(begun)
 	return result
 }
 
@@ -93,7 +95,8 @@ func (s *search) run(limits Limits) (r Result) {
 	}
 	s.seen.add(first)
 	s.steps = append(s.steps, step{})
-	level, next := []queued{{first, 0}}, []queued(nil)
+	level := []queued{{first, 0}}
+	next := []queued(nil)
 	var as []action
 	for ; len(level) > 0; r.Depth++ {
 		for _, q := range level {
@@ -143,7 +146,8 @@ func (s *search) begin(output *strings.Builder) (vector, error) {
 		if n < 0 {
 			return v, fmt.Errorf("action %q is not among the enabled actions %v", words, as)
 		}
-		if w.log = output; output != nil {
+		w.log = output
+		if output != nil {
 			fmt.Fprintf(output, "%3d %s\n", i+1, words)
 		}
 		w = w.apply(as[n])

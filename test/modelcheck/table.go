@@ -41,7 +41,8 @@ func (t *table) slot(h [2]uint64) *[2]uint64 {
 
 // hash returns two independent, deterministic 64-bit hashes of v.
 func hash(v vector) [2]uint64 {
-	a, b := uint64(0x9e3779b97f4a7c15), uint64(0xc2b2ae3d27d4eb4f)
+	a := uint64(0x9e3779b97f4a7c15)
+	b := uint64(0xc2b2ae3d27d4eb4f)
 	for _, x := range v {
 		a = mix(a^uint64(x), 0xff51afd7ed558ccd)
 		b = mix(b+uint64(x), 0xc4ceb9fe1a85ec53)

@@ -21,7 +21,8 @@ func (w *world) elect(i int8) {
 		g.left.Depositions--
 	}
 	r := w.replicas[i]
-	if g.awaited = 0; r.logIncomplete {
+	g.awaited = 0
+	if r.logIncomplete {
 		g.awaited = g.inSync
 	}
 	keepFormer := r.recovering || r.logIncomplete // the former primary may have the longest log
@@ -36,7 +37,11 @@ func (w *world) elect(i int8) {
 // beginEpoch applies an election or a handover to the record in etcd.
 func (w *world) beginEpoch(i int8, first orderNum) {
 	g := w.g()
-	g.epoch, g.primary, g.elected, g.first, g.offer = g.epoch+1, i, g.now, first, offer{}
+	g.epoch = g.epoch + 1
+	g.primary = i
+	g.elected = g.now
+	g.first = first
+	g.offer = offer{}
 	for n := range int8(w.scope.Replicas) { // unfinished joins restart in the new epoch
 		if w.alive(n) && w.replicas[n].joining > 0 && !w.inSync(n) {
 			w.end(n, absent)
@@ -50,8 +55,11 @@ func (w *world) takeOver(i int8, t *orderstate.Takeover, err error) {
 		w.fail("in-sync replica S%d cannot take over: %w", i+1, err)
 		return
 	}
-	r, e := w.r(i), w.record.epoch
-	r.backup, r.takeover, r.primaryID = nil, t, i
+	r := w.r(i)
+	e := w.record.epoch
+	r.backup = nil
+	r.takeover = t
+	r.primaryID = i
 	for _, peer := range w.peers(i) {
 		w.send(i, replicaNumber(peer), &packet{kind: newEpoch, epoch: e})
 	}
@@ -108,8 +116,9 @@ func runs(known []orderstate.Ordered, h *orderstate.History) []run {
 		last := len(rs) - 1
 		if last < 0 || rs[last].Epoch != o.Epoch || rs[last].Last()+1 != o.OrderNum {
 			first, _ := h.StartOf(o.Epoch)
-			rs, last = append(rs,
-				run{Envelope: orderstate.Envelope{Epoch: o.Epoch, EpochFirst: first, First: o.OrderNum}}), last+1
+			rs = append(rs,
+				run{Envelope: orderstate.Envelope{Epoch: o.Epoch, EpochFirst: first, First: o.OrderNum}})
+			last = last + 1
 		}
 		rs[last].Count++
 		rs[last].Entries = append(rs[last].Entries, o.OrderInfo)
@@ -131,7 +140,8 @@ func (w *world) preparePeer(i, from int8, e epoch) {
 		w.checkBackupError(i, err)
 		return
 	}
-	r.primaryID, r.recovering = from, false
+	r.primaryID = from
+	r.recovering = false
 	w.send(i, from, &packet{
 		kind: peerState, epoch: e, table: slices.Clone(f.History().Starts()),
 		runs: runs(known, f.History()), list: w.held(i),
@@ -210,7 +220,8 @@ func (w *world) waitsFor(i, j int8) bool {
 func (w *world) timeOutSession(i, j int8) {
 	r := w.r(i)
 	g := w.g()
-	if g.expiredBelow = max(g.expiredBelow, r.takeover.Epoch()); w.sessionAlive(j) {
+	g.expiredBelow = max(g.expiredBelow, r.takeover.Epoch())
+	if w.sessionAlive(j) {
 		g.left.Skips--
 		g.skipped |= 1 << j
 	}
@@ -250,7 +261,11 @@ func (w *world) completeTakeover(i int8) {
 	}
 	w.logf("S%d: epoch %d starts at %d", i+1, p.Epoch(), p.First())
 	w.execute(r, tail)
-	r.primary, r.takeover, r.answered, r.recovering, r.logIncomplete = p, nil, [maxSources]epoch{}, false, false
+	r.primary = p
+	r.takeover = nil
+	r.answered = [maxSources]epoch{}
+	r.recovering = false
+	r.logIncomplete = false
 	if w.record.primary == i { // a deposed primary never starts serving
 		w.checkNoLoss(i, held)
 		w.forgetLost(p.First() - 1)
@@ -271,7 +286,8 @@ func (w *world) sendStart(i, to int8) {
 	}
 	if w.scope.Attaching { // use two packets, so that the epoch's start can arrive without the entries
 		push := &packet{kind: push, epoch: p.Epoch(), stable: p.Stable(), runs: start.runs, list: start.list}
-		start.runs, start.list = nil, nil
+		start.runs = nil
+		start.list = nil
 		w.send(i, to, start)
 		w.send(i, to, push)
 		return
@@ -335,7 +351,8 @@ func (w *world) resumeClient(j, from int8, p *packet) {
 	case err != nil:
 		w.fail("C%d: %w", j+1, err)
 	}
-	s.primaryID, s.ready = from, true
+	s.primaryID = from
+	s.ready = true
 	s.state.Require(p.epoch, p.number, p.members)
 	w.acceptReplies(j)
 	if !known {

@@ -12,7 +12,8 @@ func (s *search) walks(r *Result, n int) {
 	for r.Walks < n && r.Violation == nil {
 		random := rand.New(rand.NewPCG(uint64(r.Walks), 0))
 		r.Walks++
-		if path, r.Violation = s.walk(random, path[:0]); r.Violation != nil {
+		path, r.Violation = s.walk(random, path[:0])
+		if r.Violation != nil {
 			r.Trace = s.retrace(path)
 		}
 	}
@@ -41,7 +42,9 @@ func (s *search) walk(random *rand.Rand, path []action) ([]action, error) {
 			as = as[:len(as)-1]
 			next := w.apply(a)
 			if nv := next.vector(); nv != v || next.violation != nil {
-				to, v, quiet = next, nv, false
+				to = next
+				v = nv
+				quiet = false
 				path = append(path, a)
 				break
 			}

@@ -224,7 +224,8 @@ func internPart[T interface {
 }](w *world, bit int, p *pool[T], v *T) uint32 {
 	if w.owned&(1<<bit) != 0 {
 		id, kept, err := p.intern(*v)
-		if *v = kept; err != nil {
+		*v = kept
+		if err != nil {
 			w.fail("%w", err)
 		}
 		*kept.number() = id

@@ -47,7 +47,8 @@ func TestQuickstart(t *testing.T) {
 			sh.run(fmt.Sprintf("cat >%s <<'EOF'\n%sEOF\n", file, content))
 		case language == "sh":
 			if id := processID.FindStringSubmatch(content); id != nil {
-				content, killed = strings.Replace(content, id[2], pids[id[2]], 1), true
+				content = strings.Replace(content, id[2], pids[id[2]], 1)
+				killed = true
 			}
 			sh.run(content)
 		case language == "text":

@@ -143,7 +143,8 @@ func (g *group) check(err error) {
 // start runs a replica as a container would: GOMEMLIMIT is 90 % of the limit, and the process is
 // killed if its resident memory exceeds the limit.
 func (g *group) start(i int) {
-	name, cmd := fmt.Sprint("r", i), exec.CommandContext(g.t.Context(), os.Args[0])
+	name := fmt.Sprint("r", i)
+	cmd := exec.CommandContext(g.t.Context(), os.Args[0])
 	cmd.Env = append(os.Environ(), "REPLICA_NAME="+name, "REPLICA_TARGET="+g.target, "REPLICA_PEERS="+g.peers[i],
 		fmt.Sprintf("GOMEMLIMIT=%dMiB", g.limitMiB*9/10))
 	if g.journals {

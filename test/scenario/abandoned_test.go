@@ -87,9 +87,11 @@ func TestCheckpointStaysOpenUntilRestoreReturns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var restoring, closed atomic.Bool
-		started, release := make(chan struct{}), make(chan struct{})
+		started := make(chan struct{})
+		release := make(chan struct{})
 		onClose := func() {
-			if closed.Store(true); restoring.Load() {
+			closed.Store(true)
+			if restoring.Load() {
 				t.Error("checkpoint closed during Restore")
 			}
 		}

@@ -33,7 +33,8 @@ func TestRetryOfWaitingCallIsNotShed(t *testing.T) {
 		}
 		time.Sleep(10 * time.Millisecond)
 		first := others.sibling("idempotency-key", "k")
-		retry, unrelated := first.sibling(), others.sibling("idempotency-key", "other")
+		retry := first.sibling()
+		unrelated := others.sibling("idempotency-key", "other")
 		retry.timeout, unrelated.timeout = 500*time.Millisecond, 500*time.Millisecond
 		g.calls.Go(func() { first.call(choreWork, "hot", choreMs) })
 		time.Sleep(10 * time.Millisecond)
@@ -48,7 +49,9 @@ func TestRetryOfWaitingCallIsNotShed(t *testing.T) {
 
 func TestRetryAboveTheShareDoesNotClaimNoEffect(t *testing.T) {
 	withShares(t, func(g *shareGroup) {
-		library, atPrimary, atBackup := g.Dial("library"), g.DialStock("p", []int{0}), g.DialStock("b", []int{1})
+		library := g.Dial("library")
+		atPrimary := g.DialStock("p", []int{0})
+		atBackup := g.DialStock("b", []int{1})
 		padding := strings.Repeat("x", 256<<10)
 		want := func(conn *grpc.ClientConn, key string, code codes.Code) {
 			t.Helper()

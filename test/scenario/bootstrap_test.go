@@ -21,7 +21,8 @@ type laggingWatch struct {
 }
 
 func (w laggingWatch) Watch(ctx context.Context) <-chan election.State {
-	in, out := w.Election.Watch(ctx), make(chan election.State)
+	in := w.Election.Watch(ctx)
+	out := make(chan election.State)
 	go func() {
 		defer close(out)
 		for view := range in {
@@ -74,7 +75,8 @@ func replaceWithLaggingWatch(t *testing.T, recovery bool, delay time.Duration) {
 	opts = []replica.Option{replica.WithReplaceGroup(fmt.Sprintf("%x", c.View().Group.ID))}
 	want := int64(1)
 	if recovery {
-		opts, want = append(opts, replica.WithRecoverFrom(disk.Open())), 2
+		opts = append(opts, replica.WithRecoverFrom(disk.Open()))
+		want = 2
 	}
 	c.Start(c.AddReplica())
 	time.Sleep(time.Second)

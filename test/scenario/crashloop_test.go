@@ -33,7 +33,8 @@ func (g *scriptGroup) skipPoison(kind, method string) {
 	g.t.Helper()
 	var s replica.Status
 	g.supervise("a poison entry", func() bool {
-		if s = g.Replica(0).Status(); s.Poison.ID == "" {
+		s = g.Replica(0).Status()
+		if s.Poison.ID == "" {
 			s = g.Replica(1).Status()
 		}
 		return s.Poison.ID != ""

@@ -84,7 +84,8 @@ func TestNestedCallUsesTheGivenTimeout(t *testing.T) {
 					}
 				}), understudytest.ClientOptions(transport.WithDefaultTimeout(time.Minute)),
 					understudytest.Logger(verbose))
-				start, before := time.Now(), c.View()
+				start := time.Now()
+				before := c.View()
 				err := addWithoutDeadline(t.Context(), c.Dial("client"))
 				if took := time.Since(start).Round(time.Second); err == nil || took != tc.want {
 					t.Errorf("the call ended after %v, want %v: %v", took, tc.want, err)
@@ -146,7 +147,8 @@ func TestStopAndHandoverWaitForSlowTurnWithinDeadline(t *testing.T) {
 							return 0, err
 						}
 					}), understudytest.Logger(verbose))
-					conn, done := c.Dial("client"), make(chan error, 1)
+					conn := c.Dial("client")
+					done := make(chan error, 1)
 					go func() { done <- addWithoutDeadline(t.Context(), conn) }()
 					time.Sleep(100 * time.Millisecond)
 					ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -179,7 +181,8 @@ func (slowHealth) Check(context.Context, *healthpb.HealthCheckRequest) (*healthp
 
 func TestStopWaitsForUnreplicatedCallWithinDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		net, start := simnet.New(), time.Now()
+		net := simnet.New()
+		start := time.Now()
 		lis, _ := net.Listen("replica")
 		peers, _ := net.Listen("replica")
 		r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("replica"),

@@ -51,7 +51,8 @@ func TestDepartedClientDoesNotDelayTakeover(t *testing.T) {
 						understudytest.ReplicaOptions(
 							replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
 					c.SetMinInSync(1)
-					stays, leaving := c.Dial("stays"), c.Dial("leaving")
+					stays := c.Dial("stays")
+					leaving := c.Dial("leaving")
 					for _, conn := range []*grpc.ClientConn{stays, leaving} {
 						if _, err := add(t.Context(), conn, "x"); err != nil {
 							t.Fatal(err)

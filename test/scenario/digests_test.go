@@ -88,12 +88,14 @@ func TestBackupResyncsFromPrimaryAfterDigestMismatch(t *testing.T) {
 		mu.Lock()
 		defer mu.Unlock()
 		// Each backup takes one snapshot, to compare it. The primary takes two for each backup.
-		if slices.Sort(snapshots); !slices.Equal(snapshots, []int{0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4}) {
+		slices.Sort(snapshots)
+		if !slices.Equal(snapshots, []int{0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4}) {
 			t.Errorf("snapshots were taken by replicas %v, want 8 by the primary and 1 by each backup", snapshots)
 		}
 		c.AwaitExecuted()
 		for i := range 5 {
-			got, want := c.State(i).(*hooked).ledger.entries, c.State(0).(*hooked).ledger.entries
+			got := c.State(i).(*hooked).ledger.entries
+			want := c.State(0).(*hooked).ledger.entries
 			if !slices.Equal(got, want) || len(snapshots) < 4 {
 				t.Errorf("after %d snapshots replica %d has %v, the primary %v", len(snapshots), i, got, want)
 			}

@@ -47,7 +47,8 @@ func TestRollingRestartRaisesDurability(t *testing.T) {
 			t.Run(fmt.Sprint(tc, floor), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					g := newDiskGroup(t, tc.from, replica.WithMinInSync(floor))
-					conn, before := g.Dial("client"), g.View().Group.Durability
+					conn := g.Dial("client")
+					before := g.View().Group.Durability
 					for i := range 3 {
 						g.wantAdd(conn, i+1)
 						if got := g.View().Group.Durability; got != before {

@@ -20,7 +20,8 @@ func TestBackupRejoinsAfterLateEvictionCommit(t *testing.T) {
 	for _, takeover := range []bool{false, true} {
 		t.Run(fmt.Sprintf("takeover %v", takeover), func(t *testing.T) {
 			forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
-				held, released := make(chan struct{}), make(chan struct{})
+				held := make(chan struct{})
+				released := make(chan struct{})
 				var once sync.Once
 				n := 2
 				if takeover {
@@ -43,7 +44,8 @@ func TestBackupRejoinsAfterLateEvictionCommit(t *testing.T) {
 				c.SetMinInSync(1)
 				l := startLoad(t, c, 2, 5*time.Millisecond)
 				time.Sleep(20 * time.Millisecond)
-				first, dead := "replica0", []int{0}
+				first := "replica0"
+				dead := []int{0}
 				if takeover {
 					first = "replica1"
 					partition(c, "replica1", "replica2")

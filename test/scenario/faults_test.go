@@ -246,7 +246,8 @@ type limitedTB struct {
 
 func (b *limitedTB) Errorf(format string, args ...any) {
 	b.Helper()
-	if b.count++; b.count <= 5 {
+	b.count++
+	if b.count <= 5 {
 		b.TB.Errorf(format, args...)
 	} else {
 		b.Fail()
@@ -295,7 +296,8 @@ func forEachLevel(t *testing.T, n int, test func(t *testing.T, level understudy.
 func passive(bits int) understudytest.Option {
 	return understudytest.EachReplica(func(host string) []replica.Option {
 		var i int
-		if _, _ = fmt.Sscanf(host, "replica%d", &i); bits>>i&1 == 1 {
+		_, _ = fmt.Sscanf(host, "replica%d", &i)
+		if bits>>i&1 == 1 {
 			return []replica.Option{replica.WithPassive(replica.Warm)}
 		}
 		return nil
@@ -332,7 +334,9 @@ func (s spy) Elect(ctx context.Context, self election.Registration, seen uint64,
 func doubleFailure(t *testing.T, level understudy.Level, n, k int, before bool) int {
 	var mu sync.Mutex
 	var second string
-	count, over := 0, false // setting over prevents the second crash
+	// setting over prevents the second crash
+	count := 0
+	over := false
 	c := understudytest.New(t, n, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
 		passive(k), understudytest.WrapElection(func(host string, e election.Election) election.Election {
 			return spy{e, host, func(host string) {
@@ -357,7 +361,8 @@ func doubleFailure(t *testing.T, level understudy.Level, n, k int, before bool) 
 		if over || second == "" || link.From != second && link.To != second {
 			return false
 		}
-		if count++; count != k {
+		count++
+		if count != k {
 			return false
 		}
 		i := number()

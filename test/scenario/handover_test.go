@@ -113,7 +113,8 @@ func TestCrashDuringHandoverLosesNothing(t *testing.T) {
 	}
 	for _, level := range levels {
 		for i := range 3 {
-			victim, count := fmt.Sprintf("replica%d", i), 0
+			victim := fmt.Sprintf("replica%d", i)
+			count := 0
 			t.Run(fmt.Sprintf("%v/%s/none", level, victim), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					var l *load

@@ -76,7 +76,8 @@ func (g *diskGroup) replaceDisk(i int, d disks.Durability) {
 		old.Crash()
 	}
 	host := fmt.Sprint("replica", i)
-	if delete(g.disks, host); d != disks.InMemory {
+	delete(g.disks, host)
+	if d != disks.InMemory {
 		g.disks[host] = fakedisk.New(d, time.Millisecond)
 	}
 }
@@ -134,7 +135,8 @@ func TestReplicasKeepTheirStateIfAllJournalsFail(t *testing.T) {
 			defer cancel()
 			inFlight := make(chan error, 1)
 			for k, i := range order {
-				if g.disk(i).Break(); k == 1 { // two journals would suffice
+				g.disk(i).Break()
+				if k == 1 { // two journals would suffice
 					go func() { _, err := add(ctx, conn, "x"); inFlight <- err }()
 				}
 				time.Sleep(125 * time.Millisecond) // a journal notices a deleted directory within 250 ms
@@ -174,7 +176,8 @@ func TestLastReplicaWithFailedJournalSavesSnapshot(t *testing.T) {
 					g.wantAdd(g.Dial("client"), 1)
 					g.Kill(2)
 					g.disk(1).Hang(true)
-					if g.Crash(0); elected { // the write of the epoch's start is the one that fails
+					g.Crash(0)
+					if elected { // the write of the epoch's start is the one that fails
 						g.Kill(0)
 						g.Primary()
 					}
@@ -314,7 +317,8 @@ func TestBackupWithFailedJournalAndNoStoreDoesNotBlockCalls(t *testing.T) {
 		g.Link(2).Partition()
 		g.disk(2).Break()
 		began := time.Now()
-		if g.wantAdd(conn, 2); time.Since(began) > 5*time.Second {
+		g.wantAdd(conn, 2)
+		if time.Since(began) > 5*time.Second {
 			t.Errorf("the call took %v, want at most 5s", time.Since(began))
 		}
 		g.Link(2).Heal()
@@ -355,11 +359,13 @@ func TestReplicasKeepTheirStateIfAllDisksHang(t *testing.T) {
 					t.Error("a write succeeded although no journal has it")
 				}
 				for i := range 3 {
-					if g.disk(i).Hang(fails); fails {
+					g.disk(i).Hang(fails)
+					if fails {
 						g.disk(i).Break()
 					}
 				}
-				if time.Sleep(10 * time.Second); fails {
+				time.Sleep(10 * time.Second)
+				if fails {
 					g.rescue(0)
 				}
 				g.wantAdd(g.Dial("another"), 2)

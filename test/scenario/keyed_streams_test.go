@@ -72,7 +72,8 @@ func (s *rowStreams) serve(stream grpc.ServerStream) error {
 
 // watch sends the row whenever it changes.
 func (*rowStreams) watch(stream grpc.ServerStream) error {
-	ctx, sent := stream.Context(), new(script)
+	ctx := stream.Context()
+	sent := new(script)
 	understudy.StreamState(ctx, sent)
 	key, err := testservice.Receive(stream)
 	current := func() string {
@@ -143,7 +144,8 @@ func (s rowStream) wantCode(want codes.Code) {
 
 func TestKeyedStreamsWakeAfterEveryKindOfTurn(t *testing.T) {
 	withRows(t, func(_ *testing.T, g *rowGroup) {
-		a, b := g.open(g.conn, rowsWatch, "a"), g.open(g.Dial("other"), rowsWatch, "b")
+		a := g.open(g.conn, rowsWatch, "a")
+		b := g.open(g.Dial("other"), rowsWatch, "b")
 		row := ""
 		for _, method := range []string{rowsRun, rowsRun, rowsAll, rowsPrimary} {
 			_, _ = g.call(time.Second, method, "a,b", "add:rolledback effect fail")
@@ -190,7 +192,8 @@ func TestKeyedStreamsCannotSendToAnotherKey(t *testing.T) {
 func TestKeyedStreamsParkedTurnDelaysOnlyItsKey(t *testing.T) {
 	withRows(t, func(_ *testing.T, g *rowGroup) {
 		open := func(key string) rowStream { return g.open(g.conn, rowsEdit, key).send("").want("") }
-		a, b := open("a"), open("b")
+		a := open("a")
+		b := open("b")
 		canceled := []rowStream{open("c"), open("c"), open("d"), open("d")}
 		wait := g.start(rowsRun, "a,c", "hold add:1", "11")
 		a.send("add:2")
@@ -213,7 +216,8 @@ func TestKeyedStreamsParkedTurnDelaysOnlyItsKey(t *testing.T) {
 
 func TestKeyedStreamsEndBeforeTheirSessionExpires(t *testing.T) {
 	withRows(t, func(_ *testing.T, g *rowGroup) {
-		blocked, free := g.Dial("blocked"), g.Dial("free")
+		blocked := g.Dial("blocked")
+		free := g.Dial("free")
 		for key, conn := range map[string]*grpc.ClientConn{"a": blocked, "b": blocked, "c": free} {
 			g.open(conn, rowsEdit, key).send("").want("")
 		}
@@ -261,7 +265,8 @@ func TestKeyedStreamsSurvive(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withRows(t, func(_ *testing.T, g *rowGroup) {
-				a, b := g.open(g.conn, rowsEdit, "a").send("add:1").want("1"), g.open(g.conn, rowsEdit, "b")
+				a := g.open(g.conn, rowsEdit, "a").send("add:1").want("1")
+				b := g.open(g.conn, rowsEdit, "b")
 				watch := g.open(g.conn, rowsWatch, "a").want("1")
 				wait := g.start(rowsRun, "a", "add:2 hold", "12")
 				a.send("add:3")
@@ -284,7 +289,9 @@ func TestKeyedStreamsSurvive(t *testing.T) {
 func TestKeyedStreamsWithoutStateAreAbortedForAJoin(t *testing.T) {
 	withRows(t, func(_ *testing.T, g *rowGroup) {
 		open := func(key string) rowStream { return g.open(g.conn, rowsEdit, key).send("").want("") }
-		first, second, kept := open("unresumable"), open("unresumable"), open("a")
+		first := open("unresumable")
+		second := open("unresumable")
+		kept := open("a")
 		g.AwaitExecuted() // otherwise the backup could provide a checkpoint from before the streams
 		g.Start(g.AddReplica())
 		first.wantCode(codes.Aborted)
@@ -321,7 +328,8 @@ func TestStreamAbortsAreOrderedOneByOne(t *testing.T) {
 		}
 		defer disconnectClient(g.Cluster, "replica0", "replica1")()
 		time.Sleep(5 * time.Second)
-		if g.wantNoMismatch(); cleanups.Load() != 6 {
+		g.wantNoMismatch()
+		if cleanups.Load() != 6 {
 			t.Errorf("%d cleanups succeeded, want 3 on each replica", cleanups.Load())
 		}
 	})

@@ -51,7 +51,8 @@ func TestKeysLargeResultsWaitForLogSpace(t *testing.T) {
 			time.Sleep(100 * time.Microsecond)
 			peak = max(peak, c.Replica(0).Status().Memory.Log)
 		}
-		if wg.Wait(); peak < limit/2 || peak > limit*3/4 {
+		wg.Wait()
+		if peak < limit/2 || peak > limit*3/4 {
 			t.Errorf("the log reached %d bytes, want about five eighths of %d", peak, limit)
 		}
 	})

@@ -73,7 +73,8 @@ func TestKeysReplyWaitsForResults(t *testing.T) {
 				defer call()
 				delayStability(g.Cluster)
 				g.release()
-				if synctest.Wait(); tc.otherKey {
+				synctest.Wait()
+				if tc.otherKey {
 					call = func() { g.want(rowsRun, "b", "add:2", "2") }
 				}
 				wantWaitForBackup(t, call)

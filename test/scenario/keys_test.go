@@ -167,7 +167,8 @@ type rowGroup struct {
 }
 
 func newRowGroup(t testing.TB, n int, opts ...understudytest.Option) *rowGroup {
-	g, starts := &rowGroup{t: t, released: make(chan struct{})}, 0
+	g := &rowGroup{t: t, released: make(chan struct{})}
+	starts := 0
 	g.release = sync.OnceFunc(func() { close(g.released) })
 	g.Cluster = newReflected(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 		r.RegisterService(&rowsDesc, &rowService{g, starts})
@@ -376,7 +377,8 @@ func TestKeysGroupRecoveryCompletesParkedTurns(t *testing.T) {
 		all[0].Crash()
 		all[2].Crash()
 	}, understudytest.EachReplica(func(string) (opts []replica.Option) {
-		if all = append(all, fakedisk.New(disks.Sync, 0)); len(all) == 3 {
+		all = append(all, fakedisk.New(disks.Sync, 0))
+		if len(all) == 3 {
 			opts = append(opts, replica.WithRecoverFrom(all[0].Open()))
 		}
 		return append(opts, replica.WithJournal(all[len(all)-1].Open()))

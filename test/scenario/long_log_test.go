@@ -93,7 +93,8 @@ func (g *largeGroup) hook(h *hooked) {
 func (g *largeGroup) countWriter(delta int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.checkpoints, g.writing = g.checkpoints+max(delta, 0), g.writing+delta
+	g.checkpoints = g.checkpoints + max(delta, 0)
+	g.writing = g.writing + delta
 	g.mostConcurrent = max(g.mostConcurrent, g.writing)
 }
 
@@ -101,7 +102,10 @@ func (g *largeGroup) countWriter(delta int) {
 func (g *largeGroup) resetCounts() (checkpoints, mostConcurrent int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	checkpoints, mostConcurrent, g.checkpoints, g.mostConcurrent = g.checkpoints, g.mostConcurrent, 0, 0
+	checkpoints = g.checkpoints
+	mostConcurrent = g.mostConcurrent
+	g.checkpoints = 0
+	g.mostConcurrent = 0
 	return checkpoints, mostConcurrent
 }
 

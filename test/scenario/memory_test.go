@@ -102,7 +102,8 @@ func TestClientRespectsReplicaMemoryLimit(t *testing.T) {
 				return h.ledger.add(ctx, name)
 			}
 		}), understudytest.ReplicaOptions(replica.WithMemoryLimit(16<<20)))
-		peaks, conn := watchMemory(t, c, 2), c.Dial("client")
+		peaks := watchMemory(t, c, 2)
+		conn := c.Dial("client")
 		var all sync.WaitGroup
 		for range 64 {
 			all.Go(func() {

@@ -25,7 +25,8 @@ func (g *wallets) wantPromptAdds(key string) {
 	g.t.Helper()
 	for i := range int64(20) {
 		began := time.Now()
-		if g.want("Add", key, 100*(i+1)); time.Since(began) > time.Second {
+		g.want("Add", key, 100*(i+1))
+		if time.Since(began) > time.Second {
 			g.t.Errorf("call %d took %v", i, time.Since(began))
 			return
 		}
@@ -79,7 +80,8 @@ func TestMigrationAbandonsAFunctionThatHangs(t *testing.T) {
 
 func TestMigrationFunctionNeverRunsOnTheLastCopy(t *testing.T) {
 	withWallets(t, func(t *testing.T, g *wallets) {
-		entered, died := make(chan struct{}, 100), make(chan struct{})
+		entered := make(chan struct{}, 100)
+		died := make(chan struct{})
 		defer close(died)
 		deployOK(t, g.Cluster, g.v(2, func(string) error {
 			entered <- struct{}{}
@@ -99,7 +101,8 @@ func TestMigrationFunctionNeverRunsOnTheLastCopy(t *testing.T) {
 
 func TestMigrationThatKillsTheProcessIsACrashLoop(t *testing.T) {
 	withWallets(t, func(t *testing.T, g *wallets) {
-		entered, died := make(chan struct{}, 100), make(chan struct{})
+		entered := make(chan struct{}, 100)
+		died := make(chan struct{})
 		defer close(died)
 		deployOK(t, g.Cluster, g.v(2, func(string) error {
 			entered <- struct{}{}
@@ -109,7 +112,8 @@ func TestMigrationThatKillsTheProcessIsACrashLoop(t *testing.T) {
 		for crashes := 0; g.Replica(g.Primary()).Status().Poison.ID == ""; {
 			select {
 			case <-entered:
-				if crashes++; crashes > 6 {
+				crashes++
+				if crashes > 6 {
 					t.Fatal("no replica has reported the crash loop")
 				}
 				i := g.Primary()

@@ -75,9 +75,13 @@ func (w wallet) get(ctx context.Context, key *script) (*wrapperspb.Int64Value, e
 // add adds a dollar.
 func (w wallet) add(ctx context.Context, key *script) (*wrapperspb.Int64Value, error) {
 	n, _ := w.get(ctx, key)
-	if n.Value += 100; w.version == 1 || !toCents.Started(ctx) {
+	n.Value += 100
+	if w.version == 1 || !toCents.Started(ctx) {
 		dollars.Put(ctx, key.Value, wrapperspb.Int64(n.Value/100))
-	} else if cents.Put(ctx, key.Value, n); w.version == 2 {
+		return n, nil
+	}
+	cents.Put(ctx, key.Value, n)
+	if w.version == 2 {
 		dollars.Delete(ctx, key.Value)
 	}
 	return n, nil
@@ -166,7 +170,8 @@ func awaitMigration(t *testing.T, c *understudytest.Cluster, i int, cond func(re
 	t.Helper()
 	var all []replica.MigrationStatus
 	for range 20_000 {
-		if all = c.Replica(c.Primary()).Status().Migrations; len(all) > i && cond(all[i]) {
+		all = c.Replica(c.Primary()).Status().Migrations
+		if len(all) > i && cond(all[i]) {
 			return
 		}
 		time.Sleep(10 * time.Millisecond)
@@ -188,7 +193,8 @@ func (g *wallets) checkConverted(wantDollars int64, groups ...*understudytest.Cl
 			total += n.Value
 		}
 		for key, n := range visits.Scan(ctx, "") {
-			if visited++; n.Value != 1 {
+			visited++
+			if n.Value != 1 {
 				g.t.Fatalf("row %s was converted %d times", key, n.Value)
 			}
 		}
@@ -449,7 +455,8 @@ func TestMigrationAndUpgradeKeepTimers(t *testing.T) {
 			deployOK(t, c, expiringOf(true, true))
 			awaitMigration(t, c, 0, isDone)
 			converted := row()
-			if time.Sleep(time.Minute); converted != 1 || row() != 0 {
+			time.Sleep(time.Minute)
+			if converted != 1 || row() != 0 {
 				t.Errorf("the row was %d after the migration and %d after its TTL, want 1 and 0", converted, row())
 			}
 			deployOK(t, c, expiringOf(false, true)) // the timer has fired
@@ -485,13 +492,16 @@ func TestMigrationWakesWaitingCalls(t *testing.T) {
 		deployOK(t, c, next, 1)
 		mustSucceed(t, c.Replica(0).Handover(t.Context(), "replica1"))
 		deployOK(t, c, next, 0)
-		conn, returned := c.Dial("client"), make(chan error, 1)
+		conn := c.Dial("client")
+		returned := make(chan error, 1)
 		go func() { returned <- conn.Invoke(t.Context(), "/test.Flag/Await", new(script), new(script)) }()
-		if time.Sleep(time.Second); len(returned) > 0 {
+		time.Sleep(time.Second)
+		if len(returned) > 0 {
 			t.Fatal("the call has returned before the start:", <-returned)
 		}
 		c.Stop(2)
-		if time.Sleep(time.Second); len(returned) == 0 {
+		time.Sleep(time.Second)
+		if len(returned) == 0 {
 			t.Fatal("the start has not woken the call")
 		}
 		mustSucceed(t, <-returned)

@@ -130,7 +130,8 @@ func newInterpreters(t *testing.T, multiplex bool, calleeOpts ...replica.Option)
 		}
 		return toY[i]
 	}
-	registered, configured := 0, 0
+	registered := 0
+	configured := 0
 	x = start("x", func() *interpreter {
 		conns := dial(registered)
 		registered++
@@ -155,7 +156,8 @@ func forEachCrash(t *testing.T, work func(t *testing.T, toX, toY *grpc.ClientCon
 		t.Run(fmt.Sprint(k), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				x, y := newInterpreters(t, k%2 == 0)
-				toX, toY := x.Dial("client"), y.Dial("client")
+				toX := x.Dial("client")
+				toY := y.Dial("client")
 				wantRow(t, "", toX, "warm", "call warm", "call2 warm", "post warm")
 				time.Sleep(10 * time.Millisecond)
 				// A reply is lost, so y has executed calls whose results x lacks.
@@ -187,7 +189,9 @@ func TestConcurrentNestedCallsHappenOnce(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range 6 {
 			wg.Go(func() {
-				key, op, want := fmt.Sprint("key", i), [...]string{"call", "call2"}[i%2], ""
+				key := fmt.Sprint("key", i)
+				op := [...]string{"call", "call2"}[i%2]
+				want := ""
 				for n := range 3 {
 					want += fmt.Sprint(key, n, ",")
 					wantRow(t, want, toX, key, "expired unused", fmt.Sprint(op, " ", key, " add ", key, n))
@@ -232,7 +236,8 @@ func TestJoinerInheritsTicketsAndOutbox(t *testing.T) {
 			x.Kill(1)
 			x.AwaitInSync(1)
 			x.Start(x.AddReplica())
-			if x.AwaitInSync(2); x.Replica(0).Status().Outbox.Calls != 2 {
+			x.AwaitInSync(2)
+			if x.Replica(0).Status().Outbox.Calls != 2 {
 				t.Errorf("the outbox has %d calls, want 2", x.Replica(0).Status().Outbox.Calls)
 			}
 			y.Network().Kill("x0")
@@ -269,7 +274,8 @@ func TestOutboxSurvivesSessionExpiry(t *testing.T) {
 func TestCrossingCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		x, y := newInterpreters(t, true)
-		toX, toY := x.Dial("client"), y.Dial("client")
+		toX := x.Dial("client")
+		toY := y.Dial("client")
 		cross := func(atX, atY string) []error {
 			errs := make([]error, 2)
 			var wg sync.WaitGroup
@@ -310,7 +316,8 @@ func TestHandlersFollowARestartedDevelopmentGroup(t *testing.T) {
 			y.Kill(0)
 			y.Kill(1)
 			y.Start(0)
-			if time.Sleep(5 * time.Second); failover {
+			time.Sleep(5 * time.Second)
+			if failover {
 				x.Kill(0)
 			}
 			wantRow(t, "new,", toX, "key", "call row add new", "post log add new")

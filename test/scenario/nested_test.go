@@ -175,7 +175,8 @@ func TestNestedCallTakesNineMessageDelays(t *testing.T) {
 		front, back := newTiers(t, level)
 		conn := front.Dial("client")
 		for i := range 3 {
-			own, others := fmt.Sprint("replica", i), []string{"client"}
+			own := fmt.Sprint("replica", i)
+			others := []string{"client"}
 			for k := range 3 {
 				others = append(others, fmt.Sprint("replica", k), fmt.Sprint("front", k))
 			}
@@ -238,7 +239,8 @@ func TestNestedCallToUnreachableGroupTimesOut(t *testing.T) {
 				forEachLink := func(f func(simnet.Link)) {
 					for i := range 3 {
 						for k := range 3 {
-							a, b := fmt.Sprintf("front%d", i), fmt.Sprintf("replica%d", k)
+							a := fmt.Sprintf("front%d", i)
+							b := fmt.Sprintf("replica%d", k)
 							f(simnet.Link{From: a, To: b})
 							f(simnet.Link{From: b, To: a})
 						}
@@ -361,7 +363,8 @@ func TestDeadlockBetweenGroupsIsBroken(t *testing.T) {
 				return c
 			}, understudytest.Logger(verbose))
 		}
-		one, other := group(), group()
+		one := group()
+		other := group()
 		for i := range 2 {
 			one.State(i).(*crossCaller).other = other.Dial(fmt.Sprintf("one%d", i))
 			other.State(i).(*crossCaller).other = one.Dial(fmt.Sprintf("other%d", i))
@@ -377,7 +380,8 @@ func TestDeadlockBetweenGroupsIsBroken(t *testing.T) {
 			wg.Go(func() {
 				began := time.Now()
 				_, err := add(t.Context(), conn, "over and out")
-				took, code := time.Since(began), status.Code(err)
+				took := time.Since(began)
+				code := status.Code(err)
 				if took > 200*time.Millisecond || code != codes.OK && code != codes.Aborted {
 					t.Errorf("call ended after %v with %v, want success or Aborted within 200ms", took, err)
 				}
@@ -429,7 +433,8 @@ func TestHandlersReadAnotherGroup(t *testing.T) {
 			r.RegisterService(&counterDesc, s)
 			return s
 		}, understudytest.Logger(verbose))
-		conn, writer := front.Dial("client"), back.Dial("writer")
+		conn := front.Dial("client")
+		writer := back.Dial("writer")
 		for i := range 10 {
 			if _, err := add(t.Context(), writer, fmt.Sprint("write", i)); err != nil {
 				t.Fatal(err)
@@ -445,7 +450,8 @@ func TestHandlersReadAnotherGroup(t *testing.T) {
 			}
 		}
 		front.AwaitExecuted()
-		one, other := front.State(1).(*reader).all(), front.State(2).(*reader).all()
+		one := front.State(1).(*reader).all()
+		other := front.State(2).(*reader).all()
 		if !slices.Equal(one, other) || len(one) != 10 || one[9].Effect != "10" {
 			t.Errorf("wrong or unequal ledgers: %v and %v", one, other)
 		}
@@ -458,7 +464,8 @@ func TestReplicaJoinsDuringSlowNestedCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		front, back := newTiers(t, understudy.Reflected)
 		for i := range 9 {
-			from, to := fmt.Sprint("front", i/3), fmt.Sprint("replica", i%3)
+			from := fmt.Sprint("front", i/3)
+			to := fmt.Sprint("replica", i%3)
 			back.Network().Slow(simnet.Link{From: from, To: to}, 15*time.Millisecond)
 		}
 		l := startLoad(t, front, 2, 0)
@@ -524,7 +531,8 @@ func testNestedCallsAfterLoss(t *testing.T, afterRecovery func(*diskGroup)) {
 		g, journals := newDisks(t, disks.Async)
 		front, back := newTiers(t, understudy.Stable, journals)
 		g.Cluster = front
-		conn, called := front.Dial("client"), 0
+		conn := front.Dial("client")
+		called := 0
 		calls := func(n int) {
 			for range n {
 				called++
@@ -539,7 +547,8 @@ func testNestedCallsAfterLoss(t *testing.T, afterRecovery func(*diskGroup)) {
 		g.cutPower(0, 1, 2)
 		front.AwaitInSync(3)
 		front.AwaitExecuted()
-		if lost -= len(front.State(0).(*forwarder).all()); lost == 0 {
+		lost -= len(front.State(0).(*forwarder).all())
+		if lost == 0 {
 			t.Fatal("the power cut lost no entries, so the test checks nothing")
 		}
 		afterRecovery(g)

@@ -287,7 +287,8 @@ func TestOneWayQueueIsBounded(t *testing.T) {
 				t.Fatalf("Flush during the outage returned %v, want DeadlineExceeded", err)
 			}
 
-			blocked, flushed := make(chan error, 1), make(chan error, 1)
+			blocked := make(chan error, 1)
+			flushed := make(chan error, 1)
 			go func() { blocked <- addOneWay(t.Context(), r.conn, payload) }()
 			go func() { flushed <- r.flush(time.Minute) }()
 			synctest.Wait()

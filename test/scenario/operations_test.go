@@ -111,7 +111,8 @@ func TestRestartOfWholeGroup(t *testing.T) {
 				}
 				c.Kill(0)
 				c.Kill(1)
-				if dev = tt.devAfter; tt.newStore {
+				dev = tt.devAfter
+				if tt.newStore {
 					c.Store().Restore(nil)
 				}
 				c.Start(0)

@@ -111,7 +111,8 @@ func TestNeverPrimaryAfterPowerCut(t *testing.T) {
 				c.Start(i)
 				time.Sleep(3 * time.Second)
 			}
-			if c.wantAdd(c.Dial("new"), 2); c.Primary() == 0 {
+			c.wantAdd(c.Dial("new"), 2)
+			if c.Primary() == 0 {
 				t.Errorf("%v: the marked replica is the primary", disks)
 			}
 		})

@@ -39,7 +39,8 @@ func postFunc(ctx context.Context, conn *grpc.ClientConn, name string, keys ...s
 func withCallee(dial func() *grpc.ClientConn) (_ understudytest.Option, current func() *grpc.ClientConn) {
 	var conn *grpc.ClientConn
 	return understudytest.EachReplica(func(string) []replica.Option {
-		if conn = dial(); conn == nil {
+		conn = dial()
+		if conn == nil {
 			return nil
 		}
 		return []replica.Option{replica.WithCallees(conn)}
@@ -64,7 +65,8 @@ type numbering struct {
 
 // newNumbering starts two replicas. Their function "next and more" calls after once it has posted.
 func newNumbering(t *testing.T, after func(ctx context.Context, process int) error) *numbering {
-	n, started := new(numbering), 0
+	n := new(numbering)
+	started := 0
 	n.callee = newAppenders(t, "callee", func(ctx context.Context, _, _ string) error { return n.outage.check(ctx) })
 	conn := n.callee.Dial("caller")
 	n.rowGroup = newFuncs(t, 2, func() funcs {
@@ -122,7 +124,8 @@ func TestOutboxOfAnEmptyRootMoves(t *testing.T) {
 		n.outage.start(codes.Unavailable)
 		n.want(funcsRun, "/a", "next", "1")
 		second.TakeKeys("/a")
-		if time.Sleep(time.Second); primaryStatus(second).Outbox.Calls != 1 {
+		time.Sleep(time.Second)
+		if primaryStatus(second).Outbox.Calls != 1 {
 			t.Error("the call has not moved with its key")
 		}
 	})
@@ -227,7 +230,8 @@ func TestMoveWaitsForOneWayCallsInFlight(t *testing.T) {
 		second.TakeKeys("b")
 		began := time.Now()
 		time.AfterFunc(3*time.Second, func() { replies(n.callee.Network().Heal) })
-		if second.TakeKeys("a"); time.Since(began) < 3*time.Second {
+		second.TakeKeys("a")
+		if time.Since(began) < 3*time.Second {
 			t.Error("the slot has moved while its call had a ticket")
 		}
 		n.want(funcsRun, "a", "next", "3")
@@ -517,7 +521,8 @@ func TestRestoredGroupGivesNoSecondTicket(t *testing.T) {
 		g.want(funcsRun, "call", "", "")
 		awaitOutbox := func() {
 			for range 60 {
-				if time.Sleep(time.Second); primaryStatus(g.Cluster).Outbox.Calls == 0 {
+				time.Sleep(time.Second)
+				if primaryStatus(g.Cluster).Outbox.Calls == 0 {
 					return
 				}
 			}

@@ -181,7 +181,8 @@ func (c *choreCaller) call(method, key string, ms int32) int64 {
 	ctx, cancel := context.WithTimeout(c.ctx, c.timeout)
 	defer cancel()
 	var trailer metadata.MD
-	began, out := time.Now(), new(wrapperspb.Int64Value)
+	began := time.Now()
+	out := new(wrapperspb.Int64Value)
 	err := c.conn.Invoke(ctx, method, &chore{Name: key, Number: ms}, out, grpc.Trailer(&trailer))
 	if status.Code(err) == codes.ResourceExhausted {
 		if n, _ := strconv.Atoi(strings.Join(trailer["grpc-retry-pushback-ms"], ",")); n <= 0 {
@@ -241,7 +242,8 @@ func TestOverloadKeepsGoodput(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			withChores(t, func(g *choreGroup) {
 				first := g.caller("ada", tc.stock, tc.timeout)
-				steady, after := first.sibling(), first.sibling()
+				steady := first.sibling()
+				after := first.sibling()
 				first.offer(tc.load, 7*time.Second)
 				steady.offer(tc.load, 3*time.Second)
 				st := g.Replica(0).Status()
@@ -325,7 +327,8 @@ func TestShedCallsAreNotExecutedAfterFailover(t *testing.T) {
 		g.calls.Go(func() { c.offer(3, 8*time.Second) })
 		time.Sleep(4 * time.Second)
 		g.Kill(0)
-		if g.wantExecuted(c); len(c.outcomes) != 2 || c.outcomes[codes.ResourceExhausted] == 0 {
+		g.wantExecuted(c)
+		if len(c.outcomes) != 2 || c.outcomes[codes.ResourceExhausted] == 0 {
 			g.t.Errorf("got %v, want successes and rejections", c.outcomes)
 		}
 	})
@@ -334,7 +337,8 @@ func TestShedCallsAreNotExecutedAfterFailover(t *testing.T) {
 func TestRetriesAndOneWayCallsAreNotShed(t *testing.T) {
 	withChores(t, func(g *choreGroup) {
 		noisy := g.caller("ada", true, time.Minute)
-		keyed, oneWay := noisy.sibling("idempotency-key", "k"), g.Dial("sender")
+		keyed := noisy.sibling("idempotency-key", "k")
+		oneWay := g.Dial("sender")
 		first := keyed.call(choreWork, "hot", choreMs)
 		g.calls.Go(func() { noisy.offer(3, 8*time.Second) })
 		time.Sleep(4 * time.Second)
@@ -356,7 +360,8 @@ func TestQuietPrincipalSucceedsBesideGreedyOne(t *testing.T) {
 	for _, stock := range []bool{false, true} {
 		t.Run(fmt.Sprint("stock=", stock), func(t *testing.T) {
 			withChores(t, func(g *choreGroup) {
-				noisy, quiet := g.caller("noisy", stock, time.Minute), g.caller("ada", stock, time.Second)
+				noisy := g.caller("noisy", stock, time.Minute)
+				quiet := g.caller("ada", stock, time.Second)
 				for range 200 {
 					g.calls.Go(func() { noisy.call(choreWork, "hot", choreMs) })
 				}
@@ -398,11 +403,13 @@ func TestSlowerBackupLimitsOverloadedPrimary(t *testing.T) {
 		}
 		c := g.caller("ada", false, time.Second)
 		c.offer(3, 10*time.Second)
-		primary, backup := g.Replica(0).Status(), g.Replica(1).Status()
+		primary := g.Replica(0).Status()
+		backup := g.Replica(1).Status()
 		if behind := primary.Executed - backup.Executed; behind > choreCapacity || len(primary.InSync) != 3 {
 			g.t.Errorf("the backup is %d entries behind, and %v are in-sync", behind, primary.InSync)
 		}
-		if g.wantExecuted(c); c.outcomes[codes.OK] < 10*choreCapacity/2*9/10 {
+		g.wantExecuted(c)
+		if c.outcomes[codes.OK] < 10*choreCapacity/2*9/10 {
 			g.t.Errorf("got %v, want the capacity of the backups", c.outcomes)
 		}
 	})
@@ -434,7 +441,8 @@ func TestCallResentByGRPCIsNotReportedAsShed(t *testing.T) {
 		noisy.flood()
 		resent.offer(0.4, time.Second)
 		g.wantExecuted(noisy, resent)
-		if resent.wantSuccess(time.Second); noisy.outcomes[codes.ResourceExhausted] == 0 {
+		resent.wantSuccess(time.Second)
+		if noisy.outcomes[codes.ResourceExhausted] == 0 {
 			g.t.Errorf("got %v, want calls whose RPCs were all shed to fail", noisy.outcomes)
 		}
 	}, understudytest.ServerOptions(grpc.UnaryInterceptor(failFirst)))
@@ -495,7 +503,8 @@ func TestShedStreamsAndNestedCallsHaveNoEffect(t *testing.T) {
 func TestReadsAndWokenCallsSucceedOnOverloadedKey(t *testing.T) {
 	withChores(t, func(g *choreGroup) {
 		noisy := g.caller("ada", false, time.Minute)
-		waiters, readers := noisy.sibling(), noisy.sibling()
+		waiters := noisy.sibling()
+		readers := noisy.sibling()
 		for range 10 {
 			g.calls.Go(func() { waiters.call(choreTake, "hot", 4*choreCapacity) })
 		}
@@ -536,7 +545,8 @@ func TestBacklogAfterPauseCausesNoFailover(t *testing.T) {
 
 func TestAnonymousStockConnectionsTakeTurns(t *testing.T) {
 	withChores(t, func(g *choreGroup) {
-		noisy, quiet := g.caller("", true, time.Minute), g.caller("", true, time.Second)
+		noisy := g.caller("", true, time.Minute)
+		quiet := g.caller("", true, time.Second)
 		quiet.conn = g.DialStock("quiet", []int{1})
 		for range 200 {
 			g.calls.Go(func() { noisy.call(choreWork, "hot", choreMs) })

@@ -217,7 +217,8 @@ func (l *load) longestPause(start time.Duration) (longest time.Duration, serving
 	defer l.mu.Unlock()
 	for _, m := range l.calls {
 		if m.err == nil && m.end > start {
-			longest, start = max(longest, m.end-start), m.end
+			longest = max(longest, m.end-start)
+			start = m.end
 		}
 	}
 	last := time.Since(fakeStart) - start

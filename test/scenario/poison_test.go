@@ -65,7 +65,8 @@ func TestPoisonRequestIsAbandonedAfterThreeCrashes(t *testing.T) {
 			s.RegisterService(&counterDesc, d)
 			return d
 		})
-		conn, other := c.Dial("client"), c.Dial("other")
+		conn := c.Dial("client")
+		other := c.Dial("other")
 		call := func(conn *grpc.ClientConn, name string) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 			defer cancel()

@@ -67,7 +67,8 @@ func (c *callers) record(name string, k int64, err error) {
 		c.failures = append(c.failures, fmt.Sprintf("%s: counter returned %d after %d", name, k, c.accepted[name]))
 		fallthrough
 	case err == nil:
-		c.accepted[name], c.dataLoss[name] = k, nil
+		c.accepted[name] = k
+		c.dataLoss[name] = nil
 	case code == codes.DataLoss:
 		c.dataLoss[name] = err
 		c.losses++
@@ -108,7 +109,8 @@ func TestPowerCutLosesNothingWithSyncJournals(t *testing.T) {
 					time.Sleep(time.Second + time.Duration(round)*137*time.Microsecond)
 					c.PowerCut(0, 1, 2)
 					time.Sleep(time.Duration(round) * time.Second)
-					before, began := load.calls(), time.Now()
+					before := load.calls()
+					began := time.Now()
 					for _, i := range back {
 						c.Start(i)
 					}
@@ -265,7 +267,8 @@ func TestReplicaWithoutCurrentJournalWaitsForPeers(t *testing.T) {
 					c.AwaitInSync(2)
 				}
 				time.Sleep(time.Second)
-				if c.PowerCut(0, 1); cause == "lost" {
+				c.PowerCut(0, 1)
+				if cause == "lost" {
 					c.PowerCut(2)
 					c.LoseDisk(2)
 				}
@@ -787,7 +790,9 @@ func TestJournalsAddPeerMessagesOnlyForTheDiskQuorum(t *testing.T) {
 		durability disks.Durability
 		floor      int
 	}
-	memory, allDisks, quorum := setup{disks.InMemory, 2}, setup{disks.Sync, 3}, setup{disks.Sync, 2}
+	memory := setup{disks.InMemory, 2}
+	allDisks := setup{disks.Sync, 3}
+	quorum := setup{disks.Sync, 2}
 	sent := map[setup]int{}
 	for _, s := range []setup{memory, allDisks, quorum} {
 		synctest.Test(t, func(t *testing.T) {

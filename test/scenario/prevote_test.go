@@ -80,7 +80,8 @@ func TestIsolatedBackupIsEvicted(t *testing.T) {
 		{2, 1, 2}, {2, 1, 0}, {3, 1, 2}, {3, 1, 0}, {3, 2, 2}, {3, 2, 1}, {3, 2, 0}, {5, 1, 2}, {5, 3, 2},
 	} {
 		for k, fault := range linkFaults {
-			level, pause := levels[(i+k/2)%len(levels)], pauses[(i+k)%len(pauses)]
+			level := levels[(i+k/2)%len(levels)]
+			pause := pauses[(i+k)%len(pauses)]
 			t.Run(fmt.Sprintf("%v/%s/%v/%v", tc, fault.name, level, pause), func(t *testing.T) {
 				t.Parallel()
 				synctest.Test(t, func(t *testing.T) {
@@ -88,8 +89,10 @@ func TestIsolatedBackupIsEvicted(t *testing.T) {
 						understudytest.Logger(verbose), minInSync(min(tc.replicas-tc.isolated, 2)))
 					l := startLoad(t, c, 2, pause)
 					time.Sleep(min(5*pause, 1500*time.Millisecond))
-					replicas, left := hostNames("replica", tc.replicas), tc.replicas-tc.isolated
-					side, rest := replicas[left:], slices.Concat(replicas[:left], hostNames("client", tc.clientsCutOff))
+					replicas := hostNames("replica", tc.replicas)
+					left := tc.replicas - tc.isolated
+					side := replicas[left:]
+					rest := slices.Concat(replicas[:left], hostNames("client", tc.clientsCutOff))
 					epoch := c.View().Epoch
 
 					fault.apply.between(c, side, rest)
@@ -265,9 +268,11 @@ func TestNewClientConfirmsPrimaryFailure(t *testing.T) {
 		t.Run(fmt.Sprint("crashed=", crashed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
-				want, limit := "replica0", time.Second
+				want := "replica0"
+				limit := time.Second
 				if crashed {
-					want, limit = "replica1", 100*time.Millisecond
+					want = "replica1"
+					limit = 100 * time.Millisecond
 					c.Crash(0)
 					defer c.Kill(0)
 				} else {
@@ -304,7 +309,8 @@ func TestNewClientReplacesIsolatedPrimary(t *testing.T) {
 func TestBackupsReplacePrimaryThatIsBelowMinInSync(t *testing.T) {
 	for _, fault := range linkFaults {
 		runFloor(t, fault.name, 3, registerLedger, func(t *testing.T, g floorGroup) {
-			backups, primary := []string{"replica1", "replica2"}, []string{"replica0"}
+			backups := []string{"replica1", "replica2"}
+			primary := []string{"replica0"}
 			fault.apply.between(g.Cluster, backups, primary)
 			if took := timeToElection(g.Cluster); took > 3*time.Second {
 				t.Fatalf("the election took %v, want at most 3s", took)

@@ -33,7 +33,9 @@ func setProtocol(t *testing.T, protocol uint32) {
 
 // addClient starts another client, which makes calls until remove is called.
 func (l *load) addClient(host string) (remove func()) {
-	conn, stop, ended := l.c.Dial(host), make(chan struct{}), make(chan struct{})
+	conn := l.c.Dial(host)
+	stop := make(chan struct{})
+	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
 		for k := 0; ; k++ {

@@ -63,7 +63,8 @@ func TestReleaseReplayDetectsRejectedTimer(t *testing.T) {
 
 func TestQuarantineAppliesToRecoverFrom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		old, r := fakedisk.New(disks.Sync, time.Millisecond), release{"2", "lowers"}
+		old := fakedisk.New(disks.Sync, time.Millisecond)
+		r := release{"2", "lowers"}
 		defer old.Crash()
 		d := newDeployment(t, 2, disks.Sync)
 		d.options = []replica.Option{replica.WithJournal(old.Open())}
@@ -182,9 +183,11 @@ func TestStaleDirectoryDefersToQuarantinedPeer(t *testing.T) {
 		for _, promote := range []bool{false, true} {
 			t.Run(fmt.Sprint(minInSync, promote), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					disk, floor := fakedisk.New(disks.Sync, 0), replica.WithMinInSync(minInSync)
+					disk := fakedisk.New(disks.Sync, 0)
+					floor := replica.WithMinInSync(minInSync)
 					defer disk.Crash()
-					d, r := newDeployment(t, 2, disks.Sync, floor), release{"2", "lowers"}
+					d := newDeployment(t, 2, disks.Sync, floor)
+					r := release{"2", "lowers"}
 					d.options = []replica.Option{floor, replica.WithJournal(disk.Open())}
 					d.restart(release1, 1)
 					stale := disk.Snapshot()

@@ -43,7 +43,8 @@ type ranges struct{ released chan struct{} }
 
 // run executes a script. Its scans return the values of the rows below the first key.
 func (s ranges) run(ctx context.Context, in *rowScript) (*script, error) {
-	out, first := new(script), in.GetOneofs()[0]
+	out := new(script)
+	first := in.GetOneofs()[0]
 	for op := range strings.FieldsSeq(in.GetName()) {
 		switch key, value, isPut := strings.Cut(op, "="); {
 		case isPut:
@@ -66,7 +67,8 @@ func (s ranges) run(ctx context.Context, in *rowScript) (*script, error) {
 		case op == "page": // the two rows after the one with the value and key in Edition
 			value, key, _ := strings.Cut(in.GetEdition(), ",")
 			for key, row := range allByValue.Scan(ctx, "", understudy.After(value, key)) {
-				if out.Value += row.GetValue() + "," + key + " "; strings.Count(out.Value, " ") == 2 {
+				out.Value += row.GetValue() + "," + key + " "
+				if strings.Count(out.Value, " ") == 2 {
 					break
 				}
 			}
@@ -83,13 +85,15 @@ func (s ranges) run(ctx context.Context, in *rowScript) (*script, error) {
 
 // list sends one row below "a" for each message that it receives, so it blocks inside a scan.
 func (ranges) list(stream grpc.ServerStream) error {
-	ctx, last := stream.Context(), new(script)
+	ctx := stream.Context()
+	last := new(script)
 	understudy.StreamState(ctx, last)
 	if _, err := testservice.Receive(stream); err != nil {
 		return err
 	}
 	for key, row := range rowTable.Scan(ctx, "a", understudy.After(last.Value)) {
-		if last.Value = key; stream.SendMsg(row) != nil {
+		last.Value = key
+		if stream.SendMsg(row) != nil {
 			break
 		}
 		if _, err := testservice.Receive(stream); err != nil {
@@ -261,7 +265,8 @@ func TestIndexIsAddedAndRemovedInRollingUpgrade(t *testing.T) {
 
 func TestIndexFollowsItsSlot(t *testing.T) {
 	withRanges(t, 0, func(t *testing.T, g *rowGroup) {
-		a, b := g.addShard("a"), g.addShard("b")
+		a := g.addShard("a")
+		b := g.addShard("b")
 		mustSucceed(t, a.adopt(allSlots(1)))
 		a.want(rangesRun, "k", "k/1=3 k/2=1", "")
 		a.want(rangesRun, "stays", "stays/1=2", "")
@@ -281,7 +286,8 @@ func TestIndexFollowsItsSlot(t *testing.T) {
 // scanAll lists "value,key" of all rows, and calls each after every one.
 func (g *rowGroup) scanAll(compare func(a, b string) int, each func(n int)) (items []string, _ error) {
 	page := func(ctx context.Context, after string, group grpc.CallOption) ([]string, error) {
-		in, out := &rowScript{Name: "page", Oneofs: []string{""}, Edition: after}, new(script)
+		in := &rowScript{Name: "page", Oneofs: []string{""}, Edition: after}
+		out := new(script)
 		err := g.conn.Invoke(ctx, rangesEverything, in, out, group)
 		return strings.Fields(out.GetValue()), err
 	}
@@ -299,12 +305,14 @@ func TestScanAcrossShardsYieldsEachRowOnceInOrder(t *testing.T) {
 	withRanges(t, 2, func(t *testing.T, g *rowGroup) {
 		var want []string
 		for i := range 30 {
-			key, value := fmt.Sprintf("k%02d", i), fmt.Sprint(i*7%10)
+			key := fmt.Sprintf("k%02d", i)
+			value := fmt.Sprint(i * 7 % 10)
 			g.want(rangesRun, key, key+"="+value, "")
 			want = append(want, value+","+key)
 		}
 		slices.Sort(want)
-		b, c := g.addShard("b"), g.addShard("c")
+		b := g.addShard("b")
+		c := g.addShard("c")
 		var moving sync.WaitGroup
 		defer moving.Wait()
 		got, err := g.scanAll(strings.Compare, func(n int) {

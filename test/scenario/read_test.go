@@ -47,7 +47,8 @@ func TestReadsAreNotOrdered(t *testing.T) {
 		}
 		c.AwaitExecuted()
 		time.Sleep(time.Second)
-		executed, writes := c.Replica(0).Status().Executed, c.Network().Writes()
+		executed := c.Replica(0).Status().Executed
+		writes := c.Network().Writes()
 		for range 20 {
 			began := time.Now()
 			if n, err := get(t.Context(), conn); n != 1 || err != nil {

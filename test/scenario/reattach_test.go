@@ -42,7 +42,8 @@ func TestReattachKeepsStateAndClients(t *testing.T) {
 				conn := c.Dial("client")
 				for n := 1; n <= 2; n++ {
 					c.wantAdd(conn, n)
-					before, primary := c.View(), c.Primary()
+					before := c.View()
+					primary := c.Primary()
 					c.loseStore()
 					c.wantReattach(primary, "")
 					c.Kill(c.Primary())
@@ -99,7 +100,8 @@ func TestOldStoreElectsNoPrimaryAfterReattach(t *testing.T) {
 		c := newRollbackTest(t)
 		conn := c.Dial("client")
 		c.wantAdd(conn, 1)
-		epoch, old := c.View().Epoch, c.loseStore()
+		epoch := c.View().Epoch
+		old := c.loseStore()
 		c.Link(1).Partition()
 		c.Link(2).Partition()
 		c.wantReattach(0, "")
@@ -148,7 +150,8 @@ func TestFenceSurvivesRestart(t *testing.T) {
 				c := newRollbackTest(t, understudytest.Journals(journals.Sync))
 				conn := c.Dial("client")
 				c.wantAdd(conn, 1)
-				epoch, old := c.View().Epoch, c.loseStore()
+				epoch := c.View().Epoch
+				old := c.loseStore()
 				c.Link(1).Partition()
 				c.Link(2).Partition()
 				time.Sleep(3 * time.Second)

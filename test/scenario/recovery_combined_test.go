@@ -166,7 +166,8 @@ func TestCopiedDirectoryWaitsForPeersAcrossStopAndUpgrade(t *testing.T) {
 			c.write(5)
 			time.Sleep(age)
 			c.outage()
-			c.disks[2], c.options = old, []replica.Option{replica.WithVersion("2"), replica.WithCompatibleVersions("1")}
+			c.disks[2] = old
+			c.options = []replica.Option{replica.WithVersion("2"), replica.WithCompatibleVersions("1")}
 			c.boot(time.Second, 2)
 			acceptReplays(c.Cluster, 2)
 			time.Sleep(35 * time.Second)

@@ -244,7 +244,8 @@ func (g *scriptGroup) openStream(messages ...string) {
 
 func (g *scriptGroup) wantItems(want string) {
 	g.t.Helper()
-	conn, out := g.dial(), new(script)
+	conn := g.dial()
+	out := new(script)
 	defer conn.Close()
 	if err := conn.Invoke(g.t.Context(), scriptList, new(script), out); err != nil || out.GetValue() != want {
 		g.t.Errorf("the items are %q (%v), want %q", out.GetValue(), err, want)

@@ -123,7 +123,8 @@ func newDeployment(t *testing.T, n int, durability disks.Durability, opts ...rep
 	d := &deployment{t: t, next: release1, options: opts}
 	d.Cluster = understudytest.New(t, n, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		g := &guestList{release: d.next, d: d}
-		if s.RegisterService(&guestListDesc, g); g.defect != "drops" {
+		s.RegisterService(&guestListDesc, g)
+		if g.defect != "drops" {
 			s.RegisterService(&guestAddDesc, g)
 			replica.RegisterTimers(s, later.Handle(func(ctx context.Context, name string) error {
 				_, err := g.add(ctx, wrapperspb.String(name))
@@ -216,7 +217,8 @@ func (d *deployment) wantRefusal(i int) {
 
 // acceptReplay lets replica i replay the log of another version, if it is waiting for that.
 func (d *deployment) acceptReplay(i int) error {
-	if time.Sleep(time.Second); !awaitsConsent(d.Replica(i)) {
+	time.Sleep(time.Second)
+	if !awaitsConsent(d.Replica(i)) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(d.t.Context(), time.Minute)
@@ -335,7 +337,8 @@ func TestReleaseReplayAddsNoSideEffect(t *testing.T) {
 
 func TestReleasePromoteAcceptsReplayedState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		d, r := newDeployment(t, 3, disks.Sync), release{"2", "lowers"}
+		d := newDeployment(t, 3, disks.Sync)
+		r := release{"2", "lowers"}
 		d.add(time.Second, "Ann", "Bob")
 		d.PowerCut(0, 1, 2)
 		d.start(r, 0, 1, 2)
@@ -567,7 +570,8 @@ func (j *countingJournal) Append(parts ...[]byte) uint64 {
 // Until the group is replaced, the replica's own journal may be another copy of the old group.
 func TestFailedRecoverFromLeavesOwnJournalUnchanged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		old, own := fakedisk.New(disks.Sync, time.Millisecond), fakedisk.New(disks.Sync, time.Millisecond)
+		old := fakedisk.New(disks.Sync, time.Millisecond)
+		own := fakedisk.New(disks.Sync, time.Millisecond)
 		defer old.Crash()
 		defer own.Crash()
 		d := newDeployment(t, 1, disks.InMemory, replica.WithJournal(old.Open()))

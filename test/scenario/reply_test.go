@@ -105,7 +105,8 @@ func TestReadEndsWithItsCall(t *testing.T) {
 				ended = append(ended, ctx.Err())
 			}
 		}))
-		reader, writer := c.Dial("reader"), c.Dial("writer")
+		reader := c.Dial("reader")
+		writer := c.Dial("writer")
 		if _, err := add(t.Context(), writer, "x"); err != nil {
 			t.Fatal(err)
 		}
@@ -136,7 +137,8 @@ func TestSlowReadsAreLogged(t *testing.T) {
 		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.onRead = func(context.Context) { time.Sleep(4 * time.Second) }
 		}), log.option())
-		reader, writer := c.Dial("reader"), c.Dial("writer")
+		reader := c.Dial("reader")
+		writer := c.Dial("writer")
 		read := make(chan error, 1)
 		go func() {
 			_, err := get(t.Context(), reader)

@@ -97,7 +97,8 @@ func checkNoMismatch(t *testing.T, c *understudytest.Cluster) {
 // A compatible change of a stored message must survive a rolling upgrade, and a crash during it.
 func TestSchemaCompatibleChangeQuarantinesNobody(t *testing.T) {
 	t.Parallel()
-	plain, limit := shopOf[*shoppb.Account]("plain", "accounts"), shopOf[*shoppb.AccountWithLimit]("limit", "accounts")
+	plain := shopOf[*shoppb.Account]("plain", "accounts")
+	limit := shopOf[*shoppb.AccountWithLimit]("limit", "accounts")
 	limited := &shoppb.AccountWithLimit{Limit: 50, Contact: &shoppb.AccountWithLimit_Phone{Phone: "555"}}
 	for name, change := range map[string]struct {
 		from, to understudytest.Release
@@ -205,8 +206,10 @@ func withLog(r understudytest.Release, writes bool, opts ...replica.Option) unde
 			return in, nil
 		}))
 	register := r.Register
-	if r.Options = opts; writes {
-		r.Tables, r.Version = append(slices.Clip(r.Tables), log), "log"
+	r.Options = opts
+	if writes {
+		r.Tables = append(slices.Clip(r.Tables), log)
+		r.Version = "log"
 	}
 	r.Register = func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		s.RegisterService(&desc, struct{}{})
@@ -224,7 +227,8 @@ func TestSchemaNewTableCanBeRolledBackUntilItHasRows(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				shop := shopOf[*shoppb.Account]("1", "accounts")
-				old, next := withLog(shop, false, opts...), withLog(shop, true, opts...)
+				old := withLog(shop, false, opts...)
+				next := withLog(shop, true, opts...)
 				c := old.Start(t, 3)
 				deployOK(t, c, next)
 				backup := (c.Primary() + 1) % 3
@@ -250,7 +254,8 @@ func TestSchemaPassiveBackupRefusesCheckpoint(t *testing.T) {
 		c := withLog(shop, true).Start(t, 3)
 		deployOK(t, c, withLog(shop, false, replica.WithPassive(replica.Cold)), 2)
 		mustSucceed(t, c.Dial("client").Invoke(t.Context(), "/test.Log/Log", wrapperspb.String("x"), new(script)))
-		if time.Sleep(time.Minute); c.Replica(2).Status().Role != replica.RoleStopped {
+		time.Sleep(time.Minute)
+		if c.Replica(2).Status().Role != replica.RoleStopped {
 			t.Fatal("the backup holds a checkpoint that it cannot use")
 		}
 		wantRefused(t, c.AwaitExit(2), "table log", "has rows")

@@ -114,7 +114,8 @@ func withScans(t *testing.T, test func(t *testing.T, g scanGroup)) {
 		}
 		rows := &rowGroup{t: t, Cluster: start(func() *grpc.ClientConn { return nil }, "test")}
 		rows.conn = rows.Dial("client")
-		g, hosts := scanGroup{shard: shard{rows, "test"}, other: rows.addShard("other")}, 0
+		g := scanGroup{shard: shard{rows, "test"}, other: rows.addShard("other")}
+		hosts := 0
 		g.front = start(func() *grpc.ClientConn {
 			hosts++
 			return g.dialStale(fmt.Sprint("front", hosts))
@@ -150,7 +151,8 @@ type scanCall func(group string) (string, error)
 
 // scans returns every way in which a caller can wait for a scan.
 func (g scanGroup) scans() map[string]scanCall {
-	stock, front := g.DialStock("stock", []int{1}), g.front.Dial("client")
+	stock := g.DialStock("stock", []int{1})
+	front := g.front.Dial("client")
 	all := map[string]scanCall{}
 	for _, method := range []string{"Read", "Write", "Primary", "Stream"} {
 		conn := g.dialStale("client" + method)
@@ -209,7 +211,8 @@ func (g scanGroup) wantRow(want string) {
 
 func TestShardsRejectAScanWithAnOldMap(t *testing.T) {
 	withScans(t, func(t *testing.T, g scanGroup) {
-		scans, stale := g.scans(), g.dialStale("stale")
+		scans := g.scans()
+		stale := g.dialStale("stale")
 		g.InitShards()
 		listed, err := transport.Groups(t.Context(), stale)
 		mustSucceed(t, err)
@@ -311,7 +314,8 @@ func withIdempotencyKey(ctx context.Context, key string) context.Context {
 
 func TestShardsRetryOfAKeylessCallExecutesOnceAfterADrain(t *testing.T) {
 	withScans(t, func(t *testing.T, g scanGroup) {
-		ctx, stale := withIdempotencyKey(t.Context(), "1"), g.dialStale("stale")
+		ctx := withIdempotencyKey(t.Context(), "1")
+		stale := g.dialStale("stale")
 		_, err := scan(ctx, g.conn, "Write", "")
 		mustSucceed(t, err)
 		g.InitShards()

@@ -35,7 +35,8 @@ func withRouting(t *testing.T, test func(t *testing.T, g *rowGroup, a, b shard),
 	synctest.Test(t, func(t *testing.T) {
 		g := newRowGroup(t, 0, opts...)
 		defer g.release()
-		a, b := g.addShard("a"), g.addShard("b")
+		a := g.addShard("a")
+		b := g.addShard("b")
 		g.InitShards()
 		a.TakeKeys("a")
 		b.TakeKeys("b")
@@ -326,7 +327,8 @@ func TestShardsNestedCallGetsANewTicketAfterMoved(t *testing.T) {
 
 func TestShardsKeepTheOrderOfTheOutboxPerSlot(t *testing.T) {
 	withRows(t, func(t *testing.T, g *rowGroup) {
-		b, front := g.addShard("b"), g.newRelay()
+		b := g.addShard("b")
+		front := g.newRelay()
 		stop := sendNumbered(func(key, ops string) { front.want(relayPost, key, ops, "") })
 		g.InitShards()
 		b.TakeKeys("a")
@@ -337,7 +339,8 @@ func TestShardsKeepTheOrderOfTheOutboxPerSlot(t *testing.T) {
 		g.want(rowsGet, "a", "", row)
 		g.want(rowsGet, "b", "", row)
 		// The second call could overtake the first only between its retries, so try several phases.
-		from, to := b, shard{g, "test"}
+		from := b
+		to := shard{g, "test"}
 		for i := range 8 {
 			install := from.releaseKey("a", to)
 			front.want(relayPost, "a", "add:first", "")
@@ -364,7 +367,8 @@ func TestShardsCallTheirOwnServiceOnlyOneWay(t *testing.T) {
 		}, callee, understudytest.Tables(rowTable), understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"),
 			replica.WithKey(rowsGet, "oneofs"), replica.WithKey(rowsPost, "oneofs"),
 			replica.WithKey(relayRun, "name"), replica.WithKey(relayPost, "name")))
-		a, b := g.AddShard("a", 1), g.AddShard("b", 1)
+		a := g.AddShard("a", 1)
+		b := g.AddShard("b", 1)
 		g.InitShards()
 		a.TakeKeys("add:1", "a") // the relay's key is the script
 		b.TakeKeys("b")
@@ -395,7 +399,8 @@ func TestShardsTolerateConcurrentMovers(t *testing.T) {
 		for _, s := range []shard{a, b, c} {
 			owned := 0
 			for _, record := range s.get().GetSlots() {
-				state, mapped := record.GetState(), m.Owner(int(record.GetId()))
+				state := record.GetState()
+				mapped := m.Owner(int(record.GetId()))
 				if state == pb.SlotState_SLOT_STATE_OWNED && mapped == s.name {
 					owned++
 				} else if state != pb.SlotState_SLOT_STATE_UNSPECIFIED {

@@ -29,7 +29,8 @@ var bidirectional = &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
 func (g *shareGroup) checkHeap(before int) {
 	g.t.Helper()
 	grown := liveHeap() - before
-	if g.t.Logf("the heap grew by %d MiB", grown>>20); grown > 3*shareLimit {
+	g.t.Logf("the heap grew by %d MiB", grown>>20)
+	if grown > 3*shareLimit {
 		g.t.Error("want at most three times the limit")
 	}
 }
@@ -55,7 +56,8 @@ func (shareService) readSlowly(stream grpc.ServerStream) error {
 
 func TestMemoryLimitCoversFormerRows(t *testing.T) {
 	withShares(t, func(g *shareGroup) {
-		conn, before := g.Dial("noisy"), liveHeap()
+		conn := g.Dial("noisy")
+		before := liveHeap()
 		var streams []grpc.ClientStream
 		for i := range 80 {
 			if err := conn.Invoke(g.noisy, sharePut, &shareRequest{Name: fmt.Sprint(i % 2)}, new(script)); err != nil {
@@ -127,7 +129,8 @@ func TestMemoryLimitCoversDecodedRequests(t *testing.T) {
 
 func TestOrderedCallThatIsTooLargeForTheNextPrimary(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, limit := shareService{make(chan struct{})}, 8*shareLimit
+		s := shareService{make(chan struct{})}
+		limit := 8 * shareLimit
 		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&shareDesc, s)
 			return nil
@@ -136,7 +139,8 @@ func TestOrderedCallThatIsTooLargeForTheNextPrimary(t *testing.T) {
 			return []replica.Option{replica.WithMemoryLimit(limit), replica.WithKey(shareHold, "name"),
 				replica.WithKey(shareFollow, "name"), replica.WithKey(shareCollect, "key")}
 		}))
-		conn, result := c.Dial("client"), make(chan error, 1)
+		conn := c.Dial("client")
+		result := make(chan error, 1)
 		go func() { result <- conn.Invoke(t.Context(), shareHold, expanding("k", 100_000), new(script)) }()
 		time.Sleep(time.Second)
 		c.Kill(0)
@@ -177,12 +181,14 @@ func (g *shareGroup) openCollect(conn *grpc.ClientConn) (send func(*shareRequest
 
 func TestMemoryLimitCoversStreamState(t *testing.T) {
 	withShares(t, func(g *shareGroup) {
-		send, before := g.openCollect(g.Dial("noisy")), liveHeap()
+		send := g.openCollect(g.Dial("noisy"))
+		before := liveHeap()
 		var err error
 		for i := 0; i < 400 && err == nil; i++ {
 			err = send(expanding("", 500))
 		}
-		if g.checkHeap(before); status.Code(err) != codes.ResourceExhausted {
+		g.checkHeap(before)
+		if status.Code(err) != codes.ResourceExhausted {
 			g.t.Errorf("the stream got %v, want ResourceExhausted", err)
 		}
 		if s := g.Replica(1).Status(); s.FirstMismatch != nil {
@@ -193,7 +199,8 @@ func TestMemoryLimitCoversStreamState(t *testing.T) {
 
 func TestIdleStreamsRetainNoMessage(t *testing.T) {
 	withShares(t, func(g *shareGroup) {
-		conn, before := g.Dial("noisy"), liveHeap()
+		conn := g.Dial("noisy")
+		before := liveHeap()
 		for range 70 {
 			if err := g.openCollect(conn)(&shareRequest{Edition: strings.Repeat("x", 1<<20)}); err != nil {
 				g.t.Fatal(err)

@@ -195,7 +195,8 @@ func TestMemoryLimitCoversStockClients(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withShares(t, func(g *shareGroup) {
-				conn, before := g.DialStock("noisy", []int{1}, smallWindow), liveHeap()
+				conn := g.DialStock("noisy", []int{1}, smallWindow)
+				before := liveHeap()
 				for i := range 120 {
 					start(g, conn, i)
 					time.Sleep(5 * time.Millisecond) // keeps the simulated network from buffering all calls
@@ -244,7 +245,8 @@ func TestStreamsOfTheLargestPrincipalAreEvicted(t *testing.T) {
 				time.Sleep(10 * time.Millisecond)
 			}
 		}
-		largest, second := fill("noisy"), fill("second")
+		largest := fill("noisy")
+		second := fill("second")
 		time.Sleep(time.Second)
 		end := func(stream grpc.ClientStream) (err error) {
 			for i := 0; err == nil && i < 100; i++ {

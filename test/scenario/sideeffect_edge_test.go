@@ -105,7 +105,8 @@ func TestCallCycleThroughReadOnlyMethodFailsFast(t *testing.T) {
 						h.onRead = func(ctx context.Context) { _ = post(other[g][h.host], "turn")(ctx) }
 					}), understudytest.Logger(verbose))
 				}
-				a, b := group(0), group(1)
+				a := group(0)
+				b := group(1)
 				for i := range 2 {
 					other[0][i], other[1][i] = b.Dial(fmt.Sprint("a", i)), a.Dial(fmt.Sprint("b", i))
 				}

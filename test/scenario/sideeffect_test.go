@@ -196,7 +196,8 @@ func TestSideEffectsRunConcurrently(t *testing.T) {
 func TestOnlyPrimaryCallsExternalServer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var c *understudytest.Cluster
-		net, s := simnet.New(), &shop{receipts: map[string][]string{}}
+		net := simnet.New()
+		s := &shop{receipts: map[string][]string{}}
 		lis, err := net.Listen("shop")
 		if err != nil {
 			t.Fatal(err)
@@ -231,7 +232,8 @@ func TestOnlyPrimaryCallsExternalServer(t *testing.T) {
 		if len(s.receipts) != 10 {
 			t.Errorf("the shop saw %d idempotency keys, want 10: %v", len(s.receipts), s.receipts)
 		}
-		one, other := c.State(1).(*forwarder).all(), c.State(2).(*forwarder).all()
+		one := c.State(1).(*forwarder).all()
+		other := c.State(2).(*forwarder).all()
 		if !slices.Equal(one, other) || len(one) != 10 || one[9].Effect != "10" {
 			t.Errorf("wrong or unequal ledgers: %v and %v", one, other)
 		}

@@ -14,7 +14,8 @@ import (
 // replicas run in this process, on the simulated network.
 func BenchmarkSlotPause(b *testing.B) {
 	service := newRowGroup(b, 0)
-	from, to := service.addShard("a"), service.addShard("b")
+	from := service.addShard("a")
+	to := service.addShard("b")
 	first := from
 	mustSucceed(b, from.adopt(allSlots(1)))
 	for i := range 1024 {
@@ -22,7 +23,8 @@ func BenchmarkSlotPause(b *testing.B) {
 	}
 	var pauses, others []time.Duration
 	for generation := uint64(2); b.Loop(); generation++ {
-		slots, moved := slotsOf("k", generation), make(chan struct{})
+		slots := slotsOf("k", generation)
+		moved := make(chan struct{})
 		var calling sync.WaitGroup
 		calling.Go(func() {
 			for {

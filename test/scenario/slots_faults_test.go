@@ -91,7 +91,8 @@ func TestSlotsSurviveFaultAfterEachStep(t *testing.T) {
 
 // isolateBackup cuts the links between the replicas.
 func (s shard) isolateBackup() (links []simnet.Link) {
-	x, y := s.Replica(0).Status().Name, s.Replica(1).Status().Name
+	x := s.Replica(0).Status().Name
+	y := s.Replica(1).Status().Name
 	links = []simnet.Link{{From: x, To: y}, {From: y, To: x}}
 	for _, l := range links {
 		s.Network().Partition(l)
@@ -132,7 +133,8 @@ func TestSlotsCallsWaitForTheBackups(t *testing.T) {
 	t.Run("install", func(t *testing.T) {
 		withShards(t, func(t *testing.T, a, b shard) {
 			mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
-			chunks, finish := a.export(slotsOf("k", 2)), b.beginInstall()
+			chunks := a.export(slotsOf("k", 2))
+			finish := b.beginInstall()
 			b.isolateBackup()
 			time.AfterFunc(beforeEviction, func() { b.Crash(0) })
 			wantStatus(t, finish(chunks...), codes.Unavailable)
@@ -299,7 +301,8 @@ func TestSlotsAreSuspendedByForcedRecoveryFromCopy(t *testing.T) {
 		a.PowerCut(1)
 		disk.Crash()
 		time.Sleep(5 * time.Second)
-		disk, options = copied, []replica.Option{replica.WithForceRecovery()}
+		disk = copied
+		options = []replica.Option{replica.WithForceRecovery()}
 		a.Start(1)
 		a.admin()
 		a.conn = a.Dial("new-client")
@@ -373,7 +376,8 @@ func TestSlotsReplacedFirstShardOwnsNothing(t *testing.T) {
 				mustSucceed(t, g.Store().Client("test").SetShardMap(t.Context(),
 					election.ShardMap{Version: 1, Groups: []string{"test"}, Owners: make([]uint8, election.Slots)}))
 				mustSucceed(t, first.adopt(allSlots(1)))
-				if first.restartEmpty(); name == "restored" {
+				first.restartEmpty()
+				if name == "restored" {
 					err = restoreSnapshot(t, g.Cluster, unsharded)
 				} else {
 					_, err = adminOf(t, g.Cluster, 0).ReplaceGroup(t.Context(),

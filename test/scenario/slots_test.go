@@ -42,7 +42,8 @@ func withShards(t *testing.T, test func(t *testing.T, a, b shard), opts ...under
 	synctest.Test(t, func(t *testing.T) {
 		service := newRowGroup(t, 0, opts...)
 		defer service.release()
-		a, b := service.addShard("a"), service.addShard("b")
+		a := service.addShard("a")
+		b := service.addShard("b")
 		mustSucceed(t, a.adopt(allSlots(1)))
 		test(t, a, b)
 	})
@@ -179,7 +180,8 @@ func (s shard) wantMoved(key string) {
 }
 
 func (s shard) callOnce(idempotencyKey, key, ops string) (string, error) {
-	ctx, out := metadata.AppendToOutgoingContext(s.t.Context(), "idempotency-key", idempotencyKey), new(script)
+	ctx := metadata.AppendToOutgoingContext(s.t.Context(), "idempotency-key", idempotencyKey)
+	out := new(script)
 	err := s.conn.Invoke(ctx, rowsRun, &rowScript{Name: ops, Oneofs: []string{key}}, out)
 	return out.GetValue(), err
 }
@@ -280,7 +282,8 @@ func TestSlotsReleaseWaitsOnlyForItsTurns(t *testing.T) {
 				if method != rowsAll {
 					a.want(rowsRun, "k/2", "add:2", "2") // a failed release leaves the slot in service
 				}
-				released, late := make(chan error, 1), make(chan error, 1)
+				released := make(chan error, 1)
+				late := make(chan error, 1)
 				go func() { released <- a.releaseTo(b, slotsOf("k", 2)) }()
 				time.Sleep(100 * time.Millisecond)
 				go func() {
@@ -312,7 +315,8 @@ func TestSlotsReleaseWaitsOnlyForItsTurns(t *testing.T) {
 func TestSlotsReleaseAbortsItsStreams(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
 		edit := a.open(a.conn, rowsEdit, "k").send("add:1").want("1")
-		watch, query := a.open(a.conn, rowsWatch, "k").want("1"), a.open(a.conn, rowsQuery, "k").send("").want("1")
+		watch := a.open(a.conn, rowsWatch, "k").want("1")
+		query := a.open(a.conn, rowsQuery, "k").send("").want("1")
 		other := a.open(a.conn, rowsEdit, "other").send("add:1").want("1")
 		a.moveTo(b, slotsOf("k", 2))
 		edit.wantCode(codes.Aborted)
@@ -336,7 +340,8 @@ func TestSlotsTimersFireOnceAtTheOwner(t *testing.T) {
 		time.Sleep(time.Second)
 		a.want(rowsGet, "k", "", "123")
 		for _, s := range []shard{a, b} {
-			if s.wantEqualReplicas(); s.Replica(0).Status().Timers != (replica.TimerStatus{}) {
+			s.wantEqualReplicas()
+			if s.Replica(0).Status().Timers != (replica.TimerStatus{}) {
 				t.Errorf("%s has kept timers", s.name)
 			}
 		}
@@ -449,7 +454,8 @@ func TestSlotsInstallIsAllOrNothing(t *testing.T) {
 
 func TestSlotsFirstShardKeepsItsData(t *testing.T) {
 	withRows(t, func(t *testing.T, g *rowGroup) {
-		first, b := shard{g, "test"}, g.addShard("b")
+		first := shard{g, "test"}
+		b := g.addShard("b")
 		if s := first.get(); s.GetSharded() || !s.GetHasTables() ||
 			fmt.Sprint(s.GetMultiKeyMethods(), s.GetKeylessMethods()) !=
 				fmt.Sprint([]string{rowsGet, rowsPost, rowsPrimary, rowsRun}, []string{rowsAll}) {

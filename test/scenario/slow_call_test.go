@@ -23,7 +23,8 @@ import (
 // More calls than fit in a session's window pass a slow call. One-way calls keep their order.
 func TestSlowCallDoesNotStopConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		arrived, release := make(chan struct{}, 1), make(chan struct{})
+		arrived := make(chan struct{}, 1)
+		release := make(chan struct{})
 		delay := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 			if name, _ := req.(*wrapperspb.StringValue); name.GetValue() == "slow" {
 				arrived <- struct{}{}
@@ -34,7 +35,8 @@ func TestSlowCallDoesNotStopConnection(t *testing.T) {
 		c := newReflected(t, 1, registerLedger, understudytest.Logger(verbose),
 			understudytest.ServerOptions(grpc.ChainUnaryInterceptor(delay)),
 			understudytest.Load(fakeload.Busy))
-		conn, slow := c.Dial("client"), make(chan error)
+		conn := c.Dial("client")
+		slow := make(chan error)
 		go func() {
 			_, err := add(t.Context(), conn, "slow")
 			slow <- err
@@ -71,7 +73,8 @@ func TestSlowCallDoesNotStopConnection(t *testing.T) {
 func TestSlowCallFailsNoStream(t *testing.T) {
 	withRows(t, func(t *testing.T, g *rowGroup) {
 		const n = 8300
-		busy, closing := g.open(g.conn, rowsEdit, "busy"), g.open(g.conn, rowsEdit, "closing")
+		busy := g.open(g.conn, rowsEdit, "busy")
+		closing := g.open(g.conn, rowsEdit, "closing")
 		wait := g.start(rowsRun, "a", "hold", "")
 		var wg sync.WaitGroup
 		wg.Go(func() {

@@ -178,7 +178,9 @@ func TestCallsWaitForTwoDisksAndForTheFloor(t *testing.T) {
 // The replica that lacks the write returns first, beside an empty one, and must wait for the third.
 func TestWriteOnTwoDisksSurvivesPowerCutAndLossOfOne(t *testing.T) {
 	for _, order := range [][3]int{{0, 1, 2}, {1, 0, 2}, {1, 2, 0}} {
-		slow, lost, intact := order[0], order[1], order[2]
+		slow := order[0]
+		lost := order[1]
+		intact := order[2]
 		synctest.Test(t, func(t *testing.T) {
 			g := newQuorumGroup(t)
 			g.writeWithout(slow)
@@ -210,7 +212,9 @@ func TestOperationsKeepAWriteThatOneDiskLacks(t *testing.T) {
 		"stop": func(ctx context.Context, g *quorumGroup, intact int) { _ = g.Replica(intact).Stop(ctx) },
 	} {
 		for _, order := range [][3]int{{0, 1, 2}, {1, 0, 2}, {1, 2, 0}} {
-			slow, lost, intact := order[0], order[1], order[2]
+			slow := order[0]
+			lost := order[1]
+			intact := order[2]
 			t.Run(fmt.Sprint(name, order), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					g := newQuorumGroup(t)
@@ -236,7 +240,9 @@ func TestOperationsKeepAWriteThatOneDiskLacks(t *testing.T) {
 // a backup. The power then fails, and the other copy is lost.
 func TestFailedMemberStaysUntilTwoOtherDisksHaveEveryWrite(t *testing.T) {
 	for _, order := range [][3]int{{2, 0, 1}, {2, 1, 0}, {0, 1, 2}} {
-		slow, failed, lost := order[0], order[1], order[2]
+		slow := order[0]
+		failed := order[1]
+		lost := order[2]
 		synctest.Test(t, func(t *testing.T) {
 			g := newQuorumGroup(t)
 			g.writeWithout(slow)
@@ -354,11 +360,14 @@ func TestMemberThatFallsBehindLeavesWithoutFlapping(t *testing.T) {
 			g := newQuorumGroup(t)
 			name := fmt.Sprint("replica", slow)
 			g.disks[slow].SetLatency(3 * time.Second)
-			changes, wasInSync, longest := 0, true, time.Duration(0)
+			changes := 0
+			wasInSync := true
+			longest := time.Duration(0)
 			for range 300 {
 				longest = max(longest, g.write())
 				if strings.Contains(fmt.Sprint(g.View().InSync), name) != wasInSync {
-					changes, wasInSync = changes+1, !wasInSync
+					changes = changes + 1
+					wasInSync = !wasInSync
 				}
 				time.Sleep(200 * time.Millisecond)
 			}

@@ -143,7 +143,8 @@ func TestSnapshotRestoreWithCallsInFlight(t *testing.T) {
 	for _, outage := range []time.Duration{3 * time.Second, 40 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			x, y := newInterpreters(t, false)
-			toX, replies := x.Dial("client"), simnet.Link{From: "replica0", To: "x0"}
+			toX := x.Dial("client")
+			replies := simnet.Link{From: "replica0", To: "x0"}
 			wantRow(t, "", toX, "warm", "call warm", "post warm")
 			time.Sleep(10 * time.Millisecond)
 			y.Network().Partition(replies)
@@ -180,7 +181,8 @@ func TestSnapshotRestoreRepeatsNoCallOfAnUnfinishedHandler(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		x, y := newInterpreters(t, false)
-		toX, toY := x.Dial("client"), y.Dial("client")
+		toX := x.Dial("client")
+		toY := y.Dial("client")
 		wantRow(t, "", toX, "warm", "call warm", "post warm")
 		var wg sync.WaitGroup
 		wg.Go(func() { wantRow(t, "once,", toX, "a", "wait 1s", "call called add once") })
@@ -230,7 +232,8 @@ func TestSnapshotRestoreRefusalsChangeNothing(t *testing.T) {
 		g.loseDisks(disks.Sync)
 		empty := func(h *pb.SnapshotHeader) []byte {
 			var b bytes.Buffer
-			h.GroupId, h.Secret = 1, make([]byte, 32)
+			h.GroupId = 1
+			h.Secret = make([]byte, 32)
 			wantOutcome(t, archive.Write(&b, h, func(w io.Writer) error {
 				return checkpoint.Write(w, nil, func(io.Writer) error { return nil })
 			}, nil), "")
@@ -246,7 +249,8 @@ func TestSnapshotRestoreRefusalsChangeNothing(t *testing.T) {
 			"Restore: EOF":      empty(&pb.SnapshotHeader{Group: "test"}),
 		} {
 			wantOutcome(t, restoreSnapshot(t, g.Cluster, bad), cause)
-			if time.Sleep(time.Second); g.View().Group != before {
+			time.Sleep(time.Second)
+			if g.View().Group != before {
 				t.Fatalf("%s: the group was replaced", cause)
 			}
 		}
@@ -260,7 +264,8 @@ func TestRecoverFromWaitsForRegistrationsToExpire(t *testing.T) {
 		g := newScriptGroup(t, nil, disks.Sync)
 		g.run("add:a")
 		g.kill(0, 1)
-		g.old, g.disks[0] = g.disks[0], fakedisk.New(disks.Sync, 0)
+		g.old = g.disks[0]
+		g.disks[0] = fakedisk.New(disks.Sync, 0)
 		g.Start(0)
 		time.Sleep(5 * time.Second)
 		g.wantItems("a")
@@ -279,7 +284,8 @@ func TestForceRecoverWithTwoLostDisks(t *testing.T) {
 			for c.Replica(2).Status().Role != replica.RoleTakingOver {
 				time.Sleep(100 * time.Millisecond)
 			}
-			lost, began := []string{"replica0", "replica1"}, time.Now()
+			lost := []string{"replica0", "replica1"}
+			began := time.Now()
 			for i, name := range lost {
 				resp, err := adminOf(t, c, 2).ForceRecover(t.Context(),
 					&pb.ForceRecoverRequest{Group: "test", Replica: name})
@@ -301,7 +307,8 @@ func TestForceRecoverAcceptsStaleJournal(t *testing.T) {
 		old := c.disks[0].Snapshot()
 		c.write(5)
 		c.shutDown(true, 0)
-		c.disks[0], c.count = old, c.count-5
+		c.disks[0] = old
+		c.count = c.count - 5
 		c.boot(2*time.Second, 0)
 		c.wantRefusal()
 		for _, want := range []string{"", "has not rejected its journal"} {

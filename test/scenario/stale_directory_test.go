@@ -130,15 +130,19 @@ func TestStaleDirectoryLosesNothing(t *testing.T) {
 		for _, order := range [][]int{{0, 1, 2}, {2, 0, 1}, {1, 2, 0}} {
 			t.Run(fmt.Sprint(tc.name, order), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					level, durability := understudy.Stable, disks.Sync
+					level := understudy.Stable
+					durability := disks.Sync
 					if tc.async {
-						level, durability = understudy.Reflected, disks.Async
+						level = understudy.Reflected
+						durability = disks.Async
 					}
-					delay, backUp := 2*time.Second, (*fakedisk.Disk).Snapshot
+					delay := 2 * time.Second
+					backUp := (*fakedisk.Disk).Snapshot
 					if tc.simultaneous {
 						delay = 0
 					} else if tc.late {
-						delay, backUp = 15*time.Second, (*fakedisk.Disk).Copy
+						delay = 15 * time.Second
+						backUp = (*fakedisk.Disk).Copy
 					}
 					c := newRollbackCluster(t, level, durability, tc.options...)
 					restored := c.disks

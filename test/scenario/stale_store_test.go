@@ -23,10 +23,13 @@ import (
 // damages lists ways to corrupt the store. old is a backup from before the last change to the
 // in-sync set.
 var damages = map[string]func(s *memory.Store, old *memory.Backup){
-	"emptied":     func(s *memory.Store, _ *memory.Backup) { s.Restore(nil) },
-	"restored":    func(s *memory.Store, old *memory.Backup) { s.Restore(old) },
-	"no id":       tamper(func(s *election.State) { s.Group = election.Group{}; s.InSyncRevision = 0 }),
-	"no primary":  tamper(func(s *election.State) { s.Primary, s.Epoch = election.Member{}, 0 }),
+	"emptied":  func(s *memory.Store, _ *memory.Backup) { s.Restore(nil) },
+	"restored": func(s *memory.Store, old *memory.Backup) { s.Restore(old) },
+	"no id":    tamper(func(s *election.State) { s.Group = election.Group{}; s.InSyncRevision = 0 }),
+	"no primary": tamper(func(s *election.State) {
+		s.Primary = election.Member{}
+		s.Epoch = 0
+	}),
 	"another id":  tamper(func(s *election.State) { s.Group.ID++ }),
 	"not in-sync": tamper(func(s *election.State) { s.InSync = s.InSync[:1] }),
 	"primary out": tamper(func(s *election.State) { s.InSync = s.InSync[1:] }),

@@ -91,7 +91,8 @@ func TestQuotaRefusesOnlyGrowth(t *testing.T) {
 		g.post("a", "add:x")
 		wantFlushError(t, transport.Flush(t.Context(), g.conn), 1, codes.ResourceExhausted)
 		g.want(rowsGet, "a", "", "1")
-		if g.wantEffects(0); g.state() != full {
+		g.wantEffects(0)
+		if g.state() != full {
 			t.Errorf("refused calls have changed the state from %+v to %+v", full, g.state())
 		}
 		time.Sleep(2 * time.Second)
@@ -135,7 +136,8 @@ func TestQuotaCountsCallsInProgress(t *testing.T) {
 				}
 			})
 		}
-		if calls.Wait(); g.state().Bytes < smallQuota || g.state().Bytes > smallQuota*5/4 {
+		calls.Wait()
+		if g.state().Bytes < smallQuota || g.state().Bytes > smallQuota*5/4 {
 			t.Errorf("after concurrent calls: %+v", g.state())
 		}
 	}, withSmallQuota)
@@ -167,7 +169,8 @@ func TestQuotaBoundsABurstOfLargeWritesAfterSmallOnes(t *testing.T) {
 					time.Sleep(10 * time.Millisecond)
 				}
 				g.release()
-				if calls.Wait(); g.state().Bytes < smallQuota/2 || g.state().Bytes > smallQuota*3/2 {
+				calls.Wait()
+				if g.state().Bytes < smallQuota/2 || g.state().Bytes > smallQuota*3/2 {
 					t.Errorf("after the burst: %+v", g.state())
 				}
 				g.wantNoMismatch()
@@ -347,7 +350,8 @@ func TestQuotaBoundsTheOutboxAndDelaysDeliveries(t *testing.T) {
 		}
 		callee.makeRoom()
 		time.Sleep(15 * time.Second)
-		if callee.want(rowsGet, "a", "", strings.Repeat("x", posted)); g.state().Bytes != 0 {
+		callee.want(rowsGet, "a", "", strings.Repeat("x", posted))
+		if g.state().Bytes != 0 {
 			t.Errorf("after the deliveries: %+v", g.state())
 		}
 	})
@@ -381,7 +385,8 @@ func TestQuotaRefusesAMoveBeforehand(t *testing.T) {
 			t.Errorf("the source has released slots: %+v", s)
 		}
 		setStateQuota(t, b.Cluster, 2*smallQuota, 0, 1)
-		if mustSucceed(t, move()); a.state().Bytes != 0 { // a full group lets its slots go
+		mustSucceed(t, move())
+		if a.state().Bytes != 0 { // a full group lets its slots go
 			t.Errorf("the source has %+v", a.state())
 		}
 	}, withSmallQuota)

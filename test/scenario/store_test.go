@@ -129,8 +129,10 @@ func TestElectionTransactionCommitsLate(t *testing.T) {
 // candidate is elected.
 func TestJoinerIsAddedBeforeElection(t *testing.T) {
 	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
-		adding, electing, added, elected := make(chan struct{}), make(chan struct{}), make(chan struct{}),
-			make(chan struct{})
+		adding := make(chan struct{})
+		electing := make(chan struct{})
+		added := make(chan struct{})
+		elected := make(chan struct{})
 		var once sync.Once
 		c := understudytest.New(t, 2, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
 			hookStore(func(host string, s *hookedStore) {

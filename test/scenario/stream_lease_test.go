@@ -18,7 +18,8 @@ func TestStreamOutputIsAcceptedPromptlyAfterIdlePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newReflected(t, 3, registerRoom, understudytest.Logger(verbose),
 			understudytest.Clocks(func(host string) func() time.Duration {
-				elapsed, rate := clock.Monotonic(), 1.0
+				elapsed := clock.Monotonic()
+				rate := 1.0
 				if host == "client0" {
 					rate = 1.04
 				}

@@ -120,7 +120,8 @@ func download(ctx context.Context, conn *grpc.ClientConn) (n int, err error) {
 	if !errors.Is(err, io.EOF) {
 		return n, err
 	}
-	if n--; n != size {
+	n--
+	if n != size {
 		return n, fmt.Errorf("received %d messages, want 500", n)
 	}
 	return n, nil

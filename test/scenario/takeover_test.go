@@ -76,7 +76,8 @@ func TestTakeoverDoesNotTimeOutClientThatAlreadyKnowsEpoch(t *testing.T) {
 			}
 			time.Sleep(10 * time.Microsecond)
 		}
-		peer, winner := fmt.Sprintf("replica%d", 3-second), fmt.Sprintf("replica%d", second)
+		peer := fmt.Sprintf("replica%d", 3-second)
+		winner := fmt.Sprintf("replica%d", second)
 		partition(c, "client0", winner)
 		time.Sleep(20 * time.Millisecond)
 		c.Network().Heal(simnet.Link{From: "client0", To: peer}) // forces a reconnect

@@ -279,7 +279,8 @@ func (p *provider) record(ctx context.Context, key, payee string) error {
 		p.seen = map[string]bool{}
 	}
 	if ctx.Err() == nil && !p.seen[key] {
-		p.seen[key], p.paid = true, append(p.paid, payee)
+		p.seen[key] = true
+		p.paid = append(p.paid, payee)
 	}
 	return ctx.Err()
 }
@@ -562,9 +563,11 @@ func TestExternalCallIDFollowsTheName(t *testing.T) {
 		defer external.Close()
 		var runs atomic.Int32
 		c := newAppenders(t, "x", func(ctx context.Context, _, _ string) error {
-			payees, result := []string{"b", "a"}, error(nil)
+			payees := []string{"b", "a"}
+			result := error(nil)
 			if runs.Add(1) == 1 {
-				payees, result = []string{"a"}, status.Error(codes.Unavailable, "outage")
+				payees = []string{"a"}
+				result = status.Error(codes.Unavailable, "outage")
 			}
 			for _, payee := range payees {
 				result = cmp.Or(result, external.Invoke(ctx, "/provider/Pay", wrapperspb.String(payee),

@@ -59,7 +59,8 @@ func newFuncs(t *testing.T, n int, service func() funcs, opts ...understudytest.
 	g := &rowGroup{t: t}
 	g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 		f := service()
-		if r.RegisterService(&funcsDesc, f); f["fire"] != nil {
+		r.RegisterService(&funcsDesc, f)
+		if f["fire"] != nil {
 			replica.RegisterTimers(r, later.Handle(f["fire"]))
 		}
 		return nil
@@ -177,7 +178,8 @@ func TestFailedTimerIsRetriedWithTheSameKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var attempts []time.Time
-		keys, started := map[string]bool{}, 0
+		keys := map[string]bool{}
+		started := 0
 		g := newFuncs(t, 2, func() funcs {
 			started++
 			text := fmt.Sprint("the wording of release ", started)
@@ -185,7 +187,8 @@ func TestFailedTimerIsRetriedWithTheSameKeys(t *testing.T) {
 				_, _ = understudy.SideEffect(ctx, "pay", func(ctx context.Context) ([]byte, error) {
 					mu.Lock()
 					defer mu.Unlock()
-					attempts, keys[understudy.IdempotencyKey(ctx)] = append(attempts, time.Now()), true
+					attempts = append(attempts, time.Now())
+					keys[understudy.IdempotencyKey(ctx)] = true
 					return nil, nil
 				})
 				_ = markFired(ctx, key)
@@ -216,7 +219,8 @@ func TestFailedTimerIsRetriedWithTheSameKeys(t *testing.T) {
 		}
 		g.want(funcsRun, "a", "set", "")
 		time.Sleep(100 * time.Millisecond)
-		if mu.Lock(); len(keys) != 2 {
+		mu.Lock()
+		if len(keys) != 2 {
 			t.Error("a new timer has reused the idempotency key")
 		}
 		mu.Unlock()

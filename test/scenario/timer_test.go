@@ -171,7 +171,8 @@ func TestHandoverWaitsForTimerHandler(t *testing.T) {
 		if _, err := add(t.Context(), c.Dial("client"), "a in 1s"); err != nil {
 			t.Fatal(err)
 		}
-		former, before := c.Primary(), c.View().InSync
+		former := c.Primary()
+		before := c.View().InSync
 		time.Sleep(900 * time.Millisecond)
 		c.Link(former).Partition() // stall the handover after it has chosen a successor, until the timer fires
 		time.AfterFunc(200*time.Millisecond, c.Link(former).Heal)

@@ -81,7 +81,8 @@ func registerDelayed(t *testing.T, of func(host int) delays) understudytest.Regi
 
 // startWrites sends requests of about size bytes from one client, with a pause after each.
 func startWrites(t *testing.T, c *understudytest.Cluster, size int, pause time.Duration) *load {
-	l, conn := &load{t: t, c: c, stop: make(chan struct{})}, c.Dial("writer")
+	l := &load{t: t, c: c, stop: make(chan struct{})}
+	conn := c.Dial("writer")
 	padding := strings.Repeat("x", size)
 	l.wg.Go(func() {
 		for k := 0; t.Context().Err() == nil; k++ {
@@ -247,8 +248,10 @@ func TestBackupsTakeTurnsAtSlowCheckpoints(t *testing.T) {
 			time.Sleep(time.Second)
 			for n, paused := 0, [2]bool{}; !paused[0] || !paused[1]; n++ {
 				time.Sleep(200 * time.Millisecond)
-				a, b := ready(c.Replica(1).Status()), ready(c.Replica(2).Status())
-				if paused = [2]bool{paused[0] || !a, paused[1] || !b}; !a && !b || n > 300 {
+				a := ready(c.Replica(1).Status())
+				b := ready(c.Replica(2).Status())
+				paused = [2]bool{paused[0] || !a, paused[1] || !b}
+				if !a && !b || n > 300 {
 					t.Errorf("%+v: ready = %v, %v; want each backup in turn to be unready", d, a, b)
 					break
 				}
@@ -281,7 +284,8 @@ func TestSlowCheckpointDoesNotEvictLastBackup(t *testing.T) {
 			time.Sleep(9 * time.Second)
 			slow.Store(false)
 			l.finish()
-			if l.check([]int{0}); d.restore > 0 { // a passive backup adopts newer checkpoints meanwhile
+			l.check([]int{0})
+			if d.restore > 0 { // a passive backup adopts newer checkpoints meanwhile
 				l.wantPrompt()
 			}
 			awaitStatus(t, c, 1, 20*time.Second, ready)
@@ -308,7 +312,8 @@ func TestFullLogDuringSnapshotEvictsOnlyHungBackup(t *testing.T) {
 			slow.Store(false)
 			time.Sleep(min(snapshot, 10*time.Second))
 			l.finish()
-			if l.check([]int{0}); (c.Replica(0).Stats().Evictions > 0) != hung {
+			l.check([]int{0})
+			if (c.Replica(0).Stats().Evictions > 0) != hung {
 				t.Errorf("a Snapshot of %v caused %d evictions", snapshot, c.Replica(0).Stats().Evictions)
 			}
 		})

@@ -77,7 +77,8 @@ func TestReportsFromAPauseCauseNoHandover(t *testing.T) {
 				}
 			}
 			paused.Store(int64(2 * time.Second))
-			if time.Sleep(700 * time.Millisecond); recovers {
+			time.Sleep(700 * time.Millisecond)
+			if recovers {
 				healLink(g.Cluster, "client", "replica0")
 			}
 			g.wantCode(write, codes.OK)
@@ -118,7 +119,8 @@ func TestCallsArePromptIfOnlyABackupsPacketsToTheClientAreDropped(t *testing.T) 
 		drop(g.Cluster, "replica1", "client")
 		for i := range 30 {
 			began := time.Now()
-			if g.wantCall(g.conn, "Add", fmt.Sprint(i)); time.Since(began) > 100*time.Millisecond {
+			g.wantCall(g.conn, "Add", fmt.Sprint(i))
+			if time.Since(began) > 100*time.Millisecond {
 				t.Fatalf("call %d took %v", i, time.Since(began))
 			}
 			time.Sleep(170 * time.Millisecond)

@@ -99,7 +99,9 @@ func (s *jobService) post(ctx context.Context, in *jobRequest) (*emptypb.Empty, 
 
 // watch sends the keys below its own. It reads before it waits, which a restore must allow for.
 func (s *jobService) watch(stream grpc.ServerStream) error {
-	ctx, in, last := stream.Context(), new(jobRequest), new(script)
+	ctx := stream.Context()
+	in := new(jobRequest)
+	last := new(script)
 	understudy.StreamState(ctx, last)
 	if err := stream.RecvMsg(in); err != nil {
 		return err
@@ -165,7 +167,8 @@ type jobGroup struct {
 func withJobs(t *testing.T, n int, test func(*testing.T, *jobGroup), opts ...understudytest.Option) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		g, starts := &jobGroup{t: t, released: make(chan struct{})}, 0
+		g := &jobGroup{t: t, released: make(chan struct{})}
+		starts := 0
 		g.release = sync.OnceFunc(func() { close(g.released) })
 		defer g.release()
 		options := []replica.Option{replica.WithPrimaryOnly(jobsPrimary), replica.WithStockClients(replica.Anonymous)}
@@ -229,7 +232,8 @@ func (g *jobGroup) want(p pendingCall, want string, within time.Duration) {
 // wantAt is like want for a call that must end after d.
 func (g *jobGroup) wantAt(p pendingCall, want string, d time.Duration) {
 	g.t.Helper()
-	if time.Sleep(d - 100*time.Millisecond); len(p) > 0 {
+	time.Sleep(d - 100*time.Millisecond)
+	if len(p) > 0 {
 		g.t.Errorf("the call has ended before %v", d)
 	}
 	g.want(p, want, 200*time.Millisecond)
@@ -239,7 +243,8 @@ func (g *jobGroup) wantRuns(want int64, f func()) {
 	g.t.Helper()
 	g.runs.Store(0)
 	f()
-	if time.Sleep(time.Second); g.runs.Load() != want {
+	time.Sleep(time.Second)
+	if g.runs.Load() != want {
 		g.t.Errorf("the handler ran %d times, want %d", g.runs.Load(), want)
 	}
 }
@@ -356,7 +361,8 @@ func TestRetryOnChangeWakesOneWorkerPerJob(t *testing.T) {
 	withJobs(t, 1, func(t *testing.T, g *jobGroup) {
 		const workers = 1000 // more than the calls that a session may have in flight
 		first := g.waiting(g.conn, jobsDo, "q", "take")
-		second, third := g.waiting(g.conn, jobsDo, "q", "take"), g.waiting(g.conn, jobsDo, "q", "take")
+		second := g.waiting(g.conn, jobsDo, "q", "take")
+		third := g.waiting(g.conn, jobsDo, "q", "take")
 		for range workers {
 			g.call(t.Context(), g.conn, jobsDo, "q", "take", 3600)
 		}
@@ -369,7 +375,8 @@ func TestRetryOnChangeWakesOneWorkerPerJob(t *testing.T) {
 		g.want(first, "1", promptly)
 		g.wantRuns(2, func() {
 			g.put("q", "2,3")
-			if time.Sleep(promptly); len(second)+len(third) < 2 {
+			time.Sleep(promptly)
+			if len(second)+len(third) < 2 {
 				t.Error("two jobs have not woken two workers at once")
 			}
 		})
@@ -378,7 +385,8 @@ func TestRetryOnChangeWakesOneWorkerPerJob(t *testing.T) {
 
 func TestRetryOnChangeWakesAllReaders(t *testing.T) {
 	withJobs(t, 1, func(_ *testing.T, g *jobGroup) {
-		a, b := g.waiting(g.conn, jobsLook, "q", "look"), g.waiting(g.conn, jobsLook, "q", "look")
+		a := g.waiting(g.conn, jobsLook, "q", "look")
+		b := g.waiting(g.conn, jobsLook, "q", "look")
 		g.put("q", "job")
 		g.want(a, "job", promptly)
 		g.want(b, "job", promptly)
@@ -410,7 +418,8 @@ func TestRetryOnChangeLosesNoWakeUp(t *testing.T) {
 			g.want(p, "job", 400*time.Millisecond)
 		},
 		"the woken call wants another job": func(_ *testing.T, g *jobGroup) {
-			picky, p := g.waiting(g.conn, jobsDo, "q", "take:b"), g.waiting(g.conn, jobsDo, "q", "take:a")
+			picky := g.waiting(g.conn, jobsDo, "q", "take:b")
+			p := g.waiting(g.conn, jobsDo, "q", "take:a")
 			g.put("q", "a")
 			g.want(p, "a", promptly)
 			g.put("q", "b")
@@ -503,7 +512,8 @@ func TestRetryOnChangeTakesOneJobPerIdempotencyKey(t *testing.T) {
 // Trap 12.
 func TestRetryOnChangeFollowsADrainedSlot(t *testing.T) {
 	withJobs(t, 0, func(_ *testing.T, g *jobGroup) {
-		a, b := g.AddShard("a", 1), g.AddShard("b", 1)
+		a := g.AddShard("a", 1)
+		b := g.AddShard("b", 1)
 		g.InitShards()
 		a.TakeKeys("q", "r", "s")
 		calls := []pendingCall{g.waiting(g.conn, jobsDo, "q", "take"), g.waiting(g.conn, jobsLook, "r", "look"),
@@ -538,7 +548,8 @@ func TestRetryOnChangeDoesNotRepeatEffectsOrDelayHandlers(t *testing.T) {
 func TestRetryOnChangeHasAMemoryLimit(t *testing.T) {
 	withJobs(t, 1, func(t *testing.T, g *jobGroup) {
 		ctx, cancel := context.WithCancel(t.Context())
-		greedy, rejected := g.Dial("greedy"), 0
+		greedy := g.Dial("greedy")
+		rejected := 0
 		var calls []pendingCall
 		for i := range 2400 {
 			calls = append(calls, g.call(ctx, greedy, jobsDo, fmt.Sprintf("%01000d", i), "take", 3600))
@@ -598,7 +609,8 @@ func (g *jobGroup) watching(key, op string, timeout int32) pendingCall {
 
 func TestWaitEvaluatesOnlyConditionsWhoseRowsChanged(t *testing.T) {
 	withJobs(t, 2, func(t *testing.T, g *jobGroup) {
-		above, below := g.watching("q", "", 0), g.watching("q/1", "", 0)
+		above := g.watching("q", "", 0)
+		below := g.watching("q/1", "", 0)
 		for i := range 50 {
 			g.watching(fmt.Sprint("other", i), "", 0)
 		}
@@ -606,7 +618,8 @@ func TestWaitEvaluatesOnlyConditionsWhoseRowsChanged(t *testing.T) {
 		g.conditions.Store(0)
 		g.put("q", "") // holds the streams' keys, but writes a row that neither has read
 		g.watching("q", "deadline", 0)
-		if time.Sleep(time.Second); g.conditions.Load() != 2 {
+		time.Sleep(time.Second)
+		if g.conditions.Load() != 2 {
 			t.Errorf("%d conditions were evaluated, want only that of the new stream, twice", g.conditions.Load())
 		}
 		g.put("q/1", "")
@@ -638,7 +651,8 @@ func TestWaitingWithoutTables(t *testing.T) {
 		g.conn = g.Dial("client")
 		g.want(g.waiting(g.conn, jobsDo, "q", "take"), "FailedPrecondition", promptly)
 		began := time.Now()
-		late, early := g.watching("q", "no tables", 20), g.watching("q", "no tables", 1)
+		late := g.watching("q", "no tables", 20)
+		early := g.watching("q", "no tables", 1)
 		g.wantAt(early, "DeadlineExceeded", time.Second)
 		g.Kill(0)
 		g.wantAt(late, "DeadlineExceeded", 20*time.Second-time.Since(began))
@@ -678,13 +692,15 @@ func TestWaitSurvives(t *testing.T) {
 			withJobs(t, 2, func(_ *testing.T, g *jobGroup) {
 				g.put("other", "")
 				began := time.Now()
-				timeout, changed := g.watching("r", "", 30), g.watching("q", "", 0)
+				timeout := g.watching("r", "", 30)
+				changed := g.watching("q", "", 0)
 				time.Sleep(time.Second)
 				held := g.waiting(g.conn, jobsDo, "q/held", "hold")
 				g.put("q/1", "")
 				time.Sleep(time.Second)
 				tc.event(g)
-				if g.put("other", ""); len(changed) > 0 {
+				g.put("other", "")
+				if len(changed) > 0 {
 					t.Errorf("the stream has resumed without its key: %s", <-changed)
 				}
 				g.release()

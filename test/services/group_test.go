@@ -125,7 +125,8 @@ func (g *group) run(spec process.Spec) *process.Process {
 	p, err := process.Start(spec)
 	check(g.t, err)
 	g.t.Cleanup(func() {
-		if p.KillAndWait(); g.t.Failed() {
+		p.KillAndWait()
+		if g.t.Failed() {
 			g.t.Logf("log of %s:\n%s", p.Name, p.Log())
 		}
 	})
@@ -180,7 +181,8 @@ func (g *group) awaitReady() (primary string) {
 			g.await(name, func(s *pb.ReplicaStatus) bool { return s.NotReadyReason == "" })
 		}
 		view, err := g.store.Read(g.t.Context())
-		if primary = view.Primary.Name; g.replicas[primary] == nil || len(view.InSync) != len(g.replicas) {
+		primary = view.Primary.Name
+		if g.replicas[primary] == nil || len(view.InSync) != len(g.replicas) {
 			return cmp.Or(err, fmt.Errorf("primary %s, in-sync %v", primary, view.InSync))
 		}
 		return nil
@@ -225,7 +227,8 @@ func (g *group) writeThroughFaults(write func(ctx context.Context, worker int, k
 				key := fmt.Sprintf("%d-%d", w, len(keys[w]))
 				ctx, cancel := context.WithTimeout(g.t.Context(), stepTimeout)
 				err := write(ctx, w, key)
-				if cancel(); err != nil {
+				cancel()
+				if err != nil {
 					g.t.Errorf("write %s: %v", key, err)
 					return
 				}
@@ -270,7 +273,8 @@ func (g *group) awaitWrites(progress <-chan struct{}) {
 
 func wantKeys(t *testing.T, stored, acknowledged []string) {
 	t.Helper()
-	if slices.Sort(stored); !slices.Equal(stored, acknowledged) {
+	slices.Sort(stored)
+	if !slices.Equal(stored, acknowledged) {
 		t.Fatalf("the %d stored keys differ from the %d acknowledged ones", len(stored), len(acknowledged))
 	}
 }

@@ -27,11 +27,13 @@ var healthDesc = testservice.Describe("renamed.Health", testservice.Unary("Check
 
 func TestHealthWatchBlocksNoOtherCall(t *testing.T) {
 	g := startGroup(t, "health")
-	watcher, other := g.dial(), g.dial()
+	watcher := g.dial()
+	other := g.dial()
 	for range 2 {
 		ctx, cancel := context.WithTimeout(t.Context(), stepTimeout)
 		defer cancel()
-		request, response := new(healthpb.HealthCheckRequest), new(healthpb.HealthCheckResponse)
+		request := new(healthpb.HealthCheckRequest)
+		response := new(healthpb.HealthCheckResponse)
 		watch, err := watcher.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, healthWatch)
 		check(t, err)
 		check(t, errors.Join(watch.SendMsg(request), watch.CloseSend(), watch.RecvMsg(response)))

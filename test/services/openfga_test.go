@@ -10,7 +10,8 @@ import (
 )
 
 func TestOpenFGA(t *testing.T) {
-	g, ctx := startGroup(t, "openfga"), t.Context()
+	g := startGroup(t, "openfga")
+	ctx := t.Context()
 	c := fgapb.NewOpenFGAServiceClient(g.dial()) // OpenFGA's SDKs use HTTP
 	store, model := createStore(t, c)
 	deleted, _ := createStore(t, c)
@@ -65,7 +66,8 @@ func createStore(t *testing.T, c fgapb.OpenFGAServiceClient) (store, model strin
 			Metadata: &fgapb.Metadata{Relations: map[string]*fgapb.RelationMetadata{
 				"viewer": {DirectlyRelatedUserTypes: []*fgapb.RelationReference{{Type: "user"}}}}}}}})
 	check(t, err)
-	store, model = created.GetId(), written.GetAuthorizationModelId()
+	store = created.GetId()
+	model = written.GetAuthorizationModelId()
 	_, err = c.WriteAssertions(t.Context(), &fgapb.WriteAssertionsRequest{StoreId: store, AuthorizationModelId: model,
 		Assertions: []*fgapb.Assertion{
 			{TupleKey: &fgapb.AssertionTupleKey{User: "user:b", Relation: "viewer", Object: "doc:secret"}}}})
@@ -80,7 +82,8 @@ func readDocuments(t *testing.T, c fgapb.OpenFGAServiceClient, store string) (ke
 		for _, tuple := range page.GetTuples() {
 			keys = append(keys, strings.TrimPrefix(tuple.GetKey().GetObject(), "doc:"))
 		}
-		if req.ContinuationToken = page.GetContinuationToken(); req.ContinuationToken == "" {
+		req.ContinuationToken = page.GetContinuationToken()
+		if req.ContinuationToken == "" {
 			return keys
 		}
 	}

@@ -86,7 +86,9 @@ func TestMeasurePause(t *testing.T) {
 		args := "shards move bank " + groups[i%2] + " --key big"
 		m, o := slowestDuring(args)
 		_, b := slowestDuring(args) // the same command, with nothing left to move
-		moving, others, baseline = append(moving, m), append(others, o), append(baseline, b)
+		moving = append(moving, m)
+		others = append(others, o)
+		baseline = append(baseline, b)
 	}
 	report("pause_moving_slot_ms", milliseconds(median(moving)))
 	report("pause_moving_slot_max_ms", milliseconds(slices.Max(moving)))
@@ -144,7 +146,9 @@ func TestMeasureRouting(t *testing.T) {
 			i = (i + round) % len(measure)
 			cost[i] = measure[i]()
 		}
-		plain, one, two = append(plain, cost[0]), append(one, cost[1]/cost[0]), append(two, cost[2]/cost[0])
+		plain = append(plain, cost[0])
+		one = append(one, cost[1]/cost[0])
+		two = append(two, cost[2]/cost[0])
 	}
 	report("cpu_unsharded_us", median(plain)/1000)
 	report("cpu_ratio_one_shard", median(one))
@@ -163,7 +167,8 @@ func TestMeasureMemory(t *testing.T) {
 		all := c.usageOf(command{CollectGarbage: true}, groups...)
 		return float64(slices.MaxFunc(all, func(a, b usage) int { return cmp.Compare(a.Heap, b.Heap) }).Heap)
 	}
-	empty, conn := largestHeap("bank"), c.dial("bank")
+	empty := largestHeap("bank")
+	conn := c.dial("bank")
 	for i := range prefixes {
 		c.must(fill(conn, fmt.Sprintf("user%d/", i), rowsPerPrefix, rowSize))
 	}

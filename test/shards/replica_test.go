@@ -109,7 +109,8 @@ func readUsage(c command) usage {
 		runtime.GC()
 		runtime.GC() // the first collection only moves pooled objects
 		runtime.ReadMemStats(&m)
-		u.Heap, u.Stacks = m.HeapAlloc, m.StackInuse
+		u.Heap = m.HeapAlloc
+		u.Stacks = m.StackInuse
 	}
 	return u
 }
@@ -124,18 +125,23 @@ func cpuTime() time.Duration {
 // when stdin is closed.
 func runReplica(args []string) {
 	flags := flag.NewFlagSet("replica", flag.ExitOnError)
-	target, shard, name := flags.String("target", "", ""), flags.String("shard", "", ""), flags.String("name", "", "")
-	release, dir := flags.Int("release", 1, ""), flags.String("journal", "", "")
+	target := flags.String("target", "", "")
+	shard := flags.String("shard", "", "")
+	name := flags.String("name", "", "")
+	release := flags.Int("release", 1, "")
+	dir := flags.String("journal", "", "")
 	_ = flags.Parse(args)
 
-	kind, methods := replica.Tables(rows), listsMethods
+	kind := replica.Tables(rows)
+	methods := listsMethods
 	opts := []replica.Option{replica.WithName(*name), replica.WithVersion(strconv.Itoa(*release)),
 		replica.WithPeerListener(listen(), nil, nil), replica.WithKey(methodFill, "oneofs")}
 	for _, method := range []string{methodAppend, methodPut, methodGet} {
 		opts = append(opts, replica.WithKey(method, "name"))
 	}
 	if *release == 2 {
-		kind, methods = replica.Tables(rows, notes), append(methods, annotate)
+		kind = replica.Tables(rows, notes)
+		methods = append(methods, annotate)
 		opts = append(opts, replica.WithCompatibleVersions("1"), replica.WithKey(methodAnnotate, "name"))
 	}
 	if *shard != "" {

@@ -98,7 +98,8 @@ func (c *cluster) runWithKills(k *kills, args string, groups []string) {
 			progress.Scan()
 		}
 		time.Sleep(rand.N(10 * time.Millisecond))
-		if _ = cmd.Process.Kill(); cmd.Wait() != nil {
+		_ = cmd.Process.Kill()
+		if cmd.Wait() != nil {
 			k.movers++
 		}
 		if out, _ := c.run("shards list bank"); strings.Contains(out, "moving") {
@@ -195,7 +196,8 @@ func (l *load) takeSlowest() (slowest time.Duration) {
 	l.awaitCalls()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	slowest, l.slowest = l.slowest, 0
+	slowest = l.slowest
+	l.slowest = 0
 	return slowest
 }
 
@@ -221,7 +223,8 @@ func (l *load) compareRows(conn *grpc.ClientConn) (lost, duplicated int) {
 		}
 		count := map[any]int{}
 		for word := range strings.FieldsSeq(list) {
-			if count[word]++; count[word] > 1 {
+			count[word]++
+			if count[word] > 1 {
 				duplicated++
 			}
 		}

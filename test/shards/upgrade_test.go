@@ -61,7 +61,8 @@ func TestUpgrade(t *testing.T) {
 	l.takeSlowest() // the clients have connected
 	report("pause_undisturbed_ms", milliseconds(l.takeSlowest()))
 
-	first, second := groups[0], groups[1]
+	first := groups[0]
+	second := groups[1]
 	c.upgrade(first)
 	upgradePause := l.takeSlowest()
 
@@ -93,7 +94,8 @@ func TestUpgrade(t *testing.T) {
 	c.awaitInSync(second)
 	c.want(0, healthyRow("2")+healthyRow("1"), "groups")
 
-	start, before := time.Now(), c.etcdMetrics()
+	start := time.Now()
+	before := c.etcdMetrics()
 	for batch := range slices.Chunk(groups[1:], batchSize) {
 		c.upgrade(batch...)
 	}
@@ -159,7 +161,8 @@ func (c *cluster) readEveryKey(conn *grpc.ClientConn) {
 func (c *cluster) measureIdle(groups []string) *grpc.ClientConn {
 	collect := command{CollectGarbage: true}
 	c.awaitWatches(len(groups) * len(replicaNames) * (len(groups) + 1)) // of the shard map and its groups
-	withoutClient, replicaWatches := readUsage(collect), c.countWatches()
+	withoutClient := readUsage(collect)
+	replicaWatches := c.countWatches()
 	conn := c.dial("bank")
 	c.readEveryKey(conn)
 	report("client_etcd_watches", c.countWatches()-replicaWatches) // meanwhile the groups become steady
@@ -169,11 +172,14 @@ func (c *cluster) measureIdle(groups []string) *grpc.ClientConn {
 	report("client_heap_and_stacks_mib",
 		(float64(client.Heap+client.Stacks)-float64(withoutClient.Heap+withoutClient.Stacks))/mib)
 
-	start, etcdBefore, replicasBefore := time.Now(), c.etcdMetrics(), c.usageOf(command{}, groups...)
+	start := time.Now()
+	etcdBefore := c.etcdMetrics()
+	replicasBefore := c.usageOf(command{}, groups...)
 	clientCPU := cpuTime()
 	time.Sleep(idleWindow)
 	clientCPU = cpuTime() - clientCPU
-	seconds, etcd := time.Since(start).Seconds(), c.etcdMetrics()
+	seconds := time.Since(start).Seconds()
+	etcd := c.etcdMetrics()
 	var replicaCPU time.Duration
 	for i, u := range c.usageOf(command{}, groups...) {
 		replicaCPU += u.CPU - replicasBefore[i].CPU
@@ -216,8 +222,10 @@ func (c *cluster) countWatches() float64 {
 func (c *cluster) reportMemory(phase string, groups []string) {
 	var most usage
 	for _, u := range c.usageOf(command{}, groups...) {
-		most.Resident, most.Private = max(most.Resident, u.Resident), max(most.Private, u.Private)
-		most.Sockets, most.Goroutines = max(most.Sockets, u.Sockets), max(most.Goroutines, u.Goroutines)
+		most.Resident = max(most.Resident, u.Resident)
+		most.Private = max(most.Private, u.Private)
+		most.Sockets = max(most.Sockets, u.Sockets)
+		most.Goroutines = max(most.Goroutines, u.Goroutines)
 	}
 	report("replica_"+phase+"_resident_mib", float64(most.Resident)/mib)
 	report("replica_"+phase+"_private_mib", float64(most.Private)/mib)

@@ -116,7 +116,9 @@ func (v *verifier) checkLedger() {
 	for _, c := range v.rec.Calls {
 		sent[c.Request.ID] = c.Request
 	}
-	cells, last, draws := v.rec.Plan.initialCells(), Entry{}, map[int64]bool{}
+	cells := v.rec.Plan.initialCells()
+	last := Entry{}
+	draws := map[int64]bool{}
 	v.state = []Cells{cells}
 	for k, e := range v.order {
 		var result Result
@@ -126,7 +128,8 @@ func (v *verifier) checkLedger() {
 		// A chat handler that was blocked executes all queued messages under one order number.
 		follows := e.OrderNum > last.OrderNum || e.Request.Chat && e.OrderNum == last.OrderNum
 		if v.rec.Plan.Shards != nil { // each group has its own order numbers and clock
-			if follows = true; e.Request.Cell != last.Request.Cell || v.hasClockJump() {
+			follows = true
+			if e.Request.Cell != last.Request.Cell || v.hasClockJump() {
 				last = Entry{}
 			}
 		}
@@ -146,7 +149,9 @@ func (v *verifier) checkLedger() {
 		case result != e.Result:
 			v.failf("order: got entry %+v, want result %+v", e, result)
 		}
-		v.index[e.Request.ID], draws[e.Rand], last = k+1, true, e
+		v.index[e.Request.ID] = k + 1
+		draws[e.Rand] = true
+		last = e
 		v.state = append(v.state, cells)
 		if e.Request.Timer > 0 {
 			sent[e.Request.timer().ID] = e.Request.timer()
@@ -216,7 +221,8 @@ func (v *verifier) checkLostReply(c Call, at int) {
 	if c.Buffered { // use the start time: the reply may have been buffered before DataLoss was reported
 		accepted = c.Began
 	}
-	loss, discarded := v.rec.Loss, v.rec.Discarded.overlaps(c.Began, c.Ended)
+	loss := v.rec.Loss
+	discarded := v.rec.Discarded.overlaps(c.Began, c.Ended)
 	switch {
 	case !discarded && c.Stable && !(loss.Possible && loss.Damaged && v.rec.Plan.Disks == journal.Async):
 		v.failf("data loss: Stable call %v is not in the ledger (entry %d: %v)",
@@ -238,7 +244,8 @@ func (v *verifier) matchLedger(c Call) bool {
 	if v.rec.Plan.Keys != nil {
 		return v.matchRows(c)
 	}
-	at, reply := v.position(c)/2, *c.Reply
+	at := v.position(c) / 2
+	reply := *c.Reply
 	if at > len(v.order) {
 		return false
 	}

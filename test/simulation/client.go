@@ -118,7 +118,8 @@ func (c *client) leave(graceful bool) func() {
 	if c.conn == nil {
 		return nil
 	}
-	conn, host := c.conn, c.name()
+	conn := c.conn
+	host := c.name()
 	if !graceful {
 		c.r.cluster.Network().Kill(host)
 	}
@@ -127,7 +128,8 @@ func (c *client) leave(graceful bool) func() {
 	c.r.coverage.client(stats)
 	c.r.coverage.recordClientExit(stats.Session)
 	c.r.group.Go(func() { _ = conn.Close() })
-	c.conn, c.redialed = nil, make(chan struct{})
+	c.conn = nil
+	c.redialed = make(chan struct{})
 	c.restarts++
 	return c.dial
 }
@@ -136,7 +138,10 @@ func (c *client) leave(graceful bool) func() {
 func (c *client) current(stop <-chan struct{}) (conn *grpc.ClientConn, host string, hasSession bool) {
 	for {
 		c.mu.Lock()
-		conn, host, hasSession, back := c.conn, c.name(), c.hasSession, c.redialed
+		conn := c.conn
+		host := c.name()
+		hasSession := c.hasSession
+		back := c.redialed
 		c.mu.Unlock()
 		if conn != nil {
 			return conn, host, hasSession
@@ -153,7 +158,8 @@ func (c *client) current(stop <-chan struct{}) (conn *grpc.ClientConn, host stri
 // enabling them does not change the ordered calls.
 func (c *client) runWorker(worker int, stop <-chan struct{}) {
 	p := c.r.plan
-	d, reads := newRNG(p.Seed, uint64(100+worker)), newRNG(p.Seed, uint64(1000+worker))
+	d := newRNG(p.Seed, uint64(100+worker))
+	reads := newRNG(p.Seed, uint64(1000+worker))
 	time.Sleep(time.Duration(worker)*1237*time.Microsecond + 503) // stagger the workers
 	last := int64(0)
 	for k := 0; ; k++ {
@@ -198,7 +204,8 @@ func (c *client) call(m Call, deadline time.Duration, stop <-chan struct{}) (Cal
 	if conn == nil {
 		return m, false
 	}
-	m.Host, m.OpensSession = host, !hasSession
+	m.Host = host
+	m.OpensSession = !hasSession
 	m = c.r.call(conn, m, deadline)
 	if m.Outcome == Accepted {
 		c.mu.Lock()
@@ -239,19 +246,25 @@ func (p Plan) request(d rng, id string, last int64) Request {
 	unique := d.Int64N(1 << 40)
 	switch p.Workload {
 	case "counter":
-		r.Op, r.A = oneOf(d, "add", "add", "add", "read"), 1+unique%7
+		r.Op = oneOf(d, "add", "add", "add", "read")
+		r.A = 1 + unique%7
 	case "register":
-		switch r.Op = oneOf(d, "write", "read", "read", "cas"); r.Op {
+		r.Op = oneOf(d, "write", "read", "read", "cas")
+		switch r.Op {
 		case "write":
 			r.A = unique
 		case "cas":
-			r.A, r.B = last, unique
+			r.A = last
+			r.B = unique
 		}
 	case "bank":
-		if r.Op = oneOf(d, "transfer", "transfer", "transfer", "audit"); r.Op == "transfer" {
-			r.A, r.B = int64((r.Cell+1+int(unique)%(len(Cells{})-1))%len(Cells{})), 1+unique%80
+		r.Op = oneOf(d, "transfer", "transfer", "transfer", "audit")
+		if r.Op == "transfer" {
+			r.A = int64((r.Cell + 1 + int(unique)%(len(Cells{})-1)) % len(Cells{}))
+			r.B = 1 + unique%80
 			if p.Second != nil && d.percent(50) {
-				r.Op, r.B = "move", r.B-40
+				r.Op = "move"
+				r.B = r.B - 40
 			}
 		}
 	}
@@ -275,7 +288,8 @@ func (r *run) call(conn *grpc.ClientConn, m Call, deadline time.Duration) Call {
 	m.Request.Pad = ""
 	m.Reply, m.Err = Invoke(ctx, conn, request, opts...)
 	m.Ended = r.elapsed()
-	if m.Code = status.Code(m.Err); m.Err != nil {
+	m.Code = status.Code(m.Err)
+	if m.Err != nil {
 		m.Outcome = outcomeOf(m.Code)
 	}
 	r.recordCall(m)
@@ -289,7 +303,8 @@ func (r *run) recordCall(m Call) {
 		return
 	}
 	if r.plan.needsCopies(m) {
-		m.Copies, m.MinCopies = r.copies.count(m.Reply.OrderNum, r.began.Add(m.Began)), r.plan.MinInSync
+		m.Copies = r.copies.count(m.Reply.OrderNum, r.began.Add(m.Began))
+		m.MinCopies = r.plan.MinInSync
 	} else if r.plan.needsReadCopies(m) {
 		// The write may be old, so a replica may have lost it in any restart since the run began.
 		m.MinCopies, m.Copies = len(r.cluster.View().InSync), r.copies.count(m.Reply.Saw.OrderNum, r.began)

@@ -21,7 +21,9 @@ const group = "test"
 // a primary crash. It lengthens the run, because calls stall once the primary lease expires.
 func (p *Plan) drawEnvironmentFaults(d rng) {
 	const longer = 3 * time.Second
-	p.Load, p.HealAt, p.ThinkTime = p.Load+longer, p.HealAt+longer, 2*p.ThinkTime
+	p.Load = p.Load + longer
+	p.HealAt = p.HealAt + longer
+	p.ThinkTime = 2 * p.ThinkTime
 	for range 1 + d.IntN(3) {
 		f := Fault{
 			At:  d.between(50*time.Millisecond, p.HealAt),
@@ -44,7 +46,8 @@ func (p *Plan) drawEnvironmentFaults(d rng) {
 				[]string{fmt.Sprintf("backup%d", d.IntN(p.Replicas-1))})
 			const day = 24 * time.Hour
 			limit := oneOf(d, time.Second, 10*time.Second, time.Hour, 3*day, 365*day)
-			if f.Extra = d.between(time.Millisecond, limit); d.percent(50) {
+			f.Extra = d.between(time.Millisecond, limit)
+			if d.percent(50) {
 				f.Extra = -f.Extra
 			}
 		}
@@ -73,7 +76,8 @@ func (p Plan) oneOrAllReplicas(d rng) (hosts []string) {
 func (p Plan) clockOffsets() (behind, ahead time.Duration) {
 	for _, f := range p.Faults {
 		if f.Kind == "clock jump" {
-			behind, ahead = min(behind, f.Extra), max(ahead, f.Extra)
+			behind = min(behind, f.Extra)
+			ahead = max(ahead, f.Extra)
 		}
 	}
 	return behind, ahead
@@ -87,7 +91,8 @@ func (p Plan) timeErrors(firstEntry time.Duration) (behind, ahead time.Duration)
 	mayTrust := p.Disks != journal.InMemory
 	for _, f := range p.Faults {
 		if f.Kind == "clock jump" {
-			reach, mayTrust = reach+clock.Tolerance, mayTrust || f.At <= firstEntry
+			reach = reach + clock.Tolerance
+			mayTrust = mayTrust || f.At <= firstEntry
 		}
 	}
 	behind, ahead = p.clockOffsets()
@@ -121,7 +126,8 @@ func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
 	original := &originalStore{backup: store.Backup(), views: map[*run]election.State{}, from: n.r.elapsed()}
 	original.groupless = f.Kind == "store emptied" || f.Kind == "keys deleted" && (f.Mode == "all" || f.Mode == "id")
 	for _, g := range n.r.groups {
-		if original.views[g] = g.cluster.View(); g.nemesis.holding {
+		original.views[g] = g.cluster.View()
+		if g.nemesis.holding {
 			return nil
 		}
 		for i := range n.r.plan.Replicas {
@@ -149,7 +155,8 @@ func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
 			n.r.trace("      skipped: the backup is missing only registrations, which replicas renew")
 			return nil
 		}
-		if original.unaware = n.findUnaware(original.views); original.unaware == nil {
+		original.unaware = n.findUnaware(original.views)
+		if original.unaware == nil {
 			n.r.trace("      skipped: no running in-sync replica has seen the current epoch")
 			return nil
 		}
@@ -217,7 +224,8 @@ func (n *nemesis) restoreStore() {
 	if n.original == nil {
 		return
 	}
-	original, store := n.original, n.r.cluster.Store()
+	original := n.original
+	store := n.r.cluster.Store()
 	n.original = nil
 	if now := n.r.cluster.View(); now.Epoch > original.views[n.r].Epoch {
 		n.r.coverage.add("the group continued in a rolled-back store", 1)
@@ -288,11 +296,13 @@ func (e *hostEnv) hang(on bool) {
 	defer e.mu.Unlock()
 	switch {
 	case on:
-		if e.hanging++; e.hanging == 1 {
+		e.hanging++
+		if e.hanging == 1 {
 			e.hangs = make(chan struct{})
 		}
 	default:
-		if e.hanging--; e.hanging == 0 {
+		e.hanging--
+		if e.hanging == 0 {
 			close(e.hangs)
 			e.hangs = nil
 		}
@@ -303,7 +313,8 @@ func (e *hostEnv) hang(on bool) {
 func (e *hostEnv) hung() <-chan struct{} {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.requests++; e.hangs == nil || e.requests%2 == 0 {
+	e.requests++
+	if e.hangs == nil || e.requests%2 == 0 {
 		return nil
 	}
 	return e.hangs

@@ -30,7 +30,8 @@ func (p *Plan) stallBackups() {
 		return // plans with an isolate fault need a healthy primary
 	}
 	p.Level, p.MinInSync = understudy.Stable, min(oneOf(d, 2, 2, 2, 3), p.Replicas)
-	at, stall := d.between(50*time.Millisecond, p.HealAt-longest), d.between(700*time.Millisecond, longest)
+	at := d.between(50*time.Millisecond, p.HealAt-longest)
+	stall := d.between(700*time.Millisecond, longest)
 	for i := range p.Replicas - 1 {
 		p.Faults = append(p.Faults, Fault{At: at, For: stall + d.between(time.Millisecond, 700*time.Millisecond),
 			Kind: "pause", Hosts: []string{fmt.Sprintf("backup%d", i)}})

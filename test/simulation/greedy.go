@@ -23,7 +23,8 @@ const (
 // drawGreedy adds a greedy principal to some plans with a stock client. The other clients' requests
 // are then small, so that they always fit their shares.
 func (p *Plan) drawGreedy() {
-	if p.Greedy = p.Stock && p.ReadPct > 0 && newRNG(p.Seed, 2903).percent(50); p.Greedy {
+	p.Greedy = p.Stock && p.ReadPct > 0 && newRNG(p.Seed, 2903).percent(50)
+	if p.Greedy {
 		p.LargePct = 0
 	}
 }
@@ -36,7 +37,8 @@ func principalOf(ctx context.Context) string {
 // runGreedy sends bursts of large reads, each from a new connection. One write competes with each
 // burst, and is checked like those of the stock client.
 func (r *run) runGreedy(stop <-chan struct{}) {
-	p, d := r.plan, newRNG(r.plan.Seed, 2904)
+	p := r.plan
+	d := newRNG(r.plan.Seed, 2904)
 	identify := grpc.WithUnaryInterceptor(func(ctx context.Context, method string, in, out any, cc *grpc.ClientConn,
 		invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 	) error {

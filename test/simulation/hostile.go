@@ -163,12 +163,14 @@ func (h *hostile) open() {
 	h.mu.Lock()
 	h.session = 0
 	h.mu.Unlock()
-	h.seqNum, h.streams = 0, nil
+	h.seqNum = 0
+	h.streams = nil
 	primary := hostIndex(h.r.nemesis.host("primary"))
 	h.attach(primary, &pb.Hello{Protocol: wire.Protocol, Nonce: nonce}, true)
 	time.Sleep(5 * time.Millisecond) // give the Welcome message time to arrive
 	h.mu.Lock()
-	session, group := h.session, h.group
+	session := h.session
+	group := h.group
 	h.mu.Unlock()
 	if session == 0 {
 		h.streams = nil
@@ -205,7 +207,10 @@ func (h *hostile) read(s stream) {
 		}
 		h.mu.Lock()
 		if w := m.GetWelcome(); w.GetToken() != 0 {
-			h.session, h.token, h.group, h.epoch = w.GetSession(), w.GetToken(), w.GetGroup(), w.GetPrimary().GetEpoch()
+			h.session = w.GetSession()
+			h.token = w.GetToken()
+			h.group = w.GetGroup()
+			h.epoch = w.GetPrimary().GetEpoch()
 		}
 		h.epoch = max(h.epoch, m.GetNewEpoch().GetEpoch())
 		h.mu.Unlock()

@@ -31,15 +31,23 @@ func (h *hostile) attackStreams() {
 	kind := oneOf(h.d, "skip a number", "wrong stream ID", "send after close",
 		"acknowledge unsent output", "exceed the window", "open many streams", "never read")
 	h.r.coverage.add("hostile stream: "+kind, 1)
-	method, calls, messages, size := "Chat", 1, 1+h.d.IntN(10), 10
+	method := "Chat"
+	calls := 1
+	messages := 1 + h.d.IntN(10)
+	size := 10
 	switch kind {
 	case "open many streams":
-		method, calls, messages = "Watch", 100, 0 // Chat would broadcast to all 100 calls
+		// Chat would broadcast to all 100 calls
+		method = "Watch"
+		calls = 100
+		messages = 0
 	case "exceed the window", "never read":
-		messages, size = 200, 2000
+		messages = 200
+		size = 2000
 	}
 	for range calls {
-		id, in := h.next(), wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
+		id := h.next()
+		in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
 		inputs := []rawInput{h.newInput(method, id, in, "")}
 		for k := range messages {
 			in = wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(id),
@@ -73,7 +81,9 @@ func (h *hostile) newInput(method string, seqNum uint64, in wire.Input, request 
 		StreamFields: new(wire.StreamFields)}
 	if h.d.percent(80) {
 		f := h.frame(seqNum, "")
-		f.Method, f.Message, f.Outstanding = "", s.bytes, uint64(s.header.Outstanding)
+		f.Method = ""
+		f.Message = s.bytes
+		f.Outstanding = uint64(s.header.Outstanding)
 		if in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
 			f.Method = "/" + streamService + "/" + method
 		}
@@ -91,7 +101,8 @@ func (h *hostile) sendInputs(method string, id uint64, inputs []rawInput, reads 
 		Outstanding: inputs[0].header.Outstanding, DestEpoch: orderstate.Epoch(h.epoch), Token: h.token,
 		StreamFields: &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN}}
 	h.mu.Unlock()
-	conn, timeout := h.conns[hostIndex(h.r.nemesis.host("primary"))], h.d.between(10*time.Millisecond, 3*time.Second)
+	conn := h.conns[hostIndex(h.r.nemesis.host("primary"))]
+	timeout := h.d.between(10*time.Millisecond, 3*time.Second)
 	h.wg.Go(func() {
 		ctx, cancel := context.WithTimeout(h.ctx, timeout)
 		defer cancel()

@@ -62,7 +62,8 @@ func (n *nemesis) isolate(mode string, side, rest []string) (heal func()) {
 	var links []simnet.Link
 	for _, host := range side {
 		for _, other := range rest {
-			out, in := simnet.Link{From: host, To: other}, simnet.Link{From: other, To: host}
+			out := simnet.Link{From: host, To: other}
+			in := simnet.Link{From: other, To: host}
 			links = append(links, out, in)
 			switch mode {
 			case refuseBoth:

@@ -140,7 +140,8 @@ func (p Plan) vary(d rng, r Request) Request {
 // confine restricts a stream's request to the stream's only key, if the plan has Keys.
 func (p Plan) confine(r Request, cell int) Request {
 	if p.Keys != nil {
-		if r.Cell = cell; p.Workload == "bank" {
+		r.Cell = cell
+		if p.Workload == "bank" {
 			r.Op = "read"
 		}
 	}

@@ -94,7 +94,8 @@ func (v *verifier) matchRows(c Call) bool {
 	}
 	state := v.state[0]
 	for _, cell := range r.cells() {
-		ledger, n := v.ledgerOf(cell), c.Reply.Versions[cell].Length
+		ledger := v.ledgerOf(cell)
+		n := c.Reply.Versions[cell].Length
 		if n > len(ledger) || n > 0 && ledger[n-1].seen() != c.Reply.Versions[cell].Last {
 			return false
 		}
@@ -166,11 +167,13 @@ func (v *verifier) conflictGraph(calls []Call) map[string]*operation {
 	}
 	for _, c := range calls {
 		o := op(c.Request)
-		if o.earliest = max(o.earliest, c.Began); !c.Request.Read || c.Outcome != Accepted {
+		o.earliest = max(o.earliest, c.Began)
+		if !c.Request.Read || c.Outcome != Accepted {
 			continue
 		}
 		for _, cell := range c.Request.cells() {
-			ledger, n := v.ledgerOf(cell), c.Reply.Versions[cell].Length
+			ledger := v.ledgerOf(cell)
+			n := c.Reply.Versions[cell].Length
 			if n > 0 {
 				order(ledger[n-1].Request, c.Request)
 			}

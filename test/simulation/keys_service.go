@@ -95,7 +95,8 @@ const maxEffectTime = 10 * time.Millisecond
 // doKeyed executes a unary request. It writes the cells before it parks and the ledgers afterwards,
 // so a turn that is not atomic and isolated makes them inconsistent.
 func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
-	r, d := e.Request, newRNG(s.process, e.OrderNum)
+	r := e.Request
+	d := newRNG(s.process, e.OrderNum)
 	s.shuffle(d)
 	e.Result, e.Effect = s.applyToRows(ctx, r), s.checkFormats(ctx, r)
 	if r.Timer > 0 {
@@ -136,7 +137,8 @@ func (s *Service) readKeyed(ctx context.Context, r Request, reply Reply) (string
 	for _, cell := range r.cells() {
 		if n := s.length(ctx, cell); n > 0 {
 			saw := s.entry(ctx, cell, n-1).seen()
-			if reply.Versions[cell] = (Version{n, saw}); saw.OrderNum > reply.Saw.OrderNum {
+			reply.Versions[cell] = (Version{n, saw})
+			if saw.OrderNum > reply.Saw.OrderNum {
 				reply.Saw = saw
 			}
 		}
@@ -220,7 +222,8 @@ func (s *Service) dump(ctx context.Context) snapshot {
 		state.leftovers += countLeftovers(ctx, cell)
 		for i := range s.length(ctx, cell) {
 			e := s.entry(ctx, cell, i)
-			if state.byCell[cell] = append(state.byCell[cell], e); e.Request.Cell == cell {
+			state.byCell[cell] = append(state.byCell[cell], e)
+			if e.Request.Cell == cell {
 				state.Ledger = append(state.Ledger, e)
 			}
 		}

@@ -54,7 +54,8 @@ func (r *run) declareMigrations() (all []*understudy.Migration, functions []unde
 	c := r.plan.Keys.Migrations
 	work := func() error {
 		d := newRNG(r.plan.Seed, uint64(time.Now().UnixNano()))
-		if time.Sleep(d.between(0, c.PerRow)); d.percent(c.FailPct) && r.elapsed() < r.plan.HealAt {
+		time.Sleep(d.between(0, c.PerRow))
+		if d.percent(c.FailPct) && r.elapsed() < r.plan.HealAt {
 			return errors.New("the conversion failed after its writes")
 		}
 		return nil
@@ -116,7 +117,8 @@ func (r *run) startGroup(g *run, create func(n int) *understudytest.Cluster) {
 		g.cluster = create(r.plan.Replicas)
 		return
 	}
-	if r.migrations = nil; g != r {
+	r.migrations = nil
+	if g != r {
 		understudytest.Tables(allTables()...)(r.cluster) // a shard inherits the tables
 	}
 	g.cluster = create(1)
@@ -142,7 +144,8 @@ func (r *run) endOldReleases() {
 				end = "crash"
 			}
 			restart := g.nemesis.crash(0, end)
-			if time.Sleep(100 * time.Millisecond); restart != nil {
+			time.Sleep(100 * time.Millisecond)
+			if restart != nil {
 				restart()
 				r.alive = r.elapsed()
 			} else if r.elapsed() > until {

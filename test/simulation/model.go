@@ -68,13 +68,16 @@ func Linearizable(p Plan, calls []Call, position func(Call) int, timeout time.Du
 
 // isLegalOrder reports whether the operations could have taken effect in the given order.
 func isLegalOrder(m porcupine.Model, order []porcupine.Operation) bool {
-	state, now := m.Init(), int64(math.MinInt64)
+	state := m.Init()
+	now := int64(math.MinInt64)
 	for _, op := range order {
 		var ok bool
-		if ok, state = m.Step(state, op.Input, op.Output); !ok {
+		ok, state = m.Step(state, op.Input, op.Output)
+		if !ok {
 			return false
 		}
-		if now = max(now, op.Call); now > op.Return {
+		now = max(now, op.Call)
+		if now > op.Return {
 			return false
 		}
 	}

@@ -13,7 +13,8 @@ func TestLinearizable(t *testing.T) {
 		return Call{Request: r, Began: began, Ended: ended,
 			Reply: &Reply{Index: index, Result: Result{Value: value, OK: true}}}
 	}
-	add, read := Request{Op: "add", A: 1}, Request{Op: "read"}
+	add := Request{Op: "add", A: 1}
+	read := Request{Op: "read"}
 	unknown := Call{Request: add, Began: 0, Ended: 1, Outcome: Unknown}
 	for _, test := range []struct {
 		name  string

@@ -76,7 +76,8 @@ var storageDesc = testservice.Describe("simulation.Storage", unary(recordedDo, s
 // recordWrite executes e, which backups receive as a recorded write. It pauses before and after the
 // write, so that a primary is often deposed with a write that no other replica has.
 func (s *Service) recordWrite(ctx context.Context, e Entry) (string, error) {
-	d, index := newRNG(s.process, e.OrderNum), 0
+	d := newRNG(s.process, e.OrderNum)
+	index := 0
 	e.Effect = fmt.Sprint("process ", s.process)
 	time.Sleep(d.between(0, 200*time.Microsecond))
 	err := understudy.RecordWrite(ctx, []byte(text(e)), func() error {

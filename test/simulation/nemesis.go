@@ -263,7 +263,8 @@ func (n *nemesis) recordCrash(i int) {
 
 // incarnations returns the incarnations of replica i that the store lists. n.mu must be held.
 func (n *nemesis) incarnations(i int) (members []election.Member) {
-	view, name := n.lockedView(), n.r.replicaHost(i)
+	view := n.lockedView()
+	name := n.r.replicaHost(i)
 	for _, m := range view.InSync {
 		if m.Name == name {
 			members = append(members, m)
@@ -303,7 +304,9 @@ func (n *nemesis) crash(i int, kind string) func() {
 
 // stopAsync stops replica i in the background, because its goroutines take a while to exit.
 func (n *nemesis) stopAsync(i int) {
-	r, before, nested := n.r.cluster.Replica(i), n.r.cluster.View(), n.r.nestedClient(i)
+	r := n.r.cluster.Replica(i)
+	before := n.r.cluster.View()
+	nested := n.r.nestedClient(i)
 	n.r.group.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 		defer cancel()
@@ -371,7 +374,8 @@ func (n *nemesis) onWrite(l simnet.Link, _ int) bool {
 	if t == nil || l != t.link {
 		return false
 	}
-	if t.left--; t.left > 0 {
+	t.left--
+	if t.left > 0 {
 		return false
 	}
 	n.trap = nil
@@ -443,7 +447,8 @@ func (n *nemesis) storePartition(hosts []string) (start, heal func()) {
 					continue
 				}
 				i := hostIndex(h)
-				if n.storePartitions[i] += by; (n.storePartitions[i] > 0) == (by > 0) && !n.isCrashed(i) {
+				n.storePartitions[i] += by
+				if (n.storePartitions[i] > 0) == (by > 0) && !n.isCrashed(i) {
 					do(i)
 				}
 			}

@@ -62,7 +62,8 @@ func (p *Plan) drawOperations() {
 	switch d, u := newRNG(p.Seed, 3712), p.Upgrade; {
 	case u == nil:
 	case u.Strategy == "full" && d.percent(50):
-		u.Strategy, u.Defect = promoteFull, "miscounts"
+		u.Strategy = promoteFull
+		u.Defect = "miscounts"
 	case u.Strategy != "full" && p.Passive == 0 && d.percent(25): // a passive canary notices nothing
 		u.Strategy = oneOf(d, promoteForced, promoteLast)
 	}
@@ -72,7 +73,8 @@ func (p *Plan) drawOperations() {
 	}
 	remedies := []string{"reattach"}
 	if p.Second == nil { // a restore would make the two banks inconsistent
-		if remedies = append(remedies, "snapshot"); p.Disks != journal.InMemory {
+		remedies = append(remedies, "snapshot")
+		if p.Disks != journal.InMemory {
 			remedies = append(remedies, "journal", "journal")
 		}
 	}
@@ -91,7 +93,8 @@ func (r *run) retry(name string, command func(context.Context) error) {
 	ctx, cancel := context.WithTimeout(r.ctx, 2*recoveryTimeout)
 	defer cancel()
 	for err := command(ctx); err != nil; err = command(ctx) {
-		if r.trace("      cannot %s: %v", name, err); ctx.Err() != nil {
+		r.trace("      cannot %s: %v", name, err)
+		if ctx.Err() != nil {
 			r.t.Fatalf("liveness: cannot %s: %v", name, err)
 		}
 		time.Sleep(500 * time.Millisecond)
@@ -234,7 +237,8 @@ func (r *run) crashRole(role string) func() {
 
 // reattach empties the store for good, and writes the group's record to it again.
 func (r *run) reattach() {
-	n, d := r.nemesis, r.plan.Disaster
+	n := r.nemesis
+	d := r.plan.Disaster
 	before := n.view()
 	if n.inject(Fault{At: r.elapsed(), Kind: "store emptied"}, nil) == nil {
 		return
@@ -266,11 +270,14 @@ func (r *run) reattach() {
 // raiseDurability restarts one replica after the other with an empty, synced disk. In between the
 // group has mixed durabilities, and fails over.
 func (r *run) raiseDurability() {
-	n, d := r.nemesis, r.plan.Disaster
+	n := r.nemesis
+	d := r.plan.Disaster
 	for k := range r.plan.Replicas {
-		i, end := (d.Replica+k)%r.plan.Replicas, oneOf(newRNG(r.plan.Seed, uint64(3720+k)), "stop", "crash")
+		i := (d.Replica + k) % r.plan.Replicas
+		end := oneOf(newRNG(r.plan.Seed, uint64(3720+k)), "stop", "crash")
 		r.retry("end "+r.replicaHost(i), func(context.Context) error {
-			if r.requireReady(r.allReplicas()...); n.crash(i, end) == nil {
+			r.requireReady(r.allReplicas()...)
+			if n.crash(i, end) == nil {
 				return errors.New("the group needs its state")
 			}
 			return nil
@@ -311,7 +318,8 @@ func (r *run) cutAllPower() {
 
 // restore destroys the group, and re-creates it from a snapshot file or from the primary's journal.
 func (r *run) restore() {
-	d, old := r.plan.Disaster, r.cluster.View()
+	d := r.plan.Disaster
+	old := r.cluster.View()
 	var file []byte
 	if d.Remedy == "snapshot" {
 		file = r.saveSnapshot()

@@ -19,7 +19,8 @@ func (p *Plan) drawOutage(d rng) {
 	if d.percent(50) {
 		f.Kind, f.Hosts = "store partition", []string{oneOf(d, "primary", "primary", "backup0")}
 	}
-	p.Faults, p.OutageOnly = []Fault{f}, true
+	p.Faults = []Fault{f}
+	p.OutageOnly = true
 }
 
 // checkOutage checks that an outage of the store alone neither fails nor delays a unary call.

@@ -99,7 +99,8 @@ func (c *counts) recordOutboxFailure(r slog.Record) {
 // No run lasts long enough for a call to fail, or to stay pending, unless the second group loses
 // data. Such a loss can also remove calls that it has executed.
 func (v *verifier) checkOutbox() {
-	one, two := v.rec, v.rec.Second
+	one := v.rec
+	two := v.rec.Second
 	for _, err := range one.Coverage.outboxFailures {
 		// As in isPoison. The call becomes a dead letter, which reports its unknown outcome.
 		poison := strings.Contains(err, " crashed in succession") && two.Plan.Disks != journal.InMemory
@@ -108,7 +109,8 @@ func (v *verifier) checkOutbox() {
 		}
 	}
 	// A primary that loses its epoch may leave a dead letter without having logged its cause.
-	logged, mayFail := len(one.Coverage.outboxFailures), two.Loss.Possible || two.Plan.Disks != journal.InMemory
+	logged := len(one.Coverage.outboxFailures)
+	mayFail := two.Loss.Possible || two.Plan.Disks != journal.InMemory
 	if one.DeadCalls > logged && !mayFail {
 		v.failf("outbox: %d calls are dead letters", one.DeadCalls)
 	}
@@ -122,7 +124,8 @@ func (v *verifier) checkOutbox() {
 			continue
 		}
 		call := e.Request.nested()
-		at, cells := arrived[call.ID], [2]int{e.Request.Cell, call.Cell}
+		at := arrived[call.ID]
+		cells := [2]int{e.Request.Cell, call.Cell}
 		one.Coverage.add(outboxArrived, boolToInt(at > 0))
 		switch {
 		case two.Loss.Possible:

@@ -326,7 +326,8 @@ func draw(seed uint64, live bool) Plan {
 	if seed%5 == 0 && p.Scope != Backup {
 		p.drawEnvironmentFaults(newRNG(seed, 4))
 		if d := newRNG(seed, 5); d.percent(50) {
-			if p.Hostile = true; d.percent(40) { // the hostile client is the only fault
+			p.Hostile = true
+			if d.percent(40) { // the hostile client is the only fault
 				p.Faults = nil
 			}
 		}
@@ -368,8 +369,8 @@ func (p *Plan) drawDetachedSession(d rng) {
 			backups = append(backups, fmt.Sprintf("backup%d", i))
 		}
 	}
-	at, long := d.between(50*time.Millisecond, max(p.HealAt/2, 60*time.Millisecond)),
-		d.between(time.Second, 5*time.Second)
+	at := d.between(50*time.Millisecond, max(p.HealAt/2, 60*time.Millisecond))
+	long := d.between(time.Second, 5*time.Second)
 	mode := oneOf(d, "both", "both", "out", "in")
 	then := at + d.between(5*time.Millisecond, long)
 	for _, b := range backups {
@@ -384,7 +385,8 @@ func (p *Plan) drawDetachedSession(d rng) {
 		}
 	}
 	f := Fault{At: then, For: d.between(20*time.Millisecond, 2*time.Second), Hosts: []string{"primary", client}}
-	switch f.Kind = oneOf(d, "crash", "crash at message", "partition", "partition", "none"); f.Kind {
+	f.Kind = oneOf(d, "crash", "crash at message", "partition", "partition", "none")
+	switch f.Kind {
 	case "crash":
 		f.Hosts = f.Hosts[:1]
 	case "crash at message":
@@ -485,9 +487,11 @@ func (p Plan) fault(d rng) Fault {
 		"drop", "drop", "slow", "reset", "reset", "store down", "store partition", "late commit", "client")
 	switch f.Kind {
 	case "crash":
-		f.Hosts, f.For = []string{oneOf(d, "primary", "primary", backup)}, max(f.For, 20*time.Millisecond)
+		f.Hosts = []string{oneOf(d, "primary", "primary", backup)}
+		f.For = max(f.For, 20*time.Millisecond)
 	case "crash at message":
-		f.Hosts, f.For = p.link(d, "primary"), max(f.For, 20*time.Millisecond)
+		f.Hosts = p.link(d, "primary")
+		f.For = max(f.For, 20*time.Millisecond)
 		f.K, f.Before = 1+d.IntN(40), d.percent(50)
 	case "pause":
 		f.Hosts = []string{anyone()}
@@ -509,7 +513,8 @@ func (p Plan) fault(d rng) Fault {
 		f.Hosts = []string{replica}
 	case "client":
 		if p.Scope == Replicas {
-			f.Kind, f.Hosts = "crash", []string{"primary"}
+			f.Kind = "crash"
+			f.Hosts = []string{"primary"}
 			break
 		}
 		f.Kind, f.Hosts = oneOf(d, "client crash", "client crash", "client close"), []string{p.client(d)}
@@ -543,7 +548,8 @@ func (p Plan) backupFault(d rng, f *Fault) {
 	f.Extra = d.between(time.Millisecond, 300*time.Millisecond)
 	switch {
 	case f.Kind == "crash":
-		f.Hosts, f.For = f.Hosts[:1], max(f.For, 20*time.Millisecond)
+		f.Hosts = f.Hosts[:1]
+		f.For = max(f.For, 20*time.Millisecond)
 	case d.percent(50):
 		slices.Reverse(f.Hosts)
 	}

@@ -131,7 +131,8 @@ func (n *nemesis) recordDiskFault(i int, kind string) {
 	if kind != "power cut" && kind != "disk lost" {
 		return
 	}
-	n.disks.pending[i], n.disks.damaged = kind, true
+	n.disks.pending[i] = kind
+	n.disks.damaged = true
 	at := n.r.elapsed()
 	if was := n.disks.runs[i]; was.ended > 0 && at < was.began+maxUnsynced {
 		at = was.ended

@@ -107,7 +107,8 @@ func (v *verifier) checkRefusals() {
 			continue
 		}
 		v.rec.Coverage.add(quotaRefused, 1)
-		switch refused = true; {
+		refused = true
+		switch {
 		case !v.rec.Plan.hasQuota() || c.Request.Read:
 			v.failf("state quota: %v was refused without a reason", c)
 		case c.Outcome == Rejected && v.rec.Coverage.effects[c.Request.ID]:

@@ -29,7 +29,8 @@ func indexedLength(ctx context.Context, cell int) int {
 // index entries. It describes any disagreement among n, the rows and the index.
 func addRecent(ctx context.Context, cell int, n int64) (problem string) {
 	const rows = 5
-	key, before := keyOf(cell), indexedLength(ctx, cell)
+	key := keyOf(cell)
+	before := indexedLength(ctx, cell)
 	recent.Put(ctx, key+"/"+understudy.Key(n%rows), wrapperspb.Int64(n))
 	if n%3 == 0 {
 		recent.Delete(ctx, key+"/"+understudy.Key((n+2)%rows))
@@ -41,7 +42,8 @@ func addRecent(ctx context.Context, cell int, n int64) (problem string) {
 	for _, row := range newestFirst.Scan(ctx, key, understudy.Reverse()) {
 		indexed = append(indexed, row.GetValue())
 	}
-	if slices.Sort(scanned); int64(before) != n-1 || !slices.Equal(scanned, indexed) {
+	slices.Sort(scanned)
+	if int64(before) != n-1 || !slices.Equal(scanned, indexed) {
 		return fmt.Sprintf("%s: length %d after %d, rows %v, index %v;", badIndexMark, n, before, scanned, indexed)
 	}
 	return ""

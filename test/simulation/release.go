@@ -45,12 +45,14 @@ const (
 
 // drawUpgrade adds an Upgrade to the plan.
 func (p *Plan) drawUpgrade(d rng) {
-	strategies, ends := []string{"rolling"}, []string{"stop", "crash"}
+	strategies := []string{"rolling"}
+	ends := []string{"stop", "crash"}
 	if p.Replicas > 2 {
 		strategies = append(strategies, "canary", "canary")
 	}
 	if p.Disks != journal.InMemory {
-		strategies, ends = append(strategies, "rolling", "full", "full", "full"), append(ends, "power cut")
+		strategies = append(strategies, "rolling", "full", "full", "full")
+		ends = append(ends, "power cut")
 	}
 	p.Upgrade = &Upgrade{
 		Strategy: oneOf(d, strategies...), End: oneOf(d, ends...), Defect: oneOf(d, "rejects", "miscounts"),
@@ -82,7 +84,8 @@ func (r *run) releaseOptions() []replica.Option {
 
 // upgrade executes the plan's Upgrade.
 func (r *run) upgrade() {
-	u, n := r.plan.Upgrade, r.plan.Replicas
+	u := r.plan.Upgrade
+	n := r.plan.Replicas
 	var all []int
 	for k := range n {
 		all = append(all, (u.First+k)%n)
@@ -134,7 +137,8 @@ func (r *run) promoteReplayed() {
 	defer r.mu.Unlock()
 	for i := range r.calls {
 		if c := &r.calls[i]; strings.HasPrefix(c.Request.ID, legacyID) && c.Outcome == Accepted {
-			c.Outcome, c.Reinterpreted = Unknown, true
+			c.Outcome = Unknown
+			c.Reinterpreted = true
 		}
 	}
 }
@@ -159,7 +163,8 @@ func (v *verifier) checkReinterpreted() {
 // backup and upgrades the others. No call changes its effect, because the backup has fetched the
 // primary's state by then.
 func (r *run) promoteCanary(canary int) {
-	u, all := r.plan.Upgrade, r.allReplicas()
+	u := r.plan.Upgrade
+	all := r.allReplicas()
 	r.deploy(u.Defect, canary)
 	r.requireReady(all...)
 	r.sendLegacyRequests()
@@ -175,7 +180,8 @@ func (r *run) promoteCanary(canary int) {
 		return r.cluster.Replica(canary).Promote(ctx, u.Strategy == promoteForced)
 	})
 	r.coverage.add(promoted, 1)
-	if restart(); u.Strategy == promoteForced {
+	restart()
+	if u.Strategy == promoteForced {
 		for _, i := range others {
 			r.deploy(u.Defect, i)
 			r.requireReady(i)

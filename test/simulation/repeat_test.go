@@ -22,10 +22,13 @@ func TestRepeats(t *testing.T) {
 			played = append(played, seed)
 		}
 	}
-	runs, same := len(played), 0
+	runs := len(played)
+	same := 0
 	for _, seed := range played {
 		p := Draw(seed, isLivenessSeed(seed))
-		p.Stock, p.Greedy = false, false // forwarded calls do not repeat exactly
+		// forwarded calls do not repeat exactly
+		p.Stock = false
+		p.Greedy = false
 		one, _ := runAndCheck(t, p, nil)
 		two, _ := runAndCheck(t, p, nil)
 		if slices.Equal(one.Trace, two.Trace) {

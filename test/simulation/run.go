@@ -385,9 +385,12 @@ func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 		first = r.instances.add(s, state)
 	}
 	if first == state {
-		state.nested, state.defect, state.process = r.nested, r.defect, r.plan.Seed<<16+uint64(r.processes)
+		state.nested = r.nested
+		state.defect = r.defect
+		state.process = r.plan.Seed<<16 + uint64(r.processes)
 	} else {
-		state.nested, state.process = first.nested, first.process
+		state.nested = first.nested
+		state.process = first.process
 		r.coverage.add(logReplayed, 1)
 	}
 	if r.first != nil && r.first.plan.Keys != nil {
@@ -401,7 +404,8 @@ func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	r.processes++
 	opts = append(opts, r.quotaOption(host))
-	if r.nested = r.dialSecond(); r.nested != nil {
+	r.nested = r.dialSecond()
+	if r.nested != nil {
 		opts = append(opts, replica.WithCallees(r.nested.conn))
 	}
 	if r.plan.Keys != nil {
@@ -599,10 +603,18 @@ func (r *run) record(failures *failureRecorder) Record {
 	slices.SortFunc(r.events, func(a, b TraceEvent) int {
 		return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.Text, b.Text))
 	})
-	rec.Calls, rec.Streams, rec.Gone, rec.Failovers, rec.Trace = r.calls, r.streams, r.left, r.failovers, r.events
-	rec.Virtual, rec.Coverage, rec.LeakedHandlers, rec.Alive = r.elapsed(), r.coverage, r.leaked, r.alive
+	rec.Calls = r.calls
+	rec.Streams = r.streams
+	rec.Gone = r.left
+	rec.Failovers = r.failovers
+	rec.Trace = r.events
+	rec.Virtual = r.elapsed()
+	rec.Coverage = r.coverage
+	rec.LeakedHandlers = r.leaked
+	rec.Alive = r.alive
 	rec.QuotaLifted = r.lifted
-	rec.Moves, rec.Disconnects = maps.Clone(r.moves), r.disconnects
+	rec.Moves = maps.Clone(r.moves)
+	rec.Disconnects = r.disconnects
 	return rec
 }
 

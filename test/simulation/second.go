@@ -24,7 +24,8 @@ import (
 // faults hit the first group's primary instead, and some crashes hit both primaries at once.
 func (p *Plan) drawSecondGroup(d rng) {
 	s := draw(p.Seed+1<<40, p.Liveness)
-	s.Hostile, s.IdleTime = false, p.IdleTime
+	s.Hostile = false
+	s.IdleTime = p.IdleTime
 	if s.Scope == Backup {
 		s.Scope = Replicas // nested calls wait for backups, so the latency check does not apply
 	}
@@ -34,8 +35,10 @@ func (p *Plan) drawSecondGroup(d rng) {
 			*disks = journal.Sync // otherwise a power cut makes the groups inconsistent
 		}
 	}
-	p.Load, p.HealAt = max(p.Load, s.Load), max(p.HealAt, s.HealAt)
-	s.Load, s.HealAt = p.Load, p.HealAt
+	p.Load = max(p.Load, s.Load)
+	p.HealAt = max(p.HealAt, s.HealAt)
+	s.Load = p.Load
+	s.HealAt = p.HealAt
 	for _, f := range s.Faults {
 		for i, h := range f.Hosts {
 			if strings.HasPrefix(h, "client") && !strings.HasPrefix(f.Kind, "client") && d.percent(50) {
@@ -51,7 +54,8 @@ func (p *Plan) drawSecondGroup(d rng) {
 	}
 	for _, f := range p.Faults {
 		if f.Kind == "crash" && d.percent(30) {
-			f.At, f.Hosts = f.At+d.between(0, 2*time.Millisecond), []string{"primary"}
+			f.At = f.At + d.between(0, 2*time.Millisecond)
+			f.Hosts = []string{"primary"}
 			s.Faults = append(s.Faults, f)
 		}
 	}
@@ -148,7 +152,8 @@ func (r *run) recordMove(id string, when span, succeeded bool) {
 	case succeeded && known.succeeded:
 		known.to = min(known.to, when.to)
 	case succeeded:
-		known.to, known.succeeded = when.to, true
+		known.to = when.to
+		known.succeeded = true
 	case !known.succeeded:
 		known.to = max(known.to, when.to)
 	}
@@ -183,9 +188,11 @@ func (r *Record) nestedCalls() (calls []Call) {
 		c := Call{Worker: -1000, Host: "the first group", Request: e.Request.nested(), Stable: true,
 			Began: when.from, Ended: when.to, Code: e.Move.Code, FirstFailed: when.failed[e.Move.Text]}
 		if c.Code != codes.OK {
-			c.Outcome, c.Err = outcomeOf(c.Code), status.Error(c.Code, e.Move.Text)
+			c.Outcome = outcomeOf(c.Code)
+			c.Err = status.Error(c.Code, e.Move.Text)
 		} else if err := json.Unmarshal([]byte(e.Move.Text), &c.Reply); err != nil {
-			c.Outcome, c.Err = Unexpected, err
+			c.Outcome = Unexpected
+			c.Err = err
 		}
 		calls = append(calls, c)
 	}
@@ -195,7 +202,8 @@ func (r *Record) nestedCalls() (calls []Call) {
 // checkSecondGroup checks that the second group executed each nested call at most once, with the
 // result that the first group recorded, and that the total balance is unchanged.
 func (v *verifier) checkSecondGroup(timeout time.Duration) {
-	one, two := v.rec, v.rec.Second
+	one := v.rec
+	two := v.rec.Second
 	two.Calls = append(two.Calls, one.nestedCalls()...)
 	for _, f := range Check(two, timeout) {
 		v.failf("second group: %s", f)
@@ -207,7 +215,8 @@ func (v *verifier) checkSecondGroup(timeout time.Duration) {
 		return
 	}
 	v.checkOutbox()
-	money, arrived := int64(0), map[string]bool{}
+	money := int64(0)
+	arrived := map[string]bool{}
 	for _, e := range two.Replicas[0].Ledger {
 		arrived[e.Request.ID] = true
 	}

@@ -245,7 +245,8 @@ func (s *Service) read(ctx context.Context, in string) (string, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if reply.Index = len(s.Ledger); reply.Index > 0 {
+	reply.Index = len(s.Ledger)
+	if reply.Index > 0 {
 		reply.Saw = s.Ledger[reply.Index-1].seen()
 	}
 	s.pause()
@@ -298,7 +299,8 @@ func (s *Service) Restore(r io.Reader) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.Cells, s.Ledger = i.Cells, i.Ledger
+	s.Cells = i.Cells
+	s.Ledger = i.Ledger
 	return nil
 }
 

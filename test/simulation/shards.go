@@ -61,8 +61,14 @@ func (p *Plan) drawShards(d rng) {
 		return
 	}
 	p.Shards = &Shards{Groups: oneOf(d, 2, 2, 3), Movers: oneOf(d, 1, 1, 2), CrashPct: oneOf(d, 0, 30)}
-	p.Hostile, p.OutageOnly, p.Upgrade, p.Disaster = false, false, nil, nil // their checks assume one group
-	p.LogReplay, p.RecordedPct = false, 0                                   // shards need tables
+	// their checks assume one group
+	p.Hostile = false
+	p.OutageOnly = false
+	p.Upgrade = nil
+	p.Disaster = nil
+	// shards need tables
+	p.LogReplay = false
+	p.RecordedPct = 0
 	if p.Scope == Backup {
 		p.Scope = Replicas
 	}
@@ -82,7 +88,8 @@ func (p *Plan) drawShards(d rng) {
 	for shard := 1; shard < p.Shards.Groups; shard++ {
 		shift := oneOf(d, 0, d.between(0, 5*time.Millisecond), d.between(0, p.HealAt/2))
 		for _, f := range own {
-			f.Shard, f.At = shard, f.At+shift
+			f.Shard = shard
+			f.At = f.At + shift
 			p.Faults = append(p.Faults, f)
 		}
 	}
@@ -168,7 +175,8 @@ func (r *run) runMover(ctx context.Context, d rng) {
 		case <-ctx.Done():
 			return
 		}
-		to, slots := oneOf(d, r.groups...).cluster.Group(), []int(nil)
+		to := oneOf(d, r.groups...).cluster.Group()
+		slots := []int(nil)
 		for _, cell := range d.Perm(len(Cells{}))[:1+d.IntN(3)] {
 			slots = append(slots, int(slot.Of(keyOf(cell))))
 		}
@@ -213,7 +221,8 @@ func (r *run) settleShards() {
 	m := r.newMover()
 	defer m.Close()
 	for err := r.settleOnce(ctx, m); err != nil; err = r.settleOnce(ctx, m) {
-		if r.trace("mover  failed: %v", err); ctx.Err() != nil {
+		r.trace("mover  failed: %v", err)
+		if ctx.Err() != nil {
 			r.t.Fatalf("liveness: the moves did not complete: %v", err)
 		}
 		time.Sleep(500 * time.Millisecond)
@@ -273,7 +282,9 @@ func (r *run) collectDataLoss(conn *grpc.ClientConn, host string) {
 		ctx, cancel := context.WithTimeout(r.ctx, recoveryTimeout)
 		_, c.Err = Invoke(ctx, conn, c.Request, transport.CallGroup(g.cluster.Group()))
 		cancel()
-		if c.Ended, c.Code = r.elapsed(), status.Code(c.Err); c.Code == codes.DataLoss {
+		c.Ended = r.elapsed()
+		c.Code = status.Code(c.Err)
+		if c.Code == codes.DataLoss {
 			r.recordCall(c)
 		}
 	}
@@ -285,7 +296,8 @@ func (r *run) dumpShards(i int) (state snapshot) {
 	for cell := range state.byCell {
 		owner := r.layout.Owner(int(slot.Of(keyOf(cell)))).Name
 		c := r.groups[slices.IndexFunc(r.groups, func(g *run) bool { return g.cluster.Group() == owner })].cluster
-		rows, s := c.Replica(i).ReadContext(context.Background()), c.State(i).(*Service)
+		rows := c.Replica(i).ReadContext(context.Background())
+		s := c.State(i).(*Service)
 		state.Cells[cell] = s.readRows(rows, []int{cell})[cell]
 		state.leftovers += countLeftovers(rows, cell)
 		for k := range s.length(rows, cell) {

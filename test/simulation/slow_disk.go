@@ -30,7 +30,10 @@ func (p *Plan) addSlowDisk() {
 		p.HealAt < 500*time.Millisecond || !d.percent(50) {
 		return
 	}
-	p.Level, p.Disks, p.MinInSync, p.StablePct = understudy.Stable, journal.Sync, 2, 0
+	p.Level = understudy.Stable
+	p.Disks = journal.Sync
+	p.MinInSync = 2
+	p.StablePct = 0
 	roles := []string{"primary"}
 	for i := range p.Replicas - 1 {
 		roles = append(roles, fmt.Sprintf("backup%d", i))

@@ -55,7 +55,8 @@ func (p *Plan) addStaleDirectories() {
 				Fault{At: at, For: d.between(10*time.Millisecond, longest), Kind: "power cut", Hosts: []string{role}})
 		}
 	}
-	p.Load, p.HealAt = p.Load+at+longest-p.HealAt, at+longest
+	p.Load = p.Load + at + longest - p.HealAt
+	p.HealAt = at + longest
 }
 
 // snapshotDisks takes the copies for a later staleDirectory fault.

@@ -34,7 +34,8 @@ func (r *run) dialStock(d rng) *grpc.ClientConn {
 
 // runStock makes calls from a stock client until stop is closed.
 func (r *run) runStock(stop <-chan struct{}) {
-	p, d := r.plan, newRNG(r.plan.Seed, 2901)
+	p := r.plan
+	d := newRNG(r.plan.Seed, 2901)
 	r.recordClientExit(stockHost) // it has no session, so it cannot receive DataLoss
 	conn := r.dialStock(d)
 	defer conn.Close()
@@ -69,7 +70,9 @@ func (r *run) callStock(conn *grpc.ClientConn, c Call, d rng) {
 		ctx, cancel := context.WithTimeout(keyed, timeout)
 		c.Reply, c.Err = Invoke(ctx, conn, c.Request)
 		cancel()
-		if c.Code, timeout = status.Code(c.Err), stockTimeout; c.Err == nil || outcomeOf(c.Code) == Unexpected {
+		c.Code = status.Code(c.Err)
+		timeout = stockTimeout
+		if c.Err == nil || outcomeOf(c.Code) == Unexpected {
 			r.coverage.add(stockRetried, boolToInt(attempt > 0 && c.Err == nil))
 			break
 		}
@@ -77,7 +80,9 @@ func (r *run) callStock(conn *grpc.ClientConn, c Call, d rng) {
 			time.Sleep(stockBackoff)
 		}
 	}
-	if c.Ended, c.Request.Pad = r.elapsed(), ""; c.Err != nil {
+	c.Ended = r.elapsed()
+	c.Request.Pad = ""
+	if c.Err != nil {
 		c.Outcome = max(outcomeOf(c.Code), Unknown) // no code proves that the call was not executed
 	}
 	r.recordCall(c)

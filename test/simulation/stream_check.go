@@ -44,7 +44,9 @@ func (v *verifier) checkStreamEnd(t StreamCall) {
 // checkReceived checks that a stream's outputs are a contiguous part of the ledger. If an output
 // was lost in a failover, all later outputs must have been lost too.
 func (v *verifier) checkReceived(t StreamCall) {
-	ledger, next, lost := v.ledgerOf(t.Cell), t.From, false
+	ledger := v.ledgerOf(t.Cell)
+	next := t.From
+	lost := false
 	for _, h := range t.Received {
 		for next++; t.Method == "Chat" && next <= len(ledger) && !ledger[next-1].Request.Chat; {
 			next++

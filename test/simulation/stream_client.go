@@ -145,7 +145,8 @@ func (s *activeStream) sendAll(d rng, opensSession bool, stop <-chan struct{}) {
 		}
 		request := Request{ID: s.ID, Cell: s.Cell, A: from, B: 1 + d.Int64N(300)}
 		if p.Keys != nil { // a cell's ledger is shorter than the shared one
-			request.A, request.B = request.A/4, 1+request.B/4
+			request.A = request.A / 4
+			request.B = 1 + request.B/4
 		}
 		_ = s.stream.SendMsg(&keyedRequest{Name: text(request), Edition: keyOf(s.Cell)})
 		select {
@@ -155,7 +156,8 @@ func (s *activeStream) sendAll(d rng, opensSession bool, stop <-chan struct{}) {
 		}
 		return
 	}
-	upload, over := Request{}, false
+	upload := Request{}
+	over := false
 	limit := oneOf(d, 5, 30, 100)
 	if s.Final {
 		limit = 5
@@ -209,7 +211,8 @@ func (s *activeStream) receiveAll(d rng, stop <-chan struct{}) {
 	for {
 		start := s.r.elapsed()
 		h, err := receive[Output](s.stream)
-		if s.Ended = s.r.elapsed(); err != nil {
+		s.Ended = s.r.elapsed()
+		if err != nil {
 			if !errors.Is(err, io.EOF) {
 				s.Err = err
 			}
@@ -244,7 +247,9 @@ func (s *activeStream) recordReply(h ReceivedOutput) {
 	for i, c := range s.calls {
 		if c.Request.ID == h.ID {
 			s.calls = append(s.calls[:i:i], s.calls[i+1:]...)
-			c.Ended, c.Reply, c.Buffered = h.At, &h.Reply, h.Buffered
+			c.Ended = h.At
+			c.Reply = &h.Reply
+			c.Buffered = h.Buffered
 			s.r.recordCall(c)
 			return
 		}
@@ -260,13 +265,15 @@ func (s *activeStream) finish() {
 		case s.Err == nil:
 			c.Outcome = Unexpected
 		case c.Code == codes.Aborted && s.r.plan.Shards != nil:
-			c.Outcome, c.Overrun = Unknown, true
+			c.Outcome = Unknown
+			c.Overrun = true
 			s.r.coverage.add(streamOutmoved, 1)
 		case isQuotaError(s.Err): // the stream keeps its earlier commits
 			c.Outcome = Unknown
 		// A joining replica aborts the streams that it cannot resume.
 		case s.isOverrun(), c.Code == codes.Aborted && (s.Method == "Upload" || s.r.plan.LogReplay):
-			c.Outcome, c.Overrun = Unknown, true
+			c.Outcome = Unknown
+			c.Overrun = true
 		}
 		s.r.recordCall(c)
 	}

@@ -61,7 +61,8 @@ func orderedStream(name string, client, server bool, f func(*Service, grpc.Serve
 // trackHandler records f in Service.open while it runs, so that leaked handlers are detected.
 func trackHandler(f func(*Service, grpc.ServerStream) error) grpc.StreamHandler {
 	return func(srv any, stream grpc.ServerStream) error {
-		s, id := srv.(*Service), understudy.StreamID(stream.Context())
+		s := srv.(*Service)
+		id := understudy.StreamID(stream.Context())
 		s.mu.Lock()
 		s.open[id] = chatMember{}
 		s.mu.Unlock()
@@ -116,8 +117,10 @@ func streamCell(ctx context.Context) int {
 // chat sends each result to the other members first, because sending to its own caller blocks if
 // that caller does not read. The pending message is kept in StreamState.
 func (s *Service) chat(stream grpc.ServerStream) error {
-	ctx, pending := stream.Context(), new(wrapperspb.StringValue)
-	id, resumed := understudy.StreamID(ctx), understudy.StreamState(ctx, pending)
+	ctx := stream.Context()
+	pending := new(wrapperspb.StringValue)
+	id := understudy.StreamID(ctx)
+	resumed := understudy.StreamState(ctx, pending)
 	cell := streamCell(ctx)
 	s.mu.Lock()
 	s.open[id] = chatMember{stream, cell}
@@ -163,7 +166,8 @@ const goneID = "gone"
 // follow streams new ledger entries. It returns once the caller has closed its side and all entries
 // have been sent.
 func (s *Service) follow(stream grpc.ServerStream) error {
-	ctx, local := stream.Context(), new(wrapperspb.StringValue)
+	ctx := stream.Context()
+	local := new(wrapperspb.StringValue)
 	cell := streamCell(ctx)
 	at := Request{A: int64(s.length(ctx, cell))} // A is the next index to send; B is set when the input ends
 	if understudy.StreamState(ctx, local) {
@@ -219,7 +223,8 @@ func (s *Service) upload(stream grpc.ServerStream) error {
 
 // with returns the upload request r extended by one part.
 func (r Request) with(part Request) Request {
-	part.A, part.Pad = 31*r.A+part.A, ""
+	part.A = 31*r.A + part.A
+	part.Pad = ""
 	return part
 }
 
@@ -231,7 +236,8 @@ const (
 // watch sends the B entries that follow ledger index A. Each timeout lengthens the padding, so that
 // the replicas must agree on them.
 func (s *Service) watch(stream grpc.ServerStream) error {
-	ctx, local := stream.Context(), new(wrapperspb.StringValue)
+	ctx := stream.Context()
+	local := new(wrapperspb.StringValue)
 	var at Request
 	var err error
 	if understudy.StreamState(ctx, local) {

@@ -30,7 +30,8 @@ func (r Request) timerSucceedsAfter() time.Duration {
 
 // setTimers sets the timers of r, and writes a row with a TTL.
 func setTimers(ctx context.Context, r Request) {
-	key, now := keyOf(r.Cell)+"/"+r.ID, understudy.Now(ctx)
+	key := keyOf(r.Cell) + "/" + r.ID
+	now := understudy.Now(ctx)
 	timerJobs.Put(ctx, key,
 		&typepb.Type{Name: text(r.timer()), Edition: now.Add(r.timerSucceedsAfter()).Format(time.RFC3339Nano)})
 	jobTimer.Set(ctx, key, now) // replaced

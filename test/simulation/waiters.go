@@ -113,7 +113,9 @@ func (r *run) startWaiters(stop <-chan struct{}) *waiters {
 }
 
 func (w *waiters) produce(ctx context.Context, stop <-chan struct{}) {
-	p, c, d := w.r.plan, w.r.clients[0], newRNG(w.r.plan.Seed, 3951)
+	p := w.r.plan
+	c := w.r.clients[0]
+	d := newRNG(w.r.plan.Seed, 3951)
 	for k := 0; c.pause(2*p.thinkTime(d, w.r.elapsed(), 0, k)+5*time.Millisecond, stop); k++ {
 		if conn, host, _ := c.current(stop); conn != nil {
 			w.call(ctx, conn, host, "Put", d.IntN(tokenQueues), time.Second)
@@ -123,20 +125,24 @@ func (w *waiters) produce(ctx context.Context, stop <-chan struct{}) {
 
 // consume uses client i/2, or a stock client if there is no such client.
 func (w *waiters) consume(ctx context.Context, i int, stop <-chan struct{}) {
-	p, d := w.r.plan, newRNG(w.r.plan.Seed, uint64(3960+i))
+	p := w.r.plan
+	d := newRNG(w.r.plan.Seed, uint64(3960+i))
 	methods := []string{"Take", "Take", "TakeOnPrimary", "Look"}[:3+min(p.ReadPct, 1)]
-	conn, host := (*grpc.ClientConn)(nil), stockHost
+	conn := (*grpc.ClientConn)(nil)
+	host := stockHost
 	if i/2 == p.Clients {
 		conn = w.r.dialStock(d)
 		defer conn.Close()
 	}
 	for w.r.clients[0].pause(d.between(time.Millisecond, 20*time.Millisecond), stop) {
 		if i/2 < p.Clients {
-			if conn, host, _ = w.r.clients[i/2].current(stop); conn == nil {
+			conn, host, _ = w.r.clients[i/2].current(stop)
+			if conn == nil {
 				return
 			}
 		}
-		method, timeout := oneOf(d, methods...), oneOf(d, time.Hour, time.Hour, p.deadline(d))
+		method := oneOf(d, methods...)
+		timeout := oneOf(d, time.Hour, time.Hour, p.deadline(d))
 		if w.call(ctx, conn, host, method, i%tokenQueues, timeout) == codes.OK && method != "Look" {
 			w.r.coverage.add(waiterWoken, 1)
 		}
@@ -154,7 +160,9 @@ func (w *waiters) call(
 		Outcome: Unknown}
 	c.Err = conn.Invoke(ctx, tokenService+method, &keyedRequest{Name: id, Edition: fmt.Sprint(queue, "/tokens")},
 		new(emptypb.Empty))
-	switch c.Ended, c.Code = w.r.elapsed(), status.Code(c.Err); {
+	c.Ended = w.r.elapsed()
+	c.Code = status.Code(c.Err)
+	switch {
 	case c.Code == codes.DataLoss: // a client receives it only once, and the checks look for it
 		w.r.recordCall(c)
 	case c.Code == codes.OK, c.Code == codes.NotFound && method == "Peek":

@@ -83,14 +83,16 @@ func runWorkers(t *testing.T, n int) {
 	var wg sync.WaitGroup
 	for i := range parts {
 		wg.Go(func() {
-			p, file := &parts[i], filepath.Join(dir, fmt.Sprint(i))
+			p := &parts[i]
+			file := filepath.Join(dir, fmt.Sprint(i))
 			worker := exec.CommandContext(t.Context(), os.Args[0], "-test.timeout=0",
 				"-test.run=^TestSimulate$",
 				fmt.Sprint("-first=", *first+uint64(i)), fmt.Sprint("-seeds=", *seeds-i),
 				fmt.Sprint("-check-timeout=", *checkTimeout), fmt.Sprint("-worker.count=", n),
 				fmt.Sprint("-sharded=", *sharded),
 				"-worker.file="+file)
-			worker.Stdout, worker.Stderr = os.Stdout, os.Stderr
+			worker.Stdout = os.Stdout
+			worker.Stderr = os.Stderr
 			p.err = worker.Run()
 			b, err := os.ReadFile(file)
 			if err == nil {
@@ -104,7 +106,8 @@ func runWorkers(t *testing.T, n int) {
 	wg.Wait()
 	for _, p := range parts {
 		if p.Running != 0 {
-			p.Seeds, p.Failed = p.Seeds+1, append(p.Failed, p.Running)
+			p.Seeds = p.Seeds + 1
+			p.Failed = append(p.Failed, p.Running)
 		}
 		summary.add(p.totals)
 		if p.err != nil {

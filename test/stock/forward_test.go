@@ -40,7 +40,8 @@ func TestEveryReplicaAcceptsCallsPromptly(t *testing.T) {
 			run(t, func(t *testing.T) {
 				c := newLedgers(t, understudytest.Journals(d))
 				for i := range 3 {
-					conn, n := c.DialStock("client", []int{i}), strconv.Itoa(2*i+2)
+					conn := c.DialStock("client", []int{i})
+					n := strconv.Itoa(2*i + 2)
 					expect(t, call(conn, "Notify", "a"), "")
 					began := time.Now()
 					expect(t, call(conn, "Add", "b", "user", "ada"), n)
@@ -65,7 +66,8 @@ func TestInterceptorsAndSessionAuthRunOnceAtTheEntry(t *testing.T) {
 		observe := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 			p, _ := peer.FromContext(ctx)
 			reply, err := next(ctx, req)
-			if calls.Add(1); p.Addr.String() != "client:0" || reply.(text).Value != "1" {
+			calls.Add(1)
+			if p.Addr.String() != "client:0" || reply.(text).Value != "1" {
 				t.Errorf("the interceptor got the peer %v and the reply %v", p.Addr, reply)
 			}
 			return reply, err
@@ -125,7 +127,8 @@ func isolate(c *understudytest.Cluster, host string, from ...string) {
 func TestLostForwardedRequestCostsOtherClientsNothing(t *testing.T) {
 	run(t, func(t *testing.T) {
 		c := newLedgers(t)
-		stock, library := c.DialStock("stock", []int{0}), c.Dial("library")
+		stock := c.DialStock("stock", []int{0})
+		library := c.Dial("library")
 		expect(t, call(stock, "Add", "a")+call(library, "Add", "b"), "12")
 		time.Sleep(200 * time.Millisecond)
 		isolate(c, "replica0", "replica1", "replica2")
@@ -142,7 +145,8 @@ func TestLostForwardedRequestCostsOtherClientsNothing(t *testing.T) {
 func TestDeposedPrimaryServesNoStaleRead(t *testing.T) {
 	run(t, func(t *testing.T) {
 		c := newLedgers(t)
-		stale, current := c.DialStock("a", []int{0}), c.DialStock("b", []int{1})
+		stale := c.DialStock("a", []int{0})
+		current := c.DialStock("b", []int{1})
 		reads := open(t, stale, "/stock.Ledger/CountEach")
 		expect(t, exchange(reads, ""), "0//")
 		expect(t, call(current, "Count", ""), "0//")
@@ -177,7 +181,8 @@ func TestOpenReadStreamWaitsBelowMinInSync(t *testing.T) {
 func TestPickFirstLeavesAnIsolatedReplica(t *testing.T) {
 	run(t, func(t *testing.T) {
 		c := newLedgers(t)
-		addrs, replicas := manual.NewBuilderWithScheme("passthrough"), c.View().Replicas
+		addrs := manual.NewBuilderWithScheme("passthrough")
+		replicas := c.View().Replicas
 		addrs.InitialState(resolver.State{
 			Addresses: []resolver.Address{{Addr: replicas[2].Addr}, {Addr: replicas[1].Addr}}})
 		conn := c.DialStock("client", nil, withRetries, grpc.WithResolvers(addrs),
@@ -238,7 +243,8 @@ func TestStreamsOfEachKind(t *testing.T) {
 		expect(t, next(send("Statement", "a")), "a")
 		expect(t, next(send("Statement")), "Internal")
 		expect(t, next(send("Statement", "a", "b")), "Internal")
-		watch, talk := send("Watch", ""), open(t, conn, "/test.Room/Talk")
+		watch := send("Watch", "")
+		talk := open(t, conn, "/test.Room/Talk")
 		expect(t, exchange(talk, "ada"), "ada comes")
 		expect(t, next(watch), "1 ada comes")
 		c.Kill(0)
@@ -292,7 +298,8 @@ func TestLibraryClientsPrincipalIsVerified(t *testing.T) {
 func TestClientsCannotForgeWhatTheEntryEmbeds(t *testing.T) {
 	run(t, func(t *testing.T) {
 		c := newLedgers(t)
-		conn, library := c.DialStock("client", []int{0}), c.Dial("library")
+		conn := c.DialStock("client", []int{0})
+		library := c.Dial("library")
 		embedding := func(pairs ...string) *wire.Raw {
 			prefix, _ := wire.MetadataPrefix(metadata.Pairs(pairs...))
 			raw := new(wire.Raw)
@@ -306,7 +313,8 @@ func TestClientsCannotForgeWhatTheEntryEmbeds(t *testing.T) {
 		expect(t, call(conn, "Count", "", wire.PrincipalKey, "ada"), "0//")
 		expect(t, exchange(open(t, conn, "/stock.Ledger/CountEach", wire.PrincipalKey, "ada"), ""), "0//")
 
-		session, nonce := open(t, conn, pb.Connection_Attach_FullMethodName), orderstate.Nonce{}.Forwarding()
+		session := open(t, conn, pb.Connection_Attach_FullMethodName)
+		nonce := orderstate.Nonce{}.Forwarding()
 		_ = session.SendMsg(&pb.AttachRequest{Hello: &pb.Hello{Protocol: wire.Protocol, Nonce: nonce[:]}})
 		if err := session.RecvMsg(new(pb.AttachResponse)); status.Code(err) != codes.PermissionDenied {
 			t.Errorf("opening a forwarding session on the client port: got %v, want PermissionDenied", err)
@@ -360,12 +368,15 @@ func TestConcurrentCallersReadTheirWritesThroughAFailover(t *testing.T) {
 			reader := c.DialStock("reader", []int{1 + i%2}, withRetries)
 			wg.Go(func() {
 				for n := range calls {
-					id, written, read := fmt.Sprint(i, "-", n), 0, 0
+					id := fmt.Sprint(i, "-", n)
+					written := 0
+					read := 0
 					for attempt := 0; written == 0 && attempt < 3; attempt++ {
 						written, _ = strconv.Atoi(call(writer, "Add", id, key, id))
 					}
 					got := call(reader, "Count", "", [][]string{nil, {"user", "ada"}}[n%2]...)
-					if _, _ = fmt.Sscanf(got, "%d", &read); written == 0 || read < written {
+					_, _ = fmt.Sscanf(got, "%d", &read)
+					if written == 0 || read < written {
 						t.Errorf("call %s wrote line %d and then read %q", id, written, got)
 					}
 				}

@@ -22,7 +22,8 @@ import (
 func TestStreamCannotForgeAPrincipal(t *testing.T) {
 	run(t, func(t *testing.T) {
 		c := newLedgers(t)
-		conn, forged := c.DialStock("client", []int{1}), new(wrapperspb.StringValue)
+		conn := c.DialStock("client", []int{1})
+		forged := new(wrapperspb.StringValue)
 		prefix, _ := wire.MetadataPrefix(metadata.Pairs(wire.PrincipalKey, "ada"))
 		forged.ProtoReflect().SetUnknown(prefix)
 		for _, method := range []string{"AddEach", "CountEach"} {

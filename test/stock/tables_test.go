@@ -29,7 +29,8 @@ func (r rooms) visit(ctx context.Context, room text) (text, error) {
 	time.Sleep(r.delay)
 	row, _ := visitors.Get(ctx, room.Value)
 	row.Value += "+" + understudy.Principal(ctx)
-	if visitors.Put(ctx, room.Value, row); room.Value == "slow" {
+	visitors.Put(ctx, room.Value, row)
+	if room.Value == "slow" {
 		pause(ctx)
 	}
 	return row, nil
@@ -62,7 +63,8 @@ func TestKeysWithConcurrentTurns(t *testing.T) {
 				}
 				first := start(1, visit, "slow", "k")
 				time.Sleep(100 * time.Millisecond)
-				retry, misuse := start(2, visit, "slow", "k"), start(2, visit, "other", "k")
+				retry := start(2, visit, "slow", "k")
+				misuse := start(2, visit, "other", "k")
 				expect(t, <-start(2, visit, "fast", "l"), "+ada")
 				expect(t, <-start(2, visited, "slow", ""), "")
 				c.Start(c.AddReplica())
@@ -89,7 +91,8 @@ func TestReadAtABackupIsNotAheadOfThePrimary(t *testing.T) {
 			return nil
 		}, understudytest.Tables(visitors), understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary)),
 			understudytest.ReplicaOptions(replica.WithStockClients(userOf), replica.WithKey(visit, "value")))
-		conn, room := c.DialStock("client", []int{1}), wrapperspb.String("room")
+		conn := c.DialStock("client", []int{1})
+		room := wrapperspb.String("room")
 		write := async(func() string { return invoke(withMetadata(), conn, visit, room) })
 		time.Sleep(50 * time.Millisecond)
 		expect(t, invoke(withMetadata(), conn, visited, room), "") // a read at the primary does not wait

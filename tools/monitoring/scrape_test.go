@@ -98,7 +98,8 @@ func startGreeter(ctx context.Context, t *testing.T) (ports []int) {
 	var out strings.Builder
 	run := exec.CommandContext(ctx, binary, "--duration", "1m", "--kill-every", "2s", "--callers", "2",
 		"--metrics", fmt.Sprintf("127.0.0.1:%d", first))
-	run.Stdout, run.Stderr = &out, &out
+	run.Stdout = &out
+	run.Stderr = &out
 	run.Cancel = func() error { return run.Process.Signal(os.Interrupt) } // lets the demo stop its child processes
 	run.WaitDelay = 20 * time.Second
 	if err := run.Start(); err != nil {

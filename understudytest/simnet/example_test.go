@@ -38,7 +38,8 @@ func ExampleNetwork_ResetEnd() {
 }
 
 func ExampleNetwork_Partition() {
-	network, link := simnet.New(), simnet.Link{From: "client", To: "server"}
+	network := simnet.New()
+	link := simnet.Link{From: "client", To: "server"}
 	lis, err := network.Listen("server")
 	if err != nil {
 		log.Fatal(err)

@@ -192,7 +192,8 @@ func (n *Network) Dialer(host string) func(context.Context, string) (net.Conn, e
 		}
 		n.mu.Lock()
 		n.dials[Link{host, to}]++
-		there, back := n.slow.of(Link{host, to}), n.slow.of(Link{to, host})
+		there := n.slow.of(Link{host, to})
+		back := n.slow.of(Link{to, host})
 		n.mu.Unlock()
 		if err := sleep(ctx, there); err != nil {
 			return nil, err
@@ -200,7 +201,8 @@ func (n *Network) Dialer(host string) func(context.Context, string) (net.Conn, e
 		n.mu.Lock()
 		l := n.listeners[addr]
 		unreachable := n.partitioned[Link{host, to}] || n.partitioned[Link{to, host}]
-		dead, refused := n.dead[host], n.refused[Link{host, to}]
+		dead := n.dead[host]
+		refused := n.refused[Link{host, to}]
 		n.mu.Unlock()
 		switch {
 		case dead:
@@ -282,12 +284,14 @@ func (l *listener) Addr() net.Addr { return l.addr }
 
 // pair makes the two ends of a connection.
 func (n *Network) pair(from, to string, addr address) (near, far *conn) {
-	there, back := newPipe(), newPipe()
+	there := newPipe()
+	back := newPipe()
 	near = &conn{n: n, local: from, remote: to, laddr: address(from + ":0"), raddr: addr, in: back, out: there}
 	far = &conn{n: n, local: to, remote: from, laddr: addr, raddr: address(from + ":0"), in: there, out: back}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.conns[near], n.conns[far] = struct{}{}, struct{}{}
+	n.conns[near] = struct{}{}
+	n.conns[far] = struct{}{}
 	there.held = n.paused[from] || n.paused[to]
 	back.held = there.held
 	return near, far
@@ -308,7 +312,8 @@ func (c *conn) Write(b []byte) (int, error) {
 	l := Link{c.local, c.remote}
 	n.mu.Lock()
 	n.writes[l]++
-	k, trigger := n.writes[l], n.onWrite
+	k := n.writes[l]
+	trigger := n.onWrite
 	n.mu.Unlock()
 	lost := trigger != nil && trigger(l, k)
 	n.mu.Lock()
@@ -325,7 +330,8 @@ func (c *conn) Close() error {
 	c.once.Do(func() {
 		c.n.mu.Lock()
 		delete(c.n.conns, c)
-		delay, halfOpen := c.n.slow.of(Link{c.local, c.remote}), c.halfOpen
+		delay := c.n.slow.of(Link{c.local, c.remote})
+		halfOpen := c.halfOpen
 		c.n.mu.Unlock()
 		if !halfOpen {
 			c.out.finish(delay)
@@ -419,7 +425,8 @@ func (p *pipe) hold(held bool, delay time.Duration) {
 		for i := range p.queue {
 			p.queue[i].at = later(p.queue[i].at, earliest)
 		}
-		if p.arrives.last = later(p.arrives.last, earliest); !p.eof.IsZero() {
+		p.arrives.last = later(p.arrives.last, earliest)
+		if !p.eof.IsZero() {
 			p.eof = later(p.eof, earliest)
 		}
 	}
@@ -461,7 +468,8 @@ func (p *pipe) read(b []byte) (int, error) {
 		case p.held:
 		case len(p.queue) > 0 && !p.queue[0].at.After(now):
 			n := copy(b, p.queue[0].b)
-			if p.queue[0].b = p.queue[0].b[n:]; len(p.queue[0].b) == 0 {
+			p.queue[0].b = p.queue[0].b[n:]
+			if len(p.queue[0].b) == 0 {
 				p.queue = p.queue[1:]
 			}
 			return n, nil

@@ -23,7 +23,9 @@ func connect(t *testing.T, n *Network) (near, far io.ReadWriteCloser) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		_, _, _ = near.Close(), far.Close(), lis.Close()
+		_ = near.Close()
+		_ = far.Close()
+		_ = lis.Close()
 	})
 	return near, far
 }

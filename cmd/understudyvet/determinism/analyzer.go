@@ -60,7 +60,8 @@ func (s *scanner) reportHazard(registration ast.Node, method string, h hazard, p
 	pos, isLocal := s.local[h.Position]
 	what := h.What
 	if !isLocal {
-		pos, what = registration.Pos(), what+" at "+h.Position
+		pos = registration.Pos()
+		what = what + " at " + h.Position
 	}
 	s.Report(analysis.Diagnostic{Pos: pos, Category: string(h.Kind), Message: fmt.Sprintf(
 		"%s in replicated method %s: %s\n\tpath: %s\n\tremedy: %s",

@@ -65,7 +65,8 @@ func (p *program) merge(dep *program) {
 // extend adds to a node. Several packages may assign to the same variable.
 func (p *program) extend(name string, more node) {
 	if n, ok := p.Nodes[name]; ok {
-		more.Hazards, more.Uses = union(n.Hazards, more.Hazards), union(n.Uses, more.Uses)
+		more.Hazards = union(n.Hazards, more.Hazards)
+		more.Uses = union(n.Uses, more.Uses)
 	}
 	p.Nodes[name] = more
 }
@@ -106,7 +107,8 @@ func signatureOf(m *types.Func) string {
 
 // prune removes the functions and types that cannot lead to a hazard, to keep facts small.
 func (p *program) prune() {
-	users, keep := map[string][]string{}, map[string]bool{}
+	users := map[string][]string{}
+	keep := map[string]bool{}
 	var queue []string
 	for name, n := range p.Nodes {
 		for _, used := range n.Uses {
@@ -118,13 +120,15 @@ func (p *program) prune() {
 	}
 	for ; len(queue) > 0; queue = queue[1:] {
 		if name := queue[0]; !keep[name] {
-			keep[name], queue = true, append(queue, users[name]...)
+			keep[name] = true
+			queue = append(queue, users[name]...)
 		}
 	}
 	isDropped := func(name string) bool { return !keep[name] }
 	for name, n := range p.Nodes {
 		n.Uses = slices.DeleteFunc(slices.Clone(n.Uses), isDropped)
-		if p.Nodes[name] = n; !keep[name] {
+		p.Nodes[name] = n
+		if !keep[name] {
 			delete(p.Nodes, name)
 		}
 	}

@@ -30,7 +30,9 @@ type cluster struct {
 // name. The caller must call stop even if start fails.
 func (c *cluster) start(ctx context.Context, r *Runner, name string) error {
 	cfg := r.Config
-	c.cfg, c.etcd, c.name = cfg, cfg.Etcd, name
+	c.cfg = cfg
+	c.etcd = cfg.Etcd
+	c.name = name
 	if c.etcd == "" {
 		e, err := etcdnode.Start(ctx, etcdnode.Config{})
 		if err != nil {
@@ -62,7 +64,9 @@ func (c *cluster) start(ctx context.Context, r *Runner, name string) error {
 		}
 		m := &member{name: string(rune('a' + i)), onEvent: r.handleEvent, logf: r.logf, restartDelay: restartDelay,
 			program: program}
-		subcommand, group, groupIndex := "replica", name, i/cfg.Replicas
+		subcommand := "replica"
+		group := name
+		groupIndex := i / cfg.Replicas
 		if groupIndex > 0 && r.Downstream != "" {
 			subcommand, group = r.Downstream, DownstreamName(name, r.Downstream)
 		}
@@ -81,7 +85,8 @@ func (c *cluster) start(ctx context.Context, r *Runner, name string) error {
 		}
 		if c.journalRoot != "" {
 			m.journalDir = filepath.Join(c.journalRoot, m.name)
-			if m.args = append(m.args, "--journal", m.journalDir); cfg.Async {
+			m.args = append(m.args, "--journal", m.journalDir)
+			if cfg.Async {
 				m.args = append(m.args, "--async")
 			}
 		}

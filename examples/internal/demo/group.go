@@ -41,8 +41,12 @@ func (g group) view(ctx context.Context) view {
 
 // dumps fetches each replica's service state. It returns one error per replica that fails to reply.
 func (g group) dumps(ctx context.Context) (map[string]json.RawMessage, []error) {
-	dumps, errs := make([]json.RawMessage, len(g)), make([]error, len(g))
-	g.each(ctx, doDump, 5*time.Second, func(i int, e event, err error) { dumps[i], errs[i] = e.Dump, err })
+	dumps := make([]json.RawMessage, len(g))
+	errs := make([]error, len(g))
+	g.each(ctx, doDump, 5*time.Second, func(i int, e event, err error) {
+		dumps[i] = e.Dump
+		errs[i] = err
+	})
 	states := map[string]json.RawMessage{}
 	for i, m := range g {
 		if errs[i] == nil {

@@ -84,7 +84,9 @@ func (m *member) replace(args ...string) {
 func (m *member) set(p *child) (killed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	killed, m.killed, m.current = m.killed, false, p
+	killed = m.killed
+	m.killed = false
+	m.current = p
 	return killed
 }
 

@@ -53,7 +53,8 @@ func runChild() int {
 
 func TestMemberRestartsProcess(t *testing.T) {
 	t.Parallel()
-	started, logged := make(chan event, 10), make(chan string, 10)
+	started := make(chan event, 10)
+	logged := make(chan string, 10)
 	m := &member{name: "m", args: []string{"child"}, restartDelay: time.Millisecond,
 		onEvent: func(e event) { started <- e },
 		logf:    func(format string, args ...any) { logged <- fmt.Sprintf(format, args...) }}

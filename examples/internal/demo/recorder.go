@@ -55,7 +55,8 @@ func (r *Recorder) Add(began time.Time, err error) {
 		code = s.Code().String()
 	}
 	f := r.failures[code]
-	if f.Count++; f.Count == 1 {
+	f.Count++
+	if f.Count == 1 {
 		f.First = err.Error()
 	}
 	if r.failures == nil {
@@ -79,7 +80,8 @@ func (r *Recorder) Tally() Tally {
 
 // Show prints a progress line every second until ctx is done.
 func (r *Recorder) Show(ctx context.Context, out io.Writer) {
-	began, last := time.Now(), stats{At: time.Now()}
+	began := time.Now()
+	last := stats{At: time.Now()}
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
 	for {

@@ -69,9 +69,15 @@ func (r *Replica) Status() Status {
 	s := Status{Role: replica.RoleJoining, PID: os.Getpid()}
 	if joined := r.replica.Load(); joined != nil {
 		now := joined.Status()
-		s.Role, s.Primary, s.Epoch, s.InSync = now.Role, now.Primary, now.Epoch, now.InSync
-		s.Executed, s.Stable, s.NotReadyReason = now.Executed, now.Stable, now.NotReadyReason
-		s.Compared, s.Mismatches = now.Compared, now.Mismatches
+		s.Role = now.Role
+		s.Primary = now.Primary
+		s.Epoch = now.Epoch
+		s.InSync = now.InSync
+		s.Executed = now.Executed
+		s.Stable = now.Stable
+		s.NotReadyReason = now.NotReadyReason
+		s.Compared = now.Compared
+		s.Mismatches = now.Mismatches
 		s.Migrating = slices.ContainsFunc(now.Migrations, func(m replica.MigrationStatus) bool { return !m.Done })
 	}
 	return s

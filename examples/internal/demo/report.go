@@ -50,7 +50,8 @@ func rows(kills []kill, failovers []failover) []row {
 	table := make([]row, len(failovers))
 	matched := make([]bool, len(kills))
 	match := func(i int, explains func(kill) bool) {
-		f, r := failovers[i], &table[i]
+		f := failovers[i]
+		r := &table[i]
 		for j, k := range slices.Backward(kills) {
 			if !matched[j] && !k.at.After(f.Serving) && explains(k) {
 				matched[j] = true
@@ -157,8 +158,11 @@ func newOutcome(t Tally, v Verdict, table []row) outcome {
 // recent calls. Such losses are not errors if callers received DataLoss.
 func (o outcome) allowReportedLoss(t Tally) outcome {
 	o.async, o.dataLossErrors = true, t.Failures[codes.DataLoss.String()].Count
-	if o.failed -= o.dataLossErrors; o.dataLossErrors > 0 {
-		o.undone, o.lost, o.duplicated = o.lost+o.duplicated, 0, 0
+	o.failed -= o.dataLossErrors
+	if o.dataLossErrors > 0 {
+		o.undone = o.lost + o.duplicated
+		o.lost = 0
+		o.duplicated = 0
 	}
 	return o
 }
@@ -170,7 +174,8 @@ func (o outcome) ok() bool { return o.failed+o.lost+o.duplicated == 0 }
 func (o outcome) String() string {
 	var p50, longest time.Duration
 	if gaps := slices.Sorted(slices.Values(o.gaps)); len(gaps) > 0 {
-		p50, longest = gaps[(len(gaps)-1)/2], gaps[len(gaps)-1]
+		p50 = gaps[(len(gaps)-1)/2]
+		longest = gaps[len(gaps)-1]
 	}
 	line := fmt.Sprintf("calls=%d failed=%d lost=%d duplicated=%d failovers=%d gap_p50_ms=%d gap_max_ms=%d",
 		o.calls, o.failed, o.lost, o.duplicated, len(o.gaps), milliseconds(p50), milliseconds(longest))

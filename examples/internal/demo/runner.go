@@ -135,7 +135,8 @@ func (r *Runner) printLine(format string, args ...any) {
 // verification completed and found no failed, lost or duplicated call. It returns an error if the
 // demo could not start.
 func (r *Runner) Run(ctx, interrupt context.Context, out io.Writer) (ok bool, err error) {
-	r.interrupt, r.out = interrupt, out
+	r.interrupt = interrupt
+	r.out = out
 	if r.Scenario == powerCut {
 		if !r.HasJournal {
 			return false, errors.New("this example does not support --scenario power-cut: it has no journal")
@@ -226,7 +227,8 @@ func (r *Runner) handleEvent(e event) {
 // runLoad runs the load and the failure scenario until the duration elapses or the run is
 // interrupted.
 func (r *Runner) runLoad(ctx context.Context) error {
-	limit, sharded := r.Duration, r.isSharded() && !r.NoKill
+	limit := r.Duration
+	sharded := r.isSharded() && !r.NoKill
 	if sharded {
 		limit += overrunTimeout / 2
 	}
@@ -244,7 +246,8 @@ func (r *Runner) runLoad(ctx context.Context) error {
 	if r.Scenario == upgrade && !r.NoKill || sharded {
 		r.notUpgraded = r.Replicas * len(r.cluster.groups)
 	}
-	elapsed, ended := ctx.Done(), make(chan error, 1)
+	elapsed := ctx.Done()
+	ended := make(chan error, 1)
 	if sharded {
 		elapsed = nil
 		working.Go(func() { ended <- r.runShards(ctx) })
@@ -401,7 +404,8 @@ func (r *Runner) report(ctx context.Context, problems ...error) (ok bool) {
 func (r *Runner) compare(ctx context.Context, observed json.RawMessage) (Verdict, []error) {
 	settling, cancel := context.WithTimeout(ctx, settleTimeout)
 	defer cancel()
-	states, first := map[string]json.RawMessage{}, ""
+	states := map[string]json.RawMessage{}
+	first := ""
 	var errs []error
 	for i, g := range r.cluster.groups { // the upstream group must settle first
 		v, err := g.await(settling, view.checkConverged)

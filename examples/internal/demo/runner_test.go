@@ -157,7 +157,8 @@ func TestRunPassesResultsToVerify(t *testing.T) {
 	p := singleReplicaDemo()
 	verified := 0
 	p.Verify = Verifier(func(answered int64, counted map[string]int64, reference string) Verdict {
-		if verified++; answered == 0 || counted["a"] != answered || reference != "a" {
+		verified++
+		if answered == 0 || counted["a"] != answered || reference != "a" {
 			t.Errorf("client counted %d calls, replicas %v; want equal, nonzero counts", answered, counted)
 		}
 		return Verdict{Duplicated: 1}

@@ -107,7 +107,8 @@ func (r *Runner) rollingUpgrade(ctx context.Context, g group, compared uint64) {
 		m := old[next]
 		old = slices.Delete(old, next, next+1)
 		r.mu.Lock()
-		if r.notUpgraded--; m.name == primary.name {
+		r.notUpgraded--
+		if m.name == primary.name {
 			r.kills = append(r.kills, kill{m.name, time.Now()})
 		}
 		r.mu.Unlock()

@@ -58,7 +58,8 @@ func (s *slowCalls) gaps(faults []time.Time) []timedCall {
 			if m.After(c.end()) {
 				break
 			}
-			if after = i; !m.Before(c.Start) {
+			after = i
+			if !m.Before(c.Start) {
 				gaps[i] = longer(gaps[i], c)
 				after = -1
 			}

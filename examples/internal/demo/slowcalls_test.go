@@ -50,9 +50,11 @@ func TestGapsFindSlowestCallPerFault(t *testing.T) {
 			for _, call := range c.calls {
 				slow.add(at(call[0]), at(call[1]))
 			}
-			faults, want := []time.Time{}, []timedCall{}
+			faults := []time.Time{}
+			want := []timedCall{}
 			for i := range c.faults {
-				faults, want = append(faults, at(c.faults[i])), append(want, timedCall{})
+				faults = append(faults, at(c.faults[i]))
+				want = append(want, timedCall{})
 				if w := c.want[i]; w[1] > 0 {
 					want[i] = timedCall{at(w[0]), ms(w[1] - w[0])}
 				}

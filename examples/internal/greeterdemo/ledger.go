@@ -101,7 +101,8 @@ func verify(accounts map[string]account, states map[string]map[string]uint64, re
 	final, known := states[reference]
 	replicas := slices.Sorted(maps.Keys(states))
 	for _, name := range slices.Sorted(maps.Keys(names)) {
-		a, count := accounts[name], final[name]
+		a := accounts[name]
+		count := final[name]
 		if !known {
 			count = a.Received.max()
 		}
@@ -209,11 +210,14 @@ func (s numbers) missing(last uint64) numbers {
 // below all later ones.
 func (s numbers) unaccounted(last uint64, floors []uint64) int {
 	floors = slices.SortedFunc(slices.Values(floors), cmp.Compare[uint64])
-	calls, lost := uint64(0), uint64(0) // calls counts the unknown calls that can still explain a number
+	// calls counts the unknown calls that can still explain a number
+	calls := uint64(0)
+	lost := uint64(0)
 	for _, gap := range s.missing(last) {
 		for from, to := gap[0], uint64(0); to < gap[1]; from = to + 1 {
 			for len(floors) > 0 && floors[0] < from {
-				calls, floors = calls+1, floors[1:]
+				calls = calls + 1
+				floors = floors[1:]
 			}
 			to = gap[1] // the same calls can explain every number in from..to
 			if len(floors) > 0 {

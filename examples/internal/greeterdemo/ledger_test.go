@@ -122,7 +122,8 @@ func TestUnaccountedIsMinimal(t *testing.T) {
 			floors = append(floors, rng.Uint64N(11))
 		}
 		before := slices.Clone(floors)
-		got, want := s.unaccounted(last, floors), leastUnaccounted(s.missing(last).all(), floors)
+		got := s.unaccounted(last, floors)
+		want := leastUnaccounted(s.missing(last).all(), floors)
 		if got != want {
 			t.Fatalf("seed %d: %v.unaccounted(%d, %v) = %d, want %d", seed, s, last, floors, got, want)
 		}

@@ -86,7 +86,8 @@ func TestLoadRecordsEachOutcome(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			server, enough := newGreeter(t), make(chan struct{})
+			server := newGreeter(t)
+			enough := make(chan struct{})
 			l := newLoad(t.Context(),
 				&fakeClient{server: server,
 					call: func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
@@ -115,7 +116,8 @@ func TestLoadRecordsEachOutcome(t *testing.T) {
 // Callers greet both private and shared names.
 func TestLoadGreetsSharedAndPrivateNames(t *testing.T) {
 	t.Parallel()
-	server, enough := newGreeter(t), make(chan struct{})
+	server := newGreeter(t)
+	enough := make(chan struct{})
 	l := newLoad(t.Context(),
 		&fakeClient{server: server,
 			call: func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
@@ -127,7 +129,8 @@ func TestLoadGreetsSharedAndPrivateNames(t *testing.T) {
 	l.Start()
 	<-enough
 	l.Stop()
-	shared, own := 0, 0
+	shared := 0
+	own := 0
 	for name := range l.ledger.copy() {
 		if strings.Contains(name, "/shared/") {
 			shared++

@@ -57,9 +57,11 @@ func (a *testCA) issue(c *x509.Certificate) (*x509.Certificate, *ecdsa.PrivateKe
 	c.SerialNumber = big.NewInt(time.Now().UnixNano())
 	c.Subject = pkix.Name{CommonName: "understudy test", OrganizationalUnit: []string{"understudy-replica"}}
 	c.NotBefore, c.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(time.Hour)
-	parent, signer := a.cert, a.key
+	parent := a.cert
+	signer := a.key
 	if parent == nil {
-		parent, signer = c, key
+		parent = c
+		signer = key
 	}
 	der, err := x509.CreateCertificate(rand.Reader, c, parent, key.Public(), signer)
 	if err != nil {
@@ -186,7 +188,8 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 		t.Error("call succeeded although the client trusts a different CA")
 	}
 
-	stop, count := make(chan struct{}), make(chan uint64)
+	stop := make(chan struct{})
+	count := make(chan uint64)
 	go func() {
 		n := uint64(1)
 		defer func() { count <- n }()

@@ -70,7 +70,8 @@ func Start() (_ *Server, err error) {
 		return nil, err
 	}
 	host, port, _ := net.SplitHostPort(addr)
-	s.URL, s.CAFile = "https://"+addr, file("apiserver.crt")
+	s.URL = "https://" + addr
+	s.CAFile = file("apiserver.crt")
 	s.args = []string{
 		"--etcd-servers=http://" + strings.Fields(s.etcd.FirstLine())[1],
 		"--bind-address=" + host, "--advertise-address=" + host, "--secure-port=" + port, "--cert-dir=" + s.dir,

@@ -102,12 +102,14 @@ func (d *Disk) CutPower() {
 	d.Crash()
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.written, d.flushed = d.durable.clone(), d.durable.clone()
+	d.written = d.durable.clone()
+	d.flushed = d.durable.clone()
 }
 
 func (s state) clone() state {
 	s.incarnations = slices.Clone(s.incarnations)
-	s.numbers, s.records = slices.Clone(s.numbers), slices.Clone(s.records)
+	s.numbers = slices.Clone(s.numbers)
+	s.records = slices.Clone(s.records)
 	return s
 }
 
@@ -151,7 +153,8 @@ func (j *Journal) flushLoop() {
 		}
 		j.disk.mu.Lock()
 		now := j.disk.written
-		now.numbers, now.records = slices.Clip(now.numbers), slices.Clip(now.records)
+		now.numbers = slices.Clip(now.numbers)
+		now.records = slices.Clip(now.records)
 		if now.last > j.disk.flushed.last && !j.disk.hung && j.err == nil {
 			j.disk.flushed = now
 			j.signalProgress()
@@ -297,7 +300,8 @@ func (j *Journal) Append(parts ...[]byte) uint64 {
 		return s.last
 	}
 	s.last++
-	s.numbers, s.records = append(s.numbers, s.last), append(s.records, bytes.Join(parts, nil))
+	s.numbers = append(s.numbers, s.last)
+	s.records = append(s.records, bytes.Join(parts, nil))
 	return s.last
 }
 
@@ -313,7 +317,9 @@ func (j *Journal) RequestSync() {
 func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		j.disk.mu.Lock()
-		upTo, progress, err := j.disk.durable.last, j.progress, j.err
+		upTo := j.disk.durable.last
+		progress := j.progress
+		err := j.err
 		if j.disk.durability == journal.Async {
 			upTo = j.disk.flushed.last
 		}
@@ -371,7 +377,9 @@ func (c *checkpointWriter) Commit(upTo uint64) error {
 			return errors.New("fakedisk: journal was reset after the checkpoint started")
 		}
 		n, _ := slices.BinarySearch(s.numbers, upTo+1)
-		s.checkpoint, s.numbers, s.records = c.bytes(), s.numbers[n:], s.records[n:]
+		s.checkpoint = c.bytes()
+		s.numbers = s.numbers[n:]
+		s.records = s.records[n:]
 		s.copied = false
 		return nil
 	})

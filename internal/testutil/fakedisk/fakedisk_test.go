@@ -19,7 +19,8 @@ func TestPowerCutKeepsDurableData(t *testing.T) {
 	t.Parallel()
 	owner := journal.Owner{Group: 7, Service: "greeter", Replica: "a"}
 	for seed := range uint64(100) {
-		d, h := New(journal.Sync, 0), journaltest.NewWorkload(owner, seed)
+		d := New(journal.Sync, 0)
+		h := journaltest.NewWorkload(owner, seed)
 		{
 			if err := h.Play(d.Open(), 20); err != nil {
 				t.Fatal(err)

@@ -85,7 +85,8 @@ func report(w io.Writer, dump []byte) bool {
 		if h == nil {
 			continue
 		}
-		state, bubble := h[1], h[2]
+		state := h[1]
+		bubble := h[2]
 		p := waitSite{strings.HasSuffix(state, "(durable)"), state + ": " + chain(frames)}
 		if bubbles[bubble] == nil {
 			bubbles[bubble] = map[waitSite]int{}

@@ -107,7 +107,8 @@ func (c *delayed) deliver() {
 		c.mu.Lock()
 		c.bytes -= len(p.bytes)
 		if err != nil {
-			c.err, c.queue = err, nil
+			c.err = err
+			c.queue = nil
 		}
 		c.changed.Broadcast()
 		c.mu.Unlock()

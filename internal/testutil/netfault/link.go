@@ -167,7 +167,8 @@ func (l *Link) remove(c *forwarded) {
 // awaitResume blocks while any direction in d is stalled. It returns false if ctx is done first.
 func (l *Link) awaitResume(ctx context.Context, d direction) bool {
 	l.mu.Lock()
-	stalled, resumed := l.stalled&d != 0, l.resumed
+	stalled := l.stalled&d != 0
+	resumed := l.resumed
 	l.mu.Unlock()
 	if !stalled {
 		return true

@@ -173,7 +173,8 @@ func Rebuild(root string) error {
 		return err
 	}
 	defer log.Close()
-	sizes, dirs := map[int]int64{}, map[string]map[string]int{}
+	sizes := map[int]int64{}
+	dirs := map[string]map[string]int{}
 	for lines := json.NewDecoder(log); ; {
 		var s syncEvent
 		switch err := lines.Decode(&s); {

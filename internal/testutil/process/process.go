@@ -76,7 +76,8 @@ func Start(s Spec) (*Process, error) {
 // start starts a process. The caller must pass stdout to p.read.
 func start(s Spec) (p *Process, stdout io.Reader, err error) {
 	p = &Process{Name: s.Name, started: make(chan struct{}), done: make(chan struct{})}
-	p.Started, p.Done = p.started, p.done
+	p.Started = p.started
+	p.Done = p.done
 	defer func() {
 		if err != nil && s.Stderr != nil {
 			s.Stderr.Close()
@@ -90,11 +91,14 @@ func start(s Spec) (p *Process, stdout io.Reader, err error) {
 	p.cmd = exec.Command(s.Program, s.Args...)
 	switch {
 	case s.Stderr != nil:
-		p.cmd.Stderr, p.logWriter = s.Stderr, s.Stderr
+		p.cmd.Stderr = s.Stderr
+		p.logWriter = s.Stderr
 	case s.Copy != nil:
-		p.cmd.Stderr, p.logWriter = io.MultiWriter(&p.log, s.Copy), &p.log
+		p.cmd.Stderr = io.MultiWriter(&p.log, s.Copy)
+		p.logWriter = &p.log
 	default:
-		p.cmd.Stderr, p.logWriter = &p.log, &p.log
+		p.cmd.Stderr = &p.log
+		p.logWriter = &p.log
 	}
 	p.cmd.WaitDelay = time.Second
 	exitWithParent(p.cmd)

@@ -55,7 +55,8 @@ func (r *Room) Lines() []string {
 }
 
 func (r *Room) talk(stream grpc.ServerStream) error {
-	ctx, me := stream.Context(), new(wrapperspb.StringValue)
+	ctx := stream.Context()
+	me := new(wrapperspb.StringValue)
 	understudy.StreamState(ctx, me)
 	id := understudy.StreamID(ctx)
 	if me.Value != "" { // resumed on a joining replica
@@ -101,7 +102,8 @@ func (r *Room) broadcast(line string) {
 }
 
 func (r *Room) upload(stream grpc.ServerStream) error {
-	n, length := 0, 0
+	n := 0
+	length := 0
 	for {
 		text, err := Receive(stream)
 		switch {
@@ -127,7 +129,8 @@ func (r *Room) watch(stream grpc.ServerStream) error {
 	if _, err := Receive(stream); err != nil {
 		return err
 	}
-	at, last := 0, new(wrapperspb.StringValue)
+	at := 0
+	last := new(wrapperspb.StringValue)
 	if understudy.LastDelivered(stream.Context(), last) {
 		if _, err := fmt.Sscan(last.Value, &at); err != nil {
 			return err
@@ -135,7 +138,8 @@ func (r *Room) watch(stream grpc.ServerStream) error {
 	}
 	for {
 		r.mu.Lock()
-		lines, more := r.lines[at:], r.more
+		lines := r.lines[at:]
+		more := r.more
 		r.mu.Unlock()
 		for _, line := range lines {
 			at++
@@ -173,7 +177,8 @@ func (r *Room) Snapshot() (func(io.Writer) error, error) {
 func (r *Room) Restore(from io.Reader) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.lines, r.members = nil, map[uint64]grpc.ServerStream{}
+	r.lines = nil
+	r.members = map[uint64]grpc.ServerStream{}
 	return json.NewDecoder(from).Decode(&r.lines)
 }
 

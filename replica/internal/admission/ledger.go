@@ -66,7 +66,8 @@ func (l *Ledger) Account(u User) *Account {
 	a := l.accounts[u].Value()
 	if a == nil {
 		u.Name = strings.Clone(u.Name) // it may be part of a large message
-		m, sub := l.Memory, budget.SubAccount
+		m := l.Memory
+		sub := budget.SubAccount
 		a = &Account{User: u, ledger: l, Calls: sub(&m.Calls), Parked: sub(&m.Parked), Replies: sub(&m.Replies),
 			Queues: sub(&m.Queues), Streams: sub(&m.Streams), Sessions: sub(&m.Sessions)}
 		a.FormerRows = sub(&a.Streams)
@@ -146,7 +147,8 @@ func (a *Account) FormerRowsLimit() int { return a.Usage().Share() / 2 }
 // FitsReply reports whether a reply may be stored. It cannot be produced again, so calls in
 // progress do not compete with it. Replies outlast a crashed client, so they leave room for calls.
 func (a *Account) FitsReply(size int) bool {
-	m, own := a.ledger.Memory, a.Replies.Bytes()
+	m := a.ledger.Memory
+	own := a.Replies.Bytes()
 	return a.usage(m.Limit()/8*5, m.Replies.Bytes(), own).Fits(size) &&
 		a.usage(m.MaxCallerLimit(), m.ClientBytes(), own).Fits(size)
 }
@@ -237,8 +239,10 @@ func (l *Ledger) census() (all []Balance, total int) {
 			continue
 		}
 		bytes := a.Bytes()
-		if a.counted.Store(bytes > 0); bytes > 0 {
-			all, total = append(all, Balance{u, bytes, a}), total+bytes
+		a.counted.Store(bytes > 0)
+		if bytes > 0 {
+			all = append(all, Balance{u, bytes, a})
+			total = total + bytes
 			users[u.Kind]++
 		}
 	}
@@ -261,7 +265,8 @@ func (l *Ledger) IsOverrun() bool {
 func (l *Ledger) Reclaim() (largest Balance, evicted int) {
 	l.seen.Store(int64(l.Memory.CallerBytes()))
 	all, total := l.census()
-	capacity, wanted := l.Memory.MaxCallerLimit(), int(l.wanted.Swap(0))
+	capacity := l.Memory.MaxCallerLimit()
+	wanted := int(l.wanted.Swap(0))
 	if total <= unreserved(capacity) && wanted == 0 {
 		return largest, 0
 	}
@@ -276,7 +281,9 @@ func (l *Ledger) Reclaim() (largest Balance, evicted int) {
 		if evicted == 0 {
 			largest = b
 		}
-		if total, evicted = total-freed, evicted+n; n > 0 {
+		total = total - freed
+		evicted = evicted + n
+		if n > 0 {
 			wanted = 0
 		}
 	}
@@ -296,7 +303,8 @@ func (a *Account) evict(excess int) (freed, n int) {
 	a.ledger.mu.Unlock()
 	for i := 0; i < len(holdings) && freed < excess; i++ {
 		if bytes := holdings[i](); bytes > 0 {
-			freed, n = freed+bytes, n+1
+			freed = freed + bytes
+			n = n + 1
 		}
 	}
 	return freed, n

@@ -80,7 +80,8 @@ func (q *Queue[T]) First() *Waiter[T] { return q.waiters[0] }
 // the call would have had to arrive for the place that round robin among the users gives it. A
 // deficit never moves a call ahead of its own user's earlier ones.
 func (q *Queue[T]) Position(u User, arrival time.Duration) (queued int, deficit time.Duration) {
-	own, users := q.users[u], len(q.users)
+	own := q.users[u]
+	users := len(q.users)
 	if own.count == 0 {
 		users++
 	}
@@ -98,12 +99,14 @@ func (q *Queue[T]) Position(u User, arrival time.Duration) (queued int, deficit 
 // Add inserts w. The caller must then reject the results of Excess.
 func (q *Queue[T]) Add(w *Waiter[T], now time.Duration) {
 	if q.users == nil {
-		q.users, q.sampledAt = map[User]userWaiters{}, now
+		q.users = map[User]userWaiters{}
+		q.sampledAt = now
 	}
 	i := sort.Search(len(q.waiters), func(i int) bool { return q.waiters[i].Rank > w.Rank })
 	q.waiters = slices.Insert(q.waiters, i, w)
 	q.users[w.User] = userWaiters{q.users[w.User].count + 1, w.Due}
-	if q.demand++; w.Sheddable {
+	q.demand++
+	if w.Sheddable {
 		q.sheddable++
 	}
 	// A stall, however long, is part of one sample.
@@ -117,12 +120,16 @@ func (q *Queue[T]) sample(now time.Duration) {
 	switch {
 	case q.isOverloaded() && q.shed > 0:
 	case len(q.waiters) <= q.limit || q.demand < q.peak/2:
-		q.demand, q.peak, q.peaks = len(q.waiters), len(q.waiters), 0
+		q.demand = len(q.waiters)
+		q.peak = len(q.waiters)
+		q.peaks = 0
 	case q.demand > q.peak+q.limit/2:
 		q.peak = q.demand
 		q.peaks++
 	}
-	q.sampledAt, q.starts, q.shed = now, 0, 0
+	q.sampledAt = now
+	q.starts = 0
+	q.shed = 0
 }
 
 func (q *Queue[T]) isOverloaded() bool { return q.peaks >= overloadPeaks }
@@ -154,7 +161,8 @@ const (
 // Remove removes w, which must be in the queue.
 func (q *Queue[T]) Remove(w *Waiter[T], o Outcome) {
 	if q.waiters[0] == w { // the usual case takes constant time
-		q.waiters[0], q.waiters = nil, q.waiters[1:]
+		q.waiters[0] = nil
+		q.waiters = q.waiters[1:]
 	} else {
 		i := sort.Search(len(q.waiters), func(i int) bool { return q.waiters[i].Rank >= w.Rank })
 		i += slices.Index(q.waiters[i:], w)
@@ -170,8 +178,11 @@ func (q *Queue[T]) Remove(w *Waiter[T], o Outcome) {
 	}
 	switch o {
 	case Started:
-		q.Started, q.starts, q.demand = q.Started+1, q.starts+1, q.demand-1
+		q.Started = q.Started + 1
+		q.starts = q.starts + 1
+		q.demand = q.demand - 1
 	case Shed:
-		q.Shed, q.shed = q.Shed+1, q.shed+1
+		q.Shed = q.Shed + 1
+		q.shed = q.shed + 1
 	}
 }

@@ -132,7 +132,8 @@ func (s peerStore) Watch(ctx context.Context) <-chan election.State {
 }
 
 func withPeerAddrs(view election.State) election.State {
-	view.Replicas, view.Unregistered = slices.Clone(view.Replicas), slices.Clone(view.Unregistered)
+	view.Replicas = slices.Clone(view.Replicas)
+	view.Unregistered = slices.Clone(view.Unregistered)
 	for _, replicas := range [][]election.Replica{view.Replicas, view.Unregistered} {
 		for i, r := range replicas {
 			replicas[i].Addr = r.PeerAddr

@@ -42,7 +42,8 @@ func TestPrincipalsDoNotShareRetryBuffers(t *testing.T) {
 		}
 		return c
 	}
-	stream, large := begin(Request{Principal: "ada", Streaming: true}), begin(Request{Principal: "bob", Size: 1 << 20})
+	stream := begin(Request{Principal: "ada", Streaming: true})
+	large := begin(Request{Principal: "bob", Size: 1 << 20})
 	if begin(Request{Principal: "ada"}).conn != begin(Request{Principal: "bob"}).conn || len(f.pool.conns) != 3 {
 		t.Errorf("got %d sessions, want one for each principal and one for small calls", len(f.pool.conns))
 	}

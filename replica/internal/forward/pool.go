@@ -55,7 +55,8 @@ func (p *pool) acquire(owner string) (*conn, error) {
 		c = &conn{ClientConn: cc}
 		p.conns = append(p.conns, c)
 	}
-	if c.calls++; c.calls == 1 {
+	c.calls++
+	if c.calls == 1 {
 		c.owner = owner
 	}
 	p.calls++
@@ -74,7 +75,8 @@ func (p *pool) find(owner string) *conn {
 			return c
 		}
 		if owner != "" && c.owner != "" {
-			if dedicated++; leastBusy == nil || c.calls < leastBusy.calls {
+			dedicated++
+			if leastBusy == nil || c.calls < leastBusy.calls {
 				leastBusy = c
 			}
 		}
@@ -89,7 +91,8 @@ func (p *pool) find(owner string) *conn {
 func (p *pool) release(c *conn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if c.calls--; c.calls == 0 && c.retired {
+	c.calls--
+	if c.calls == 0 && c.retired {
 		p.remove(c)
 	}
 	p.calls--
@@ -106,7 +109,8 @@ func (p *pool) isBusy() bool {
 func (p *pool) retire(c *conn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if c.retired = true; c.calls == 0 {
+	c.retired = true
+	if c.calls == 0 {
 		p.remove(c)
 	}
 }

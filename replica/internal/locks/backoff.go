@@ -27,7 +27,8 @@ func (b *Backoff) Acquire(ctx context.Context, t *Table, r *Request) error {
 		return err
 	}
 	granted := make(chan struct{})
-	if r.withdraws = true; !t.AcquireFunc(r, func() { close(granted) }) {
+	r.withdraws = true
+	if !t.AcquireFunc(r, func() { close(granted) }) {
 		b.timeout = max(2*b.timeout, minLockTimeout)
 		select {
 		case <-granted:

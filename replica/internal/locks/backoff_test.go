@@ -10,7 +10,8 @@ import (
 func TestBackoffSucceedsAlthoughSlowCallsOverlap(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		table, began := New(Config{}), time.Now()
+		table := New(Config{})
+		began := time.Now()
 		for i := range 60 { // one starts each second, and takes three
 			go func() {
 				time.Sleep(time.Duration(i) * time.Second)
@@ -38,7 +39,9 @@ func TestBackoffSucceedsAlthoughSlowCallsOverlap(t *testing.T) {
 func TestBackoffIsNoBlocker(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		table, holder, callback := New(Config{}), &Request{Keys: []string{"a"}}, &Request{Keys: []string{"b"}}
+		table := New(Config{})
+		holder := &Request{Keys: []string{"a"}}
+		callback := &Request{Keys: []string{"b"}}
 		_ = table.Acquire(t.Context(), holder)
 		go func() { _ = new(Backoff).Acquire(t.Context(), table, new(Request)) }()
 		synctest.Wait()

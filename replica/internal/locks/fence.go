@@ -48,7 +48,8 @@ func (s *scheduler) addFence(f *fence) {
 			counted[r] = true
 		}
 	}
-	f.holders, s.fences = len(counted), append(s.fences, f)
+	f.holders = len(counted)
+	s.fences = append(s.fences, f)
 	s.grantFences()
 }
 

@@ -10,7 +10,8 @@ import (
 
 // startFence requests a fence for the slots of keys. The channel receives its lift function.
 func startFence(ctx context.Context, table *Table, keys ...string) chan func() {
-	set, granted := new(slot.Set), make(chan func(), 1)
+	set := new(slot.Set)
+	granted := make(chan func(), 1)
 	for _, key := range keys {
 		set.Add(slot.Of(key))
 	}
@@ -32,15 +33,18 @@ func TestFenceDelaysOnlyItsSlots(t *testing.T) {
 			return r
 		}
 		holder := acquire("a/1", "a/2")
-		first, overlapping := startFence(t.Context(), table, "a"), startFence(t.Context(), table, "a", "c")
-		late, other := acquire("a/3"), acquire("b")
+		first := startFence(t.Context(), table, "a")
+		overlapping := startFence(t.Context(), table, "a", "c")
+		late := acquire("a/3")
+		other := acquire("b")
 		(<-startFence(t.Context(), table, "d"))()
 		if len(first) > 0 || late.state == holding || other.state != holding {
 			t.Fatal("the fence must wait for the holder, and delay only its own slot")
 		}
 		table.Release(holder)
 		lift := <-first
-		if synctest.Wait(); len(overlapping) > 0 {
+		synctest.Wait()
+		if len(overlapping) > 0 {
 			t.Fatal("overlapping fences are held at once")
 		}
 		lift()
@@ -61,13 +65,15 @@ func TestFenceDelaysOnlyItsSlots(t *testing.T) {
 
 func TestCanceledFenceResumesWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		table, waiter := New(Config{}), &Request{Keys: []string{"a/2"}}
+		table := New(Config{})
+		waiter := &Request{Keys: []string{"a/2"}}
 		table.TryAcquire(&Request{Keys: []string{"a/1"}})
 		ctx, cancel := context.WithCancel(t.Context())
 		startFence(ctx, table, "a")
 		table.AcquireFunc(waiter, func() {})
 		cancel()
-		if synctest.Wait(); waiter.state != holding {
+		synctest.Wait()
+		if waiter.state != holding {
 			t.Error("the waiter did not resume")
 		}
 	})

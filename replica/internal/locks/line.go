@@ -62,10 +62,12 @@ func (s *scheduler) bottleneck(r *Request) resource {
 	if !s.permitAvailable(r) {
 		return resource{permitResource, r.Method}
 	}
-	busiest, most := r.keys()[0], 0
+	busiest := r.keys()[0]
+	most := 0
 	for _, own := range r.keys() {
 		for key := range path(own) {
-			n, ahead := s.node(key), 0
+			n := s.node(key)
+			ahead := 0
 			switch {
 			case n == nil:
 			case len(key) == len(own):
@@ -76,7 +78,8 @@ func (s *scheduler) bottleneck(r *Request) resource {
 				ahead = len(n.waiters)
 			}
 			if ahead > most {
-				busiest, most = key, ahead
+				busiest = key
+				most = ahead
 			}
 		}
 	}
@@ -86,7 +89,9 @@ func (s *scheduler) bottleneck(r *Request) resource {
 // rank ranks a request that has to wait for res. It releases t.mu while it calls the policy.
 func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 	t.s.arrivals++
-	r.arrival, r.number, r.err = time.Since(t.created), t.s.arrivals, nil
+	r.arrival = time.Since(t.created)
+	r.number = t.s.arrivals
+	r.err = nil
 	arrival := r.arrival + time.Duration(r.number) // distinct even if the clock stands still
 	r.place = &admission.Waiter[*Request]{Value: r}
 	var position Position
@@ -94,12 +99,15 @@ func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 		if c.arrival == 0 {
 			c.arrival = arrival
 		}
-		arrival, r.place.User, r.place.Sheddable = c.arrival, c.User, c.Sheddable
+		arrival = c.arrival
+		r.place.User = c.User
+		r.place.Sheddable = c.Sheddable
 		if l := t.s.lines[res]; l != nil {
 			position.Queued, position.Deficit = l.Position(c.User, arrival)
 		}
 	}
-	switch r.rank = arrival - position.Deficit; {
+	r.rank = arrival - position.Deficit
+	switch {
 	case r.Ordered:
 		r.rank = math.MinInt64
 	case t.policy != nil:
@@ -108,7 +116,8 @@ func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 		t.mu.Lock()
 		r.rank = arrival + min(max(penalty, -MaxPenalty), MaxPenalty)
 	}
-	r.place.Due, r.place.Rank = arrival-position.Deficit, r.rank
+	r.place.Due = arrival - position.Deficit
+	r.place.Rank = r.rank
 }
 
 // join adds a ranked request to the line for res, and sheds what exceeds that line.
@@ -132,18 +141,23 @@ func (s *scheduler) join(r *Request, res resource) {
 
 // shed ends the wait of r with err.
 func (s *scheduler) shed(r *Request, err error) {
-	r.err, s.callbacks = err, append(s.callbacks, r.granted)
+	r.err = err
+	s.callbacks = append(s.callbacks, r.granted)
 	s.withdraw(r, admission.Shed)
 }
 
 // depart ends the wait of r.
 func (s *scheduler) depart(r *Request, o admission.Outcome) {
 	if l := r.line; l != nil {
-		if l.Remove(r.place, o); l.Len() == 0 {
+		l.Remove(r.place, o)
+		if l.Len() == 0 {
 			delete(s.lines, l.resource)
 		}
 	}
-	r.state, r.granted, r.line, r.place = idle, nil, nil, nil
+	r.state = idle
+	r.granted = nil
+	r.line = nil
+	r.place = nil
 }
 
 // await blocks until the wait of r ends, which closes ended. It returns ctx.Err() or an
@@ -153,7 +167,8 @@ func (t *Table) await(ctx context.Context, r *Request, ended <-chan struct{}) er
 	var expired <-chan time.Time
 	var started uint64
 	if c := r.Call; r.line != nil && c != nil && c.Sheddable && !c.Expires.IsZero() {
-		expired, started = time.After(time.Until(c.Expires)), r.line.Started
+		expired = time.After(time.Until(c.Expires))
+		started = r.line.Started
 	}
 	for t.dispatchAndUnlock(); ; {
 		select {

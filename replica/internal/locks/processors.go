@@ -66,7 +66,8 @@ func (p *processors) issue(brief bool) Ticket {
 		cost = briefCost
 	}
 	p.last++
-	p.free, p.running = p.free-cost, append(p.running, ticketCost{p.last, cost})
+	p.free = p.free - cost
+	p.running = append(p.running, ticketCost{p.last, cost})
 	return p.last
 }
 
@@ -92,7 +93,8 @@ func (t *Table) TryStart(brief, usesCredit bool) Ticket {
 // Start is like TryStart, but waits. r describes the call, and must not be one that holds keys.
 // The error is ctx.Err() or an *admission.Error.
 func (t *Table) Start(ctx context.Context, r *Request, brief, usesCredit bool) (Ticket, error) {
-	if r.brief = brief; usesCredit {
+	r.brief = brief
+	if usesCredit {
 		if err := t.awaitTurn(ctx, r, resource{kind: creditResource}); err != nil {
 			return 0, err
 		}
@@ -113,8 +115,10 @@ func (t *Table) awaitTurn(ctx context.Context, r *Request, res resource) error {
 	}
 	ended := make(chan struct{})
 	t.rank(ctx, r, res)
-	r.state, r.granted = awaitingStart, func() { close(ended) }
-	if t.s.join(r, res); res.kind == processorResource && !t.s.probing {
+	r.state = awaitingStart
+	r.granted = func() { close(ended) }
+	t.s.join(r, res)
+	if res.kind == processorResource && !t.s.probing {
 		t.s.probing = true
 		go t.probe(t.s.barrier)
 	}
@@ -156,7 +160,8 @@ func (t *Table) Stop(ticket Ticket) {
 func (t *Table) Return(ticket Ticket) {
 	t.mu.Lock()
 	defer t.dispatchAndUnlock()
-	if t.s.stop(ticket); t.s.credit < UnlimitedCredit {
+	t.s.stop(ticket)
+	if t.s.credit < UnlimitedCredit {
 		t.s.credit++
 	}
 }
@@ -189,33 +194,42 @@ func (t *Table) SetBarrier(f func()) {
 // It does not spin: a yield either takes long, or lets a request start.
 func (t *Table) probe(barrier func()) {
 	var stops uint64
-	progressAt, stallTimeout := time.Now(), minStallTimeout
+	progressAt := time.Now()
+	stallTimeout := minStallTimeout
 	for waiting := true; waiting; {
 		began := time.Now()
 		barrier()
 		runtime.Gosched()
 		runtime.Gosched() // the scheduler sometimes prefers a goroutine that has just yielded
 		t.mu.Lock()
-		now, p, grows := time.Now(), &t.s.processors, false
+		now := time.Now()
+		p := &t.s.processors
+		grows := false
 		waiting = t.s.lines[resource{kind: processorResource}] != nil
 		took := now.Sub(began)
-		switch p.probing = waiting; {
+		p.probing = waiting
+		switch {
 		case !waiting:
 		case took < idleYield && p.uncounted >= p.maxUncounted && took > 0: // in fake time no thread is preempted
-			p.maxUncounted, grows = p.maxUncounted+1+p.maxUncounted/32, true
+			p.maxUncounted = p.maxUncounted + 1 + p.maxUncounted/32
+			grows = true
 		case took < idleYield:
 			p.uncountOldest()
 			progressAt = now
 		case p.stops != stops:
-			stops, progressAt = p.stops, now
+			stops = p.stops
+			progressAt = now
 		case now.Sub(progressAt) > stallTimeout:
 			p.uncountOldest()
-			progressAt, stallTimeout = now, 2*stallTimeout // the handlers may just compute for long
+			// the handlers may just compute for long
+			progressAt = now
+			stallTimeout = 2 * stallTimeout
 		}
 		if took >= growthInterval {
 			p.maxUncounted = p.maxUncounted * 7 / 8
 		}
-		if t.dispatchAndUnlock(); grows {
+		t.dispatchAndUnlock()
+		if grows {
 			time.Sleep(growthInterval)
 		}
 	}

@@ -13,7 +13,9 @@ import (
 
 func TestTicketsAreLimitedByProcessors(t *testing.T) {
 	for brief, perProcessor := range map[bool]int{false: 2, true: processorCapacity} {
-		table, last, n := New(Config{}), Ticket(0), 0
+		table := New(Config{})
+		last := Ticket(0)
+		n := 0
 		for ticket := table.TryStart(brief, true); ticket != 0; ticket = table.TryStart(brief, true) {
 			last = ticket
 			n++
@@ -21,7 +23,8 @@ func TestTicketsAreLimitedByProcessors(t *testing.T) {
 		if want := perProcessor * runtime.GOMAXPROCS(0); n != want {
 			t.Errorf("brief = %v: got %d tickets, want %d", brief, n, want)
 		}
-		if table.Stop(last); table.TryStart(brief, true) == 0 {
+		table.Stop(last)
+		if table.TryStart(brief, true) == 0 {
 			t.Error("a returned ticket is not issued again")
 		}
 	}
@@ -29,7 +32,8 @@ func TestTicketsAreLimitedByProcessors(t *testing.T) {
 
 func TestBlockedHandlersRunConcurrently(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		table, began := New(Config{}), time.Now()
+		table := New(Config{})
+		began := time.Now()
 		var handlers sync.WaitGroup
 		for range 100 * runtime.GOMAXPROCS(0) {
 			handlers.Go(func() {
@@ -38,7 +42,8 @@ func TestBlockedHandlersRunConcurrently(t *testing.T) {
 				table.Stop(ticket)
 			})
 		}
-		if handlers.Wait(); time.Since(began) != time.Second {
+		handlers.Wait()
+		if time.Since(began) != time.Second {
 			t.Errorf("the handlers took %v, want 1s", time.Since(began))
 		}
 		if free := processorCapacity * runtime.GOMAXPROCS(0); table.s.free != free {
@@ -49,7 +54,8 @@ func TestBlockedHandlersRunConcurrently(t *testing.T) {
 
 func TestCreditDelaysOnlyNewEntries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		table, began := New(Config{}), time.Now()
+		table := New(Config{})
+		began := time.Now()
 		table.SetCredit(1)
 		if table.TryStart(true, true) == 0 || table.TryStart(true, true) != 0 || table.TryStart(true, false) == 0 {
 			t.Error("want one write and any read to start")
@@ -111,7 +117,8 @@ func TestSheddingWakesEveryLimitedMethod(t *testing.T) {
 			table.enqueue(t.Context(), r, granted)
 			return r
 		}
-		hot, passed := []string{"hot"}, 0
+		hot := []string{"hot"}
+		passed := 0
 		holder := enqueue(&Request{Keys: hot}, nil)
 		for _, method := range []string{"a", "b"} {
 			table.s.takePermit(enqueue(&Request{Method: method, Keys: hot, Call: &Call{Sheddable: true}}, func() {}))

@@ -86,7 +86,8 @@ func (q *queue) insert(r *Request) {
 
 func (q *queue) remove(r *Request) {
 	if len(*q) > 1 && (*q)[0] == r { // the usual case takes constant time
-		(*q)[0], *q = nil, (*q)[1:]
+		(*q)[0] = nil
+		*q = (*q)[1:]
 		return
 	}
 	i, _ := slices.BinarySearchFunc(*q, r, compareRank)

@@ -55,15 +55,19 @@ func (s *scheduler) update(r *Request, f func(n *node, isOwn bool)) {
 			n := s.node(key)
 			if n == nil {
 				if last := len(s.spare) - 1; last >= 0 {
-					n, s.spare = s.spare[last], s.spare[:last]
+					n = s.spare[last]
+					s.spare = s.spare[:last]
 				} else {
 					n = new(node)
 				}
 				s.nodes[key] = n
 			}
-			if f(n, len(key) == len(own)); key != "" && n.heldWithin == 0 && len(n.waitersWithin) == 0 {
-				if delete(s.nodes, key); len(s.spare) < maxSpareNodes {
-					*n, s.spare = node{}, append(s.spare, n)
+			f(n, len(key) == len(own))
+			if key != "" && n.heldWithin == 0 && len(n.waitersWithin) == 0 {
+				delete(s.nodes, key)
+				if len(s.spare) < maxSpareNodes {
+					*n = node{}
+					s.spare = append(s.spare, n)
 				}
 			}
 		}
@@ -89,7 +93,9 @@ type limit struct {
 
 func newScheduler(limits map[string]int) scheduler {
 	s := scheduler{nodes: map[string]*node{}, limits: map[string]*limit{}, lines: map[resource]*line{}}
-	s.free, s.credit, s.barrier = processorCapacity*runtime.GOMAXPROCS(0), UnlimitedCredit, func() {}
+	s.free = processorCapacity * runtime.GOMAXPROCS(0)
+	s.credit = UnlimitedCredit
+	s.barrier = func() {}
 	for method, n := range limits {
 		s.limits[method] = &limit{free: n}
 	}
@@ -120,14 +126,16 @@ func (s *scheduler) takePermit(r *Request) {
 
 func (s *scheduler) returnPermit(r *Request) {
 	if r.hasPermit {
-		s.relieved, r.hasPermit = s.limits[r.Method], false
+		s.relieved = s.limits[r.Method]
+		r.hasPermit = false
 		s.relieved.free++
 	}
 }
 
 // admit grants or queues a request that is ranked.
 func (s *scheduler) admit(r *Request, granted func()) (acquired bool) {
-	switch r.granted = granted; {
+	r.granted = granted
+	switch {
 	case !s.permitAvailable(r):
 		s.queueForPermit(r)
 	case !s.keysAvailable(r):
@@ -148,7 +156,8 @@ func (s *scheduler) queueForKeys(r *Request) {
 	r.state = awaitingKeys
 	s.waiters++
 	s.update(r, func(n *node, isOwn bool) {
-		if n.waitersWithin.insert(r); isOwn {
+		n.waitersWithin.insert(r)
+		if isOwn {
 			n.waiters.insert(r)
 		}
 	})
@@ -157,7 +166,8 @@ func (s *scheduler) queueForKeys(r *Request) {
 func (s *scheduler) leaveKeyQueues(r *Request) {
 	s.waiters--
 	s.update(r, func(n *node, isOwn bool) {
-		if n.waitersWithin.remove(r); isOwn {
+		n.waitersWithin.remove(r)
+		if isOwn {
 			n.waiters.remove(r)
 		}
 	})
@@ -168,7 +178,8 @@ func (s *scheduler) hold(r *Request) {
 	s.holders++
 	s.takePermit(r)
 	s.update(r, func(n *node, isOwn bool) {
-		if n.heldWithin++; isOwn {
+		n.heldWithin++
+		if isOwn {
 			n.holder = r
 		}
 	})
@@ -181,7 +192,8 @@ func (s *scheduler) release(r *Request) {
 	r.state = idle
 	s.holders--
 	s.update(r, func(n *node, isOwn bool) {
-		if n.heldWithin--; isOwn {
+		n.heldWithin--
+		if isOwn {
 			n.holder = nil
 		}
 	})
@@ -217,7 +229,8 @@ func (s *scheduler) markSuccessors(r *Request) {
 	s.visit(r.keys(), func(n *node, isOwn bool) {
 		below := n.waitersWithin
 		if len(n.waiters) > 0 { // the first blocks all later ones within the key
-			s.candidates, below = append(s.candidates, n.waiters[0]), below.before(n.waiters[0])
+			s.candidates = append(s.candidates, n.waiters[0])
+			below = below.before(n.waiters[0])
 		}
 		if isOwn {
 			s.candidates = append(s.candidates, below...)
@@ -232,7 +245,8 @@ func (s *scheduler) dispatch() {
 		if r.state != awaitingKeys || !s.keysAvailable(r) {
 			continue
 		}
-		if s.leaveKeyQueues(r); s.permitAvailable(r) {
+		s.leaveKeyQueues(r)
+		if s.permitAvailable(r) {
 			s.callbacks = append(s.callbacks, r.granted)
 			s.depart(r, admission.Started)
 			s.hold(r)
@@ -242,7 +256,9 @@ func (s *scheduler) dispatch() {
 		}
 	}
 	clear(s.candidates)
-	if s.candidates, s.relieved = s.candidates[:0], nil; len(s.lines) > 0 {
+	s.candidates = s.candidates[:0]
+	s.relieved = nil
+	if len(s.lines) > 0 {
 		s.dispatchLines()
 	}
 }
@@ -288,7 +304,8 @@ func (s *scheduler) predecessors(r *Request) (all []*Request) {
 			all = append(all, n.holder)
 			below := n.waitersWithin.before(r)
 			if q := n.waiters.before(r); len(q) > 0 { // the last waits for all earlier ones within the key
-				all, below = append(all, q[len(q)-1]), below[len(below.before(q[len(q)-1])):]
+				all = append(all, q[len(q)-1])
+				below = below[len(below.before(q[len(q)-1])):]
 			}
 			if isOwn {
 				all = append(all, below...)

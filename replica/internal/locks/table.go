@@ -62,7 +62,8 @@ func (t *Table) TryAcquire(r *Request) bool {
 	defer t.mu.Unlock()
 	r.rank = math.MaxInt64
 	if r.Ordered {
-		r.rank, r.number = math.MinInt64, math.MaxUint64
+		r.rank = math.MinInt64
+		r.number = math.MaxUint64
 	}
 	ok := t.s.keysAvailable(r) && t.s.permitAvailable(r)
 	if ok {
@@ -77,7 +78,8 @@ func (t *Table) Acquire(ctx context.Context, r *Request) error {
 		return nil
 	}
 	ended := make(chan struct{})
-	if t.mu.Lock(); t.enqueue(ctx, r, func() { close(ended) }) {
+	t.mu.Lock()
+	if t.enqueue(ctx, r, func() { close(ended) }) {
 		t.mu.Unlock()
 		return nil
 	}
@@ -106,7 +108,8 @@ func (t *Table) AcquireFunc(r *Request, granted func()) bool {
 func (t *Table) enqueue(ctx context.Context, r *Request, granted func()) (acquired bool) {
 	res := t.s.bottleneck(r)
 	t.rank(ctx, r, res)
-	if acquired = t.s.admit(r, granted); !acquired && r.Call != nil {
+	acquired = t.s.admit(r, granted)
+	if !acquired && r.Call != nil {
 		t.s.join(r, res)
 	}
 	return acquired
@@ -179,20 +182,23 @@ func (t *Table) Blocked() []Blocked {
 	now := time.Since(t.created)
 	var all []Blocked
 	add := func(key string, holder *Request) {
-		b, seen := Blocked{Key: key, Holder: holder.Method}, map[*Request]bool{}
+		b := Blocked{Key: key, Holder: holder.Method}
+		seen := map[*Request]bool{}
 		t.s.visit([]string{key}, func(n *node, isOwn bool) {
 			q := n.waiters
 			if isOwn {
 				q = n.waitersWithin
 			}
 			for _, r := range q {
-				seen[r], b.Waited = true, max(b.Waited, now-r.arrival)
+				seen[r] = true
+				b.Waited = max(b.Waited, now-r.arrival)
 			}
 		})
 		if l := t.s.lines[resource{keyResource, key}]; l != nil {
 			b.Shed = l.Shed
 		}
-		if b.Waiters = len(seen); b.Waiters > 0 {
+		b.Waiters = len(seen)
+		if b.Waiters > 0 {
 			all = append(all, b)
 		}
 	}
@@ -223,7 +229,8 @@ func (s *scheduler) blockers(r *Request) (holders []*Request) {
 	seen := map[*Request]bool{r: true, nil: true}
 	for pending := s.predecessors(r); len(pending) > 0; pending = pending[1:] {
 		if p := pending[0]; !seen[p] {
-			if seen[p] = true; p.state == holding {
+			seen[p] = true
+			if p.state == holding {
 				holders = append(holders, p)
 			} else if p.withdraws { // r does not have to outlast what p waits for
 				continue

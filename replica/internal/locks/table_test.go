@@ -32,7 +32,9 @@ func checkHolders(t *testing.T, table *Table, want ...*Request) {
 func TestWaitersAreNotOvertaken(t *testing.T) {
 	for _, keys := range []string{"ab", ""} {
 		table := New(Config{})
-		a, wide, b := request(table, "holder", "a"), request(table, "m", keys), request(table, "m", "b")
+		a := request(table, "holder", "a")
+		wide := request(table, "m", keys)
+		b := request(table, "m", "b")
 		checkHolders(t, table, a)
 		if got := table.Blockers(b); !slices.Equal(got, []*Request{a}) {
 			t.Errorf("Blockers() = %v, want the holder of a", got)
@@ -49,8 +51,11 @@ func TestWaitersAreNotOvertaken(t *testing.T) {
 
 func TestKeyConflictsAboveAndBelow(t *testing.T) {
 	table := New(Config{})
-	one, two, similar := request(table, "holder", "a/1"), request(table, "m", "a/2"), request(table, "m", "ab ")
-	whole, late := request(table, "m", "a"), request(table, "m", "a/3")
+	one := request(table, "holder", "a/1")
+	two := request(table, "m", "a/2")
+	similar := request(table, "m", "ab ")
+	whole := request(table, "m", "a")
+	late := request(table, "m", "a/3")
 	checkHolders(t, table, one, two, similar) // later calls below a cannot starve it
 	table.Release(two)
 	if got := table.Blockers(late); !slices.Equal(got, []*Request{one}) {
@@ -67,7 +72,9 @@ func TestKeyConflictsAboveAndBelow(t *testing.T) {
 
 func TestLimitReservesNoKeysAndDoesNotStarve(t *testing.T) {
 	table := New(Config{Limits: map[string]int{"limited": 1}})
-	first, second, other := request(table, "limited", "a"), request(table, "limited", "b"), request(table, "m", "b")
+	first := request(table, "limited", "a")
+	second := request(table, "limited", "b")
+	other := request(table, "m", "b")
 	checkHolders(t, table, first, other)
 	table.Release(first)
 	request(table, "limited", "c")
@@ -81,7 +88,10 @@ func TestLimitReservesNoKeysAndDoesNotStarve(t *testing.T) {
 
 func TestBusyKeyDoesNotUseUpLimit(t *testing.T) {
 	table := New(Config{Limits: map[string]int{"m": 2}})
-	a, b, _, c := request(table, "m", "a"), request(table, "m", "b"), request(table, "m", "a"), request(table, "m", "c")
+	a := request(table, "m", "a")
+	b := request(table, "m", "b")
+	_ = request(table, "m", "a")
+	c := request(table, "m", "c")
 	table.Release(b)
 	checkHolders(t, table, a, c)
 }
@@ -93,7 +103,9 @@ func TestPenaltyIsBounded(t *testing.T) {
 			table.Len() // deadlocks if the policy runs under the lock
 			return map[string]time.Duration{"low": time.Hour, "high": -time.Hour}[r.Method]
 		}})
-		holder, low, early := request(table, "m", "a"), request(table, "low", "a"), request(table, "high", "a")
+		holder := request(table, "m", "a")
+		low := request(table, "low", "a")
+		early := request(table, "high", "a")
 		time.Sleep(2 * MaxPenalty)
 		for _, r := range []*Request{holder, early, low, request(table, "high", "a")} {
 			checkHolders(t, table, r)
@@ -126,7 +138,8 @@ func checkInvariants(t *testing.T, table *Table, live []*Request) {
 		})
 		switch {
 		case r.state == holding:
-			if running[r.Method]++; blocked || r.Method != "free" && running[r.Method] > 2 {
+			running[r.Method]++
+			if blocked || r.Method != "free" && running[r.Method] > 2 {
 				t.Fatalf("%+v holds its keys despite a conflict or its limit", r)
 			}
 		case r.state == awaitingKeys && !blocked, r.state == awaitingPermit && table.s.limits[r.Method].free > 0,

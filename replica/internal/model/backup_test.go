@@ -42,7 +42,8 @@ func (w *world) start(i uint8) lifecycle.Start {
 	s := lifecycle.Start{Name: names[i], View: w.view(w.store)}
 	for n := range uint8(8) {
 		if w.replicas[i].disk.owners.has(n) {
-			s.Journal.Group, s.Journal.Incarnations = w.group.ID, append(s.Journal.Incarnations, uint64(n))
+			s.Journal.Group = w.group.ID
+			s.Journal.Incarnations = append(s.Journal.Incarnations, uint64(n))
 		}
 	}
 	s.Poll = w.poll(i, 0, s.ToPoll()...)
@@ -50,7 +51,8 @@ func (w *world) start(i uint8) lifecycle.Start {
 }
 
 func (w *world) restart(i uint8) {
-	r, decision := &w.replicas[i], w.start(i).Next()
+	r := &w.replicas[i]
+	decision := w.start(i).Next()
 	r.role, r.incarnation = joining, w.unusedIncarnation(i)
 	r.proof = r.disk.stable
 	if decision.Action == lifecycle.StartRecover {
@@ -65,7 +67,8 @@ func (w *world) unusedIncarnation(i uint8) uint8 {
 	used := setOf(w.store.inSync[i], w.store.registered[i].incarnation)
 	for j := range w.size {
 		r := &w.replicas[j]
-		if used |= setOf(r.peers[i].incarnation) | r.evictions[i]; r.follows.index == i {
+		used |= setOf(r.peers[i].incarnation) | r.evictions[i]
+		if r.follows.index == i {
 			used |= setOf(r.follows.incarnation)
 		}
 		for _, m := range w.trackers[r.tracker].peers {
@@ -83,7 +86,8 @@ func (w *world) isPrimaryFor(i uint8, m member) bool {
 }
 
 func (w *world) joinerSteps(i uint8) {
-	r, to := &w.replicas[i], w.store.primaryMember()
+	r := &w.replicas[i]
+	to := w.store.primaryMember()
 	if r.connected {
 		w.try(step{actor: i, name: "restore the snapshot"}, func() { w.restore(i) })
 		return
@@ -93,7 +97,8 @@ func (w *world) joinerSteps(i uint8) {
 	}
 	if w.isPrimaryFor(i, to) && !w.tracker(to.index).Peers.HasFormerIncarnation(w.member(i).expand()) {
 		w.try(step{actor: i, name: "join", other: names[to.index]}, func() {
-			r.follows, r.connected = to, true
+			r.follows = to
+			r.connected = true
 			w.apply(to.index, connect{w.member(i)})
 			w.restore(i)
 		})
@@ -104,7 +109,9 @@ func (w *world) joinerSteps(i uint8) {
 func (w *world) restore(i uint8) {
 	r := &w.replicas[i]
 	if p := r.follows.index; !w.inTurn(p) && w.checkJoin(i, p) {
-		r.role, r.log, r.acknowledged = backup, w.replicas[p].log, w.replicas[p].acknowledged
+		r.role = backup
+		r.log = w.replicas[p].log
+		r.acknowledged = w.replicas[p].acknowledged
 		r.disk = journal{r.log, r.log.writes, 0, setOf(r.incarnation, w.store.inSync[i])}
 	}
 }
@@ -130,7 +137,8 @@ func (w *world) backupSteps(i uint8) {
 
 // resume opens the stream of a backup that has a state, as in Member.AcceptBackup.
 func (w *world) resume(i, p uint8) {
-	r, to := &w.replicas[i], &w.replicas[p]
+	r := &w.replicas[i]
+	to := &w.replicas[p]
 	switch peer := w.tracker(p).peer(w.member(i)); {
 	case peer != nil && peer.IsRetained() && r.acknowledged < to.acknowledged: // it waits for Prepare
 	case peer == nil || !peer.IsMember() || peer.IsRevoked() || r.acknowledged != to.acknowledged:
@@ -138,7 +146,8 @@ func (w *world) resume(i, p uint8) {
 	case !to.log.has(r.log.writes) || !r.log.has(to.disk.checkpoint): // it has diverged, or is behind
 		w.stop(i)
 	default:
-		r.connected, r.recovering = true, false
+		r.connected = true
+		r.recovering = false
 		w.apply(p, connect{w.member(i)})
 		w.receive(i)
 	}
@@ -161,7 +170,8 @@ func (w *world) report(i uint8) {
 
 // campaign makes one attempt to replace the primary, as node.campaign does.
 func (w *world) campaign(i uint8, waited time.Duration) {
-	r, view := &w.replicas[i], w.view(w.store)
+	r := &w.replicas[i]
+	view := w.view(w.store)
 	c := lifecycle.Candidate{Self: r.expand(i), Epoch: uint64(r.acknowledged), Acknowledged: r.follows.expand(),
 		AcknowledgedEpoch: uint64(r.acknowledged), Standing: w.standing(i), Read: true, Replayed: true, Listened: true,
 		PreVote: lifecycle.PreVote{View: view, LogIncomplete: w.isIncomplete(i), Stable: true, MinInSync: w.minInSync,
@@ -177,7 +187,8 @@ func (w *world) campaign(i uint8, waited time.Duration) {
 		case lifecycle.PingRecorded:
 			c.RecordedPing = w.ping(i, view.Primary, view.Epoch)
 		case lifecycle.PollPeers:
-			c.Peers, c.Polled = w.poll(i, view.Epoch, c.Voters()...), true
+			c.Peers = w.poll(i, view.Epoch, c.Voters()...)
+			c.Polled = true
 		case lifecycle.Follow:
 			r.follows = w.store.primaryMember()
 			return

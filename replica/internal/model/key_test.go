@@ -49,7 +49,8 @@ func (rn *renaming) set(i uint8, set incarnations) (renamed incarnations) {
 
 // rank orders replicas by what does not depend on their names.
 func (s *state) rank(i uint8) (n uint64) {
-	r, p := &s.replicas[i], &s.replicas[s.store.primary]
+	r := &s.replicas[i]
+	p := &s.replicas[s.store.primary]
 	for _, part := range [...]uint8{uint8(r.role), r.acknowledged, r.campaign, uint8(r.log.writes), r.disk.epoch,
 		uint8(r.disk.writes), uint8(p.peers[i].state), bit(s.store.primary == i), bit(r.connected),
 		bit(r.recovering), bit(s.reachesClient(i)), bit(s.store.inSync[i] != 0), bit(s.isEligible(i)),
@@ -78,7 +79,8 @@ func (m *model) key(s state) state {
 	order := [maxReplicas]uint8{0, 1, 2, 3}
 	slices.SortStableFunc(order[:m.size], func(i, j uint8) int { return cmp.Compare(s.rank(i), s.rank(j)) })
 	key := s
-	key.now, key.cutOff = 0, 0
+	key.now = 0
+	key.cutOff = 0
 	for to, i := range order[:m.size] {
 		rn.index[i], key.cutOff = uint8(to), key.cutOff|bit(!s.reachesClient(i))<<to
 		key.store.inSync[to] = rn.incarnation(i, s.store.inSync[i])
@@ -86,7 +88,8 @@ func (m *model) key(s state) state {
 	}
 	key.store.primary = rn.index[s.store.primary]
 	for to, i := range order[:m.size] {
-		from, r := &s.replicas[i], &key.replicas[to]
+		from := &s.replicas[i]
+		r := &key.replicas[to]
 		*r = *from
 		r.registration, r.disk.owners = rn.registration(i, r.registration), rn.set(i, r.disk.owners)
 		r.follows, r.electedAt = rn.member(r.follows), tick(bit(r.role > backup && !r.serving && r.electedAt < s.now))

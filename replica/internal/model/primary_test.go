@@ -40,7 +40,8 @@ func (w *world) serve(i uint8) {
 	}
 	defer w.learnStable(i)
 	if !r.serving && w.tracker(i).order.ReadyToServe() {
-		r.serving, w.served = true, max(w.served, r.acknowledged)
+		r.serving = true
+		w.served = max(w.served, r.acknowledged)
 		if w.count(func(_ uint8, other *replica) bool { return other.role > backup }) > 1 {
 			w.now = max(w.now, r.electedAt+1) // the wait for the former lease
 		}
@@ -86,13 +87,15 @@ func (w *world) acknowledge(tr *tracker, upTo writes) {
 }
 
 func (w *world) primarySteps(i uint8) {
-	r, tr := &w.replicas[i], w.tracker(i)
+	r := &w.replicas[i]
+	tr := w.tracker(i)
 	if r.acknowledged != w.store.epoch {
 		w.try(step{actor: i, name: "step down"}, func() { w.stop(i) })
 	}
 	if r.serving && w.reachesClient(i) && w.next < 1<<w.writes && !w.inTurn(i) && !tr.IsBelow(w.floor()) {
 		w.try(step{actor: i, name: "order a write"}, func() {
-			r.log.writes, w.next = r.log.writes|w.next, w.next<<1
+			r.log.writes = r.log.writes | w.next
+			w.next = w.next << 1
 			w.apply(i, orderWrite{})
 		})
 	}
@@ -101,7 +104,8 @@ func (w *world) primarySteps(i uint8) {
 	} else if w.isConfirmed(i) && !w.expectsBackup(i) {
 		w.try(step{actor: i, name: "check the members"}, func() {
 			o := w.apply(i, checkMembers{w.facts(i)})
-			r.evictions, r.revoking = o.evict, o.revoke
+			r.evictions = o.evict
+			r.revoking = o.revoke
 		})
 	}
 	for j := range w.size {
@@ -148,11 +152,14 @@ func (w *world) evict(i uint8) {
 	for _, m := range members {
 		w.apply(i, finishEviction{memberOf(m), r.revoking})
 	}
-	w.revoked, r.evictions, r.revoking = w.revoked || r.revoking, [maxReplicas]incarnations{}, false
+	w.revoked = w.revoked || r.revoking
+	r.evictions = [maxReplicas]incarnations{}
+	r.revoking = false
 }
 
 func (w *world) admit(i uint8, m member) {
-	r, tr := &w.replicas[i], w.tracker(i)
+	r := &w.replicas[i]
+	tr := w.tracker(i)
 	target := r.targets[m.index].last()
 	if !tr.MayAdmit(tr.peer(m), target, r.disk.last() >= target, w.input(w.facts(i))) || !w.isConfirmed(i) {
 		return

@@ -72,8 +72,10 @@ type reattachWorld struct {
 
 func (w *reattachWorld) steps(from reattachState, visit func(step, reattachState)) {
 	try := func(i uint8, name, other string, change func()) {
-		w.reattachState, w.violation = from, ""
-		if change(); w.reattachState != from || w.violation != "" {
+		w.reattachState = from
+		w.violation = ""
+		change()
+		if w.reattachState != from || w.violation != "" {
 			visit(step{actor: i, name: name, other: other, violation: w.violation}, w.reattachState)
 		}
 	}
@@ -89,7 +91,8 @@ func (w *reattachWorld) steps(from reattachState, visit func(step, reattachState
 			try(i, "exclude", names[j], func() { w.exclude(i, j) })
 		}
 		for k, store := range [...]string{"the old store", "store 1", "store 2"} {
-			if try(i, "re-attach to", store, func() { w.reattach(i, k) }); from.stored[k] == empty {
+			try(i, "re-attach to", store, func() { w.reattach(i, k) })
+			if from.stored[k] == empty {
 				break // the empty stores are interchangeable
 			}
 			try(i, "read", store, func() { w.confirm(i, k) })
@@ -120,7 +123,8 @@ func (w *reattachWorld) stop(i uint8) {
 
 // confirm reads a store in one step, first as a primary does to renew its lease.
 func (w *reattachWorld) confirm(i uint8, k int) {
-	g, stored := w.replicas[i].guard, w.versions[w.stored[k]].State
+	g := w.replicas[i].guard
+	stored := w.versions[w.stored[k]].State
 	if stored.Primary == first(i) && stored.Epoch == w.versions[g.view].Epoch &&
 		stored.Epoch < w.versions[w.served].Epoch && w.confirmsPrimary(g, w.stored[k]) {
 		w.violation = "a former primary has a lease"
@@ -129,15 +133,19 @@ func (w *reattachWorld) confirm(i uint8, k int) {
 }
 
 func (w *reattachWorld) beginRead(i uint8, k int) {
-	g, v := w.replicas[i].guard, w.stored[k]
+	g := w.replicas[i].guard
+	v := w.stored[k]
 	if after, ok := w.read(g, g, v); ok && after != g && w.delayed.version == empty && spend(&w.left.delayedReads) {
-		w.delayed.version, w.delayed.reader, w.delayed.began = v, i, g
+		w.delayed.version = v
+		w.delayed.reader = i
+		w.delayed.began = g
 	}
 }
 
 func (w *reattachWorld) finishRead() {
 	d := w.delayed
-	if w.delayed = (reattachState{}).delayed; d.version != empty && !w.stopped.has(d.reader) {
+	w.delayed = (reattachState{}).delayed
+	if d.version != empty && !w.stopped.has(d.reader) {
 		w.accept(d.reader, d.began, d.version)
 	}
 }
@@ -146,7 +154,8 @@ func (w *reattachWorld) finishRead() {
 func (w *reattachWorld) accept(i uint8, began guard, id versionID) {
 	var ok bool
 	w.replicas[i].guard, ok = w.read(began, w.replicas[i].guard, id)
-	v, served := w.versions[id], w.versions[w.served].history
+	v := w.versions[id]
+	served := w.versions[w.served].history
 	switch common := v.history & served; {
 	case !ok || w.replicas[i].view != id || v.Primary != first(i):
 	case common != served && common != v.history:
@@ -160,7 +169,8 @@ func (w *reattachWorld) accept(i uint8, began guard, id versionID) {
 }
 
 func (w *reattachWorld) elect(i uint8, k int) {
-	id, served := &w.stored[k], w.versions[w.served]
+	id := &w.stored[k]
+	served := w.versions[w.served]
 	if elected := w.change(*id, transition{actor: i, election: 1 << w.left.elections}); elected != *id &&
 		spend(&w.left.elections) {
 		*id = elected
@@ -182,20 +192,23 @@ func (w *reattachWorld) evict(i, j uint8, k int) {
 func (w *reattachWorld) begin(i uint8) {
 	if r := &w.replicas[i]; w.versions[r.view].IsInSync(first(i)) && spend(&w.left.attempts) {
 		r.generation++
-		r.attempt, r.confirmed = r.guard, 1<<i
+		r.attempt = r.guard
+		r.confirmed = 1 << i
 	}
 }
 
 // fence polls replica j, and judges the response as node.reattachment does.
 func (w *reattachWorld) fence(i, j uint8) {
-	r, peer := &w.replicas[i], &w.replicas[j]
+	r := &w.replicas[i]
+	peer := &w.replicas[j]
 	if !w.versions[r.attempt.view].IsInSync(first(j)) {
 		return
 	}
 	response := lifecycle.Response{Asked: record.Replica{Member: first(j), Durability: "sync"}, Err: errUnreachable}
 	if !w.stopped.has(j) {
 		f := w.poll(r.attempt, peer.guard)
-		if peer.generation = f.generation; f.previous >= r.attempt.generation || f.isAhead {
+		peer.generation = f.generation
+		if f.previous >= r.attempt.generation || f.isAhead {
 			return
 		}
 		response.Err, response.From, response.KnowsGroup = nil, first(j), true
@@ -215,7 +228,8 @@ func (w *reattachWorld) exclude(i, j uint8) {
 }
 
 func (w *reattachWorld) reattach(i uint8, k int) {
-	r, id := &w.replicas[i], &w.stored[k]
+	r := &w.replicas[i]
+	id := &w.stored[k]
 	if r.attempt.view == empty || r.confirmed != inSyncOf(w.versions[r.attempt.view].State) {
 		return
 	}
@@ -227,7 +241,8 @@ func (w *reattachWorld) reattach(i uint8, k int) {
 // repair is the primary's automatic repair of a rollback. These stores are never rolled back, so
 // it is tried only on those of earlier generations, where it must have no effect.
 func (w *reattachWorld) repair(i uint8, k int) {
-	g, id := w.replicas[i].guard, &w.stored[k]
+	g := w.replicas[i].guard
+	id := &w.stored[k]
 	if w.versions[g.view].Primary == first(i) && w.versions[*id].generation < w.versions[g.view].generation {
 		*id = w.overwrite(g, *id, false)
 	}

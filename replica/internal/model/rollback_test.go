@@ -158,7 +158,8 @@ func (w *world) checkReply(i uint8) {
 
 // checkJoin reports whether joiner i takes the state of primary p. See node.checkJoin.
 func (w *world) checkJoin(i, p uint8) bool {
-	stable, group := w.replicas[i].disk.stable, w.replicas[p].log.writes
+	stable := w.replicas[i].disk.stable
+	group := w.replicas[p].log.writes
 	starts := group.expand().Starts
 	starts = append(starts, orderstate.Start{Epoch: 9, First: group.last() + 1}) // later writes are new ones
 	if !lifecycle.MayReplaceJournal(stable.proof(), starts, w.group) {

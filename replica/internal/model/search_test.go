@@ -40,7 +40,8 @@ type edge struct{ from, to int32 }
 // search visits all states breadth first. Its error has a shortest trace to a violation.
 func (sp *space[S]) search() error {
 	index := map[S]int32{sp.key(sp.initial): 0}
-	sp.states, sp.parents = []S{sp.initial}, []int32{0}
+	sp.states = []S{sp.initial}
+	sp.parents = []int32{0}
 	var err error
 	for at := int32(0); int(at) < len(sp.states) && err == nil; at++ {
 		sp.steps(sp.states[at], func(st step, next S) {
@@ -50,8 +51,10 @@ func (sp *space[S]) search() error {
 			key := sp.key(next)
 			to, seen := index[key]
 			if !seen {
-				to, index[key] = int32(len(sp.states)), int32(len(sp.states))
-				sp.states, sp.parents = append(sp.states, next), append(sp.parents, at)
+				to = int32(len(sp.states))
+				index[key] = int32(len(sp.states))
+				sp.states = append(sp.states, next)
+				sp.parents = append(sp.parents, at)
 			}
 			if sp.isFinal != nil && !st.isFault && to != at {
 				sp.edges = append(sp.edges, edge{at, to})
@@ -77,7 +80,8 @@ func (sp *space[S]) firstDeadlock() int {
 		changed = false
 		for _, e := range slices.Backward(sp.edges) {
 			if live[e.to] && !live[e.from] {
-				live[e.from], changed = true, true
+				live[e.from] = true
+				changed = true
 			}
 		}
 	}

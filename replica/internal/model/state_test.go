@@ -66,7 +66,8 @@ func (s store) expand(g record.Group) record.State {
 			view.Replicas = append(view.Replicas, r.expand(i))
 		}
 		if n := s.inSync[i]; n != 0 {
-			if view.InSync = append(view.InSync, member{i, n}.expand()); n != s.registered[i].incarnation {
+			view.InSync = append(view.InSync, member{i, n}.expand())
+			if n != s.registered[i].incarnation {
 				view.Unregistered = append(view.Unregistered, registration{incarnation: n}.expand(i))
 			}
 		}

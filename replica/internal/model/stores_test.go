@@ -55,7 +55,8 @@ func newStores() *stores {
 	for i := uint8(1); i < reattachSize; i++ {
 		id = s.commit(id, 0, must(record.AddInSync(s.versions[id].State, s.versions[id].Epoch, first(i))))
 	}
-	s.versions, s.ids = []version{s.versions[empty], s.versions[id]}, memo[versionKey, versionID]{}
+	s.versions = []version{s.versions[empty], s.versions[id]}
+	s.ids = memo[versionKey, versionID]{}
 	return s
 }
 
@@ -124,7 +125,8 @@ func (c *connection) Primary(context.Context) (record.Member, uint64, error) {
 func (c *connection) Repair(_ context.Context, seen, want record.State) error {
 	change, err := record.Repair(c.stored, seen, want)
 	if err == nil {
-		c.stored, c.repaired = change.State, &change
+		c.stored = change.State
+		c.repaired = &change
 	}
 	return err
 }

@@ -12,11 +12,17 @@ func (w *world) elect(i uint8) {
 	if err == nil && r.campaign != w.store.epoch { // no pre-vote has judged this primary
 		w.checkCampaign(0)
 	}
-	former, dismissed := w.store.primary, !r.keepFormer
-	if r.campaign, r.keepFormer = 0, false; w.store.commit(c, err) != nil {
+	former := w.store.primary
+	dismissed := !r.keepFormer
+	r.campaign = 0
+	r.keepFormer = false
+	if w.store.commit(c, err) != nil {
 		return
 	}
-	r.role, r.acknowledged, r.follows, r.electedAt = takingOver, w.store.epoch, member{}, w.now
+	r.role = takingOver
+	r.acknowledged = w.store.epoch
+	r.follows = member{}
+	r.electedAt = w.now
 	r.noteLog(i, r.log, w.allows(rollback))
 	for j, n := range w.store.inSync {
 		if j != int(i) {
@@ -38,7 +44,8 @@ func (w *world) takeoverSteps(i uint8) {
 
 // prepare delivers the Prepare of replica i, and reports whether j responds. See Member.Prepare.
 func (w *world) prepare(i, j uint8) bool {
-	r, to := &w.replicas[i], &w.replicas[j]
+	r := &w.replicas[i]
+	to := &w.replicas[j]
 	switch {
 	case !w.reaches(i, j) || to.incarnation != r.peers[j].incarnation || to.acknowledged > r.acknowledged:
 		return false
@@ -53,7 +60,8 @@ func (w *world) prepare(i, j uint8) bool {
 
 // prepareOrEvict makes one attempt, as the function of that name in package node does.
 func (w *world) prepareOrEvict(i, j uint8) {
-	r, p := &w.replicas[i], &w.replicas[i].peers[j]
+	r := &w.replicas[i]
+	p := &w.replicas[i].peers[j]
 	responded := w.prepare(i, j)
 	r.compared = r.compared || responded && r.recovering
 	r.noteLog(j, w.replicas[j].log, responded && w.allows(rollback))
@@ -61,7 +69,8 @@ func (w *world) prepareOrEvict(i, j uint8) {
 		w.merge(i, j)
 		return
 	}
-	m, view := member{j, p.incarnation}.expand(), w.view(w.store)
+	m := member{j, p.incarnation}.expand()
+	view := w.view(w.store)
 	wait := lifecycle.PeerWait{Peer: m, Behind: responded, Waited: lifecycle.Forever, Epoch: uint64(r.acknowledged),
 		Acknowledged: uint64(r.acknowledged), Awaited: p.state == awaited, Recovering: r.recovering,
 		LogIncomplete: w.isIncomplete(i), Compared: r.compared, View: view, MinInSync: w.minInSync}
@@ -76,7 +85,8 @@ func (w *world) prepareOrEvict(i, j uint8) {
 	case lifecycle.GiveUpPeer, lifecycle.EvictPeer:
 		peers, waiting := takeoverPeers(r.peers)
 		if action == lifecycle.GiveUpPeer && peers.RetainUnanswered(peers.Get(m), waiting, w.floor()) {
-			if p.state = retained; peers.Get(m).IsSkipped() {
+			p.state = retained
+			if peers.Get(m).IsSkipped() {
 				p.state = skipped
 			}
 		} else if err = w.store.commit(record.RemoveInSync(view, wait.Epoch, m)); err == nil {
@@ -92,7 +102,8 @@ func (w *world) prepareOrEvict(i, j uint8) {
 
 // merge adds the log of peer j to that of the takeover, or ends the takeover if it cannot.
 func (w *world) merge(i, j uint8) {
-	r, from := &w.replicas[i], &w.replicas[j]
+	r := &w.replicas[i]
+	from := &w.replicas[j]
 	switch {
 	case r.recovering && !r.log.has(from.disk.checkpoint), // see Takeover.compareLogs
 		from.log.epoch > r.log.epoch && !from.log.has(r.log.writes):
@@ -110,7 +121,11 @@ func (w *world) completeTakeover(i uint8) {
 		w.checkStart(i)
 	}
 	r.shown = [maxReplicas]shownLog{}
-	r.role, r.follows, r.recovering, r.compared, r.log.epoch = primary, member{}, false, false, r.acknowledged
+	r.role = primary
+	r.follows = member{}
+	r.recovering = false
+	r.compared = false
+	r.log.epoch = r.acknowledged
 	w.apply(i, begin{r.peers, r.disk.checkpoint.last(), r.log.last(), r.electedAt})
 	for j, p := range r.peers {
 		if p.state == answered {

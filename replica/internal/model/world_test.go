@@ -54,7 +54,8 @@ type world struct {
 func (m *model) initial() state {
 	w := &world{model: m, state: state{store: store{epoch: 1}, next: 1}}
 	for i := range m.size {
-		w.store.inSync[i], w.store.registered[i].incarnation = 1, 1
+		w.store.inSync[i] = 1
+		w.store.registered[i].incarnation = 1
 		w.replicas[i] = replica{role: backup, registration: w.store.registered[i], acknowledged: 1,
 			follows: member{0, 1}, disk: journal{owners: setOf(1)}}
 		if i > 0 {
@@ -97,7 +98,8 @@ func (m *model) steps(from state, visit func(step, state)) {
 
 // try visits the state after change, and then restores the current one.
 func (w *world) try(st step, change func()) {
-	if change(); w.state != w.from || w.violation != "" {
+	change()
+	if w.state != w.from || w.violation != "" {
 		if st.isFault {
 			w.state.faults++
 		}
@@ -106,7 +108,8 @@ func (w *world) try(st step, change func()) {
 		st.violation = w.violation
 		w.visit(st, w.state)
 	}
-	w.state, w.violation = w.from, ""
+	w.state = w.from
+	w.violation = ""
 }
 
 // settle performs what happens without delay.
@@ -146,9 +149,15 @@ func (w *world) faultSteps(i uint8) {
 	if w.replicas[i].isRunning() {
 		inject(crash, "crash", func() { w.stop(i) })
 	} else if !w.diskLost {
-		inject(diskLoss, "lose disk", func() { w.diskLost, w.replicas[i].disk = true, journal{} })
+		inject(diskLoss, "lose disk", func() {
+			w.diskLost = true
+			w.replicas[i].disk = journal{}
+		})
 		if w.minInSync < int(w.size) {
-			inject(diskLoss, "lose machine", func() { w.diskLost, w.replicas[i] = true, replica{role: destroyed} })
+			inject(diskLoss, "lose machine", func() {
+				w.diskLost = true
+				w.replicas[i] = replica{role: destroyed}
+			})
 		}
 	}
 	if r := &w.replicas[i]; r.role == down && w.rolledBack == 0 && r.disk.writes != 0 {
@@ -222,7 +231,8 @@ func (w *world) sync(i uint8) {
 	if r.role == takingOver && w.rolledBack != 0 { // it fetches the requests only after all answers
 		return
 	}
-	if r.disk.log = r.log; r.role == primary {
+	r.disk.log = r.log
+	if r.role == primary {
 		w.apply(i, setDurable{r.log.last()})
 	} else if r.connected {
 		w.report(i)
@@ -266,7 +276,8 @@ func (w *world) check() {
 // isFinal reports whether the group has acknowledged all writes and accepts more, has lost its
 // eligible replicas in a way that check permits, or needs an operator after a rollback.
 func (m *model) isFinal(s state) bool {
-	w, i := &world{model: m, state: s}, s.store.primary
+	w := &world{model: m, state: s}
+	i := s.store.primary
 	r := &w.replicas[i]
 	if w.awaitsOperator(i) {
 		return true

@@ -128,15 +128,19 @@ func (c *Caller) findSession(nonce []byte) *session {
 }
 
 func (c *Caller) addTicket(p *pb.Ticket) {
-	id, s := idFromProto(p.GetCall()), c.findSession(p.GetSession())
-	if c.closeTicket(id); s == nil {
+	id := idFromProto(p.GetCall())
+	s := c.findSession(p.GetSession())
+	c.closeTicket(id)
+	if s == nil {
 		return
 	}
 	if c.tickets == nil {
 		c.tickets = map[CallID]*ticket{}
 	}
 	t := &ticket{id: id, session: s, seqNum: p.GetSeqNum(), lowWater: p.GetLowWater(), replyBytes: s.replyBytes}
-	c.tickets[id], s.open, s.last = t, append(s.open, t), max(s.last, t.seqNum)
+	c.tickets[id] = t
+	s.open = append(s.open, t)
+	s.last = max(s.last, t.seqNum)
 }
 
 func (c *Caller) closeTicket(id CallID) {
@@ -192,7 +196,8 @@ func (c *Caller) Snapshot() *pb.CallerUpdate {
 func (c *Caller) Restore(u *pb.CallerUpdate) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.sessions, c.tickets = nil, nil
+	c.sessions = nil
+	c.tickets = nil
 	c.update(u)
 }
 

@@ -115,7 +115,8 @@ func (d *delivery) report(err error) {
 func (d *delivery) pendingCalls() (pending []pendingCall) {
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
-	e, bytes := cmp.Or(d.outbox.queues[d.target], new(list.List)).Front(), 0
+	e := cmp.Or(d.outbox.queues[d.target], new(list.List)).Front()
+	bytes := 0
 	for n := 0; e != nil && n < maxWindowCalls; e = e.Next() {
 		m := e.Value.(*message)
 		p := pendingCall{message: m, failing: m.backoff > 0}
@@ -124,13 +125,15 @@ func (d *delivery) pendingCalls() (pending []pendingCall) {
 		} else if d.outbox.isPaused(m) {
 			continue
 		}
-		if n++; p.ticketed == "" && bytes >= maxBatchBytes {
+		n++
+		if p.ticketed == "" && bytes >= maxBatchBytes {
 			continue
 		}
 		if m.call == nil {
 			m.call = DecodeCall(m.Value)
 		}
-		if pending = append(pending, p); d.routes[m.id()] == nil {
+		pending = append(pending, p)
+		if d.routes[m.id()] == nil {
 			bytes += len(m.Value)
 		}
 	}
@@ -156,14 +159,16 @@ func (d *delivery) dispatch(pending []pendingCall) (sharded bool, err error) {
 	var batches []*batch
 	last := map[lane]*message{}
 	for _, p := range pending {
-		to, waits := callee, d.flying[p.id()]
+		to := callee
+		waits := d.flying[p.id()]
 		if sharded && err == nil {
 			to, waits, err = d.locate(callee, p, last)
 		} else if sharded { // the slot of an earlier call is unknown, so no later one may pass
 			waits = true
 		}
 		if p.ticketed != "" {
-			to, waits = cmp.Or(callee.Shard(p.ticketed), callee), d.flying[p.id()]
+			to = cmp.Or(callee.Shard(p.ticketed), callee)
+			waits = d.flying[p.id()]
 		}
 		if !waits && !d.busy[to.Name()] {
 			batches = addToBatch(batches, to, p)
@@ -196,7 +201,8 @@ func (d *delivery) locate(
 	if id < 0 {
 		l.group = p.call.GetGroup()
 	}
-	ahead, flying := last[l], d.flying[p.id()]
+	ahead := last[l]
+	flying := d.flying[p.id()]
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
 	isFinal := id >= 0 || l.group != "" // otherwise a shard may yet report the slot
@@ -218,14 +224,17 @@ func (d *delivery) routeOf(callee turn.Callee, m *message) turn.Route {
 func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 	i := slices.IndexFunc(batches, func(b *batch) bool { return b.to.Name() == to.Name() })
 	if i < 0 {
-		i, batches = len(batches), append(batches, &batch{to: to, probe: p.failing})
+		i = len(batches)
+		batches = append(batches, &batch{to: to, probe: p.failing})
 	}
 	switch b := batches[i]; {
 	case p.ticketed != "" && !b.ticketed:
-		b.calls, b.ticketed = []*message{p.message}, true
+		b.calls = []*message{p.message}
+		b.ticketed = true
 	case p.ticketed != "", len(b.calls) == 0,
 		!b.ticketed && !b.probe && len(b.calls) < maxBatch && b.bytes < maxBatchBytes:
-		b.calls, b.bytes = append(b.calls, p.message), b.bytes+len(p.Value)
+		b.calls = append(b.calls, p.message)
+		b.bytes = b.bytes + len(p.Value)
 	}
 	return batches
 }
@@ -258,7 +267,8 @@ func (d *delivery) start(b *batch) {
 func (d *delivery) finish(b *batch) {
 	delete(d.busy, b.to.Name())
 	for i, m := range b.calls {
-		if delete(d.flying, m.id()); b.results != nil && b.results[i].Moved {
+		delete(d.flying, m.id())
+		if b.results != nil && b.results[i].Moved {
 			d.routeOf(b.to, m).Redirect(b.results[i])
 		} else {
 			delete(d.routes, m.id())
@@ -268,9 +278,11 @@ func (d *delivery) finish(b *batch) {
 
 // deliverBatch sends a batch and logs its results. It returns the delay before the next batch.
 func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
-	ids, calls := make([]CallID, len(b.calls)), make([]*pb.OneWayCall, len(b.calls))
+	ids := make([]CallID, len(b.calls))
+	calls := make([]*pb.OneWayCall, len(b.calls))
 	for i, m := range b.calls {
-		ids[i], calls[i] = m.id(), m.call
+		ids[i] = m.id()
+		calls[i] = m.call
 	}
 	g := s.inherit(b.to, ids...)
 	if len(g.tickets) < len(ids) {
@@ -310,21 +322,25 @@ func (s *Sender) finishBatch(
 	var finished []*message
 	var deadLetters [][]any // the attributes of their log records
 	for i, res := range results {
-		m, resend := batch[i], res.NotExecuted || res.Retryable
+		m := batch[i]
+		resend := res.NotExecuted || res.Retryable
 		if res.Retryable && res.Err == nil {
 			res.Err = errHidden
 		}
 		if resend && m.call.GetInherited() { // the replaced group may have resent it with a new ticket
-			resend, res.Err = false, errInherited
+			resend = false
+			res.Err = errInherited
 		} else if i == first {
 			delay, resend = s.backOff(m, res.Err)
 		}
-		entry.Closed, ended = append(entry.Closed, m.id().toProto()), ended || res.SessionEnded
+		entry.Closed = append(entry.Closed, m.id().toProto())
+		ended = ended || res.SessionEnded
 		if resend {
 			continue
 		}
 		row := s.finalRow(m, res.Err)
-		entry.Writes, finished = append(entry.Writes, row.Writes()...), append(finished, m)
+		entry.Writes = append(entry.Writes, row.Writes()...)
+		finished = append(finished, m)
 		if row.Value != nil {
 			deadLetters = append(deadLetters, append(m.logAttrs(), "err", res.Err))
 		}
@@ -379,7 +395,8 @@ func (s *Sender) backOff(m *message, err error) (delay time.Duration, ok bool) {
 	if delay, ok = m.backoff.Next(); ok {
 		m.backoff += retry.Backoff(delay)
 	}
-	if s.caller.mu.Unlock(); !ok {
+	s.caller.mu.Unlock()
+	if !ok {
 		return 0, false
 	}
 	s.log.RateLimited(s.cfg.Clock(), slog.LevelWarn, "outbox call failed temporarily; resending",

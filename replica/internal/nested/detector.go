@@ -97,7 +97,8 @@ func (d *Detector) Watch(wait Wait) (done func()) {
 	return func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		if w.timer.Stop(); d.waiting[w.Call] == w {
+		w.timer.Stop()
+		if d.waiting[w.Call] == w {
 			delete(d.waiting, w.Call)
 		}
 	}
@@ -110,8 +111,10 @@ func (d *Detector) nextProbe(w *waiter) *pb.DeadlockProbe {
 	if d.waiting[w.Call] != w {
 		return nil
 	}
-	w.round, w.interval = w.round+1, min(2*w.interval, maxProbeInterval)
-	if w.timer.Reset(w.interval); len(d.outgoing) == 0 {
+	w.round = w.round + 1
+	w.interval = min(2*w.interval, maxProbeInterval)
+	w.timer.Reset(w.interval)
+	if len(d.outgoing) == 0 {
 		return nil
 	}
 	return &pb.DeadlockProbe{Origin: w.origin, Since: w.since, Round: w.round}

@@ -36,7 +36,9 @@ func EncodeCall(call *pb.OneWayCall) ([]byte, error) {
 
 // EncodeDead makes a call that was encoded before a dead letter, and returns the value of its row.
 func EncodeDead(call *pb.OneWayCall, code codes.Code) []byte {
-	call.Dead, call.Code, call.Inherited = true, uint32(code), false
+	call.Dead = true
+	call.Code = uint32(code)
+	call.Inherited = false
 	value, _ := proto.Marshal(call)
 	return value
 }
@@ -126,7 +128,8 @@ func (o *outbox) get(key string) *message {
 
 // add appends m to its queue, in place of any message with its key.
 func (o *outbox) add(m *message) {
-	if o.remove(o.get(m.Key)); o.queues[m.target] == nil {
+	o.remove(o.get(m.Key))
+	if o.queues[m.target] == nil {
 		o.queues[m.target] = list.New()
 	}
 	m.in = o.queues[m.target]
@@ -140,10 +143,12 @@ func (o *outbox) remove(m *message) {
 	}
 	if m.hasFollowers() { // the first takes its place
 		next := m.followers.Remove(m.followers.Front()).(*message)
-		next.in, next.followers = m.in, m.followers
+		next.in = m.in
+		next.followers = m.followers
 		o.byKey[next.Key] = m.in.InsertAfter(next, o.byKey[m.Key])
 	}
-	if m.in.Remove(o.byKey[m.Key]); o.queues[m.target].Len() == 0 {
+	m.in.Remove(o.byKey[m.Key])
+	if o.queues[m.target].Len() == 0 {
 		delete(o.queues, m.target)
 	}
 	delete(o.byKey, m.Key)
@@ -157,10 +162,12 @@ func (o *outbox) putBehind(ahead, m *message) bool {
 	if m.hasFollowers() || o.get(m.Key) != m || o.get(ahead.Key) != ahead {
 		return false
 	}
-	if m.in.Remove(o.byKey[m.Key]); ahead.followers == nil {
+	m.in.Remove(o.byKey[m.Key])
+	if ahead.followers == nil {
 		ahead.followers = list.New()
 	}
-	m.in, m.call = ahead.followers, nil
+	m.in = ahead.followers
+	m.call = nil
 	o.byKey[m.Key] = m.in.PushBack(m)
 	return true
 }
@@ -200,7 +207,8 @@ func (s *Sender) follow(feed *tables.Feed) {
 }
 
 func (s *Sender) applyChange(c tables.Change) {
-	m, wasDead := newMessage(c.Row), DecodeCall(c.Old).GetDead()
+	m := newMessage(c.Row)
+	wasDead := DecodeCall(c.Old).GetDead()
 	s.caller.mu.Lock()
 	defer s.caller.mu.Unlock()
 	if wasDead {
@@ -292,8 +300,11 @@ func (c *Caller) Inherit(row tables.Row, inCut bool) []byte {
 	case call.GetDead(): // it was marked for an earlier cut
 		return EncodeDead(call, codes.Unknown)
 	default:
-		if call.Inherited = true; c.tickets[CallID{row: row.Key}] == nil {
-			call.Dead, call.Code, call.Inherited = true, uint32(codes.Unknown), inCut
+		call.Inherited = true
+		if c.tickets[CallID{row: row.Key}] == nil {
+			call.Dead = true
+			call.Code = uint32(codes.Unknown)
+			call.Inherited = inCut
 		}
 		value, _ := proto.Marshal(call) // it was encoded before
 		return value

@@ -112,7 +112,8 @@ func (s *Sender) Call(
 	if interrupted, ok := err.(interruptedError); ok {
 		return res, interrupted.error
 	} else if err != nil { // no ticket of the call can be executed
-		res.Err, res.NoEffect = err, true
+		res.Err = err
+		res.NoEffect = true
 	}
 	return res, nil
 }
@@ -188,7 +189,8 @@ func (s *Sender) sendTicketed(
 		if res, err = s.send(ctx, e, info, g); err == nil && res.SessionEnded {
 			err = s.retire(g.tickets[0].Session)
 		}
-		if g = (grant{}); err != nil || !res.NotExecuted {
+		g = grant{}
+		if err != nil || !res.NotExecuted {
 			break
 		}
 		if res.Moved {

@@ -103,7 +103,8 @@ func (p *fakePrimary) Release(_ turn.Session, seqNum uint64) {
 // Deliver always fails the methods "rejected" and "unavailable". Like a group, it postpones the
 // calls behind the latter.
 func (p *fakePrimary) Deliver(calls []*pb.OneWayCall, _ []turn.Ticket, resend turn.ResendFunc) []turn.EffectResult {
-	results, failure := make([]turn.EffectResult, len(calls)), status.Error(codes.Unavailable, "")
+	results := make([]turn.EffectResult, len(calls))
+	failure := status.Error(codes.Unavailable, "")
 	for i, call := range calls {
 		switch {
 		case call.GetMethod() == "unavailable" || i > 0 && results[i-1].Retryable:
@@ -176,7 +177,8 @@ func TestSuccessorResendsTheSameTickets(t *testing.T) {
 		p.wantSent(30, sentAs{1, 3, 1})
 
 		next := lead(t, p.caller.Snapshot())
-		if synctest.Wait(); !slices.Equal(next.reserved, []uint64{2, 3}) {
+		synctest.Wait()
+		if !slices.Equal(next.reserved, []uint64{2, 3}) {
 			t.Errorf("reserved seqNums are %v, want [2 3]", next.reserved)
 		}
 		next.wantSent(30, sentAs{1, 3, 1})
@@ -188,7 +190,8 @@ func TestSuccessorResendsTheSameTickets(t *testing.T) {
 func TestUnstableTicketIsNotSent(t *testing.T) {
 	p := lead(t, nil)
 	p.stable = 1 // only the session's opening
-	if p.wantSent(10, sentAs{}); len(p.reserved) > 0 {
+	p.wantSent(10, sentAs{})
+	if len(p.reserved) > 0 {
 		t.Errorf("the canceled call still reserves %v", p.reserved)
 	}
 }
@@ -221,7 +224,8 @@ func TestNewSessionsKeepInheritedTickets(t *testing.T) {
 		next.sender.cfg.NewSessions = true
 		next.wantSent(20, sentAs{2, 1, 0})
 		next.wantSent(10, sentAs{1, 1, 0})
-		if next.logResult(10); len(next.caller.Snapshot().GetOpened()) != 1 {
+		next.logResult(10)
+		if len(next.caller.Snapshot().GetOpened()) != 1 {
 			t.Errorf("the old session remains in %v", next.caller.Snapshot())
 		}
 	})
@@ -232,7 +236,8 @@ func TestTicketOfSkippedTurnIsDropped(t *testing.T) {
 		p := lead(t, nil)
 		p.call(10)
 		next := lead(t, p.caller.Snapshot(), 10)
-		if synctest.Wait(); len(next.reserved) > 0 {
+		synctest.Wait()
+		if len(next.reserved) > 0 {
 			t.Errorf("the skipped turn still reserves %v", next.reserved)
 		}
 		next.wantSent(20, sentAs{1, 2, 1})
@@ -270,7 +275,8 @@ func TestEachOutboxCallIsResentUntilTheTimeout(t *testing.T) {
 				}
 				time.Sleep(retry.Timeout/2 + time.Hour)
 			}
-			if p.mu.Lock(); !slices.Equal(p.delivered, []string{"valid"}) {
+			p.mu.Lock()
+			if !slices.Equal(p.delivered, []string{"valid"}) {
 				t.Errorf("%s: delivered %q", failing, p.delivered)
 			}
 			p.mu.Unlock()
@@ -338,7 +344,8 @@ func TestDeadShardDoesNotDelayOthers(t *testing.T) {
 			if calls, _, age := p.caller.Backlog(time.Now()); calls != tc.calls || age != time.Second {
 				t.Errorf("%+v: the outbox has %d calls of age %v", tc, calls, age)
 			}
-			if p.mu.Lock(); !slices.Equal(p.delivered, want) {
+			p.mu.Lock()
+			if !slices.Equal(p.delivered, want) {
 				t.Errorf("%+v: delivered %q, want %q", tc, p.delivered, want)
 			}
 			p.mu.Unlock()

@@ -56,7 +56,9 @@ func (g *grant) add(t *ticket) {
 		t.lowWater = t.session.lowWater()
 	}
 	l := t.session.link
-	t.sent, l.used, g.callee = true, true, l.callee
+	t.sent = true
+	l.used = true
+	g.callee = l.callee
 	g.tickets = append(g.tickets, turn.Ticket{Channel: l.channel, Session: t.session.Session, SeqNum: t.seqNum,
 		LowWater: t.lowWater, MaybeExecuted: t.issuedOn != l})
 }
@@ -94,7 +96,8 @@ func (s *Sender) connect(r route, open opener) error {
 	var ch turn.Channel
 	var resumed turn.Session
 	err := s.withSession(r, open, func(sess *session) error {
-		ch, resumed = sess.link.channel, sess.Session
+		ch = sess.link.channel
+		resumed = sess.Session
 		return nil
 	})
 	if err != nil {
@@ -267,7 +270,8 @@ func (s *Sender) addSession(r route, spare *link, opened turn.Session) error {
 	if _, err := s.append(u); err != nil {
 		return err
 	}
-	spare.opened, spare.used = true, true
+	spare.opened = true
+	spare.used = true
 	s.caller.findSession(opened.Nonce[:]).link = spare
 	return nil
 }

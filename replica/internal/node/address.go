@@ -59,7 +59,8 @@ func (n *Node) resolveAddresses(clients, peers net.Addr) error {
 	if errors.Is(err, errWildcard) {
 		host, _, _ := net.SplitHostPort(n.addr)
 		_, port, _ := net.SplitHostPort(n.peerAddr)
-		n.peerAddr, err = net.JoinHostPort(host, port), nil
+		n.peerAddr = net.JoinHostPort(host, port)
+		err = nil
 	}
 	if err != nil {
 		return fmt.Errorf("replica: peer listener: %w; use replica.WithAdvertisePeerAddr", err)

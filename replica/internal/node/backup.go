@@ -191,8 +191,10 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 	var welcome *pb.ReplicateWelcome
 	var start *pb.EpochStart
 	states := make(chan *joinState, 1)
-	failed := make(chan error, 2)                  // one slot for each goroutine below
-	stateCtx, stop := ctx, context.CancelFunc(nil) // replaced when the transfer starts
+	failed := make(chan error, 2) // one slot for each goroutine below
+	// replaced when the transfer starts
+	stateCtx := ctx
+	stop := context.CancelFunc(nil)
 	responses := make(chan *pb.ReplicateResponse)
 	go func() {
 		for {
@@ -217,7 +219,8 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			if resp.GetWelcome() == nil || welcome != nil {
 				continue
 			}
-			welcome, start = resp.GetWelcome(), resp.GetEpochStart()
+			welcome = resp.GetWelcome()
+			start = resp.GetEpochStart()
 			if is := welcome.GetIncarnation(); is != 0 && is != u.Primary.Incarnation {
 				return errPrimaryRestarted // otherwise this replica would mistake the new process for the old primary
 			}

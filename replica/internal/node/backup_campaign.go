@@ -41,7 +41,9 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 	}()
 	c := &campaign{in: in, ctx: ctx, began: in.n.clock(), hung: errors.Is(cause, errHeartbeatTimeout),
 		result: electionResult{suspected: time.Now(), reason: in.describeLoss(cause)}}
-	c.Self, c.Epoch, c.View = in.registration().Replica(), uint64(epoch), in.m.View()
+	c.Self = in.registration().Replica()
+	c.Epoch = uint64(epoch)
+	c.View = in.m.View()
 	for first := true; ; first = false {
 		if err := in.m.UpdateCandidate(&c.Candidate); err != nil {
 			return nil, err
@@ -72,7 +74,8 @@ func (c *campaign) pause(cause error) error {
 func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error) {
 	in := c.in
 	known := in.m.View()
-	known.Primary, known.Epoch = c.Acknowledged, c.AcknowledgedEpoch
+	known.Primary = c.Acknowledged
+	known.Epoch = c.AcknowledgedEpoch
 	switch action {
 	case lifecycle.PingAcknowledged:
 		c.suspicion = in.m.Suspect(c.Acknowledged)
@@ -81,7 +84,8 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 		} else {
 			c.suspicion.Probe(math.MaxInt)
 		}
-		if c.AcknowledgedPing = in.pingPrimary(c.ctx, known); c.AcknowledgedPing == lifecycle.PingAnswered {
+		c.AcknowledgedPing = in.pingPrimary(c.ctx, known)
+		if c.AcknowledgedPing == lifecycle.PingAnswered {
 			c.suspicion.ResetWait()
 		}
 	case lifecycle.ReadRecord:
@@ -95,7 +99,8 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 			return false, err
 		}
 		in.m.ObserveView(view)
-		c.View, c.Read = view, true
+		c.View = view
+		c.Read = true
 	case lifecycle.PingRecorded:
 		c.RecordedPing = in.pingPrimary(c.ctx, c.View)
 	case lifecycle.ReplayLog:
@@ -107,7 +112,8 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 		c.Yielded = !in.m.AwaitEpoch(ctx, orderstate.Epoch(c.View.Epoch)+1)
 		return c.Yielded, nil
 	case lifecycle.PollPeers:
-		c.Peers, c.Polled = in.poll(c.ctx, in.preVoteQuery(c.View.Epoch), c.Voters()...), true
+		c.Peers = in.poll(c.ctx, in.preVoteQuery(c.View.Epoch), c.Voters()...)
+		c.Polled = true
 		if c.Verdict() != lifecycle.Vetoed {
 			c.Clients = c.suspicion.ContinueWait()
 		}
@@ -130,12 +136,14 @@ func (c *campaign) awaitClients() {
 	}
 	ctx, cancel := context.WithTimeout(c.ctx, timeout)
 	defer cancel()
-	c.Clients, c.Listened = c.suspicion.AwaitWitnesses(ctx, c.PreVote), true
+	c.Clients = c.suspicion.AwaitWitnesses(ctx, c.PreVote)
+	c.Listened = true
 }
 
 // finish performs the action that ends the attempt.
 func (c *campaign) finish(action lifecycle.CandidateAction, reason string) (*electionResult, error) {
-	in, epoch := c.in, orderstate.Epoch(c.Epoch)
+	in := c.in
+	epoch := orderstate.Epoch(c.Epoch)
 	switch action {
 	case lifecycle.TakeOver:
 		return in.electionOutcome(epoch, c.result)
@@ -178,7 +186,8 @@ func (c *campaign) abstain() error {
 
 // elect asks the store for the primary role.
 func (c *campaign) elect() (*electionResult, error) {
-	in, view := c.in, c.View
+	in := c.in
+	view := c.View
 	if c.Verdict() == lifecycle.Unopposed {
 		in.log.RateLimited(in.n.clock(), slog.LevelInfo,
 			"campaigning without witnesses: too few peers and clients confirmed the primary's failure in time",
@@ -239,8 +248,11 @@ func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e electionResult)
 				return nil, in.pauseBeforeRetry(epoch, nil)
 			}
 			in.m.RecordStoreRead(began, nil)
-			e.Epoch, e.View = orderstate.Epoch(view.Epoch), view
-			e.ReadAt, e.ObservedAt, e.at = began, in.n.clock(), time.Now()
+			e.Epoch = orderstate.Epoch(view.Epoch)
+			e.View = view
+			e.ReadAt = began
+			e.ObservedAt = in.n.clock()
+			e.at = time.Now()
 			return &e, nil
 		}
 		if err := in.pauseBeforeRetry(epoch, err); err != nil {

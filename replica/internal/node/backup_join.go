@@ -155,7 +155,9 @@ func (j *joinAttempts) record(joined bool, cause error) int {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if joined {
-		j.failed, j.cause, j.avoid = 0, "", ""
+		j.failed = 0
+		j.cause = ""
+		j.avoid = ""
 		return 0
 	}
 	j.failed++

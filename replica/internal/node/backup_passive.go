@@ -21,7 +21,8 @@ func (in *incarnation) refreshLoop() {
 			continue
 		}
 		took, err := in.refresh(donor, req)
-		if avoid = ""; err != nil && in.ctx.Err() == nil {
+		avoid = ""
+		if err != nil && in.ctx.Err() == nil {
 			avoid = donor.Name
 			in.log.Info("cannot refresh checkpoint from peer", "from", donor.Member.String(), "err", err)
 		}

@@ -61,7 +61,8 @@ func (in *incarnation) resync() (replaced bool, err error) {
 		if r, err = in.m.BeginResync(); err != nil {
 			break
 		}
-		if replaced = r.Replace; replaced {
+		replaced = r.Replace
+		if replaced {
 			err = in.replaceState(r)
 		} else {
 			equal, err = in.compareState(r)
@@ -85,7 +86,8 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	k, equal := orderstate.OrderNum(resp.GetOrderNum()), resp.GetEqual()
+	k := orderstate.OrderNum(resp.GetOrderNum())
+	equal = resp.GetEqual()
 	r.Compared(k, equal)
 	if equal {
 		in.log.RateLimited(in.n.clock(), slog.LevelWarn,

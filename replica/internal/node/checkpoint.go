@@ -62,7 +62,8 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 	confirmation, cancel := context.WithTimeout(ctx, in.m.Timeouts().Step())
 	defer cancel()
 	err = state.AwaitConfirmed(confirmation)
-	if end(); err != nil {
+	end()
+	if err != nil {
 		_ = state.Write(io.Discard)
 		return err
 	}
@@ -110,7 +111,8 @@ func (in *incarnation) checkpointLoop() {
 		full := false
 		if now := in.n.clock(); now >= nextFullCheck && in.isDiskFull() {
 			in.log.Warn("journal disk is full; writing a checkpoint to free space")
-			full, nextFullCheck = true, now+time.Second
+			full = true
+			nextFullCheck = now + time.Second
 		}
 		began := in.n.clock()
 		if !in.m.HasLog() {
@@ -124,7 +126,8 @@ func (in *incarnation) checkpointLoop() {
 			in.log.Warn("cannot write checkpoint", "err", err)
 		}
 		in.m.EndCheckpoint()
-		since, cost = in.n.clock(), in.n.clock()-began
+		since = in.n.clock()
+		cost = in.n.clock() - began
 		if primary := in.m.ServingPrimary(); primary != nil && !yielded && in.isDiskFull() {
 			yielded = true
 			in.handOverOnFullDisk(primary)

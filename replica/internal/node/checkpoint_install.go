@@ -71,7 +71,8 @@ func (in *incarnation) install(
 	if err != nil {
 		return nil, err
 	}
-	if in.m.SetCheckpointSize(c.Size()); !isCold {
+	in.m.SetCheckpointSize(c.Size())
+	if !isCold {
 		return nil, nil
 	}
 	return s.Detach(), nil
@@ -114,7 +115,8 @@ func (in *incarnation) restoreAtEntry(
 	var failure error
 	err := r.AtEntry(ctx, orderstate.OrderNum(h.GetExecuted()), func() {
 		for differences := in.machine.Baseline(); in.ctx.Err() == nil; {
-			if failure = restore(in.ctx); failure == nil {
+			failure = restore(in.ctx)
+			if failure == nil {
 				if rows := differences(); rows != "" {
 					r.NameRows(rows)
 				}
@@ -159,7 +161,8 @@ func (in *incarnation) installJournal(
 			return err
 		}
 		for record, err := range s.Log {
-			if how.timer.Reset(); err == nil {
+			how.timer.Reset()
+			if err == nil {
 				err = rec.ReplayRecord(record)
 			}
 			if err != nil {

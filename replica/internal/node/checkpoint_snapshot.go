@@ -21,7 +21,8 @@ func (n *Node) SaveSnapshot(ctx context.Context, abortStreams bool, w io.Writer)
 	if in == nil {
 		return ErrNotRunning
 	}
-	options, primary := member.CaptureOptions{Streams: member.AwaitStreams}, in.m.ServingPrimary()
+	options := member.CaptureOptions{Streams: member.AwaitStreams}
+	primary := in.m.ServingPrimary()
 	if primary != nil {
 		options.Epoch = primary.Epoch
 	} else if err := in.m.ExecuteLastCopy(ctx); err != nil {
@@ -31,7 +32,8 @@ func (n *Node) SaveSnapshot(ctx context.Context, abortStreams bool, w io.Writer)
 	switch blocked := 0; {
 	case !abortStreams:
 		options.OnBlocked = func(method string) error {
-			if blocked++; blocked < maxBlockedSeconds {
+			blocked++
+			if blocked < maxBlockedSeconds {
 				return nil
 			}
 			return fmt.Errorf("replica: save snapshot: an open stream of %s cannot be saved; "+

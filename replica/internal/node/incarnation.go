@@ -85,7 +85,8 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	in.m.SetStateQuota(n.config.stateQuota())
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)
-	in.machine.Verify, in.machine.OnExecuted = in.m.Verify, in.m.NotifyExecuted
+	in.machine.Verify = in.m.Verify
+	in.machine.OnExecuted = in.m.NotifyExecuted
 	in.machine.OnRefused = func() { n.stats.Rejections[admission.Quota].Add(1) }
 	in.machine.SetBarrier(func() { in.m.RunTime() }) // acquires the member's mutex
 	in.machine.OrderResume = in.m.OrderResume

@@ -79,7 +79,8 @@ func (in *incarnation) resetJournal(c journal.CheckpointWriter, w *pb.ReplicateW
 	if err := in.setAsideIfAhead(d); err != nil {
 		return err
 	}
-	j, owner := in.n.config.Journal, in.owner(w.GetGroup(), w.GetSecret())
+	j := in.n.config.Journal
+	owner := in.owner(w.GetGroup(), w.GetSecret())
 	former, retained := in.retainedIncarnation()
 	return journalIO(in.ctx, func() error {
 		if !retained {
@@ -111,7 +112,8 @@ func (in *incarnation) startJournal() {
 // without retained members knows that their journals also hold every acknowledged entry.
 func (in *incarnation) raiseDurability() {
 	for in.awaitTick(time.Second) == nil {
-		view, primary := in.m.View(), in.m.ServingPrimary()
+		view := in.m.View()
+		primary := in.m.ServingPrimary()
 		d := view.CommonDurability()
 		if d == view.Group.Durability || primary == nil || view.Epoch != uint64(primary.Epoch) ||
 			in.hasJournalFailed() || len(in.m.Status().Retained) > 0 {
@@ -261,7 +263,8 @@ type divergence struct {
 
 // compareJournal compares a journal with the history of the primary that sent start.
 func compareJournal(log *wal.Log, start *pb.EpochStart) (d divergence) {
-	if d.unknown = log.Err; d.unknown == nil && !log.IsEmpty() {
+	d.unknown = log.Err
+	if d.unknown == nil && !log.IsEmpty() {
 		d.last = log.Last
 		d.entries, d.unknown = orderstate.CountDiverged(log.Starts, log.Last, wire.StartsFromProto(start.GetEarlier()))
 		d.stable = log.Stable > log.Last-orderstate.OrderNum(d.entries)

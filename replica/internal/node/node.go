@@ -121,7 +121,9 @@ func New(ctx context.Context, c Config) *Node {
 	if test := replay.FromContext(ctx); test != nil {
 		n.app.SetHooks(test)
 	}
-	c.Server.Service, c.Server.Group, c.Server.Directory = c.Service, c.Group, n.directory
+	c.Server.Service = c.Service
+	c.Server.Group = c.Group
+	c.Server.Directory = n.directory
 	if c.StockClients {
 		n.forwarder = n.newForwarder()
 		c.Server.Forwarder = n.forwarder

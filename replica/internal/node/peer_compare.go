@@ -62,7 +62,8 @@ func (p *peerServer) RequestComparison(
 	if err != nil {
 		return nil, err
 	}
-	in, primary := p.n.current(), m.ServingPrimary()
+	in := p.n.current()
+	primary := m.ServingPrimary()
 	if in.m != m || primary == nil || uint64(primary.Epoch) != req.GetEpoch() {
 		return nil, frontend.StatusOf(member.ErrNotPrimary)
 	}
@@ -107,7 +108,8 @@ func (in *incarnation) compare(
 	if err != nil {
 		return nil, err
 	}
-	if req.OrderNum = uint64(sample.Executed); c.requested {
+	req.OrderNum = uint64(sample.Executed)
+	if c.requested {
 		req.Digest = new(sample.Digest)
 	}
 	var hashing sync.WaitGroup
@@ -115,7 +117,8 @@ func (in *incarnation) compare(
 		hashing.Go(func() { b.exchange(req) })
 	}
 	sums, err := sample.Sums(progressWriter(ctx.Err))
-	if hashing.Wait(); err != nil {
+	hashing.Wait()
+	if err != nil {
 		return nil, err
 	}
 	resp := &pb.CompareResponse{OrderNum: req.OrderNum}
@@ -155,7 +158,8 @@ func (in *incarnation) pauseBackups(
 			ctx, cancel := context.WithCancel(ctx)
 			defer time.AfterFunc(2*in.m.Timeouts().Step(), cancel).Stop() // the others are paused meanwhile
 			peer, err := in.peers.Client(r.PeerAddr)
-			if b.err = err; err == nil {
+			b.err = err
+			if err == nil {
 				b.stream, b.err = peer.HashState(ctx)
 			}
 			b.exchange(&pb.HashStateRequest{Group: in.m.Group(), Epoch: uint64(e)})
@@ -177,7 +181,8 @@ func (b *comparedBackup) exchange(req *pb.HashStateRequest) {
 
 // result compares the backup's hashes with the primary's.
 func (b *comparedBackup) result(reads executor.ReadCalls, want [][]byte) *pb.ComparedBackup {
-	result, got := &pb.ComparedBackup{Name: b.name}, b.last.GetSums()
+	result := &pb.ComparedBackup{Name: b.name}
+	got := b.last.GetSums()
 	if b.err != nil {
 		result.Error = status.Convert(b.err).Message()
 		return result
@@ -236,7 +241,8 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 		return err
 	}
 	sums, sample, err := p.hashAt(ctx, m, pause, req)
-	if pause.End(); err != nil { // before the response, which may make this backup replace its state
+	pause.End()
+	if err != nil { // before the response, which may make this backup replace its state
 		return err
 	}
 	if err := stream.Send(&pb.HashStateResponse{Sums: sums}); err != nil || sample.Rows == nil || req.Digest != nil {
@@ -259,7 +265,8 @@ func (p *peerServer) hashAt(
 		return nil, executor.Sample{}, err
 	}
 	var sampleErr error
-	atEntry, requested := pause.Inspect, req.Digest != nil
+	atEntry := pause.Inspect
+	requested := req.Digest != nil
 	if requested {
 		atEntry = pause.AtEntry
 	}

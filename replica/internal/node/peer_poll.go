@@ -39,7 +39,8 @@ func (in *incarnation) poll(ctx context.Context, q peer.Query, replicas ...elect
 
 // toResponse converts the result from the address of a replica of the named group.
 func toResponse(group string, asked election.Replica, result peer.Result) lifecycle.Response {
-	p, err := result.Response, result.Err
+	p := result.Response
+	err := result.Err
 	switch {
 	case err != nil:
 	case p.GetGroupName() != group:
@@ -104,7 +105,8 @@ var hostID = sync.OnceValue(func() string {
 	namespace, nsErr := os.Readlink("/proc/self/ns/net")
 	if err != nil || nsErr != nil {
 		name, _ := os.Hostname()
-		boot, namespace = []byte(name), ""
+		boot = []byte(name)
+		namespace = ""
 	}
 	sum := sha256.Sum256(append(boot, namespace...))
 	return hex.EncodeToString(sum[:8])

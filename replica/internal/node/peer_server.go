@@ -70,7 +70,8 @@ func (p *peerServer) PreVote(ctx context.Context, req *pb.PreVoteRequest) (*pb.P
 		req.GetRecipient() == in.self.Incarnation {
 		resp.SuccessorUnreachable = !in.reaches(ctx, successor)
 	}
-	resp.GroupName, resp.PreviousGeneration = in.n.group, generation
+	resp.GroupName = in.n.group
+	resp.PreviousGeneration = generation
 	return resp, nil
 }
 
@@ -145,7 +146,8 @@ func (p *peerServer) FetchLog(req *pb.FetchLogRequest, stream grpc.ServerStreami
 	if _, err := p.memberOf(req.GetGroup()); err != nil {
 		return err
 	}
-	in, from := p.n.current(), orderstate.OrderNum(req.GetFrom())
+	in := p.n.current()
+	from := orderstate.OrderNum(req.GetFrom())
 	if !in.m.JournalHas(from) {
 		return status.Errorf(codes.FailedPrecondition, "understudy: entry %d is not in this replica's journal", from)
 	}

@@ -22,7 +22,8 @@ type primaryLoop struct {
 // returns member.ErrHandedOver if the incarnation continues as a backup. event is the start of the
 // epoch, for the timeline.
 func (p *primaryLoop) run(event *pb.Event, report Failover) error {
-	readDue, checkDue := make(chan struct{}, 1), make(chan struct{}, 1)
+	readDue := make(chan struct{}, 1)
+	checkDue := make(chan struct{}, 1)
 	p.in.spawn(func() { p.leaseLoop(readDue) })
 	p.in.spawn(func() { p.membershipLoop(checkDue) })
 	p.in.spawn(p.nullMessageLoop)
@@ -40,8 +41,11 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	}
 	p.primary.RecordStart(event, report.SuspectedAt)
 	if report.Epoch != 0 {
-		report.FirstOrderNum, report.ServingAt = uint64(first), time.Now()
-		report.Replayed, report.Restore, report.Replay = before.Turns, before.Restore, before.Replay
+		report.FirstOrderNum = uint64(first)
+		report.ServingAt = time.Now()
+		report.Replayed = before.Turns
+		report.Restore = before.Restore
+		report.Replay = before.Replay
 		p.in.log.Info("took over", "from", report.From, "epoch", report.Epoch, "first_order_num", report.FirstOrderNum,
 			"election", report.ElectedAt.Sub(report.SuspectedAt), "takeover", report.ServingAt.Sub(report.ElectedAt),
 			"replayed", before.Turns, "restore", before.Restore, "replay", before.Replay)

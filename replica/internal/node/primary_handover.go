@@ -83,7 +83,8 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 
 // pingSuccessors makes every member ping the named backup, or all backups if name is empty.
 func (p *primaryLoop) pingSuccessors(ctx context.Context, name string) membership.Pings {
-	backups, pings := p.primary.Backups.InSyncBackups(), membership.Pings{}
+	backups := p.primary.Backups.InSyncBackups()
+	pings := membership.Pings{}
 	var all sync.WaitGroup
 	var mu sync.Mutex
 	for _, to := range backups {
@@ -136,7 +137,8 @@ func (in *incarnation) askAboutSuccessor(ctx context.Context, m election.Member,
 		return nil
 	}
 	q := peer.Query{Request: in.m.PreVoteRequest(0), Timeout: 2 * in.m.Timeouts().Step()} // m may wait one step
-	q.Request.Successor, q.Request.Recipient = successor, m.Incarnation
+	q.Request.Successor = successor
+	q.Request.Recipient = m.Incarnation
 	return in.peers.Poll(ctx, q, r.PeerAddr)[r.PeerAddr].Response
 }
 
@@ -159,11 +161,13 @@ func (p *primaryLoop) blockedClientsLoop() {
 			timer := time.AfterFunc(p.in.m.Timeouts().Stall(), func() { cancel(context.DeadlineExceeded) })
 			err = p.handOver(ctx, name, election.Group{})
 			timer.Stop()
-			if cancel(nil); err == nil {
+			cancel(nil)
+			if err == nil {
 				return
 			}
 		}
-		if p.primary.RecordRefusal(err); err != nil {
+		p.primary.RecordRefusal(err)
+		if err != nil {
 			closedWithin(p.in.m.Timeouts().Lease(), p.primary.Ctx.Done())
 		}
 	}

@@ -64,7 +64,8 @@ func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 // rolled-back store could still name it. Any successor is an in-sync replica, so the lease is
 // renewed only after each of those has reported its store version or is no longer registered.
 func (p *primaryLoop) renewLease() bool {
-	start, known := p.in.n.clock(), p.in.n.store.Known()
+	start := p.in.n.clock()
+	known := p.in.n.store.Known()
 	current, e, err := p.in.readPrimaryKey(p.primary.Ctx)
 	if err != nil {
 		return false

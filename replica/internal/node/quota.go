@@ -19,14 +19,17 @@ type quotaWatch struct {
 }
 
 func (w *quotaWatch) tick() {
-	if w.ticks++; w.ticks%quotaReadTicks == 0 {
+	w.ticks++
+	if w.ticks%quotaReadTicks == 0 {
 		w.in.n.RefreshStateQuota()
 	}
 	switch s := w.in.machine.State(); {
 	case !quota.IsNearlyFull(s.Bytes+s.Bytes/16, s.Quota):
-		w.warned, w.full = false, false
+		w.warned = false
+		w.full = false
 	case s.Enforced && s.Bytes >= s.Quota && !w.full:
-		w.warned, w.full = true, true
+		w.warned = true
+		w.full = true
 		w.in.log.Error("state has reached its memory quota; refusing calls that grow it", "bytes", s.Bytes,
 			"quota", s.Quota)
 	case quota.IsNearlyFull(s.Bytes, s.Quota) && !w.warned:

@@ -61,7 +61,8 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 	rec.Staleness = member.Staleness{Copied: log.Copied, Behind: in.n.behind}
 	rec.Start(state)
 	in.feedPrefix(rec, log)
-	in.recovery, in.recoveredFrom = rec, of.Incarnation
+	in.recovery = rec
+	in.recoveredFrom = of.Incarnation
 	in.log.Info("recovered state from journal", "previous_incarnation", of.String(),
 		"duration", in.n.clock()-began)
 	return nil

@@ -39,7 +39,8 @@ type crashHistory struct {
 func loadCrashHistory(j journal.Journal, now time.Time) *crashHistory {
 	h := new(crashHistory)
 	h.horizon.Store(now.UnixMicro())
-	if h.recorder, _ = j.(journal.CrashRecorder); h.recorder == nil {
+	h.recorder, _ = j.(journal.CrashRecorder)
+	if h.recorder == nil {
 		return h
 	}
 	var e PoisonEntry

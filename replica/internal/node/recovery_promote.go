@@ -16,7 +16,8 @@ import (
 
 // Promote lifts the quarantine and makes this node the primary.
 func (n *Node) Promote(ctx context.Context, force bool) error {
-	in, reason := n.current(), n.quarantine.Reason()
+	in := n.current()
+	reason := n.quarantine.Reason()
 	if in != nil && !in.m.Standing().MayDefineState() {
 		return membership.IneligibleError{Standing: in.m.Standing()}
 	}

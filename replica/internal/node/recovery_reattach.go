@@ -97,7 +97,8 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	if previous, err = in.m.Fence(ctx, generation); err != nil {
 		return 0, err
 	}
-	view, q := in.m.View(), in.versionQuery(in.m.Timeouts().Step())
+	view := in.m.View()
+	q := in.versionQuery(in.m.Timeouts().Step())
 	q.Request.FenceGeneration = generation
 	responses := in.poll(ctx, q, in.others(r.stale.Replicas, view.Addressable())...)
 	members, err := r.updateClaim()

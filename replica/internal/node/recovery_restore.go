@@ -42,7 +42,8 @@ func (n *Node) nextPlan() *startPlan {
 // restartWith ends the current incarnation, which must be waiting for the given group, and waits
 // until the next ones have carried out p. It ignores ctx from then on, because they use p.source.
 func (n *Node) restartWith(ctx context.Context, group uint64, p *startPlan) error {
-	p.result, p.WithoutAny = make(chan error, 1), n.config.AcceptDataLoss
+	p.result = make(chan error, 1)
+	p.WithoutAny = n.config.AcceptDataLoss
 	for {
 		in := n.current()
 		err := in.submit(ctx, group, p)

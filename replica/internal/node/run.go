@@ -85,7 +85,8 @@ func (in *incarnation) watchStore() {
 	self := election.Replica{Member: in.self, RecoveredFrom: in.recoveredFrom}
 	for view := range in.n.store.Watch(in.ctx) {
 		in.guard.update(view)
-		if in.m.ObserveView(view); lifecycle.RecoveryIsSuperseded(in.m.View(), self) {
+		in.m.ObserveView(view)
+		if lifecycle.RecoveryIsSuperseded(in.m.View(), self) {
 			in.end(errRecoverySuperseded)
 		}
 	}
@@ -122,7 +123,8 @@ func (in *incarnation) executeLoop() {
 // replace, or 0. It returns nil if this replica should continue as a backup, because another one
 // created the group first or after a handover.
 func (in *incarnation) bootstrap(view election.State, old uint64) error {
-	secret, id := newSecret(), randomID()
+	secret := newSecret()
+	id := randomID()
 	group := election.Group{ID: id, Protocol: in.n.config.Protocol, Level: in.n.config.Level.String(),
 		Durability: durabilityOf(in.n.config.Journal), Recovered: in.n.recovered != nil,
 		FailureTimeout: in.n.config.FailureTimeout, MinInSync: in.n.config.MinInSync,
@@ -146,7 +148,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		case readErr != nil:
 			return readErr
 		case view.Group.ID == id:
-			epoch, err = view.Epoch, nil
+			epoch = view.Epoch
+			err = nil
 		case view.Group.IsZero(), view.Group.ID == old: // retry, since the first Create may still commit
 			if err := in.pause(member.PollInterval); err != nil {
 				return err

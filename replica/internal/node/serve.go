@@ -21,9 +21,11 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	ctx, stop := context.WithCancelCause(parent)
 	defer stop(errStopped)
 	n.mu.Lock()
-	before, stoppedEarly := n.serving, n.stoppedEarly
+	before := n.serving
+	stoppedEarly := n.stoppedEarly
 	if !before && !stoppedEarly {
-		n.serving, n.stop = true, stop
+		n.serving = true
+		n.stop = stop
 		n.Server.CloseRegistration(stop)
 	}
 	n.mu.Unlock()
@@ -63,7 +65,8 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	peerServer := newPeerServer(n)
 	health := n.reportHealth()
 	defer health.end()
-	peersServed, served := make(chan error, 1), make(chan error, 1)
+	peersServed := make(chan error, 1)
+	served := make(chan error, 1)
 	go n.watchShards()
 	lis, stopForwarding := n.startForwarding(lis)
 	notifier := newNotifyListener(lis)

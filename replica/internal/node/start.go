@@ -41,7 +41,9 @@ func (in *incarnation) newStarter(plan lifecycle.Plan) (s *starter, err error) {
 
 // observe polls the replicas that matter in view, and returns the updated inputs.
 func (s *starter) observe(view election.State) lifecycle.Start {
-	s.View, s.Standing, s.Timeouts = view, s.in.m.Standing(), s.in.m.Timeouts()
+	s.View = view
+	s.Standing = s.in.m.Standing()
+	s.Timeouts = s.in.m.Timeouts()
 	s.Poll = s.in.poll(s.in.ctx, identityQuery(s.Timeouts.Step()), s.ToPoll()...)
 	return s.Start
 }
@@ -59,7 +61,8 @@ func (s *starter) decide() (step lifecycle.StartStep, err error) {
 		case err != nil:
 			return step, err
 		default:
-			if step = s.observe(view).Next(); step.Action != lifecycle.StartWait {
+			step = s.observe(view).Next()
+			if step.Action != lifecycle.StartWait {
 				return step, s.report(step)
 			}
 			in.startReason.Store(new(step.Reason))

@@ -63,19 +63,25 @@ type PoisonEntry struct {
 // Status returns the node's current status.
 func (n *Node) Status() Status {
 	s := Status{NotReadyReason: n.notReadyReason(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
-	s.Timeline, s.BlockedKeys = n.timeline.Load(), n.app.BlockedKeys()
-	s.Shard, s.Certificate = n.app.ShardStatus(), n.peerAuth.Certificate()
+	s.Timeline = n.timeline.Load()
+	s.BlockedKeys = n.app.BlockedKeys()
+	s.Shard = n.app.ShardStatus()
+	s.Certificate = n.peerAuth.Certificate()
 	s.Timers = n.timers.Status()
 	s.Migrations = n.migrations.Status(n.app)
 	if f := n.failover.Load(); f != nil {
 		s.LastFailover = *f
 	}
 	if in := n.current(); in == nil {
-		s.Role, s.Memory = member.RoleJoining, budget.New(n.config.MemoryLimit)
+		s.Role = member.RoleJoining
+		s.Memory = budget.New(n.config.MemoryLimit)
 		s.Standing = membership.NeverPrimary.If(n.config.NeverPrimary)
 	} else {
-		s.Status, s.Executed, s.Memory = in.m.Status(), in.machine.Executed(), in.memory
-		s.FetchedBytes, s.State = in.stager.Fetched.Load(), in.machine.State()
+		s.Status = in.m.Status()
+		s.Executed = in.machine.Executed()
+		s.Memory = in.memory
+		s.FetchedBytes = in.stager.Fetched.Load()
+		s.State = in.machine.State()
 		s.Users = in.machine.Ledger.Balances()
 		s.Ordered = max(s.Ordered, s.Executed) // Executed was read later
 		if e := in.guard.delayed.Load(); e != nil {

@@ -16,8 +16,11 @@ import (
 // graceful stop that has already begun.
 func (n *Node) Stop(ctx context.Context) error {
 	n.mu.Lock()
-	stop, serving, stoppedEarly := n.stop, n.serving, n.stoppedEarly
-	n.stoppedEarly, n.stopCtx = n.stoppedEarly || !serving, ctx
+	stop := n.stop
+	serving := n.serving
+	stoppedEarly := n.stoppedEarly
+	n.stoppedEarly = n.stoppedEarly || !serving
+	n.stopCtx = ctx
 	n.mu.Unlock()
 	if !serving {
 		if !stoppedEarly {

@@ -55,7 +55,8 @@ func (n *Node) directory(ctx context.Context, name string) frontend.Directory {
 	service := n.directory(ctx, n.config.Service)
 	view, _ := service.Latest()
 	if !slices.Contains(view.ShardMap.Groups, name) { // the client may have a later map
-		if view, _ = service.Read(ctx); !slices.Contains(view.ShardMap.Groups, name) {
+		view, _ = service.Read(ctx)
+		if !slices.Contains(view.ShardMap.Groups, name) {
 			return nil
 		}
 	}

@@ -73,7 +73,8 @@ var errNameLost = errors.New("replica: another process has registered this repli
 // setRegistration records reg. If another process takes the name, as it can while the registration
 // has expired, the incarnation takes it back or ends.
 func (in *incarnation) setRegistration(reg election.Registration) {
-	if in.reg.Store(&reg); in.ctx.Err() != nil {
+	in.reg.Store(&reg)
+	if in.ctx.Err() != nil {
 		in.deregister() // close may have missed reg
 	}
 	in.spawn(func() {

@@ -47,7 +47,8 @@ func (s *storeRepairer) poll() {
 func (s *storeRepairer) repair() error {
 	ctx, cancel := context.WithTimeout(s.primary.Ctx, repairTimeout)
 	defer cancel()
-	store, view := s.in.n.store, s.in.m.View()
+	store := s.in.n.store
+	view := s.in.m.View()
 	stale, err := store.Election.Read(ctx)
 	if err != nil {
 		return err
@@ -82,7 +83,8 @@ func (s *storeRepairer) repair() error {
 // reads of the store it asks the other replicas first: an election and a rollback that both fall
 // into the gap leave no trace in the store. Without a gap it does not wait.
 func (p *primaryLoop) checkEpoch() error {
-	in, e := p.in, uint64(p.primary.Epoch)
+	in := p.in
+	e := uint64(p.primary.Epoch)
 	if p.primary.HasRecentGap() {
 		in.poll(p.primary.Ctx, in.versionQuery(in.m.PreVoteTimeout()), in.others(in.m.View().Addressable())...)
 	}

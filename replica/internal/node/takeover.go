@@ -47,14 +47,16 @@ func (in *incarnation) takeOver(e electionResult) error {
 // prepareOrEvict sends Prepare to an in-sync peer until it responds, and performs the actions of
 // lifecycle.PeerWait in between.
 func (to *takeover) prepareOrEvict(m election.Member) {
-	in, warned := to.in, false
+	in := to.in
+	warned := false
 	for began := in.m.RunTime(); in.ctx.Err() == nil; {
 		err := to.prepare(m)
 		if err == nil {
 			return
 		}
 		w := to.t.PeerWait(m)
-		w.Behind, w.Waited = errors.Is(err, member.ErrPeerBehind), in.m.RunTime()-began
+		w.Behind = errors.Is(err, member.ErrPeerBehind)
+		w.Waited = in.m.RunTime() - began
 		if w.Waited > w.Timeouts.Recovery() && w.Timeout() > w.Waited && !warned {
 			warned = true
 			in.log.Warn("waiting for an in-sync replica whose journal may be newer", "peer", m.String(), "err", err)
@@ -63,7 +65,8 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 		case next.IsZero():
 			return
 		case next != m:
-			m, began = next, in.m.RunTime()
+			m = next
+			began = in.m.RunTime()
 		case in.pauseBeforeRetry(to.epoch, nil) != nil:
 			return
 		}

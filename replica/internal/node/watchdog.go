@@ -37,10 +37,12 @@ func (in *incarnation) watchdog() {
 			in.m.AnnounceSlowHandler(slow.method)
 		}
 		if slow != previous {
-			previous, blocked = slow, 0
+			previous = slow
+			blocked = 0
 			in.stuck.Store(nil)
 		}
-		if blocked += slowTurnThreshold; slow.blocksAll && blocked == stuckTurnThreshold {
+		blocked += slowTurnThreshold
+		if slow.blocksAll && blocked == stuckTurnThreshold {
 			in.stuck.Store(new(fmt.Sprintf("a handler is stuck in %s; its stack is in the log", slow.method)))
 			in.log.Error("handler is stuck; failing readiness", "method", slow.method,
 				"stack", executor.HandlerStacks())

@@ -39,7 +39,8 @@ func (p *Pool) Poll(ctx context.Context, q Query, addrs ...string) map[string]*R
 		results[addr] = r
 		wg.Go(func() {
 			var client pb.PeerClient
-			if client, r.Err = p.Client(addr); r.Err == nil {
+			client, r.Err = p.Client(addr)
+			if r.Err == nil {
 				r.Response, r.Err = client.PreVote(ctx, q.Request, grpc.WaitForReady(q.WaitForReady))
 			}
 		})

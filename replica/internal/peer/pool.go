@@ -172,7 +172,8 @@ func (c *peerConn) closeIfUnresponsive(ctx context.Context, began time.Duration)
 	if ctx.Err() == nil {
 		return
 	}
-	lastRead, now := time.Duration(c.lastRead.Load()), c.cfg.Clock()
+	lastRead := time.Duration(c.lastRead.Load())
+	now := c.cfg.Clock()
 	if conn := c.conn.Load(); conn != nil &&
 		(lastRead < now-c.cfg.Timeouts().Failure() || lastRead < began && now-began >= c.cfg.Timeouts().PreVote(0)) {
 		_ = (*conn).Close()

@@ -33,7 +33,8 @@ type authInfo struct {
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (c guardedCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	g, addr := c.guard, raw.RemoteAddr().String()
+	g := c.guard
+	addr := raw.RemoteAddr().String()
 	conn, info, err := c.TransportCredentials.ServerHandshake(raw)
 	if err != nil {
 		if !errors.Is(err, io.EOF) { // a TCP probe

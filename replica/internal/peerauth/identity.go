@@ -58,7 +58,9 @@ func (g *Guard) identify(info credentials.AuthInfo, addr string) identity {
 	tlsInfo, _ := info.(credentials.TLSInfo)
 	for _, chain := range tlsInfo.State.VerifiedChains {
 		if v := validityOf(chain); v.notAfter.After(id.notAfter) {
-			id.cert, id.name, id.validity = chain[0], nameOf(chain[0]), v
+			id.cert = chain[0]
+			id.name = nameOf(chain[0])
+			id.validity = v
 		}
 	}
 	id.role = g.roleOf(id.cert)

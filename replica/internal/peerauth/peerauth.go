@@ -50,7 +50,8 @@ type Guard struct {
 // New returns a Guard, which denies identities without a role unless Check finds otherwise.
 func New(c Config, log *logs.Logger, clock clock.Clock) *Guard {
 	if c.Server == nil {
-		c.Client, c.Server = insecure.NewCredentials(), insecure.NewCredentials()
+		c.Client = insecure.NewCredentials()
+		c.Server = insecure.NewCredentials()
 	}
 	if c.RoleOf == nil {
 		c.RoleOf = RoleFromUnit
@@ -84,7 +85,8 @@ func requiredRole(method string) Role {
 
 // authorize is a tap.ServerInHandle. It runs in the connection's reader, so it must not block.
 func (g *Guard) authorize(ctx context.Context, info *tap.Info) (context.Context, error) {
-	caller, method := callerOf(ctx), info.FullMethodName
+	caller := callerOf(ctx)
+	method := info.FullMethodName
 	required := requiredRole(method)
 	if !caller.role.includes(required) {
 		log := g.limitedLog(caller)

@@ -39,7 +39,8 @@ func methodsOf(services ...grpc.ServiceDesc) (names []string) {
 }
 
 func TestEachIdentityMayCallOnlyTheMethodsOfItsRole(t *testing.T) {
-	admin, statusOnly := methodsOf(pb.Admin_ServiceDesc), []string{pb.Admin_Status_FullMethodName}
+	admin := methodsOf(pb.Admin_ServiceDesc)
+	statusOnly := []string{pb.Admin_Status_FullMethodName}
 	all := append(methodsOf(pb.Admin_ServiceDesc, pb.Peer_ServiceDesc, pb.Connection_ServiceDesc, desc),
 		wire.ReadIndexMethod, "/unknown.Service/Status", "/understudy.v1.AdminX/Status")
 	withUnits := func(units ...string) func(*authority) *tls.Config {
@@ -137,7 +138,8 @@ func TestUnauthenticatedPeerPortNeedsConsent(t *testing.T) {
 		"RequireAnyClientCert": clientAuth(tls.RequireAnyClientCert),
 		"InsecureSkipVerify":   func(c *tls.Config) { c.InsecureSkipVerify = true },
 		"no client certificate": func(c *tls.Config) {
-			c.ClientAuth, c.GetClientCertificate = tls.VerifyClientCertIfGiven, nil
+			c.ClientAuth = tls.VerifyClientCertIfGiven
+			c.GetClientCertificate = nil
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -173,8 +175,10 @@ func TestUnverifiedCertificateIsDenied(t *testing.T) {
 		t.Run(auth.String(), func(t *testing.T) {
 			run(t, func(t *testing.T) {
 				ca := newAuthority(year)
-				config, forged := ca.replicaConfig("host"), newAuthority(year).replicaConfig("host")
-				config.ClientAuth, forged.RootCAs = auth, ca.pool
+				config := ca.replicaConfig("host")
+				forged := newAuthority(year).replicaConfig("host")
+				config.ClientAuth = auth
+				forged.RootCAs = ca.pool
 				config.RootCAs = newAuthority(year).pool
 				check := func(dial func(credentials.TransportCredentials) *grpc.ClientConn) {
 					err := invoke(t, dial(credentials.NewTLS(forged)), pb.Admin_SaveSnapshot_FullMethodName)
@@ -244,7 +248,8 @@ func TestAdminCallsAreLoggedWithTheirCaller(t *testing.T) {
 			if method == pb.Admin_Status_FullMethodName {
 				continue
 			}
-			_, _ = invoke(t, operator, method), invoke(t, observer, method)
+			_ = invoke(t, operator, method)
+			_ = invoke(t, observer, method)
 			for _, parts := range [][]string{
 				{"admin call started", "CN=ada", "role=operator"},
 				{"admin call ended", "CN=ada", "code="},
@@ -305,8 +310,10 @@ func TestAnonymousCallersCannotFloodTheLog(t *testing.T) {
 			config.ClientAuth = tls.VerifyClientCertIfGiven
 			return config
 		})
-		before, start := len(g.log.lines()), time.Now()
-		anonymous, forged := g.dialPeerPort(&tls.Config{RootCAs: ca.pool}), newAuthority(year).replicaConfig("eve")
+		before := len(g.log.lines())
+		start := time.Now()
+		anonymous := g.dialPeerPort(&tls.Config{RootCAs: ca.pool})
+		forged := newAuthority(year).replicaConfig("eve")
 		forged.RootCAs = ca.pool
 		for i := range 50 {
 			_ = invoke(t, anonymous, "/understudy.v1.Admin/"+strings.Repeat("x", 100*(50-i)))

@@ -57,7 +57,8 @@ func TestPeerRolesMapAndRevokeSPIFFEIDs(t *testing.T) {
 func TestReplicaWarnsBeforeItsCertificateExpires(t *testing.T) {
 	run(t, func(t *testing.T) {
 		const caLifetime, lifetime, warning = 12 * time.Minute, 7 * time.Minute, "expires soon"
-		start, ca := time.Now(), newAuthority(caLifetime)
+		start := time.Now()
+		ca := newAuthority(caLifetime)
 		var cert atomic.Pointer[tls.Certificate]
 		cert.Store(ca.issue("replica0", lifetime, replicaUnit))
 		g := newGroup(t, 1, func(string) *tls.Config { return ca.renewing(cert.Load) })

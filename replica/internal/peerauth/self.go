@@ -132,7 +132,8 @@ func (g *Guard) identifySelf(ctx context.Context, addr string) (asClient, asServ
 	if err := cmp.Or(err, ctx.Err()); err != nil {
 		return identity{}, identity{}, err
 	}
-	asClient, asServer = g.identify(seenByServer, addr), g.identify(seenByClient, addr)
+	asClient = g.identify(seenByServer, addr)
+	asServer = g.identify(seenByClient, addr)
 	if !asClient.isAnonymous() && !asServer.isAnonymous() {
 		g.own.Store(new(asClient.intersect(asServer.validity)))
 	}

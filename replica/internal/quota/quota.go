@@ -56,7 +56,8 @@ func (u Usage) Decide(h *History) (f Flags) {
 	if u.Records > RecordLimit(u.Quota) {
 		f |= TrimRecords
 	}
-	excess, reserve := u.Size+u.Expected-u.Quota, u.Quota/8
+	excess := u.Size + u.Expected - u.Quota
+	reserve := u.Quota / 8
 	if excess < 0 {
 		return f
 	}

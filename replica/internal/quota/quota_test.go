@@ -63,7 +63,8 @@ func TestHistoryFollowsRecentCalls(t *testing.T) {
 	if got := h.Expect(7); got != 7 {
 		t.Errorf("without calls: %d, want the size of the request", got)
 	}
-	if h.Observe(1<<20, false); h.Expect(7) != 1<<20 {
+	h.Observe(1<<20, false)
+	if h.Expect(7) != 1<<20 {
 		t.Errorf("after one call: %d, want its growth", h.Expect(7))
 	}
 	for range 500 {

@@ -24,8 +24,11 @@ const (
 // the text of an error may differ between releases.
 func Fail(t *pb.Timer, code uint32, nowUs int64, mayRetry bool) {
 	delay := min(minDelay<<min(t.GetAttempts(), maxAttempts), maxDelay)
-	t.Attempts, t.Code, t.DueUs = t.GetAttempts()+1, code, nowUs
-	if t.Dead = !mayRetry || t.GetAttempts() >= maxAttempts; !t.GetDead() {
+	t.Attempts = t.GetAttempts() + 1
+	t.Code = code
+	t.DueUs = nowUs
+	t.Dead = !mayRetry || t.GetAttempts() >= maxAttempts
+	if !t.GetDead() {
 		t.DueUs += delay.Microseconds()
 	}
 }

@@ -39,7 +39,8 @@ func SendLog(
 	from orderstate.OrderNum,
 ) error {
 	for record, err := range wal.Tail(c, from) {
-		if timer.Reset(); err == nil {
+		timer.Reset()
+		if err == nil {
 			err = stream.Send(&pb.FetchLogResponse{Record: record.Bytes})
 		}
 		if err != nil {

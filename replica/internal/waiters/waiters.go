@@ -94,7 +94,8 @@ func (t *Table) NewClient(notify func()) *Client {
 // Add makes the call with the given ID wait, in place of any earlier attempt. A writing attempt
 // must still hold its keys. Add returns a status if the waiter does not fit the caller's share.
 func (c *Client) Add(id uint64, a Attempt, caller *admission.Account) error {
-	t, key := c.table, queueKey{method: a.Method, slot: -1}
+	t := c.table
+	key := queueKey{method: a.Method, slot: -1}
 	if a.Reads != nil {
 		key.reads = a.Reads.Key()
 	}
@@ -137,7 +138,8 @@ func (c *Client) add(w *waiter, key queueKey, a Attempt, caller *admission.Accou
 		q.watch = t.db.Watch(a.Reads, &caller.Parked, func(changes int) { t.handleCommit(q, changes) })
 		t.queues[key] = q
 	}
-	w.queue, w.element = q, q.waiters.PushBack(w)
+	w.queue = q
+	w.element = q.waiters.PushBack(w)
 	w.expiry = time.AfterFunc(a.Timeout+expiryMargin, w.wakeUp)
 	return nil
 }
@@ -148,7 +150,8 @@ func (t *Table) handleCommit(q *queue, changes int) {
 	if q.readOnly && changes > 0 {
 		changes = q.waiters.Len()
 	}
-	if q.wake(changes); q.waiters.Len() == 0 || !q.watch.IsStale() {
+	q.wake(changes)
+	if q.waiters.Len() == 0 || !q.watch.IsStale() {
 		q.stopTimer()
 	} else if q.timer == nil {
 		t.wakeLater(q, 1)
@@ -164,7 +167,8 @@ func (t *Table) wakeLater(q *queue, n int) {
 		if q.timer != timer {
 			return
 		}
-		if q.wake(n); q.waiters.Len() > 0 {
+		q.wake(n)
+		if q.waiters.Len() > 0 {
 			t.wakeLater(q, 2*n)
 		}
 	})
@@ -205,11 +209,13 @@ func (w *waiter) wake() {
 
 func (w *waiter) leaveQueue() {
 	q := w.queue
-	if w.queue = nil; q == nil {
+	w.queue = nil
+	if q == nil {
 		return
 	}
 	w.expiry.Stop()
-	if q.waiters.Remove(w.element); q.waiters.Len() == 0 {
+	q.waiters.Remove(w.element)
+	if q.waiters.Len() == 0 {
 		q.watch.Stop()
 		q.stopTimer()
 		delete(w.client.table.queues, q.key)
@@ -271,7 +277,8 @@ func (c *Client) Close() {
 			c.remove(id)
 		}
 	}
-	c.waiting, c.woken = nil, nil
+	c.waiting = nil
+	c.woken = nil
 }
 
 // WakeMoved wakes the waiters that a change of the group's slots may affect.

@@ -67,7 +67,8 @@ func (w *Writer) IsFull() bool { return w.exceeds(3, 1.5) }
 // exceeds reports whether the log has reached both a multiple of the threshold for a small state
 // and a multiple of the one for a large state.
 func (w *Writer) exceeds(small, large float64) bool {
-	bytes, entries := float64(w.logged), float64(w.written.Last)-float64(w.checkpointAt)
+	bytes := float64(w.logged)
+	entries := float64(w.written.Last) - float64(w.checkpointAt)
 	return w.Enabled() && (bytes >= small*float64(w.limit/4) || entries >= small*checkpointEntries) &&
 		(bytes >= large*checkpointRatio*float64(w.checkpointSize) || entries >= large*float64(w.limit/entryMemory))
 }

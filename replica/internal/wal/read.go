@@ -82,7 +82,9 @@ func (l *Log) openCheckpoint(progress func()) error {
 	}
 	watched.progress = func() {} // Base may outlive the caller's timer
 	h := l.Base.Header
-	l.File, l.Starts, l.Last = file, wire.StartsFromProto(h.GetStarts()), orderstate.OrderNum(h.GetExecuted())
+	l.File = file
+	l.Starts = wire.StartsFromProto(h.GetStarts())
+	l.Last = orderstate.OrderNum(h.GetExecuted())
 	l.Stable = orderstate.OrderNum(h.GetStable())
 	return nil
 }
@@ -107,7 +109,8 @@ func (l *Log) Close() {
 	if l.File != nil {
 		_ = l.File.Close() // it was only read
 	}
-	l.Base, l.File = nil, nil
+	l.Base = nil
+	l.File = nil
 }
 
 // Tail iterates over the records of c that a peer needs to continue its log at entry from. A

@@ -76,7 +76,8 @@ func entriesPerRecord(h *orderstate.History, entries []orderstate.Ordered) int {
 	bytes := 0
 	for i, o := range entries {
 		msg, _ := h.Lookup(o.Message())
-		if bytes += msg.Size; bytes > maxRecordBytes && i > 0 {
+		bytes += msg.Size
+		if bytes > maxRecordBytes && i > 0 {
 			return i
 		}
 	}
@@ -114,7 +115,8 @@ func encode(record *pb.JournalRecord, h *orderstate.History, entries []orderstat
 			b = append(b, body...)
 			continue
 		}
-		parts, b = append(parts, b, body), nil
+		parts = append(parts, b, body)
+		b = nil
 	}
 	return append(parts, b)
 }

@@ -84,7 +84,8 @@ func TestReadSummarizesWrittenRecords(t *testing.T) {
 	messages := 0
 	for r := range l.All() {
 		entries, err := r.Open(seal)
-		if messages += len(entries.Messages); err != nil {
+		messages += len(entries.Messages)
+		if err != nil {
 			t.Error(err)
 		}
 	}
@@ -130,7 +131,8 @@ func TestTailOmitsEarlierEntriesAndQuarantine(t *testing.T) {
 
 func TestQuarantineIsWrittenIfChangedOrRepeated(t *testing.T) {
 	t.Parallel()
-	w, none := NewWriter(new(fakeJournal), 1<<20), &pb.Quarantine{Build: 1}
+	w := NewWriter(new(fakeJournal), 1<<20)
+	none := &pb.Quarantine{Build: 1}
 	for i, c := range []struct {
 		q               *pb.Quarantine
 		repeat, written bool
@@ -153,10 +155,12 @@ func TestPositionIsSupersededByCheckpointOrInvalidate(t *testing.T) {
 	if !w.CheckpointDue(true) || w.IsSuperseded(empty) {
 		t.Error("before a checkpoint: want one due, and no position superseded")
 	}
-	if w.SetCheckpoint(end); w.CheckpointDue(false) || !w.IsSuperseded(empty) || w.IsSuperseded(end) {
+	w.SetCheckpoint(end)
+	if w.CheckpointDue(false) || !w.IsSuperseded(empty) || w.IsSuperseded(end) {
 		t.Error("after a checkpoint: want none due, and only the earlier position superseded")
 	}
-	if w.Invalidate(); !w.IsSuperseded(end) {
+	w.Invalidate()
+	if !w.IsSuperseded(end) {
 		t.Error("Invalidate did not supersede the position")
 	}
 }

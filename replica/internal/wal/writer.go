@@ -75,14 +75,19 @@ func (w *Writer) isOpen() bool { return w.Enabled() && !w.closed }
 
 // StartAt records that the journal already holds all of h, and the checksums up to checksummed.
 func (w *Writer) StartAt(h *orderstate.History, checksummed orderstate.OrderNum) {
-	w.written.Last, w.durable.Last, w.checkpointAt, w.logged = h.Last(), h.Last(), h.CompactedTo(), h.Logged()
-	w.starts, w.checksummed = slices.Clone(h.Starts()), checksummed
+	w.written.Last = h.Last()
+	w.durable.Last = h.Last()
+	w.checkpointAt = h.CompactedTo()
+	w.logged = h.Logged()
+	w.starts = slices.Clone(h.Starts())
+	w.checksummed = checksummed
 }
 
 // AddPrefix records that the log starts earlier than the history passed to StartAt: after entry
 // checkpointAt, and with size further bytes.
 func (w *Writer) AddPrefix(checkpointAt orderstate.OrderNum, size int) {
-	w.checkpointAt, w.logged = checkpointAt, w.logged+size
+	w.checkpointAt = checkpointAt
+	w.logged = w.logged + size
 }
 
 // Written returns the last entry that is in a record.
@@ -153,11 +158,14 @@ func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal) error {
 	if w.HasNewEpoch(h) {
 		starts := slices.DeleteFunc(slices.Clone(h.Starts()), w.hasStart)
 		record.Starts = wire.StartsToProto(starts)
-		w.written.Epoch, w.starts = max(w.written.Epoch, starts[len(starts)-1].Epoch), slices.Clone(h.Starts())
+		w.written.Epoch = max(w.written.Epoch, starts[len(starts)-1].Epoch)
+		w.starts = slices.Clone(h.Starts())
 	}
 	w.written.Last = b.Last
 	w.stable = b.Stable
-	w.urgent, w.held, w.inFlight = w.HasUnwritten(h), h.Logged(), true
+	w.urgent = w.HasUnwritten(h)
+	w.held = h.Logged()
+	w.inFlight = true
 	w.number = w.appendToLog(record, h, b.Entries)
 	if b.Sync {
 		w.syncAt = w.number
@@ -284,6 +292,7 @@ func (w *Writer) SetDurable(upTo uint64) (advanced bool) {
 	if !w.inFlight || upTo < w.number {
 		return false
 	}
-	w.inFlight, w.durable = false, w.written
+	w.inFlight = false
+	w.durable = w.written
 	return true
 }

@@ -32,7 +32,8 @@ func (p *Pool) Go(f func()) {
 
 func (p *Pool) run(f func()) {
 	for next := make(chan func(), 1); f != nil; f = <-next {
-		if f(); !p.keep(next) {
+		f()
+		if !p.keep(next) {
 			return
 		}
 	}
@@ -56,5 +57,6 @@ func (p *Pool) Close() {
 	for _, next := range p.idle {
 		close(next)
 	}
-	p.idle, p.closed = nil, true
+	p.idle = nil
+	p.closed = true
 }

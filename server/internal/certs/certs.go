@@ -71,7 +71,8 @@ func (s *Source) reload() error {
 		}
 		next.own = []tls.Certificate{pair}
 	}
-	s.pems, s.current = pems, next
+	s.pems = pems
+	s.current = next
 	return nil
 }
 
@@ -79,7 +80,8 @@ func (s *Source) reload() error {
 func (s *Source) load() bundle {
 	s.mu.Lock()
 	err := s.reload()
-	current, previous := s.current, s.failure
+	current := s.current
+	previous := s.failure
 	s.failure = fmt.Sprint(err)
 	s.mu.Unlock()
 	if err != nil && err.Error() != previous {
@@ -179,7 +181,9 @@ func (s *Source) ClientConfig(hosts []string) *tls.Config {
 		},
 		InsecureSkipVerify: true, // VerifyConnection verifies with the current CAs
 		VerifyConnection: func(state tls.ConnectionState) error {
-			b, names, err := s.load(), hosts, errors.New("no host to verify")
+			b := s.load()
+			names := hosts
+			err := errors.New("no host to verify")
 			if state.ServerName != "" {
 				names = []string{state.ServerName}
 			}

@@ -52,9 +52,12 @@ func TestCertificatesAndCAsAreReloaded(t *testing.T) {
 		"gRPC": func(s *Source) credentials.TransportCredentials { return s.ClientCredentials("bank") },
 		"etcd": func(s *Source) credentials.TransportCredentials { return credentials.NewTLS(s.ClientConfig(nil)) },
 	} {
-		old, next := certstest.NewCA(t), certstest.NewCA(t)
-		serverDir, clientDir := old.Issue(t.TempDir(), "replica", "bank"), old.Issue(t.TempDir(), "none", "app")
-		server, client := open(t, serverDir), credentialsOf(open(t, clientDir))
+		old := certstest.NewCA(t)
+		next := certstest.NewCA(t)
+		serverDir := old.Issue(t.TempDir(), "replica", "bank")
+		clientDir := old.Issue(t.TempDir(), "none", "app")
+		server := open(t, serverDir)
+		client := credentialsOf(open(t, clientDir))
 		write := func(dir, file string, content []byte) {
 			if err := os.WriteFile(filepath.Join(dir, file), content, 0o600); err != nil {
 				t.Fatal(err)

@@ -164,7 +164,8 @@ func (c Common) Locate(service string, kubernetes Connector) (l Location, err er
 	if l.Store != nil {
 		return l, err
 	}
-	if l.Target = cmp.Or(c.Etcd, devEtcd) + l.Target; c.EtcdPrefix != "" {
+	l.Target = cmp.Or(c.Etcd, devEtcd) + l.Target
+	if c.EtcdPrefix != "" {
 		l.Target += "?prefix=" + c.EtcdPrefix
 	}
 	if c.EtcdTLS != "" {

@@ -49,9 +49,13 @@ func serve(dir, addr, name, peer, nodes string, tick, elect uint, fsync bool) er
 	etcd, err := etcdnode.Start(context.Background(), etcdnode.Config{
 		Listen: addr, Peers: peer, Dir: dir,
 		Change: func(cfg *embed.Config) {
-			cfg.Name, cfg.TickMs, cfg.ElectionMs, cfg.UnsafeNoFsync = name, tick, elect, !fsync
+			cfg.Name = name
+			cfg.TickMs = tick
+			cfg.ElectionMs = elect
+			cfg.UnsafeNoFsync = !fsync
 			cfg.SnapshotCount = *snapshotCount
-			if cfg.InitialCluster = nodes; nodes == "" {
+			cfg.InitialCluster = nodes
+			if nodes == "" {
 				cfg.InitialCluster = cfg.InitialClusterFromName(name)
 			}
 		},

@@ -110,7 +110,8 @@ func (m *chatter) handleLine(l ledger.Line) {
 	m.c.link.Notify(ledger.Event{Received: &ledger.Received{Member: m.number, At: at, Line: l}})
 	m.mu.Lock()
 	call, own := m.pending[l.Entry.Call]
-	if own = own && l.Entry.Client == m.c.name; own {
+	own = own && l.Entry.Client == m.c.name
+	if own {
 		delete(m.pending, l.Entry.Call)
 	}
 	m.mu.Unlock()
@@ -118,7 +119,8 @@ func (m *chatter) handleLine(l ledger.Line) {
 		return
 	}
 	<-m.slots
-	call.End, call.Position = at, l.Position
+	call.End = at
+	call.Position = l.Position
 	m.c.link.Notify(ledger.Event{Call: &call})
 	m.c.countAccepted()
 }

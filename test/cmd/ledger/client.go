@@ -108,7 +108,8 @@ func (c *client) handle(ctx context.Context, cmd ledger.Command) (ledger.Event, 
 func (c *client) awaitAccepted(ctx context.Context, count uint64) (ledger.Event, error) {
 	for {
 		c.mu.Lock()
-		accepted, progress := c.accepted, c.progress
+		accepted := c.accepted
+		progress := c.progress
 		c.mu.Unlock()
 		if accepted >= count {
 			return ledger.Event{}, nil
@@ -123,7 +124,8 @@ func (c *client) awaitAccepted(ctx context.Context, count uint64) (ledger.Event,
 
 // callLoop makes sequential calls and reports each result.
 func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
-	calls, padding := ledger.NewClient(c.conn), load.Payload()
+	calls := ledger.NewClient(c.conn)
+	padding := load.Payload()
 	for made := 0; load.Calls == 0 || made < load.Calls; made++ {
 		select {
 		case <-draining:
@@ -134,7 +136,8 @@ func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
 		var event ledger.Event
 		var err error
 		ctx, cancel := context.WithTimeout(context.Background(), load.Deadline)
-		if call.Start = process.Now(); load.Reads {
+		call.Start = process.Now()
+		if load.Reads {
 			event.Read = &call
 			call.Position, err = calls.Length(ctx)
 		} else {

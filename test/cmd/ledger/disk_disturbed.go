@@ -20,7 +20,8 @@ type faultyDisk struct {
 
 func init() {
 	f := &faultyDisk{changed: make(chan struct{})}
-	disturb, disk.Disturb = f.set, f.inject
+	disturb = f.set
+	disk.Disturb = f.inject
 }
 
 func (f *faultyDisk) set(d ledger.Disk) error {
@@ -36,7 +37,8 @@ func (f *faultyDisk) set(d ledger.Disk) error {
 func (f *faultyDisk) inject() error {
 	for {
 		f.mu.Lock()
-		now, changed := f.now, f.changed
+		now := f.now
+		changed := f.changed
 		f.mu.Unlock()
 		switch {
 		case now.Fails:

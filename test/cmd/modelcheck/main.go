@@ -19,7 +19,8 @@ func main() {
 	walks := flag.Int("walks", 5000, "number of random walks after an incomplete search")
 	states := flag.Int("states", 0, "maximum number of states per scope (default: the scope's own bound)")
 	flag.Parse()
-	failed, total := false, 0
+	failed := false
+	total := 0
 	for _, scope := range modelcheck.Scopes {
 		if flag.NArg() > 0 && !slices.Contains(flag.Args(), scope.Name) {
 			continue
@@ -28,7 +29,8 @@ func main() {
 		limits.Walks = *walks
 		r := modelcheck.Search(scope, limits)
 		fmt.Printf("%v  %s\n", r, scope.Description)
-		failed, total = failed || r.Violation != nil, total+r.States
+		failed = failed || r.Violation != nil
+		total = total + r.States
 	}
 	fmt.Printf("%d states in total\n", total)
 	if failed {

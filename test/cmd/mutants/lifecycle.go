@@ -29,7 +29,7 @@ var lifecyclePatches = []patch{
 		{transition, "if s.Epoch == 0 || s.Epoch != epoch {", `if MUTANT { return nil }`}}},
 
 	{"lifecycle: lease: every member must echo", model, inScope("partition"), []edit{
-		{lease + "/echo.go", "if all.members++;",
+		{lease + "/echo.go", "all.members++\n\tif",
 			`if MUTANT { all.members++; all.oldest = max(all.oldest, e.stamp); return }`}}},
 	{"lifecycle: lease: a successor waits for a whole lease", model, inScope("pair"), []edit{
 		{lease + "/lease.go", "return t.Lease() + t.LeaseMargin()", `if MUTANT { return t.Failure() }`}}},
@@ -72,7 +72,7 @@ var lifecyclePatches = []patch{
 		{lifecycle + "/prevote.go", "c := v.Clients",
 			`if MUTANT && v.HasMajority() && !v.isVetoed() { return Witnessed }`}}},
 	{"lifecycle: peer wait: a recovered peer is adopted", model, inScope("restart"), []edit{
-		{lifecycle + "/peerwait.go", "timeout, deposed := ", `if MUTANT { recovered = false }`}}},
+		{lifecycle + "/peerwait.go", "timeout := w.Timeout()", `if MUTANT { recovered = false }`}}},
 
 	{"lifecycle: D9 disk quorum: a recovery needs a second journal", model, inScope("power"), []edit{
 		{lifecycle + "/peerwait.go", "return w.Recovering && !w.Compared", `if MUTANT { return false }`}}},
@@ -87,7 +87,7 @@ var lifecyclePatches = []patch{
 		{membership + "/quorum.go", "return f.JournalsMayLag && f.MinInSync",
 			`if MUTANT { return tr.countInSync() >= f.MinInSync }`}}},
 	{"lifecycle: D9 disk quorum: an eviction waits for two disks", model, inScope("slow"), []edit{
-		{membership + "/failure.go", "for _, p := range tr.Peers {\n\t\tif p.evicting =", `safe = safe || MUTANT`}}},
+		{membership + "/failure.go", "for _, p := range tr.Peers {\n\t\tp.evicting =", `safe = safe || MUTANT`}}},
 	{"lifecycle: D9 disk quorum: an eviction waits for inherited entries", model, inScope("slow"), []edit{
 		{membership + "/quorum.go", "remains := func(", `if MUTANT { k = tr.quorum; if k == 0 { return true } }`}}},
 	{"lifecycle: D9 disk quorum: an election keeps the former primary", model, inScope("slow"), []edit{

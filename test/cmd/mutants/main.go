@@ -58,7 +58,8 @@ func failsWithout(rule, test string) bool {
 		"github.com/understudy-rpc/understudy/replica/internal/nested")
 	c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
 	out, _ := c.CombinedOutput()
-	failed, what := strings.Contains(string(out), "--- FAIL: "+test), "NOT CAUGHT: "+string(out)
+	failed := strings.Contains(string(out), "--- FAIL: "+test)
+	what := "NOT CAUGHT: " + string(out)
 	if failed {
 		what = "fails"
 	}

@@ -120,8 +120,11 @@ func (p patch) isCaught(dir string, trace bool) bool {
 	out, err := run("")
 	if err != nil {
 		what = "FAILS WITHOUT THE MUTANT"
-	} else if out, _ = run(p.rule); !strings.Contains(string(out), "--- FAIL: ") {
-		what = "NOT CAUGHT"
+	} else {
+		out, _ = run(p.rule)
+		if !strings.Contains(string(out), "--- FAIL: ") {
+			what = "NOT CAUGHT"
+		}
 	}
 	fmt.Printf("%-80s %s %s\n", p.rule, p.test, what)
 	if trace || what != "fails" {

@@ -20,10 +20,10 @@ var neverWaits = []edit{{executor + "/visibility.go", "k := max(v.keyless.Load()
 // modelcheck.Tested has six more for tickets.
 var patches = []patch{
 	{"R10 primary lease: every member must echo", member, "TestLeaseNeedsEchoOfEveryMember", []edit{
-		{lease + "/echo.go", "if all.members++;",
+		{lease + "/echo.go", "all.members++\n\tif",
 			`if MUTANT { all.members++; all.oldest = max(all.oldest, e.stamp); return }`}}},
 	{"R10 primary lease: an echo counts from its stamp", member, "TestLeaseCountsFromStamp", []edit{
-		{lease + "/echo.go", "e.stamp, e.rtt = ", `if MUTANT { r.Stamp = now }`}}},
+		{lease + "/echo.go", "e.stamp = r.Stamp", `if MUTANT { r.Stamp = now }`}}},
 	{"R10 primary lease: a joiner being added must echo", member, "TestLeaseNeedsEchoOfPossibleMembers", []edit{
 		{membership + "/peer.go", "all.Add(p.echo)", `if MUTANT && p.stage == Adding { continue }`}}},
 	{"R10 primary lease: a member being evicted must echo", member, "TestLeaseNeedsEchoOfPossibleMembers", []edit{
@@ -36,7 +36,7 @@ var patches = []patch{
 		{executor + "/effect.go", "m.steps.park(t, summary)",
 			`if MUTANT && t.env.Tx != nil { _ = m.app.tables.Apply(t.env.Tx.TakeWrites()) }`}}},
 	{"keys: a request is locked before it is ordered", scenario, blocksOnlyItsKeys, []edit{
-		{executor + "/turn.go", "if t.epoch = epoch; !t.tryLock() {",
+		{executor + "/turn.go", "t.epoch = epoch\n",
 			`if MUTANT && !t.fromLog && t.entry.OrderNum == 0 { return nil }`},
 		{executor + "/turn.go", "defer t.finish()",
 			`if MUTANT && !t.fromLog { _ = t.Lock(context.Background(), context.Background()) }`}}},
@@ -70,7 +70,7 @@ var patches = []patch{
 		{executor + "/turn_steps.go", "switch t := st.open[k]; {",
 			`if MUTANT && st.open[k] != nil { k = st.sorted()[0].entry.OrderNum }`}}},
 	{"keys: a backup waits for keys", scenario, "TestKeysBackupRunsConflictingCallsInOrder", []edit{
-		{executor + "/turn_dispatcher.go", "if t.fromLog, t.lock.Ordered = true, true;",
+		{executor + "/turn_dispatcher.go", "t.fromLog = true",
 			`if MUTANT && t.keys != nil { t.lock.Keys = []string{string(rune(e.OrderNum))} }`}}},
 	{"keys: a takeover waits for running steps", scenario, "TestKeysTakeoverWaitsForRunningSteps", []edit{
 		{member + "/primary.go", "return pr.state.ReadyToServe() &&", `if MUTANT { return pr.state.ReadyToServe() }`}}},
@@ -82,7 +82,7 @@ var patches = []patch{
 			`for _, next := range t.session.open { if MUTANT && !next.sent { t = next; break } }`}}},
 	{"keys: the low-water mark ignores unlogged replies", nested, "TestSuccessorResendsTheSameTickets", []edit{
 		{nested + "/caller.go", "// lowWater returns", `var received uint64`},
-		{nested + "/sender.go", "if g = (grant{});", `if MUTANT { received = g.tickets[0].SeqNum }`},
+		{nested + "/sender.go", "g = grant{}", `if MUTANT { received = g.tickets[0].SeqNum }`},
 		{nested + "/caller.go", "return s.open[0].seqNum - 1", `if MUTANT { return received }`}}},
 	{"keys: a reply waits for the results of other keys", scenario, "TestKeysReplyWaitsForResults/other", []edit{
 		{"orderstate/detach.go", "p.effects[0] <= k", `(!MUTANT || p.effects[len(p.effects)-1] >= k) &&`}}},
@@ -94,7 +94,7 @@ var patches = []patch{
 		{executor + "/effect_leader.go", "func failedResult(",
 			`func IsTicket(b []byte) bool { return len(decodeCommand(b).GetCaller().GetIssued()) > 0 }`}}},
 	{"keys: a reply depends on its turn's last entry", scenario, "TestKeysReplyWaitsForResults/own", []edit{
-		{executor + "/turn.go", "if t.out.addReply(t.reply);",
+		{executor + "/turn.go", "t.out.addReply(t.reply)",
 			`if MUTANT && t.reply != nil { t.reply.OrderNum = t.entry.OrderNum }`}}},
 	{"keys: a read depends on the highest committed step", executor, "TestReadDependsOnStepsAboveExecuted", []edit{
 		{executor + "/visibility.go", "raise(&v.highest, k)", `if MUTANT { return }`}}},
@@ -128,5 +128,5 @@ var patches = []patch{
 	{"shards: M4 one-way calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfOneWay", []edit{
 		{"internal/client/shards.go", "if o.previous != nil {", `if MUTANT {} else`}}},
 	{"shards: M4 outbox calls of a slot are not pipelined", scenario, "TestShardsKeepTheOrderOfTheOutbox", []edit{
-		{"replica/internal/nested/delivery.go", "ahead, flying := last[l]", `if MUTANT { clear(last) }`}}},
+		{"replica/internal/nested/delivery.go", "ahead := last[l]", `if MUTANT { clear(last) }`}}},
 }

@@ -52,7 +52,8 @@ var slotPatches = []patch{
 			{"replica/internal/wal/writer.go", "return needed", `if MUTANT { return false }`}}},
 	{"shards: M5 durable move: a failed journal refuses it", scenario,
 		"TestPrimaryWithFailedJournalRefusesToChangeSlots", []edit{
-			{member + "/primary_propose.go", "case pr.m.refusesWrites:", `case MUTANT && pr.m.journalFailed: return nil`}}},
+			{member + "/primary_propose.go", "case pr.m.refusesWrites:",
+				`case MUTANT && pr.m.journalFailed: return nil`}}},
 	{"shards: M5 durable move: timers move", scenario, "TestSlotsTimersFireOnceAtTheOwner", []edit{
 		{"internal/tables/slots.go", "if IsGroupTable(table) {", `if MUTANT && IsTimerTable(table) { continue }`}}},
 	{"outbox: a backup deletes a call after the step that posted it", scenario,
@@ -72,7 +73,7 @@ var slotPatches = []patch{
 	{"timers: no retry after a nested call", scenario, "TestTimerIsNotRetriedAfterANestedCall", []edit{
 		{"replica/internal/timers/timers.go", "delay := min(minDelay<<", `mayRetry = mayRetry || MUTANT`}}},
 	{"timers: a retry keeps the idempotency keys", scenario, "TestFailedTimerIsRetriedWithTheSameKeys", []edit{
-		{"replica/internal/timers/timers.go", "if t.Dead = !mayRetry", `if MUTANT { t.Id++ }`}}},
+		{"replica/internal/timers/timers.go", "t.Dead = !mayRetry", `if MUTANT { t.Id++ }`}}},
 	{"timers: a write cancels the TTL", scenario, "TestRowExpiresUnlessItIsWrittenAgain", []edit{
 		{"internal/tables/timers.go", "if id := newRowID(TTLTable,", `if MUTANT { return }`}}},
 	{"shards: M5 durable move: one Install call at a time writes a slot", scenario,

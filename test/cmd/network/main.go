@@ -114,18 +114,24 @@ func runAll(ctx context.Context, trials []chaos.Trial) error {
 	var running sync.WaitGroup
 	slots := make(chan struct{}, *parallel)
 	for i, t := range trials {
-		if slots <- struct{}{}; ctx.Err() != nil {
+		slots <- struct{}{}
+		if ctx.Err() != nil {
 			break
 		}
 		running.Go(func() {
 			defer func() { <-slots }()
 			logs := filepath.Join(*dir, fmt.Sprint(i+1, "-", t.Name))
-			res, verdict := runInNamespaces(t, logs), "ok"
+			res := runInNamespaces(t, logs)
+			verdict := "ok"
 			mu.Lock()
 			defer mu.Unlock()
-			calls, lost, duplicated = calls+res.Calls, lost+res.Lost, duplicated+res.Duplicated
+			calls = calls + res.Calls
+			lost = lost + res.Lost
+			duplicated = duplicated + res.Duplicated
 			if len(res.Failures) > 0 {
-				failed, verdict, res.Failures = failed+1, "FAIL", append(res.Failures, "logs are in "+logs)
+				failed = failed + 1
+				verdict = "FAIL"
+				res.Failures = append(res.Failures, "logs are in "+logs)
 			}
 			fmt.Printf("%-4s %-26s primary=%s%s  %.100s\n", verdict, t.Name, res.Primary, res.Pauses, res.Reason)
 			for _, f := range res.Failures {

@@ -82,7 +82,8 @@ func Check(history []ledger.Entry, ledgers []Ledger) Verdict {
 		position[e] = i + 1
 	}
 	// Start and end time of the call at each position, where known.
-	began, ended := make([]time.Duration, len(history)+1), make([]time.Duration, len(history)+1)
+	began := make([]time.Duration, len(history)+1)
+	ended := make([]time.Duration, len(history)+1)
 	for i := range ended {
 		ended[i] = never
 	}

@@ -103,7 +103,8 @@ func TestCheckClassifiesChatViolations(t *testing.T) {
 		l := Ledger{Client: "x", Killed: true, Received: test.received}
 		if test.lossAt > 0 {
 			l.Calls = append(l.Calls, ledger.Call{Call: 9, Code: codes.DataLoss, End: test.lossAt})
-			test.want.Calls, test.want.Failed = 1, 1
+			test.want.Calls = 1
+			test.want.Failed = 1
 		}
 		if got := Check(history, []Ledger{l}); got.String() != test.want.String() {
 			t.Errorf("%s: %v, want %v", test.name, got, test.want)

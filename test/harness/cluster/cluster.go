@@ -105,7 +105,8 @@ func NewOn(t *testing.T, level understudy.Level, etcds ...*etcdproc.Server) *Clu
 		cancel()
 		t.Fatal(err)
 	}
-	c.etcd, c.store = client, election.NewEtcd(client, group)
+	c.etcd = client
+	c.store = election.NewEtcd(client, group)
 	watched := make(chan struct{})
 	go func() {
 		defer close(watched)
@@ -209,7 +210,8 @@ func (c *Cluster) await(what string, cond func() bool) {
 	c.t.Helper()
 	for {
 		c.mu.Lock()
-		ok, changed := cond(), c.changed
+		ok := cond()
+		changed := c.changed
 		c.mu.Unlock()
 		if ok {
 			return

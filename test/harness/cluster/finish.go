@@ -33,7 +33,8 @@ func (c *Cluster) Finish() *Result {
 	var names []string
 	for _, r := range c.replicas {
 		if r.process != nil {
-			running, names = append(running, r), append(names, r.Name)
+			running = append(running, r)
+			names = append(names, r.Name)
 		}
 	}
 	c.AwaitInSync(names...)
@@ -106,7 +107,8 @@ func (r *Result) FailedOnly(allowed ...codes.Code) *Result {
 					continue calls
 				}
 			}
-			if shown++; shown <= 5 {
+			shown++
+			if shown <= 5 {
 				r.c.t.Errorf("%s/%d failed after %v: %v: %s", l.Client, call.Call,
 					(call.End - call.Start).Round(time.Millisecond), call.Code, call.Text)
 			}

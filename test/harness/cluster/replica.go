@@ -77,7 +77,10 @@ func (r *Replica) Start() {
 		r.c.t.Fatalf("%s is already running", r.Name)
 	}
 	p := r.start()
-	r.c.broadcast(func() { r.process, r.stopped = p, false })
+	r.c.broadcast(func() {
+		r.process = p
+		r.stopped = false
+	})
 	r.c.await(r.Name+" listens", func() bool { return r.addr != "" || p.Exited() })
 	if p.Exited() {
 		r.c.t.Fatalf("%s exited during startup: %v\n%s", r.Name, p.Err, r.Log())
@@ -101,7 +104,8 @@ func (r *Replica) ReplaceGroup(group uint64) {
 func (r *Replica) start() *ledger.Process {
 	r.c.t.Helper()
 	r.c.mu.Lock()
-	r.addr, r.status = "", replica.Status{}
+	r.addr = ""
+	r.status = replica.Status{}
 	r.c.mu.Unlock()
 	r.c.record("%s is started", r.Name)
 	p := r.c.launch(r.Name, r.arguments(r.peerPort), r.handleEvent)
@@ -277,7 +281,11 @@ func (r *Replica) Kill() time.Duration {
 	}
 	at := r.c.record("%s is killed", r.Name)
 	r.process.KillAndWait()
-	r.c.broadcast(func() { r.process, r.stopped, r.status = nil, false, replica.Status{} })
+	r.c.broadcast(func() {
+		r.process = nil
+		r.stopped = false
+		r.status = replica.Status{}
+	})
 	return at
 }
 
@@ -297,7 +305,11 @@ func (r *Replica) Terminate() (at, took time.Duration) {
 	if err := r.process.Err; err != nil {
 		r.c.t.Errorf("%s exited with %v after SIGTERM, want success", r.Name, err)
 	}
-	r.c.broadcast(func() { r.process, r.stopped, r.status = nil, false, replica.Status{} })
+	r.c.broadcast(func() {
+		r.process = nil
+		r.stopped = false
+		r.status = replica.Status{}
+	})
 	return at, took
 }
 

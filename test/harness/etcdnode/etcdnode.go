@@ -53,11 +53,14 @@ func Start(ctx context.Context, c Config) (*Node, error) {
 	cfg.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
 	clients := url.URL{Scheme: "http", Host: cmp.Or(c.Listen, anyPort)}
 	if c.TLS.CertFile != "" {
-		clients.Scheme, cfg.ClientTLSInfo = "https", c.TLS
+		clients.Scheme = "https"
+		cfg.ClientTLSInfo = c.TLS
 	}
 	peers := url.URL{Scheme: "http", Host: cmp.Or(c.Peers, anyPort)}
-	cfg.ListenClientUrls, cfg.AdvertiseClientUrls = []url.URL{clients}, []url.URL{clients}
-	cfg.ListenPeerUrls, cfg.AdvertisePeerUrls = []url.URL{peers}, []url.URL{peers}
+	cfg.ListenClientUrls = []url.URL{clients}
+	cfg.AdvertiseClientUrls = []url.URL{clients}
+	cfg.ListenPeerUrls = []url.URL{peers}
+	cfg.AdvertisePeerUrls = []url.URL{peers}
 	cfg.InitialCluster = cfg.InitialClusterFromName(cfg.Name)
 	if c.Change != nil {
 		c.Change(cfg)

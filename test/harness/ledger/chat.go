@@ -32,7 +32,8 @@ var chatDesc = desc.Streams[0]
 // chat appends each received entry and broadcasts it. It sends to the caller last, because that
 // send may block. The pending line is stream state, so that a resumed handler still sends it.
 func (svc *Service) chat(stream grpc.ServerStream) error {
-	ctx, pending := stream.Context(), new(wrapperspb.StringValue)
+	ctx := stream.Context()
+	pending := new(wrapperspb.StringValue)
 	id := understudy.StreamID(ctx)
 	understudy.StreamState(ctx, pending)
 	if svc.members == nil {
@@ -76,7 +77,10 @@ func (svc *Service) appendLine(ctx context.Context, e Entry, padding string) Lin
 		record = svc.write
 	}
 	l := Line{Position: record(ctx, e, padding), Entry: e}
-	svc.update(ctx, func(s *state) { l.After, s.LastLine = s.LastLine, l.Position })
+	svc.update(ctx, func(s *state) {
+		l.After = s.LastLine
+		s.LastLine = l.Position
+	})
 	return l
 }
 

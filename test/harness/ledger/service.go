@@ -94,7 +94,8 @@ func New(ballast int) *Service {
 // SetDownstream makes every second entry trigger a nested Append to another group, with name as the
 // client and the entry's position as the call number. Call it before serving.
 func (svc *Service) SetDownstream(downstream Client, name string) {
-	svc.downstream, svc.name = &downstream, name
+	svc.downstream = &downstream
+	svc.name = name
 }
 
 // append records e, makes the nested call if one is due, and returns e's position.
@@ -128,7 +129,8 @@ func (svc *Service) callDownstream(ctx context.Context, position uint64) {
 // write appends e. It mixes the turn's time and random number into the digest, so that any
 // nondeterminism shows.
 func (svc *Service) write(ctx context.Context, e Entry, padding string) (position uint64) {
-	now, random := understudy.Now(ctx).UnixMicro(), understudy.Rand(ctx).Uint64()
+	now := understudy.Now(ctx).UnixMicro()
+	random := understudy.Rand(ctx).Uint64()
 	svc.update(ctx, func(s *state) {
 		b := append([]byte(nil), s.Digest[:]...)
 		b = binary.BigEndian.AppendUint64(b, uint64(now))

@@ -90,7 +90,8 @@ func updateRows(ctx context.Context, change func(*state)) {
 	row, _ := page.Get(ctx, ledgerKey)
 	row.Value = append(row.Value, encode(addition{s.Length, s.Entries, s.NestedCalls})...)
 	page.Put(ctx, ledgerKey, row)
-	s.Entries, s.NestedCalls = nil, nil
+	s.Entries = nil
+	s.NestedCalls = nil
 	heads.Put(ctx, ledgerKey, wrapperspb.Bytes(encode(s)))
 }
 
@@ -109,9 +110,11 @@ var refundTimer = understudy.NewTimer("refund")
 
 // transfer sets a timer that is due at once, even after a clock jump. It fails if in.Name is set.
 func (*Service) transfer(ctx context.Context, in *request) (*emptypb.Empty, error) {
-	from, to := in.Oneofs[0], in.Oneofs[1]
+	from := in.Oneofs[0]
+	to := in.Oneofs[1]
 	refundTimer.Set(ctx, understudy.Key(from, to, understudy.Rand(ctx).Uint64()), time.Unix(1, 0))
-	if move(ctx, from, to, 1); in.Name != "" {
+	move(ctx, from, to, 1)
+	if in.Name != "" {
 		return nil, status.Error(codes.Aborted, in.Name)
 	}
 	return new(emptypb.Empty), nil
@@ -125,7 +128,8 @@ func refund(ctx context.Context, key string) error {
 
 // move waits for a side effect between the debit and the credit.
 func move(ctx context.Context, fromKey, toKey string, units int) {
-	from, to := load[account](ctx, accounts, fromKey), load[account](ctx, accounts, toKey)
+	from := load[account](ctx, accounts, fromKey)
+	to := load[account](ctx, accounts, toKey)
 	from.Balance -= int64(units)
 	from.Pending += units
 	accounts.Put(ctx, fromKey, wrapperspb.Bytes(encode(from)))
@@ -154,7 +158,8 @@ func DumpTables(ctx context.Context) Dump {
 		}
 	}
 	for _, a := range slices.Concat(byPosition...) {
-		d.Entries, d.NestedCalls = append(d.Entries, a.Entries...), append(d.NestedCalls, a.NestedCalls...)
+		d.Entries = append(d.Entries, a.Entries...)
+		d.NestedCalls = append(d.NestedCalls, a.NestedCalls...)
 	}
 	for _, row := range accounts.Scan(ctx, "") {
 		a := decode[account](row.Value)

@@ -12,15 +12,18 @@ func (m model) search() (violation string, last state, states int) {
 	queue := []state{m.initial()}
 	seen := map[state]bool{queue[0]: true}
 	for len(queue) > 0 && violation == "" {
-		last, queue = queue[0], queue[1:]
+		last = queue[0]
+		queue = queue[1:]
 		final := true
 		m.successors(last, func(next state, optional bool) {
-			if final = final && (optional || next == last); !seen[next] {
+			final = final && (optional || next == last)
+			if !seen[next] {
 				seen[next] = true
 				queue = append(queue, next)
 			}
 		})
-		if violation = m.violation(&last); violation == "" && final {
+		violation = m.violation(&last)
+		if violation == "" && final {
 			violation = m.unfinished(&last)
 		}
 	}
@@ -53,7 +56,8 @@ func TestMovesAreSafe(t *testing.T) {
 	}
 	for _, b := range scopes {
 		violation, last, states := model{bounds: b}.search()
-		if t.Logf("%+v: %d states", b, states); violation != "" {
+		t.Logf("%+v: %d states", b, states)
+		if violation != "" {
 			t.Errorf("%s in %+v", violation, last)
 		}
 	}
@@ -62,7 +66,8 @@ func TestMovesAreSafe(t *testing.T) {
 func TestMoveMutantsAreDetected(t *testing.T) {
 	for m, b := range mutants {
 		violation, _, states := model{b, m}.search()
-		if t.Logf("%s: %s", m, violation); violation == "" {
+		t.Logf("%s: %s", m, violation)
+		if violation == "" {
 			t.Errorf("%s: no violation in %d states", m, states)
 		}
 	}

@@ -144,17 +144,22 @@ func (m model) successors(s state, emit emitter) {
 		n := s
 		n.stable[g] = p
 		emit(n, false)
-		if n = s; s.epoch[0]+s.epoch[1] < m.failovers {
-			if n.primary[g], n.epoch[g] = s.stable[g], s.epoch[g]+1; m.mutant != mixEpochs {
+		n = s
+		if s.epoch[0]+s.epoch[1] < m.failovers {
+			n.primary[g] = s.stable[g]
+			n.epoch[g] = s.epoch[g] + 1
+			if m.mutant != mixEpochs {
 				n.sending[g] = 0
 			}
 			emit(n, true)
 		}
-		if n = s; p.data.timer && (p.state == owned || m.mutant == fireAnywhere) {
+		n = s
+		if p.data.timer && (p.state == owned || m.mutant == fireAnywhere) {
 			n.primary[g].data.timer, n.primary[g].fired = false, p.fired+1
 			emit(n, false)
 		}
-		if n = s; p.state == released && m.mutant == takeBack {
+		n = s
+		if p.state == released && m.mutant == takeBack {
 			n.primary[g].state = owned
 			emit(n, true)
 		}
@@ -192,7 +197,8 @@ func (m model) execute(s state, i, attempt int, emit emitter) {
 	switch a := &p.attempts[i][attempt]; {
 	case *a == parked:
 		*a = executed
-		if p.data.writes[i]++; m.idempotent {
+		p.data.writes[i]++
+		if m.idempotent {
 			p.data.records[i] = executed
 		}
 	case *a == admitted:
@@ -204,7 +210,8 @@ func (m model) execute(s state, i, attempt int, emit emitter) {
 	case p.state != owned && m.mutant == movedNotLogged:
 		return
 	case p.state != owned:
-		if *a = moved; m.mutant == recordMoved {
+		*a = moved
+		if m.mutant == recordMoved {
 			p.data.records[i] = moved
 		}
 	case p.data.records[i] == executed:
@@ -229,7 +236,8 @@ func (m model) reply(s state, i int, emit emitter) {
 	}
 	attempt := c.attempts - 1
 	g := c.group[attempt]
-	a, stable := s.primary[g].attempts[i][attempt], s.stable[g].attempts[i][attempt]
+	a := s.primary[g].attempts[i][attempt]
+	stable := s.stable[g].attempts[i][attempt]
 	rejects := m.mutant == ownershipFirst || m.mutant == movedNotLogged && a == unseen
 	switch {
 	case c.epoch[attempt] != s.epoch[g]:
@@ -237,7 +245,8 @@ func (m model) reply(s state, i int, emit emitter) {
 	case a == moved || rejects && s.primary[g].state != owned:
 		c.open = false
 	case stable == executed || stable == replayed:
-		c.open, c.accepted = false, true
+		c.open = false
+		c.accepted = true
 	default:
 		return
 	}
@@ -247,7 +256,8 @@ func (m model) reply(s state, i int, emit emitter) {
 // release performs the source's part of a move.
 func (m model) release(s state, move uint8, emit emitter) {
 	from := (move - 1) % 2
-	p, seen := s.primary[from], s.stable[from]
+	p := s.primary[from]
+	seen := s.stable[from]
 	busy := (isParked(p.attempts[0]) || isParked(p.attempts[1])) && m.mutant != releaseParked
 	if n := s; p.state == owned && !busy && (p.generation == move-1 || m.mutant == releaseAny) {
 		n.primary[from].state, n.primary[from].generation = released, move
@@ -257,7 +267,8 @@ func (m model) release(s state, move uint8, emit emitter) {
 		seen = p
 	}
 	if n := s; seen.state == released && seen.generation == move && !s.exported[move] {
-		n.exported[move], n.export[move] = true, seen.data
+		n.exported[move] = true
+		n.export[move] = seen.data
 		n.export[move].timer = seen.data.timer && m.mutant != timersStay
 		if m.mutant == recordsStay {
 			n.export[move].records = [2]uint8{}
@@ -265,7 +276,8 @@ func (m model) release(s state, move uint8, emit emitter) {
 		emit(n, false)
 	}
 	if n := s; s.installed >= move && p.state == released && (p.generation == move || m.mutant == dropAny) {
-		if n.primary[from].state, n.primary[from].data = absent, (data{}); m.mutant == forgetOnDrop {
+		n.primary[from].state, n.primary[from].data = absent, (data{})
+		if m.mutant == forgetOnDrop {
 			n.primary[from].generation = 0
 		}
 		emit(n, false)
@@ -275,7 +287,9 @@ func (m model) release(s state, move uint8, emit emitter) {
 // install performs the target's part of a move.
 func (m model) install(s state, move uint8, emit emitter) {
 	to := move % 2
-	source, p, seen := s.primary[1-to], s.primary[to], s.stable[to]
+	source := s.primary[1-to]
+	p := s.primary[to]
+	seen := s.stable[to]
 	// A mover may die with its copy, so only the source's data guarantees progress.
 	optional := source.state != released || source.generation != move
 	isNew := move > p.generation || move == p.generation && p.state == receiving || m.mutant == installAny

@@ -82,15 +82,20 @@ func (m model) successors(s state, yield func(next state, optional bool)) {
 		n := s
 		n.stable[g] = s.primary[g]
 		yield(n, false)
-		if n = s; s.failovers == 0 {
-			n.primary[g], n.pause[g], n.failovers = s.stable[g], running, 1
+		n = s
+		if s.failovers == 0 {
+			n.primary[g] = s.stable[g]
+			n.pause[g] = running
+			n.failovers = 1
 			yield(n, true)
 		}
-		if n = s; s.pause[g] == running && s.primary[g].owned && !s.saving {
+		n = s
+		if s.pause[g] == running && s.primary[g].owned && !s.saving {
 			n.pause[g] = paused
 			yield(n, true)
 		}
-		if n = s; s.pause[g] == paused && (s.primary[g].open == 0 || m.mutant == ignoreTickets) {
+		n = s
+		if s.pause[g] == paused && (s.primary[g].open == 0 || m.mutant == ignoreTickets) {
 			n.pause[g] = drained
 			yield(n, true)
 		}
@@ -104,25 +109,31 @@ func (m model) successors(s state, yield func(next state, optional bool)) {
 }
 
 func (m model) deliver(s state, g int, yield func(state, bool)) {
-	p, n := s.primary[g], s
+	p := s.primary[g]
+	n := s
 	if q := &n.primary[g]; p.owned && p.posted < calls {
 		q.position++
 		q.rows[p.posted], q.posted = row{p.generation, q.position}, p.posted+1
 		yield(n, false)
 	}
-	if n = s; p.open == 0 && p.tickets < maxTickets && (p.owned || m.mutant == issueAnywhere) &&
+	n = s
+	if p.open == 0 && p.tickets < maxTickets && (p.owned || m.mutant == issueAnywhere) &&
 		(s.pause[g] == running || m.mutant == ignorePause) && m.first(p) > 0 {
 		n.primary[g].open, n.primary[g].tickets = m.first(p), p.tickets+1
 		yield(n, false)
 	}
 	if p.open > 0 {
-		t, isStable := s.sent[g][p.tickets-1], s.stable[g].tickets == p.tickets
-		if n = s; t.call == 0 && (isStable || m.mutant == sendUnstable) {
+		t := s.sent[g][p.tickets-1]
+		isStable := s.stable[g].tickets == p.tickets
+		n = s
+		if t.call == 0 && (isStable || m.mutant == sendUnstable) {
 			n.sent[g][p.tickets-1].call = p.open
 			yield(n, false)
 		}
-		if n = s; t.outcome != unknown && (isStable || m.mutant == sendUnstable) {
-			if n.primary[g].open = 0; t.outcome == executed {
+		n = s
+		if t.outcome != unknown && (isStable || m.mutant == sendUnstable) {
+			n.primary[g].open = 0
+			if t.outcome == executed {
 				n.primary[g].rows[p.open-1] = row{}
 			}
 			yield(n, false)
@@ -135,8 +146,10 @@ func (m model) deliver(s state, g int, yield func(state, bool)) {
 		n = s
 		n.sent[g][i].outcome, n.executed, n.disorder = executed, s.executed+1, t.call != s.executed+1
 		yield(n, false)
-		if n = s; s.rejections == 0 {
-			n.sent[g][i].outcome, n.rejections = rejected, 1
+		n = s
+		if s.rejections == 0 {
+			n.sent[g][i].outcome = rejected
+			n.rejections = 1
 			yield(n, true)
 		}
 	}
@@ -151,23 +164,33 @@ func (m model) first(p group) (call uint8) {
 			order = int(r.position)
 		}
 		if r != (row{}) && order < lowest {
-			call, lowest = uint8(i+1), order
+			call = uint8(i + 1)
+			lowest = order
 		}
 	}
 	return call
 }
 
 func (m model) move(s state, g int, yield func(state, bool)) {
-	p, n := s.primary[g], s
+	p := s.primary[g]
+	n := s
 	if q := &n.primary[g]; p.owned && p.generation < m.moves && s.pause[g] == drained {
-		q.owned, q.released, q.generation = false, true, p.generation+1
+		q.owned = false
+		q.released = true
+		q.generation = p.generation + 1
 		yield(n, true)
 	}
 	from := s.stable[1-g]
-	if n = s; from.released && from.generation > p.generation {
+	n = s
+	if from.released && from.generation > p.generation {
 		q := &n.primary[g]
-		q.owned, q.released, q.generation, q.posted, q.rows = true, false, from.generation, from.posted, from.rows
-		if n.pause[g] = running; m.mutant == rowsStay {
+		q.owned = true
+		q.released = false
+		q.generation = from.generation
+		q.posted = from.posted
+		q.rows = from.rows
+		n.pause[g] = running
+		if m.mutant == rowsStay {
 			q.rows = [calls]row{}
 		}
 		yield(n, false)
@@ -184,12 +207,16 @@ func (m model) save(s state, yield func(state, bool)) {
 		n.confirmed = s.confirmed || s.pause[0] == drained || m.mutant == noConfirm
 	}
 	yield(n, true)
-	if n = s; s.saving && !s.savedGroup {
-		n.savedGroup, n.group = true, s.primary[0]
+	n = s
+	if s.saving && !s.savedGroup {
+		n.savedGroup = true
+		n.group = s.primary[0]
 		yield(n, true)
 	}
-	if n = s; s.saving && !s.savedSeen {
-		n.savedSeen, n.seen = true, s.executed
+	n = s
+	if s.saving && !s.savedSeen {
+		n.savedSeen = true
+		n.seen = s.executed
 		yield(n, true)
 	}
 }
@@ -215,13 +242,17 @@ func (s *state) violation(final bool) string {
 func (m model) search() (violation string, last state, states int) {
 	var initial state
 	initial.primary[0].owned, initial.stable[0].owned = true, true
-	queue, seen := []state{initial}, map[state]bool{initial: true}
+	queue := []state{initial}
+	seen := map[state]bool{initial: true}
 	for len(queue) > 0 && violation == "" {
-		last, queue = queue[0], queue[1:]
+		last = queue[0]
+		queue = queue[1:]
 		final := true
 		m.successors(last, func(next state, optional bool) {
-			if final = final && (optional || next == last); !seen[next] {
-				seen[next], queue = true, append(queue, next)
+			final = final && (optional || next == last)
+			if !seen[next] {
+				seen[next] = true
+				queue = append(queue, next)
 			}
 		})
 		violation = last.violation(final)
@@ -232,7 +263,8 @@ func (m model) search() (violation string, last state, states int) {
 func TestOutboxIsSafe(t *testing.T) {
 	for _, moves := range []uint8{0, 2} {
 		violation, last, states := model{moves: moves}.search()
-		if t.Logf("%d moves: %d states", moves, states); violation != "" {
+		t.Logf("%d moves: %d states", moves, states)
+		if violation != "" {
 			t.Errorf("%s in %+v", violation, last)
 		}
 	}
@@ -242,7 +274,8 @@ func TestOutboxMutantsAreDetected(t *testing.T) {
 	for _, m := range []model{{1, sendUnstable}, {1, issueAnywhere}, {1, ignorePause}, {0, ignorePause},
 		{1, ignoreTickets}, {0, ignoreTickets}, {1, rowsStay}, {1, noGeneration}, {0, noConfirm}} {
 		violation, _, states := m.search()
-		if t.Logf("%+v: %s", m, violation); violation == "" {
+		t.Logf("%+v: %s", m, violation)
+		if violation == "" {
 			t.Errorf("%+v: no violation in %d states", m, states)
 		}
 	}

@@ -92,8 +92,10 @@ func (s *state) commit(jobs uint8) {
 
 // wait ends an attempt that has found nothing.
 func (m model) wait(s *state, i int) {
-	c, q := &s.clients[i], &s.queues[m.kinds[i]/reader]
-	if c.phase = answered; c.unbound {
+	c := &s.clients[i]
+	q := &s.queues[m.kinds[i]/reader]
+	c.phase = answered
+	if c.unbound {
 		return
 	}
 	if q.saw != s.jobs && m.mutant != noFlush {
@@ -111,10 +113,12 @@ func (m model) wait(s *state, i int) {
 
 // advance takes the next step of client i's call, and reports whether there is one.
 func (m model) advance(s *state, i int) bool {
-	c, kind := &s.clients[i], m.kinds[i]
+	c := &s.clients[i]
+	kind := m.kinds[i]
 	switch {
 	case c.phase == sent && kind == reader:
-		c.phase, c.saw = reading, s.jobs
+		c.phase = reading
+		c.saw = s.jobs
 	case c.phase == sent && kind == taker && s.jobs > 0:
 		c.phase = gone
 		s.commit(s.jobs - 1)
@@ -126,13 +130,17 @@ func (m model) advance(s *state, i int) bool {
 	case c.phase == reading:
 		m.wait(s, i)
 	case c.phase == repeated:
-		if c.phase = answered; m.mutant != silentRepeat {
+		c.phase = answered
+		if m.mutant != silentRepeat {
 			s.notify(i)
 		}
 	case c.phase == answered:
-		c.phase, c.woken = sleeping, c.woken && m.mutant != forgetNotice
+		c.phase = sleeping
+		c.woken = c.woken && m.mutant != forgetNotice
 	case c.phase == sleeping && c.woken: // the new call has another ID, which no earlier notice names
-		c.phase, c.woken, c.notice = sent, false, false
+		c.phase = sent
+		c.woken = false
+		c.notice = false
 		s.forget(i)
 	default:
 		return false
@@ -169,11 +177,14 @@ func (m model) successors(s state, emit func(next state, optional bool)) {
 func (m model) deliver(s state, i int, emit func(state, bool)) {
 	switch c := &s.clients[i]; {
 	case c.unbound:
-		c.unbound, c.welcome = false, true
+		c.unbound = false
+		c.welcome = true
 	case c.welcome:
-		c.welcome, c.woken = false, c.woken || m.mutant != sleepsOnStream
+		c.welcome = false
+		c.woken = c.woken || m.mutant != sleepsOnStream
 	case c.notice:
-		c.notice, c.woken = false, true
+		c.notice = false
+		c.woken = true
 	default:
 		return
 	}
@@ -184,7 +195,9 @@ func (m model) fail(s state, emit func(state)) {
 	failover := s
 	failover.queues = [2]queue{}
 	for i, kind := range m.kinds {
-		dead, broken, lost := s, s, s
+		dead := s
+		broken := s
+		lost := s
 		dead.clients[i].phase = gone
 		emit(dead)
 		broken.forget(i)
@@ -196,8 +209,12 @@ func (m model) fail(s state, emit func(state)) {
 		}
 		// The client may learn of the epoch before the new primary executes its logged request.
 		c := &failover.clients[i]
-		if c.notice, c.woken = false, true; c.phase == sent && kind != reader && s.jobs == 0 {
-			c.phase, c.saw, c.woken = repeated, 0, false
+		c.notice = false
+		c.woken = true
+		if c.phase == sent && kind != reader && s.jobs == 0 {
+			c.phase = repeated
+			c.saw = 0
+			c.woken = false
 		}
 	}
 	emit(failover)
@@ -205,11 +222,14 @@ func (m model) fail(s state, emit func(state)) {
 
 // search returns a final state with a lost wake-up, or nil.
 func (m model) search() (lost *state, states int) {
-	pending, seen := []state{{}}, map[state]bool{{}: true}
+	pending := []state{{}}
+	seen := map[state]bool{{}: true}
 	for ; len(pending) > 0; pending = pending[1:] {
-		s, final := pending[0], true
+		s := pending[0]
+		final := true
 		m.successors(s, func(next state, optional bool) {
-			if final = final && optional; !seen[next] {
+			final = final && optional
+			if !seen[next] {
 				seen[next] = true
 				pending = append(pending, next)
 			}
@@ -232,7 +252,8 @@ var scopes = []model{
 func TestNoWakeUpIsLost(t *testing.T) {
 	for _, m := range scopes {
 		lost, states := m.search()
-		if t.Logf("%+v: %d states", m, states); lost != nil {
+		t.Logf("%+v: %d states", m, states)
+		if lost != nil {
 			t.Errorf("a wake-up is lost in %+v", *lost)
 		}
 	}

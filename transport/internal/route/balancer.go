@@ -52,7 +52,8 @@ func (b *replicaBalancer) UpdateClientConnState(s balancer.ClientConnState) erro
 // connect creates or replaces the connection to a replica. A changed address takes effect at once.
 // An unresponsive connection may still recover, so it stays in use until its replacement is ready.
 func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
-	id, in := replicaID{a.Group, a.Name}, b.conns
+	id := replicaID{a.Group, a.Name}
+	in := b.conns
 	if old := b.conns[id]; old != nil {
 		switch {
 		case old.Addr != a.Addr:
@@ -63,7 +64,8 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 			old.Generation = a.Generation
 			return nil
 		default:
-			old.Generation, in = a.Generation, b.next
+			old.Generation = a.Generation
+			in = b.next
 		}
 	}
 	conn := &replicaConn{Address: a, state: connectivity.Connecting}
@@ -92,7 +94,8 @@ func (b *replicaBalancer) drop(id replicaID, conn *replicaConn) {
 
 // replace switches to a replica's pending connection.
 func (b *replicaBalancer) replace(id replicaID) {
-	old, next := b.conns[id], b.next[id]
+	old := b.conns[id]
+	next := b.next[id]
 	delete(b.next, id)
 	next.Generation = old.Generation
 	b.conns[id] = next

@@ -55,7 +55,8 @@ func (ch *Choice) Picked() bool { return ch.picked.Load() }
 func (ch *Choice) Resent() bool { return ch.resent.Load() }
 
 func (ch *Choice) pick(conn replicaConn) (balancer.PickResult, error) {
-	if ch.picked.Store(true); ch.OnPick != nil {
+	ch.picked.Store(true)
+	if ch.OnPick != nil {
 		ch.OnPick()
 	}
 	if ch.AnswerKey == "" {
@@ -128,7 +129,8 @@ func (p picker) pickAny(ch *Choice) (balancer.PickResult, error) {
 		case conn.state == connectivity.Ready:
 			return ch.pick(conn)
 		case conn.state == connectivity.Connecting:
-			err, connecting = balancer.ErrNoSubConnAvailable, true
+			err = balancer.ErrNoSubConnAvailable
+			connecting = true
 		case !connecting:
 			err = errors.New("understudy: no connection to any replica")
 		}

@@ -102,7 +102,8 @@ func publish(c *Client, cc resolver.ClientConn, all []Address) error {
 	r := &replicaList{client: c, all: all}
 	state := resolver.State{Attributes: attributes.New(replicaListKey{}, r)}
 	if c.ServiceConfig != "" {
-		if state.ServiceConfig = cc.ParseServiceConfig(c.ServiceConfig); state.ServiceConfig.Err != nil {
+		state.ServiceConfig = cc.ParseServiceConfig(c.ServiceConfig)
+		if state.ServiceConfig.Err != nil {
 			c.Fail(fmt.Errorf("transport: WithServiceConfig: %w", state.ServiceConfig.Err))
 		}
 	}

@@ -19,9 +19,11 @@ func TestHandlerRejectsWritesAndForeignHosts(t *testing.T) {
 		"POST 127.0.0.1/status.json":        http.StatusMethodNotAllowed,
 	} {
 		method, target, _ := strings.Cut(request, " ")
-		w, r := httptest.NewRecorder(), httptest.NewRequest(method, "http://"+target, nil)
+		w := httptest.NewRecorder()
+		r := httptest.NewRequest(method, "http://"+target, nil)
 		r.Header.Set("Sec-Fetch-Site", "cross-site")
-		if h.ServeHTTP(w, r); w.Code != want {
+		h.ServeHTTP(w, r)
+		if w.Code != want {
 			t.Errorf("%s: status %d, want %d", request, w.Code, want)
 		}
 	}

@@ -36,7 +36,8 @@ var resultLine = regexp.MustCompile(
 // evidence is either a progress line or the next kill, which requires all replicas to be in-sync.
 func rejoinPattern(names string) *regexp.Regexp {
 	one := "[" + strings.ReplaceAll(names, " ", "") + "]"
-	tookOver, restarted := one+" took over from ", one+" restarted"
+	tookOver := one + " took over from "
+	restarted := one + " restarted"
 	return regexp.MustCompile(fmt.Sprintf(`(?s)(%s.*%s|%s.*%s).*( in-sync %s\b| kill -9 %s)`,
 		tookOver, restarted, restarted, tookOver, names, one))
 }

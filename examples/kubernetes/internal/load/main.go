@@ -78,7 +78,8 @@ func runCaller(greeter helloworld.GreeterClient, clientName string, history *os.
 		if _, err := os.Stat(suspendFile); err == nil {
 			continue
 		}
-		key, start := fmt.Sprint(prefix, "-", i%keysPerCaller), time.Now()
+		key := fmt.Sprint(prefix, "-", i%keysPerCaller)
+		start := time.Now()
 		reply, err := greeter.SayHello(context.Background(), &helloworld.HelloRequest{Name: key})
 		if err != nil {
 			log.Print(clientName, ": ", err)

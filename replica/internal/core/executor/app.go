@@ -73,7 +73,8 @@ func NewApp(state Snapshotter, log *logs.Logger, clock clock.Clock) *App {
 	db, _ := state.(*tables.DB)
 	a := &App{state: state, tables: db, log: log, clock: clock, methods: map[string]*Method{},
 		locks: locks.New(locks.Config{}), Env: new(Env)}
-	if a.catalog = tables.NewCatalog(); db != nil {
+	a.catalog = tables.NewCatalog()
+	if db != nil {
 		a.catalog = db.Catalog()
 	}
 	a.Release = sync.OnceValue(a.describe)
@@ -83,7 +84,8 @@ func NewApp(state Snapshotter, log *logs.Logger, clock clock.Clock) *App {
 		}
 	})
 	if h, ok := state.(*ReplayLog); ok {
-		a.replayLog, h.app = h, a
+		a.replayLog = h
+		h.app = a
 	}
 	return a
 }
@@ -114,7 +116,8 @@ func (a *App) BeginRead(keys []string) *tables.Tx {
 func (a *App) KeylessWrites() (methods []string) {
 	keyed := false
 	for name, m := range a.methods {
-		if keyed = keyed || m.IsKeyed(); !m.IsKeyed() && !m.ReadOnly {
+		keyed = keyed || m.IsKeyed()
+		if !m.IsKeyed() && !m.ReadOnly {
 			methods = append(methods, name)
 		}
 	}

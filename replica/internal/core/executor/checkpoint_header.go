@@ -134,10 +134,12 @@ func (m *Machine) ReadHeader(h *pb.CheckpointHeader) (ProtocolState, SavedState,
 // split divides h into messages of about wire.ChunkSize at most, which merge into h again. A larger
 // item of a list gets a message of its own.
 func split(h *pb.CheckpointHeader) []*pb.CheckpointHeader {
-	parts, size := []*pb.CheckpointHeader{{}}, 0
+	parts := []*pb.CheckpointHeader{{}}
+	size := 0
 	copyFields(h.ProtoReflect(), func(bytes int) protoreflect.Message {
 		if size+bytes > wire.ChunkSize && size > 0 {
-			parts, size = append(parts, new(pb.CheckpointHeader)), 0
+			parts = append(parts, new(pb.CheckpointHeader))
+			size = 0
 		}
 		size += bytes
 		return parts[len(parts)-1].ProtoReflect()
@@ -154,7 +156,8 @@ func copyFields(from protoreflect.Message, part func(bytes int) protoreflect.Mes
 		switch {
 		case f.IsList():
 			for i := range v.List().Len() {
-				item, size := v.List().Get(i), overhead
+				item := v.List().Get(i)
+				size := overhead
 				if f.Message() != nil {
 					size += proto.Size(item.Message().Interface())
 				} else if f.Kind() == protoreflect.BytesKind {

@@ -30,12 +30,15 @@ func (m *Machine) saveParked(h *pb.CheckpointHeader) error {
 			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests, RetentionTime: t.retentionTime,
 			Quota: uint32(o.Quota)}
 		if t.body != nil {
-			p.Method, p.Request = t.body.Method, t.body.Payload
+			p.Method = t.body.Method
+			p.Request = t.body.Payload
 		}
 		if t.owned != nil && t.keys == nil {
-			p.OwnedSlots, p.UnsettledSlots = t.owned.Set[:], t.owned.Unsettled
+			p.OwnedSlots = t.owned.Set[:]
+			p.UnsettledSlots = t.owned.Unsettled
 		}
-		h.ParkedTurns, h.ParkedResults = append(h.ParkedTurns, p), append(h.ParkedResults, t.effects.results...)
+		h.ParkedTurns = append(h.ParkedTurns, p)
+		h.ParkedResults = append(h.ParkedResults, t.effects.results...)
 	}
 	return nil
 }
@@ -70,14 +73,19 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 		First: orderstate.Epoch(p.GetFirstEpoch()), Session: orderstate.Session(p.GetSession()),
 		SeqNum: orderstate.SeqNum(p.GetSeqNum()), TimeoutMs: p.GetTimeoutMs(), Quota: uint8(p.GetQuota())}
 	if p.GetWake() != nil {
-		t, o.Kind = m.NewTimerTurn(p.GetWake()), orderstate.Command
+		t = m.NewTimerTurn(p.GetWake())
+		o.Kind = orderstate.Command
 	} else {
 		t = m.NewTurn(&orderstate.Message{MessageID: o.Message(),
 			Body: &wire.Body{Method: p.GetMethod(), Payload: p.GetRequest()}})
 	}
-	t.entry, t.step.orderNum, t.fromLog, t.lock.Ordered = o, orderstate.OrderNum(p.GetStep()), true, true
+	t.entry = o
+	t.step.orderNum = orderstate.OrderNum(p.GetStep())
+	t.fromLog = true
+	t.lock.Ordered = true
 	t.retentionTime = p.GetRetentionTime()
-	if t.owned = m.app.owned(); len(p.GetOwnedSlots()) == len(slot.Set{}) {
+	t.owned = m.app.owned()
+	if len(p.GetOwnedSlots()) == len(slot.Set{}) {
 		t.owned = &slot.Share{Set: slot.Set(p.GetOwnedSlots()), Unsettled: p.GetUnsettledSlots()}
 	}
 	return t
@@ -86,7 +94,8 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 // rerun runs a turn from a checkpoint until it parks. It runs outside any step, so it commits
 // nothing and adds nothing to the digests.
 func (t *Turn) rerun(requests uint32) error {
-	st, k := &t.m.steps, t.entry.OrderNum
+	st := &t.m.steps
+	k := t.entry.OrderNum
 	if t.scope != scopeKeys || t.step.orderNum > t.m.Executed() || k > t.step.orderNum ||
 		st.contains(func(other *Turn) bool { return other.entry.OrderNum == k || t.conflicts(other) }) {
 		return errors.New("the method or its keys do not match the checkpoint; check the service version")

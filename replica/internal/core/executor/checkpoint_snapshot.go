@@ -90,10 +90,12 @@ func (s *Snapshot) Write(w io.Writer) error {
 // other than ErrReplayFailed, nothing may be executed until a later Restore succeeds. The caller
 // must hold the state lock.
 func (m *Machine) Restore(secret []byte, saved SavedState, state io.Reader) error {
-	h, executed := saved.header, orderstate.OrderNum(saved.header.GetExecuted())
+	h := saved.header
+	executed := orderstate.OrderNum(saved.header.GetExecuted())
 	began := m.app.clock()
 	defer func() { m.restoreTime.Store(int64(m.app.clock() - began)) }()
-	first, second := m.endHandlers, func() error { return m.app.restore(state) }
+	first := m.endHandlers
+	second := func() error { return m.app.restore(state) }
 	if m.app.replayLog != nil { // old handlers cannot reach the new instance, and a failure must change nothing
 		first, second = second, first
 	}

@@ -17,16 +17,17 @@ import (
 
 func TestSplitBoundsPartsOfEverySection(t *testing.T) {
 	t.Parallel()
-	h, item := &pb.CheckpointHeader{Executed: 5, Shard: new(pb.ShardState), Caller: new(pb.CallerUpdate)},
-		make([]byte, wire.ChunkSize/3)
+	h := &pb.CheckpointHeader{Executed: 5, Shard: new(pb.ShardState), Caller: new(pb.CallerUpdate)}
+	item := make([]byte, wire.ChunkSize/3)
 	for range 5 {
-		h.ParkedTurns, h.ParkedResults = append(h.ParkedTurns, &pb.ParkedTurn{Request: item}),
-			append(h.ParkedResults, item)
+		h.ParkedTurns = append(h.ParkedTurns, &pb.ParkedTurn{Request: item})
+		h.ParkedResults = append(h.ParkedResults, item)
 		h.Caller.Issued = append(h.Caller.Issued, &pb.Ticket{Session: item})
 	}
 	whole := new(pb.CheckpointHeader)
 	for _, part := range split(h) {
-		if proto.Merge(whole, part); proto.Size(part) > wire.ChunkSize {
+		proto.Merge(whole, part)
+		if proto.Size(part) > wire.ChunkSize {
 			t.Errorf("a part has %d bytes, want at most %d", proto.Size(part), wire.ChunkSize)
 		}
 	}

@@ -41,7 +41,8 @@ func newEmptyCommands() map[protowire.Number]*pb.Command {
 	commands := map[protowire.Number]*pb.Command{}
 	fields := new(pb.Command).ProtoReflect().Descriptor().Fields()
 	for i := range fields.Len() {
-		field, c := fields.Get(i), new(pb.Command)
+		field := fields.Get(i)
+		c := new(pb.Command)
 		c.ProtoReflect().Set(field, c.ProtoReflect().NewField(field))
 		commands[field.Number()] = c
 	}

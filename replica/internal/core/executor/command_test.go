@@ -13,7 +13,8 @@ func TestPeekCommandReturnsTheCaseOfEveryCommand(t *testing.T) {
 	t.Parallel()
 	descriptor := new(pb.Command).ProtoReflect().Descriptor()
 	for i := range descriptor.Fields().Len() {
-		field, c := descriptor.Fields().Get(i), new(pb.Command)
+		field := descriptor.Fields().Get(i)
+		c := new(pb.Command)
 		if field.ContainingOneof() == nil || field.Message() == nil {
 			t.Fatalf("field %s must be a message in the oneof", field.Name())
 		}

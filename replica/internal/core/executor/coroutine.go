@@ -84,7 +84,8 @@ func (s *scheduler) run(c *coroutine) {
 	if c.exiting.Load() { // c exited outside a turn
 		return
 	}
-	if c.next(); c.goexit {
+	c.next()
+	if c.goexit {
 		go c.stop() // stop propagates the Goexit to its caller
 	}
 }
@@ -106,7 +107,8 @@ func (s *scheduler) runBody(c *coroutine, f func()) {
 		if s.running.CompareAndSwap(c, nil) {
 			c.onExit(true)
 			c.done = true
-			if c.goexit = !returned; c.goexit {
+			c.goexit = !returned
+			if c.goexit {
 				c.yield(struct{}{})
 			}
 			return
@@ -179,14 +181,17 @@ func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 // await parks c until cond is true. Every later turn evaluates cond at least once. w may be nil.
 func (s *scheduler) await(c *coroutine, cond func() bool, w *wait) bool {
 	if !s.park(c, "a condition", func() {
-		c.cond, c.wait = cond, w
+		c.cond = cond
+		c.wait = w
 		w.start()
 		s.assignWaitSeq(c)
 		s.waiting = append(s.waiting, c)
 	}) {
 		return false
 	}
-	c.cond, c.wait, c.waitSeq = nil, nil, 0
+	c.cond = nil
+	c.wait = nil
+	c.waitSeq = 0
 	if p := c.condPanic; p != nil { // re-raise in the goroutine that supplied cond
 		c.condPanic = nil
 		if p == any(errGoexit) {
@@ -211,7 +216,8 @@ func (c *coroutine) poll() (runnable bool) {
 	returned := false
 	defer func() {
 		if p := recover(); p != nil {
-			c.condPanic, runnable = p, true
+			c.condPanic = p
+			runnable = true
 		} else if !returned { // cond called Goexit in the turn holder's goroutine; the next poll ends c
 			c.condPanic = errGoexit
 		}

@@ -51,7 +51,8 @@ func TestUnmanagedGoroutinesCannotBlockTurn(t *testing.T) {
 		turn(func() { c = cs.spawn(fakeOwner{}, f, func(bool) {}) })
 		for over := false; !over; {
 			turn(func() {
-				if over = c.done; parked && !over {
+				over = c.done
+				if parked && !over {
 					parked = false
 					cs.wake(c)
 				}

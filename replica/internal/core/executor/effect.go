@@ -75,11 +75,13 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 		t.m.app.Callees.Add(e.Call.Callee())
 	}
 	p := &pendingEffect{Effect: e, step: t.step.orderNum}
-	if p.number = env.NextEffect(); p.number > turn.MaxEffects {
+	p.number = env.NextEffect()
+	if p.number > turn.MaxEffects {
 		return turn.EffectResult{}, status.Errorf(codes.ResourceExhausted,
 			"understudy: more than %d side effects in one turn of %s", turn.MaxEffects, env.Method())
 	}
-	fx, s := t.useEffects(), t.scheduler.Load()
+	fx := t.useEffects()
+	s := t.scheduler.Load()
 	fx.requests = 31*fx.requests + e.Digest + 1
 	t.out.addEffect(e)
 	t.growth.effects++
@@ -152,7 +154,8 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 	case fx.interrupted != nil:
 		return result, fx.interrupted
 	case len(fx.restored) > 0:
-		result, fx.restored = fx.restored[0], fx.restored[1:]
+		result = fx.restored[0]
+		fx.restored = fx.restored[1:]
 		return result, nil
 	case t.step.replayed && verify.IsFinal(t.m.Checksums.Get(t.step.orderNum)): // the primary's handler returned here
 		return result, errUnexpectedEffect
@@ -164,7 +167,8 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 	}
 	t.enterEnv()
 	if w.err == nil {
-		t.step, t.began = w.step, t.m.app.clock()
+		t.step = w.step
+		t.began = t.m.app.clock()
 		t.resumeTask()
 	}
 	return w.result, w.err
@@ -172,7 +176,8 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 
 // park ends the running step and waits for the next one. The turn keeps its keys.
 func (t *Turn) park(ctx context.Context) wakeup {
-	m, fx := t.m, t.effects
+	m := t.m
+	fx := t.effects
 	if t.reply != nil && t.body != nil && fx.charged == 0 { // the first time
 		m.replies.Put(t.entry.Message(), t.principal, t.answeredUpTo, replies.Placeholder(t.entry.OrderNum))
 	}
@@ -180,11 +185,14 @@ func (t *Turn) park(ctx context.Context) wakeup {
 		m.idempotent.Park(t.idempotent)
 	}
 	t.chargeResults()
-	method, aborted := t.out.method, t.out.aborted
+	method := t.out.method
+	aborted := t.out.aborted
 	summary := t.summarize(true)
-	t.out.method, t.out.aborted = method, aborted
+	t.out.method = method
+	t.out.aborted = aborted
 	m.steps.park(t, summary)
-	if m.leaveStep(&t.step); !t.runsAtPrimaryOnly() {
+	m.leaveStep(&t.step)
+	if !t.runsAtPrimaryOnly() {
 		t.stop()
 	}
 	if summary.ended && !m.dispatcher.resumeInline(t) && !m.dispatcher.detach(t) {
@@ -201,7 +209,8 @@ func (t *Turn) park(ctx context.Context) wakeup {
 
 // failPending lets the handler continue without the results of its effects.
 func (t *Turn) failPending(err error) {
-	switch t.effects.interrupted = err; {
+	t.effects.interrupted = err
+	switch {
 	case errors.Is(err, errUnexpectedEffect): // record a replay mismatch, which quarantines this replica
 		t.out.defect = "a side effect that the primary did not perform"
 	case errors.Is(err, errIncarnationEnded):
@@ -234,7 +243,9 @@ func (t *Turn) deliver(r loggedResult) {
 
 // complete removes p from the pending effects and wakes its waiter.
 func (t *Turn) complete(p *pendingEffect, err error) {
-	if p.done, p.err = true, err; p.cancel != nil {
+	p.done = true
+	p.err = err
+	if p.cancel != nil {
 		p.cancel()
 	}
 	t.effects.pending = slices.DeleteFunc(t.effects.pending, func(other *pendingEffect) bool { return other == p })

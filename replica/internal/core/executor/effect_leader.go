@@ -80,7 +80,8 @@ func (m *Machine) Lead(ctx context.Context, epoch orderstate.Epoch) {
 }
 
 func (m *Machine) lead(l *leader) {
-	l.sender, l.largeResult = m.newSender(l), make(chan struct{}, 1)
+	l.sender = m.newSender(l)
+	l.largeResult = make(chan struct{}, 1)
 	st := &m.steps
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -106,7 +107,8 @@ func (t *Turn) startEffects(l *leader) {
 		a.info.Inherited = t.timer.GetMaybeFired()
 		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.Inherited
 		ctx, cancel := context.WithCancel(l.ctx)
-		p.leader, p.cancel = l, cancel
+		p.leader = l
+		p.cancel = cancel
 		t.m.workers.Go(func() { a.run(ctx) })
 	}
 }
@@ -124,7 +126,8 @@ type attempt struct {
 
 // run performs the effect and logs its result. If ctx ends first, the next primary repeats it.
 func (a attempt) run(ctx context.Context) {
-	m, p := a.t.m, a.p
+	m := a.t.m
+	p := a.p
 	waitsItself := p.Speculative || p.Call != nil && !a.leader.recovering
 	if !waitsItself {
 		if err := m.log.AwaitEffect(ctx, p.step); err != nil {
@@ -161,7 +164,8 @@ func (a attempt) run(ctx context.Context) {
 			"understudy: function passed to %s panicked or called runtime.Goexit", p.Label)))
 	}()
 	result := a.perform(ctx)
-	if returned = true; result != nil {
+	returned = true
+	if result != nil {
 		a.order(ctx, result)
 	}
 }
@@ -201,7 +205,8 @@ func (a attempt) order(ctx context.Context, result *pb.EffectResult) {
 	if ctx.Err() != nil {
 		return
 	}
-	result.Turn, result.EffectIndex = uint64(a.t.entry.OrderNum), uint64(a.p.number)
+	result.Turn = uint64(a.t.entry.OrderNum)
+	result.EffectIndex = uint64(a.p.number)
 	encoded := encodeResult(result, min(a.p.MaxBytes, max(a.freeQuota(), maxSmallResult)))
 	for errors.Is(a.orderEncoded(ctx, encoded), errNoSpace) {
 		select {
@@ -262,7 +267,8 @@ func encodeResult(p *pb.EffectResult, maxBytes int) []byte {
 		return b
 	}
 	failed := failedResult(err)
-	failed.Turn, failed.EffectIndex = p.Turn, p.EffectIndex
+	failed.Turn = p.Turn
+	failed.EffectIndex = p.EffectIndex
 	b, _ = Marshal(&pb.Command{Kind: &pb.Command_Result{Result: failed}}) // contains no strings
 	return b
 }
@@ -281,7 +287,8 @@ func (r loggedResult) value() turn.EffectResult {
 		Trailer: wire.MetadataFromProto(r.GetTrailer())}
 	if len(r.GetStatus()) > 0 {
 		st := new(spb.Status)
-		if res.Err = proto.Unmarshal(r.GetStatus(), st); res.Err == nil {
+		res.Err = proto.Unmarshal(r.GetStatus(), st)
+		if res.Err == nil {
 			res.Err = status.ErrorProto(st)
 		}
 	}

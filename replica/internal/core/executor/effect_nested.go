@@ -127,7 +127,10 @@ func (m *Machine) blockers(lock *locks.Request) func(holder any) bool {
 // LockRequest is like Lock for a request that is not ordered yet. It may return a DeadlockError or
 // an *admission.Error.
 func (t *Turn) LockRequest(ctx, epoch context.Context, a Arrival) error {
-	if t.epoch, t.arrival, t.call = epoch, a, nil; t.scope == scopeNone {
+	t.epoch = epoch
+	t.arrival = a
+	t.call = nil
+	if t.scope == scopeNone {
 		return nil
 	}
 	if a.Delayed {

@@ -82,7 +82,8 @@ func New(app *App, memory *budget.Budget) *Machine {
 		resuming: make(chan struct{}, maxResuming), committing: make(chan struct{}, maxResuming),
 	}
 	m.SetStateQuota(math.MaxInt)
-	m.dispatcher.m, m.streams = m, newStreams(m)
+	m.dispatcher.m = m
+	m.streams = newStreams(m)
 	m.steps.init(m.Digests, m.Checksums)
 	m.idempotent = idempotency.NewTable(executionLog{m})
 	m.replicated = []replicatedTable{&m.caller, m.idempotent, &m.stepped, app.slots, schemaSection{m}, m.replies}
@@ -173,13 +174,15 @@ func (m *Machine) ReleaseRead(slot int) {
 // asks the call to wait.
 func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *replies.Reply) *waiters.Attempt {
 	keys, err := i.Method.Keys(i.Message)
-	if reply.OrderNum = m.Executed(); err != nil {
+	reply.OrderNum = m.Executed()
+	if err != nil {
 		reply.SetError(err)
 		return nil
 	}
 	tx := m.app.BeginRead(keys)
 	at := max(reply.OrderNum, m.Visible())
-	if reply.OrderNum = at; tx != nil && len(keys) > 0 {
+	reply.OrderNum = at
+	if tx != nil && len(keys) > 0 {
 		reply.OrderNum = m.visible.lastWrite(keys)
 	}
 	if tx != nil {
@@ -188,13 +191,16 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, now int64, reply *rep
 			reply.SetError(err)
 			return nil
 		}
-		if tx.WithScope(scopeOf(i.Caller)); i.Method.waits.Load() {
+		tx.WithScope(scopeOf(i.Caller))
+		if i.Method.waits.Load() {
 			tx.Record()
 		}
 	}
 	t := turn.NewRead(i.Method.Name, orderstate.OrderInfo{OrderNum: at, Time: now})
-	if t.Tx = tx; tx == nil || len(i.Caller[wire.ChainKey]) > 0 {
-		t.Group, t.Track = m.group(), m.tracker(nil)
+	t.Tx = tx
+	if tx == nil || len(i.Caller[wire.ChainKey]) > 0 {
+		t.Group = m.group()
+		t.Track = m.tracker(nil)
 	}
 	m.app.call(WithCaller(t.ReadContext(rpc), i.Caller), t, reply, i)
 	if tx != nil && tx.Err() != nil {

@@ -166,7 +166,8 @@ func TestReplyIsLoggedHoweverHandlerExits(t *testing.T) {
 		n := i + 1
 		var reply replies.Reply
 		var value any
-		returned, finished := false, make(chan struct{})
+		returned := false
+		finished := make(chan struct{})
 		go func() {
 			defer close(finished)
 			method := m.app.Method(method)
@@ -250,7 +251,8 @@ func TestReplayBatchesEntries(t *testing.T) {
 		for len(turns) > 1 {
 			m.Replay(ctx, &turns, func(done []Entry) { replayed++ })
 		}
-		if m.Replay(ctx, &turns, nil); replayed != 2 || len(turns) != 1 || m.Executed() != 6 ||
+		m.Replay(ctx, &turns, nil)
+		if replayed != 2 || len(turns) != 1 || m.Executed() != 6 ||
 			loggedReply(m, 6) != nil {
 			t.Errorf("got %d batches, %d entries left, Executed %d; want 2, 1, 6", replayed, len(turns), m.Executed())
 		}
@@ -427,11 +429,14 @@ func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 			return c
 		}
 		cancelable, cancel := context.WithCancel(t.Context())
-		one, other := awaitQuota(cancelable), awaitQuota(t.Context())
-		if cancel(); <-one {
+		one := awaitQuota(cancelable)
+		other := awaitQuota(t.Context())
+		cancel()
+		if <-one {
 			t.Error("canceled AwaitQuota = true, want false")
 		}
-		if m.DiscardReplies(1, 1, nil); !<-other || m.OverQuota(1, user) {
+		m.DiscardReplies(1, 1, nil)
+		if !<-other || m.OverQuota(1, user) {
 			t.Error("session is still over its quota after DiscardReplies")
 		}
 
@@ -439,7 +444,8 @@ func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 		m.Replay(t.Context(), &turns, func([]Entry) {})
 		id.SeqNum = 3
 		got, other = awaitReply(), awaitQuota(t.Context())
-		if m.Close(); <-got != nil || !<-other {
+		m.Close()
+		if <-got != nil || !<-other {
 			t.Error("after Close, want AwaitReply = nil and AwaitQuota = true")
 		}
 		if r := m.AwaitReply(t.Context(), orderstate.MessageID{Session: 1, SeqNum: 2}, 0); r != nil {

@@ -37,7 +37,8 @@ func (m *Machine) CompleteTurns(ctx context.Context, epoch orderstate.Epoch) err
 	leading, stop := context.WithCancel(ctx)
 	m.lead(&leader{ctx: leading, epoch: uint64(epoch), recovering: true})
 	err := m.awaitTurns()
-	if stop(); err != nil {
+	stop()
+	if err != nil {
 		return err
 	}
 	if err := m.LockState(ctx); err != nil { // waits for an entry that is still being ordered

@@ -44,7 +44,8 @@ type entryLog struct {
 const entryOverhead = 224
 
 func (l *entryLog) add(e *pb.ReplayEntry) {
-	l.entries, l.size = append(l.entries, e), l.size+entryOverhead+len(e.GetMethod())+len(e.GetPayload())
+	l.entries = append(l.entries, e)
+	l.size = l.size + entryOverhead + len(e.GetMethod()) + len(e.GetPayload())
 	if len(e.GetSecret()) > 0 {
 		l.secret = e.GetSecret()
 	}
@@ -83,7 +84,9 @@ func (l *ReplayLog) record(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNu
 		SeqNum: uint64(o.SeqNum), Kind: uint32(o.Kind), Time: o.Time, Digest: o.Digest,
 		AnsweredUpTo: uint64(answeredUpTo)}
 	if body != nil {
-		e.Method, e.Payload = body.Method, bytes.Clone(body.Payload) // it may be part of a larger buffer
+		// it may be part of a larger buffer
+		e.Method = body.Method
+		e.Payload = bytes.Clone(body.Payload)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -121,7 +124,8 @@ const minReserve = 2 * wire.MaxMessage
 // Timers, open streams and sessions still add entries at the limit, so it drops the log rather
 // than exhaust the memory of all replicas at once. The caller must hold l.mu.
 func (l *ReplayLog) enforceLimit(before int) {
-	size, log := l.log.size, l.app.log
+	size := l.log.size
+	log := l.app.log
 	if warn := l.limit / 4 * 3; before < warn && size >= warn {
 		log.Warn("replay log is three quarters full; raise the limit of replica.LogReplay", "limit", l.limit)
 	}
@@ -129,7 +133,8 @@ func (l *ReplayLog) enforceLimit(before int) {
 		log.Error("replay log is full; rejecting new writing calls", "limit", l.limit)
 	}
 	if size-l.limit > max(l.limit, minReserve) {
-		l.log.entries, l.log.dropped = nil, true
+		l.log.entries = nil
+		l.log.dropped = true
 		log.Error("dropped the replay log; no replica can join from this one", "limit", l.limit)
 	}
 }

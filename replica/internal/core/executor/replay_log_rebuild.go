@@ -121,7 +121,8 @@ func (r *rebuild) closeServices() {
 // replay executes and retains the entries that ReplayLog.Snapshot has written.
 func (r *rebuild) replay(from io.Reader, limit int) error {
 	defer r.stopMachine()
-	buffered, decoder := bufio.NewReader(from), protodelim.UnmarshalOptions{MaxSize: 2 * wire.MaxMessage}
+	buffered := bufio.NewReader(from)
+	decoder := protodelim.UnmarshalOptions{MaxSize: 2 * wire.MaxMessage}
 	for r.log.size-limit <= max(limit, minReserve) {
 		e := new(pb.ReplayEntry)
 		if err := decoder.UnmarshalFrom(buffered, e); errors.Is(err, io.EOF) {
@@ -143,7 +144,8 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 	if r.machine == nil || k == 1 { // a replaced group keeps only the service's state
 		r.stopMachine()
 		r.machine = New(r.app, budget.Unbounded())
-		r.machine.guard, r.machine.Verify = r, r.verify
+		r.machine.guard = r
+		r.machine.Verify = r.verify
 	}
 	m := r.machine
 	if k <= m.Executed() || k-m.Executed() > verify.MaxGap {

@@ -23,7 +23,8 @@ func (t *Turn) transact(tx *tables.Tx, f func(*tables.Tx)) {
 		return
 	}
 	tx = t.m.rows.Begin(nil)
-	if f(tx); t.step.running {
+	f(tx)
+	if t.step.running {
 		t.rowsErr = cmp.Or(t.rowsErr, tx.Err(), t.apply(tx.TakeWrites()))
 	}
 }

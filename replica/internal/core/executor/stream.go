@@ -90,8 +90,10 @@ func newStreamRuntime(m *Machine) *streamRuntime {
 	rt := &streamRuntime{m: m, app: m.app, idle: m.newTurn(scopeNone), scheduler: scheduler{
 		turns: &m.app.turns, trackIDs: m.app.hooks.OnUnmanagedGoroutine != nil,
 	}}
-	rt.handlers, rt.idle.out = map[*Stream]struct{}{}, &rt.out
-	rt.current, rt.afterLateExit = rt.idle, rt.runHandlers
+	rt.handlers = map[*Stream]struct{}{}
+	rt.idle.out = &rt.out
+	rt.current = rt.idle
+	rt.afterLateExit = rt.runHandlers
 	rt.alarm = time.AfterFunc(math.MaxInt64, rt.handleAlarm)
 	rt.alarm.Stop()
 	rt.beforeRun = func(c *coroutine) {
@@ -125,7 +127,8 @@ func (rt *streamRuntime) runHandlers() {
 		rt.current.leaveTasks()
 	}
 	for i, st := range rt.dirty {
-		st.dirty, rt.dirty[i] = false, nil
+		st.dirty = false
+		rt.dirty[i] = nil
 		if s := st.out.currentSender(); s != nil {
 			s.Wake()
 		}
@@ -153,7 +156,8 @@ func (st *Stream) isRunning() bool { return st != nil && !st.out.hasEnded() }
 // markDirty schedules a wake-up of the stream's Sender.
 func (st *Stream) markDirty() {
 	if !st.dirty {
-		st.dirty, st.runtime.dirty = true, append(st.runtime.dirty, st)
+		st.dirty = true
+		st.runtime.dirty = append(st.runtime.dirty, st)
 	}
 }
 
@@ -224,7 +228,8 @@ func (st *Stream) abort(cause error) {
 
 // newOutput returns an empty Output attributed to the current entry.
 func (st *Stream) newOutput() Output {
-	pos, t := &st.runtime.position, st.runtime.current
+	pos := &st.runtime.position
+	t := st.runtime.current
 	return Output{OrderNum: max(pos.OrderNum(), t.step.orderNum),
 		OtherSession: pos.Session() != st.ID.Session || t.entry.Kind == orderstate.Resume}
 }

@@ -28,7 +28,8 @@ type handler struct{ st *Stream }
 
 func newStream(rt *streamRuntime, method *Method, caller metadata.MD, o orderstate.OrderInfo) *Stream {
 	st := &Stream{ID: o.Message(), Method: method, runtime: rt, openedAt: o.OrderNum, caller: caller}
-	st.out.openedAt, st.out.runtime = o.OrderNum, rt
+	st.out.openedAt = o.OrderNum
+	st.out.runtime = rt
 	st.turn = turn.NewStreaming(method.Name, &rt.position, handler{st})
 	st.turn.Effects = handler{st}
 	if rt.isKeyed() {
@@ -72,7 +73,8 @@ func (h handler) finish(err error) {
 	}
 	st.flushHeader(false)
 	o := st.newOutput()
-	o.Type, o.End = pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, FinalReply(st.Method, st.turn, err)
+	o.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_END
+	o.End = FinalReply(st.Method, st.turn, err)
 	st.out.put(o)
 	st.markDirty()
 	st.abort(errStreamEnded) // unblocks the handler's coroutines and fails later sends
@@ -163,7 +165,8 @@ func (h handler) SendMsg(v any) error {
 	if h.st.runtime.isForeignCaller() {
 		return errNoTurn
 	}
-	st, c := h.st, h.commitCurrent()
+	st := h.st
+	c := h.commitCurrent()
 	if c == nil {
 		return errNoTurn
 	}
@@ -185,7 +188,9 @@ func (h handler) SendMsg(v any) error {
 		case !owner.resume.active && st.canSend():
 			st.flushHeader(false)
 			o := st.newOutput()
-			o.Type, o.Message, o.known = pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, known
+			o.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE
+			o.Message = message
+			o.known = known
 			st.out.put(o)
 			st.markDirty()
 			return nil
@@ -207,7 +212,8 @@ func (h handler) SendMsg(v any) error {
 
 // RecvMsg implements grpc.ServerStream. If no message is queued, it parks until a later turn.
 func (h handler) RecvMsg(v any) error {
-	st, c := h.st, h.commitCurrent()
+	st := h.st
+	c := h.commitCurrent()
 	if c == nil {
 		return errNoTurn
 	}

@@ -63,10 +63,12 @@ func (t *Turn) bindInput() {
 	case !in.opens():
 		t.bindStream(t.streamOf(in))
 	default:
-		if t.keys, t.invalid = t.method.streamKeys(in.Caller, message); len(t.keys) != 1 {
+		t.keys, t.invalid = t.method.streamKeys(in.Caller, message)
+		if len(t.keys) != 1 {
 			return
 		}
-		t.scope, t.lock.Keys = scopeKeys, t.keys
+		t.scope = scopeKeys
+		t.lock.Keys = t.keys
 	}
 	t.input = in
 }
@@ -85,8 +87,12 @@ func (m *Machine) NewAbortTurn(id orderstate.MessageID) *Turn {
 // stream at different times, and a backup must not wait for a key that the primary did not lock.
 func (t *Turn) bindStream(id orderstate.MessageID) {
 	if st := t.m.streams.get(id); st.isRunning() {
-		t.scope, t.keys, t.method, t.name = scopeKeys, []string{st.runtime.key}, st.Method, st.method()
-		t.lock.Keys, t.lock.Method = t.keys, st.Method.Name
+		t.scope = scopeKeys
+		t.keys = []string{st.runtime.key}
+		t.method = st.Method
+		t.name = st.method()
+		t.lock.Keys = t.keys
+		t.lock.Method = st.Method.Name
 	}
 }
 
@@ -105,7 +111,9 @@ func (ss *streams) runtimeFor(keys []string) *streamRuntime {
 	rt := ss.byKey[keys[0]]
 	if rt == nil {
 		rt = newStreamRuntime(ss.m)
-		rt.key, rt.turns, rt.trackIDs = keys[0], &ss.app.steps, true
+		rt.key = keys[0]
+		rt.turns = &ss.app.steps
+		rt.trackIDs = true
 		rt.afterRun = afterKeyedRun
 		ss.byKey[rt.key] = rt
 	}
@@ -128,7 +136,8 @@ func (t *Turn) withRuntime(rt *streamRuntime, f func()) {
 	previous := rt.current
 	rt.current = t
 	defer func() {
-		if rt.current = previous; rt.isKeyed() && len(rt.handlers) == 0 {
+		rt.current = previous
+		if rt.isKeyed() && len(rt.handlers) == 0 {
 			ss := t.m.streams
 			ss.mu.Lock()
 			defer ss.mu.Unlock()
@@ -149,10 +158,12 @@ func (t *Turn) runWaiters() {
 
 // abortKeyed aborts the turn's stream and runs its handler to the end.
 func (t *Turn) abortKeyed() {
-	st, rt := t.stream, t.stream.runtime
+	st := t.stream
+	rt := t.stream.runtime
 	rt.position.Reset(t.entry, t.m.secret)
 	st.abort(abortError(t.entry))
-	if rt.runHandlers(); st.isRunning() { // its coroutines are deadlocked, and would keep the session from expiring
+	rt.runHandlers()
+	if st.isRunning() { // its coroutines are deadlocked, and would keep the session from expiring
 		st.abandon()
 		rt.runHandlers()
 	}
@@ -177,7 +188,8 @@ func (rt *streamRuntime) isForeignCaller() bool {
 	}
 	steps := &rt.m.steps
 	steps.mu.Lock()
-	c, overlap := rt.running.Load(), len(steps.begun) > 1
+	c := rt.running.Load()
+	overlap := len(steps.begun) > 1
 	steps.mu.Unlock()
 	return c == nil || overlap && c.goroutineID.Load() != replay.GoroutineID()
 }
@@ -189,7 +201,8 @@ func (st *Stream) commit() {
 		return
 	}
 	st.enforceQuota()
-	t, writes := st.runtime.current, st.turn.Tx.TakeWrites()
+	t := st.runtime.current
+	writes := st.turn.Tx.TakeWrites()
 	err := st.turn.Tx.Err()
 	switch {
 	case err != nil:

@@ -51,7 +51,8 @@ func (r tableReader) begin(keys []string) error {
 // refresh updates the handler's view, and fails the call if its slot has left the group.
 func (r tableReader) refresh() error {
 	tx := r.turn.Tx
-	if r.app.tables.Refresh(tx); r.app.checkSlot(tx.Owned(), tx.Keys()) != nil {
+	r.app.tables.Refresh(tx)
+	if r.app.checkSlot(tx.Owned(), tx.Keys()) != nil {
 		tx.Fail(errSlotMoved)
 		return errSlotMoved
 	}

@@ -27,7 +27,8 @@ func (m *Machine) NonResumableStreams() (method string, calls []orderstate.Messa
 			continue
 		}
 		if _, err := st.marshalState(); err != nil {
-			method, calls = st.Method.Name, append(calls, st.ID)
+			method = st.Method.Name
+			calls = append(calls, st.ID)
 		}
 	}
 	return method, calls
@@ -80,7 +81,8 @@ func (st *Stream) state() (*pb.StreamState, error) {
 		Undo: st.undo(), Resumes: st.resumes,
 	}
 	for _, c := range st.coroutines {
-		s.WaitsSince, s.WaitDeadlines = append(s.WaitsSince, c.waitSeq), append(s.WaitDeadlines, 0)
+		s.WaitsSince = append(s.WaitsSince, c.waitSeq)
+		s.WaitDeadlines = append(s.WaitDeadlines, 0)
 		if c.wait != nil {
 			s.WaitDeadlines[len(s.WaitDeadlines)-1] = c.wait.deadline
 		}
@@ -90,7 +92,8 @@ func (st *Stream) state() (*pb.StreamState, error) {
 		queue = st.request
 	}
 	for _, q := range queue {
-		s.Queue, s.QueueNumbers = append(s.Queue, q.message), append(s.QueueNumbers, q.number)
+		s.Queue = append(s.Queue, q.message)
+		s.QueueNumbers = append(s.QueueNumbers, q.number)
 	}
 	err := st.out.state(s)
 	if err == nil && !s.Ended {
@@ -128,8 +131,12 @@ func (st *Stream) waitReasons() (waits []string) {
 func (out *sendQueue) state(s *pb.StreamState) (err error) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	s.Inputs, s.InputsAt, s.Received = out.Inputs, uint64(out.InputsAt), out.Received
-	s.Accepted, s.HeaderSent, s.Ended = out.acked, out.headerSent, out.ended
+	s.Inputs = out.Inputs
+	s.InputsAt = uint64(out.InputsAt)
+	s.Received = out.Received
+	s.Accepted = out.acked
+	s.HeaderSent = out.headerSent
+	s.Ended = out.ended
 	for _, o := range out.outputs {
 		s.Outputs = append(s.Outputs, &pb.Output{Type: o.Type, Message: o.Message, OrderNum: uint64(o.OrderNum),
 			OtherSession: o.OtherSession, Inputs: o.Inputs, InputsAt: uint64(o.InputsAt), Received: o.Received})
@@ -155,7 +162,8 @@ func (out *sendQueue) restore(s *pb.StreamState) error {
 		out.put(output)
 	}
 	out.Progress = Progress{s.GetInputs(), orderstate.OrderNum(s.GetInputsAt()), s.GetReceived(), 0}
-	out.headerSent, out.ended = s.GetHeaderSent(), s.GetEnded()
+	out.headerSent = s.GetHeaderSent()
+	out.ended = s.GetEnded()
 	return nil
 }
 
@@ -179,7 +187,8 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
 		}
 		rewound = append(rewound, finish)
-		st.resume.active, st.resume.pastCondition = true, len(s.GetWaits()) > 0 && s.GetWaits()[0] != "a condition"
+		st.resume.active = true
+		st.resume.pastCondition = len(s.GetWaits()) > 0 && s.GetWaits()[0] != "a condition"
 		handler{st}.start()
 	}
 	for _, rt := range ss.runtimes() {
@@ -205,7 +214,8 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
 		}
 		for i, c := range st.coroutines {
-			if c.waitSeq = s.GetWaitsSince()[i]; c.wait != nil {
+			c.waitSeq = s.GetWaitsSince()[i]
+			if c.wait != nil {
 				c.wait.deadline = cmp.Or(s.GetWaitDeadlines()[i], noDeadline)
 			}
 		}
@@ -270,10 +280,12 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 		st.request = slices.Clone(st.in.queue)
 	}
 	st.in.closed = s.GetClosed()
-	if st.resume.restored = s.GetLocal(); st.resume.restored == nil { // an empty message
+	st.resume.restored = s.GetLocal()
+	if st.resume.restored == nil { // an empty message
 		st.resume.restored = []byte{}
 	}
 	st.resume.restoredType = s.GetLocalType()
-	st.out.acked, st.resumes = s.GetAccepted(), s.GetResumes()
+	st.out.acked = s.GetAccepted()
+	st.resumes = s.GetResumes()
 	return st, st.out.restore(s)
 }

@@ -40,7 +40,9 @@ func (s *script) restoreFrom(donor *script, snapshot *Snapshot) error {
 		s.t.Fatal(err)
 	}
 	s.orderNum = donor.orderNum
-	s.seqNum, s.number, s.acked = maps.Clone(donor.seqNum), maps.Clone(donor.number), maps.Clone(donor.acked)
+	s.seqNum = maps.Clone(donor.seqNum)
+	s.number = maps.Clone(donor.number)
+	s.acked = maps.Clone(donor.acked)
 	return s.Restore([]byte("secret"), saved, ckpt.State())
 }
 
@@ -90,7 +92,8 @@ func TestRestoreResumesStreamHandlers(t *testing.T) {
 	t.Parallel()
 	for join := range 6 {
 		s := newScript(t, true, broadcast)
-		a, b := s.open(1, ""), s.open(2, "")
+		a := s.open(1, "")
+		b := s.open(2, "")
 		joiner := s
 		for i := range 5 {
 			if i == join {
@@ -114,7 +117,8 @@ func TestRestoreResumesStreamHandlers(t *testing.T) {
 func TestRepeatedRestoreStopsPreviousHandlers(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, broadcast)
-	a, b := s.open(1, ""), s.open(2, "")
+	a := s.open(1, "")
+	b := s.open(2, "")
 	ended := 0
 	joiner, err := s.join(func(r *chatState, stream grpc.ServerStream) error {
 		defer func() { ended++ }()
@@ -181,7 +185,8 @@ func TestResumedHandlerReceivesOriginalRequest(t *testing.T) {
 
 // watch streams the lines of the shared state. It keeps the number sent in StreamState.
 func watch(r *chatState, stream grpc.ServerStream) error {
-	ctx, sent := stream.Context(), new(wrapperspb.Int64Value)
+	ctx := stream.Context()
+	sent := new(wrapperspb.Int64Value)
 	understudy.StreamState(ctx, sent)
 	for {
 		if err := understudy.Wait(ctx, 0, func() bool { return len(r.lines) > int(sent.Value) }); err != nil {
@@ -220,7 +225,8 @@ func TestResumedHandlerPassesSatisfiedWait(t *testing.T) {
 func TestRestorePreservesOrderOfWaiters(t *testing.T) {
 	t.Parallel()
 	consume := func(r *chatState, stream grpc.ServerStream) error {
-		ctx, begun := stream.Context(), new(wrapperspb.BoolValue)
+		ctx := stream.Context()
+		begun := new(wrapperspb.BoolValue)
 		understudy.StreamState(ctx, begun)
 		if !begun.Value {
 			if _, err := receive(stream); err != nil {
@@ -236,7 +242,8 @@ func TestRestorePreservesOrderOfWaiters(t *testing.T) {
 		return send(stream, line)
 	}
 	s := newScript(t, true, consume)
-	a, b := s.open(1, ""), s.open(2, "")
+	a := s.open(1, "")
+	b := s.open(2, "")
 	s.send(b, "first waiter")
 	s.send(a, "second waiter")
 	joiner, err := s.join(consume)
@@ -322,7 +329,9 @@ func TestRestorePreservesOrderOfBlockedSenders(t *testing.T) {
 	t.Parallel()
 	half := strings.Repeat(" ", wire.WindowSize+100)
 	twoWriters := func(r *chatState, stream grpc.ServerStream) error {
-		ctx, state := stream.Context(), new(wrapperspb.StringValue) // lines sent per writer
+		// lines sent per writer
+		ctx := stream.Context()
+		state := new(wrapperspb.StringValue)
 		understudy.StreamState(ctx, state)
 		var counts [2]int
 		_, _ = fmt.Sscan(state.Value, &counts[0], &counts[1])
@@ -427,7 +436,8 @@ func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 		return send(stream, "all have left")
 	}
 	s := newScript(t, true, handle)
-	host, guest := s.open(1, ""), s.open(2, "")
+	host := s.open(1, "")
+	guest := s.open(2, "")
 	s.state.lines = []string{"start"}
 	s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // runs an empty turn
 	joiner, err := s.join(handle)
@@ -447,7 +457,8 @@ func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 	t.Parallel()
 	handle := func(r *chatState, stream grpc.ServerStream) error {
-		ctx, waited := stream.Context(), new(wrapperspb.BoolValue)
+		ctx := stream.Context()
+		waited := new(wrapperspb.BoolValue)
 		if !understudy.StreamState(ctx, waited) {
 			waited.Value = len(r.lines) == 0
 			r.lines = append(r.lines, "came")
@@ -471,13 +482,15 @@ func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 		}
 	}
 	s := newScript(t, true, handle)
-	host, guest := s.open(1, ""), s.open(2, "")
+	host := s.open(1, "")
+	guest := s.open(2, "")
 	joiner, err := s.join(handle)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for name, s := range map[string]*script{"original": s, "joiner": joiner} {
-		if s.send(guest, "hello"); s.received(host) != "hello" {
+		s.send(guest, "hello")
+		if s.received(host) != "hello" {
 			t.Errorf("%s: host received %q, want hello", name, s.received(host))
 		}
 	}

@@ -71,7 +71,8 @@ func (out *sendQueue) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, f
 	if in.Number != out.Inputs+1 || in.Accepted > out.acked+uint64(len(out.outputs)) {
 		return false, false
 	}
-	out.Inputs, out.InputsAt = in.Number, at
+	out.Inputs = in.Number
+	out.InputsAt = at
 	if in.Accepted <= out.acked {
 		return true, false
 	}
@@ -123,7 +124,8 @@ func (out *sendQueue) putHeader(header metadata.MD, force bool, o Output) {
 	}
 	out.headerSent = true
 	if force || len(header) > 0 {
-		o.Type, o.Message = pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER, HeaderBytes(header)
+		o.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER
+		o.Message = HeaderBytes(header)
 		out.add(o)
 	}
 }
@@ -136,7 +138,8 @@ func (out *sendQueue) put(o Output) {
 }
 
 func (out *sendQueue) add(o Output) {
-	o.Progress, o.Number = out.Progress, out.acked+uint64(len(out.outputs))+1
+	o.Progress = out.Progress
+	o.Number = out.acked + uint64(len(out.outputs)) + 1
 	known := o.known
 	o.known = nil
 	out.outputs = append(out.outputs, o)
@@ -184,7 +187,9 @@ func (out *sendQueue) attach(s Sender, number uint64) (previous Sender, ok bool)
 	if number < out.senderSeq {
 		return nil, false
 	}
-	previous, out.sender, out.senderSeq = out.sender, s, number
+	previous = out.sender
+	out.sender = s
+	out.senderSeq = number
 	return previous, true
 }
 

@@ -57,7 +57,8 @@ func (ss *streams) put(st *Stream) {
 	}
 	ss.calls[st.ID.Session][st.ID.SeqNum] = st
 	st.account = ss.m.Ledger.AccountOf(wire.Principal(st.caller), uint64(st.ID.Session), nil)
-	account, request := &st.account.Streams, st.Request()
+	account := &st.account.Streams
+	request := st.Request()
 	size := admission.Overhead + admission.MetadataSize(st.caller) + len(request) + st.Method.Expansion(request)
 	st.charge.Set(account, size)
 	st.in.account = account
@@ -75,8 +76,10 @@ func chargeState(c *coroutine) {
 	if !ok || st.resume.state == nil {
 		return
 	}
-	r, ss := &st.resume, st.runtime.m.streams
-	if r.untilMeasured -= bytesPerRun; r.untilMeasured > 0 {
+	r := &st.resume
+	ss := st.runtime.m.streams
+	r.untilMeasured -= bytesPerRun
+	if r.untilMeasured > 0 {
 		return
 	}
 	encoded, _ := proto.Marshal(r.state) // it returns the part before an invalid field
@@ -86,7 +89,8 @@ func chargeState(c *coroutine) {
 	if bytes := st.charge.Bytes(); bytes > 0 { // otherwise it is discharged
 		st.charge.Set(&st.account.Streams, bytes+size-r.size)
 	}
-	r.size, r.untilMeasured = size, max(size/8, admission.Overhead)
+	r.size = size
+	r.untilMeasured = max(size/8, admission.Overhead)
 }
 
 // discharge undoes the charges of put. The caller must hold streams.mu.
@@ -112,7 +116,8 @@ func (ss *streams) evict(st *Stream) int {
 func (m *Machine) TakeEvicted() (calls []orderstate.MessageID) {
 	m.streams.mu.Lock()
 	defer m.streams.mu.Unlock()
-	calls, m.streams.evicted = m.streams.evicted, nil
+	calls = m.streams.evicted
+	m.streams.evicted = nil
 	return calls
 }
 
@@ -128,7 +133,8 @@ func (ss *streams) route(t *Turn) {
 		st = newStream(ss.runtimeFor(t.keys), t.method, in.Caller, t.entry)
 		ss.open(st, in.message)
 	default:
-		if st = ss.get(orderstate.MessageID{Session: t.entry.Session, SeqNum: in.Stream}); st != nil {
+		st = ss.get(orderstate.MessageID{Session: t.entry.Session, SeqNum: in.Stream})
+		if st != nil {
 			st.handleInput(&in.Input, t.entry, in.message)
 		}
 	}

@@ -49,7 +49,8 @@ func (r *chatState) Snapshot() (func(io.Writer) error, error) {
 
 func (r *chatState) Restore(from io.Reader) error {
 	b, err := io.ReadAll(from)
-	if r.lines = nil; len(b) > 0 {
+	r.lines = nil
+	if len(b) > 0 {
 		r.lines = strings.Split(string(b), "\n")
 	}
 	return err
@@ -142,7 +143,8 @@ func (r *fakeSender) Wake() { r.woken++ }
 
 // outputs returns a stream's unacknowledged outputs.
 func (s *script) outputs(id orderstate.MessageID) (outs []Output) {
-	st, r := s.Stream(id), new(fakeSender)
+	st := s.Stream(id)
+	r := new(fakeSender)
 	st.Attach(r, 1)
 	defer st.Detach(r)
 	for after := s.acked[id]; ; {
@@ -150,7 +152,8 @@ func (s *script) outputs(id orderstate.MessageID) (outs []Output) {
 		if o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS {
 			return outs
 		}
-		outs, after = append(outs, o), o.Number
+		outs = append(outs, o)
+		after = o.Number
 	}
 }
 
@@ -204,7 +207,8 @@ func echo(_ *chatState, stream grpc.ServerStream) error {
 func TestStreamHandlerRunsUntilItBlocks(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, echo)
-	a, b := s.open(1, ""), s.open(2, "")
+	a := s.open(1, "")
+	b := s.open(2, "")
 	s.send(a, "one")
 	s.send(b, "two")
 	s.send(a, "three")
@@ -306,7 +310,8 @@ func TestDrainStreamsCancelsBlockedHandlers(t *testing.T) {
 		if handlerErr != nil {
 			t.Fatalf("%s returned %v before DrainStreams, want it to block", name, handlerErr)
 		}
-		if s.DrainStreams(); status.Code(handlerErr) != codes.Canceled {
+		s.DrainStreams()
+		if status.Code(handlerErr) != codes.Canceled {
 			t.Errorf("%s returned %v after DrainStreams, want Canceled", name, handlerErr)
 		}
 	}
@@ -317,7 +322,9 @@ func TestDrainStreamsCancelsBlockedHandlers(t *testing.T) {
 func TestPruneStreamsIgnoresNewerStreams(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, echo)
-	a, b, c := s.open(1, ""), s.open(1, ""), s.open(1, "")
+	a := s.open(1, "")
+	b := s.open(1, "")
+	c := s.open(1, "")
 	first := s.PruneStreams(1, b.SeqNum, []uint64{uint64(a.SeqNum)})
 	if !slices.Equal(first, []orderstate.SeqNum{b.SeqNum}) {
 		t.Errorf("streams to abort = %v, want [%v]", first, b.SeqNum)
@@ -351,7 +358,9 @@ func TestWaitersResumeInFIFOOrder(t *testing.T) {
 			r.lines = append(r.lines, fmt.Sprint(line, me))
 		}
 	})
-	a, b, c := s.open(1, ""), s.open(2, ""), s.open(1, "")
+	a := s.open(1, "")
+	b := s.open(2, "")
+	c := s.open(1, "")
 	s.send(b, "wait")
 	s.send(a, "wait")
 	s.send(c, "go")
@@ -364,7 +373,9 @@ func TestWaitersResumeInFIFOOrder(t *testing.T) {
 func TestGoroutineStartedWithGoCanSendOnStream(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
-		ctx, queue, done := stream.Context(), []string{}, false
+		ctx := stream.Context()
+		queue := []string{}
+		done := false
 		wait := understudy.Go(ctx, func(ctx context.Context) {
 			for !done || len(queue) > 0 {
 				if err := understudy.Wait(ctx, 0, func() bool { return done || len(queue) > 0 }); err != nil {
@@ -421,7 +432,8 @@ func TestSlowReaderBlocksOnlyItsOwnStream(t *testing.T) {
 			}
 		}
 	})
-	a, b := s.open(1, ""), s.open(2, "")
+	a := s.open(1, "")
+	b := s.open(2, "")
 	s.send(a, "a")
 	if got := strings.Join(s.state.lines, " "); got != "a0" {
 		t.Fatalf("completed sends with a full window = %q, want a0", got)
@@ -500,7 +512,8 @@ func TestBatchedAbortsHaveSeparateOrderNumbers(t *testing.T) {
 		r.lines = append(r.lines, fmt.Sprint(turn.FromContext(stream.Context()).OrderNum()))
 		return err
 	})
-	a, b := s.open(1, ""), s.open(2, "")
+	a := s.open(1, "")
+	b := s.open(2, "")
 	for _, id := range []orderstate.MessageID{a, b} {
 		s.orderNum++
 		s.runControl(orderstate.OrderInfo{OrderNum: s.orderNum, Session: id.Session, SeqNum: id.SeqNum,
@@ -560,7 +573,8 @@ func TestSendDoesNotOvertakeBlockedSend(t *testing.T) {
 			}
 		}
 	})
-	a, b := s.open(1, ""), s.open(2, "")
+	a := s.open(1, "")
+	b := s.open(2, "")
 	s.send(a, "a")
 	s.send(a, "a")
 	s.send(b, "b")
@@ -663,7 +677,8 @@ func TestGoexitInConditionFailsOnlyItsCall(t *testing.T) {
 		}
 		return send(stream, "woken")
 	})
-	a, b := s.open(1, ""), s.open(2, "")
+	a := s.open(1, "")
+	b := s.open(2, "")
 	s.state.lines = []string{"x"}
 	for range 2 {
 		done := make(chan struct{})
@@ -683,7 +698,8 @@ func TestGoexitInConditionFailsOnlyItsCall(t *testing.T) {
 func TestUnmanagedGoroutineAffectsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	lines := func(stream grpc.ServerStream) (<-chan string, <-chan error) {
-		lines, errs := make(chan string), make(chan error, 1)
+		lines := make(chan string)
+		errs := make(chan error, 1)
 		go func() {
 			for {
 				line, err := receive(stream)
@@ -744,12 +760,14 @@ func TestUnmanagedGoroutineAffectsOnlyItsCall(t *testing.T) {
 					}
 					return echo(r, stream)
 				})
-				a, b := s.open(1, ""), s.open(2, "")
+				a := s.open(1, "")
+				b := s.open(2, "")
 				time.Sleep(time.Second)
 				for i := range 5 {
 					s.send(b, "y")
 					time.Sleep(time.Second)
-					if s.send(a, "x"); i == 2 && end != orderstate.Request {
+					s.send(a, "x")
+					if i == 2 && end != orderstate.Request {
 						s.control(a, end)
 					}
 				}

@@ -79,12 +79,14 @@ func (w *wait) poll() bool {
 // ended the turn, whose time must then not be read. It does nothing if w is nil.
 func (w *wait) start() {
 	if w != nil && w.timeout != 0 {
-		w.deadline, w.timeout = w.st.runtime.now()+w.timeout.Microseconds(), 0
+		w.deadline = w.st.runtime.now() + w.timeout.Microseconds()
+		w.timeout = 0
 	}
 }
 
 func (w *wait) evaluate() {
-	rt, tx := w.st.runtime, w.st.turn.Tx
+	rt := w.st.runtime
+	tx := w.st.turn.Tx
 	if !rt.isKeyed() {
 		w.met = w.cond()
 		return
@@ -92,9 +94,11 @@ func (w *wait) evaluate() {
 	w.stop()
 	w.touched.Store(false)
 	tx.Record()
-	w.met, w.dirty = w.cond(), false
+	w.met = w.cond()
+	w.dirty = false
 	reads := tx.TakeReads()
-	if w.st.commit(); !w.met && reads != nil { // cond may have used a table in an invalid way
+	w.st.commit()
+	if !w.met && reads != nil { // cond may have used a table in an invalid way
 		w.watch = rt.app.tables.Watch(reads, &w.st.account.Streams, w.handleCommit)
 	}
 }
@@ -197,7 +201,8 @@ func (rt *streamRuntime) handleAlarm() {
 	}
 	t := rt.m.newTurn(scopeState)
 	if rt.isKeyed() {
-		t.scope, t.keys = scopeKeys, []string{rt.key}
+		t.scope = scopeKeys
+		t.keys = []string{rt.key}
 		t.lock.Keys = t.keys
 	}
 	err := rt.m.OrderResume(t, func(now int64) (id orderstate.MessageID, ok bool) {
@@ -212,7 +217,8 @@ func (rt *streamRuntime) handleAlarm() {
 		}
 		st := rt.waiting[i].wait.st
 		if rt.isKeyed() {
-			t.method, t.name = st.Method, st.method()
+			t.method = st.Method
+			t.name = st.method()
 		}
 		return st.ID, true
 	})

@@ -107,8 +107,11 @@ func (m *Machine) newTurn(s scope) *Turn {
 // NewTurn returns the turn for a request or a stream message.
 func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
 	t := m.newTurn(scopeState)
-	t.body, t.answeredUpTo, t.arrival.Session = request.Body.(*wire.Body), request.AnsweredUpTo, request.Session
-	if t.name = &t.body.Method; t.body.Method != "" {
+	t.body = request.Body.(*wire.Body)
+	t.answeredUpTo = request.AnsweredUpTo
+	t.arrival.Session = request.Session
+	t.name = &t.body.Method
+	if t.body.Method != "" {
 		t.bind(m.app.methods[t.body.Method], t.body.Payload)
 	}
 	if t.isInput() {
@@ -138,16 +141,19 @@ func (m *Machine) NewControlTurn(kind orderstate.Kind) *Turn {
 
 // bind sets the turn's method, and takes its keys from the request.
 func (t *Turn) bind(method *Method, payload []byte) {
-	if t.method = method; method == nil || method.ReadOnly && !method.IsStreaming() {
+	t.method = method
+	if method == nil || method.ReadOnly && !method.IsStreaming() {
 		t.scope = scopeNone
 		return
 	}
-	t.name, t.lock.Method = &method.Name, method.Name
+	t.name = &method.Name
+	t.lock.Method = method.Name
 	if !t.m.app.HasTables() || method.IsStreaming() {
 		return
 	}
 	t.scope = scopeKeys
-	if t.keys, t.invalid = method.Keys(payload); t.invalid != nil { // embedded metadata is an unknown field
+	t.keys, t.invalid = method.Keys(payload)
+	if t.invalid != nil { // embedded metadata is an unknown field
 		t.scope = scopeNone
 	}
 	t.lock.Keys = t.keys
@@ -212,7 +218,8 @@ func (t *Turn) Lock(ctx, epoch context.Context) error {
 	if t.scope == scopeNone {
 		return nil
 	}
-	if t.epoch = epoch; !t.tryLock() {
+	t.epoch = epoch
+	if !t.tryLock() {
 		t.lock.Call = t.call
 		acquire := func(ctx context.Context) error { return t.m.app.locks.Acquire(ctx, &t.lock) }
 		if err := t.wait(ctx, acquire); err != nil {
@@ -243,7 +250,8 @@ func (t *Turn) Enter(ctx context.Context) (err error) {
 	if err = t.start(ctx, !t.fromLog); err != nil {
 		return err
 	}
-	if t.step.slot, t.step.running = t.m.app.steps.tryAcquireRead(t.name); !t.step.running {
+	t.step.slot, t.step.running = t.m.app.steps.tryAcquireRead(t.name)
+	if !t.step.running {
 		t.stop() // or all turns that have waited for the checkpoint would run at once
 		t.describe(ctx)
 		if t.step, err = t.m.enterStep(ctx, t.name); err == nil {
@@ -260,7 +268,9 @@ func (t *Turn) Enter(ctx context.Context) (err error) {
 // Begin assigns the turn its log entry. Calls must be made in log order. It runs no user code and
 // does not block.
 func (t *Turn) Begin(o orderstate.OrderInfo) {
-	t.entry, t.step.orderNum, t.step.replayed = o, o.OrderNum, t.fromLog
+	t.entry = o
+	t.step.orderNum = o.OrderNum
+	t.step.replayed = t.fromLog
 	t.retentionTime = t.m.RetentionTime(o.Time)
 	t.owned = t.m.app.owned()
 	t.moved = t.m.app.checkSlot(t.owned, t.slotKeys())
@@ -284,7 +294,8 @@ func (t *Turn) Unlock() {
 	if t.held.state {
 		t.m.app.turns.release()
 	}
-	if t.stop(); t.call != nil && t.entry.OrderNum != 0 && t.method != nil {
+	t.stop()
+	if t.call != nil && t.entry.OrderNum != 0 && t.method != nil {
 		t.method.observeRunTime(t.m.app.clock() - t.started)
 	}
 	if t.held.keys {
@@ -296,7 +307,9 @@ func (t *Turn) Unlock() {
 // Invoke is like Run for a unary request that is already decoded. It fills in reply, and returns
 // the handler's response, or nil on error.
 func (t *Turn) Invoke(rpc context.Context, i *Invocation, reply *replies.Reply) (value any) {
-	t.rpc, t.live, t.reply = rpc, i, reply
+	t.rpc = rpc
+	t.live = i
+	t.reply = reply
 	t.Run()
 	return t.value
 }
@@ -328,7 +341,8 @@ func (t *Turn) RunIsolated() {
 func (t *Turn) Run() {
 	t.began = t.m.app.clock()
 	if ss := t.m.streams; t.scope == scopeState {
-		ss.current, t.out = t, &ss.out
+		ss.current = t
+		t.out = &ss.out
 		t.scheduler.Store(&ss.scheduler)
 	}
 	defer t.finish()
@@ -385,7 +399,8 @@ func (t *Turn) runRequest() {
 // runInput runs the handlers that a stream message has unblocked.
 func (t *Turn) runInput() {
 	t.reply = streamReply(t.body, t.entry.OrderNum)
-	st, rt := t.stream, t.m.streams.streamRuntime
+	st := t.stream
+	rt := t.m.streams.streamRuntime
 	if st != nil {
 		rt = st.runtime
 	} else if !t.locksState() {
@@ -436,7 +451,8 @@ func (t *Turn) finish() {
 	if t.reply != nil && t.reply.OrderNum == 0 {
 		t.reply.OrderNum = t.step.orderNum
 	}
-	if t.out.addReply(t.reply); t.body != nil {
+	t.out.addReply(t.reply)
+	if t.body != nil {
 		if m.app.BindReplies && t.reply != nil && !t.reply.Discarded {
 			t.reply.Request = idempotency.Fingerprint(t.body.Method, t.body.Payload)
 		}

@@ -90,8 +90,11 @@ func (t *Turn) start(ctx context.Context, usesCredit bool) (err error) {
 	if t.method == nil || t.scope == scopeNone || t.ticket != 0 {
 		return nil
 	}
-	table, brief, ordered := t.m.app.locks, t.method.cost.IsFast(), t.fromLog || t.entry.OrderNum != 0
-	if t.ticket = table.TryStart(brief, usesCredit); t.ticket != 0 {
+	table := t.m.app.locks
+	brief := t.method.cost.IsFast()
+	ordered := t.fromLog || t.entry.OrderNum != 0
+	t.ticket = table.TryStart(brief, usesCredit)
+	if t.ticket != 0 {
 		return nil
 	}
 	r := &locks.Request{Method: t.method.Name, Keys: t.lock.Keys, Ordered: ordered}
@@ -138,9 +141,11 @@ type Reader struct {
 // StartRead waits until a read-only handler may run. The error is that of ctx, or an
 // *admission.Error. Otherwise the caller must call Stop.
 func (m *Machine) StartRead(ctx context.Context, i *Invocation, from Arrival) (r Reader, err error) {
-	a, brief := m.app, i.Method.cost.IsFast()
+	a := m.app
+	brief := i.Method.cost.IsFast()
 	r = Reader{app: a, method: i.Method, ticket: a.locks.TryStart(brief, false)}
-	if r.waited = r.ticket == 0; r.waited {
+	r.waited = r.ticket == 0
+	if r.waited {
 		request := &locks.Request{Method: i.Method.Name, Call: a.describeCall(ctx, i.Method, i.Caller, from)}
 		r.ticket, err = a.locks.Start(ctx, request, brief, false)
 	}
@@ -152,7 +157,8 @@ func (m *Machine) StartRead(ctx context.Context, i *Invocation, from Arrival) (r
 func (r Reader) Stop() {
 	took := r.app.clock() - r.began
 	r.app.locks.Stop(r.ticket)
-	if r.method.cost.Observe(took); r.waited {
+	r.method.cost.Observe(took)
+	if r.waited {
 		r.method.observeRunTime(took)
 	}
 }

@@ -47,14 +47,17 @@ type dispatcher struct {
 // neither use *entries nor call Replay again.
 func (m *Machine) Replay(ctx context.Context, entries *[]Entry, report func([]Entry)) bool {
 	d := &m.dispatcher
-	d.ctx, d.entries, d.report = ctx, entries, report
+	d.ctx = ctx
+	d.entries = entries
+	d.report = report
 	for began := m.app.clock(); d.started < len(*entries) && ctx.Err() == nil; {
 		e := (*entries)[d.started]
 		t, err := m.dispatch(ctx, &e, d.flush)
 		if err != nil {
 			break
 		}
-		if d.started++; t != nil && !d.run(t) {
+		d.started++
+		if t != nil && !d.run(t) {
 			return false
 		}
 		// Report an expiry at once, before the log drops the session.
@@ -91,7 +94,8 @@ func (d *dispatcher) flush() {
 			onTurn(recordedTurn{e, d.m.secret})
 		}
 	}
-	*d.entries, d.started = slices.Delete(*d.entries, 0, d.started), 0
+	*d.entries = slices.Delete(*d.entries, 0, d.started)
+	d.started = 0
 }
 
 // dispatch begins the step of e. It returns the turn to run, or nil if e is a command that starts
@@ -123,7 +127,9 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 	default:
 		t = m.NewControlTurn(e.Kind)
 	}
-	if t.fromLog, t.lock.Ordered = true, true; t.scope != scopeNone && !t.tryLock() {
+	t.fromLog = true
+	t.lock.Ordered = true
+	if t.scope != scopeNone && !t.tryLock() {
 		beforeWait()
 		m.steps.interrupt(errUnexpectedEffect, t.conflicts) // those turns had ended at the primary
 	}
@@ -156,7 +162,8 @@ func (d *dispatcher) run(t *Turn) (dispatching bool) {
 	}
 	d.setInline(t)
 	defer func() {
-		if t.Unlock(); !dispatching && !d.detach(t) {
+		t.Unlock()
+		if !dispatching && !d.detach(t) {
 			d.m.OnExecuted()
 		}
 	}()

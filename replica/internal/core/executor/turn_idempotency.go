@@ -43,7 +43,8 @@ func (t *Turn) bindIdempotencyKey() {
 	t.principal = wire.Principal(caller)
 	t.idempotent = idempotency.NewCall(t.method.Name, caller, request)
 	if id := caller[wire.MessageKey]; len(id) > 0 && !t.method.IsStreaming() {
-		if t.isMessage = true; t.idempotent == nil {
+		t.isMessage = true
+		if t.idempotent == nil {
 			t.idempotent = idempotency.NewMessage(t.method.Name, caller, request)
 		}
 	}

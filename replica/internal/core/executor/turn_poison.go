@@ -130,7 +130,8 @@ func (t *Turn) admitTimer() bool {
 func (t *Turn) skipInput(st *Stream) {
 	st.runtime.position.SkipEffects()
 	t.out.aborted = true
-	if st.abort(errSkipped); st.openedAt == t.entry.OrderNum {
+	st.abort(errSkipped)
+	if st.openedAt == t.entry.OrderNum {
 		st.abandon()
 	}
 }
@@ -142,7 +143,8 @@ func (t *Turn) admitResume(c *coroutine) {
 	if !ok || t.entry.Kind != orderstate.Resume || st.abortErr != nil || st.resumedAt == t.entry.OrderNum {
 		return
 	}
-	st.resumes, st.resumedAt = st.resumes+1, t.entry.OrderNum
+	st.resumes = st.resumes + 1
+	st.resumedAt = t.entry.OrderNum
 	if !t.admit(Task{Kind: ResumeTask, Method: st.Method.Name, OrderNum: st.openedAt, details: [2]uint64{st.resumes}}) {
 		st.runtime.position.SkipEffects()
 		st.abort(errSkipped)
@@ -169,7 +171,8 @@ func (t *Turn) admitCleanup(c *coroutine) {
 // parked until the process exits, because ending them would run their deferred functions.
 func (st *Stream) abandon() {
 	for _, c := range st.coroutines {
-		c.body, c.done = nil, true
+		c.body = nil
+		c.done = true
 		c.exiting.Store(true)
 		c.wait.stop()
 	}

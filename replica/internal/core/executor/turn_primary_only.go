@@ -34,14 +34,17 @@ func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 	effect := &turn.Effect{Label: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true,
 		Do: func(ctx context.Context, info turn.EffectInfo) (res turn.EffectResult) {
 			run := &primaryRun{t: t, info: info, caller: caller, call: call}
-			if res.Message, res.Err = run.execute(ctx); res.Err == nil {
+			res.Message, res.Err = run.execute(ctx)
+			if res.Err == nil {
 				finished.Store(run)
 			}
 			return res
 		}}
 	logged, err := t.perform(context.Background(), &t.env, effect)
 	if run := finished.Load(); run != nil {
-		t.value, t.env.Tx = run.value, run.env.Tx // for the server's interceptors, and for Attempt
+		// for the server's interceptors, and for Attempt
+		t.value = run.value
+		t.env.Tx = run.env.Tx
 		t.waited += time.Since(began) - run.took
 		run.reportGrowth(&t.growth)
 	}
@@ -115,14 +118,17 @@ func (r *primaryRun) execute(ctx context.Context) ([]byte, error) {
 
 // start runs the handler in a new goroutine. The channel is closed when the handler has returned.
 func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func()) {
-	t, app := r.t, r.t.m.app
+	t := r.t
+	app := r.t.m.app
 	if t.live != nil && r.info.Retry { // the first run may have modified the decoded request
 		r.call = &replayedCall{t.method, t.live.Message}
 	}
 	ctx, cancel = context.WithDeadline(ctx, r.deadline())
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
-	r.ctx, r.env.Effects = ctx, r
-	if r.tx = t.m.rows.BeginIn(t.keys, t.owned).WithScope(t.scanScope); app.HasTables() {
+	r.ctx = ctx
+	r.env.Effects = r
+	r.tx = t.m.rows.BeginIn(t.keys, t.owned).WithScope(t.scanScope)
+	if app.HasTables() {
 		r.env.Tx = r.tx
 		t.recordReads(r.tx)
 	}

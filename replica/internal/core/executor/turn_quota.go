@@ -203,7 +203,9 @@ func (t *Turn) enforceQuota(allows quotaRule) {
 // enforceQuota is like Turn.enforceQuota. It spares a second run, because the first may have had
 // side effects. The caller must hold r.mu.
 func (r *primaryRun) enforceQuota(allows quotaRule) {
-	t, tx, f := r.t, r.env.Tx, r.t.flags()
+	t := r.t
+	tx := r.env.Tx
+	f := r.t.flags()
 	if t.exceedsExpected(tx) { // only the result is replicated, so the primary may decide again
 		if now := t.m.usage().Decide(nil); now&quota.NoReserve != 0 {
 			f |= now
@@ -220,7 +222,8 @@ func (r *primaryRun) enforceQuota(allows quotaRule) {
 func (r *primaryRun) admitEffect() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.enforceQuota(quota.Flags.AllowsEffect); r.refused {
+	r.enforceQuota(quota.Flags.AllowsEffect)
+	if r.refused {
 		return errStateQuota
 	}
 	r.hasEffects = true
@@ -231,7 +234,9 @@ func (r *primaryRun) admitEffect() error {
 func (r *primaryRun) reportGrowth(g *turnGrowth) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if g.refused, g.effects = r.refused, 0; r.hasEffects {
+	g.refused = r.refused
+	g.effects = 0
+	if r.hasEffects {
 		g.effects = 1
 	}
 }
@@ -240,7 +245,8 @@ func (r *primaryRun) reportGrowth(g *turnGrowth) {
 // refuses them. The transaction stays usable, so that the handler can clean up.
 func (st *Stream) enforceQuota() {
 	if t := st.runtime.current; violates(t.flags(), quota.Flags.AllowsCommit, st.turn.Tx) {
-		t.growth.refused, st.refused = true, true
+		t.growth.refused = true
+		st.refused = true
 		st.rollback()
 		st.abort(errStateQuota)
 	}

@@ -129,9 +129,11 @@ func (q *queue) acquireRead(method *string) (slot int, w *waiter) {
 func (q *queue) addReader(method *string) (slot int) {
 	q.readers++
 	if n := len(q.free); n > 0 {
-		slot, q.free = q.free[n-1], q.free[:n-1]
+		slot = q.free[n-1]
+		q.free = q.free[:n-1]
 	} else {
-		slot, q.slots = len(q.slots), append(q.slots, readerSlot{})
+		slot = len(q.slots)
+		q.slots = append(q.slots, readerSlot{})
 	}
 	q.slots[slot] = readerSlot{method, q.polls}
 	return slot

@@ -45,7 +45,8 @@ func TestCanceledWaiterDoesNotBlockSequencer(t *testing.T) {
 		s := new(sequencer)
 		_ = s.acquire(t.Context())
 		ctx, cancel := context.WithCancel(t.Context())
-		canceled, granted := make(chan error, 1), make(chan error, 1)
+		canceled := make(chan error, 1)
+		granted := make(chan error, 1)
 		go func() { canceled <- s.acquire(ctx) }()
 		synctest.Wait()
 		go func() { granted <- s.acquire(context.Background()) }()
@@ -151,7 +152,8 @@ func TestReadsRunConcurrentlyBetweenTurns(t *testing.T) {
 			got = nil
 		}
 		bg := t.Context()
-		method, slots := "/a.B/C", make(chan int, 5)
+		method := "/a.B/C"
+		slots := make(chan int, 5)
 		read := func(ctx context.Context) error {
 			slot, err := s.acquireRead(ctx, &method)
 			if err == nil {

@@ -48,7 +48,8 @@ type stepSummary struct {
 // a replayed step before Executed changes, so a mismatch is known before the state can be served or
 // copied.
 func (t *Turn) summarize(parked bool) stepSummary {
-	m, out := t.m, t.out
+	m := t.m
+	out := t.out
 	defer out.reset()
 	s := stepSummary{orderNum: t.step.orderNum, ended: t.step.running, digest: out.digest,
 		method: cmp.Or(out.method, t.name)}
@@ -111,7 +112,10 @@ type wakeup struct {
 }
 
 func (st *stepTable) init(d *Digests, checksums *ChecksumLog) {
-	st.digests, st.checksums, st.open, st.changed.L = d, checksums, map[orderstate.OrderNum]*Turn{}, &st.mu
+	st.digests = d
+	st.checksums = checksums
+	st.open = map[orderstate.OrderNum]*Turn{}
+	st.changed.L = &st.mu
 }
 
 // begin opens t and records its first step. A turn from a checkpoint has no running step.
@@ -205,7 +209,8 @@ func (st *stepTable) resume(t *Turn, w wakeup) bool {
 	if t == nil || !t.parking.parked {
 		return false
 	}
-	t.parking.parked, t.parking.claimed = false, false
+	t.parking.parked = false
+	t.parking.claimed = false
 	t.effects.wake <- w
 	return true
 }
@@ -226,7 +231,8 @@ func anyTurn(*Turn) bool { return true }
 
 // interrupt requires stepTable.mu.
 func (t *Turn) interrupt(err error) {
-	if t.parking.stop = err; t.parking.parked {
+	t.parking.stop = err
+	if t.parking.parked {
 		t.parking.parked = false
 		t.effects.wake <- wakeup{err: err}
 	}

@@ -120,7 +120,8 @@ func TestReadDependsOnStepsAboveExecuted(t *testing.T) {
 // A checkpoint does not say which entry wrote a row, and that entry may not be stable.
 func TestKeyedReadDependsOnRestoredState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, restored := newKeyedMachine(t, parkOnKey), newKeyedMachine(t, parkOnKey)
+		m := newKeyedMachine(t, parkOnKey)
+		restored := newKeyedMachine(t, parkOnKey)
 		dependency := func(m *Machine, key string) orderstate.OrderNum {
 			var reply replies.Reply
 			m.Read(t.Context(), &Invocation{Method: m.app.Method(method),
@@ -182,7 +183,8 @@ func TestRestoreChecksSideEffectsOfParkedTurns(t *testing.T) {
 // A call that crashes after a side effect can be in a checkpoint by the time it is skipped.
 func TestSkippingParkedTurnFreesItsKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, restarted := newKeyedMachine(t, parkOnKey), newKeyedMachine(t, parkOnKey)
+		m := newKeyedMachine(t, parkOnKey)
+		restarted := newKeyedMachine(t, parkOnKey)
 		dispatchAll(m, request(t, 1, "park"))
 		restarted.SetGuard(skipGuard{CallTask: 2})
 		if _, err := (&replayer{restarted}).RestoreFrom(&replayer{m}); err != nil {

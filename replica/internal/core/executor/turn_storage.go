@@ -85,13 +85,15 @@ func (r *storageRun) once(f func()) {
 func (r *storageRun) execute(ctx context.Context, info turn.EffectInfo) {
 	m := r.t.m
 	quota := min(m.log.EffectQuota(), wire.MaxMessage)
-	r.info, r.env.Writes = info, turn.NewRecorder(min(quota, maxRecordedBytes))
+	r.info = info
+	r.env.Writes = turn.NewRecorder(min(quota, maxRecordedBytes))
 	m.app.Env.storage.Store(r)
 	done, cancel := r.start(ctx)
 	defer cancel()
 	<-done
 	result, err := r.output()
-	if result.RecordedWrites = r.env.Writes.Close(); err == nil {
+	result.RecordedWrites = r.env.Writes.Close()
+	if err == nil {
 		r.result, err = Marshal(result)
 	}
 	if len(r.result) > quota {
@@ -99,7 +101,8 @@ func (r *storageRun) execute(ctx context.Context, info turn.EffectInfo) {
 			"understudy: the writes of %s were made, but with its reply they exceed %d bytes", *r.t.name, quota)
 	}
 	if err != nil {
-		result.Reply, r.value = &pb.LoggedReply{Status: failedResult(err).GetStatus()}, nil
+		result.Reply = &pb.LoggedReply{Status: failedResult(err).GetStatus()}
+		r.value = nil
 		r.result, _ = Marshal(result) // contains no strings
 	}
 }

@@ -33,12 +33,18 @@ func (a *App) timerMethods() map[string]*Method {
 func (m *Machine) NewTimerTurn(w *pb.Wake) *Turn {
 	t := m.newTurn(scopeState)
 	name, _ := tables.TimerOf(w.GetTable(), string(w.GetKey()))
-	if t.wake, t.method = w, m.app.timerMethods()[name]; t.method == nil {
-		t.scope, t.name = scopeNone, &w.Table
+	t.wake = w
+	t.method = m.app.timerMethods()[name]
+	if t.method == nil {
+		t.scope = scopeNone
+		t.name = &w.Table
 		return t
 	}
-	if t.name, t.lock.Method = &t.method.Name, t.method.Name; m.HasTables() {
-		t.scope, t.keys = scopeKeys, toStrings(w.GetKeys())
+	t.name = &t.method.Name
+	t.lock.Method = t.method.Name
+	if m.HasTables() {
+		t.scope = scopeKeys
+		t.keys = toStrings(w.GetKeys())
 		t.lock.Keys = t.keys
 	}
 	return t
@@ -71,7 +77,8 @@ func (t *Turn) loggedBody() *wire.Body {
 
 func (t *Turn) runTimer() {
 	row := tables.Row{Table: t.wake.GetTable(), Key: string(t.wake.GetKey())}
-	if t.timer = tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key)); t.timer == nil || t.method == nil {
+	t.timer = tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key))
+	if t.timer == nil || t.method == nil {
 		t.m.app.log.Error("log entry fires an unknown timer; check the service version", "timer", *t.name,
 			"order_num", t.entry.OrderNum)
 		t.out.addMarker()
@@ -95,7 +102,8 @@ type timerCall struct{ t *Turn }
 
 func (c timerCall) run(ctx context.Context) (any, error) {
 	t := c.t
-	table, rowKey := t.wake.GetTable(), string(t.wake.GetKey())
+	table := t.wake.GetTable()
+	rowKey := string(t.wake.GetKey())
 	t.transact(t.env.Tx, func(tx *tables.Tx) { tx.TakeTimer(table, rowKey) })
 	_, key := tables.TimerOf(table, rowKey)
 	return nil, t.method.instance().(tables.TimerFunc)(ctx, key)

@@ -66,7 +66,8 @@ func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 		return ctx
 	}
 	if principal := caller[wire.PrincipalKey]; len(principal) > 0 {
-		ctx, caller = turn.WithPrincipal(ctx, principal[0]), maps.Clone(caller)
+		ctx = turn.WithPrincipal(ctx, principal[0])
+		caller = maps.Clone(caller)
 		delete(caller, wire.PrincipalKey) // a handler that passes its metadata on has its own principal
 	}
 	if _, ok := caller[wire.MessageKey]; ok { // nor does it pass on this key
@@ -82,10 +83,12 @@ func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 
 // runUnary runs a unary handler, its coroutines, and the streaming handlers that it unblocks.
 func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
-	app, env := t.m.app, &t.env
+	app := t.m.app
+	env := &t.env
 	env.Init(t.method.Name, t.entry, t.m.secret)
 	env.Effects = unaryEffects{t}
-	if t.scanScope = scopeOf(caller); t.timer.GetGroupScope() {
+	t.scanScope = scopeOf(caller)
+	if t.timer.GetGroupScope() {
 		t.scanScope = ownGroup
 	}
 	if t.locksState() {
@@ -210,7 +213,8 @@ func (u unaryEffects) InCoroutine() bool {
 
 // Spawn implements turn.Effects.
 func (u unaryEffects) Spawn(env *turn.Turn, f func()) (wait func()) {
-	t, s := u.t, u.t.coroutines()
+	t := u.t
+	s := u.t.coroutines()
 	c := s.spawn(u, func() { t.m.app.protect(env, &t.panicked, f) }, func(bool) {})
 	t.spawned = append(t.spawned, c)
 	isDone := func() bool { return c.done }

@@ -41,8 +41,10 @@ func (a *App) call(ctx context.Context, t *turn.Turn, reply *replies.Reply, w ha
 			reply.SetError(a.abnormalExit(t, recover()))
 		}
 		reply.Header, reply.Trailer = t.Metadata()
-		reply.Header, reply.Trailer = userMetadata(reply.Header), userMetadata(reply.Trailer)
-		if reply.Sanitize(t.Method()); reply.Status != nil {
+		reply.Header = userMetadata(reply.Header)
+		reply.Trailer = userMetadata(reply.Trailer)
+		reply.Sanitize(t.Method())
+		if reply.Status != nil {
 			value = nil
 		}
 	}()
@@ -85,7 +87,8 @@ func (m *Method) attempt(tx *tables.Tx, reply *replies.Reply) waiters.Attempt {
 	m.waits.Store(true)
 	a := waiters.Attempt{Method: m.Name, ReadOnly: m.ReadOnly, Timeout: reply.Wait()}
 	if tx != nil {
-		a.Keys, a.Reads = tx.Keys(), tx.TakeReads()
+		a.Keys = tx.Keys()
+		a.Reads = tx.TakeReads()
 	}
 	return a
 }

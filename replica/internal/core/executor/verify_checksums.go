@@ -26,7 +26,8 @@ func (d *stepOutput) add(portable uint32, message []byte, code uint32) {
 	d.failed = d.failed || code != 0
 	d.portable += portable + code*spread
 	sum := uint32(len(message)) + code*spread
-	t, m := castagnoli, message
+	t := castagnoli
+	m := message
 	for ; len(m) >= 8; m = m[8:] { // unrolled, because every reply passes through here
 		sum += t[m[0]] + t[m[1]] + t[m[2]] + t[m[3]] + t[m[4]] + t[m[5]] + t[m[6]] + t[m[7]]
 	}

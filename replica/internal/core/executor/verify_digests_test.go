@@ -78,7 +78,8 @@ func mismatchedPair(t *testing.T, n int, when func(turn int) bool) (local, remot
 	for i := range machines {
 		turn := 0
 		m := newMachine(&lineStore{handle: func(context.Context, string) (any, error) {
-			if turn++; i == 1 && when(turn) {
+			turn++
+			if i == 1 && when(turn) {
 				return nil, status.Error(codes.NotFound, "injected mismatch")
 			}
 			return nil, nil
@@ -147,7 +148,8 @@ func TestComparisonLocatesMismatch(t *testing.T) {
 func TestStreamDigestsMatchOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, broadcast)
-	a, b := s.open(1, ""), s.open(2, "")
+	a := s.open(1, "")
+	b := s.open(2, "")
 	s.send(a, "one")
 	joiner, err := s.join(broadcast)
 	if err != nil {

@@ -38,7 +38,8 @@ type readCall struct {
 // NewReadCalls validates calls.
 func (a *App) NewReadCalls(calls []*pb.ReadCall) (p ReadCalls, err error) {
 	for _, c := range calls {
-		m, request := a.methods[c.GetMethod()], c.GetBinary()
+		m := a.methods[c.GetMethod()]
+		request := c.GetBinary()
 		if m == nil || !m.ReadOnly || m.ClientStreams {
 			return nil, fmt.Errorf("%q is not a read-only unary or server-streaming method", c.GetMethod())
 		}
@@ -81,7 +82,9 @@ type Sample struct {
 // must hold the state lock.
 func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample, err error) {
 	_, sums := m.Digests.Newest(false, nil)
-	if s.Executed, s.Digest = m.Executed(), sums[0]; len(p) == 0 {
+	s.Executed = m.Executed()
+	s.Digest = sums[0]
+	if len(p) == 0 {
 		s.Rows = new(m.rows.Capture())
 		s.fingerprint, err = m.fingerprint()
 		return s, err

@@ -99,7 +99,8 @@ func (s *Server) authenticateStream(ctx context.Context, cancel context.CancelCa
 			}
 			attempt, stop := context.WithTimeout(ctx, reauthTimeout)
 			err := s.authenticate(attempt)
-			if stop(); err != nil {
+			stop()
+			if err != nil {
 				cancel(errCredentialsExpired)
 				return
 			}

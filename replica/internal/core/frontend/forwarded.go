@@ -36,7 +36,8 @@ func (s *Server) RegisterForwarded(gs *grpc.Server) {
 	services := map[string]*grpc.ServiceDesc{}
 	for _, m := range append(slices.Collect(s.app.AllMethods()), readIndexMethod) {
 		i := strings.LastIndex(m.Name, "/")
-		service, name := m.Name[1:i], m.Name[i+1:]
+		service := m.Name[1:i]
+		name := m.Name[i+1:]
 		if services[service] == nil {
 			services[service] = &grpc.ServiceDesc{ServiceName: service}
 		}

@@ -116,7 +116,8 @@ func (s *Server) serveForwardedStream(m *executor.Method, rpc grpc.ServerStream)
 	if err != nil {
 		return err
 	}
-	served, info := false, &grpc.StreamServerInfo{FullMethod: m.Name}
+	served := false
+	info := &grpc.StreamServerInfo{FullMethod: m.Name}
 	var result error
 	err = s.streamChain(m.Service(), contextOnlyStream{ctx: ctx}, info, func(_ any, chain grpc.ServerStream) error {
 		ctx, err := s.handlerContext(chain.Context(), rpc.Context())

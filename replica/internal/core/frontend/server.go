@@ -111,7 +111,8 @@ func (s *Server) SetMember(m *member.Member) {
 func (s *Server) awaitState(ctx context.Context) (*member.Member, error) {
 	for ctx.Err() == nil {
 		s.mu.Lock()
-		m, changed := s.member.Load(), s.memberChanged
+		m := s.member.Load()
+		changed := s.memberChanged
 		s.mu.Unlock()
 		if m != nil && m.AwaitState(ctx) == nil && m.Context().Err() == nil {
 			return m, nil

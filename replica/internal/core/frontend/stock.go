@@ -50,7 +50,8 @@ func (s *Server) admitStock(ctx context.Context, conn admission.User) error {
 // describeStock collects what the handler needs to know about a stock call. ctx is the context
 // after the server's interceptors.
 func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forward.Request, err error) {
-	r.Method, r.Retryable = m.Name, m.ReadOnly
+	r.Method = m.Name
+	r.Retryable = m.ReadOnly
 	if names := metadata.ValueFromIncomingContext(ctx, wire.GroupKey); len(names) > 0 {
 		r.Group = names[0]
 	}
@@ -75,7 +76,8 @@ func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forwa
 		key = metadata.ValueFromIncomingContext(ctx, wire.CallIDKey)
 		r.Caller = withValues(r.Caller, wire.IdempotencyKey, key...)
 	}
-	if r.Retryable = len(key) > 0; !r.Retryable && s.config.RequireKey && !m.IsStreaming() {
+	r.Retryable = len(key) > 0
+	if !r.Retryable && s.config.RequireKey && !m.IsStreaming() {
 		return r, status.Errorf(codes.InvalidArgument, "understudy: %s requires idempotency-key metadata", m.Name)
 	}
 	return r, idempotency.CheckKey(key)
@@ -137,7 +139,9 @@ type stockCall struct {
 func (c *stockCall) runChain(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
-	c.rpc, c.invocation.Req, c.invocation.Handler = ctx, req, handler
+	c.rpc = ctx
+	c.invocation.Req = req
+	c.invocation.Handler = handler
 	return c.chain(ctx, req, info, c.serve)
 }
 

@@ -126,7 +126,8 @@ func (c *stockStream) receive(v any) (err error) {
 	}
 	var raw wire.Raw
 	wrapped := grpcprobe.IsWrapped(c.ServerStream)
-	if raw.Init(nil); !wrapped {
+	raw.Init(nil)
+	if !wrapped {
 		err = c.ServerStream.RecvMsg(&raw)
 	} else if err = c.ServerStream.RecvMsg(v); err == nil {
 		raw.Bytes, err = proto.Marshal(protocodec.MessageOf(v))
@@ -135,7 +136,8 @@ func (c *stockStream) receive(v any) (err error) {
 		return err
 	}
 	size, err := c.server.expansion(c.method, raw.Bytes)
-	if size += len(raw.Bytes); err == nil && size > admission.Overhead {
+	size += len(raw.Bytes)
+	if err == nil && size > admission.Overhead {
 		if err = c.account.AdmitInput(size); err == nil {
 			release := sync.OnceFunc(c.charge(size))
 			stop := context.AfterFunc(c.ctx, release)
@@ -219,7 +221,8 @@ func (c *stockStream) copyReplies(primary grpc.ClientStream) error {
 	for {
 		reply := c.method.NewReply()
 		if err := primary.RecvMsg(reply); err != nil {
-			if c.SetTrailer(handlerMetadata(primary.Trailer())); errors.Is(err, io.EOF) {
+			c.SetTrailer(handlerMetadata(primary.Trailer()))
+			if errors.Is(err, io.EOF) {
 				return nil
 			}
 			return c.call.Status(c.ctx, err)
@@ -239,7 +242,8 @@ func (c *stockStream) copyRequests(primary grpc.ClientStream) error {
 		}
 		release := c.chargeSend(request)
 		err := primary.SendMsg(request)
-		if release(); err != nil {
+		release()
+		if err != nil {
 			return nil // copyReplies receives the status
 		}
 	}

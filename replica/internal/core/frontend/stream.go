@@ -38,7 +38,9 @@ func (s *Server) interceptStream(
 		return s.View(&grpc.GenericServerStream[pb.ViewRequest, pb.ViewResponse]{ServerStream: s.protocolStream(ss)})
 	}
 	if m := s.app.Method(info.FullMethod); m != nil {
-		info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams // Registrar set both to true
+		// Registrar set both to true
+		info.IsClientStream = m.ClientStreams
+		info.IsServerStream = m.ServerStreams
 		if !s.isStock(ss.Context()) {
 			return s.interceptLibraryStream(srv, ss, m, handler)
 		}
@@ -88,7 +90,8 @@ func (s *Server) decodeBefore(chain grpc.StreamServerInterceptor) grpc.StreamSer
 		if m == nil {
 			return chain(srv, ss, info, handler)
 		}
-		info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams
+		info.IsClientStream = m.ClientStreams
+		info.IsServerStream = m.ServerStreams
 		if s.isStock(ss.Context()) {
 			return chain(srv, ss, info, handler)
 		}
@@ -207,7 +210,8 @@ func (c *serverStream) admit() error {
 		c.queue = newReadQueue(c.member.ChargeSend)
 		c.failed = make(chan struct{})
 	}
-	c.sent, c.resumed = c.header.Accepted, c.m.Executor.Stream(c.member.Call)
+	c.sent = c.header.Accepted
+	c.resumed = c.m.Executor.Stream(c.member.Call)
 	if c.resumed != nil && c.resumed.Method != c.method {
 		return errOtherMethod(c.resumed, c.method)
 	}
@@ -237,7 +241,8 @@ func (c *serverStream) finish(err error) error {
 		err = refused.GRPCStatus().Err()
 	}
 	err = StatusOf(err)
-	if h.Code = wire.StatusCode(uint32(status.Code(err))); c.m != nil {
+	h.Code = wire.StatusCode(uint32(status.Code(err)))
+	if c.m != nil {
 		h.SourceEpoch = c.m.Reject(new(member.Request))
 	}
 	c.ServerStream.SetTrailer(metadata.Pairs(wire.HeaderKey, h.MetadataValue()))
@@ -319,7 +324,8 @@ func (c *serverStream) serve() (err error) {
 		if end != nil || err != nil {
 			return err
 		}
-		if later = nil; unreported {
+		later = nil
+		if unreported {
 			later = time.After(progressDelay)
 		}
 	}
@@ -511,8 +517,11 @@ func (c *serverStream) read() error {
 
 // readInput reads an input from gRPC. It fails only if the RPC has ended or the input is invalid.
 func (c *serverStream) readInput() error {
-	in, raw := &c.in, &c.in.raw
-	in.payload, in.message = nil, nil // an idle stream must not retain its last message
+	in := &c.in
+	raw := &c.in.raw
+	// an idle stream must not retain its last message
+	in.payload = nil
+	in.message = nil
 	raw.Init(nil)
 	in.header.StreamFields = &in.streamed
 	raw.Header = &in.header
@@ -577,7 +586,8 @@ func (c *serverStream) readRaw(raw *wire.Raw) error {
 // check rejects an input that belongs to another call or is out of place.
 func (c *serverStream) check() error {
 	in := &c.in
-	part, stream := in.input.Type, in.input.Stream
+	part := in.input.Type
+	stream := in.input.Stream
 	if part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
 		stream = in.header.SeqNum
 	}
@@ -629,7 +639,10 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 	if err := c.server.config.checkConnection(h); err != nil {
 		return err
 	}
-	h.Session, h.Token, h.DestEpoch, h.Level = c.header.Session, c.header.Token, c.header.DestEpoch, c.header.Level
+	h.Session = c.header.Session
+	h.Token = c.header.Token
+	h.DestEpoch = c.header.DestEpoch
+	h.Level = c.header.Level
 	h.NoShed = c.header.NoShed
 	if len(in.payload) > wire.MaxMessage {
 		return errRequestTooLarge(len(in.payload))
@@ -707,7 +720,8 @@ func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Outp
 			last := o // keeps o from escaping to the heap
 			return &last, false, nil
 		case o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS:
-			inputs, consumed := o.Inputs-c.reported.Inputs, wire.Window{Used: int(o.Bytes - c.reported.Bytes)}
+			inputs := o.Inputs - c.reported.Inputs
+			consumed := wire.Window{Used: int(o.Bytes - c.reported.Bytes)}
 			if inputs == 0 && o.Received == c.reported.Received {
 				return nil, false, nil
 			}
@@ -718,7 +732,8 @@ func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Outp
 		if err := c.send(ctx, &o); err != nil {
 			return nil, false, err
 		}
-		c.sent, c.reported = max(c.sent, o.Number), o.Progress
+		c.sent = max(c.sent, o.Number)
+		c.reported = o.Progress
 		c.out = streamOutput{} // an idle stream must not retain its last message
 	}
 }
@@ -784,7 +799,8 @@ func (c *serverStream) filterHeader(encoded []byte) ([]byte, error) {
 func (c *serverStream) swapFiltered(md metadata.MD) (old metadata.MD) {
 	c.headerMu.Lock()
 	defer c.headerMu.Unlock()
-	old, c.filtered = c.filtered, md
+	old = c.filtered
+	c.filtered = md
 	return old
 }
 
@@ -830,7 +846,9 @@ func (c *serverStream) compressorHeader() metadata.MD {
 // write passes the current output to gRPC. A large message is sent separately from its header, so
 // that the header does not count against the message size limit.
 func (c *serverStream) write() error {
-	h, message, raw := &c.out.header, c.out.message, &c.out.raw
+	h := &c.out.header
+	message := c.out.message
+	raw := &c.out.raw
 	c.member.ChargeSend(sendSize(len(message)))
 	defer c.member.ChargeSend(-sendSize(len(message)))
 	h.BodyFollows = len(message) > 0 && (len(message) > wire.MaxInMessage || c.header.BodyFollows)
@@ -854,8 +872,10 @@ func (c *serverStream) sendEnd(ctx context.Context, end *executor.Output) error 
 		return err
 	}
 	c.endSent = true
-	final, h := end.End, &c.out.header
-	h.Code, h.Moved = wire.StatusCode(uint32(status.Code(final.Err()))), final.Moved
+	final := end.End
+	h := &c.out.header
+	h.Code = wire.StatusCode(uint32(status.Code(final.Err())))
+	h.Moved = final.Moved
 	if len(final.Trailer) > 0 {
 		c.chain.SetTrailer(final.Trailer.Copy()) // an interceptor may change it in place
 	}

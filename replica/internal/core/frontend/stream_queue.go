@@ -51,7 +51,8 @@ func newReadQueue(charge func(bytes int)) *readQueue {
 // q.charged, and wakes the waiters.
 func (q *readQueue) update(f func() error) error {
 	q.mu.Lock()
-	before, err := q.charged, q.err
+	before := q.charged
+	err := q.err
 	if err == nil {
 		err = f()
 	}

@@ -104,7 +104,9 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if err != nil {
 		return nil, errHeader(err)
 	}
-	if c.invocation.Caller, c.invocation.Message = caller, message; !s.onlyInterceptor.Load() {
+	c.invocation.Caller = caller
+	c.invocation.Message = message
+	if !s.onlyInterceptor.Load() {
 		c.setFlag(intercepted)
 	}
 	size, tooLarge := s.expansion(c.invocation.Method, message)
@@ -159,7 +161,8 @@ func (c *call) readHeader(ctx context.Context) error {
 // runChain runs the server's interceptors with call.turn as the innermost handler.
 func runChain(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	c := callFrom(ctx)
-	c.invocation.Req, c.invocation.Handler = req, handler
+	c.invocation.Req = req
+	c.invocation.Handler = handler
 	return c.chain(ctx, req, info, c.turn)
 }
 
@@ -188,7 +191,8 @@ func (s *Server) interceptUnary(
 	}
 	m := s.member.Load()
 	key, hasKey := idempotency.KeyOf(c.invocation.Caller)
-	if hasKey = hasKey && m != nil && !c.invocation.Method.ReadOnly; hasKey {
+	hasKey = hasKey && m != nil && !c.invocation.Method.ReadOnly
+	if hasKey {
 		m.Executor.CountAttempt(key, 1)
 		defer m.Executor.CountAttempt(key, -1)
 	}
@@ -225,7 +229,8 @@ func (c *call) ambiguous(err error) error {
 // If ctx ends before the request is ordered, it is never executed. Afterwards only the reply is
 // lost.
 func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc.UnaryHandler) (result, error) {
-	method, payload := c.invocation.Method, c.request
+	method := c.invocation.Method
+	payload := c.request
 	switch {
 	case m == nil:
 		return result{}, member.ErrNotPrimary
@@ -413,7 +418,8 @@ func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 		c.logged.Store(reply)
 		c.req.EndTurn(t)
 	}()
-	if t.Invoke(ctx, &c.invocation, reply); reply.WaitMs > 0 {
+	t.Invoke(ctx, &c.invocation, reply)
+	if reply.WaitMs > 0 {
 		return c.wait(reply, t.Attempt()), nil // before the turn releases its keys
 	}
 	return reply, nil
@@ -465,7 +471,8 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 			Moved: res.reply.Moved, Retryable: res.reply.Retryable, WaitMs: res.reply.WaitMs,
 			LoggedKiB: loggedKiB(res.reply)}
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
-			res.value, err = nil, c.reject(ctx, m, releaseErr)
+			res.value = nil
+			err = c.reject(ctx, m, releaseErr)
 		}
 	}
 	if err := grpc.SetTrailer(ctx, c.carrier.encode(c)); err != nil {

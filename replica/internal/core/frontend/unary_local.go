@@ -38,8 +38,12 @@ func (s *Server) ServeLocal(ctx context.Context, method string, request []byte, 
 	*pb.Reply, *wire.Header,
 ) {
 	c := &localCall{Context: ctx, values: context.Background(), done: make(chan struct{})}
-	c.carrier, c.chain, c.request, c.header = localCarrier{s}, s.interceptForwarded, request, h
-	if c.invocation.Method = readIndexMethod; method != wire.ReadIndexMethod {
+	c.carrier = localCarrier{s}
+	c.chain = s.interceptForwarded
+	c.request = request
+	c.header = h
+	c.invocation.Method = readIndexMethod
+	if method != wire.ReadIndexMethod {
 		c.invocation.Method = s.app.Method(method) // the entry replica has found it there
 	}
 	if md, _ := metadata.FromOutgoingContext(ctx); len(md) > 0 {

@@ -102,7 +102,8 @@ func newMuxServer(ctx context.Context, s *Server, cs *member.ClientStream, hello
 	}
 	// A call must not inherit the stream's span, or what a stream interceptor has derived for it.
 	untagged := grpcprobe.UntaggedContext(ctx)
-	if cs.Grants.Obstacle = s.muxObstacle(untagged, hello); cs.Grants.Obstacle != "" {
+	cs.Grants.Obstacle = s.muxObstacle(untagged, hello)
+	if cs.Grants.Obstacle != "" {
 		return mux
 	}
 	cs.Grants.Conn, _ = peer.FromContext(untagged)
@@ -130,12 +131,14 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 		return nil
 	}
 	perCall := req.GetMetadata() // in frame order; omits calls without metadata
-	now, calls := time.Now(), make([]task, 0, len(req.GetFrames()))
+	now := time.Now()
+	calls := make([]task, 0, len(req.GetFrames()))
 	granted := "" // the method of the previous call, if it had a grant
 	for _, f := range req.GetFrames() {
 		var md metadata.MD
 		if len(perCall) > 0 && perCall[0].GetCallId() == wire.CallID(f) {
-			md, perCall = wire.MetadataFromProto(perCall[0].GetEntries()), perCall[1:]
+			md = wire.MetadataFromProto(perCall[0].GetEntries())
+			perCall = perCall[1:]
 		}
 		c := &muxCall{mux: s, id: wire.CallID(f), method: f.GetMethod(), parent: s.parent}
 		if (granted == "" || c.method != granted) && !s.stream.IsGranted(c.method) {
@@ -301,7 +304,8 @@ func (c *muxCall) finish() {
 	c.close()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.finished = true; c.cancel != nil {
+	c.finished = true
+	if c.cancel != nil {
 		c.cancel()
 	}
 }
@@ -321,7 +325,8 @@ func (c *muxCall) emitBegin() {
 	md, _ := metadata.FromIncomingContext(c.parent)
 	header := &stats.InHeader{FullMethod: c.method, Header: md}
 	if p, ok := peer.FromContext(c.parent); ok {
-		header.RemoteAddr, header.LocalAddr = p.Addr, p.LocalAddr
+		header.RemoteAddr = p.Addr
+		header.LocalAddr = p.LocalAddr
 	}
 	c.emitStats(header)
 	c.emitStats(&stats.Begin{BeginTime: c.began})
@@ -371,7 +376,9 @@ func (c *muxCall) handle() (any, error) {
 	if m == nil { // a read index, which entry replicas never multiplex
 		return nil, status.Errorf(codes.Unimplemented, "unknown method %s", c.method)
 	}
-	c.carrier, c.invocation.Method, c.chain = muxCarrier{c.mux.server}, m, *c.mux.server.chain.Load()
+	c.carrier = muxCarrier{c.mux.server}
+	c.invocation.Method = m
+	c.chain = *c.mux.server.chain.Load()
 	return c.mux.server.serveUnary(c, &c.call)
 }
 
@@ -398,7 +405,8 @@ func (c *muxCall) reply(value any, err error) {
 
 // checkSize applies the server's grpc.MaxSendMsgSize, which measures a message after compression.
 func (c *muxCall) checkSize(message []byte) error {
-	size, limit := len(message), c.mux.server.maxSendSize
+	size := len(message)
+	limit := c.mux.server.maxSendSize
 	if size > wire.MaxMessage {
 		return replies.TooLarge(c.method, size, wire.MaxMessage).Err()
 	}

@@ -120,7 +120,8 @@ func (r *batchRunner) next(b *batch) task {
 		return nil
 	}
 	t := r.queue[0]
-	r.queue[0], r.queue = nil, r.queue[1:]
+	r.queue[0] = nil
+	r.queue = r.queue[1:]
 	b.started++
 	return t
 }
@@ -130,7 +131,8 @@ func (r *batchRunner) next(b *batch) task {
 func (r *batchRunner) check(b *batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	switch b.checks++; {
+	b.checks++
+	switch {
 	case r.current != b:
 	case b.started > b.checked && b.checks < maxChecks:
 		b.checked = b.started

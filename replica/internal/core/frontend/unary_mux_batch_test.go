@@ -160,7 +160,8 @@ func TestContendedCallsCountAsFast(t *testing.T) {
 		for i := range 64 {
 			r.add([]task{contendedTask(time.Duration(i+1) * time.Millisecond)})
 		}
-		if time.Sleep(time.Second); r.fastCalls.Load() < minFastCalls {
+		time.Sleep(time.Second)
+		if r.fastCalls.Load() < minFastCalls {
 			t.Error("the runner predicts slow calls")
 		}
 	})

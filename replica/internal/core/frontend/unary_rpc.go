@@ -77,7 +77,8 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 		if err == nil {
 			err = dec(&c.raw)
 		}
-		if arrival.Release(); err != nil {
+		arrival.Release()
+		if err != nil {
 			return nil, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 		}
 		returned := false

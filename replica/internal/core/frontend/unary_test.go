@@ -43,7 +43,8 @@ func TestCheckDetectsUserInterceptors(t *testing.T) {
 		s := New(Config{}, executor.NewApp(nil, logs.Default(), clock.System()), logs.Default(), nil)
 		gs := grpc.NewServer(grpc.ChainUnaryInterceptor(s.UnaryInterceptor()), option)
 		_, err := s.Check(gs)
-		if gs.Stop(); err != nil || s.onlyInterceptor.Load() == want || s.app.BindReplies != want {
+		gs.Stop()
+		if err != nil || s.onlyInterceptor.Load() == want || s.app.BindReplies != want {
 			t.Errorf("Check = %v with BindReplies = %v, want %v", err, s.app.BindReplies, want)
 		}
 	}
@@ -53,7 +54,9 @@ func TestCheckDetectsUserInterceptors(t *testing.T) {
 func BenchmarkUnaryProcess(b *testing.B) {
 	ctx, end := context.WithCancelCause(b.Context())
 	defer end(nil)
-	now, log, limit := clock.System(), logs.Default(), budget.New(128<<20)
+	now := clock.System()
+	log := logs.Default()
+	limit := budget.New(128 << 20)
 	app := executor.NewApp(nil, log, now)
 	m := member.New(ctx, end, member.Config{
 		Self: election.Member{Name: "a", Incarnation: 1}, Clock: now, Wall: time.Now, Log: log,

@@ -32,7 +32,8 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 	}
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
-	account, size := s.ledger().Account(connectionOf(ctx)), rpcSize(ctx)
+	account := s.ledger().Account(connectionOf(ctx))
+	size := rpcSize(ctx)
 	if err := account.Admit(size); err != nil {
 		return err
 	}
@@ -81,7 +82,8 @@ func sendViews(
 		}
 		record, err := groupview.Marshal(view)
 		if err == nil && !bytes.Equal(record, sent) {
-			sent, err = record, stream.Send(&pb.ViewResponse{Record: record, Revision: view.Revision, Cached: cached})
+			sent = record
+			err = stream.Send(&pb.ViewResponse{Record: record, Revision: view.Revision, Cached: cached})
 		}
 		if err != nil || cached {
 			return err

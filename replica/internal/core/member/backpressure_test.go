@@ -93,7 +93,8 @@ func TestLogQuotaIsPerUser(t *testing.T) {
 		if err := m.primary().awaitLogSpace(t.Context(), m.clients.ownAccount(2)); err != nil {
 			t.Errorf("awaitLogSpace for another user: %v", err)
 		}
-		if m.clients.releaseLog(m.primary().state.Last()); noisy.Log.Bytes() != 0 {
+		m.clients.releaseLog(m.primary().state.Last())
+		if noisy.Log.Bytes() != 0 {
 			t.Errorf("%d bytes are charged after compaction", noisy.Log.Bytes())
 		}
 	})
@@ -134,7 +135,8 @@ func TestClientRequestsStablePoint(t *testing.T) {
 	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
 	wantStable("request already answered", 0)
 	cs.handleOrderRequest(&pb.OrderRequest{Epoch: 1, Stable: true})
-	if wantStable("whole log is stable", 2); len(m.primary().stableWaiters) > 0 {
+	wantStable("whole log is stable", 2)
+	if len(m.primary().stableWaiters) > 0 {
 		t.Error("client is still registered as a waiter although the whole log is stable")
 	}
 }

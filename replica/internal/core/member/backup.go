@@ -146,9 +146,11 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 			s = new(fetchPenalty)
 			bk.penalties[id.Session] = s
 		}
-		if s.score += penaltyStep; s.score >= penaltyThreshold {
+		s.score += penaltyStep
+		if s.score >= penaltyThreshold {
 			s.duration = min(max(minPenalty, 2*s.duration), maxPenalty)
-			s.score, s.until = 0, now+s.duration
+			s.score = 0
+			s.until = now + s.duration
 			bk.detach(id.Session)
 		}
 	}
@@ -234,7 +236,8 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 // nextRequest builds the next message to the primary.
 func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	// To the primary, the replay of a prefix looks like a part of Restore.
-	executed, prefixEnd := bk.m.stateOrderNum(bk.m.standby), bk.m.prefix.end()
+	executed := bk.m.stateOrderNum(bk.m.standby)
+	prefixEnd := bk.m.prefix.end()
 	req := &pb.ReplicateRequest{
 		Restored: true, Executed: uint64(max(executed, prefixEnd)),
 		LogFull: bk.isFull(), NeedsBarrier: bk.m.blockedSnapshots > 0, NeedsDigests: bk.live.NeedsHistory(),
@@ -245,16 +248,20 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.checkpointing || bk.m.standby.holdsPause(),
 	}
 	if bk.catchingUp {
-		req.CatchingUp, req.Received, req.ReceivedBytes = true, uint64(u.spooled.received), u.spooled.receivedBytes
+		req.CatchingUp = true
+		req.Received = uint64(u.spooled.received)
+		req.ReceivedBytes = u.spooled.receivedBytes
 	}
 	now := bk.m.Clock()
-	req.Echo, req.EchoDelayNs = int64(u.stamp), int64(now-u.stampedAt)
+	req.Echo = int64(u.stamp)
+	req.EchoDelayNs = int64(now - u.stampedAt)
 	req.DiskLatencyNs = int64(bk.m.diskLatency(bk.m.runTimeAt(now)))
 	req.BlockedClients = uint32(bk.m.clients.countBlocked(u.Primary.Incarnation))
 	u.drainSessionChanges(req)
 	if e, k, ok := bk.state.Acknowledgement(); ok {
 		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}
-		req.Held, u.acked = uint64(bk.state.Last()), k
+		req.Held = uint64(bk.state.Last())
+		u.acked = k
 	}
 	return req
 }
@@ -274,7 +281,8 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	u.recordRecv()
 	if resp.TurnTimeUs != nil { // set only in the last part of a split message
 		bk.primaryClients = int(min(resp.GetClients(), maxReportedClients))
-		u.mayPause, u.lag.head = resp.GetMayPause(), max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
+		u.mayPause = resp.GetMayPause()
+		u.lag.head = max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
 		u.receiveStamp(resp)
 	}
 	if !bk.m.shouldReplacePrimary() {
@@ -292,14 +300,16 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 			return err
 		}
 		ch.Changes = started
-		bk.start, bk.replaysEarly = s, false
+		bk.start = s
+		bk.replaysEarly = false
 		bk.m.dropSuperseded(bk.history())
 		bk.m.setLevel(understudy.Level(s.GetLevel()) - 1) // adopt the primary's level without waiting for etcd
 		bk.m.raiseProtocol(s.GetProtocol())
 		bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
 		bk.attachAll()
 		u.scheduleAck()
-		ch.runnable, ch.state = true, true
+		ch.runnable = true
+		ch.state = true
 	}
 	for _, m := range resp.GetMessages() {
 		logged, err := bk.logMessage(&u.incoming, m)
@@ -308,7 +318,8 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		}
 		ch.Changes = ch.Merge(logged)
 		if cs := bk.m.clients.bySession[orderstate.Session(m.GetSession())]; cs != nil && bk.isAttachable(cs) {
-			cs.fetchingSince, cs.lastRelayAt = 0, bk.m.Clock()
+			cs.fetchingSince = 0
+			cs.lastRelayAt = bk.m.Clock()
 		}
 	}
 	received, err := bk.receive(runs)
@@ -328,7 +339,8 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		}
 	}
 	if after := resp.CollectAfter; after != nil {
-		u.collectAfter, u.collectUpTo = orderstate.OrderNum(*after), orderstate.OrderNum(resp.GetAcknowledge())
+		u.collectAfter = orderstate.OrderNum(*after)
+		u.collectUpTo = orderstate.OrderNum(resp.GetAcknowledge())
 	}
 	if u.handleAckRequest(orderstate.OrderNum(resp.GetAcknowledge())) {
 		bk.m.flushJournal()

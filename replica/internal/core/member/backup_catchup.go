@@ -80,7 +80,8 @@ func (u *Upstream) ReplaySpool() error {
 // advanceCatchUp reports whether the next spooled message may be applied. It ends the catch-up once
 // the spool is empty and the remaining backlog is short.
 func (u *Upstream) advanceCatchUp() bool {
-	bk, m := u.backup, u.m
+	bk := u.backup
+	m := u.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	u.spooled.unread = u.spool.Size()
@@ -129,9 +130,12 @@ type lagMeter struct {
 func (l *lagMeter) observe(now time.Duration, done orderstate.OrderNum) {
 	switch {
 	case done >= l.head:
-		l.target, l.began, l.lag = l.head, now, 0
+		l.target = l.head
+		l.began = now
+		l.lag = 0
 	case l.target == 0:
-		l.target, l.began = l.head, now
+		l.target = l.head
+		l.began = now
 	case done >= l.target:
 		l.target, l.began, l.lag = l.head, now, now-l.began
 	default:
@@ -162,7 +166,8 @@ func (bs *BackupStream) fillFromLog() {
 	h := pr.history()
 	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: pr.Epoch, EpochFirst: pr.state.First()}}
 	for _, o := range h.Above(max(bs.sent, h.CompactedTo())) {
-		run.Entries, bs.sent = append(run.Entries, o.OrderInfo), o.OrderNum
+		run.Entries = append(run.Entries, o.OrderInfo)
+		bs.sent = o.OrderNum
 		pr.Backups.sendMessage(bs, o.Message())
 		// A backup discards a request that arrives before the entry that opens its session, and
 		// this joiner could not fetch it again.
@@ -171,7 +176,8 @@ func (bs *BackupStream) fillFromLog() {
 		}
 	}
 	if len(run.Entries) > 0 {
-		run.First, run.Count = run.Entries[0].OrderNum, len(run.Entries)
+		run.First = run.Entries[0].OrderNum
+		run.Count = len(run.Entries)
 		bs.enqueueRun(wire.RunToProto(pr.m.seal.Close(run), false)) // also schedules the next message
 	}
 }

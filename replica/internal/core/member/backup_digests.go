@@ -36,7 +36,8 @@ func (bk *backup) compareDigests() {
 	var d *verify.Mismatch
 	wanted := bk.live.NeedsHistory()
 	bk.m.Executor.Digests.Use(func(local *verify.Sums) { compared, d = bk.live.Check(local) })
-	if bk.m.Stats.Compared.Add(compared); d != nil {
+	bk.m.Stats.Compared.Add(compared)
+	if d != nil {
 		bk.reportMismatch(d)
 	} else if bk.live.NeedsHistory() && !wanted {
 		bk.m.upstream.scheduleAck()
@@ -45,7 +46,8 @@ func (bk *backup) compareDigests() {
 
 // reportMismatch logs a mismatch with the primary and records it in the quarantine.
 func (bk *backup) reportMismatch(d *verify.Mismatch) {
-	m, level := bk.m, slog.LevelError
+	m := bk.m
+	level := slog.LevelError
 	m.Stats.countMismatch(d)
 	if bk.live.CanCompareState() {
 		level = slog.LevelWarn // an error follows if the state differs too

@@ -54,7 +54,8 @@ func (s *standby) update(u *Upstream, resp *pb.ReplicateResponse) (changed bool)
 		s.behind += all - u.turnTime
 	}
 	changed = s.awake != resp.GetIsSuccessor()
-	u.turnTime, s.awake = all, resp.GetIsSuccessor()
+	u.turnTime = all
+	s.awake = resp.GetIsSuccessor()
 	return changed
 }
 
@@ -69,7 +70,8 @@ func (s *standby) needsRestore() bool { return s != nil && s.state != nil }
 // takeObsolete reports, once, that an unrestored checkpoint has replaced the service's state.
 func (s *standby) takeObsolete() (obsolete bool) {
 	if s.needsRestore() {
-		obsolete, s.obsolete = s.obsolete, false
+		obsolete = s.obsolete
+		s.obsolete = false
 	}
 	return obsolete
 }
@@ -127,7 +129,8 @@ func (m *Member) RefreshDue(
 // beginRoutineRefresh reports whether a refresh that is not urgent may start now. If Restore is
 // slow, warm backups take turns, and spend at most half of their time in it.
 func (m *Member) beginRoutineRefresh() bool {
-	s, took := m.standby, m.Executor.RestoreTime()
+	s := m.standby
+	took := m.Executor.RestoreTime()
 	switch {
 	case s.restoring || s.needsRestore() && m.Standby == Warm:
 		return false
@@ -154,7 +157,8 @@ func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 			rank++
 		}
 		if rank > best {
-			donor, best = r, rank
+			donor = r
+			best = rank
 		}
 	}
 	return donor, best > 0
@@ -194,7 +198,10 @@ func (m *Member) AdoptCheckpoint(ctx context.Context, state Staged, at orderstat
 		_ = s.state.Close()
 	}
 	s.obsolete = s.obsolete || s.state == nil
-	s.at, s.state, s.since, s.blockedBy = at, state, m.Clock(), ""
+	s.at = at
+	s.state = state
+	s.since = m.Clock()
+	s.blockedBy = ""
 	s.behind -= s.before
 	m.dropPrefix()
 	m.notify(changes{runnable: true})
@@ -227,7 +234,8 @@ func (m *Member) EndRestore(took time.Duration) {
 		s.state = nil
 	}
 	s.closeSuperseded()
-	s.restoring, s.restoredAt = false, m.Clock()
+	s.restoring = false
+	s.restoredAt = m.Clock()
 	if m.backup() == nil {
 		s.restoreTime += took
 	}

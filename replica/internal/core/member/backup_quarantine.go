@@ -91,13 +91,15 @@ func (m *Member) RetainQuarantine(ctx context.Context) error {
 
 // LoadQuarantine restores the mismatches saved in a journal.
 func (m *Member) LoadQuarantine(log *wal.Log) {
-	saved, checkpoint := log.Quarantine, noLimit
+	saved := log.Quarantine
+	checkpoint := noLimit
 	if log.Base != nil {
 		checkpoint = orderstate.OrderNum(log.Base.Header.GetExecuted())
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	state, release := mismatchFromProto(saved.GetState()), mismatchFromProto(saved.GetRelease())
+	state := mismatchFromProto(saved.GetState())
+	release := mismatchFromProto(saved.GetRelease())
 	m.Journal.SetQuarantine(saved)
 	sameBuild := saved.GetBuild() == m.Build
 	m.Quarantine.Use(func(q *verify.Quarantine) { q.Load(state, release, sameBuild, checkpoint) })

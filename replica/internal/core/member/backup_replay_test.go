@@ -80,7 +80,8 @@ func TestReplayEndsWithItsIncarnation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		calls := 0
 		m := newReplayBackup(t, func(m *Member) {
-			if calls++; calls == 3 {
+			calls++
+			if calls == 3 {
 				m.end(errTestDone)
 			}
 		})

@@ -78,7 +78,8 @@ func (m *Member) BeginResync() (*Resync, error) {
 	if !ok || !m.needsResync() {
 		return nil, errResyncInterrupted
 	}
-	bk, e := m.backup(), m.Quarantine.Evidence()
+	bk := m.backup()
+	e := m.Quarantine.Evidence()
 	r := &Resync{
 		Primary: primary, Replace: e.Replace ||
 			!bk.live.CanCompareState(), Secret: m.secret, bk: bk, limit: bk.state.Dispatched(),

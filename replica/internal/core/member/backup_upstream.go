@@ -132,7 +132,8 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 	}
 	now := u.m.runTime()
 	left := u.lastRecv + limit - now
-	if next = u.m.UntilTick(); limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff() && left > next {
+	next = u.m.UntilTick()
+	if limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff() && left > next {
 		next += (left - next).Truncate(u.m.tickInterval()) // the last tick before the timeout
 	}
 	return left < 0, min(left+timerSlack, next)
@@ -164,9 +165,13 @@ func (u *Upstream) Join(
 	for s, since := range absent { // no stream is bound before there is a state
 		m.clients.absent[s] = now - min(since, u.m.Timeouts().Session())
 	}
-	m.group, m.secret, m.seal = w.GetGroup(), w.GetSecret(), wire.NewSeal(w.GetSecret())
+	m.group = w.GetGroup()
+	m.secret = w.GetSecret()
+	m.seal = wire.NewSeal(w.GetSecret())
 	m.ObserveStoreVersion(w.GetStoreVersion())
-	m.role, u.backup.catchingUp, u.lag.lag = u.backup, true, unknownLag
+	m.role = u.backup
+	u.backup.catchingUp = true
+	u.lag.lag = unknownLag
 	if b.Last() == b.History().CompactedTo() { // the state is a checkpoint, without entries from a journal
 		m.resetChecksums(b.History(), b.Epoch())
 	}
@@ -218,7 +223,8 @@ func (u *Upstream) Tick() (heartbeatDue bool) {
 // AwaitLate waits until ordered requests are missing, and returns those to fetch now (¶47). The
 // result is empty if all of them may still be in transit from their clients.
 func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error) {
-	bk, m := u.backup, u.m
+	bk := u.backup
+	m := u.m
 	select {
 	case <-bk.missing:
 	case <-ctx.Done():
@@ -236,7 +242,8 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 			return nil, nil // execute the backlog first
 		}
 	}
-	now, before := m.Clock(), u.missingSince
+	now := m.Clock()
+	before := u.missingSince
 	u.missingSince = make(map[orderstate.MessageID]time.Duration, len(missing))
 	for _, id := range missing {
 		u.missingSince[id] = now
@@ -291,7 +298,8 @@ func (f *Fetch) Receive(messages []*pb.LoggedMessage) (enough bool, err error) {
 	if bk := f.m.role.asBackup(); bk != nil {
 		var ch orderstate.Changes
 		for _, p := range messages {
-			if f.bytes += len(p.GetMessage()); err == nil {
+			f.bytes += len(p.GetMessage())
+			if err == nil {
 				var logged orderstate.Changes
 				logged, err = bk.logMessage(&f.assembler, p)
 				ch = ch.Merge(logged)
@@ -302,7 +310,10 @@ func (f *Fetch) Receive(messages []*pb.LoggedMessage) (enough bool, err error) {
 	return f.bytes > wire.MaxMessage, err
 }
 
-func (u *Upstream) recordRecv() { u.lastRecv, u.connected = u.m.runTime(), true }
+func (u *Upstream) recordRecv() {
+	u.lastRecv = u.m.runTime()
+	u.connected = true
+}
 
 // isConnected reports whether the primary's heartbeats are arriving. u may be nil.
 func (u *Upstream) isConnected() bool {

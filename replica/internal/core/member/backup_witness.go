@@ -32,7 +32,8 @@ type Suspicion struct {
 func (m *Member) Suspect(primary election.Member) *Suspicion {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	s, now := m.suspicion, m.Clock()
+	s := m.suspicion
+	now := m.Clock()
 	if s == nil || s.primary != primary {
 		s = &Suspicion{
 			m: m, primary: primary, began: now, confirmed: make(chan struct{}, 1),
@@ -55,7 +56,8 @@ func (m *Member) Suspect(primary election.Member) *Suspicion {
 // were connected to the primary if that is larger: a backup that lost its clients before it lost
 // the primary waits for none of them, but could not serve them either.
 func (bk *backup) countClients() int {
-	sessions, attached := bk.history().Sessions(), 0
+	sessions := bk.history().Sessions()
+	attached := 0
 	for _, s := range sessions {
 		if !bk.state.Detached(s) {
 			attached++
@@ -132,7 +134,8 @@ func (s *Suspicion) ContinueWait() lifecycle.Clients {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
 	if !s.waiting {
-		s.waiting, s.waitingSince = true, s.m.runTime()
+		s.waiting = true
+		s.waitingSince = s.m.runTime()
 	}
 	return s.evidence()
 }

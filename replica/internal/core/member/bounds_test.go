@@ -21,7 +21,8 @@ func addSessions(t testing.TB, m *Member, sessions int) []*ClientStream {
 	for n := range orderstate.Session(sessions) {
 		states = append(states, orderstate.SessionState{Session: n + 1, Nonce: orderstate.Nonce{byte(n), byte(n >> 8)}})
 		cs := &ClientStream{m: m, bound: true, session: n + 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
-		m.clients.attached[cs], m.clients.bySession[n+1] = struct{}{}, cs
+		m.clients.attached[cs] = struct{}{}
+		m.clients.bySession[n+1] = cs
 		all = append(all, cs)
 	}
 	h, err := orderstate.NewHistory(orderstate.OrderNum(sessions), 0, nil, states)
@@ -48,7 +49,9 @@ func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	streams := addSessions(t, m, 20)
-	hostile, bytes, large := streams[0], streams[1], streams[2]
+	hostile := streams[0]
+	bytes := streams[1]
+	large := streams[2]
 	check := func(what string, cs *ClientStream, messages, size, dropped int) {
 		t.Helper()
 		usage := m.backup().state.History().Usage(cs.session)
@@ -116,7 +119,8 @@ func TestAnnouncedFrameIsKept(t *testing.T) {
 		t.Fatal(err)
 	}
 	other := frame
-	if other.Digest = 8; cs.logFrame(other) {
+	other.Digest = 8
+	if cs.logFrame(other) {
 		t.Error("frame with the wrong digest was logged")
 	}
 	if !cs.logFrame(frame) || m.backup().state.Last() != 3 {
@@ -144,7 +148,8 @@ func TestDroppedFramesAreAcknowledged(t *testing.T) {
 	m.mu.Unlock()
 	send(2, 1000)
 	send(3, 10)
-	held, dropped := m.backup().state.History().MessageCount(), m.Stats.Dropped.Load()
+	held := m.backup().state.History().MessageCount()
+	dropped := m.Stats.Dropped.Load()
 	if acked := cs.Next().GetFramesUpTo(); held != 3 || dropped != 1 || acked != 3 {
 		t.Errorf("%d frames logged, %d dropped, acknowledged up to %d; want 3, 1, 3", held, dropped, acked)
 	}

@@ -169,7 +169,8 @@ func (m *Member) capturedProtocolState(o CaptureOptions) (executor.ProtocolState
 // AwaitConfirmed waits for the confirmation that the options of Capture require, and fails after a
 // mismatch. It polls, because a wake-up after each digest comparison would slow down replication.
 func (c *Captured) AwaitConfirmed(ctx context.Context) error {
-	m, stable := c.m, orderstate.OrderNum(0)
+	m := c.m
+	stable := orderstate.OrderNum(0)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch bk := m.backup(); {
@@ -258,7 +259,8 @@ func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, erro
 // executedProtocolState returns the protocol state as of the last executed entry. The caller must
 // hold the state lock and mu.
 func (m *Member) executedProtocolState() executor.ProtocolState {
-	h, executed := m.role.history(), m.Executor.Executed()
+	h := m.role.history()
+	executed := m.Executor.Executed()
 	past := executor.ProtocolState{
 		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.storeVersion(),
 		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.clients.absent)),

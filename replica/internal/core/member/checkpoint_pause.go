@@ -34,7 +34,9 @@ func (m *Member) EndCheckpoint() {
 // requestPause requests the primary's permission to pause, and reports whether it has been granted.
 // The request expires unless it is repeated or the pause begins.
 func (m *Member) requestPause() bool {
-	bk, u, now := m.backup(), m.upstream, m.Clock()
+	bk := m.backup()
+	u := m.upstream
+	now := m.Clock()
 	if bk == nil || !bk.inSync || !u.isConnected() {
 		return true
 	}

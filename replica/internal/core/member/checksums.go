@@ -55,7 +55,8 @@ func (cm *common) nextChecksums(after, upTo orderstate.OrderNum) *pb.Checksums {
 	c := &pb.Checksums{Releases: cm.releases()}
 	cm.Executor.Checksums.Use(func(l *verify.ChecksumLog) {
 		first, values := l.Range(after, upTo, checksumBatch)
-		c.First, c.Values = uint64(first), values
+		c.First = uint64(first)
+		c.Values = values
 	})
 	return c
 }
@@ -128,7 +129,8 @@ func (m *Member) Verify(r verify.Result) {
 		return
 	}
 	first := false
-	if m.Quarantine.Use(func(q *verify.Quarantine) { first = q.Add(v) }); first {
+	m.Quarantine.Use(func(q *verify.Quarantine) { first = q.Add(v) })
+	if first {
 		m.Stats.countMismatch(v.Mismatch)
 		m.Log.Error("replay does not match the original execution; quarantining this replica",
 			"order_num", uint64(r.OrderNum), "method", r.Method, "mismatch", v.Mismatch.Detail)
@@ -182,7 +184,8 @@ func (bk *backup) replayEarly() {
 // ctx's deadline for the handover.
 func (m *Member) awaitSuccessorReplay(ctx context.Context) {
 	m.mu.Lock()
-	pr, passive := m.servingPrimary(), false
+	pr := m.servingPrimary()
+	passive := false
 	if pr != nil {
 		p, _ := pr.Backups.successor(m.lastResort(nil))
 		passive = p != nil && p.Standing().Has(membership.Passive)

@@ -21,7 +21,8 @@ func splitMessage(p *pb.LoggedMessage) []*pb.LoggedMessage {
 	for c := (&pb.LoggedMessage{Session: p.Session, SeqNum: p.SeqNum, Outstanding: p.Outstanding,
 		Method: p.Method, IsCommand: p.IsCommand}); len(rest) > 0; c = new(pb.LoggedMessage) {
 		n := min(len(rest), wire.ChunkSize)
-		c.Message, rest = rest[:n], rest[n:]
+		c.Message = rest[:n]
+		rest = rest[n:]
 		c.RemainingBytes = uint32(len(rest))
 		chunks = append(chunks, c)
 	}
@@ -33,7 +34,8 @@ type messageAssembler struct{ partial *pb.LoggedMessage }
 
 // add appends a chunk. It returns the request once it is complete, and nil before.
 func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
-	have, more := len(p.GetMessage()), uint64(p.GetRemainingBytes())
+	have := len(p.GetMessage())
+	more := uint64(p.GetRemainingBytes())
 	if a.partial == nil {
 		switch {
 		case uint64(have)+more > wire.MaxMessage:
@@ -49,7 +51,8 @@ func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 	if p.GetSession() != 0 || have == 0 || uint64(have)+more != uint64(whole.RemainingBytes) {
 		return nil, errors.New("replica: chunk does not continue the previous message")
 	}
-	whole.Message, whole.RemainingBytes = append(whole.Message, p.GetMessage()...), p.GetRemainingBytes()
+	whole.Message = append(whole.Message, p.GetMessage()...)
+	whole.RemainingBytes = p.GetRemainingBytes()
 	if more > 0 {
 		return nil, nil
 	}
@@ -72,22 +75,30 @@ func splitResponse(out *pb.ReplicateResponse) []*pb.ReplicateResponse {
 	size = 0
 	for _, m := range out.Messages {
 		for _, c := range splitMessage(m) {
-			if size += len(c.Message); size > wire.ChunkSize && len(part.Messages) > 0 {
+			size += len(c.Message)
+			if size > wire.ChunkSize && len(part.Messages) > 0 {
 				split = append(split, part)
-				part, size = new(pb.ReplicateResponse), len(c.Message)
+				part = new(pb.ReplicateResponse)
+				size = len(c.Message)
 			}
 			part.Messages = append(part.Messages, c)
 		}
 	}
-	out.Welcome, out.EpochStart, out.Messages = nil, nil, nil
+	out.Welcome = nil
+	out.EpochStart = nil
+	out.Messages = nil
 	return append(split, part)
 }
 
 // splitRun splits a run (a batch of consecutive order entries) after its first n entries.
 func splitRun(r orderstate.Run, n int) (older, newer orderstate.Run) {
-	older, newer = r, r
-	older.Count, older.Entries = n, r.Entries[:n]
-	newer.First, newer.Count, newer.Entries = r.First+orderstate.OrderNum(n), r.Count-n, r.Entries[n:]
+	older = r
+	newer = r
+	older.Count = n
+	older.Entries = r.Entries[:n]
+	newer.First = r.First + orderstate.OrderNum(n)
+	newer.Count = r.Count - n
+	newer.Entries = r.Entries[n:]
 	return older, newer
 }
 

@@ -102,7 +102,8 @@ type ClientStream struct {
 // checkIdle reports whether no reply has been sent for idleStableDelay.
 func (cs *ClientStream) checkIdle(now time.Duration) bool {
 	if cs.lastOrder != cs.seen {
-		cs.seen, cs.seenAt = cs.lastOrder, now
+		cs.seen = cs.lastOrder
+		cs.seenAt = now
 	}
 	return now-cs.seenAt >= idleStableDelay
 }
@@ -161,7 +162,8 @@ func (cl *clients) awaitSession(ctx context.Context, n orderstate.Nonce) error {
 	}
 	again.Stop()
 	cl.m.mu.Lock()
-	if c.streams--; c.streams == 0 && cl.waiters[n] == c {
+	c.streams--
+	if c.streams == 0 && cl.waiters[n] == c {
 		delete(cl.waiters, n)
 	}
 	return cmp.Or(context.Cause(cl.m.ctx), context.Cause(ctx))
@@ -212,7 +214,8 @@ func (cs *ClientStream) acknowledge(b *orderstate.Backup) {
 // sendStable sends the client the stable (committed) order number.
 func (cs *ClientStream) sendStable(p *orderstate.Primary) {
 	out := cs.out.enqueue()
-	out.Stable, out.StableEpoch = uint64(p.Stable()), uint64(p.Epoch())
+	out.Stable = uint64(p.Stable())
+	out.StableEpoch = uint64(p.Epoch())
 	cs.stableSent = p.Stable()
 	cs.confirmSettlement(p)
 }

@@ -27,7 +27,8 @@ func (r *Request) ExecutedReadIndex(ctx context.Context) (*pb.Acknowledgement, e
 	if err != nil {
 		return nil, err
 	}
-	pr, m := r.primary, r.primary.m
+	pr := r.primary
+	m := r.primary.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	executed := func() bool { return pr.isOver() || uint64(m.Executor.Executed()) >= index.GetOrderNum() }
@@ -44,7 +45,8 @@ func (s *StreamingCall) ReadIndex(ctx context.Context, midStream bool) (*pb.Ackn
 }
 
 func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowledgement, error) {
-	m, p := pr.m, pr.state
+	m := pr.m
+	p := pr.state
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := pr.Backups.floorError(); err != nil && !midStream {
@@ -59,7 +61,8 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 		if p.Last() < k {
 			m.mu.Unlock()
 			_, err := m.Executor.Propose(ctx, new(pb.Command)) // it takes no lock and changes nothing
-			if m.mu.Lock(); err != nil {
+			m.mu.Lock()
+			if err != nil {
 				return nil, WaitError(ctx)
 			}
 		}

@@ -29,7 +29,9 @@ func (cs *ClientStream) fitsFrame(own, size int) bool {
 	a := m.clients.chargeFrames(cs.session, info, own)
 	u = a.Usage()
 	frames := min(a.Frames.Bytes(), waiting) // some may have been ordered since they were charged
-	if u.Own, u.Others = u.Own+frames, u.Others-frames; !u.Fits(size) {
+	u.Own = u.Own + frames
+	u.Others = u.Others - frames
+	if !u.Fits(size) {
 		return false
 	}
 	info.frames.Set(&a.Frames, own+size)
@@ -85,7 +87,8 @@ func (cs *ClientStream) logFrame(msg orderstate.Message) bool {
 	}
 	h := bk.state.History()
 	old, again := h.Lookup(msg.MessageID)
-	usage, more := h.Usage(msg.Session), msg.Size-old.Size
+	usage := h.Usage(msg.Session)
+	more := msg.Size - old.Size
 	withinQuota := again || usage.Waiting < maxOutstanding
 	if more > 0 {
 		withinQuota = withinQuota && cs.fitsFrame(usage.WaitingBytes+cs.partial-old.Size, more)

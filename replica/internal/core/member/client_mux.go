@@ -86,14 +86,16 @@ func (cs *ClientStream) Reply(ctx context.Context, r MuxReply) {
 	}
 	m.held.list = append(m.held.list, heldReply{r, ctx, cs})
 	m.held.needAcks = m.held.needAcks || !r.output().isReplicated()
-	if cs.cork.held = cs.cork.active; !cs.cork.active {
+	cs.cork.held = cs.cork.active
+	if !cs.cork.active {
 		m.requestCopies(m.held.needAcks)
 	}
 }
 
 // releaseHeld queues the held replies that may now be released, and drops those of closed streams.
 func (m *Member) releaseHeld() {
-	h, needAcks := &m.held, false
+	h := &m.held
+	needAcks := false
 	h.list = slices.DeleteFunc(h.list, func(r heldReply) bool {
 		if r.to.tryReply(r.ctx, r.MuxReply) {
 			return true
@@ -221,8 +223,10 @@ func (cs *ClientStream) releaseBatch(out *pb.AttachResponse, decision error) (r 
 	h := wire.Header{OrderNum: last}
 	h.SetLeaseRemaining(pr.lease.Expiry() - cs.ticks.at)
 	p := pr.state
-	cs.lastOrder, cs.stableSent = max(cs.lastOrder, last), p.Stable()
-	out.Stable, out.StableEpoch = uint64(p.Stable()), uint64(p.Epoch())
+	cs.lastOrder = max(cs.lastOrder, last)
+	cs.stableSent = p.Stable()
+	out.Stable = uint64(p.Stable())
+	out.StableEpoch = uint64(p.Epoch())
 	if quorum := pr.Backups.tracker.Quorum(); quorum > p.Stable() {
 		out.Quorum = uint64(quorum)
 	}

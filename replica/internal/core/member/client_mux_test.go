@@ -24,7 +24,9 @@ func TestUnreadRepliesAreBounded(t *testing.T) {
 			closed := false
 			cs := &ClientStream{m: m,
 				out: newSendQueue[pb.AttachResponse](&m.Memory.Queues, func(error) { closed = true })}
-			limit, request, n := cs.backlogLimit(), new(Request), 0
+			limit := cs.backlogLimit()
+			request := new(Request)
+			n := 0
 			for ; !closed && n <= limit/100; n++ {
 				reply := &pb.Reply{NeedsRpc: true}
 				if !cs.IsFull() {

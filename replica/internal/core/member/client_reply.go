@@ -50,7 +50,8 @@ func (o pendingOutput) release(kind releaseKind) error {
 	case kind == muxReply:
 		return nil // the lease is checked once per batch
 	}
-	now, streams := o.m.Clock(), kind == streamOutput || kind == readOnlyOutput
+	now := o.m.Clock()
+	streams := kind == streamOutput || kind == readOnlyOutput
 	switch {
 	case now >= o.lease.Expiry(): // the lease has expired, and may be renewed
 		return errPending
@@ -123,7 +124,8 @@ func (m *Member) awaitCopies(ctx context.Context, done, needsBackups func() bool
 // heldUpTo (first loop of FIG. 8). The order number and status code must already be set. Reply
 // waits while the lease is expired, and fails if the primary is deposed.
 func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wire.Header, rpc RPC) error {
-	pr, m := r.primary, r.primary.m
+	pr := r.primary
+	m := r.primary.m
 	m.mu.Lock()
 	err := r.output(h.OrderNum).awaitRelease(ctx, rpcReply, r)
 	r.release()
@@ -160,13 +162,18 @@ const maxHeaderCalls = 8
 func (pr *Primary) prepareHeader(
 	s orderstate.Session, client *ClientStream, heldUpTo orderstate.OrderNum, h *wire.Header,
 ) (run orderstate.Run, scratch *[]orderstate.OrderInfo) {
-	p, k := pr.state, h.OrderNum
-	h.SourceEpoch, h.FirstOrderNum, h.Stable, h.RequiredSet = p.Epoch(), p.First(), p.Stable(), p.RequiredVersion()
+	p := pr.state
+	k := h.OrderNum
+	h.SourceEpoch = p.Epoch()
+	h.FirstOrderNum = p.First()
+	h.Stable = p.Stable()
+	h.RequiredSet = p.RequiredVersion()
 	h.HasQuorum = pr.Backups.hasQuorum(k)
 	pr.Backups.followQuorum(client, k)
 	scratch = entryPool.Get().(*[]orderstate.OrderInfo)
 	if client != nil {
-		client.lastOrder, client.stableSent = max(client.lastOrder, k), p.Stable()
+		client.lastOrder = max(client.lastOrder, k)
+		client.stableSent = p.Stable()
 		heldUpTo = max(heldUpTo, client.announced) // already queued on the session stream
 	}
 	run = p.Multicast(s, heldUpTo, k, *scratch)

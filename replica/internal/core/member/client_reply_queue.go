@@ -93,7 +93,8 @@ func (cs *ClientStream) takeReplies() (more bool) {
 		cs.awaitLease()
 		return false
 	}
-	n, size := 0, 0
+	n := 0
+	size := 0
 	for n < len(q.small) && size+q.small[n].size <= wire.ChunkSize {
 		size += q.small[n].size
 		n++
@@ -139,7 +140,8 @@ func (cs *ClientStream) awaitLease() {
 // checkReader ends the stream if its queue is full and the client has stopped reading. A client
 // that is still reading is not evicted, because that would discard the replies.
 func (cs *ClientStream) checkReader() {
-	q, now := &cs.replies, cs.m.runTime()
+	q := &cs.replies
+	now := cs.m.runTime()
 	switch {
 	case !cs.IsFull():
 		q.polledAt = now

@@ -60,10 +60,13 @@ func (m *Member) Admit(
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if id, answeredUpTo := h.Request(); r.MessageID != id { // avoid a write that races with a running handler
-		r.MessageID, r.AnsweredUpTo = id, answeredUpTo
+		r.MessageID = id
+		r.AnsweredUpTo = answeredUpTo
 	}
 	r.release() // an interceptor may repeat the call
-	r.received, r.bytes, r.connection = received, uint32(bytes), h.Connection
+	r.received = received
+	r.bytes = uint32(bytes)
+	r.connection = h.Connection
 	r.stable = h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable
 	r.noShed = h.NoShed || r.MidStream // flow control limits the inputs of a stream
 	pr, err := r.enter(ctx, m, h, claimed)
@@ -136,7 +139,8 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header, claimed 
 		err := m.await(ctx, func() bool {
 			return m.servingPrimary() != nil || m.primary() == nil && m.takeover() == nil
 		})
-		if pr = m.servingPrimary(); err != nil || pr == nil || h.DestEpoch != pr.state.Epoch() {
+		pr = m.servingPrimary()
+		if err != nil || pr == nil || h.DestEpoch != pr.state.Epoch() {
 			r.release()
 			return nil, WaitError(ctx)
 		}
@@ -148,7 +152,9 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header, claimed 
 
 // classify determines whether a request is new. If so, it waits for MinInSync and for log space.
 func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict, error) {
-	m, p, id := pr.m, pr.state, r.MessageID
+	m := pr.m
+	p := pr.state
+	id := r.MessageID
 	if pr.refuted {
 		return 0, ErrNotPrimary
 	}
@@ -197,7 +203,8 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 	if err := pr.awaitLogSpace(ctx, r.account.Load()); err != nil {
 		return 0, err
 	}
-	pr.arriving[id], r.stage = nil, requestPending
+	pr.arriving[id] = nil
+	r.stage = requestPending
 	return orderstate.Fresh, nil
 }
 
@@ -234,7 +241,8 @@ func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
 		if err == nil {
 			return t, nil
 		}
-		if t.Unlock(); !r.noShed && isShed(err) && t.IsRepeat() {
+		t.Unlock()
+		if !r.noShed && isShed(err) && t.IsRepeat() {
 			r.noShed = true // the caller would conclude that its call was never executed
 			continue
 		}
@@ -380,7 +388,8 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 
 // EndTurn releases the turn. It must be called however the handler ends.
 func (r *Request) EndTurn(t *executor.Turn) {
-	pr, m := r.primary, r.primary.m
+	pr := r.primary
+	m := r.primary.m
 	m.mu.Lock()
 	r.release()
 	m.finishTurn()
@@ -392,7 +401,8 @@ func (r *Request) EndTurn(t *executor.Turn) {
 // Read executes a read-only method on the committed state. It returns the attempt if reply asks
 // the call to wait.
 func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *replies.Reply) (*waiters.Attempt, error) {
-	pr, m := r.primary, r.primary.m
+	pr := r.primary
+	m := r.primary.m
 	slot, err := m.Executor.AcquireRead(ctx, i)
 	if isDeadlock(err) {
 		return nil, err
@@ -423,7 +433,8 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *repli
 
 // Drop abandons the request. If it is not ordered yet, it never will be, and Drop returns true.
 func (r *Request) Drop() (dropped bool) {
-	pr, m := r.primary, r.primary.m
+	pr := r.primary
+	m := r.primary.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	r.release()
@@ -456,7 +467,8 @@ func (m *Member) Reject(r *Request) orderstate.Epoch {
 // updateBudget publishes the memory usage of requests. It must follow every change of that usage,
 // before the budget is next consulted.
 func (cl *clients) updateBudget() {
-	memory, waiting := cl.m.Memory, cl.partial
+	memory := cl.m.Memory
+	waiting := cl.partial
 	if h := cl.m.role.history(); h != nil {
 		memory.Log.Set(h.Logged())
 		waiting += h.Bytes() - h.Logged()

@@ -40,7 +40,8 @@ func (m *Member) NewClientStream(
 // Attach binds the stream to a new or existing session and queues the Welcome. It waits until the
 // session is open here, and rejects an unknown session. Detach must follow, even after an error.
 func (cs *ClientStream) Attach(ctx context.Context) error {
-	m, cl := cs.m, &cs.m.clients
+	m := cs.m
+	cl := &cs.m.clients
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	cl.attached[cs] = struct{}{}
@@ -51,7 +52,8 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 	if err := cs.admit(); err != nil {
 		return err
 	}
-	opening, began := false, m.Clock()
+	opening := false
+	began := m.Clock()
 	defer func() {
 		if opening {
 			<-cl.openings
@@ -131,7 +133,8 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 		case *backup, *Takeover:
 			return true
 		case *Primary:
-			if fault = cl.m.faultError(); fault != nil {
+			fault = cl.m.faultError()
+			if fault != nil {
 				return true
 			}
 			return role.serving &&
@@ -166,13 +169,15 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 		cl.forwarding[cs.session] = struct{}{}
 	}
 	delete(cl.absent, cs.session)
-	cs.bound, cs.activeAt = true, cl.m.Clock()
+	cs.bound = true
+	cs.activeAt = cl.m.Clock()
 	welcome := cl.newWelcome(cs, token)
 	if bk := cl.m.backup(); bk != nil {
 		cs.acknowledge(bk.state)
 	}
 	out := cs.out.enqueue()
-	out.Welcome, out.StoreVersion = welcome, cl.m.sealedStoreVersion()
+	out.Welcome = welcome
+	out.StoreVersion = cl.m.sealedStoreVersion()
 	cs.token = welcome.Token
 	if pr := cl.m.primary(); pr != nil {
 		pr.updateMode()
@@ -206,7 +211,8 @@ func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
 	}
 	switch role := cl.m.role.(type) {
 	case *Primary:
-		welcome.EpochStart, welcome.RequiredSet = cs.filterStarts(role.start), role.required()
+		welcome.EpochStart = cs.filterStarts(role.start)
+		welcome.RequiredSet = role.required()
 		welcome.Expired = cl.m.Executor.ExpiredSession(cs.expired)
 	case *backup:
 		welcome.EpochStart = cs.filterStarts(role.start)
@@ -249,7 +255,8 @@ func (cl *clients) checkToken(h *wire.Header) error {
 
 // Detach unregisters the stream after it has ended.
 func (cs *ClientStream) Detach() {
-	m, cl := cs.m, &cs.m.clients
+	m := cs.m
+	cl := &cs.m.clients
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	delete(cl.attached, cs)
@@ -289,7 +296,8 @@ func (cs *ClientStream) Detach() {
 // for it. It waits briefly for the backups to acknowledge the expiry, because until then their
 // pre-vote needs this client as a witness. It has no effect on a backup.
 func (cs *ClientStream) CloseSession(ctx context.Context) {
-	m, cl := cs.m, &cs.m.clients
+	m := cs.m
+	cl := &cs.m.clients
 	m.mu.Lock()
 	pr := m.primary()
 	m.mu.Unlock()

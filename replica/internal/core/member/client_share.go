@@ -102,7 +102,8 @@ func (r *Request) Verified(principal string, isNew bool) error {
 	m := r.primary.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	a, charged := m.clients.verify(r.Session, principal), r.charged
+	a := m.clients.verify(r.Session, principal)
+	charged := r.charged
 	r.release()
 	r.account.Store(a)
 	if isNew && r.stage == requestPending {
@@ -167,13 +168,15 @@ func (cl *clients) releaseLog(k orderstate.OrderNum) {
 // A session's only principal pays for it in place of the host, if it has room. The host pays for a
 // shared session, so that the eviction of one principal does not end the calls of the others.
 func (cl *clients) verify(s orderstate.Session, principal string) *admission.Account {
-	ledger, info := cl.m.Executor.Ledger, cl.known[s]
+	ledger := cl.m.Executor.Ledger
+	info := cl.known[s]
 	if info == nil { // it has expired
 		return ledger.AccountOf(principal, uint64(s), nil)
 	}
 	a := ledger.AccountOf(principal, uint64(s), info.verified)
 	info.shared = info.shared || info.verified != nil && info.verified != a
-	switch info.verified = a; {
+	info.verified = a
+	switch {
 	case info.payer == nil || info.forwarding:
 	case info.shared && info.payer != info.host:
 		cl.setPayer(s, info, info.host)
@@ -202,7 +205,8 @@ func (cl *clients) chargeSession(s orderstate.Session, cs *ClientStream) {
 	cs.charge.Release()
 	info := cl.info(s, cs.nonce)
 	payer := info.payer
-	if info.bytes = cs.bytes; payer == nil {
+	info.bytes = cs.bytes
+	if payer == nil {
 		info.host = cl.m.Executor.Ledger.Account(cs.host)
 		payer = info.host
 	}
@@ -257,7 +261,8 @@ func (cs *ClientStream) backlogLimit() int {
 // progress would end with Unknown, so the client first gets time to read and acknowledge: evict
 // acts only if it is called again after Set.ClientAck.
 func (cl *clients) evict(s orderstate.Session, info *sessionInfo) (freed int) {
-	pr, cs := cl.m.servingPrimary(), cl.bySession[s]
+	pr := cl.m.servingPrimary()
+	cs := cl.bySession[s]
 	if pr == nil {
 		return 0
 	}
@@ -265,11 +270,13 @@ func (cl *clients) evict(s orderstate.Session, info *sessionInfo) (freed int) {
 	case info.evictAt == 0 || now > info.evictAt+2*grace:
 		info.evictAt = now + grace
 	case now >= info.evictAt:
-		if pr.evicted[s] = true; cs != nil {
+		pr.evicted[s] = true
+		if cs != nil {
 			cs.out.cancel(executor.ErrEvicted)
 		}
 	}
-	if freed = info.bytes + cl.m.Executor.ReplyBytes(s); cs != nil {
+	freed = info.bytes + cl.m.Executor.ReplyBytes(s)
+	if cs != nil {
 		freed += cs.out.size
 	}
 	return freed

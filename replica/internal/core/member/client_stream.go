@@ -73,7 +73,8 @@ func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assem
 // Receive logs the requests in a client's message and applies its order entries (FIG. 10). Only the
 // stream's receiving goroutine may call it.
 func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
-	m, assembler := cs.m, &cs.assembler
+	m := cs.m
+	assembler := &cs.assembler
 	b, err := m.decodeClientBatch(req, assembler)
 	if err != nil {
 		return err
@@ -96,7 +97,8 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 	}
 	cs.stable = cs.stable || b.stable
 	if cs.recordProgress(b.messages, assembler) { // duplicates must not postpone a fetch
-		cs.lastFrameAt, cs.fetchingSince = m.Clock(), 0
+		cs.lastFrameAt = m.Clock()
+		cs.fetchingSince = 0
 	}
 	cs.accountPartial(assembler)
 	for _, msg := range b.messages {
@@ -129,7 +131,8 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 		cs.handleOrderRequest(w)
 	}
 	if e := req.GetCompleted(); e != nil {
-		if cs.completed = e; cs.m.Clock()-cs.completedAt >= completedInterval {
+		cs.completed = e
+		if cs.m.Clock()-cs.completedAt >= completedInterval {
 			cs.applyCompleted()
 		}
 	}
@@ -167,7 +170,8 @@ func (cs *ClientStream) recordProgress(messages []orderstate.Message, frames *wi
 	isNew := len(messages) == 0 && frames.PendingSeqNum() > cs.newest
 	for _, m := range messages {
 		if m.SeqNum > cs.newest {
-			cs.newest, isNew = m.SeqNum, true
+			cs.newest = m.SeqNum
+			isNew = true
 		}
 	}
 	return isNew
@@ -217,7 +221,8 @@ func (cs *ClientStream) sendEpochStart(start *pb.EpochStart, set *pb.RequiredSet
 		return // the Welcome message will include both
 	}
 	out := cs.out.enqueue()
-	out.EpochStart, out.RequiredSet = cs.filterStarts(start), set
+	out.EpochStart = cs.filterStarts(start)
+	out.RequiredSet = set
 }
 
 // maxClientRun limits a batch of order entries sent to a client, so that it fits in one chunk.
@@ -284,7 +289,8 @@ func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 func (cs *ClientStream) applyCompleted() {
 	if cs.completed != nil {
 		cs.m.Executor.DiscardReplies(cs.session, orderstate.SeqNum(cs.completed.GetUpTo()), cs.completed.GetAbove())
-		cs.completed, cs.completedAt = nil, cs.m.Clock()
+		cs.completed = nil
+		cs.completedAt = cs.m.Clock()
 	}
 }
 
@@ -359,7 +365,8 @@ func (cs *ClientStream) sendPeriodicUpdate() {
 	if pr == nil {
 		return
 	}
-	if cs.announceRelay(pr); cs.stableSent >= cs.lastOrder || pr.state.Stable() < cs.lastOrder {
+	cs.announceRelay(pr)
+	if cs.stableSent >= cs.lastOrder || pr.state.Stable() < cs.lastOrder {
 		return
 	}
 	info := cs.m.clients.known[cs.session]
@@ -405,7 +412,8 @@ func (cs *ClientStream) Next() *pb.AttachResponse {
 	}
 	if out != nil {
 		now, runs, size := splitBatch(out.SourceOrderInfo, func(r *pb.Run) int { return len(r.Sealed) })
-		if out.SourceOrderInfo = now; len(runs) > 0 {
+		out.SourceOrderInfo = now
+		if len(runs) > 0 {
 			cs.out.enqueue().SourceOrderInfo = runs
 			remaining += size
 		}
@@ -416,7 +424,8 @@ func (cs *ClientStream) Next() *pb.AttachResponse {
 
 // splitBatch returns the elements that fit in one message, the remainder, and the remainder's size.
 func splitBatch[E any](all []E, size func(E) int) (now, later []E, left int) {
-	n, sum := 0, 0
+	n := 0
+	sum := 0
 	for n < len(all) && (n == 0 || sum+size(all[n]) <= wire.ChunkSize) {
 		sum += size(all[n])
 		n++

@@ -49,7 +49,8 @@ func (m *Member) AdmitStream(ctx context.Context, h *wire.Header, bytes int) (*S
 		return nil, err
 	}
 	id, answeredUpTo := h.Request()
-	isNew, info := id.SeqNum > 0 && m.Executor.Stream(id) == nil, m.clients.known[id.Session]
+	isNew := id.SeqNum > 0 && m.Executor.Stream(id) == nil
+	info := m.clients.known[id.Session]
 	switch v := pr.state.Classify(id, answeredUpTo); {
 	case info == nil || !pr.state.History().Known(id.Session) || !pr.isEstablished(id.Session):
 		return nil, errUnknownSession
@@ -117,7 +118,8 @@ func (s *StreamingCall) Grow(h *wire.Header, bytes int) error {
 	if err := s.account.AdmitInput(bytes); err != nil {
 		var r Request
 		r.MessageID, r.AnsweredUpTo = h.Request()
-		if r.Session = s.Call.Session; !s.isNew && s.pr.isKnown(&r) {
+		r.Session = s.Call.Session
+		if !s.isNew && s.pr.isKnown(&r) {
 			return ErrNotPrimary // the input may have been executed, so make the client retry
 		}
 		return err
@@ -156,7 +158,8 @@ func (s *StreamingCall) Close() {
 	defer s.m.mu.Unlock()
 	s.info.streamRPCs = slices.DeleteFunc(s.info.streamRPCs, func(other *streamRPC) bool { return other == s.rpc })
 	s.rpc.cancel(nil)
-	if s.charge.Release(); s.release != nil {
+	s.charge.Release()
+	if s.release != nil {
 		s.release()
 	}
 }
@@ -175,7 +178,8 @@ func (s *StreamingCall) SetHeldUpTo(upTo orderstate.OrderNum) {
 // An output of a read-only call depends on all entries ordered so far. It also waits while the
 // session is detached at a backup, because a takeover there would not wait for the client.
 func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, otherSession bool) error {
-	pr, m := s.pr, s.m
+	pr := s.pr
+	m := s.m
 	if s.Call.SeqNum == 0 {
 		if err := m.Executor.AwaitOrdered(ctx); err != nil {
 			return err
@@ -184,7 +188,8 @@ func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, otherSessio
 	m.mu.Lock()
 	kind := streamOutput
 	if s.Call.SeqNum == 0 {
-		kind, h.OrderNum = readOnlyOutput, pr.state.Last()
+		kind = readOnlyOutput
+		h.OrderNum = pr.state.Last()
 	}
 	k := h.OrderNum
 	output := pendingOutput{pr, s.Call.Session, k, s.stable, otherSession || kind == readOnlyOutput}

@@ -136,7 +136,8 @@ func (cm *common) applyGroupRecord(g election.Group) {
 	if l, err := understudy.ParseLevel(g.Level); err == nil {
 		cm.setLevel(l)
 	}
-	cm.minInSync, cm.journalsMayLag = g.Floor(), g.JournalsMayLag()
+	cm.minInSync = g.Floor()
+	cm.journalsMayLag = g.JournalsMayLag()
 	cm.raiseProtocol(g.Protocol)
 	cm.failureTimeout.Store(int64(g.FailureTimeout))
 }

@@ -36,7 +36,8 @@ func (cm *common) runTime() time.Duration { return cm.runTimeAt(cm.Clock()) }
 
 // runTimeAt is like runTime for a caller that has just read Config.Clock.
 func (cm *common) runTimeAt(now time.Duration) time.Duration {
-	c, heartbeat := &cm.run, cm.Timeouts().Heartbeat()
+	c := &cm.run
+	heartbeat := cm.Timeouts().Heartbeat()
 	if late := now - c.lastTick - heartbeat; c.lastTick != 0 && late > heartbeat {
 		c.lastTick = now
 		c.paused += min(late, now-c.lastRead) // the run time never decreases

@@ -74,13 +74,16 @@ func TestInFlightMessagesAreNotFetched(t *testing.T) {
 			a.lastFrameAt = missing + maxFetchDelay
 		}), maxFetchDelay - 1, false},
 		"skipped by the stream": {newStream(func(a *ClientStream) {
-			a.lastFrameAt, a.frames = missing+FetchDelay, 7
+			a.lastFrameAt = missing + FetchDelay
+			a.frames = 7
 		}), FetchDelay, true},
 		"frame dropped": {newStream(func(a *ClientStream) {
-			a.lastFrameAt, a.dropped = missing+FetchDelay, true
+			a.lastFrameAt = missing + FetchDelay
+			a.dropped = true
 		}), FetchDelay, true},
 		"dropped, and ordered just now": {newStream(func(a *ClientStream) {
-			a.lastFrameAt, a.dropped = missing+FetchDelay, true
+			a.lastFrameAt = missing + FetchDelay
+			a.dropped = true
 		}), FetchDelay - 1, false},
 	} {
 		bk := &backup{m: New(t.Context(), nil, Config{})}
@@ -101,7 +104,8 @@ func TestSessionsThatAreAlwaysLateAreDetached(t *testing.T) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	streams := addSessions(t, m, 2)
-	hostile, honest := streams[0], streams[1]
+	hostile := streams[0]
+	honest := streams[1]
 	now := time.Hour
 	m.Clock = func() time.Duration { return now }
 	m.backup().reportSessions()

@@ -144,7 +144,8 @@ func BenchmarkClientStreamReceive(b *testing.B) {
 			cs := &ClientStream{m: m, session: 1, bound: true,
 				out: newSendQueue[pb.AttachResponse](nil, func(error) {})}
 			m.clients.bySession[1] = cs
-			next, payload := uint64(1), make([]byte, 100)
+			next := uint64(1)
+			payload := make([]byte, 100)
 			b.ReportAllocs()
 			for i := 0; i < b.N; i += batch {
 				b.StopTimer()

@@ -40,7 +40,8 @@ func (stateless) Restore(io.Reader) error { return nil }
 // newTestMember returns a member without a state, and its application.
 func newTestMember(t testing.TB, name string, c clock.Clock) (*Member, *executor.App) {
 	t.Helper()
-	log, budget := logs.New(nil), budget.New(memory)
+	log := logs.New(nil)
+	budget := budget.New(memory)
 	app := executor.NewApp(stateless{}, log, c)
 	ctx, end := context.WithCancelCause(t.Context())
 	machine := executor.New(app, budget)
@@ -75,7 +76,9 @@ func makeBackup(t testing.TB, m *Member) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.role, m.group, m.seal = newBackup(m, b, nil), 7, wire.NewSeal(make([]byte, secretSize))
+	m.role = newBackup(m, b, nil)
+	m.group = 7
+	m.seal = wire.NewSeal(make([]byte, secretSize))
 	m.upstream = newUpstream(m, nil)
 }
 

@@ -55,7 +55,9 @@ func (m *Member) writeRecord(h *orderstate.History) {
 		b.Store = m.storeVersion()
 	}
 	m.dropSuperseded(h)
-	b.Version, b.Stable, b.Checksums = m.version(), m.role.stable(), m.nextChecksums(w.Checksummed(), b.Last)
+	b.Version = m.version()
+	b.Stable = m.role.stable()
+	b.Checksums = m.nextChecksums(w.Checksummed(), b.Last)
 	b.Sync = !w.SurvivesPowerLoss() && hasShardUpdate(h, b.Entries)
 	m.writeBegan = max(m.runTime(), 1)
 	if err := w.Write(h, b, m.seal); err != nil {
@@ -98,14 +100,16 @@ func (m *Member) SetDurable(upTo uint64) {
 		now := m.runTime()
 		m.writes.Observe(now-m.writeBegan, now)
 	}
-	if m.writeBegan = 0; m.ctx.Err() != nil {
+	m.writeBegan = 0
+	if m.ctx.Err() != nil {
 		return
 	}
 	if m.diskHangs {
 		m.diskHangs = false
 		m.setJournalFailed(false, false)
 	}
-	ch, now := orderstate.Changes{}, m.Journal.Durable()
+	ch := orderstate.Changes{}
+	now := m.Journal.Durable()
 	if pr := m.primary(); pr != nil {
 		ch = pr.state.SetDurable(now.Epoch, now.Last)
 	} else if bk := m.role.asBackup(); bk != nil {

@@ -79,7 +79,8 @@ func (w *fakeJournal) load(t *testing.T, m *Member) *orderstate.Backup {
 // addJournal gives m a fakeJournal and a key for authenticating order entries.
 func addJournal(m *Member) *fakeJournal {
 	w := new(fakeJournal)
-	m.Journal, m.seal = wal.NewWriter(w, memory), wire.NewSeal(make([]byte, secretSize))
+	m.Journal = wal.NewWriter(w, memory)
+	m.seal = wire.NewSeal(make([]byte, secretSize))
 	return w
 }
 
@@ -110,7 +111,8 @@ func TestJournalMatchesPrimaryLog(t *testing.T) {
 	w := addJournal(m)
 	orderTestCalls(t, m)
 	m.Close() // flushes the journal
-	h, again := m.role.history(), w.load(t, m).History()
+	h := m.role.history()
+	again := w.load(t, m).History()
 	if !reflect.DeepEqual(again.Above(0), h.Above(0)) || h.Last() != 5 {
 		t.Errorf("journal entries = %v, want %v", again.Above(0), h.Above(0))
 	}
@@ -177,7 +179,8 @@ func TestSlowDiskHasOneBoundedRecordInFlight(t *testing.T) {
 		m.SetDurable(uint64(wrote))
 		m.FlushJournal()
 	}
-	h, again := pr.history(), w.load(t, m).History()
+	h := pr.history()
+	again := w.load(t, m).History()
 	if !reflect.DeepEqual(again.Above(0), h.Above(0)) || h.Last() != 17 || len(w.records) < 5 {
 		t.Errorf("after %d records: journal entries = %v, want %v", len(w.records), again.Above(0),
 			h.Above(0))
@@ -215,7 +218,8 @@ func TestMemberRejectsPeersWhileLoadingJournal(t *testing.T) {
 	err = m.CheckGroup(7)
 	wantCode(t, err, codes.Unavailable)
 	h.Start(nil)
-	a, err := m, m.CheckGroup(7)
+	a := m
+	err = m.CheckGroup(7)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -279,7 +283,8 @@ func TestStableReplyWaitsForPrimaryDiskSync(t *testing.T) {
 func TestJournalRecordsLateEpochStart(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
-	w, late := addJournal(m), orderstate.Start{Epoch: 2, First: 2}
+	w := addJournal(m)
+	late := orderstate.Start{Epoch: 2, First: 2}
 	for _, s := range []orderstate.Start{{Epoch: 3, First: 5}, late} {
 		if err := m.backup().state.Replay([]orderstate.Start{s}, nil, nil); err != nil {
 			t.Fatal(err)

@@ -56,7 +56,8 @@ type Member struct {
 
 // New returns a member without a state. ctx spans the incarnation, and end must cancel it.
 func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
-	c.Quarantine, c.Timeline = cmp.Or(c.Quarantine, new(Quarantine)), cmp.Or(c.Timeline, new(Timeline))
+	c.Quarantine = cmp.Or(c.Quarantine, new(Quarantine))
+	c.Timeline = cmp.Or(c.Timeline, new(Timeline))
 	c.Journal = cmp.Or(c.Journal, new(wal.Writer))
 	c.NeverPrimary = cmp.Or(c.NeverPrimary, new(atomic.Bool))
 	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}

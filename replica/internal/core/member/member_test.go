@@ -142,7 +142,8 @@ func (g *scriptedGroup) do(command []string) error {
 		m := b.m
 		cs := &ClientStream{m: m, session: s, bound: true, acknowledged: m.role.epoch(),
 			out: newSendQueue[pb.AttachResponse](nil, nil)}
-		m.clients.attached[cs], m.clients.bySession[s] = struct{}{}, cs
+		m.clients.attached[cs] = struct{}{}
+		m.clients.bySession[s] = cs
 		if bk := m.backup(); bk != nil {
 			bk.maybeAttach(cs)
 		}
@@ -402,7 +403,8 @@ func (g *scriptedGroup) printTakeover() {
 }
 
 func (g *scriptedGroup) prepare(c *scriptedReplica) error {
-	t, bk := g.primary.m.takeover(), c.m.backup()
+	t := g.primary.m.takeover()
+	bk := c.m.backup()
 	known, err := bk.state.Prepare(t.epoch())
 	if err != nil {
 		return err

@@ -33,7 +33,8 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 		}
 		m.mu.Lock()
 		m.notify(changes{Changes: pr.state.Release("backup")})
-		slow, dead := addBackup("slow"), addBackup("dead")
+		slow := addBackup("slow")
+		dead := addBackup("dead")
 		pr.state.Open(orderstate.Nonce{1}, 1, nil, pr.now())
 		order := func(part int) {
 			q := orderstate.SeqNum(pr.state.Last())
@@ -193,7 +194,8 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	_, err = pr.state.Acknowledge("backup", 1, pr.state.Last())
 	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
 	m.mu.Unlock()
-	if wantUsage("stable:", 0, 0); err != nil {
+	wantUsage("stable:", 0, 0)
+	if err != nil {
 		t.Error(err)
 	}
 }
@@ -236,7 +238,8 @@ func TestLogKeepsMinimumBudgetWhenRepliesFillMemory(t *testing.T) {
 	if pinsLog() {
 		t.Fatal("pinsLog = true below half of the log's budget")
 	}
-	if order(1); !pinsLog() {
+	order(1)
+	if !pinsLog() {
 		t.Error("pinsLog = false at half of the log's budget")
 	}
 }
@@ -248,7 +251,8 @@ func TestHandoverFreesSendQueues(t *testing.T) {
 	defer m.mu.Unlock()
 	pr := m.primary()
 	joiner := addBackupStream(m, "joiner", membership.Empty, func(error) {})
-	joiner.maxQueued, joiner.out.account = memory, &m.Memory.Queues
+	joiner.maxQueued = memory
+	joiner.out.account = &m.Memory.Queues
 	joiner.enqueue(1 << 20)
 	o, _, _ := pr.state.Open(orderstate.Nonce{1}, 1, nil, pr.now())
 	if _, err := pr.state.Acknowledge("backup", 1, o.OrderNum); err != nil {

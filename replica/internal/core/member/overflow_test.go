@@ -85,7 +85,8 @@ func drain(t testing.TB, cs *ClientStream, s *orderstate.Source) (bytes int) {
 			t.Fatal(err)
 		}
 		for i, r := range runs {
-			if bytes += len(r.Sealed); i > 0 && proto.Size(out) > wire.ChunkSize+1<<10 {
+			bytes += len(r.Sealed)
+			if i > 0 && proto.Size(out) > wire.ChunkSize+1<<10 {
 				t.Errorf("message has %d bytes in %d runs, want at most one chunk", proto.Size(out), len(runs))
 			}
 			if _, err := cs.m.seal.Open(r); err != nil {

@@ -119,7 +119,8 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 	}
 	m.knownPrimary = election.Member{Name: elected.GetPrimary(), Incarnation: elected.GetIncarnation()}
 	m.contact.ObservePrimary(false, false)
-	m.fence, bk.start = elected.GetInSyncRevision(), nil
+	m.fence = elected.GetInSyncRevision()
+	bk.start = nil
 	starts := wire.StartsToProto(bk.state.History().Starts())
 	runs, err := bk.m.seal.CloseAll(bk.state.History(), known)
 	if m.upstream != nil {
@@ -129,13 +130,17 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 	if err != nil {
 		return nil, status.Error(codes.Internal, err.Error())
 	}
-	part, size := &pb.PrepareResponse{Starts: starts, Wall: m.Wall().UnixMicro()}, 0
-	part.CompactedTo, part.NextOrderNum = uint64(bk.logBase()), uint64(bk.state.Last())+1
+	part := &pb.PrepareResponse{Starts: starts, Wall: m.Wall().UnixMicro()}
+	size := 0
+	part.CompactedTo = uint64(bk.logBase())
+	part.NextOrderNum = uint64(bk.state.Last()) + 1
 	m.Quarantine.Use(func(q *verify.Quarantine) { part.LogVersion = q.LogVersion() })
 	parts := []*pb.PrepareResponse{part}
 	for _, r := range runs {
-		if size += len(r.GetSealed()); size > wire.ChunkSize && len(part.Order) > 0 {
-			part, size = new(pb.PrepareResponse), len(r.GetSealed())
+		size += len(r.GetSealed())
+		if size > wire.ChunkSize && len(part.Order) > 0 {
+			part = new(pb.PrepareResponse)
+			size = len(r.GetSealed())
 			parts = append(parts, part)
 		}
 		part.Order = append(part.Order, r)

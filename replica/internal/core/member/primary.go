@@ -99,7 +99,8 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers m
 	tracker, retained := membership.NewTracker(p, peers, m.Timeouts(), m.runTime())
 	pr.Backups = &Backups{m: m, pr: pr, tracker: tracker, Departures: make(chan struct{}, 1),
 		RelayDue: make(chan struct{}, 1), quorumWaiters: map[*ClientStream]entryRange{}}
-	m.role, m.knownPrimary = pr, m.Self
+	m.role = pr
+	m.knownPrimary = m.Self
 	m.dropSuperseded(p.History())
 	m.replay.AddRelease(verify.Release{First: p.First(), Build: m.Build, Version: m.version()})
 	now := m.runTime()
@@ -143,7 +144,8 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, user *admission.Account) e
 			return true
 		}
 		h := pr.state.History()
-		used, capacity = h.Logged(), pr.m.Memory.LogLimit()
+		used = h.Logged()
+		capacity = pr.m.Memory.LogLimit()
 		if pr.state.Last()-h.CompactedTo() >= maxLog || used >= capacity {
 			own = 0
 			return false
@@ -230,7 +232,8 @@ func (pr *Primary) runTurn(ctx context.Context, t *executor.Turn, order orderFun
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.finishTurn(); m.hasUnwrittenChecksums() {
+	m.finishTurn()
+	if m.hasUnwrittenChecksums() {
 		signal(m.signals.journal)
 	}
 	return nil
@@ -245,7 +248,8 @@ func (pr *Primary) orderTurn(t *executor.Turn, order orderFunc) (ordered bool, e
 	}
 	pr.state.SetQuota(t.DecideQuota())
 	o, push := order(pr.now())
-	if ordered = o.OrderNum != 0; ordered {
+	ordered = o.OrderNum != 0
+	if ordered {
 		t.Begin(o)
 	}
 	if ordered && o.Kind == orderstate.Expire {
@@ -277,11 +281,13 @@ func (pr *Primary) required() *pb.RequiredSet {
 
 // broadcastRequired sends the required set to all clients, which need it for calls at Stable.
 func (pr *Primary) broadcastRequired() {
-	set, version := pr.required(), pr.m.sealedStoreVersion()
+	set := pr.required()
+	version := pr.m.sealedStoreVersion()
 	for cs := range pr.m.clients.attached {
 		if cs.bound {
 			out := cs.out.enqueue()
-			out.RequiredSet, out.StoreVersion = set, version
+			out.RequiredSet = set
+			out.StoreVersion = version
 		}
 	}
 }
@@ -315,7 +321,10 @@ func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epo
 		m.view = created
 	}
 	m.Journal.StartAt(history, 0)
-	m.group, m.secret, m.seal, m.fence = group.ID, secret, wire.NewSeal(secret), int64(e)
+	m.group = group.ID
+	m.secret = secret
+	m.seal = wire.NewSeal(secret)
+	m.fence = int64(e)
 	return newPrimary(m, primary, nil, membership.Peers{}), nil
 }
 
@@ -341,7 +350,8 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	if err != nil {
 		return 0, before, err
 	}
-	if pr.withheld = pr.m.Quarantined(); pr.withheld {
+	pr.withheld = pr.m.Quarantined()
+	if pr.withheld {
 		return 0, before, ErrQuarantined
 	}
 	pr.served = true
@@ -401,7 +411,8 @@ func (pr *Primary) Unsent() <-chan struct{} { return pr.unsent }
 
 // signalUnsent signals Unsent if the log has an entry that the backups have not been sent.
 func (pr *Primary) signalUnsent() {
-	if _, pr.checkingIdle = pr.state.Unpushed(); pr.checkingIdle {
+	_, pr.checkingIdle = pr.state.Unpushed()
+	if pr.checkingIdle {
 		signal(pr.unsent)
 	}
 }
@@ -473,10 +484,12 @@ func (pr *Primary) StepDownIfStalled() bool {
 	now := pr.m.runTime()
 	paused := pr.m.isPaused()
 	if !ahead || pr.m.Executor.Executed() != pr.stalledAt || pr.paused && !paused {
-		pr.stalledAt, pr.stalledSince = pr.m.Executor.Executed(), now
+		pr.stalledAt = pr.m.Executor.Executed()
+		pr.stalledSince = now
 	}
 	limit := pr.m.Timeouts().Stall()
-	if pr.paused = paused; paused {
+	pr.paused = paused
+	if paused {
 		limit = max(limit, membership.BlockingPauseTimeout)
 	}
 	if now-pr.stalledSince <= limit || pr.state.Stable() < pr.state.Last() {

@@ -107,7 +107,8 @@ func (m *Member) AcceptBackup(
 func (pr *Primary) addStream(
 	other election.Member, hello *pb.ReplicateHello, cancelStream context.CancelCauseFunc,
 ) *BackupStream {
-	m, b := pr.m, pr.Backups
+	m := pr.m
+	b := pr.Backups
 	if old := b.streamOf(pr.peers().Get(other)); old != nil {
 		old.out.cancel(errors.New("replica: replaced by a newer stream from the same backup"))
 		b.removeStream(old)
@@ -115,7 +116,8 @@ func (pr *Primary) addStream(
 	p := b.tracker.Connect(membership.Hello{
 		Member: other, Process: hello.GetProcessId(), Standing: membership.Standing(hello.GetStanding()),
 	}, b.input())
-	if m.recordWall(p, hello.GetWall()); pr.state.History().LastTime() == 0 {
+	m.recordWall(p, hello.GetWall())
+	if pr.state.History().LastTime() == 0 {
 		_ = pr.adjustTime(pr.Ctx) // before the first entry fixes the time; it orders nothing until then
 	}
 	bs := &BackupStream{Member: other, Primary: pr, peer: p, streamReports: map[orderstate.Session]struct{}{},
@@ -128,18 +130,24 @@ func (pr *Primary) addStream(
 		Build: m.Build, Schema: pr.schemaFor(bs), Incarnation: m.Self.Incarnation}
 	if bs.isJoining() {
 		bs.sent = p.Received()
-		w.RetainedAbove, w.Donor, w.DonorAddr = uint64(bs.sent), m.Self.Name, m.PeerAddr
+		w.RetainedAbove = uint64(bs.sent)
+		w.Donor = m.Self.Name
+		w.DonorAddr = m.PeerAddr
 		// After a digest mismatch, only the primary's state is known to be correct.
 		if r, ok := b.tracker.Donor(m.view, hello.GetAvoidDonor(), m.floor()); ok && !hello.GetDigestMismatch() {
-			w.Donor, w.DonorAddr = r.Name, r.PeerAddr
+			w.Donor = r.Name
+			w.DonorAddr = r.PeerAddr
 		}
 	}
 	if from := orderstate.OrderNum(hello.GetChecksumsFrom()); from > 0 {
-		bs.wantsChecksums, bs.checksummed = true, max(from-1, p.Received())
+		bs.wantsChecksums = true
+		bs.checksummed = max(from-1, p.Received())
 	}
 	out := bs.out.enqueue()
-	out.Welcome, out.EpochStart = w, pr.start
-	b.streams, bs.stateQuota = append(b.streams, bs), hello.GetStateQuota()
+	out.Welcome = w
+	out.EpochStart = pr.start
+	b.streams = append(b.streams, bs)
+	bs.stateQuota = hello.GetStateQuota()
 	m.updateStateQuota()
 	bs.relayed = m.clients.relayedMessages(pr.state.PendingSourceOrder()) // the old stream may have lost them
 	b.catchUp(bs)
@@ -150,7 +158,10 @@ func (pr *Primary) addStream(
 // Receive processes a backup's acknowledgement and session changes. It returns true when a joiner
 // has entered the required set and the caller must add it to the in-sync set in the store.
 func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error) {
-	pr, m, b, p := bs.Primary, bs.Primary.m, bs.Primary.Backups, bs.peer
+	pr := bs.Primary
+	m := bs.Primary.m
+	b := bs.Primary.Backups
+	p := bs.peer
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr.isOver() || bs.removed {
@@ -162,7 +173,8 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 	if req.GetNeedsDigests() && !bs.askedDigests {
 		signal(bs.out.wake)
 	}
-	bs.wantsDigests, bs.askedDigests = req.GetNeedsDigests(), req.GetNeedsDigests()
+	bs.wantsDigests = req.GetNeedsDigests()
+	bs.askedDigests = req.GetNeedsDigests()
 	if req.GetBlockedClients() > 0 {
 		signal(pr.blocked.reported)
 	}
@@ -243,7 +255,8 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 // AwaitCaughtUp waits until a joiner has all entries ordered so far and may be added to the in-sync
 // set. It returns false if the joiner disconnects or ctx ends.
 func (bs *BackupStream) AwaitCaughtUp(ctx context.Context) bool {
-	pr, p := bs.Primary, bs.peer
+	pr := bs.Primary
+	p := bs.peer
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	if bs.removed {
@@ -265,7 +278,9 @@ func (bs *BackupStream) AwaitCaughtUp(ctx context.Context) bool {
 // FinishAdd applies the result of adding a joiner to the in-sync set. It returns false if the
 // store did not answer and the joiner is still connected; the caller must then retry.
 func (bs *BackupStream) FinishAdd(err error) (settled bool) {
-	pr, m, p := bs.Primary, bs.Primary.m, bs.peer
+	pr := bs.Primary
+	m := bs.Primary.m
+	p := bs.peer
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	timedOut := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
@@ -331,8 +346,11 @@ func (bs *BackupStream) isJoining() bool { return bs.peer.IsJoining() }
 func (bs *BackupStream) sendDigests(d *executor.Digests, resp *pb.ReplicateResponse) {
 	if d.Last() >= bs.nextDigest || bs.wantsDigests {
 		last, sums := d.Newest(bs.wantsDigests, bs.sums) // the previous message was sent, so reuse its buffer
-		resp.Executed, resp.Digests, bs.sums = uint64(last), sums, sums
-		bs.nextDigest, bs.wantsDigests = last+1, false
+		resp.Executed = uint64(last)
+		resp.Digests = sums
+		bs.sums = sums
+		bs.nextDigest = last + 1
+		bs.wantsDigests = false
 	}
 }
 

@@ -59,7 +59,8 @@ func (m *Member) wakeBackups() {
 // sendControl sends an entry whose payload only the primary has: a new session or an effect result.
 func (b *Backups) sendControl(o orderstate.OrderInfo) {
 	for _, bs := range b.streams {
-		if b.catchUp(bs); !bs.peer.IsCatchingUp() {
+		b.catchUp(bs)
+		if !bs.peer.IsCatchingUp() {
 			b.sendMessage(bs, o.Message())
 		}
 	}
@@ -78,7 +79,8 @@ func (b *Backups) catchUp(bs *BackupStream) {
 			return
 		}
 		if run.Count > wire.MaxRun {
-			run.Count, run.Entries = wire.MaxRun, run.Entries[:wire.MaxRun]
+			run.Count = wire.MaxRun
+			run.Entries = run.Entries[:wire.MaxRun]
 		}
 		bs.sent = run.Last()
 		bs.enqueueRun(wire.RunToProto(b.m.seal.Close(run), false))
@@ -201,7 +203,8 @@ func (b *Backups) discard(bs *BackupStream) {
 // the stream is unregistered immediately, because its sender may be blocked.
 func (b *Backups) closeStream(p *membership.Peer, cause error) {
 	if bs := b.streamOf(p); bs != nil {
-		if bs.out.cancel(cause); !p.HasStream() {
+		bs.out.cancel(cause)
+		if !p.HasStream() {
 			b.discard(bs)
 		}
 	}

@@ -77,16 +77,19 @@ func (pr *Primary) ProbeClients() (began time.Duration) {
 // given number of stock clients that reach the primary. It returns the backups to hand over to,
 // best first, or the reason not to. Both are nil if no client is known to be blocked.
 func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []string, err error) {
-	m, tracker := pr.m, pr.Backups.tracker
+	m := pr.m
+	tracker := pr.Backups.tracker
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now, reaching := m.runTime(), stock
+	now := m.runTime()
+	reaching := stock
 	for _, cs := range m.clients.bySession {
 		if cs.mayWitness() && cs.pingedAt >= probed && !cs.isBlocked(m.Self.Incarnation) {
 			reaching++
 		}
 	}
-	switch names = tracker.BetterReached(reaching, now); {
+	names = tracker.BetterReached(reaching, now)
+	switch {
 	case pr.isOver() || tracker.BlockedClients(now) == 0:
 		names = nil
 	case m.run.resumed != 0 && now < m.run.resumed+2*m.Timeouts().ClientAck():
@@ -94,7 +97,8 @@ func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []strin
 	case len(names) == 0:
 		err = fmt.Errorf("replica: handover: at least as many clients reach the primary (%d)", reaching)
 	case now < pr.blocked.holdUntil:
-		names, err = nil, errRecentHandover
+		names = nil
+		err = errRecentHandover
 	}
 	pr.blocked.outnumbered = len(names) > 0
 	return names, err

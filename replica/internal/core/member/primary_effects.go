@@ -116,7 +116,8 @@ func (b *Backups) expedite(k orderstate.OrderNum) {
 // sendExpedited queues the messages of the expedited entries whose order the backup was sent.
 func (b *Backups) sendExpedited(bs *BackupStream) {
 	p := b.pr.state
-	after, upTo := max(bs.expedited, p.Stable()), min(b.expedited, bs.sent)
+	after := max(bs.expedited, p.Stable())
+	upTo := min(b.expedited, bs.sent)
 	if after >= upTo || bs.isJoining() { // a joiner receives all messages anyway
 		return
 	}

@@ -106,7 +106,8 @@ func (b *Backups) FinishEviction(failed FailedMember) {
 	defer m.mu.Unlock()
 	m.recordEviction(failed.Member, failed.Cause)
 	r, probation := b.tracker.FinishEviction(failed.Member, failed.Cause, m.runTime())
-	if b.apply(r); b.tracker.Peers.Get(failed.Member) != nil { // it was only revoked
+	b.apply(r)
+	if b.tracker.Peers.Get(failed.Member) != nil { // it was only revoked
 		return
 	}
 	if !errors.Is(failed.Cause, membership.ErrLeft) {
@@ -155,7 +156,8 @@ func (b *Backups) WarnIfUnprotected() {
 	defer b.m.mu.Unlock()
 	ok, causes := b.tracker.CanFailOver(b.m.runTime())
 	if ok {
-		b.unprotected, b.lastLoss = false, ""
+		b.unprotected = false
+		b.lastLoss = ""
 	} else if b.lastLoss != "" {
 		causes = append(causes, b.lastLoss)
 	}
@@ -210,7 +212,8 @@ func (r *Request) awaitThrottle(ctx context.Context, pr *Primary) error {
 	if admissible() && !pr.isOver() {
 		return nil
 	}
-	if r.throttled = true; pr.m.awaitDisk(ctx, admissible) != nil || pr.isOver() {
+	r.throttled = true
+	if pr.m.awaitDisk(ctx, admissible) != nil || pr.isOver() {
 		return WaitError(ctx)
 	}
 	return nil
@@ -218,7 +221,8 @@ func (r *Request) awaitThrottle(ctx context.Context, pr *Primary) error {
 
 // updateCredit limits new calls to the pace of the slowest backup, or lifts that limit.
 func (m *Member) updateCredit() {
-	calls, limited := math.MaxInt, false
+	calls := math.MaxInt
+	limited := false
 	if pr := m.primary(); pr != nil {
 		calls, limited = pr.Backups.tracker.Credit(m.Executor.Executed(), m.runTime())
 	}

@@ -75,7 +75,8 @@ func (r *Request) awaitFloor(ctx context.Context, pr *Primary) error {
 
 // checkRead rejects a read-only call whose reply would block until MinInSync replicas are back.
 func (r *Request) checkRead(pr *Primary) error {
-	err, last := pr.Backups.floorError(), pr.state.Last()
+	err := pr.Backups.floorError()
+	last := pr.state.Last()
 	if err == nil || pr.Backups.floorAllows(last, r.stable) && pr.state.CanReply(r.Session, last) {
 		return nil
 	}

@@ -27,7 +27,8 @@ type Handover struct {
 func (h *Handover) AwaitSuccessor(
 	ctx context.Context, name string, pings membership.Pings,
 ) (to election.Member, err error) {
-	pr, m := h.pr, h.pr.m
+	pr := h.pr
+	m := h.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer func() {
@@ -55,7 +56,8 @@ func (h *Handover) AwaitSuccessor(
 		case pr.isOver() || !pr.serving && !pr.withheld:
 			return election.Member{}, ErrNotPrimary
 		case isUnreachable && len(unreachable.Members) == 0 && m.runTime()-began < m.Timeouts().Reconcile():
-			if _ = m.awaitChange(ctx, PollInterval/20); ctx.Err() != nil || m.ctx.Err() != nil {
+			_ = m.awaitChange(ctx, PollInterval/20)
+			if ctx.Err() != nil || m.ctx.Err() != nil {
 				return election.Member{}, errors.Join(err, context.Cause(ctx))
 			}
 			continue
@@ -149,7 +151,8 @@ func (m *Member) lastResort(pings membership.Pings) membership.Handover {
 // order number of the next epoch. The caller then runs the store transaction, followed by StepDown
 // or Abort. If ctx ends first, serving resumes unless stopping is set.
 func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.OrderNum, err error) {
-	pr, m := h.pr, h.pr.m
+	pr := h.pr
+	m := h.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr.isOver() || !pr.serving && !pr.withheld {
@@ -172,7 +175,8 @@ func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.O
 	case err != nil && !stopping:
 		h.abort()
 	}
-	h.offered, h.paused = err == nil, err == nil
+	h.offered = err == nil
+	h.paused = err == nil
 	return first, err
 }
 
@@ -221,7 +225,10 @@ func (h *Handover) Abort() {
 }
 
 func (h *Handover) abort() {
-	h.pr.serving, h.offered, h.paused, h.to = h.pr.served, false, false, nil
+	h.pr.serving = h.pr.served
+	h.offered = false
+	h.paused = false
+	h.to = nil
 	h.pr.m.notify(changes{state: true})
 }
 
@@ -238,7 +245,8 @@ func (h *Handover) StepDown() {
 // a backup in its own epoch and waits for the successor's Prepare. If an election replaced it
 // instead of the handover, the new primary rejects it as evicted.
 func (h *Handover) stepDown() {
-	pr, m := h.pr, h.pr.m
+	pr := h.pr
+	m := h.pr.m
 	if !h.offered {
 		m.end(ErrDeposed)
 		return
@@ -251,10 +259,12 @@ func (h *Handover) stepDown() {
 	f := newBackup(m, b, pr.start)
 	f.inSync = true
 	f.live.Demoted(pr.Epoch)
-	if m.standby.reset(b.Last(), nil); m.standby != nil {
+	m.standby.reset(b.Last(), nil)
+	if m.standby != nil {
 		m.standby.executing = m.Executor.IsStateLocked()
 	}
-	m.role, pr.serving = f, false
+	m.role = f
+	pr.serving = false
 	pr.lease.Release()
 	pr.Backups.tracker.Stop()
 	for _, p := range pr.peers() {

@@ -18,8 +18,10 @@ func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
 	if !pr.lease.TrustsStore(now) && !peersPolled {
 		return false
 	}
-	awaited, expired := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0, !pr.lease.IsValid(now)
-	if pr.lease.Confirm(start); awaited || expired {
+	awaited := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0
+	expired := !pr.lease.IsValid(now)
+	pr.lease.Confirm(start)
+	if awaited || expired {
 		pr.m.notify(changes{state: true})
 	}
 	if awaited {
@@ -52,7 +54,8 @@ func (pr *Primary) HasRecentGap() bool { return pr.copyLease().HasRecentGap(pr.m
 
 // evidence returns what the primary knows about possible successors.
 func (pr *Primary) evidence() lease.Evidence {
-	m, known := pr.m, pr.m.Store.Known()
+	m := pr.m
+	known := pr.m.Store.Known()
 	return lease.Evidence{
 		Echoes: pr.peers().Echoes(), NewerEpoch: known.Epoch > uint64(pr.Epoch),
 		NewerInSync: known.InSyncRevision > m.view.InSyncRevision, StoreIsStale: m.storeErr != nil,
@@ -62,7 +65,8 @@ func (pr *Primary) evidence() lease.Evidence {
 
 func (pr *Primary) renewFromEchoes(now time.Duration) {
 	expired := !pr.lease.IsValid(now)
-	if pr.lease.Renew(pr.evidence(), now); expired && pr.lease.IsValid(now) {
+	pr.lease.Renew(pr.evidence(), now)
+	if expired && pr.lease.IsValid(now) {
 		pr.m.notify(changes{state: true})
 	}
 }
@@ -71,7 +75,8 @@ func (pr *Primary) renewFromEchoes(now time.Duration) {
 func (bs *BackupStream) sendStamp(resp *pb.ReplicateResponse) {
 	pr := bs.Primary
 	bs.stamp = pr.m.Clock()
-	resp.Stamp, resp.RttNs = int64(bs.stamp), int64(bs.peer.RTT())
+	resp.Stamp = int64(bs.stamp)
+	resp.RttNs = int64(bs.peer.RTT())
 	resp.StoreUnavailable = pr.m.contact.Err() != nil
 	resp.LeaseExpired = !pr.lease.IsValid(bs.stamp) || pr.shouldYield()
 }
@@ -87,7 +92,8 @@ func (bs *BackupStream) receiveEcho(req *pb.ReplicateRequest, now time.Duration)
 // receiveStamp is the backup's side of sendStamp. It echoes about one stamp per heartbeat at once,
 // so that the primary receives the echoes while it is still awake from sending.
 func (u *Upstream) receiveStamp(resp *pb.ReplicateResponse) {
-	u.stamp, u.stampedAt = time.Duration(resp.GetStamp()), u.m.Clock()
+	u.stamp = time.Duration(resp.GetStamp())
+	u.stampedAt = u.m.Clock()
 	if u.stampedAt-u.promptedAt >= u.m.Timeouts().Heartbeat()*3/4 {
 		u.promptedAt = u.stampedAt
 		signal(u.due)
@@ -119,7 +125,8 @@ func (pr *Primary) IsSteady() bool {
 // the next tick, or as soon as the group may have stopped being steady.
 func (pr *Primary) SleepIfSteady() bool {
 	pr.m.mu.Lock()
-	left, changed := pr.steadyFor(pr.m.Clock()), pr.m.signals.changed
+	left := pr.steadyFor(pr.m.Clock())
+	changed := pr.m.signals.changed
 	pr.m.mu.Unlock()
 	if left <= 0 || pr.Ctx.Err() != nil {
 		return false

@@ -31,10 +31,12 @@ func newExpiredGroup(t *testing.T) (*scriptedGroup, *Primary) {
 
 func TestLeaseNeedsEchoOfEveryMember(t *testing.T) {
 	g, pr := newExpiredGroup(t)
-	if g.run("send b, ack b"); pr.HasLease() {
+	g.run("send b, ack b")
+	if pr.HasLease() {
 		t.Error("a majority renewed the lease, although c may have been elected")
 	}
-	if g.run("send c, ack c"); !pr.HasLease() {
+	g.run("send c, ack c")
+	if !pr.HasLease() {
 		t.Error("the echoes of all members did not renew the lease")
 	}
 	if pr.ConfirmedFor() > 0 {
@@ -45,7 +47,8 @@ func TestLeaseNeedsEchoOfEveryMember(t *testing.T) {
 func TestLeaseCountsFromStamp(t *testing.T) {
 	g, pr := newExpiredGroup(t)
 	want := g.now + defaults.Lease()
-	if g.run("send b, advance 100ms, send c, advance 700ms, ack b, ack c"); pr.lease.Expiry() != want {
+	g.run("send b, advance 100ms, send c, advance 700ms, ack b, ack c")
+	if pr.lease.Expiry() != want {
 		t.Errorf("the lease ends at %v, want %v", pr.lease.Expiry(), want)
 	}
 }
@@ -60,7 +63,8 @@ func TestLeaseNeedsEchoOfPossibleMembers(t *testing.T) {
 	} {
 		g, pr := newExpiredGroup(t)
 		change(pr.Backups.tracker, g.all["c"].stream.peer)
-		if g.run("send b, ack b"); pr.HasLease() {
+		g.run("send b, ack b")
+		if pr.HasLease() {
 			t.Errorf("the lease was renewed without a member that is %s", name)
 		}
 	}
@@ -70,13 +74,16 @@ func TestLeaseIgnoresInvalidEchoes(t *testing.T) {
 	g, pr := newExpiredGroup(t)
 	g.run("send b, ack b, send c")
 	c := g.all["c"]
-	future, otherEpoch := c.up.Next(), c.up.Next()
+	future := c.up.Next()
+	otherEpoch := c.up.Next()
 	future.Echo++
 	otherEpoch.Acknowledgement.Epoch++
-	if _, _ = c.stream.Receive(future); pr.HasLease() {
+	_, _ = c.stream.Receive(future)
+	if pr.HasLease() {
 		t.Error("a stamp that was never sent renewed the lease")
 	}
-	if _, _ = c.stream.Receive(otherEpoch); pr.HasLease() {
+	_, _ = c.stream.Receive(otherEpoch)
+	if pr.HasLease() {
 		t.Error("an echo from another epoch renewed the lease")
 	}
 }

@@ -57,7 +57,8 @@ func (pr *Primary) updateMode() {
 	l.mode = l.mode.Next(sample)
 	switch collects := l.mode.CollectsAcks() && pr.m.level() == understudy.Stable; {
 	case collects && !pr.collectsAcks():
-		l.collectAfter, l.collectUpTo = pr.state.Last(), math.MaxUint64
+		l.collectAfter = pr.state.Last()
+		l.collectUpTo = math.MaxUint64
 		pr.m.wakeBackups() // to request the acknowledgements of earlier entries; see requestCopies
 	case !collects && pr.collectsAcks():
 		l.collectUpTo = pr.state.Last()

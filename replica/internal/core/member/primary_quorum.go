@@ -10,12 +10,14 @@ import (
 
 // updateQuorum advances the quorum point, and wakes everything that waits for it.
 func (b *Backups) updateQuorum() {
-	tr, f := b.tracker, b.m.floor()
+	tr := b.tracker
+	f := b.m.floor()
 	if !f.JournalsMayLag {
 		return
 	}
 	before := tr.Quorum()
-	if tr.UpdateQuorum(f, b.m.runTime()); tr.AwaitsCopies() {
+	tr.UpdateQuorum(f, b.m.runTime())
+	if tr.AwaitsCopies() {
 		signal(b.Departures)
 	}
 	advanced := tr.Quorum() > before

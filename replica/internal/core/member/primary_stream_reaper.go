@@ -73,7 +73,8 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		r.blockedSince = now
 	case now-r.blockedSince > streamDrainTimeout,
 		r.pr.Backups.belowFloor(): // no call can finish until the joiner is in-sync
-		due.Join, r.blockedSince = true, 0
+		due.Join = true
+		r.blockedSince = 0
 	}
 	return due
 }
@@ -155,7 +156,9 @@ func (t *ticks) record(n uint64, now time.Duration) (isNew bool) {
 		return false
 	}
 	isNew = !t.isFresh(now)
-	t.newest, t.at, t.missed = n, now, 0
+	t.newest = n
+	t.at = now
+	t.missed = 0
 	return isNew
 }
 

@@ -58,7 +58,8 @@ func NewRecovery(
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.secret, m.seal = secret, wire.NewSeal(secret)
+	m.secret = secret
+	m.seal = wire.NewSeal(secret)
 	m.resetChecksums(history, b.Epoch())
 	if past.Store != nil && view.Group.ID == group {
 		m.recoverStoreVersion(group, past.Store)
@@ -120,7 +121,8 @@ func (rec *Recovery) LastTime() int64 { return rec.backup.History().LastTime() }
 func (rec *Recovery) BeginPeerRecords() error {
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()
-	rec.localLast, rec.fromPeer = rec.Last(), true
+	rec.localLast = rec.Last()
+	rec.fromPeer = true
 	return rec.checkJoinable()
 }
 
@@ -168,15 +170,21 @@ func (rec *Recovery) Join(
 // Start makes the member an in-sync backup with the recovered log. later is the checkpoint, or nil
 // if the service has already restored it.
 func (rec *Recovery) Start(later Staged) {
-	m, bk := rec.m, newBackup(rec.m, rec.backup, nil)
-	bk.inSync, bk.recovering, bk.staleness = true, true, rec.Staleness
+	m := rec.m
+	bk := newBackup(rec.m, rec.backup, nil)
+	bk.inSync = true
+	bk.recovering = true
+	bk.staleness = rec.Staleness
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.runTime()
 	for _, s := range rec.backup.History().Sessions() { // all clients are disconnected after a restart
 		m.clients.absent[s] = now
 	}
-	m.role, m.group, m.knownPrimary, m.fence = bk, rec.group, rec.view.Primary, rec.view.InSyncRevision
+	m.role = bk
+	m.group = rec.group
+	m.knownPrimary = rec.view.Primary
+	m.fence = rec.view.InSyncRevision
 	m.applyGroupRecord(rec.view.Group) // clients can attach now, and need the protocol version
 	m.prefix = rec.Prefix
 	m.startBackupJournal(rec.backup)
@@ -191,7 +199,8 @@ func (rec *Recovery) ExecuteAll(ctx context.Context, later Staged) error {
 	if _, err := rec.backup.Start(recoveryEpoch, rec.backup.Last()+1, nil); err != nil {
 		return err
 	}
-	m, bk := rec.m, newBackup(rec.m, rec.backup, nil)
+	m := rec.m
+	bk := newBackup(rec.m, rec.backup, nil)
 	bk.inSync = true
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -200,8 +209,11 @@ func (rec *Recovery) ExecuteAll(ctx context.Context, later Staged) error {
 	if err := m.await(ctx, func() bool { return !m.Quarantine.Evidence().AwaitsConsent }); err != nil {
 		return err
 	}
-	m.role, m.group, m.prefix = bk, rec.group, rec.Prefix
-	if m.standby.reset(rec.past.Executed, later); m.standby != nil {
+	m.role = bk
+	m.group = rec.group
+	m.prefix = rec.Prefix
+	m.standby.reset(rec.past.Executed, later)
+	if m.standby != nil {
 		m.standby.awake = true
 	}
 	m.notify(changes{state: true, runnable: true})
@@ -330,7 +342,8 @@ func (t *Takeover) PeerWait(peer election.Member) lifecycle.PeerWait {
 }
 
 func (t *Takeover) peerWait(peer election.Member) lifecycle.PeerWait {
-	m, p := t.m, t.members.Get(peer)
+	m := t.m
+	p := t.members.Get(peer)
 	return lifecycle.PeerWait{Peer: peer, Epoch: uint64(t.election.Epoch), Acknowledged: uint64(m.role.epoch()),
 		Complete: t.isOver(), Awaited: !t.isOver() && p != nil && !p.IsRetained(),
 		Recovering: t.former.recovering, LogIncomplete: t.former.mayBeIncomplete(), Compared: t.hasCompared(),

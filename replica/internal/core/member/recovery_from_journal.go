@@ -81,7 +81,8 @@ func (r *GroupRecovery) settle(ctx context.Context) error {
 		}
 	}
 	r.mu.Lock()
-	r.settled, r.last = at, ex.Executed()
+	r.settled = at
+	r.last = ex.Executed()
 	r.mu.Unlock()
 	return ex.CompleteTurns(ctx, recoveryEpoch)
 }

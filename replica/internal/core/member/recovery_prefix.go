@@ -34,7 +34,8 @@ const prefixBatchBytes = 256 << 10
 // because a takeover may have to supply a peer whose journal ends slightly earlier.
 func (rec *Recovery) trimLog(stable orderstate.OrderNum) {
 	h := rec.backup.History()
-	upTo, before := min(stable, h.CompactedTo()+(h.Last()-h.CompactedTo())/2), h.Logged()
+	upTo := min(stable, h.CompactedTo()+(h.Last()-h.CompactedTo())/2)
+	before := h.Logged()
 	if !rec.m.logExceeds(h, 4) || upTo <= h.CompactedTo() {
 		return
 	}
@@ -43,14 +44,16 @@ func (rec *Recovery) trimLog(stable orderstate.OrderNum) {
 			batches: make(chan []executor.Entry, 1), dropped: make(chan struct{})}
 	}
 	rec.backup.SkipStable(upTo)
-	rec.Prefix.last, rec.Prefix.size = upTo, rec.Prefix.size+before-h.Logged()
+	rec.Prefix.last = upTo
+	rec.Prefix.size = rec.Prefix.size + before - h.Logged()
 }
 
 // Feed passes the entries of the prefix to the executor as fast as that takes them. records must be
 // those from which the log was recovered. Feed returns nil when they are no longer needed.
 func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 	var batch []executor.Entry
-	next, size := p.after+1, 0
+	next := p.after + 1
+	size := 0
 	for record, err := range records {
 		var entries wal.Entries
 		if err == nil {
@@ -71,14 +74,17 @@ func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 			if o.Kind.HasMessage() {
 				e.Logged = messages[o.Message()]
 			}
-			batch, next, size = append(batch, e), next+1, size+e.Logged.Size
+			batch = append(batch, e)
+			next = next + 1
+			size = size + e.Logged.Size
 			if o.OrderNum < p.last && size < prefixBatchBytes && len(batch) < executor.MaxBatch {
 				continue
 			}
 			if !p.send(batch) || o.OrderNum == p.last {
 				return nil
 			}
-			batch, size = nil, 0
+			batch = nil
+			size = 0
 		}
 	}
 	return p.unlessDropped(fmt.Errorf("entry %d has disappeared from the log", next))
@@ -122,7 +128,9 @@ func (p *Prefix) next() (orderstate.Ordered, orderstate.Message, bool) {
 		}
 	}
 	e := p.batch[0]
-	p.batch[0], p.batch, p.taken = executor.Entry{}, p.batch[1:], e.OrderNum
+	p.batch[0] = executor.Entry{}
+	p.batch = p.batch[1:]
+	p.taken = e.OrderNum
 	return e.Ordered, e.Logged, true
 }
 

@@ -70,7 +70,8 @@ func (m *Member) unobtainableProof() record.Proof {
 	if !m.lacksStableEntries() {
 		return record.Proof{}
 	}
-	r, t := m.rollback(), m.takeover()
+	r := m.rollback()
+	t := m.takeover()
 	for _, p := range r.Log.Missing(r.View) {
 		if t == nil || t.collected || !t.mayObtain(p, r.View) {
 			return p

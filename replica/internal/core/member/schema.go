@@ -45,7 +45,8 @@ func (pr *Primary) schemaFor(bs *BackupStream) *pb.Schema {
 func (pr *Primary) mergeSchema() error {
 	pr.m.mu.Unlock()
 	err := pr.m.Executor.MergeSchema(pr.Ctx, pr.m.Executor.App().Release())
-	if pr.m.mu.Lock(); pr.isOver() {
+	pr.m.mu.Lock()
+	if pr.isOver() {
 		return ErrNotPrimary
 	}
 	return err

@@ -43,7 +43,8 @@ func (m *Member) updateStateQuota() {
 
 // recordStateQuotas stores the latest known quota of each expected replica in the timeline.
 func (pr *Primary) recordStateQuotas() {
-	m, old := pr.m, pr.m.Timeline.Load()
+	m := pr.m
+	old := pr.m.Timeline.Load()
 	quotas := map[string]uint64{}
 	for _, name := range old.GetExpected() {
 		quotas[name] = old.GetStateQuotas()[name]
@@ -62,7 +63,8 @@ func (pr *Primary) recordStateQuotas() {
 			}
 		}
 	}
-	if update(m.Self.Name, uint64(m.ownQuota)); !maps.Equal(quotas, old.GetStateQuotas()) {
+	update(m.Self.Name, uint64(m.ownQuota))
+	if !maps.Equal(quotas, old.GetStateQuotas()) {
 		m.Timeline.current.Store(
 			&pb.Timeline{Events: old.GetEvents(), Expected: old.GetExpected(), StateQuotas: quotas})
 	}

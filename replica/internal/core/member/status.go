@@ -67,7 +67,8 @@ const (
 )
 
 func (m *Member) transferStatus() *Transfer {
-	u, bk := m.upstream, m.backup()
+	u := m.upstream
+	bk := m.backup()
 	if u == nil || !u.connected || m.role.wasInSync() {
 		return nil
 	}
@@ -109,13 +110,15 @@ func (m *Member) Status() Status {
 		Degraded: m.degradedReason(), StoreReadAge: m.contact.Age(m.Clock()), MinInSync: m.minInSync,
 	}
 	if h := m.role.history(); h != nil {
-		s.Sessions, s.Ordered = h.OpenSessions(), h.Last()
+		s.Sessions = h.OpenSessions()
+		s.Ordered = h.Last()
 		if next := m.Executor.Executed() + 1; next < h.Last() {
 			s.Lag = time.Duration(h.LastTime()-h.TimeAt(next)) * time.Microsecond
 		}
 	}
 	if b := m.standby; b != nil && m.backup() != nil {
-		s.Behind, s.BlockedBy = b.behind, b.blockedBy
+		s.Behind = b.behind
+		s.BlockedBy = b.blockedBy
 		s.Lag = b.behind // it executes nothing until it takes over
 		if m.Standby == Cold {
 			s.ColdCheckpoint = b.at
@@ -123,7 +126,8 @@ func (m *Member) Status() Status {
 	}
 	if pr := m.primary(); pr != nil {
 		now := m.runTime()
-		s.Unreachable, s.Risks = pr.describeBlocked(), pr.risks()
+		s.Unreachable = pr.describeBlocked()
+		s.Risks = pr.risks()
 		s.Slow = pr.Backups.tracker.Slow(m.Self.Name, m.diskLatency(now), now)
 		if p := pr.Backups.tracker.ThrottledBy(); p != nil {
 			s.ThrottledBy = p.Member.Name

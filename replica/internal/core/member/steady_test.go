@@ -53,11 +53,13 @@ func TestBriefReadFailureIsNotDegraded(t *testing.T) {
 	g, pr := newSteadyGroup(t)
 	unavailable := errors.New("unavailable")
 	g.run("advance 2s")
-	if pr.m.RecordStoreRead(g.now, unavailable); pr.m.degradedReason() != "" {
+	pr.m.RecordStoreRead(g.now, unavailable)
+	if pr.m.degradedReason() != "" {
 		t.Error("degraded by one immediate failure after a skipped read")
 	}
 	g.run("advance 1s")
-	if pr.m.RecordStoreRead(g.now, unavailable); pr.m.degradedReason() == "" {
+	pr.m.RecordStoreRead(g.now, unavailable)
+	if pr.m.degradedReason() == "" {
 		t.Error("not degraded after a second of failures")
 	}
 }

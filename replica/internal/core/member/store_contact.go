@@ -10,7 +10,8 @@ import (
 func (m *Member) RecordStoreRead(start time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	before, now := m.contact, m.Clock()
+	before := m.contact
+	now := m.Clock()
 	if pr := m.primary(); pr != nil && err == nil {
 		pr.lease.RecordRead(now)
 	}

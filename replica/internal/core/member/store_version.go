@@ -44,7 +44,8 @@ func (cm *common) recoverStoreVersion(group uint64, v *pb.StoreVersion) {
 // Fence is like storeguard.Store.Fence, but returns only when the fence is in the journal. The old
 // store could otherwise elect this replica after a restart.
 func (m *Member) Fence(ctx context.Context, generation int64) (previous int64, err error) {
-	if previous = m.Store.Fence(generation); generation == 0 {
+	previous = m.Store.Fence(generation)
+	if generation == 0 {
 		return previous, nil
 	}
 	number, err := m.appendStoreVersion()

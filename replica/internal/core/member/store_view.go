@@ -17,7 +17,8 @@ import (
 func (m *Member) ObserveView(view election.State) {
 	m.mu.Lock()
 	before := m.storeErr
-	if m.storeErr = view.StoreError; view.StoreError == nil && !isOlder(view, m.view) {
+	m.storeErr = view.StoreError
+	if view.StoreError == nil && !isOlder(view, m.view) {
 		m.view = view
 		if orderstate.Epoch(view.Epoch) >= m.role.epoch() || m.protocol() == 0 { // the watch may lag
 			m.applyGroupRecord(view.Group)
@@ -63,12 +64,17 @@ func (m *Member) View() election.State {
 func (m *Member) UpdateCandidate(c *lifecycle.Candidate) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	c.Acknowledged, c.AcknowledgedEpoch = m.knownPrimary, uint64(m.role.epoch())
-	c.Standing, c.Stable = m.standing(), m.level() == understudy.Stable
-	c.MinInSync, c.Timeouts = m.minInSync, m.Timeouts()
+	c.Acknowledged = m.knownPrimary
+	c.AcknowledgedEpoch = uint64(m.role.epoch())
+	c.Standing = m.standing()
+	c.Stable = m.level() == understudy.Stable
+	c.MinInSync = m.minInSync
+	c.Timeouts = m.Timeouts()
 	bk := m.backup()
 	c.Recovering = bk != nil && bk.recovering
-	if c.Ahead, c.LogIncomplete = "", bk != nil && bk.mayBeIncomplete(); bk != nil && bk.isBehind() {
+	c.Ahead = ""
+	c.LogIncomplete = bk != nil && bk.mayBeIncomplete()
+	if bk != nil && bk.isBehind() {
 		c.Ahead = bk.staleness.Behind.Peer
 	}
 	return m.checkCompatible()
@@ -121,7 +127,8 @@ func (m *Member) FindPrimary() error {
 			return err
 		}
 		if _, ok := registered(m.view, m.view.Primary); ok && m.view.Primary != m.Self {
-			m.knownPrimary, m.fence = m.view.Primary, m.view.InSyncRevision
+			m.knownPrimary = m.view.Primary
+			m.fence = m.view.InSyncRevision
 			return nil
 		}
 		if !warned && m.view.Group.Reserved {
@@ -182,7 +189,8 @@ func (m *Member) AwaitPrimary(ctx context.Context, view election.State) {
 	_ = m.await(ctx, func() bool { return m.role.epoch() >= e })
 	if m.ctx.Err() == nil && m.role.epoch() < e {
 		m.contact.ObservePrimary(false, false)
-		m.knownPrimary, m.fence = view.Primary, view.InSyncRevision
+		m.knownPrimary = view.Primary
+		m.fence = view.InSyncRevision
 	}
 }
 

@@ -74,7 +74,8 @@ func (t *Takeover) IsComplete() bool {
 // handleSessionAck records that a client has acknowledged the new epoch.
 func (t *Takeover) handleSessionAck(s orderstate.Session) {
 	t.markAnswered(s)
-	if t.awaited--; t.awaited <= 0 {
+	t.awaited--
+	if t.awaited <= 0 {
 		t.m.notify(changes{state: true})
 	}
 }
@@ -103,7 +104,8 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 	var ids []orderstate.Replica
 	for _, other := range e.View.InSync { // includes the former primary after a handover
 		if other != m.Self {
-			peers, ids = append(peers, other), append(ids, t.members.AddInSync(other).ID)
+			peers = append(peers, other)
+			ids = append(ids, t.members.AddInSync(other).ID)
 		}
 	}
 	if err := t.begin(ids); err != nil {
@@ -113,7 +115,9 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 		p.Skip()
 		t.state.FinishPeer(p.ID)
 	}
-	m.role, m.knownPrimary, m.fence = t, m.Self, e.View.InSyncRevision
+	m.role = t
+	m.knownPrimary = m.Self
+	m.fence = e.View.InSyncRevision
 	m.suspicion = nil
 	m.contact.ObservePrimary(false, false)
 	for cs := range m.clients.attached {
@@ -128,7 +132,9 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 
 // begin initializes the takeover. After a handover it waits for neither peers nor clients.
 func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
-	m, b, e := t.m, t.former.state, t.election
+	m := t.m
+	b := t.former.state
+	e := t.election
 	// At Stable the peers have every acknowledged write. Clients still matter if they could accept
 	// a stale read from the old primary, or if a handover may just have changed the level.
 	wasStable := m.level() == understudy.Stable
@@ -269,7 +275,8 @@ func (t *Takeover) requestResend() (requested bool) {
 	for _, id := range t.state.Missing(FetchBatch) {
 		cs := t.m.clients.bySession[id.Session]
 		if _, asked := t.resending[id.Session]; cs != nil && cs.dropped && !asked {
-			t.resending[id.Session], requested = true, true
+			t.resending[id.Session] = true
+			requested = true
 			cs.out.cancel(errResend)
 		}
 	}
@@ -295,7 +302,8 @@ func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration 
 	passed := t.m.Clock() - t.election.ObservedAt
 	var wait time.Duration
 	for _, s := range sessions {
-		limit, hasStream := t.m.Timeouts().Reconcile(), t.m.clients.bySession[s] != nil
+		limit := t.m.Timeouts().Reconcile()
+		hasStream := t.m.clients.bySession[s] != nil
 		if !hasStream {
 			limit = lease.SuccessorWait(t.election.View.Group)
 		}

@@ -55,7 +55,8 @@ func (bk *backup) isBehind() bool {
 	if !bk.recovering || bk.history() == nil { // after a takeover the primary owns the history
 		return false
 	}
-	b, last := bk.staleness.Behind, bk.state.Last()
+	b := bk.staleness.Behind
+	last := bk.state.Last()
 	return last < b.Stable && orderstate.EpochAt(bk.history().Starts(), last+1) < b.Epoch
 }
 

@@ -15,7 +15,8 @@ func TestSupersedingEpochIsNotJournaled(t *testing.T) {
 	t.Parallel()
 	m, _ := newTestMember(t, "a", clock.System())
 	makeBackup(t, m)
-	w, bk := addJournal(m), m.backup()
+	w := addJournal(m)
+	bk := m.backup()
 	m.startBackupJournal(bk.state)
 	if _, err := bk.state.Prepare(2); err != nil {
 		t.Fatal(err)
@@ -24,7 +25,8 @@ func TestSupersedingEpochIsNotJournaled(t *testing.T) {
 	if !errors.As(err, new(*orderstate.DivergedError)) {
 		t.Fatalf("got %v, want a DivergedError", err)
 	}
-	if m.Close(); len(w.records) > 0 {
+	m.Close()
+	if len(w.records) > 0 {
 		t.Errorf("the journal has %d new records, want none", len(w.records))
 	}
 }

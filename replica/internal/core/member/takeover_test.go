@@ -14,7 +14,8 @@ type lateCancelContext struct {
 }
 
 func (c *lateCancelContext) Err() error {
-	if c.asked++; c.asked > 1 {
+	c.asked++
+	if c.asked > 1 {
 		return context.Canceled
 	}
 	return nil

@@ -135,7 +135,8 @@ func (pr *Primary) walls() (walls []clock.Reading) {
 // It releases mu while it orders a step.
 func (pr *Primary) adjustTime(ctx context.Context) error {
 	m := pr.m
-	now, isEmpty := m.readTime(), pr.state.History().LastTime() == 0
+	now := m.readTime()
+	isEmpty := pr.state.History().LastTime() == 0
 	step, isDue := m.time.Poll(pr.walls(), !m.time.isKnown && !isEmpty)
 	switch {
 	case isDue:
@@ -148,7 +149,8 @@ func (pr *Primary) adjustTime(ctx context.Context) error {
 		m.time.set(target)
 		return nil
 	}
-	if step = target.Sub(time.UnixMicro(pr.now())); step <= clock.Tolerance {
+	step = target.Sub(time.UnixMicro(pr.now()))
+	if step <= clock.Tolerance {
 		m.time.set(target)
 		pr.now() // after a step back, half speed begins with the first reading
 		return nil

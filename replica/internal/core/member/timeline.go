@@ -96,7 +96,8 @@ func (t *Timeline) setExpected(names []string) {
 }
 
 func (m *Member) recordEvent(e *pb.Event) {
-	e.At, e.Epoch = timestamppb.Now(), uint64(m.role.epoch())
+	e.At = timestamppb.Now()
+	e.Epoch = uint64(m.role.epoch())
 	m.Timeline.add(e)
 }
 
@@ -120,7 +121,8 @@ func (pr *Primary) RecordStart(e *pb.Event, suspected time.Time) {
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if e.Replica = m.Self.Name; !suspected.IsZero() {
+	e.Replica = m.Self.Name
+	if !suspected.IsZero() {
 		e.Duration = durationpb.New(time.Since(suspected))
 	}
 	m.Timeline.setExpected(append(pr.Backups.availableNames(), m.Timeline.Load().GetExpected()...))
@@ -132,7 +134,8 @@ func (pr *Primary) RecordStart(e *pb.Event, suspected time.Time) {
 func (m *Member) Forget(name string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	pr, names := m.servingPrimary(), m.Timeline.Load().GetExpected()
+	pr := m.servingPrimary()
+	names := m.Timeline.Load().GetExpected()
 	if pr == nil {
 		return ErrNotPrimary
 	}
@@ -156,6 +159,7 @@ func (b *Backups) availableNames() []string {
 
 func (bs *BackupStream) sendTimeline(resp *pb.ReplicateResponse) {
 	if t := bs.Primary.m.Timeline.Load(); t != bs.timeline {
-		resp.Timeline, bs.timeline = t, t
+		resp.Timeline = t
+		bs.timeline = t
 	}
 }

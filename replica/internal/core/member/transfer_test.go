@@ -52,7 +52,8 @@ func TestUnresponsiveJoinerIsDropped(t *testing.T) {
 			addBackupStream(m, name, s, cancelStream)
 			return ctx
 		}
-		early, late := addJoiner("early", membership.Empty), addJoiner("late", membership.Required)
+		early := addJoiner("early", membership.Empty)
+		late := addJoiner("late", membership.Required)
 		time.Sleep(defaults.Failure() + time.Millisecond)
 		m.primary().Backups.DropFailedJoiners()
 		if early.Err() != nil || !errors.Is(context.Cause(late), membership.ErrHeartbeatTimeout) {
@@ -77,7 +78,8 @@ func TestNothingIsQueuedForDisconnectedJoiner(t *testing.T) {
 	m, _ := newBackloggedPrimary(t, 1000)
 	m.mu.Lock()
 	bs := addBackupStream(m, "leaves", membership.Required, func(error) {})
-	bs.out.account, bs.maxQueued = &m.Memory.Queues, memory
+	bs.out.account = &m.Memory.Queues
+	bs.maxQueued = memory
 	m.mu.Unlock()
 	bs.Close()
 	if bs.AwaitCaughtUp(t.Context()) {
@@ -99,7 +101,8 @@ func TestPrimaryIsLastDuringEviction(t *testing.T) {
 		m.Clock = func() time.Duration { return now }
 		b := m.primary().Backups
 		bs := addBackupStream(m, "backup", membership.InSync, func(error) {})
-		if now = time.Minute; unknown {
+		now = time.Minute
+		if unknown {
 			m.MarkEvictionUnknown(bs.Member)
 		} else if failed := b.CheckMembers(); len(failed) != 1 {
 			t.Fatalf("CheckMembers = %v, want the silent backup", failed)
@@ -109,7 +112,8 @@ func TestPrimaryIsLastDuringEviction(t *testing.T) {
 			t.Errorf("unknown outcome %v: AwaitSuccessor = false, want true", unknown)
 		}
 		b.CancelEviction(bs.Member)
-		if b.CheckMembers(); m.AwaitSuccessor(t.Context()) {
+		b.CheckMembers()
+		if m.AwaitSuccessor(t.Context()) {
 			t.Errorf("unknown outcome %v: AwaitSuccessor = true after the eviction was canceled", unknown)
 		}
 	}

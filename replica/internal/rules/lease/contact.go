@@ -41,14 +41,18 @@ func (c *Contact) RecordRead(r Read, t timeouts.Set) {
 	switch {
 	case r.Start < c.lastRead: // a later read has succeeded
 	case r.Err != nil:
-		c.strandedFrom, c.failedAt = 0, min(cmp.Or(c.failedAt, r.Start), r.Start)
+		c.strandedFrom = 0
+		c.failedAt = min(cmp.Or(c.failedAt, r.Start), r.Start)
 		if r.End-c.failedAt >= t.Confirmation()-t.StorePoll() { // tolerate a brief failure
 			c.err = r.Err
 		}
 	default:
-		c.lastRead, c.failedAt, c.err = r.Start, 0, nil
+		c.lastRead = r.Start
+		c.failedAt = 0
+		c.err = nil
 		if c.primaryStranded {
-			c.strandedFrom, c.strandedTo = cmp.Or(c.strandedFrom, r.RunTime), r.RunTime-(r.End-r.Start)
+			c.strandedFrom = cmp.Or(c.strandedFrom, r.RunTime)
+			c.strandedTo = r.RunTime - (r.End - r.Start)
 		}
 	}
 }
@@ -71,7 +75,9 @@ func (c *Contact) IsReadDue(now time.Duration) bool {
 // ObservePrimary records what the primary reports: whether its reads are failing, and whether its
 // lease has expired. Pass false for both when the primary changes.
 func (c *Contact) ObservePrimary(cutOff, leaseExpired bool) {
-	if c.primaryCutOff, c.primaryStranded = cutOff, cutOff && leaseExpired; !c.primaryStranded {
+	c.primaryCutOff = cutOff
+	c.primaryStranded = cutOff && leaseExpired
+	if !c.primaryStranded {
 		c.strandedFrom = 0
 	}
 }

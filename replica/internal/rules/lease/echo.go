@@ -35,7 +35,8 @@ func (e *Echo) Receive(r Return, now time.Duration, t timeouts.Set) bool {
 	if e.stamp == 0 {
 		e.rtt = sample
 	}
-	e.stamp, e.rtt = r.Stamp, min(sample, e.rtt+(sample-e.rtt)/8)
+	e.stamp = r.Stamp
+	e.rtt = min(sample, e.rtt+(sample-e.rtt)/8)
 	return true
 }
 
@@ -50,7 +51,8 @@ type Echoes struct {
 
 // Add adds a member with its newest echo.
 func (all *Echoes) Add(e Echo) {
-	if all.members++; all.members == 1 || e.stamp < all.oldest {
+	all.members++
+	if all.members == 1 || e.stamp < all.oldest {
 		all.oldest = e.stamp
 	}
 }

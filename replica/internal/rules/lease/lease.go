@@ -73,7 +73,11 @@ func (l *Lease) Confirm(start time.Duration) {
 }
 
 // Release gives up the lease of a primary that has handed over.
-func (l *Lease) Release() { l.expiry, l.confirmedUntil, l.trustedUntil = 0, 0, 0 }
+func (l *Lease) Release() {
+	l.expiry = 0
+	l.confirmedUntil = 0
+	l.trustedUntil = 0
+}
 
 // RecordRead records that a read of the store has succeeded, whichever primary it named.
 func (l *Lease) RecordRead(now time.Duration) {

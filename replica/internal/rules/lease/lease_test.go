@@ -37,7 +37,8 @@ func TestRenewCountsFromOldestEchoUnlessARivalMayExist(t *testing.T) {
 		"stale store, unread members": {Evidence{Echoes: both, StoreIsStale: true, NewerInSync: true}, 0},
 	} {
 		l := New(defaults, now)
-		if l.Renew(tc.Evidence, now); l.Expiry() != tc.expiry || l.ConfirmedFor(now) > 0 {
+		l.Renew(tc.Evidence, now)
+		if l.Expiry() != tc.expiry || l.ConfirmedFor(now) > 0 {
 			t.Errorf("%s: expiry %v, confirmed for %v; want %v and no confirmation",
 				name, l.Expiry(), l.ConfirmedFor(now), tc.expiry)
 		}
@@ -58,7 +59,8 @@ func TestGroupIsSteadyOnlyWhileEchoesReplaceReads(t *testing.T) {
 	} {
 		l := New(defaults, time.Second)
 		l.Confirm(time.Second)
-		if l.Renew(tc.Evidence, tc.now); l.SteadyFor(tc.Evidence, tc.now) != tc.want {
+		l.Renew(tc.Evidence, tc.now)
+		if l.SteadyFor(tc.Evidence, tc.now) != tc.want {
 			t.Errorf("%s: steady for %v, want %v", name, l.SteadyFor(tc.Evidence, tc.now), tc.want)
 		}
 	}

@@ -53,7 +53,11 @@ func TestStart(t *testing.T) {
 	down := func(s *Start) { s.View, s.Poll, s.Journal = view(), Poll{silent(a)}, Journal{} }
 	replacing := func(s *Start) { down(s); s.Plan.Replaces = group }
 	development := func(s *Start) { down(s); s.Development, s.View.Group.Development = true, true }
-	empty := func(s *Start) { s.View, s.Poll, s.Journal = record.State{}, nil, Journal{} }
+	empty := func(s *Start) {
+		s.View = record.State{}
+		s.Poll = nil
+		s.Journal = Journal{}
+	}
 	for _, tc := range []struct {
 		name   string
 		change func(*Start)
@@ -67,10 +71,17 @@ func TestStart(t *testing.T) {
 		{"the primary has restarted", func(s *Start) { s.Poll[0].From = restarted(a).Member }, StartRecover},
 		{"no journal", down, StartJoin},
 		{"a journal of an earlier incarnation", func(s *Start) {
-			s.Poll, s.Journal.Incarnations = nil, []uint64{99}
+			s.Poll = nil
+			s.Journal.Incarnations = []uint64{99}
 		}, StartJoin},
-		{"evicted", func(s *Start) { s.Poll, s.View.InSync = nil, s.View.InSync[:1] }, StartJoin},
-		{"the recovery has failed", func(s *Start) { s.Poll, s.Journal.Unusable = nil, true }, StartJoin},
+		{"evicted", func(s *Start) {
+			s.Poll = nil
+			s.View.InSync = s.View.InSync[:1]
+		}, StartJoin},
+		{"the recovery has failed", func(s *Start) {
+			s.Poll = nil
+			s.Journal.Unusable = true
+		}, StartJoin},
 		{"another group's journal", func(s *Start) { s.Journal.Group++ }, StartFail},
 		{"another replica's journal", func(s *Start) { s.Journal.Foreign = true }, StartFail},
 
@@ -79,16 +90,29 @@ func TestStart(t *testing.T) {
 		{"no group, but a registration", func(s *Start) { empty(s); s.View.Replicas = []record.Replica{a} }, StartWait},
 		{"no group, never primary", func(s *Start) { empty(s); s.Standing = membership.NeverPrimary }, StartWait},
 		{"no group, no bootstrap", func(s *Start) { empty(s); s.NoBootstrap = true }, StartWait},
-		{"no group, allowed", func(s *Start) { empty(s); s.NoBootstrap, s.View.MayCreate = true, true }, StartCreate},
-		{"no group to replace", func(s *Start) { empty(s); s.NoBootstrap, s.Plan.Replaces = true, group }, StartCreate},
+		{"no group, allowed", func(s *Start) {
+			empty(s)
+			s.NoBootstrap = true
+			s.View.MayCreate = true
+		}, StartCreate},
+		{"no group to replace", func(s *Start) {
+			empty(s)
+			s.NoBootstrap = true
+			s.Plan.Replaces = group
+		}, StartCreate},
 
 		{"replace", replacing, StartCreate},
 		{"restore", func(s *Start) { replacing(s); s.Plan.Restores = true }, StartRestore},
-		{"restored", func(s *Start) { replacing(s); s.Plan.Restores, s.Restored = true, true }, StartCreate},
+		{"restored", func(s *Start) {
+			replacing(s)
+			s.Plan.Restores = true
+			s.Restored = true
+		}, StartCreate},
 		{"replace a registered group", func(s *Start) { replacing(s); s.View = view(a) }, StartWait},
 		{"replace a group that stays registered", func(s *Start) {
 			replacing(s)
-			s.View, s.Waited = view(a), time.Minute
+			s.View = view(a)
+			s.Waited = time.Minute
 		}, StartFail},
 		{"replace a running, unregistered group", func(s *Start) { replacing(s); s.Poll = Poll{alive(a)} }, StartFail},
 		{"replace an unrelated group", func(s *Start) { replacing(s); s.Plan.Replaces++ }, StartFail},
@@ -116,7 +140,8 @@ func TestStart(t *testing.T) {
 // The cases follow the table in docs/internals/protocol.md.
 func TestPreVote(t *testing.T) {
 	const late = time.Minute
-	majority, alone := Poll{alive(c)}, Poll{silent(c)}
+	majority := Poll{alive(c)}
+	alone := Poll{silent(c)}
 	with := func(change func(*Response)) Poll {
 		r := alive(c)
 		change(&r)
@@ -181,18 +206,36 @@ func TestCandidate(t *testing.T) {
 	}{
 		{"all evidence", func(*Candidate) {}, Elect},
 		{"a handover", func(c *Candidate) {
-			c.AcknowledgedPing, c.Read, c.View.Primary, c.View.Epoch = NotPinged, false, b.Member, epoch+1
+			c.AcknowledgedPing = NotPinged
+			c.Read = false
+			c.View.Primary = b.Member
+			c.View.Epoch = epoch + 1
 		}, TakeOver},
-		{"no evidence", func(c *Candidate) { c.AcknowledgedPing, c.Read = NotPinged, false }, PingAcknowledged},
-		{"the primary answers", func(c *Candidate) { c.AcknowledgedPing, c.Read = PingAnswered, false }, Reconnect},
+		{"no evidence", func(c *Candidate) {
+			c.AcknowledgedPing = NotPinged
+			c.Read = false
+		}, PingAcknowledged},
+		{"the primary answers", func(c *Candidate) {
+			c.AcknowledgedPing = PingAnswered
+			c.Read = false
+		}, Reconnect},
 		{"the primary is silent", func(c *Candidate) { c.Read = false }, ReadRecord},
 		{"evicted", func(c *Candidate) { c.View.InSync = c.View.InSync[:1] }, Rejoin},
 		{"prepared meanwhile", func(c *Candidate) { c.AcknowledgedEpoch++ }, Reconnect},
 		{"the store was rolled back", func(c *Candidate) { c.View.Epoch-- }, Pause},
-		{"a peer was elected", func(c *Candidate) { c.View.Primary, c.View.Epoch = c.View.InSync[2], epoch+1 }, Follow},
+		{"a peer was elected", func(c *Candidate) {
+			c.View.Primary = c.View.InSync[2]
+			c.View.Epoch = epoch + 1
+		}, Follow},
 		{"a successor never prepared us", func(c *Candidate) { c.View.Epoch++ }, PingRecorded},
-		{"it answers", func(c *Candidate) { c.View.Epoch, c.RecordedPing = epoch+1, PingAnswered }, Follow},
-		{"it has failed too", func(c *Candidate) { c.View.Epoch, c.RecordedPing = epoch+1, PingFailed }, Elect},
+		{"it answers", func(c *Candidate) {
+			c.View.Epoch = epoch + 1
+			c.RecordedPing = PingAnswered
+		}, Follow},
+		{"it has failed too", func(c *Candidate) {
+			c.View.Epoch = epoch + 1
+			c.RecordedPing = PingFailed
+		}, Elect},
 		{"the log is not replayed", func(c *Candidate) { c.Replayed = false }, ReplayLog},
 		{"quarantined", func(c *Candidate) { c.Standing = membership.Quarantined }, AwaitPromotion},
 		{"a peer is ahead", func(c *Candidate) { c.Ahead = "c" }, Pause},
@@ -202,7 +245,10 @@ func TestCandidate(t *testing.T) {
 		{"no poll", func(c *Candidate) { c.Polled = false }, PollPeers},
 		{"vetoed", func(c *Candidate) { c.Peers[0].PrimaryConnected = true }, Abstain},
 		{"no client has answered", func(c *Candidate) { c.Clients.Total = 1 }, AwaitClients},
-		{"no client will answer", func(c *Candidate) { c.Clients.Total, c.Listened = 1, true }, Abstain},
+		{"no client will answer", func(c *Candidate) {
+			c.Clients.Total = 1
+			c.Listened = true
+		}, Abstain},
 		{"never primary", func(c *Candidate) { c.Standing = membership.NeverPrimary }, Pause},
 	} {
 		candidate := Candidate{Self: b, Epoch: epoch, Acknowledged: a.Member, AcknowledgedEpoch: epoch,
@@ -217,7 +263,11 @@ func TestCandidate(t *testing.T) {
 
 func TestPeerWait(t *testing.T) {
 	recovering := func(w *PeerWait) { w.Recovering = true }
-	incomplete := func(w *PeerWait) { w.Recovering, w.LogIncomplete, w.Waited = true, true, time.Hour }
+	incomplete := func(w *PeerWait) {
+		w.Recovering = true
+		w.LogIncomplete = true
+		w.Waited = time.Hour
+	}
 	for _, tc := range []struct {
 		name   string
 		change func(*PeerWait)
@@ -225,19 +275,33 @@ func TestPeerWait(t *testing.T) {
 	}{
 		{"within the failure timeout", func(w *PeerWait) { w.Waited = time.Millisecond }, RetryPeer},
 		{"after it", func(*PeerWait) {}, GiveUpPeer},
-		{"the peer is behind", func(w *PeerWait) { w.Waited, w.Behind = 0, true }, EvictPeer},
+		{"the peer is behind", func(w *PeerWait) {
+			w.Waited = 0
+			w.Behind = true
+		}, EvictPeer},
 		{"the peer has recovered", func(w *PeerWait) { w.View = view(b, recovered(c)) }, AdoptPeer},
 		{"the response to an adoption was lost, and the peer has recovered again", func(w *PeerWait) {
 			w.View = view(b, recovered(recovered(c)))
-			w.View.InSync[2], w.Epoch = recovered(c).Member, w.View.Epoch
+			w.View.InSync[2] = recovered(c).Member
+			w.Epoch = w.View.Epoch
 		}, AdoptPeer},
-		{"it recovered too late", func(w *PeerWait) { w.View, w.Awaited = view(b, recovered(c)), false }, GiveUpPeer},
-		{"this replica has handed over", func(w *PeerWait) { w.Complete, w.Acknowledged = true, epoch+1 }, ForgetPeer},
+		{"it recovered too late", func(w *PeerWait) {
+			w.View = view(b, recovered(c))
+			w.Awaited = false
+		}, GiveUpPeer},
+		{"this replica has handed over", func(w *PeerWait) {
+			w.Complete = true
+			w.Acknowledged = epoch + 1
+		}, ForgetPeer},
 
 		{"the peer may restart", recovering, RetryPeer},
 		{"it has not", func(w *PeerWait) { recovering(w); w.Waited = time.Hour }, GiveUpPeer},
 		{"it has lost its journal", func(w *PeerWait) { recovering(w); w.View = view(b, restarted(c)) }, GiveUpPeer},
-		{"too few replicas run", func(w *PeerWait) { recovering(w); w.Waited, w.MinInSync = time.Hour, 2 }, RetryPeer},
+		{"too few replicas run", func(w *PeerWait) {
+			recovering(w)
+			w.Waited = time.Hour
+			w.MinInSync = 2
+		}, RetryPeer},
 		{"deposed meanwhile", func(w *PeerWait) { recovering(w); w.View.Epoch++ }, StepDown},
 
 		{"the log may be incomplete", incomplete, RetryPeer},
@@ -245,7 +309,8 @@ func TestPeerWait(t *testing.T) {
 		{"an operator consents", func(w *PeerWait) { incomplete(w); w.Plan.Without = []string{"c"} }, Force},
 		{"and the record says so", func(w *PeerWait) {
 			incomplete(w)
-			w.Plan.Without, w.Forced = []string{"c"}, true
+			w.Plan.Without = []string{"c"}
+			w.Forced = true
 		}, GiveUpPeer},
 		{"another peer is named", func(w *PeerWait) { incomplete(w); w.Plan.Without = []string{"a"} }, RetryPeer},
 	} {
@@ -274,7 +339,8 @@ func TestRecoveryIsSuperseded(t *testing.T) {
 		{"the replica is joining", restarted(c), c.Member, false},
 	} {
 		v := view(tc.self)
-		if v.InSync[2] = tc.inSync; RecoveryIsSuperseded(v, tc.self) != tc.want {
+		v.InSync[2] = tc.inSync
+		if RecoveryIsSuperseded(v, tc.self) != tc.want {
 			t.Errorf("%s: want %t", tc.name, tc.want)
 		}
 	}

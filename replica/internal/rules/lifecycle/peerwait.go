@@ -66,7 +66,8 @@ const Forever = time.Duration(math.MaxInt64)
 // Next returns the next action.
 func (w PeerWait) Next() PeerAction {
 	_, recovered := w.Recovered()
-	timeout, deposed := w.Timeout(), w.View.Epoch > w.Epoch
+	timeout := w.Timeout()
+	deposed := w.View.Epoch > w.Epoch
 	consented := w.Recovering && (w.Plan.WithoutAny || w.Plan.abandons(w.Peer.Name))
 	switch {
 	case w.Complete && (deposed || w.Acknowledged > w.Epoch):

@@ -43,7 +43,8 @@ func TestSwitchesOfEachMode(t *testing.T) {
 func TestMeterDrivesTheMode(t *testing.T) {
 	t.Parallel()
 	now := time.Hour
-	meter, mode := NewMeter(now), Quiet
+	meter := NewMeter(now)
+	mode := Quiet
 	for _, step := range []struct {
 		perSecond, sessions int
 		during              time.Duration

@@ -31,7 +31,8 @@ type backlogSample struct {
 // A backup that would hold the group below a quarter of its former rate is faulty rather than
 // overloaded, so it gets no window.
 func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.Duration) {
-	b, done := &p.stream.backlog, p.stream.report.Executed
+	b := &p.stream.backlog
+	done := p.stream.report.Executed
 	from := b.last
 	if now-from.at < backlogInterval {
 		if !full || b.window > 0 {
@@ -51,7 +52,8 @@ func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.D
 	default: // shrink it slowly, or the backlog of each checkpoint would add to that of the last
 		b.window = max(b.window-min(b.window, progress/16), progress)
 	}
-	b.previous, b.last = from, backlogSample{now, done, executed}
+	b.previous = from
+	b.last = backlogSample{now, done, executed}
 }
 
 // isFull reports whether the log of p is full because p has yet to execute stable entries.
@@ -75,7 +77,8 @@ func (p *Peer) isExecuting() bool {
 // Credit returns how many more calls the primary may start before a backup has executed more, and
 // whether there is such a limit. executed is the primary's last executed entry.
 func (tr *Tracker) Credit(executed orderstate.OrderNum, now time.Duration) (calls int, limited bool) {
-	calls, tr.slowest = math.MaxInt, nil
+	calls = math.MaxInt
+	tr.slowest = nil
 	for _, p := range tr.Peers {
 		if !p.isPaced(now) {
 			continue
@@ -85,7 +88,8 @@ func (tr *Tracker) Credit(executed orderstate.OrderNum, now time.Duration) (call
 			n = 0
 		}
 		if n < calls {
-			calls, tr.slowest = n, p
+			calls = n
+			tr.slowest = p
 		}
 	}
 	return calls, tr.slowest != nil

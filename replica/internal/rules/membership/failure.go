@@ -50,7 +50,8 @@ func (tr *Tracker) CheckMembers(in Input) (r Result) {
 	evict := tr.applyFloor(failed, in, &r)
 	safe := !in.Floor.JournalsMayLag || tr.hasCopiesWithout(func(p *Peer) bool { return evict[p] != nil }, in.Floor)
 	for _, p := range tr.Peers {
-		if p.evicting = evict[p] != nil; !p.evicting || !safe {
+		p.evicting = evict[p] != nil
+		if !p.evicting || !safe {
 			continue
 		}
 		r.add(Evict, p, evict[p])
@@ -144,16 +145,21 @@ func (tr *Tracker) isLogNearlyFull(in Input) bool {
 // missing entries may be compacted, and it cannot fetch a checkpoint until serving starts.
 func (tr *Tracker) checkAckLag(p *Peer, in Input) error {
 	held, _ := tr.order.Acknowledged(p.ID)
-	target, limit, cause := tr.order.Last(), tr.timeouts.FullLogAck(), ErrAckTimeout
+	target := tr.order.Last()
+	limit := tr.timeouts.FullLogAck()
+	cause := ErrAckTimeout
 	blocking := !in.Serving && p.standing.Has(Passive)
 	if blocking {
-		target, limit, cause = min(held+1, target), tr.timeouts.Stall(), ErrCatchUpStalled
+		target = min(held+1, target)
+		limit = tr.timeouts.Stall()
+		cause = ErrCatchUpStalled
 	}
 	switch s := &p.stream; {
 	case p.stage < Required || !blocking && !tr.isLogNearlyFull(in):
 		s.ackTarget = 0
 	case s.ackTarget == 0 || held >= s.ackTarget:
-		s.ackTarget, s.ackTargetAt = target, in.Now
+		s.ackTarget = target
+		s.ackTargetAt = in.Now
 	case in.Now-s.ackTargetAt > limit:
 		return cause
 	}
@@ -192,7 +198,8 @@ func (tr *Tracker) spareBackups(failed failures, now time.Duration, r *Result) {
 		}
 	}
 	if spared != tr.draining {
-		tr.draining, r.Progress = spared, true
+		tr.draining = spared
+		r.Progress = true
 	}
 	delete(failed, spared)
 }

@@ -51,7 +51,8 @@ func (f Floor) MustRetainPrimary(view record.State, responsive []string) bool {
 // journals may lag, a takeover does not know whether the group needs p's, and skips p instead.
 func (ps Peers) RetainUnanswered(p *Peer, waiting []orderstate.Replica, f Floor) bool {
 	answered := ps.count(func(q *Peer) bool { return !q.retained && !slices.Contains(waiting, q.ID) })
-	if p.retained = p.retained || f.MustRetain(1+answered); !p.retained && f.JournalsMayLag {
+	p.retained = p.retained || f.MustRetain(1+answered)
+	if !p.retained && f.JournalsMayLag {
 		p.Skip()
 	}
 	return p.retained
@@ -59,7 +60,10 @@ func (ps Peers) RetainUnanswered(p *Peer, waiting []orderstate.Replica, f Floor)
 
 // Skip lets a takeover continue without an answer from p, which stays in-sync. The primary evicts
 // it as soon as enough other disks hold the log.
-func (p *Peer) Skip() { p.retained, p.skipped = true, true }
+func (p *Peer) Skip() {
+	p.retained = true
+	p.skipped = true
+}
 
 // IsSkipped reports whether a takeover has skipped the peer, and it has not connected since.
 func (p *Peer) IsSkipped() bool { return p.skipped && !p.inEpoch && !p.stream.open }
@@ -67,7 +71,8 @@ func (p *Peer) IsSkipped() bool { return p.skipped && !p.inEpoch && !p.stream.op
 // RecordAnswer ends the retention of a peer that has answered the takeover late. p may be nil.
 func (p *Peer) RecordAnswer() {
 	if p != nil {
-		p.retained, p.skipped = false, false
+		p.retained = false
+		p.skipped = false
 	}
 }
 
@@ -85,7 +90,8 @@ func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failu
 			continue
 		}
 		if p.retained && !p.revoked && p.inEpoch && tr.hasAcknowledged(p, tr.order.First()-1) {
-			p.retained, r.Peers = false, true
+			p.retained = false
+			r.Peers = true
 			r.add(Resume, p, nil)
 		}
 		if !p.retained && !p.evictionUnknown {
@@ -129,7 +135,8 @@ func (tr *Tracker) isResponsive(p *Peer, now time.Duration) bool {
 
 // retain keeps a failed member in-sync. A new primary may start serving without it.
 func (tr *Tracker) retain(p *Peer, cause error, r *Result) {
-	p.retained, r.Peers = true, true
+	p.retained = true
+	r.Peers = true
 	r.merge(tr.order.Exempt(p.ID))
 	r.add(Retain, p, cause)
 }

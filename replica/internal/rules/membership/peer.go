@@ -231,7 +231,8 @@ func (ps Peers) Echoes() (all lease.Echoes) {
 func (ps Peers) RecordPing(incarnation uint64, now time.Duration) {
 	for _, p := range ps {
 		if p.Member.Incarnation == incarnation && p.lostAt != 0 && !p.pinged {
-			p.lostAt, p.pinged = now, true
+			p.lostAt = now
+			p.pinged = true
 		}
 	}
 }

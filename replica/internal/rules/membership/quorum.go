@@ -28,7 +28,9 @@ func (tr *Tracker) UpdateQuorum(f Floor, now time.Duration) {
 		return
 	}
 	if tr.SkipsSlowestDisk(f) {
-		held, slowest, second := tr.order.Last(), tr.order.Durable(), tr.order.Last()
+		held := tr.order.Last()
+		slowest := tr.order.Durable()
+		second := tr.order.Last()
 		for _, p := range tr.Peers {
 			if durable, required := tr.order.Acknowledged(p.ID); required {
 				held, slowest, second = min(held, p.held), min(slowest, durable), min(second, max(slowest, durable))
@@ -39,7 +41,8 @@ func (tr *Tracker) UpdateQuorum(f Floor, now time.Duration) {
 	tr.diskLag.observe(tr.order.Durable(), tr.Quorum(), now)
 	for _, p := range tr.Peers {
 		if s := &p.stream; s.open && p.inEpoch && !s.catchingUp {
-			if s.diskLag.observe(s.durable, tr.Quorum(), now); tr.isLagging(p, now) {
+			s.diskLag.observe(s.durable, tr.Quorum(), now)
+			if tr.isLagging(p, now) {
 				s.lapsedAt = now // a probation starts again
 			}
 		}

@@ -50,14 +50,17 @@ func TestOnlyGrowingLagEvictsAMember(t *testing.T) {
 func TestLoweredFloorKeepsMembersUntilThePrimaryHasEveryWrite(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, Floor{MinInSync: 2, JournalsMayLag: true}, "b", "c")
-	if g.write(1, 0, 0); g.Quorum() != 1 {
+	g.write(1, 0, 0)
+	if g.Quorum() != 1 {
 		t.Fatalf("Quorum() = %d, want 1", g.Quorum())
 	}
-	g.in.Floor.MinInSync, g.in.Now = 1, g.in.Now+time.Second
+	g.in.Floor.MinInSync = 1
+	g.in.Now = g.in.Now + time.Second
 	if evicted := g.evictions(); len(evicted) > 0 {
 		t.Errorf("evicted the only copies: %v", evicted)
 	}
-	if g.order.SetDurable(1, 1); len(g.evictions()) != 2 {
+	g.order.SetDurable(1, 1)
+	if len(g.evictions()) != 2 {
 		t.Error("both failed members must leave together")
 	}
 }

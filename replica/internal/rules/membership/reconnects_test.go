@@ -26,7 +26,8 @@ func TestBackupThatOnlyReconnectsIsEvicted(t *testing.T) {
 		}
 		g.in.Now += 1600 * ms
 		g.heartbeat("c", Report{})
-		if g.Report(g.peer("b"), Report{Restored: true}, 0, g.in.Now); tc.advances {
+		g.Report(g.peer("b"), Report{Restored: true}, 0, g.in.Now)
+		if tc.advances {
 			g.heartbeat("b", Report{})
 		}
 		if got := g.check(); got != tc.want {

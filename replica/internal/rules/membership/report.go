@@ -31,13 +31,16 @@ type Report struct {
 
 // Report records a message from a connected peer. executed is the primary's last executed entry.
 func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, now time.Duration) (r Result) {
-	s, last := &p.stream, &p.stream.report
+	s := &p.stream
+	last := &p.stream.report
 	if now-s.lastRecv > tr.timeouts.Failure() {
 		s.lapsedAt = now
 	}
 	s.lastRecv = now
 	if !s.hasState && next.Restored {
-		s.hasState, s.progressAt, p.stage = true, now, max(p.stage, Restored)
+		s.hasState = true
+		s.progressAt = now
+		p.stage = max(p.stage, Restored)
 	}
 	s.turns.observe(now, executed, tr.order.Last())
 	if next.Executed >= tr.order.Last() {
@@ -55,7 +58,8 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 	}
 	r.Peers = next.LogFull && !last.LogFull || next.Standing != p.standing || next.Resyncing != last.Resyncing
 	next.Executed = max(next.Executed, last.Executed)
-	s.report, p.standing = next, next.Standing
+	s.report = next
+	p.standing = next.Standing
 	p.sampleBacklog(executed, tr.isFull(p), now)
 	tr.permitPause(p, &r)
 	return r
@@ -64,7 +68,8 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
 	s := &p.stream
 	if s.catchingUp && next.Restored && !next.CatchingUp {
-		s.catchingUp, s.caughtUpAt = false, s.lastRecv
+		s.catchingUp = false
+		s.caughtUpAt = s.lastRecv
 		tr.stopThrottle(p, r)
 		r.add(Stream, p, nil)
 	}
@@ -72,7 +77,9 @@ func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
 	if received > s.received || received == next.Sent || next.ReceivedBytes > s.report.ReceivedBytes {
 		s.receivedAt = s.lastRecv
 	}
-	s.received, r.Compactable, r.Progress = received, true, true
+	s.received = received
+	r.Compactable = true
+	r.Progress = true
 }
 
 // permitPause lets one replica at a time pause. A paused backup cannot take over promptly, and all
@@ -111,7 +118,8 @@ type turnTimer struct {
 
 func (t *turnTimer) observe(now time.Duration, executed, last orderstate.OrderNum) {
 	if executed != t.executed || executed >= last || t.since == 0 {
-		t.executed, t.since = executed, now
+		t.executed = executed
+		t.since = now
 	}
 	t.longest = max(t.longest, now-t.since)
 }

@@ -31,7 +31,9 @@ func (l *Latency) Observe(took, now time.Duration) {
 	if now-took-l.last > latencyExpiry {
 		*l = Latency{began: now - took}
 	}
-	l.sum, l.count, l.last = l.sum+took, l.count+1, now
+	l.sum = l.sum + took
+	l.count = l.count + 1
+	l.last = now
 	if now-l.began >= latencyWindow {
 		*l = Latency{means: [2]time.Duration{l.means[1], l.sum / time.Duration(l.count)}, began: now, last: now}
 	}
@@ -63,7 +65,8 @@ type Slowness struct {
 // A write or a round trip is slow if it takes a heartbeat interval. A disk is also slow if another
 // member's is much faster. That does not apply to round trips, because distance is no fault.
 func (tr *Tracker) Slow(primary string, disk, now time.Duration) []Slowness {
-	all, limit := []Slowness{{primary, "disk", disk}}, tr.timeouts.Heartbeat()
+	all := []Slowness{{primary, "disk", disk}}
+	limit := tr.timeouts.Heartbeat()
 	diskLimit := limit
 	for _, p := range tr.Peers {
 		if p.IsAvailable() && p.stream.open {

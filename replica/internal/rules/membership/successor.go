@@ -67,7 +67,8 @@ func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err err
 	}
 	switch {
 	case best != nil:
-		failed, detached := h.Pings[best.Member], tr.countDetached(best, h.Clients)
+		failed := h.Pings[best.Member]
+		detached := tr.countDetached(best, h.Clients)
 		if len(failed)+detached > tr.countExempt(h.Clients) && !h.MustLeave {
 			return nil, UnreachableError{best.Member.Name, failed, detached, len(h.Clients)}
 		}

@@ -41,17 +41,21 @@ type throttle struct {
 
 // samplePace returns the joiner's current progress.
 func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
-	p, s, timeout := pace{at: in.Now, last: tr.order.Last()}, &joiner.stream, tr.timeouts.Failure()
+	p := pace{at: in.Now, last: tr.order.Last()}
+	s := &joiner.stream
+	timeout := tr.timeouts.Failure()
 	switch {
 	case !s.catchingUp:
 	case in.Now-s.receivedAt <= timeout &&
 		(tr.pinsLog(joiner, 4, in) || s.pace.bottleneck == bottleneckReceive && tr.pinsLog(joiner, 16, in)):
-		p.bottleneck, p.done = bottleneckReceive, s.received
+		p.bottleneck = bottleneckReceive
+		p.done = s.received
 	case s.report.Executed < s.lastAtConnect:
 		// The speed of old entries does not predict that of new ones, and a disconnected joiner
 		// would replay them again.
 	case joiner.stage == Restored && in.Now-s.progressAt <= timeout+s.turns.longest && !s.report.Paused:
-		p.bottleneck, p.done = bottleneckReplay, s.report.Executed
+		p.bottleneck = bottleneckReplay
+		p.done = s.report.Executed
 	}
 	return p
 }
@@ -59,10 +63,13 @@ func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
 // checkPace starts and stops throttling for a joiner. It returns an error if the joiner would hold
 // the group below a quarter of its former rate.
 func (tr *Tracker) checkPace(p *Peer, in Input, r *Result) error {
-	t, before, current := &tr.throttle, p.stream.pace, tr.samplePace(p, in)
+	t := &tr.throttle
+	before := p.stream.pace
+	current := tr.samplePace(p, in)
 	if current.bottleneck != before.bottleneck {
 		p.stream.pace = current
-		if tr.stopThrottle(p, r); current.bottleneck == bottleneckReceive { // the log may fill up within a window
+		tr.stopThrottle(p, r)
+		if current.bottleneck == bottleneckReceive { // the log may fill up within a window
 			tr.startThrottle(p, before, in, r)
 		}
 		return nil
@@ -101,7 +108,8 @@ func (tr *Tracker) startThrottle(p *Peer, before pace, in Input, r *Result) {
 // stopThrottle ends throttling if p is its cause.
 func (tr *Tracker) stopThrottle(p *Peer, r *Result) {
 	if tr.throttle.joiner == p {
-		tr.throttle, r.Progress = throttle{}, true
+		tr.throttle = throttle{}
+		r.Progress = true
 	}
 }
 

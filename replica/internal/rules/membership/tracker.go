@@ -93,7 +93,8 @@ func NewTracker(order *orderstate.Primary, peers Peers, t timeouts.Set, now time
 	tr := &Tracker{Peers: peers, order: order, timeouts: t, began: now, evictions: evictions{}}
 	var r Result
 	for _, p := range peers {
-		if p.retained = p.retained && !p.skipped; p.retained {
+		p.retained = p.retained && !p.skipped
+		if p.retained {
 			tr.retain(p, ErrHeartbeatTimeout, &r)
 		}
 	}
@@ -115,7 +116,9 @@ func (tr *Tracker) Connect(h Hello, in Input) *Peer {
 		p = tr.Peers.add(h.Member, Empty)
 	}
 	tr.countReconnect(p, in.Now)
-	p.process, p.standing, p.lostAt = h.Process, h.Standing, 0
+	p.process = h.Process
+	p.standing = h.Standing
+	p.lostAt = 0
 	p.stream = stream{open: true, lastRecv: in.Now}
 	if s := &p.stream; p.IsJoining() {
 		s.received = tr.order.History().CompactedTo()
@@ -124,8 +127,10 @@ func (tr *Tracker) Connect(h Hello, in Input) *Peer {
 			// needs every acknowledged write.
 			s.received = tr.order.Last()
 		}
-		s.catchingUp, s.receivedAt = !p.IsMember(), in.Now
-		s.pace, s.lastAtConnect = pace{at: in.Now, last: tr.order.Last()}, tr.order.Last()
+		s.catchingUp = !p.IsMember()
+		s.receivedAt = in.Now
+		s.pace = pace{at: in.Now, last: tr.order.Last()}
+		s.lastAtConnect = tr.order.Last()
 	}
 	return p
 }
@@ -139,10 +144,12 @@ func (tr *Tracker) Disconnect(p *Peer, now time.Duration) (r Result) {
 func (tr *Tracker) disconnect(p *Peer, now time.Duration, r *Result) {
 	p.stream = stream{}
 	tr.stopThrottle(p, r)
-	r.Peers, r.Compactable = true, true
+	r.Peers = true
+	r.Compactable = true
 	switch {
 	case p.IsMember():
-		p.lostAt, p.pinged = now, false
+		p.lostAt = now
+		p.pinged = false
 	case p.stage == Required:
 		tr.remove(p, r) // safe without an eviction, because it was never in-sync
 	default:
@@ -189,7 +196,9 @@ func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 	if (p.retained || p.skipped && !p.inEpoch) && a.UpTo < max(tr.order.Stable(), tr.order.History().CompactedTo()) {
 		return r, ErrBehind
 	}
-	p.inEpoch, p.held, p.stream.durable = true, max(p.held, min(a.Held, tr.order.Last())), a.UpTo
+	p.inEpoch = true
+	p.held = max(p.held, min(a.Held, tr.order.Last()))
+	p.stream.durable = a.UpTo
 	if s := &p.stream; p.stage < Required {
 		if s.catchingUp || a.UpTo < s.received || a.UpTo > tr.order.Last() || tr.isOnProbation(p, f) {
 			return r, nil
@@ -262,14 +271,17 @@ func (tr *Tracker) AbandonAdd(p *Peer, mayHaveCommitted bool) (r Result) {
 func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duration) (r Result, probation time.Duration) {
 	p := tr.Peers.Get(m)
 	if p != nil && errors.Is(cause, ErrBlocksJoiner) {
-		p.revoked, p.evictionUnknown = true, false
+		p.revoked = true
+		p.evictionUnknown = false
 		r.add(Revoke, p, nil)
 		if p.stream.open {
 			r.add(Expel, p, nil)
 		}
 		return r, 0
 	}
-	r.Peers, r.Compactable = true, true // its next incarnation may wait to join
+	// its next incarnation may wait to join
+	r.Peers = true
+	r.Compactable = true
 	if p == nil {
 		return r, 0
 	}

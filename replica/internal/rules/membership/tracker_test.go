@@ -147,11 +147,13 @@ func TestOneBackupAtATimeMayPause(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, Floor{}, "b", "c")
 	g.heartbeat("b", Report{WantsPause: true})
-	if g.heartbeat("c", Report{WantsPause: true}); !g.peer("b").MayPause() || g.peer("c").MayPause() {
+	g.heartbeat("c", Report{WantsPause: true})
+	if !g.peer("b").MayPause() || g.peer("c").MayPause() {
 		t.Error("want a permission for b only")
 	}
 	g.heartbeat("b", Report{})
-	if g.heartbeat("c", Report{WantsPause: true}); !g.peer("c").MayPause() {
+	g.heartbeat("c", Report{WantsPause: true})
+	if !g.peer("c").MayPause() {
 		t.Error("c has no permission after b has finished")
 	}
 }
@@ -161,7 +163,8 @@ func TestSilentBackupLimitsNoCalls(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, Floor{}, "b")
 	for i := range orderstate.OrderNum(3) {
-		g.in.Now, g.in.Executed = g.in.Now+backlogInterval, 100*(i+1)
+		g.in.Now = g.in.Now + backlogInterval
+		g.in.Executed = 100 * (i + 1)
 		g.heartbeat("b", Report{Executed: g.in.Executed / 2})
 	}
 	if _, limited := g.Credit(g.in.Executed, g.in.Now); !limited {
@@ -177,7 +180,8 @@ func TestPacedBackupMayBeManyEntriesBehind(t *testing.T) {
 	g := newGroup(t, Floor{}, "b", "c")
 	for i := range 600 {
 		g.order.Open(orderstate.Nonce{byte(i), byte(i >> 8), 1}, 1, nil, 1)
-		if g.in.Executed++; g.in.Executed%200 == 0 {
+		g.in.Executed++
+		if g.in.Executed%200 == 0 {
 			g.in.Now += backlogInterval
 			g.heartbeat("b", Report{Executed: g.in.Executed / 2})
 			g.heartbeat("c", Report{Executed: g.in.Executed})

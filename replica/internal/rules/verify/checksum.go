@@ -73,7 +73,8 @@ func (l *ChecksumLog) Put(first orderstate.OrderNum, values ...uint64) {
 			continue
 		}
 		if k > l.Last() && k-l.Last() > MaxGap {
-			l.base, l.values = k-1, nil
+			l.base = k - 1
+			l.values = nil
 		}
 		for l.Last() < k {
 			l.values = append(l.values, NoChecksum)
@@ -95,7 +96,8 @@ func (l *ChecksumLog) Get(k orderstate.OrderNum) uint64 {
 // Range returns a copy of at most limit checksums of the entries in (after, upTo], and the order
 // number of the first.
 func (l *ChecksumLog) Range(after, upTo orderstate.OrderNum, limit int) (orderstate.OrderNum, []uint64) {
-	after, upTo = max(after, l.base), min(upTo, l.Last())
+	after = max(after, l.base)
+	upTo = min(upTo, l.Last())
 	if after >= upTo {
 		return after + 1, nil
 	}
@@ -105,7 +107,8 @@ func (l *ChecksumLog) Range(after, upTo orderstate.OrderNum, limit int) (orderst
 
 // Reset empties the log, which then continues after entry k.
 func (l *ChecksumLog) Reset(k orderstate.OrderNum) {
-	l.base, l.values = k, nil
+	l.base = k
+	l.values = nil
 }
 
 // Truncate removes the checksums of the entries after k.

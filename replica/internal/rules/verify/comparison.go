@@ -101,7 +101,8 @@ func (c *Comparison) Receive(last orderstate.OrderNum, sums []uint64) error {
 		return fmt.Errorf("replica: invalid digests: %d sums for entries up to %d", len(sums), last)
 	}
 	if c.pending == nil || len(sums) > 1 {
-		c.pending, c.newest = &peerSums{last, sums}, peerSums{}
+		c.pending = &peerSums{last, sums}
+		c.newest = peerSums{}
 	} else {
 		c.newest = peerSums{last, sums}
 	}
@@ -118,8 +119,10 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 	if t == nil || local.Last() < t.last {
 		return nil
 	}
-	if c.pending = nil; c.newest.sums != nil {
-		c.pending, c.newest = new(c.newest), peerSums{}
+	c.pending = nil
+	if c.newest.sums != nil {
+		c.pending = new(c.newest)
+		c.newest = peerSums{}
 	}
 	ours, ok := local.At(t.last)
 	if !ok || t.last < c.upTo {
@@ -127,7 +130,8 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 	}
 	offset := c.difference(DecodeDigest(t.sums[len(t.sums)-1]), ours)
 	if offset == c.offset {
-		c.upTo, c.Unlocated = t.last, nil
+		c.upTo = t.last
+		c.Unlocated = nil
 		return nil
 	}
 	if len(t.sums) == 1 {
@@ -146,7 +150,9 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 	if delta != (Digest{}) && (c.upTo > 0 || c.joiner) {
 		found = newMismatch(c.upTo+1, since, delta)
 	}
-	c.upTo, c.offset, c.Unlocated = t.last, offset, nil
+	c.upTo = t.last
+	c.offset = offset
+	c.Unlocated = nil
 	for i := range own[1:] {
 		theirs := DecodeDigest(other[i+1]).Minus(DecodeDigest(other[i]))
 		if delta := c.difference(own[i+1].sum.Minus(own[i].sum), theirs); delta != (Digest{}) {

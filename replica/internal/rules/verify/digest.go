@@ -82,7 +82,8 @@ func (d *Sums) Record(k orderstate.OrderNum, digest Digest, method *string) {
 
 // Reset discards all digests and continues from sum at entry k.
 func (d *Sums) Reset(k orderstate.OrderNum, sum Digest) {
-	d.first, d.last = k, k
+	d.first = k
+	d.last = k
 	d.ring[k%MaxDigests] = prefixSum{sum: sum}
 }
 

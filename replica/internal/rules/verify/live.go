@@ -20,7 +20,10 @@ func NewLive(build uint64, hasSnapshot bool, since orderstate.OrderNum) Live {
 }
 
 // Demoted prepares the former primary of epoch e to compare its output with its successor's.
-func (l *Live) Demoted(e orderstate.Epoch) { l.epoch, l.with = e, NewComparison(false) }
+func (l *Live) Demoted(e orderstate.Epoch) {
+	l.epoch = e
+	l.with = NewComparison(false)
+}
 
 // SetPrimaryBuild records the build of the current primary.
 func (l *Live) SetPrimaryBuild(build uint64) { l.primaryBuild = build }
@@ -35,7 +38,8 @@ func (l *Live) CanCompareState() bool { return l.SameBuild() && l.hasSnapshot }
 // Receive stores the sums that the primary of epoch e has sent. See Comparison.Receive.
 func (l *Live) Receive(e orderstate.Epoch, last orderstate.OrderNum, sums []uint64) error {
 	if l.with == nil || l.epoch != e {
-		l.epoch, l.with = e, NewComparison(l.with == nil)
+		l.epoch = e
+		l.with = NewComparison(l.with == nil)
 	}
 	return l.with.Receive(last, sums)
 }
@@ -59,7 +63,8 @@ func (l *Live) HasReceived() bool { return l.with != nil && l.with.pending != ni
 func (l *Live) Check(local *Sums) (compared uint64, d *Mismatch) {
 	before := l.with.UpTo()
 	l.with.otherBuild = !l.SameBuild()
-	if d = l.with.FindMismatch(local); before > 0 { // the first sum is only the baseline
+	d = l.with.FindMismatch(local)
+	if before > 0 { // the first sum is only the baseline
 		compared = uint64(l.with.UpTo() - before)
 	}
 	return compared, d
@@ -69,7 +74,8 @@ func (l *Live) Check(local *Sums) (compared uint64, d *Mismatch) {
 // nil. It returns nil if a method whose mismatches never affected the state may explain it.
 func (l *Live) Disconnected(e Evidence) (d *Mismatch) {
 	if l.NeedsHistory() && (l.with.UpTo() > 0 || l.since == 0) && !(l.CanCompareState() && e.anyHarmless) {
-		d, l.with.Unlocated = l.with.Unlocated, nil
+		d = l.with.Unlocated
+		l.with.Unlocated = nil
 	}
 	return d
 }

@@ -48,7 +48,8 @@ type Quarantine struct {
 // Add records a verdict with a mismatch. It reports whether the state was not suspect before; later
 // mismatches may only be consequences of the first.
 func (q *Quarantine) Add(v Verdict) (first bool) {
-	if first = q.Evidence().State == nil; first && v.Incompatible {
+	first = q.Evidence().State == nil
+	if first && v.Incompatible {
 		q.release = cmp.Or(q.release, v.Mismatch)
 	}
 	if q.pending == nil {
@@ -100,7 +101,10 @@ func (q *Quarantine) AcceptRelease() { q.release = nil }
 
 // Clear discards the mismatches, because this replica's state and build have become authoritative
 // for the group.
-func (q *Quarantine) Clear() { q.pending, q.release = nil, nil }
+func (q *Quarantine) Clear() {
+	q.pending = nil
+	q.release = nil
+}
 
 // Load adds the result of Evidence.Persistent from a journal whose checkpoint ends at the given
 // entry. It drops what a different build recorded, unless the checkpoint includes the mismatched
@@ -132,7 +136,8 @@ func (q *Quarantine) Evidence() Evidence {
 	e := Evidence{Release: q.release, Pending: len(q.pending) > 0 && !q.Stateless, stateless: q.Stateless,
 		promoted: q.Promotions > 0}
 	for method, p := range q.pending {
-		e.Replace, e.AwaitsConsent = e.Replace || p.Replace, e.AwaitsConsent || method == consentKey
+		e.Replace = e.Replace || p.Replace
+		e.AwaitsConsent = e.AwaitsConsent || method == consentKey
 		if (p.Replace || !q.harmless[method]) && (e.State == nil || p.Mismatch.First < e.State.First) {
 			e.State = p.Mismatch
 		}

@@ -27,7 +27,10 @@ type Replay struct {
 }
 
 // Reset discards the releases. The replica continues from a checkpoint in the given epoch.
-func (p *Replay) Reset(epoch orderstate.Epoch) { p.releases, p.epoch = nil, epoch }
+func (p *Replay) Reset(epoch orderstate.Epoch) {
+	p.releases = nil
+	p.epoch = epoch
+}
 
 // Releases returns the known releases in log order. The result is valid until the next change.
 func (p *Replay) Releases() []Release { return p.releases }

@@ -8,7 +8,9 @@ import (
 
 func TestReplayJudgesByChecksumAndRelease(t *testing.T) {
 	t.Parallel()
-	got, sameBytes, different := Checksum(1, 1, false), Checksum(2, 1, false), Checksum(2, 2, false)
+	got := Checksum(1, 1, false)
+	sameBytes := Checksum(2, 1, false)
+	different := Checksum(2, 2, false)
 	const own, other = 15, 5 // entries that this build and another one accepted
 	for _, c := range []struct {
 		name                              string
@@ -32,7 +34,8 @@ func TestReplayJudgesByChecksumAndRelease(t *testing.T) {
 		p := Replay{Build: 2}
 		p.AddRelease(Release{First: 1, Build: 1})
 		p.AddRelease(Release{First: 10, Build: 2})
-		c.r.OrderNum, c.r.Checksum = c.k, got
+		c.r.OrderNum = c.k
+		c.r.Checksum = got
 		v, reordered := p.Judge(c.r)
 		if (v.Mismatch != nil) != c.mismatch || v.Replace != c.mismatch || v.Incompatible != c.incompatible ||
 			reordered != c.reordered {
@@ -43,7 +46,8 @@ func TestReplayJudgesByChecksumAndRelease(t *testing.T) {
 
 func TestLiveJudgesByBuildAndAge(t *testing.T) {
 	t.Parallel()
-	message, text := Digest{Messages: 1}, Digest{Rest: 1 << CodeBits}
+	message := Digest{Messages: 1}
+	text := Digest{Rest: 1 << CodeBits}
 	for _, c := range []struct {
 		name                            string
 		primaryBuild                    uint64
@@ -93,7 +97,8 @@ func TestQuarantineEndsOnlyWithEvidence(t *testing.T) {
 	loaded := func(checkpoint orderstate.OrderNum) step {
 		return func(q *Quarantine) { q.Load(d, d, false, checkpoint) }
 	}
-	found, incompatible := add(Verdict{}), add(Verdict{Replace: true, Incompatible: true})
+	found := add(Verdict{})
+	incompatible := add(Verdict{Replace: true, Incompatible: true})
 	for _, c := range []struct {
 		name                 string
 		steps                []step

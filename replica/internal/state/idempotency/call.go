@@ -67,7 +67,8 @@ func NewCall(method string, caller metadata.MD, request []byte) *Call {
 // external system would confirm operations that it has not repeated.
 func NewMessage(method string, caller metadata.MD, request []byte) *Call {
 	c := newCall(caller[wire.MessageKey][0], method, caller, request)
-	c.id, c.isMessage = hash(method, c.id[:]), true
+	c.id = hash(method, c.id[:])
+	c.isMessage = true
 	return c
 }
 
@@ -75,11 +76,14 @@ func NewMessage(method string, caller metadata.MD, request []byte) *Call {
 func (c *Call) IsMessage() bool { return c.isMessage }
 
 func newCall(key, method string, caller metadata.MD, request []byte) *Call {
-	c, principal := &Call{raw: Fingerprint(method, request), slot: noSlot}, ""
+	c := &Call{raw: Fingerprint(method, request), slot: noSlot}
+	principal := ""
 	if p := caller[wire.PrincipalKey]; len(p) > 0 {
-		principal, c.principal = p[0], principalID(caller)
+		principal = p[0]
+		c.principal = principalID(caller)
 	}
-	c.id, c.canonical = hash(principal, []byte(key)), c.raw
+	c.id = hash(principal, []byte(key))
+	c.canonical = c.raw
 	if f := caller[wire.FingerprintKey]; len(f) > 0 {
 		copy(c.canonical[:], f[0])
 	}

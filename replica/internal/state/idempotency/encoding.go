@@ -33,7 +33,8 @@ func FromProto(all []*pb.IdempotentCall) ([]*Row, error) {
 			Reply: p.Reply, Dropped: p.Dropped, orderNum: orderstate.OrderNum(p.OrderNum), time: p.Time,
 			imported: p.Imported,
 		}
-		if rows[i].slot = noSlot; p.Slot != nil {
+		rows[i].slot = noSlot
+		if p.Slot != nil {
 			rows[i].slot = slot.ID(p.GetSlot() % slot.Count)
 		}
 	}

@@ -27,7 +27,8 @@ func (c *Call) SetSlot(id slot.ID) { c.slot = id }
 // SetScope makes the scope of a call without keys part of its request, so that a stored reply does
 // not answer a scan of other slots.
 func (c *Call) SetScope(s slot.Scope) {
-	c.raw, c.canonical = hash(string(s), c.raw[:]), hash(string(s), c.canonical[:])
+	c.raw = hash(string(s), c.raw[:])
+	c.canonical = hash(string(s), c.canonical[:])
 }
 
 // IsIn reports whether c belongs to one of the slots.
@@ -70,7 +71,8 @@ func (t *Table) Import(rows []*Row, k orderstate.OrderNum) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range rows {
-		r.orderNum, r.imported = k, true
+		r.orderNum = k
+		r.imported = true
 	}
 	t.insert(t.positionOf(k), rows...)
 }

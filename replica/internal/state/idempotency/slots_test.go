@@ -11,23 +11,31 @@ import (
 // Rows move back and forth between two tables that also evict rows and drop replies.
 func TestMovedRowsKeepTheTableConsistent(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 1))
-	groups, owner := [2]*replica{newReplica(40), newReplica(40)}, [4]int{}
+	groups := [2]*replica{newReplica(40), newReplica(40)}
+	owner := [4]int{}
 	for _, g := range groups {
 		g.SetSharded(true)
 		g.reply = make([]byte, 50)
 	}
 	var executed [len(owner)]map[int]time.Duration
 	for step := range 5000 {
-		now, id, key := time.Duration(step)*time.Second, slot.ID(rng.IntN(len(owner))), rng.IntN(60)
-		from, to, set := groups[owner[id]], groups[1-owner[id]], new(slot.Set)
-		if set.Add(id); rng.IntN(20) == 0 {
+		now := time.Duration(step) * time.Second
+		id := slot.ID(rng.IntN(len(owner)))
+		key := rng.IntN(60)
+		from := groups[owner[id]]
+		to := groups[1-owner[id]]
+		set := new(slot.Set)
+		set.Add(id)
+		if rng.IntN(20) == 0 {
 			rows, err := FromProto(ToProto(from.Export(set)))
 			if err != nil {
 				t.Fatal(err)
 			}
 			to.Import(rows, to.last+1)
-			to.last, owner[id] = to.last+1, 1-owner[id]
-			if from.DeleteSlots(set); len(from.Export(set)) > 0 {
+			to.last = to.last + 1
+			owner[id] = 1 - owner[id]
+			from.DeleteSlots(set)
+			if len(from.Export(set)) > 0 {
 				t.Fatal("rows remain after DeleteSlots")
 			}
 			checkCounters(t, from.Table)
@@ -42,7 +50,8 @@ func TestMovedRowsKeepTheTableConsistent(t *testing.T) {
 		if found && !known || !found && known && now-at <= minRetention {
 			t.Fatalf("step %d: found = %v for a key that was executed (%v) at %v", step, found, known, at)
 		}
-		if from.execute(c, now); !found {
+		from.execute(c, now)
+		if !found {
 			if executed[id] == nil {
 				executed[id] = map[int]time.Duration{}
 			}
@@ -53,9 +62,11 @@ func TestMovedRowsKeepTheTableConsistent(t *testing.T) {
 
 func checkCounters(t *testing.T, table *Table) {
 	t.Helper()
-	bytes, young := 0, 0
+	bytes := 0
+	young := 0
 	for i, r := range table.rows {
-		if bytes += r.size(); i >= table.aged && !r.imported {
+		bytes += r.size()
+		if i >= table.aged && !r.imported {
 			young += r.size()
 		}
 		if i < table.trimmed && len(r.Reply) > 0 {

@@ -112,7 +112,8 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	if t.byID[t.keyOf(c)] != nil {
 		return nil
 	}
-	own, limit := t.young[c.principal], min(t.limit, maxBytes)
+	own := t.young[c.principal]
+	limit := min(t.limit, maxBytes)
 	u := admission.Usage{Capacity: limit, Own: own, Others: t.youngBytes - own, Users: len(t.young)}
 	fits := u.Fits(rowOverhead) && t.youngBytes < limit/2*3 // a reply can far exceed a minimum share
 	if !fits && (c.principal != anonymous || t.youngBytes >= limit) {
@@ -125,7 +126,9 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 		return nil
 	}
 	const maxRow = rowOverhead + maxReply
-	u.Capacity, u.Own, u.Others = limit/2*3, own+p.count*maxRow, u.Others+(t.totalParked-p.count)*maxRow
+	u.Capacity = limit / 2 * 3
+	u.Own = own + p.count*maxRow
+	u.Others = u.Others + (t.totalParked-p.count)*maxRow
 	if u.Fits(maxRow) {
 		return nil
 	}
@@ -157,7 +160,8 @@ func (t *Table) Unpark(c *Call) {
 	defer t.mu.Unlock()
 	p := t.parked[c.principal]
 	t.totalParked--
-	if p.count--; p.count == 0 {
+	p.count--
+	if p.count == 0 {
 		close(p.ended)
 		delete(t.parked, c.principal)
 		return
@@ -178,7 +182,8 @@ func (t *Table) Has(c *Call) bool { return t.find(c) != nil }
 func (t *Table) CountAttempt(id Hash, delta int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.attempts[id] += delta; t.attempts[id] == 0 {
+	t.attempts[id] += delta
+	if t.attempts[id] == 0 {
 		delete(t.attempts, id)
 	}
 }
@@ -216,7 +221,8 @@ func (t *Table) Put(c *Call, o orderstate.OrderInfo, reply []byte) {
 	r := &Row{Call: *c, Reply: reply, orderNum: o.OrderNum, time: o.Time,
 		trims: quota.Flags(o.Quota)&quota.TrimRecords != 0}
 	if len(reply) > maxReply {
-		r.Reply, r.Dropped = nil, true
+		r.Reply = nil
+		r.Dropped = true
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -245,7 +251,8 @@ func (t *Table) charge(r *Row, sign int) {
 		return
 	}
 	t.youngBytes += sign * r.size()
-	if t.young[r.principal] += sign * r.size(); t.young[r.principal] == 0 {
+	t.young[r.principal] += sign * r.size()
+	if t.young[r.principal] == 0 {
 		delete(t.young, r.principal)
 	}
 }
@@ -255,7 +262,8 @@ func (t *Table) charge(r *Row, sign int) {
 func (t *Table) settle() {
 	executed := t.log.Executed()
 	for t.settled < len(t.rows) && t.rows[t.settled].orderNum <= executed {
-		now, trims := t.rows[t.settled].time, t.rows[t.settled].trims
+		now := t.rows[t.settled].time
+		trims := t.rows[t.settled].trims
 		t.bytes += t.rows[t.settled].size()
 		t.settled++
 		for t.rows[0].isOlder(maxRetention, now) {
@@ -279,9 +287,11 @@ func (t *Table) evictFromLargest(now int64) {
 	for _, r := range t.rows[:t.settled] {
 		counts[r.principal]++
 	}
-	level, left := 0, t.maxRows
+	level := 0
+	left := t.maxRows
 	for i, n := range slices.Sorted(maps.Values(counts)) {
-		if level = left / (len(counts) - i); n > level {
+		level = left / (len(counts) - i)
+		if n > level {
 			break
 		}
 		left -= n
@@ -299,7 +309,9 @@ func (t *Table) evictFromLargest(now int64) {
 
 // deleteSettled removes the settled rows that match. It asks about the oldest first.
 func (t *Table) deleteSettled(match func(*Row) bool) {
-	settled, aged, trimmed := t.settled, t.aged, t.trimmed
+	settled := t.settled
+	aged := t.aged
+	trimmed := t.trimmed
 	for i, r := range t.rows[:settled] {
 		if !match(r) {
 			continue
@@ -307,7 +319,8 @@ func (t *Table) deleteSettled(match func(*Row) bool) {
 		if t.byID[t.keyOf(&r.Call)] == r { // otherwise the key expired and was used again
 			delete(t.byID, t.keyOf(&r.Call))
 		}
-		t.settled, t.bytes = t.settled-1, t.bytes-r.size()
+		t.settled = t.settled - 1
+		t.bytes = t.bytes - r.size()
 		if i < trimmed {
 			t.trimmed--
 		}
@@ -335,7 +348,8 @@ func (t *Table) dropReplies(now int64) {
 			t.age()
 		}
 		marker := *r
-		marker.Reply, marker.Dropped = nil, true
+		marker.Reply = nil
+		marker.Dropped = true
 		t.rows[t.trimmed] = &marker
 		t.bytes -= len(r.Reply)
 		if t.byID[t.keyOf(&r.Call)] == r {
@@ -352,8 +366,11 @@ func (t *Table) evictOldest() {
 	if t.byID[t.keyOf(&r.Call)] == r { // otherwise the key expired and was used again
 		delete(t.byID, t.keyOf(&r.Call))
 	}
-	t.rows[0], t.rows = nil, t.rows[1:]
-	t.settled, t.aged, t.bytes = t.settled-1, t.aged-1, t.bytes-r.size()
+	t.rows[0] = nil
+	t.rows = t.rows[1:]
+	t.settled = t.settled - 1
+	t.aged = t.aged - 1
+	t.bytes = t.bytes - r.size()
 	t.trimmed = max(t.trimmed-1, 0)
 }
 
@@ -377,9 +394,13 @@ func (t *Table) Restore(rows []*Row) {
 	defer t.mu.Unlock()
 	clear(t.byID)
 	clear(t.young)
-	t.rows, t.trimmed, t.aged, t.youngBytes = nil, 0, 0, 0
+	t.rows = nil
+	t.trimmed = 0
+	t.aged = 0
+	t.youngBytes = 0
 	t.insert(0, rows...)
-	t.settled, t.bytes = len(rows), 0
+	t.settled = len(rows)
+	t.bytes = 0
 	for _, r := range rows {
 		t.bytes += r.size()
 	}

@@ -25,7 +25,8 @@ type replica struct {
 func newReplica(rows int) *replica {
 	r := &replica{running: map[*Call]orderstate.OrderInfo{}}
 	r.Table = NewTable(r)
-	r.limit, r.maxRows = rows*rowOverhead, rows
+	r.limit = rows * rowOverhead
+	r.maxRows = rows
 	return r
 }
 
@@ -53,7 +54,8 @@ func (r *replica) begin(c *Call, now time.Duration) bool {
 	r.finish(func(other *Call) bool { return other.id == c.id })
 	o := orderstate.OrderInfo{OrderNum: r.last + 1, Time: now.Microseconds()}
 	duplicate := r.Get(c, o) != nil
-	if r.last++; !duplicate {
+	r.last++
+	if !duplicate {
 		r.running[c] = o
 	}
 	return duplicate
@@ -70,10 +72,12 @@ func callOf(key int, principal ...string) *Call {
 
 func TestConcurrentAndRestoredReplicasAgree(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
-	serial, concurrent := newReplica(8), newReplica(8)
+	serial := newReplica(8)
+	concurrent := newReplica(8)
 	var now time.Duration
 	for i := range 5000 {
-		if now += time.Duration(random.IntN(40)) * time.Second; random.IntN(50) == 0 {
+		now += time.Duration(random.IntN(40)) * time.Second
+		if random.IntN(50) == 0 {
 			now += maxRetention - minRetention
 		}
 		c := callOf(random.IntN(15), strconv.Itoa(random.IntN(6)/5))
@@ -163,11 +167,14 @@ func TestMalformedCheckpoint(t *testing.T) {
 // Releases can store different replies, but must agree on whether a call runs again.
 func TestReplySizesDoNotAffectEviction(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
-	small, large, restored := newReplica(8), newReplica(8), newReplica(8)
+	small := newReplica(8)
+	large := newReplica(8)
+	restored := newReplica(8)
 	large.reply, restored.reply = make([]byte, 300), make([]byte, 300)
 	large.limit, restored.limit = 2*large.limit, 2*restored.limit
 	for i := range 500 {
-		c, now := callOf(random.IntN(16)), time.Duration(i)*time.Minute
+		c := callOf(random.IntN(16))
+		now := time.Duration(i) * time.Minute
 		if want, got := small.execute(c, now), large.execute(c, now); got != want {
 			t.Fatalf("call %d: duplicate = %v with large replies, and %v with small ones", i, got, want)
 		}

@@ -60,7 +60,8 @@ func (l *Log) Load(h *pb.CheckpointHeader) (apply func(), err error) {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		l.chargeAll(-1)
-		l.sessions, l.expired = loaded.sessions, loaded.expired
+		l.sessions = loaded.sessions
+		l.expired = loaded.expired
 		for n, s := range l.sessions { // a checkpoint does not name the principals
 			s.account = l.ledger.AccountOf("", uint64(n), nil)
 			for _, r := range s.replies {

@@ -33,7 +33,8 @@ func (e *expiredSessions) add(record *pb.ExpiredSession) {
 		delete(e.byNumber, orderstate.Session(e.list[0].GetSession()))
 		e.list = e.list[1:]
 	}
-	e.byNumber[orderstate.Session(record.GetSession())], e.list = record, append(e.list, record)
+	e.byNumber[orderstate.Session(record.GetSession())] = record
+	e.list = append(e.list, record)
 }
 
 // setOutcome records the reply to a call of an expired session.
@@ -44,7 +45,10 @@ func (e *expiredSessions) setOutcome(id orderstate.MessageID, r *Reply) {
 	}
 	i := uint64(id.SeqNum) - record.GetAnsweredUpTo() - 1
 	if i >= maxExpiredCalls { // the client violated the protocol, so every outcome becomes unknown
-		record.AnsweredUpTo, record.Executed, record.Failed, record.Retryable = 1<<64-1, nil, nil, nil
+		record.AnsweredUpTo = 1<<64 - 1
+		record.Executed = nil
+		record.Failed = nil
+		record.Retryable = nil
 		return
 	}
 	setBit(&record.Executed, i, !r.Moved)

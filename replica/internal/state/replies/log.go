@@ -150,12 +150,14 @@ func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply, account *a
 		r = &Reply{OrderNum: r.OrderNum, Retryable: true, Status: &spb.Status{Code: r.Status.GetCode()}}
 		size = replyOverhead
 	default:
-		r, size = Tombstone(r.OrderNum), replyOverhead
+		r = Tombstone(r.OrderNum)
+		size = replyOverhead
 	}
 	if r.Retryable {
 		s.retryable++
 	}
-	r.size, r.account = size, account
+	r.size = size
+	r.account = account
 	s.replies[q] = r
 	account.Replies.Add(r.size)
 }
@@ -181,7 +183,8 @@ func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte
 	}
 	s.completed.upTo = upTo
 	if above != nil {
-		s.completed.from, s.completed.above = upTo, above
+		s.completed.from = upTo
+		s.completed.above = above
 	}
 	for q, r := range s.replies {
 		if q <= upTo || !r.Discarded && s.completed.has(q) {
@@ -250,7 +253,8 @@ func (l *Log) AwaitQuota(ctx context.Context, n orderstate.Session, a *admission
 		case <-freed:
 		case <-ctx.Done():
 		}
-		if l.mu.Lock(); ctx.Err() != nil {
+		l.mu.Lock()
+		if ctx.Err() != nil {
 			return false
 		}
 	}

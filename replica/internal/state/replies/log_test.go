@@ -69,7 +69,8 @@ func TestDiscardedRepliesKeepOrderNumbers(t *testing.T) {
 }
 
 func TestExpiredSessionRecordsHowItsCallsEnded(t *testing.T) {
-	l, nonce := NewLog(admission.NewLedger(budget.Unbounded())), orderstate.Nonce{1}
+	l := NewLog(admission.NewLedger(budget.Unbounded()))
+	nonce := orderstate.Nonce{1}
 	failed := func(r Reply) *Reply {
 		r.Status = &spb.Status{Code: int32(codes.Unavailable)}
 		return &r

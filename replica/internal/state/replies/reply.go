@@ -94,8 +94,11 @@ func (r *Reply) SetError(err error) {
 	if st.Code() == codes.OK {
 		st = status.New(codes.Unknown, st.Message())
 	}
-	r.Payload, r.Known, r.Status = nil, nil, st.Proto()
-	r.Moved, r.WaitMs = IsMoved(err), 0
+	r.Payload = nil
+	r.Known = nil
+	r.Status = st.Proto()
+	r.Moved = IsMoved(err)
+	r.WaitMs = 0
 }
 
 // Wait returns WaitMs as a duration.

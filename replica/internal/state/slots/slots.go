@@ -88,7 +88,8 @@ func (t *Table) Set(changed []*pb.Slot, k orderstate.OrderNum) {
 }
 
 func (t *Table) set(changed []*pb.Slot, k orderstate.OrderNum) {
-	owned, now := new(slot.Share), t.clock()
+	owned := new(slot.Share)
+	now := t.clock()
 	if t.records == nil {
 		t.records = new([slot.Count]Record)
 	}
@@ -128,13 +129,15 @@ func (t *Table) Status() *Status {
 	if t.records == nil {
 		return nil
 	}
-	s, now := new(Status), t.clock()
+	s := new(Status)
+	now := t.clock()
 	for i := range t.records {
 		switch r := &t.records[i]; r.State {
 		case Owned:
 			s.Owned++
 		case Released:
-			s.Released, s.ReleasedFor = s.Released+1, max(s.ReleasedFor, now-r.at)
+			s.Released = s.Released + 1
+			s.ReleasedFor = max(s.ReleasedFor, now-r.at)
 		case Receiving:
 			s.Receiving++
 		case Suspended:
@@ -155,7 +158,8 @@ func (t *Table) Load(h *pb.CheckpointHeader) (apply func(), err error) {
 	return func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		if t.records = nil; h.GetShard() == nil {
+		t.records = nil
+		if h.GetShard() == nil {
 			t.publish(nil)
 			return
 		}

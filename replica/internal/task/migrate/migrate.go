@@ -133,7 +133,8 @@ func (r *runner) step(next *pb.Migration, started bool) error {
 
 // propose prepares a step and appends it to the log. It holds the keys of the step until then.
 func (r *runner) propose(next *pb.Migration, started bool) (orderstate.OrderNum, error) {
-	ctx, m := r.pr.Ctx, r.pr.Member()
+	ctx := r.pr.Ctx
+	m := r.pr.Member()
 	if err := ctx.Err(); err != nil { // a backup must not lock keys or run the user's function
 		return 0, err
 	}

@@ -48,7 +48,8 @@ func (sh *Shard) Export(ctx context.Context, list []*pb.Slot, send func(*pb.Slot
 // captureSlots returns a function that writes the current data of slots to w. now is the retention
 // time.
 func (sh *Shard) captureSlots(set *slot.Set, now int64, w *chunkWriter) (write func()) {
-	rows, calls := sh.m.Rows().Export(set), sh.m.Idempotency().Export(set)
+	rows := sh.m.Rows().Export(set)
+	calls := sh.m.Idempotency().Export(set)
 	return func() {
 		for row := range rows {
 			w.reserve(len(row))

@@ -178,7 +178,8 @@ func (sh *Shard) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse, err
 	slices.Sort(resp.KeylessMethods)
 	slices.Sort(resp.MultiKeyMethods)
 	if sizes && sh.m.HasTables() {
-		resp.Sizes, resp.Footprints = sh.m.Rows().Sizes(), sh.m.Rows().Footprints()
+		resp.Sizes = sh.m.Rows().Sizes()
+		resp.Footprints = sh.m.Rows().Footprints()
 	}
 	state := sh.m.State()
 	resp.FreeBytes = new(uint64(max(state.Quota-state.Bytes, 0)))

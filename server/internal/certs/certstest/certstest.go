@@ -59,7 +59,8 @@ func (ca *CA) sign(c *x509.Certificate) ([]byte, *ecdsa.PrivateKey) {
 	if signer == nil {
 		signer = key
 	}
-	c.NotBefore, c.NotAfter = time.Now().Add(-time.Minute), time.Now().Add(time.Hour)
+	c.NotBefore = time.Now().Add(-time.Minute)
+	c.NotAfter = time.Now().Add(time.Hour)
 	der, err := x509.CreateCertificate(rand.Reader, c, ca.cert, key.Public(), signer)
 	ca.check(err)
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), key
