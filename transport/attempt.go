@@ -106,7 +106,7 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 	end := client.AttemptResult{Err: err, Failure: failureOf(err), Sent: a.Picked(), Resent: a.Resent(),
 		Size: int(a.size)}
 	readTrailer(&end, a.trailer, &a.received)
-	classifySizeError(&end, a.trailer)
+	a.classifySizeError(&end)
 	for _, o := range r.opts { // hide the protocol header from the caller
 		switch o := o.(type) {
 		case grpc.HeaderCallOption:
@@ -140,7 +140,7 @@ func (r *request) split() (prefix, body []byte) {
 
 // classifySizeError determines whether gRPC has failed an RPC because of the size of its request
 // or of its reply. A handler or an interceptor can return such an error too, from its own call.
-func classifySizeError(result *client.AttemptResult, trailer metadata.MD) {
+func (a *attempt) classifySizeError(result *client.AttemptResult) {
 	if result.Failure != client.FailureExhausted {
 		return
 	}
@@ -148,11 +148,15 @@ func classifySizeError(result *client.AttemptResult, trailer metadata.MD) {
 	text := status.Convert(result.Err).Message()
 	sending := grpcprobe.IsSendLimit(text)
 	receiving := grpcprobe.IsReceiveLimit(text)
-	trailersOnly := trailer["content-type"] != nil
+	trailersOnly := a.trailer["content-type"] != nil
 	switch {
 	case !sending && !receiving:
 	case h == nil && (sending || trailersOnly):
-		result.Failure = client.FailureRequestSize
+		// A proxy fails an oversized reply in the same way, after the call was executed.
+		transmitted := wire.TransmittedSize(a.body, compressorOf(a.request.opts), 0)
+		if grpcprobe.MatchesSize(text, len(a.body), transmitted) {
+			result.Failure = client.FailureRequestSize
+		}
 	case h == nil || h.OrderNum > 0 && h.Code == 0:
 		result.Failure = client.FailureReplySize
 		result.Err = statusReplyTooLarge(text)

@@ -461,6 +461,32 @@ func TestOversizedReplyReportsExecution(t *testing.T) {
 	})
 }
 
+// A proxy that is built on gRPC reports a reply that exceeds its own limits without the trailer of
+// the replica. Only the size in the text distinguishes that from a rejected request.
+func TestSizeErrorOfProxyIsRejectionOnlyForRequest(t *testing.T) {
+	t.Parallel()
+	for text, code := range map[string]codes.Code{ // the request has 7 bytes
+		"grpc: received message larger than max (7 vs. 6)":             codes.ResourceExhausted,
+		"grpc: received message after decompression larger than max 6": codes.ResourceExhausted,
+		"trying to send message larger than max (7 vs. 6)":             codes.ResourceExhausted,
+		"grpc: received message larger than max (77 vs. 6)":            codes.Internal,
+		"grpc: received message after decompression larger than max 7": codes.Internal,
+		"trying to send message larger than max (77 vs. 6)":            codes.Internal,
+	} {
+		t.Run(text, func(t *testing.T) {
+			t.Parallel()
+			runInFakeTime(t, func(t *testing.T, ctx context.Context) {
+				c := newCluster(t, "a", "b")
+				c.answer = func(*request) *answer {
+					return &answer{err: status.Error(codes.ResourceExhausted, text), trailersOnly: true}
+				}
+				_, err := callEcho(ctx, c.dial(), "hello")
+				wantStatus(t, err, code, text)
+			})
+		})
+	}
+}
+
 func TestFinalErrorsAreNotRetried(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {

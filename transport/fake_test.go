@@ -108,6 +108,8 @@ type answer struct {
 	raw    string     // instead of header
 	err    error
 	delay  time.Duration
+
+	trailersOnly bool // err is sent without a response header
 }
 
 type stream struct {
@@ -568,7 +570,9 @@ func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.U
 	if value != "" {
 		_ = grpc.SetTrailer(ctx, metadata.Pairs(wire.HeaderKey, value))
 	}
-	_ = grpc.SetHeader(ctx, metadata.Pairs("from", r.member.Name))
+	if !a.trailersOnly {
+		_ = grpc.SetHeader(ctx, metadata.Pairs("from", r.member.Name))
+	}
 	if a.err != nil {
 		return nil, a.err
 	}

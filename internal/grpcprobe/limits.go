@@ -1,6 +1,9 @@
 package grpcprobe
 
-import "strings"
+import (
+	"fmt"
+	"strings"
+)
 
 // Only the text of a ResourceExhausted status shows that gRPC has rejected a message for its size.
 
@@ -12,4 +15,19 @@ func IsSendLimit(text string) bool {
 // IsReceiveLimit reports whether text describes a message that exceeds its receiver's limit.
 func IsReceiveLimit(text string) bool {
 	return strings.HasPrefix(text, "grpc: ") && strings.Contains(text, " larger than max ")
+}
+
+// MatchesSize reports whether the text of a size error can be about a message that has size bytes,
+// and transmitted bytes after compression.
+func MatchesSize(text string, size, transmitted int) bool {
+	cause, numbers, _ := strings.Cut(text, " larger than max ")
+	var reported, limit int
+	_, err := fmt.Sscanf(numbers, "(%d vs. %d)", &reported, &limit)
+	if !strings.HasSuffix(cause, "after decompression") {
+		return err == nil && reported == transmitted
+	}
+	if err != nil { // gRPC stops decompressing at the limit, so it may report only that
+		_, err = fmt.Sscanf(numbers, "%d", &limit)
+	}
+	return err == nil && size > limit
 }
