@@ -45,8 +45,10 @@ func (in *Input) Wrap(message []byte) []byte {
 	return append(append(appendPrefix(b, len(h)), h...), message...)
 }
 
-// ParseInput decodes and validates the prefix of b. The returned payload aliases b.
+// ParseInput decodes and validates the prefix of b. The returned message aliases b, unless the
+// prefix is large: queues count only the message, so it must not keep much more memory alive.
 func ParseInput(b []byte) (in Input, message []byte, err error) {
+	size := len(b)
 	caller, b, err := SplitMetadata(b)
 	if err != nil {
 		return in, nil, err
@@ -73,6 +75,9 @@ func ParseInput(b []byte) (in Input, message []byte, err error) {
 		!opens && caller != nil {
 		return in, nil, fmt.Errorf("wire: invalid stream input: type %v, number %d, stream %d", in.Type,
 			in.Number, in.Stream)
+	}
+	if prefix := size - len(message); prefix > maxInputSize+len(message)/8 {
+		message = bytes.Clone(message)
 	}
 	return in, message, nil
 }

@@ -5,6 +5,7 @@ import (
 	"math"
 	"testing"
 
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -35,6 +36,24 @@ func TestInputPrefixIsValidHeader(t *testing.T) {
 		if err != nil || again.Type != in.Type || again.Stream != in.Stream || again.Number != in.Number ||
 			again.Accepted != in.Accepted || !bytes.Equal(own, message) {
 			t.Errorf("%+v: read as %+v, %q, %v", in, again, own, err)
+		}
+	}
+}
+
+// Windows and shares count only the message, so it must not keep a hostile client's padding alive.
+func TestInputMessageDoesNotRetainALargePrefix(t *testing.T) {
+	t.Parallel()
+	const message = "\x0a\x05hello"
+	in := Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 7, Number: 2}
+	padding := protowire.AppendBytes(protowire.AppendTag(nil, 1000, protowire.BytesType), make([]byte, 1<<10))
+	for name, b := range map[string][]byte{
+		"header":   append(protowire.AppendBytes([]byte(headerTag), in.appendTo(bytes.Clone(padding))), message...),
+		"metadata": append(protowire.AppendBytes([]byte(metadataTag), padding), in.Wrap([]byte(message))...),
+	} {
+		_, got, err := ParseInput(b)
+		clear(b)
+		if err == nil && string(got) != message {
+			t.Errorf("the message shares its memory with a padded %s", name)
 		}
 	}
 }
