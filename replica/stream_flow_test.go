@@ -14,10 +14,14 @@ import (
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/types/known/structpb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
@@ -254,6 +258,74 @@ func TestFilteredResponsesFreeTheWindow(t *testing.T) {
 			server:  []grpc.ServerOption{grpc.ChainStreamInterceptor(filter)},
 		}.run(t, func(t *testing.T, s clientEnd) { wantResponses(t, s, want) })
 	}
+}
+
+// responseRepeater sends each response twice, and ignores errors.
+type responseRepeater struct{ grpc.ServerStream }
+
+func (s responseRepeater) SendMsg(m any) error {
+	_ = s.ServerStream.SendMsg(m)
+	_ = s.ServerStream.SendMsg(m)
+	return nil
+}
+
+// The client would discard such a response, so the call must not succeed.
+func TestResponseThatAnInterceptorAddsFailsTheCall(t *testing.T) {
+	t.Parallel()
+	for name, add := range map[string]grpc.StreamServerInterceptor{
+		"before": func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+			_ = s.SendMsg(new(testpb.PingStreamResponse))
+			return next(srv, s)
+		},
+		"during": func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+			return next(srv, responseRepeater{s})
+		},
+		"after": func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+			err := next(srv, s)
+			_ = s.SendMsg(new(testpb.PingStreamResponse))
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bidiCase{
+				handler: func(s serverEnd) error { return sendResponses(s, 1, 2) },
+				server:  []grpc.ServerOption{grpc.ChainStreamInterceptor(add)},
+				ways:    []string{"ordered", "read-only"},
+			}.run(t, func(t *testing.T, s clientEnd) {
+				_, err := countMessages(s.Recv)
+				wantStatus(t, "the call", err, codes.Internal, "a server interceptor added a response")
+			})
+		})
+	}
+}
+
+// The handler takes any error for the end of the requests, and replies with their number.
+func TestRequestAboveTheMemoryLimitFailsAReadOnlyStream(t *testing.T) {
+	t.Parallel()
+	desc := testservice.Describe("test.Lists", testservice.Streaming[*recorder, *structpb.ListValue,
+		*wrapperspb.Int64Value]("Count", true, false, func(_ *recorder, s grpc.ServerStream) error {
+		var n int64
+		for s.RecvMsg(new(structpb.ListValue)) == nil {
+			n++
+		}
+		return s.SendMsg(wrapperspb.Int64(n))
+	}).ReadOnly())
+	large := new(structpb.ListValue) // of many empty values
+	large.ProtoReflect().SetUnknown(slices.Repeat([]byte("\x0a\x00"), 400_000))
+	synctest.Test(t, func(t *testing.T) {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			state := registerRecorder(r)
+			r.RegisterService(&desc, state)
+			return state
+		}, understudytest.ReplicaOptions(replica.WithMemoryLimit(16<<20)))
+		s, err := c.Dial("client").NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true}, "/test.Lists/Count")
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = s.SendMsg(large) // RecvMsg returns the status
+		_ = s.CloseSend()
+		wantStatus(t, "the call", s.RecvMsg(new(wrapperspb.Int64Value)), codes.ResourceExhausted, "decoded request")
+	})
 }
 
 func TestReadOnlyStreamResumesAfterAnEmptyMessage(t *testing.T) {

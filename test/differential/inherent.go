@@ -16,10 +16,15 @@ type Difference struct {
 // suite either excuses such a difference when it compares two runs, or avoids it in its scripts.
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
-	defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit,
+	defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
 }
 
 var (
+	addedResponse = Difference{
+		"A server interceptor may change or drop a response of a library client's stream. " +
+			"If it adds or delays one, the call fails with `Internal`.",
+		"After a failover, the client resumes from the handler's last response.",
+	}
 	replicatedContext = Difference{
 		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of interceptors.",
 		"Backups run the handler without the RPC.",

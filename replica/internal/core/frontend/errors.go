@@ -23,6 +23,9 @@ import (
 var errInstalledTwice = status.Error(codes.Internal,
 	"understudy: a server interceptor is installed twice; interceptor.ServerOptions already includes both")
 
+var errResponseAdded = status.Error(codes.Internal, "understudy: a server interceptor added a response to a "+
+	"stream, or delayed one; send it in the handler, or use replica.WithReplicatedStreamInterceptor")
+
 func errInterceptorChanged(method string) error {
 	return status.Errorf(codes.Internal,
 		"understudy: a server interceptor changed the request of %s, but replicas execute the original; "+

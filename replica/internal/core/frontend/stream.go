@@ -122,6 +122,8 @@ type serverStream struct {
 	resumed     *executor.Stream // the call, if it had started when this RPC was admitted
 	intercepted bool             // the chain has reached our interceptor
 	headerSent  atomic.Bool      // an interceptor has sent the header, so the handler's is not delivered
+	offered     atomic.Bool      // the interceptors have a response of the handler, and have not passed it on
+	added       atomic.Bool      // an interceptor has tried to send a response that was not offered
 
 	// Owned by recvLoop.
 	in       streamInput
@@ -165,7 +167,6 @@ type streamOutput struct {
 	header   wire.Header
 	streamed wire.StreamFields // storage for the header's stream fields
 	message  []byte
-	written  bool // the interceptors have passed it on
 }
 
 // maxEarlyInputs bounds serverStream.early. A client sends the opening message, or resends the few
@@ -220,6 +221,9 @@ func (c *serverStream) admit() error {
 
 // finish sets the protocol trailer, unless sendEnd has done so, and returns the RPC's status.
 func (c *serverStream) finish(err error) error {
+	if err == nil && c.added.Load() { // the interceptor has ignored the error
+		err = errResponseAdded
+	}
 	if c.endSent {
 		// Report an interceptor's error even if the handler succeeded, or the client could miss a
 		// message unnoticed.
@@ -754,7 +758,6 @@ func (c *serverStream) send(ctx context.Context, o *executor.Output) (err error)
 	}
 	out := &c.out
 	out.message = o.Message
-	out.written = false
 	if o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER && !c.isUnwrapped() {
 		if out.message, err = c.filterHeader(o.Message); err != nil {
 			return err
@@ -767,7 +770,13 @@ func (c *serverStream) send(ctx context.Context, o *executor.Output) (err error)
 	if err := proto.Unmarshal(o.Message, reply); err != nil {
 		return status.Errorf(codes.Internal, "understudy: cannot unmarshal a response of %s", c.method.Name)
 	}
-	if err := c.chain.SendMsg(reply); err != nil || out.written {
+	c.offered.Store(true)
+	err = c.chain.SendMsg(reply)
+	dropped := c.offered.Swap(false)
+	if c.added.Load() {
+		return errResponseAdded
+	}
+	if err != nil || !dropped {
 		return err
 	}
 	out.streamed.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_DROPPED // the client still has to credit it
@@ -775,12 +784,18 @@ func (c *serverStream) send(ctx context.Context, o *executor.Output) (err error)
 	return c.write()
 }
 
-// SendMsg implements grpc.ServerStream for interceptors, which may have changed or replaced v.
-func (c *serverStream) SendMsg(v any) (err error) {
-	if c.out.message, err = executor.Marshal(v); err != nil {
+// SendMsg implements grpc.ServerStream for interceptors, which may have changed or replaced v. They
+// cannot add a response, because the client resumes a call by the numbers of the handler's outputs.
+func (c *serverStream) SendMsg(v any) error {
+	message, err := executor.Marshal(v)
+	if err != nil {
 		return err
 	}
-	c.out.written = true
+	if !c.offered.Swap(false) {
+		c.added.Store(true)
+		return errResponseAdded
+	}
+	c.out.message = message
 	return c.write()
 }
 

@@ -145,7 +145,7 @@ func (c *serverStream) recvReadOnly(v any) error {
 	c.received = next.number
 	c.consumed.Used += wire.WindowCost(len(next.message))
 	if err := c.chargeInput(&c.header, next.message); err != nil {
-		return err
+		return c.fail(err)
 	}
 	if err := executor.UnmarshalInput(next.message, v); err != nil {
 		return c.fail(err)
