@@ -299,7 +299,7 @@ func TestResponseThatAnInterceptorAddsFailsTheCall(t *testing.T) {
 	}
 }
 
-// The handler takes any error for the end of the requests, and replies with their number.
+// The handler treats any error as io.EOF, and replies with the number of requests.
 func TestRequestAboveTheMemoryLimitFailsAReadOnlyStream(t *testing.T) {
 	t.Parallel()
 	desc := testservice.Describe("test.Lists", testservice.Streaming[*recorder, *structpb.ListValue,
