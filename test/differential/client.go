@@ -311,4 +311,7 @@ func (k *caller) awaitHeader() {
 	if !k.isOver() {
 		k.record(fmt.Sprintf("header %s present=%t %s", describeMetadata(md), md != nil, describeError(err)))
 	}
+	if md == nil && !k.isOver() {
+		k.recv() // obtains the status
+	}
 }

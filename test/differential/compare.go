@@ -51,7 +51,7 @@ func compare(s Script, o oracle, got record) *comparison {
 			c.compareClient(i, copy)
 		}
 		c.compareReplicas(i)
-		if len(c.excused) > excusedBefore {
+		if len(c.excused) > excusedBefore || s.mayExpireWaiting(s.Calls[i]) {
 			c.checkSuccesses(i)
 		} else if len(c.differences) == differencesBefore {
 			c.compareHandlers(i)
@@ -146,6 +146,8 @@ func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
 		return restart, wasOpenAtKill && call.Class == ReadOnly && cannotResume
 	case codes.ResourceExhausted:
 		return overload, s.isOverload() || s.isQueue()
+	case codes.DeadlineExceeded, codes.Canceled:
+		return overload, s.mayExpireWaiting(call)
 	}
 	return Difference{}, false
 }

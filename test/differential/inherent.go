@@ -240,3 +240,9 @@ func (s Script) isOverload() bool {
 	}
 	return total > s.memoryLimit()/8
 }
+
+// mayExpireWaiting reports whether the client may end c while it still waits for memory. See
+// overload.
+func (s Script) mayExpireWaiting(c Call) bool {
+	return s.isOverload() && (c.Timeout > 0 || c.Cancel > 0)
+}

@@ -160,7 +160,7 @@ func runGroup(t *testing.T, s Script, log *slog.Logger) (rec record) {
 
 func startGroup(t *testing.T, s Script, log *slog.Logger) *group {
 	g := &group{script: s, running: []int{0, 1, 2}}
-	replicaOpts := append(s.methodOptions(), replica.WithMemoryLimit(s.memoryLimit()))
+	replicaOpts := append(s.methodOptions(), replica.WithMemoryLimit(s.memoryLimit()), replica.WithStateQuota(256*MiB))
 	if s.Way.isStock() {
 		replicaOpts = append(replicaOpts, replica.WithStockClients(replica.Anonymous))
 	}
@@ -263,8 +263,8 @@ func (g *group) leftovers() []string {
 		if st.Executed != first.Executed || st.Executed != st.Ordered {
 			report("has executed %d of %d entries, and %s %d", st.Executed, st.Ordered, first.Name, first.Executed)
 		}
-		if events := st.Events[min(3, len(st.Events)):]; !g.expects(events) || len(st.InSync) != len(g.running) {
-			report("has the in-sync set %v, after the events %+v", st.InSync, events)
+		if !g.expects(st.Events) || len(st.InSync) != len(g.running) {
+			report("has the in-sync set %v, after the events %+v", st.InSync, st.Events)
 		}
 		if st.Mismatches > 0 {
 			report("differs from the primary: %+v", st.FirstMismatch)
@@ -282,13 +282,14 @@ func (g *group) leftovers() []string {
 	return problems
 }
 
-// expects reports whether the script explains the events that followed the start of the replicas.
+// expects reports whether the script explains the failovers and evictions among events.
 func (g *group) expects(events []replica.Event) bool {
+	events = slices.DeleteFunc(slices.Clone(events), func(e replica.Event) bool {
+		isOfKilled := g.script.Kill > 0 && e.Kind == replica.EventEviction && e.Replica == "replica0"
+		return isOfKilled || e.Kind == replica.EventCreation || e.Kind == replica.EventJoin
+	})
 	if g.script.Kill == 0 {
 		return len(events) == 0
 	}
-	events = slices.DeleteFunc(slices.Clone(events), func(e replica.Event) bool {
-		return e.Kind == replica.EventEviction && e.Replica == "replica0"
-	})
 	return len(events) == 1 && events[0].Kind == replica.EventFailover
 }
