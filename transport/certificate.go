@@ -3,6 +3,8 @@ package transport
 import (
 	"crypto/sha256"
 	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/asn1"
 	"fmt"
 	"slices"
 	"strings"
@@ -42,10 +44,25 @@ func nameOfCertificate(cert *x509.Certificate) string {
 	if len(names) == 0 && cert.Subject.CommonName == "" {
 		names = append(names, fmt.Sprintf("key:%x", sha256.Sum256(cert.RawSubjectPublicKeyInfo)))
 	}
-	if subject := cert.Subject.String(); subject != "" { // it escapes semicolons too
+	if subject := formatSubject(cert.Subject); subject != "" { // it escapes semicolons too
 		names = slices.Insert(names, 0, subject)
 	}
 	return strings.Join(names, ";")
+}
+
+// formatSubject is like subject.String, but lists all attributes as they are encoded if one of them
+// is a further common name or serial number, which String would omit.
+func formatSubject(subject pkix.Name) string {
+	commonName := asn1.ObjectIdentifier{2, 5, 4, 3}
+	serialNumber := asn1.ObjectIdentifier{2, 5, 4, 5}
+	isOmitted := func(a pkix.AttributeTypeAndValue) bool {
+		return a.Type.Equal(commonName) && a.Value != subject.CommonName ||
+			a.Type.Equal(serialNumber) && a.Value != subject.SerialNumber
+	}
+	if slices.ContainsFunc(subject.Names, isOmitted) {
+		return pkix.Name{ExtraNames: subject.Names}.String()
+	}
+	return subject.String()
 }
 
 // labelNames formats and sorts the alternative names of one kind.

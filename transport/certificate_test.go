@@ -3,6 +3,7 @@ package transport_test
 import (
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/asn1"
 	"fmt"
 	"net"
 	"net/url"
@@ -51,6 +52,23 @@ func TestCertificatesWithoutAUsableNameHaveDistinctPrincipals(t *testing.T) {
 		b := transport.CertificatePrincipal(pair[1])
 		if a == b || len(a) > 1024 {
 			t.Errorf("the principals are %q and %q, want two short ones", a, b)
+		}
+	}
+}
+
+// pkix.Name keeps only the last common name and the last serial number.
+func TestCertificatePrincipalCoversRepeatedAttributes(t *testing.T) {
+	t.Parallel()
+	for _, oid := range []asn1.ObjectIdentifier{{2, 5, 4, 3}, {2, 5, 4, 5}} {
+		principal := func(name string) string {
+			cert := &x509.Certificate{DNSNames: []string{"localhost"}}
+			cert.Subject.FillFromRDNSequence(&pkix.RDNSequence{
+				{{Type: oid, Value: name}}, {{Type: oid, Value: "Users"}},
+			})
+			return transport.CertificatePrincipal(cert)
+		}
+		if ada := principal("ada"); ada == principal("bob") {
+			t.Errorf("ada and bob share the principal %q", ada)
 		}
 	}
 }
