@@ -105,8 +105,15 @@ func (g *diskGroup) failAllDuringCall(conn *grpc.ClientConn) {
 	time.Sleep(10 * time.Second)
 }
 
-// rescue saves a snapshot from replica i, and restores the group from it on new disks.
-func (g *diskGroup) rescue(i int) {
+// hangAll makes all disks hang, or respond again.
+func (g *diskGroup) hangAll(hang bool) {
+	for i := range 3 {
+		g.disk(i).Hang(hang)
+	}
+}
+
+// saveSnapshot returns a snapshot of replica i, for which it aborts streams.
+func (g *diskGroup) saveSnapshot(i int) []byte {
 	g.t.Helper()
 	var file bytes.Buffer
 	stream, err := adminOf(g.t, g.Cluster, i).SaveSnapshot(g.t.Context(),
@@ -115,6 +122,13 @@ func (g *diskGroup) rescue(i int) {
 		err = archive.ReceiveChunks(&file, stream.Recv)
 	}
 	wantOutcome(g.t, err, "")
+	return file.Bytes()
+}
+
+// rescue saves a snapshot from replica i, and restores the group from it on new disks.
+func (g *diskGroup) rescue(i int) {
+	g.t.Helper()
+	snapshot := g.saveSnapshot(i)
 	for i := range 3 {
 		g.Kill(i)
 		g.replaceDisk(i, disks.Sync)
@@ -122,7 +136,7 @@ func (g *diskGroup) rescue(i int) {
 	time.Sleep(5 * time.Second) // the registrations expire
 	g.Start(0)
 	time.Sleep(time.Second)
-	wantOutcome(g.t, restoreSnapshot(g.t, g.Cluster, file.Bytes()), "")
+	wantOutcome(g.t, restoreSnapshot(g.t, g.Cluster, snapshot), "")
 }
 
 func TestReplicasKeepTheirStateIfAllJournalsFail(t *testing.T) {
@@ -452,5 +466,46 @@ func TestLonePrimaryRefusesWritesOnlyWhileItsDiskHangs(t *testing.T) {
 			t.Errorf("the primary is not ready: %s", reason)
 		}
 		g.wantAdd(conn, 2)
+	})
+}
+
+func TestNestedCallResumesWhenHungDisksRespond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, journals := newDisks(t, disks.Sync)
+		g.Cluster, _ = newTiers(t, understudy.Stable, journals)
+		conn := g.Dial("client")
+		g.wantAdd(conn, 1)
+		g.hangAll(true)
+		time.AfterFunc(10*time.Second, func() { g.hangAll(false) })
+		g.wantAdd(conn, 2)
+	})
+}
+
+// The backup aborts the streams outside the log, so its state differs from the primary's.
+func TestBackupThatAbortedStreamsForSnapshotRejoinsWhenItsDiskResponds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newDiskGroupOf(t, registerRoom, disks.Sync)
+		conn := g.Dial("client")
+		var streams []grpc.ClientStream
+		for _, method := range []string{"Talk", "Upload"} {
+			stream, err := openStream(t.Context(), conn, method)
+			wantOutcome(t, err, "")
+			wantOutcome(t, testservice.Send(stream, "ann"), "")
+			streams = append(streams, stream)
+		}
+		time.Sleep(time.Second)
+		g.hangAll(true)
+		wantOutcome(t, testservice.Send(streams[0], "hello"), "")
+		time.Sleep(7 * time.Second)
+		g.saveSnapshot(1)
+		g.hangAll(false)
+		time.Sleep(time.Minute)
+		got := g.State(1).(*testservice.Room).Lines()
+		if want := g.State(0).(*testservice.Room).Lines(); !slices.Equal(got, want) {
+			t.Errorf("the backup has the lines %q, and the primary %q", got, want)
+		}
+		if reason := g.Replica(1).Status().NotReadyReason; reason != "" {
+			t.Errorf("the backup is not ready: %s", reason)
+		}
 	})
 }

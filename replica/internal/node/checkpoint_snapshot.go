@@ -41,8 +41,8 @@ func (n *Node) SaveSnapshot(ctx context.Context, abortStreams bool, w io.Writer)
 		}
 	case primary != nil:
 		options.Streams = member.AbortStreams
-	default: // no primary orders the aborts, and this replica will execute no further entry
-		options.OnBlocked = func(string) error { in.machine.DrainStreams(); return nil }
+	default:
+		options.OnBlocked = func(string) error { return in.m.AbortStreamsOfLastCopy() }
 	}
 	state, err := in.m.Capture(ctx, options)
 	if err != nil {

@@ -41,8 +41,9 @@ type EffectLog interface {
 // ErrPaused is returned by EffectLog.OrderCommand during a handover, which may still be aborted.
 var ErrPaused = errors.New("replica: ordering is paused for a handover")
 
-// ErrNotDurable is returned by EffectLog.AwaitEffect if the entry will never be durable. The
-// handler receives it, because a waiting one could block the snapshot that rescues the state.
+// ErrNotDurable is returned by EffectLog.AwaitEffect if the entry is not durable, and the journal
+// has failed or its disk hangs. The handler receives it, because a waiting one could block the
+// snapshot that rescues the state.
 var ErrNotDurable = status.Error(codes.Unavailable,
 	"understudy: side effect not performed: the primary's journal has failed")
 

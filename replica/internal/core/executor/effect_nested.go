@@ -50,13 +50,20 @@ func (l callerLog) Append(ctx context.Context, u *pb.CallerUpdate) (orderstate.O
 	return l.m.Propose(ctx, &pb.Command{Kind: &pb.Command_Caller{Caller: u}})
 }
 
-// AwaitStable implements nested.Log.
+// AwaitStable implements nested.Log. It keeps waiting while the journal has failed, because the
+// call may have a ticket. This primary sends it if its disk responds again, or else the next one.
 func (l callerLog) AwaitStable(ctx context.Context, k orderstate.OrderNum) error {
-	if err := l.m.log.AwaitEffect(ctx, k); !errors.Is(err, ErrNotDurable) {
-		return err
+	const retryInterval = 100 * time.Millisecond
+	for {
+		if err := l.m.log.AwaitEffect(ctx, k); !errors.Is(err, ErrNotDurable) {
+			return err
+		}
+		select {
+		case <-time.After(retryInterval):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
 	}
-	<-ctx.Done() // the call may have a ticket, which is for the next primary to send
-	return ctx.Err()
 }
 
 // IsOpen implements nested.Log. A turn that this replica has abandoned is open on the others.

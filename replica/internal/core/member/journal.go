@@ -104,6 +104,10 @@ func (m *Member) SetDurable(upTo uint64) {
 	if m.ctx.Err() != nil {
 		return
 	}
+	if m.diskHangs && m.abortedStreams {
+		m.end(errAbortedStreams)
+		return
+	}
 	if m.diskHangs {
 		m.diskHangs = false
 		m.setJournalFailed(false, false)

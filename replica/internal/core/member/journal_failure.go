@@ -62,6 +62,8 @@ func (m *Member) LeavePrimary(cause error) {
 	}
 }
 
+var errNotLastCopy = errors.New("this replica is not a serving primary")
+
 // ExecuteLastCopy executes the whole log of a replica that refuses writes because of its journal,
 // even if it is passive. It fails for any other replica, and if the state is quarantined.
 func (m *Member) ExecuteLastCopy(ctx context.Context) error {
@@ -69,7 +71,7 @@ func (m *Member) ExecuteLastCopy(ctx context.Context) error {
 	defer m.mu.Unlock()
 	h := m.role.history()
 	if !m.refusesWrites || h == nil || m.takeover() != nil {
-		return errors.New("this replica is not a serving primary")
+		return errNotLastCopy
 	}
 	if bk := m.backup(); bk != nil && !m.Quarantined() {
 		bk.replayEarly()
@@ -81,6 +83,23 @@ func (m *Member) ExecuteLastCopy(ctx context.Context) error {
 		return fmt.Errorf("%w: %s", ErrQuarantined, m.Quarantine.Reason())
 	}
 	return err
+}
+
+var errAbortedStreams = errors.New("replica: the disk responds again, but a snapshot has aborted streams")
+
+// AbortStreamsOfLastCopy aborts the streams of a replica that refuses writes because of its
+// journal, and fails for any other. No primary orders these aborts, so the state no longer matches
+// the log, and the incarnation ends if its disk responds again.
+func (m *Member) AbortStreamsOfLastCopy() error {
+	m.mu.Lock()
+	if !m.refusesWrites {
+		m.mu.Unlock()
+		return errNotLastCopy
+	}
+	m.abortedStreams = true
+	m.mu.Unlock()
+	m.Executor.DrainStreams()
+	return nil
 }
 
 // checkJournal returns the error for a new request if the journal has failed.

@@ -45,6 +45,7 @@ type Member struct {
 	journalFailed    bool               // see SetJournalFailed
 	refusesWrites    bool               // see SetJournalFailed
 	diskHangs        bool               // see SetDiskHung
+	abortedStreams   bool               // see AbortStreamsOfLastCopy
 	clients          clients
 	held             heldReplies
 	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
