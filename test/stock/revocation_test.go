@@ -41,7 +41,8 @@ var queueDesc = testservice.Describe("stock.Queue",
 type policy struct {
 	interceptor, session atomic.Uint32 // the codes with which they reject her
 	renamed              atomic.Bool
-	runs                 atomic.Int32 // of the interceptor
+	runs                 atomic.Int32  // of the interceptor
+	lock                 chan struct{} // if not nil, the interceptor holds it during her calls
 }
 
 func isAda(ctx context.Context) bool { return len(metadata.ValueFromIncomingContext(ctx, "user")) > 0 }
@@ -51,6 +52,10 @@ func (p *policy) intercept(
 ) (any, error) {
 	if !isAda(ctx) {
 		return next(ctx, req)
+	}
+	if p.lock != nil {
+		p.lock <- struct{}{}
+		defer func() { <-p.lock }()
 	}
 	if err := grpc.SetHeader(ctx, metadata.Pairs("run", fmt.Sprint(p.runs.Add(1)))); err != nil {
 		return nil, err
@@ -166,4 +171,16 @@ func TestCallIsAuthenticatedAgainAfterAnOutage(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The second run of the interceptor waits for the first, which waits for the call.
+func TestInterceptorThatHoldsALockDoesNotDeadlock(t *testing.T) {
+	run(t, func(t *testing.T) {
+		conn := newQueues(t, &policy{lock: make(chan struct{}, 1)}).DialStock("client", []int{1})
+		waiting := callAsAda(conn, take)
+		time.Sleep(200 * time.Millisecond)
+		expect(t, invoke(t.Context(), conn, put, wrapperspb.String("job")), "job")
+		expect(t, <-waiting, "DeadlineExceeded")
+		expect(t, <-callAsAda(conn, take), "job")
+	})
 }

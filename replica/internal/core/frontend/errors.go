@@ -111,6 +111,10 @@ var (
 		"understudy: the caller's principal changed during the call")
 	errNotAdmittedAgain = status.Error(codes.Unavailable,
 		"understudy: a server interceptor answered a call in progress instead of admitting it; retry the call")
+	errNotAdmittedInTime = status.Error(codes.DeadlineExceeded,
+		"understudy: the server interceptors did not admit a call in progress in time; retry the call")
+	errInterceptorExited = status.Error(codes.Internal,
+		"understudy: a server interceptor panicked or called Goexit")
 )
 
 // errAuthenticate converts an authentication failure for the client, hiding any panic value.

@@ -198,7 +198,8 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 }
 
 // Verify implements forward.Credentials. It runs the interceptors again, while their first run is
-// still waiting for the reply. Only that first run affects the response.
+// still waiting for the reply. Only that first run affects the response. The second run has its own
+// goroutine, because it may block on a lock that the first one holds.
 func (c *stockCall) Verify(principal string) error {
 	ctx, cancel := context.WithTimeout(c.rpc, reauthTimeout)
 	defer cancel()
@@ -217,10 +218,18 @@ func (c *stockCall) Verify(principal string) error {
 	}
 	_, err := c.invocation.Method.Invoke(ctx, c.request.Bytes,
 		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
-			return c.chain(ctx, req, info, admit)
+			return nil, c.server.app.RunIsolated(ctx, "a server interceptor", func() error {
+				_, err := c.chain(ctx, req, info, admit)
+				return err
+			})
 		})
-	if admitted.Load() {
+	switch {
+	case admitted.Load():
 		return nil
+	case ctx.Err() != nil:
+		return errNotAdmittedInTime
+	case executor.IsAbnormalExit(err):
+		return errInterceptorExited
 	}
 	return cmp.Or(err, errNotAdmittedAgain)
 }
