@@ -299,6 +299,35 @@ func TestResponseThatAnInterceptorAddsFailsTheCall(t *testing.T) {
 	}
 }
 
+// lateFailer reports an error for each response, after it has forwarded it.
+type lateFailer struct{ grpc.ServerStream }
+
+func (s lateFailer) SendMsg(m any) error {
+	_ = s.ServerStream.SendMsg(m)
+	return errors.New("the audit log is full")
+}
+
+func TestReadOnlyStreamLosesNoResponseAfterAnInterceptorsError(t *testing.T) {
+	t.Parallel()
+	failLate := func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+		return next(srv, lateFailer{s})
+	}
+	bidiCase{
+		handler: func(s serverEnd) error {
+			for range 3 {
+				_ = sendResponses(s, 10)
+			}
+			return nil
+		},
+		server: []grpc.ServerOption{grpc.ChainStreamInterceptor(failLate)},
+		ways:   []string{"read-only"},
+	}.run(t, func(t *testing.T, s clientEnd) {
+		if n, err := countMessages(s.Recv); n != 3 || err != nil {
+			t.Errorf("received %d of 3 responses, and then %v", n, err)
+		}
+	})
+}
+
 // The handler treats any error as io.EOF, and replies with the number of requests.
 func TestRequestAboveTheMemoryLimitFailsAReadOnlyStream(t *testing.T) {
 	t.Parallel()

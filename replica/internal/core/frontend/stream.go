@@ -167,6 +167,9 @@ type streamOutput struct {
 	header   wire.Header
 	streamed wire.StreamFields // storage for the header's stream fields
 	message  []byte
+	// forwarded is set once the interceptors have passed the message to gRPC, even if they then
+	// fail.
+	forwarded bool
 }
 
 // maxEarlyInputs bounds serverStream.early. A client sends the opening message, or resends the few
@@ -773,6 +776,7 @@ func (c *serverStream) send(ctx context.Context, o *executor.Output) (err error)
 	c.offered.Store(true)
 	err = c.chain.SendMsg(reply)
 	dropped := c.offered.Swap(false)
+	out.forwarded = !dropped
 	if c.added.Load() {
 		return errResponseAdded
 	}

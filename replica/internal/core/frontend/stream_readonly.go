@@ -233,12 +233,13 @@ func (r *readOnlyStream) SendMsg(v any) error {
 	}
 	o := executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Message: message,
 		Progress: c.reported}
-	if err := c.send(r.ctx, &o); err != nil {
-		return err
+	err = c.send(r.ctx, &o)
+	if err == nil || c.out.forwarded { // the client would discard another output with this number
+		c.sent++
+		c.queue.recordResponse(o.Number, o.WindowCost())
 	}
-	c.sent++
-	c.queue.recordResponse(o.Number, o.WindowCost())
-	return nil
+	c.out = streamOutput{} // an idle stream must not retain its last message
+	return err
 }
 
 // RecvMsg implements grpc.ServerStream.
