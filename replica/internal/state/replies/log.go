@@ -21,10 +21,16 @@ type Log struct {
 
 	mu       sync.Mutex // guards the fields below
 	sessions map[orderstate.Session]*sessionReplies
-	waiting  map[orderstate.MessageID]chan struct{}
+	waiting  map[orderstate.MessageID]*waiters
 	expired  expiredSessions
 	freed    chan struct{} // closed when replies are dropped; nil if there are no waiters
 	closed   bool
+}
+
+// waiters stands for the calls of Await that wait for one reply.
+type waiters struct {
+	logged chan struct{} // closed when the reply is logged or the log is closed
+	count  int           // guarded by Log.mu
 }
 
 // sessionReplies is one session's part of the reply log.
@@ -56,7 +62,7 @@ func (c *completedSet) has(q orderstate.SeqNum) bool {
 // NewLog returns an empty log that charges each reply to its caller.
 func NewLog(ledger *admission.Ledger) *Log {
 	return &Log{ledger: ledger, sessions: map[orderstate.Session]*sessionReplies{},
-		waiting: map[orderstate.MessageID]chan struct{}{}}
+		waiting: map[orderstate.MessageID]*waiters{}}
 }
 
 // Put logs the reply to id, and removes the replies up to the client's low-water mark answeredUpTo.
@@ -82,7 +88,7 @@ func (l *Log) Put(id orderstate.MessageID, principal string, answeredUpTo orders
 		l.expired.setOutcome(id, r)
 	}
 	if w, ok := l.waiting[id]; ok && (r == nil || !r.parked) {
-		close(w)
+		close(w.logged)
 		delete(l.waiting, id)
 	}
 }
@@ -287,20 +293,32 @@ func (l *Log) compact(s *sessionReplies, upTo orderstate.SeqNum) {
 
 // Await waits for the reply to id. It returns nil if ctx is done or the log is closed first.
 func (l *Log) Await(ctx context.Context, id orderstate.MessageID, executed bool) *Reply {
-	reply, logged := l.get(id, executed)
-	if logged != nil {
+	reply, w := l.get(id, executed)
+	if w != nil {
 		select {
-		case <-logged:
+		case <-w.logged:
 			reply, _ = l.get(id, true)
 		case <-ctx.Done():
+			l.stopWaiting(id, w)
 		}
 	}
 	return reply
 }
 
-// get returns the reply to id, or a channel that is closed when it is logged. If executed is set, a
-// missing reply yields a tombstone. A closed log returns nil, nil.
-func (l *Log) get(id orderstate.MessageID, executed bool) (*Reply, <-chan struct{}) {
+// stopWaiting removes one waiter from w. The last one removes the entry, because no Put follows if
+// the reply has already been logged and dropped.
+func (l *Log) stopWaiting(id orderstate.MessageID, w *waiters) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	w.count--
+	if w.count == 0 && l.waiting[id] == w {
+		delete(l.waiting, id)
+	}
+}
+
+// get returns the reply to id, or adds the caller to its waiters. If executed is set, a missing
+// reply yields a tombstone. A closed log returns nil, nil.
+func (l *Log) get(id orderstate.MessageID, executed bool) (*Reply, *waiters) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
@@ -318,9 +336,10 @@ func (l *Log) get(id orderstate.MessageID, executed bool) (*Reply, <-chan struct
 	}
 	w, ok := l.waiting[id]
 	if !ok {
-		w = make(chan struct{})
+		w = &waiters{logged: make(chan struct{})}
 		l.waiting[id] = w
 	}
+	w.count++
 	return nil, w
 }
 
@@ -331,7 +350,7 @@ func (l *Log) Close() {
 	l.closed = true
 	l.notifyFreed()
 	for id, w := range l.waiting {
-		close(w)
+		close(w.logged)
 		delete(l.waiting, id)
 	}
 }

@@ -1,7 +1,9 @@
 package replies
 
 import (
+	"context"
 	"testing"
+	"testing/synctest"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
@@ -109,4 +111,32 @@ func TestSessionWithoutRepliesIsNotOverQuota(t *testing.T) {
 	if ada := l.ledger.AccountOf("ada", 0, nil); !l.OverQuota(1, ada) || l.OverQuota(2, ada) {
 		t.Error("want only the session with an unacknowledged reply to wait")
 	}
+}
+
+// A late duplicate may wait for a reply that has already been dropped, and that no Put will follow.
+func TestCanceledWaiterLeavesNoEntry(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := NewLog(admission.NewLedger(budget.New(1 << 20)))
+		l.Open(1, orderstate.Nonce{1})
+		canceled, cancel := context.WithCancel(t.Context())
+		cancel()
+		dropped := orderstate.MessageID{Session: 1, SeqNum: 1}
+		l.Put(dropped, "ada", 0, &Reply{OrderNum: 2})
+		l.Discard(1, 1, nil)
+		l.Await(canceled, dropped, false)
+		if len(l.waiting) > 0 {
+			t.Errorf("the log has %d entries for waiters, want 0", len(l.waiting))
+		}
+
+		running := orderstate.MessageID{Session: 1, SeqNum: 2}
+		got := make(chan *Reply)
+		go func() { got <- l.Await(t.Context(), running, false) }()
+		synctest.Wait()
+		l.Await(canceled, running, false)
+		l.Put(running, "ada", 0, &Reply{OrderNum: 3})
+		if r := <-got; r == nil || r.OrderNum != 3 {
+			t.Errorf("the remaining waiter got %+v, want the reply with order number 3", r)
+		}
+	})
 }
