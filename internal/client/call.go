@@ -167,7 +167,7 @@ type (
 
 // prepared is a call attempt that is ready to send, as its own RPC or on the session's stream.
 type prepared struct {
-	carrier carrier // nil if there is no primary or the session has ended
+	carrier carrier // nil if the session has ended or maySendToPrimary is false
 
 	// Set for rpc only.
 	ctx     context.Context
@@ -183,11 +183,15 @@ func (c *call) prepare(p *prepared, first bool) {
 	case first && c.canMultiplex(l):
 		p.carrier = mux{}
 		c.prepareMux(l)
-	case c.session.endErr == nil && !cl.primary.IsZero():
+	case c.session.endErr != nil || cl.primary.IsZero():
+		p.carrier = nil
+	case cl.maySendToPrimary():
 		p.carrier = rpc{}
 		c.prepareRPC(p)
 	default:
 		p.carrier = nil
+		c.attempt.refused = false // the call must back off
+		cl.expectAnswer()         // so that an unreachable primary is still reported
 	}
 }
 

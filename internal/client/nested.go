@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"slices"
 
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
@@ -44,6 +45,13 @@ func (cl *Client) Open(ctx context.Context) (at Session, err error) {
 			return at, err
 		}
 	}
+}
+
+// maySendToPrimary reports whether a primary is known and attempts may go to it. A calling group's
+// client must first have received that replica's Welcome. Until then, the replica may reject the
+// calls that the group's former primary has settled (the settlement rule).
+func (cl *Client) maySendToPrimary() bool {
+	return !cl.primary.IsZero() && (cl.callerEpoch == 0 || slices.ContainsFunc(cl.links, (*Link).isPrimary))
 }
 
 // HasSession reports whether at is still the client's current session.

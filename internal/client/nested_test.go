@@ -2,6 +2,7 @@ package client
 
 import (
 	"errors"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 
@@ -94,6 +95,49 @@ func TestNestedCallsEnterInTicketOrder(t *testing.T) {
 			if h := <-sent; h.SeqNum-h.Outstanding != 3 {
 				t.Errorf("call %d has the low-water mark %d, want 3", h.SeqNum, h.SeqNum-h.Outstanding)
 			}
+		}
+	})
+}
+
+// The callee's primary rejects the calls that the calling group's former primary has settled, until
+// the stream of the new one has attached to it.
+func TestInheritedCallWaitsForWelcomeOfCalleePrimary(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		at := Session{Group: 1, Number: 1, Token: 1, Nonce: orderstate.Nonce{1}}
+		cl := NewGroupClient(t.Context(), logs.New(nil), clock.System(), nil, 2, at)
+		cl.group.guard = storeguard.New(nil)
+		links := map[string]*Link{}
+		addresses := map[string]Address{"a": {Name: "a", Addr: "a:1"}, "b": {Name: "b", Addr: "b:1"}}
+		for _, l := range cl.UpdateLinks(addresses) {
+			links[l.Name] = l
+		}
+		welcome := func(replica string) {
+			links[replica].Begin(func() {})
+			if err := links[replica].Receive(&pb.AttachResponse{Welcome: &pb.Welcome{Protocol: wire.Protocol,
+				Session: 1, Token: 1, Group: 1, Replica: replica, Incarnation: 1, Level: pb.Level_LEVEL_STABLE,
+				Primary:    &pb.NewEpoch{Epoch: 10, Primary: "a", Incarnation: 1},
+				EpochStart: &pb.EpochStart{Epoch: 10, FirstOrderNum: 1}}}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		welcome("b")
+		var attempts atomic.Int32
+		go func() {
+			_ = cl.Call(t.Context(), &Request{Method: "/a/b", SeqNum: 2, Session: at, MaybeExecuted: true},
+				attemptFunc(func(string, wire.Header) AttemptResult {
+					attempts.Add(1)
+					return AttemptResult{Err: errors.New("broken"), Sent: true}
+				}))
+		}()
+		synctest.Wait()
+		if attempts.Load() > 0 {
+			t.Fatal("the call was sent after only a backup's Welcome")
+		}
+		welcome("a")
+		synctest.Wait()
+		if attempts.Load() == 0 {
+			t.Error("the call was not sent after the primary's Welcome")
 		}
 	})
 }

@@ -130,7 +130,7 @@ func (c *call) mayRetry() (v verdict, after <-chan struct{}) {
 		c.reply = reply{err: errNotResumable(c.Method)}
 		return verdictUnknown, nil
 	}
-	if !cl.primary.IsZero() && s.order.Epoch() != c.attempt.epoch {
+	if cl.maySendToPrimary() && s.order.Epoch() != c.attempt.epoch {
 		return verdictRetry, nil
 	}
 	return verdictRetry, cl.changed

@@ -24,6 +24,9 @@ func (cs *ClientStream) beginSettlement(p *orderstate.Primary, calls *pb.Complet
 	if calls == nil || info == nil || cs.settlement.calls != nil {
 		return
 	}
+	if cs.callerEpoch < info.callerEpoch { // the calling group's new primary may resend these calls
+		return
+	}
 	info.settled = calls
 	cs.settlement = settlement{calls: calls, last: p.Last()}
 }
