@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -326,12 +327,12 @@ func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 						grpc.UnaryHandler) (any, error) {
 						return nil, away
 					}),
-					grpc.StreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo,
-						handler grpc.StreamHandler) error {
-						if strings.HasPrefix(info.FullMethod, "/test.Script/") {
-							return away
+					// The error of a stream interceptor would reach the caller, as in plain gRPC.
+					grpc.InTapHandle(func(ctx context.Context, info *tap.Info) (context.Context, error) {
+						if info.FullMethodName == "/test.Script/Both" {
+							return nil, away
 						}
-						return handler(srv, ss)
+						return ctx, nil
 					})))
 			conn := c.Dial("client")
 			for name, calls := range map[string]func() error{

@@ -3,6 +3,7 @@ package wire
 import (
 	"maps"
 	"slices"
+	"strings"
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -90,4 +91,15 @@ func UnmarshalMetadata(b []byte) (metadata.MD, error) {
 		return nil, err
 	}
 	return MetadataFromProto(m.GetEntries()), nil
+}
+
+// IsDroppedKey reports whether key belongs to the protocol, or is one that gRPC omits from the
+// metadata of a response.
+func IsDroppedKey(key string) bool {
+	switch key {
+	case "content-type", "user-agent", "te", "grpc-message-type", "grpc-encoding", "grpc-message", "grpc-status",
+		"grpc-timeout", HeaderKey:
+		return true
+	}
+	return strings.HasPrefix(key, ":")
 }

@@ -93,32 +93,21 @@ func (m *Method) attempt(tx *tables.Tx, reply *replies.Reply) waiters.Attempt {
 	return a
 }
 
-// userMetadata returns md without the reserved keys.
+// userMetadata returns md without the key that the protocol reserves.
 func userMetadata(md metadata.MD) metadata.MD {
-	for key := range md {
-		if isReservedKey(key) {
-			md = md.Copy() // the handler's goroutines may read it
-			maps.DeleteFunc(md, func(key string, _ []string) bool { return isReservedKey(key) })
-			break
-		}
+	if _, ok := md[wire.HeaderKey]; ok {
+		md = md.Copy() // the handler's goroutines may read it
+		delete(md, wire.HeaderKey)
 	}
 	return md
 }
 
-// isReservedKey reports whether key belongs to the protocol, or is one that gRPC omits from the
-// metadata of a response.
-func isReservedKey(key string) bool {
-	switch key {
-	case wire.HeaderKey, "content-type", "user-agent", "te", "grpc-encoding", "grpc-message", "grpc-message-type",
-		"grpc-status", "grpc-timeout":
-		return true
-	}
-	return false
-}
-
-// HeaderBytes encodes header metadata as the payload of a stream's header message.
+// HeaderBytes encodes header metadata as the payload of a stream's header message. gRPC does not
+// see that header, so this function omits the keys that gRPC would.
 func HeaderBytes(header metadata.MD) []byte {
-	b, _ := wire.MarshalMetadata(userMetadata(header)) // validated by SetHeader
+	header = header.Copy()
+	maps.DeleteFunc(header, func(key string, _ []string) bool { return wire.IsDroppedKey(key) })
+	b, _ := wire.MarshalMetadata(header) // validated by SetHeader
 	return b
 }
 

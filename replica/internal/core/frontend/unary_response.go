@@ -158,7 +158,7 @@ const maxClientHeaderSize = 16 << 20
 func deliverableFields(md metadata.MD) (metadata.MD, error) {
 	var fields metadata.MD
 	for key, values := range md {
-		if len(values) == 0 || isDroppedKey(key) {
+		if len(values) == 0 || wire.IsDroppedKey(key) {
 			continue
 		}
 		valid := key != "" && !strings.ContainsFunc(key, isInvalidInKey)
@@ -174,15 +174,6 @@ func deliverableFields(md metadata.MD) (metadata.MD, error) {
 		return nil, status.Errorf(codes.Internal, "understudy: invalid response metadata: %d bytes", size)
 	}
 	return fields, nil
-}
-
-func isDroppedKey(key string) bool {
-	switch key {
-	case "content-type", "user-agent", "te", "grpc-message-type", "grpc-encoding", "grpc-message", "grpc-status",
-		"grpc-timeout", wire.HeaderKey:
-		return true
-	}
-	return strings.HasPrefix(key, ":")
 }
 
 func isInvalidInKey(r rune) bool {
