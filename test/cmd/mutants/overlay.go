@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -108,27 +109,48 @@ func checkPatches(words string, trace bool) (missed int, err error) {
 	return missed, nil
 }
 
+// testFlags has additional flags for the tests of some packages.
+var testFlags = map[string][]string{}
+
+// passed has the tests that have passed without a mutant. Several patches may share a test.
+var passed = map[[2]string]bool{}
+
+// failedSeed matches the report of a suite that generates its cases.
+var failedSeed = regexp.MustCompile(`(?m)^seed \d+`)
+
 // isCaught reports whether the test, whose binary is in dir, fails only while p is active.
 func (p patch) isCaught(dir string, trace bool) bool {
-	run := func(rule string) ([]byte, error) {
-		c := exec.Command(filepath.Join(dir, filepath.Base(p.pkg)+".test"), "-test.timeout=1m", "-test.run="+p.test)
-		c.Dir = filepath.Join(root, p.pkg) // for its testdata
-		c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
-		return c.CombinedOutput()
-	}
-	what := "fails"
-	out, err := run("")
-	if err != nil {
-		what = "FAILS WITHOUT THE MUTANT"
-	} else {
-		out, _ = run(p.rule)
-		if !strings.Contains(string(out), "--- FAIL: ") {
-			what = "NOT CAUGHT"
-		}
-	}
-	fmt.Printf("%-80s %s %s\n", p.rule, p.test, what)
-	if trace || what != "fails" {
+	caught, verdict, out := p.check(dir)
+	fmt.Printf("%-80s %s %s\n", p.rule, p.test, verdict)
+	if trace || !caught {
 		fmt.Printf("%.1000s\n", out)
 	}
-	return what == "fails"
+	return caught
+}
+
+func (p patch) check(dir string) (caught bool, verdict string, out []byte) {
+	test := [2]string{p.pkg, p.test}
+	if !passed[test] {
+		if out, err := p.run(dir, ""); err != nil {
+			return false, "FAILS WITHOUT THE MUTANT", out
+		}
+		passed[test] = true
+	}
+	out, _ = p.run(dir, p.rule)
+	if !strings.Contains(string(out), "--- FAIL: ") {
+		return false, "NOT CAUGHT", out
+	}
+	if seed := failedSeed.Find(out); seed != nil {
+		return true, "fails at " + string(seed), out
+	}
+	return true, "fails", out
+}
+
+// run runs p's test while the given rule, if any, is disabled.
+func (p patch) run(dir, rule string) ([]byte, error) {
+	c := exec.Command(filepath.Join(dir, filepath.Base(p.pkg)+".test"), "-test.timeout=3m", "-test.run="+p.test)
+	c.Args = append(c.Args, testFlags[p.pkg]...)
+	c.Dir = filepath.Join(root, p.pkg) // for its testdata
+	c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
+	return c.CombinedOutput()
 }
