@@ -6,6 +6,12 @@
 // peer (backup_join.go) or its journal (recovery.go) and replicates from the primary (backup.go).
 // If the primary fails, it may campaign (backup_campaign.go), take over (takeover.go) and serve as
 // the primary (primary.go, primary_lease.go) until it is deposed.
+//
+// A file's prefix names the role that it serves: backup_, primary_, recovery_ (what a replica or an
+// operator does after a loss), checkpoint_, peer_ (requests between replicas) and store_.
+//
+// The protocol state is under the member's mutex. The mutexes of this package each guard only the
+// fields of one type, such as the current incarnation of a [Node].
 package node
 
 import (

@@ -5,6 +5,14 @@
 // An [App] holds the service's methods and state for the lifetime of the process. A [Machine] holds
 // the execution state of one incarnation: open turns, replies and streams.
 //
+// # Files
+//
+//	turn_        locking, running and replaying one entry
+//	stream_      the handlers of streaming calls
+//	effect_      side effects and nested calls
+//	checkpoint_  saving and restoring the state
+//	verify_      the digests with which replicas compare their outputs
+//
 // # Turns and steps
 //
 // A [Turn] executes one request, timer or control entry, and holds its keys throughout. The primary

@@ -2,6 +2,13 @@
 // which arrive as RPCs (unary_rpc.go) or multiplexed (unary_mux.go) on a client's session stream
 // (session.go), and streaming calls (stream.go, stream_readonly.go). It passes the calls of stock
 // clients (stock.go) to the primary (forwarded.go). Package member makes all protocol decisions.
+//
+// A file's prefix names the kind of call that it serves: unary_, stream_ and stock_. A unary call
+// passes through call.process, which admits it, and through the user's interceptors to call.turn,
+// which has it ordered and executed. call.respond sends the result.
+//
+// The mutexes of this package each guard only the fields of one type. A stream also has a send
+// lock, which keeps its outputs in sequence.
 package frontend
 
 import (

@@ -14,6 +14,28 @@
 //
 // The packages under task add entries of their own through the methods in primary_propose.go.
 //
+// # Files
+//
+// A file's prefix names the role that it serves. The other files are common to all roles.
+//
+//	client_      sessions and their calls, on any replica
+//	primary_     replication to the backups, their eviction, the lease and handovers
+//	backup_      receiving and executing the log, catching up, and suspecting the primary
+//	takeover_    collecting the log for a new epoch
+//	recovery_    starting from a journal
+//	checkpoint_  capturing the state
+//	journal_     writing the log to disk
+//	store_       what the replica knows of the group's record
+//
+// # A call
+//
+// [Member.Admit] tells a new request from a repeated one, and [Request.TakeTurn] locks its keys and
+// orders it (client_request.go). The entry travels to the backups (primary_backups.go), which log
+// and execute it (backup_upstream.go, backup_replay.go). [Request.Reply] holds the reply until the
+// call's level allows it to be sent (client_reply.go).
+//
+// # The lock
+//
 // Code that modifies the state describes the change to Member.notify, which wakes the waiters.
 //
 // The mutex, mu, is never held during a network send, a handler or a store request. The executor's
