@@ -323,13 +323,9 @@ func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 			c := newReflected(t, 3, registerScript,
 				understudytest.ClientOptions(transport.WithServiceConfig(config)),
 				understudytest.ServerOptions(
-					grpc.UnaryInterceptor(func(context.Context, any, *grpc.UnaryServerInfo,
-						grpc.UnaryHandler) (any, error) {
-						return nil, away
-					}),
-					// The error of a stream interceptor would reach the caller, as in plain gRPC.
+					// The error of an interceptor would reach the caller, as in plain gRPC.
 					grpc.InTapHandle(func(ctx context.Context, info *tap.Info) (context.Context, error) {
-						if info.FullMethodName == "/test.Script/Both" {
+						if strings.HasPrefix(info.FullMethodName, "/test.Script/") {
 							return nil, away
 						}
 						return ctx, nil

@@ -319,7 +319,7 @@ func (g *generator) drawCallOptions(i int) {
 	maybe(20, func(c *Call) { c.Metadata = pick(g, 1, 10, 10, 1*KiB, 8*KiB) })
 	maybe(12, func(c *Call) { c.Compress = isCheap })
 	maybe(50, func(c *Call) { c.Repetitive = c.Compress || s.has("compress") })
-	maybe(20, func(c *Call) { c.BadToken = s.has("auth") || s.has("ratelimit") })
+	maybe(20, func(c *Call) { c.BadToken = s.has("auth") || s.has("ratelimit") || s.has("maintenance") })
 	maybe(30, func(c *Call) {
 		c.Invalid = s.has("validator") || s.has("protovalidate") || s.ClientInterceptor == "validator"
 	})

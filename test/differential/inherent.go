@@ -45,8 +45,7 @@ var (
 	}
 	attempts = Difference{
 		"After a failover, server interceptors see a call again. " +
-			"Client interceptors after Understudy's see attempts, which never run a write twice. " +
-			"`Unavailable` from a unary server interceptor before Understudy's causes another attempt.",
+			"Client interceptors after Understudy's see attempts, which never run a write twice.",
 		"Each attempt is an RPC.",
 	}
 	restart = Difference{

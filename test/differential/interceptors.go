@@ -81,6 +81,14 @@ var serverInterceptors = map[string]func() serverInterceptor{
 			return grpc.SetTrailer(ctx, md)
 		})
 	},
+	"maintenance": func() serverInterceptor {
+		return before(func(ctx context.Context) error {
+			if _, err := authenticate(ctx); err != nil {
+				return status.Error(codes.Unavailable, scriptPrefix+"try again later")
+			}
+			return nil
+		})
+	},
 	"compress": func() serverInterceptor {
 		return before(func(ctx context.Context) error { return grpc.SetSendCompressor(ctx, gzip.Name) })
 	},

@@ -108,7 +108,7 @@ type Call struct {
 	Cancel   time.Duration `json:",omitempty"` // after the start; 0 for never
 
 	Metadata   int  `json:",omitempty"` // the size of a replicated metadata value; 0 for none
-	BadToken   bool `json:",omitempty"` // makes the interceptors "auth" and "ratelimit" reject
+	BadToken   bool `json:",omitempty"` // makes interceptors such as "auth" reject the call
 	Compress   bool `json:",omitempty"`
 	Repetitive bool `json:",omitempty"` // the padding of messages compresses well
 	MaxRecv    int  `json:",omitempty"` // grpc.MaxCallRecvMsgSize; 0 for the default

@@ -76,6 +76,8 @@ const (
 	metadataSet             // the interceptors have the handler's header and trailer
 	expands                 // the decoded request must be charged; see Server.expansion
 	compared                // the request has passed isUnchanged, and now the handler may change it
+	reached                 // the chain has reached interceptUnary at least once
+	rejected                // the chain has returned a rejection, so it must not reach interceptUnary any more
 )
 
 // setFlag sets a bit of c.flags, and reports whether it was clear.
@@ -109,11 +111,27 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if !s.onlyInterceptor.Load() {
 		c.setFlag(intercepted)
 	}
+	var value any
 	size, tooLarge := s.expansion(c.invocation.Method, message)
 	if tooLarge != nil || size > 0 && c.carrier.size(ctx, size) > 0 { // a local call is charged already
-		return c.serveExpanding(ctx, s.member.Load(), size, tooLarge)
+		value, err = c.serveExpanding(ctx, s.member.Load(), size, tooLarge)
+	} else {
+		value, err = c.invocation.Method.Invoke(ctx, message, runChain)
 	}
-	return c.invocation.Method.Invoke(ctx, message, runChain)
+	if err != nil && c.isRejectedEarly(err) {
+		return s.serveAttempt(ctx, c, c.invocation.Req, func(context.Context, any) (any, error) { return nil, err })
+	}
+	return value, err
+}
+
+// isRejectedEarly reports whether an interceptor before ours, such as a rate limiter, has failed
+// the attempt with a code that promises no effect. The client trusts such a code only beside our
+// trailer, so the attempt must end as if a later interceptor had rejected it.
+func (c *call) isRejectedEarly(err error) bool {
+	if code := status.Code(err); code != codes.Unavailable && code != codes.ResourceExhausted {
+		return false
+	}
+	return c.invocation.Req != nil && c.flags.Or(rejected)&reached == 0
 }
 
 // serveExpanding charges a request's expansion while it is being decoded, which precedes admission.
@@ -182,10 +200,19 @@ func (s *Server) interceptUnary(
 	if c == nil {
 		return nil, status.Error(codes.Internal, "understudy: the service was not registered through Replica.Registrar")
 	}
-	if !c.setFlag(entered) { // admitting the request again would make it wait for itself
+	before := c.flags.Or(entered | reached)
+	if before&entered != 0 { // admitting the request again would make it wait for itself
 		return nil, errInstalledTwice
 	}
 	defer c.flags.And(^uint32(entered)) // an earlier interceptor may retry
+	if before&rejected != 0 {           // an earlier interceptor has returned, but still calls its handler
+		return nil, status.FromContextError(context.Canceled).Err()
+	}
+	return s.serveAttempt(ctx, c, req, next)
+}
+
+// serveAttempt admits an attempt, passes it to next, and responds.
+func (s *Server) serveAttempt(ctx context.Context, c *call, req any, next grpc.UnaryHandler) (any, error) {
 	if err := c.readHeader(ctx); err != nil {
 		return nil, err
 	}
