@@ -150,11 +150,6 @@ func (c *stockStream) receive(v any) (err error) {
 	return executor.Unmarshal(raw.Bytes, protocodec.MessageOf(v))
 }
 
-// chargeSend charges a message that is being passed on, until the result is called.
-func (c *stockStream) chargeSend(message any) (release func()) {
-	return c.charge(stockCopies * sendSize(proto.Size(protocodec.MessageOf(message))))
-}
-
 // charge charges size bytes to the caller until the result is called.
 func (c *stockStream) charge(size int) (release func()) {
 	c.held.Add(int64(size))
@@ -170,7 +165,7 @@ func (c *stockStream) charge(size int) (release func()) {
 
 // SendMsg implements grpc.ServerStream.
 func (c *stockStream) SendMsg(v any) error {
-	defer c.chargeSend(v)()
+	defer c.charge(stockCopies * sendSize(proto.Size(protocodec.MessageOf(v))))()
 	return c.ServerStream.SendMsg(v)
 }
 
@@ -235,12 +230,17 @@ func (c *stockStream) copyReplies(primary grpc.ClientStream) error {
 
 // copyRequests sends the client's messages to the primary.
 func (c *stockStream) copyRequests(primary grpc.ClientStream) error {
+	// The first send waits for the stream to open, and nothing is queued before it. Charging it like
+	// a blocked send would reject a burst of a few hundred streams.
+	sent := 0
 	for {
 		request := c.method.NewRequest()
 		if err := c.RecvMsg(request); err != nil {
 			return err
 		}
-		release := c.chargeSend(request)
+		size := proto.Size(protocodec.MessageOf(request))
+		sent += wire.WindowCost(size)
+		release := c.charge(stockCopies * min(sent, sendSize(size)))
 		err := primary.SendMsg(request)
 		release()
 		if err != nil {
