@@ -111,7 +111,7 @@ func copyEverywhere(t *testing.T, conn *grpc.ClientConn, round int) {
 }
 
 // A release that lacks a field copies the client's bytes, and one that has it encodes it again.
-func TestSchemaStockClientsEncodingQuarantinesNobody(t *testing.T) {
+func TestSchemaStockClientsEncodingCausesNoQuarantine(t *testing.T) {
 	t.Parallel()
 	for _, change := range []string{"add", "remove"} {
 		t.Run(change, func(t *testing.T) {
