@@ -325,7 +325,7 @@ func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 				understudytest.ServerOptions(
 					// The error of an interceptor would reach the caller, as in plain gRPC.
 					grpc.InTapHandle(func(ctx context.Context, info *tap.Info) (context.Context, error) {
-						if strings.HasPrefix(info.FullMethodName, "/test.Script/") {
+						if info.FullMethodName == write || strings.HasPrefix(info.FullMethodName, "/test.Script/") {
 							return nil, away
 						}
 						return ctx, nil

@@ -110,11 +110,12 @@ func TestRetryAfterInterceptorRejection(t *testing.T) {
 		{"after, inside", codes.Unavailable, false, inside, codes.OK, 1},
 		{"after, none", codes.Unavailable, false, none, codes.Unavailable, 1},
 		{"after, none, exhausted", codes.ResourceExhausted, false, none, codes.ResourceExhausted, 1},
-		// If an interceptor before Understudy's rejects the call, the client cannot determine the
-		// outcome and retries with the same sequence number.
-		{"before, outside", codes.Unavailable, true, outside, codes.OK, 1},
+		// The same holds for an interceptor before Understudy's.
+		{"before, outside", codes.Unavailable, true, outside, codes.OK, 3},
+		{"before, outside, exhausted", codes.ResourceExhausted, true, outside, codes.OK, 3},
 		{"before, inside", codes.Unavailable, true, inside, codes.OK, 1},
-		{"before, none", codes.Unavailable, true, none, codes.OK, 1},
+		{"before, none", codes.Unavailable, true, none, codes.Unavailable, 1},
+		{"before, none, exhausted", codes.ResourceExhausted, true, none, codes.ResourceExhausted, 1},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()

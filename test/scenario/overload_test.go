@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/typepb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
@@ -427,12 +428,11 @@ func TestCallResentByGRPCIsNotReportedAsShed(t *testing.T) {
 	policy := transport.WithServiceConfig(`{"methodConfig": [{"name": [{}], "retryPolicy": {"maxAttempts": 2,
 		"initialBackoff": "0.001s", "maxBackoff": "0.001s", "backoffMultiplier": 1,
 		"retryableStatusCodes": ["UNAVAILABLE", "RESOURCE_EXHAUSTED"]}}]}`)
-	failFirst := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-		md, _ := metadata.FromIncomingContext(ctx)
-		if md["fail"] != nil && md["grpc-previous-rpc-attempts"] == nil {
+	failFirst := func(ctx context.Context, info *tap.Info) (context.Context, error) {
+		if info.Header["fail"] != nil && info.Header["grpc-previous-rpc-attempts"] == nil {
 			return nil, status.Error(codes.Unavailable, "the proxy has lost its connection")
 		}
-		return next(ctx, req)
+		return ctx, nil
 	}
 	withChoreClients(t, []transport.Option{policy}, func(g *choreGroup) {
 		noisy := g.caller("ada", false, time.Minute)
@@ -445,7 +445,7 @@ func TestCallResentByGRPCIsNotReportedAsShed(t *testing.T) {
 		if noisy.outcomes[codes.ResourceExhausted] == 0 {
 			g.t.Errorf("got %v, want calls whose RPCs were all shed to fail", noisy.outcomes)
 		}
-	}, understudytest.ServerOptions(grpc.UnaryInterceptor(failFirst)))
+	}, understudytest.ServerOptions(grpc.InTapHandle(failFirst)))
 }
 
 func TestShedStreamsAndNestedCallsHaveNoEffect(t *testing.T) {

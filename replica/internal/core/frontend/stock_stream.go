@@ -230,8 +230,8 @@ func (c *stockStream) copyReplies(primary grpc.ClientStream) error {
 
 // copyRequests sends the client's messages to the primary.
 func (c *stockStream) copyRequests(primary grpc.ClientStream) error {
-	// The first send waits for the stream to open, and nothing is queued before it. Charging it like
-	// a blocked send would reject a burst of a few hundred streams.
+	// The first send waits for the stream to open, and nothing is queued before it. Charging it
+	// like a blocked send would reject a burst of a few hundred streams.
 	sent := 0
 	for {
 		request := c.method.NewRequest()
