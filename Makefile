@@ -127,7 +127,8 @@ test-differential: ## compare SCRIPTS (20000) new random calls with plain gRPC (
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
 	go -C test/differential test -c -o "$$dir/differential.test" .; \
 	first=$(or $(FIRST),$$(date +%s)000000); echo "first seed: $$first"; \
-	"$$dir/differential.test" -test.timeout 0 -test.run '^TestScripts$$' -first $$first -scripts $(or $(SCRIPTS),20000)
+	"$$dir/differential.test" -test.timeout 0 -test.run '^TestScripts$$' -first $$first -scripts $(or $(SCRIPTS),20000) \
+		$(DIFFERENTIALFLAGS)
 
 .PHONY: test-timers
 test-timers: ## fire a million timers across a failover, and again after a drain (minutes)

@@ -7,6 +7,7 @@ import (
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
@@ -96,12 +97,11 @@ func (r *request) unpack(err error) (end error) {
 			*o.TrailerAddr = trailerOf(a)
 		}
 	}
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case len(a.GetMessage()) > maxSize:
-		return statusReplyTooLarge(
-			fmt.Sprintf("grpc: received message larger than max (%d vs. %d)", len(a.GetMessage()), maxSize))
+	}
+	if size := receivedSize(a, maxSize); size > maxSize {
+		return statusReplyTooLarge(fmt.Sprintf("grpc: received message larger than max (%d vs. %d)", size, maxSize))
 	}
 	m := messageOf(r.response)
 	if m == nil {
@@ -111,6 +111,16 @@ func (r *request) unpack(err error) (end error) {
 		return statusUnmarshal(err)
 	}
 	return nil
+}
+
+// receivedSize returns the size of a reply's message that gRPC would compare with limit. gRPC
+// checks a compressed message both before and after it decompresses it.
+func receivedSize(r *pb.Reply, limit int) int {
+	size := len(r.GetMessage())
+	if names := wire.MetadataFromProto(r.GetTrailer())[wire.CompressorKey]; len(names) > 0 && size <= limit {
+		size = wire.TransmittedSize(r.GetMessage(), encoding.GetCompressor(names[0]), limit)
+	}
+	return size
 }
 
 // isTrailersOnly reports whether gRPC would send a reply without a header.
@@ -127,6 +137,7 @@ func headerOf(r *pb.Reply) metadata.MD {
 // trailerOf returns the trailer that gRPC's client would report for a reply.
 func trailerOf(r *pb.Reply) metadata.MD {
 	md := wire.MetadataFromProto(r.GetTrailer())
+	delete(md, wire.CompressorKey)
 	if len(r.GetStatus()) > 0 {
 		var st spb.Status
 		if proto.Unmarshal(r.GetStatus(), &st) == nil && len(st.GetDetails()) > 0 {

@@ -48,7 +48,7 @@ const (
 	// wait for the handler's header.
 	FinalHeaderKey = "understudy-final-header"
 	// CompressorKey names the compressor of the responses, if any. The client needs it to apply its
-	// receive limit, and gRPC does not reveal it.
+	// receive limit, and gRPC does not reveal it. A multiplexed reply has it in its trailer.
 	CompressorKey = "understudy-compressor"
 )
 

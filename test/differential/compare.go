@@ -146,6 +146,9 @@ func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
 		return restart, wasOpenAtKill && call.Class == ReadOnly && cannotResume
 	case codes.ResourceExhausted:
 		return overload, s.isOverload() || s.isQueue()
+	case codes.Internal, codes.Unknown: // an entry replica reports the latter
+		wasDiscarded := strings.Contains(got.err.Error(), "the group discarded the reply")
+		return unstoredReply, wasDiscarded && wasOpenAtKill && s.isOverload()
 	case codes.DeadlineExceeded, codes.Canceled:
 		return overload, s.mayExpireWaiting(call)
 	}

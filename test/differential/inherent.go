@@ -16,7 +16,7 @@ type Difference struct {
 // suite either excuses such a difference when it compares two runs, or avoids it in its scripts.
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
-	defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
+	unstoredReply, defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
 }
 
 var (
@@ -60,6 +60,11 @@ var (
 	overload = Difference{
 		"Near the memory limit, or if it would finish too late, a call waits or fails with `ResourceExhausted`.",
 		"A load that exhausts one replica would exhaust them all.",
+	}
+	unstoredReply = Difference{
+		"If the primary dies while unread replies exceed their share of memory, " +
+			"some executed calls fail with `Internal`.",
+		"A backup must execute every entry, and cannot keep replies without bound.",
 	}
 	defaultTimeout = Difference{
 		"A unary call without a deadline fails after 30 s.",

@@ -118,19 +118,16 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	} else {
 		value, err = c.invocation.Method.Invoke(ctx, message, runChain)
 	}
-	if err != nil && c.isRejectedEarly(err) {
+	if err != nil && c.isRejectedEarly() {
 		return s.serveAttempt(ctx, c, c.invocation.Req, func(context.Context, any) (any, error) { return nil, err })
 	}
 	return value, err
 }
 
-// isRejectedEarly reports whether an interceptor before ours, such as a rate limiter, has failed
-// the attempt with a code that promises no effect. The client trusts such a code only beside our
-// trailer, so the attempt must end as if a later interceptor had rejected it.
-func (c *call) isRejectedEarly(err error) bool {
-	if code := status.Code(err); code != codes.Unavailable && code != codes.ResourceExhausted {
-		return false
-	}
+// isRejectedEarly reports whether the error of a failed attempt is from an interceptor before ours,
+// such as a rate limiter. Only our trailer tells the client that the call was not executed, so the
+// attempt must end as if a later interceptor had rejected it.
+func (c *call) isRejectedEarly() bool {
 	return c.invocation.Req != nil && c.flags.Or(rejected)&reached == 0
 }
 

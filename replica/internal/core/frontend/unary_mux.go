@@ -399,8 +399,21 @@ func (c *muxCall) reply(value any, err error) {
 	if len(c.mux.server.transport.Stats) > 0 {
 		c.emitEnd(reply, value, err)
 	}
+	if name := c.compressor(); name != "" && err == nil {
+		reply.Trailer = append(reply.Trailer, wire.MetadataToProto(metadata.Pairs(wire.CompressorKey, name))...)
+	}
 	c.mux.unregister(c)
 	c.mux.stream.Reply(c.mux.ctx, member.MuxReply{Request: &c.req, Reply: reply})
+}
+
+// compressor returns the name that an interceptor has given to grpc.SetSendCompressor, or "".
+func (c *muxCall) compressor() string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.compression == nil {
+		return ""
+	}
+	return c.compression.SendCompress()
 }
 
 // checkSize applies the server's grpc.MaxSendMsgSize, which measures a message after compression.
@@ -410,11 +423,8 @@ func (c *muxCall) checkSize(message []byte) error {
 	if size > wire.MaxMessage {
 		return replies.TooLarge(c.method, size, wire.MaxMessage).Err()
 	}
-	c.mu.Lock()
-	compression := c.compression
-	c.mu.Unlock()
-	if compression != nil {
-		size = wire.TransmittedSize(message, encoding.GetCompressor(compression.SendCompress()), limit)
+	if name := c.compressor(); name != "" {
+		size = wire.TransmittedSize(message, encoding.GetCompressor(name), limit)
 	}
 	if size > limit {
 		return replies.TooLarge(c.method, size, limit).Err()
