@@ -6,6 +6,7 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -16,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/protocodec"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -36,6 +38,8 @@ type streamingCall struct {
 	limits     limits
 	compressor encoding.Compressor // nil if the requests are not compressed
 	timeout    *time.Timer         // default timeout; nil if it does not apply
+
+	oversized atomic.Bool // gRPC has rejected a response for its size, so the call has had a header
 
 	request          client.Request
 	to               destination
@@ -387,6 +391,7 @@ func (s *streamingCall) receive(stream grpc.ClientStream, replica string, raw *w
 	if h.BodyFollows {
 		raw.Init(nil)
 		if err := stream.RecvMsg(raw); err != nil {
+			s.oversized.Store(grpcprobe.IsReceiveLimit(status.Convert(err).Message()))
 			return err
 		}
 		raw.Header = h
@@ -677,7 +682,7 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 	isHeader := err == nil && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER
 	if !s.hasHeader() { // ignore the repeated header of a restarted read-only call
 		// gRPC sends no header before the status if it has nothing but the content type.
-		if s.isServed() && (err == nil || s.headerIsFinal || hasUserKeys(s.interceptorHeader)) {
+		if s.isServed() && (err == nil || s.oversized.Load() || s.headerIsFinal || hasUserKeys(s.interceptorHeader)) {
 			s.header = s.interceptorHeader
 		}
 		if isHeader && !s.headerIsFinal {
