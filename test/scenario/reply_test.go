@@ -24,15 +24,20 @@ func TestUnsendableErrorsDontStopJoins(t *testing.T) {
 		c := newReflected(t, 2, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				_, _ = h.ledger.add(ctx, name)
-				if err := grpc.SetHeader(ctx, metadata.MD{"Key\xff": {"x"}}); status.Code(err) != codes.Internal {
-					t.Errorf("SetHeader returned %v, want Internal", err)
-				}
-				if err := grpc.SetTrailer(ctx, metadata.MD{"key": {"a\nb"}}); status.Code(err) != codes.Internal {
-					t.Errorf("SetTrailer returned %v, want Internal", err)
+				switch name { // like gRPC, the library does not validate the metadata of a unary call here
+				case "header":
+					return 0, grpc.SetHeader(ctx, metadata.MD{"Key\xff": {"x"}})
+				case "trailer":
+					return 0, grpc.SetTrailer(ctx, metadata.MD{"key": {"a\nb"}})
 				}
 				return 0, errors.New("no such key: \xff\xfe")
 			}
 		}))
+		for _, name := range []string{"header", "trailer"} { // each session keeps its last reply
+			if _, err := add(t.Context(), c.Dial(name), name); status.Code(err) != codes.Internal {
+				t.Errorf("call with an invalid %s returned %v, want Internal", name, err)
+			}
+		}
 		_, err := add(t.Context(), c.Dial("client"), "x")
 		if status.Convert(err).Message() != "no such key: \uFFFD\uFFFD" {
 			t.Errorf("call returned %v, want the message with invalid bytes replaced", err)
