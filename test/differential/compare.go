@@ -224,7 +224,10 @@ func (c *comparison) compareHandlers(i int) {
 // stream may then have got to any of its steps.
 func (c *comparison) endedAbruptly(i int) bool {
 	call := c.script.Calls[i]
-	return call.Invalid || hasOp(call.Client, Cancel) || slices.ContainsFunc(c.got.outcomes[i], func(o outcome) bool {
+	if call.Invalid || hasOp(call.Client, Cancel) || c.script.mayExceedMaxRecv(call.Request) {
+		return true
+	}
+	return slices.ContainsFunc(c.got.outcomes[i], func(o outcome) bool {
 		return !isFromScript(o.err) && !isInterruption(o.err)
 	})
 }

@@ -99,6 +99,9 @@ func (s Script) isValid() bool {
 	if s.Kill > 0 && s.has("single-use token") { // see attempts
 		return false
 	}
+	if s.Kill > 0 && s.Cold && s.Way == StockPrimary { // simnet may leave a new connection half-open
+		return false
+	}
 	for i, c := range s.Calls {
 		if !s.isDeclarable(c) || s.hasRace(c) || s.dependsOnReadAhead(c) || s.dependsOnRestart(c) {
 			return false
@@ -110,6 +113,9 @@ func (s Script) isValid() bool {
 			return false
 		}
 		if s.ClientInterceptor == "retry" && s.InnerClient && c.Kind.clientStreams() { // it refuses the attempt
+			return false
+		}
+		if s.ClientInterceptor == "validator" && s.InnerClient && c.MaxSend > 0 { // the limit precedes the attempts
 			return false
 		}
 		if c.Result.Panic && !s.has("recovery") {
@@ -145,7 +151,16 @@ func hasOp(steps []Step, op Op) bool {
 func (s Script) hasRace(c Call) bool {
 	concurrent := hasOp(c.Client, Go) || hasOp(c.Handler, Go)
 	sent := usageOf(c.Client).largest
-	return concurrent && (c.MaxSend > 0 || c.Invalid || s.mayExceedMaxRecv(sent))
+	return concurrent && (c.MaxSend > 0 || c.Invalid || s.mayExceedMaxRecv(sent) || sendsAfterClose(c.Client))
+}
+
+func sendsAfterClose(steps []Step) bool {
+	for i, step := range steps {
+		if step.Op == CloseSend && hasOp(steps[i:], Send) || sendsAfterClose(step.Steps) {
+			return true
+		}
+	}
+	return false
 }
 
 // mayExceedMaxRecv allows for the growth of a message in compression.
