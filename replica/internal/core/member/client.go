@@ -91,7 +91,7 @@ type ClientStream struct {
 	settlement   settlement // pending at the primary
 
 	lastOrder  orderstate.OrderNum // highest order number in a reply to this client
-	stableSent orderstate.OrderNum
+	stableSent orderstate.OrderNum // on this stream; an RPC may be canceled before its reply is read
 	seen       orderstate.OrderNum // lastOrder at the previous checkIdle
 	seenAt     time.Duration       // when seen last changed
 

@@ -173,7 +173,6 @@ func (pr *Primary) prepareHeader(
 	scratch = entryPool.Get().(*[]orderstate.OrderInfo)
 	if client != nil {
 		client.lastOrder = max(client.lastOrder, k)
-		client.stableSent = p.Stable()
 		heldUpTo = max(heldUpTo, client.announced) // already queued on the session stream
 	}
 	run = p.Multicast(s, heldUpTo, k, *scratch)
