@@ -118,7 +118,7 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	} else {
 		value, err = c.invocation.Method.Invoke(ctx, message, runChain)
 	}
-	if err != nil && c.isRejectedEarly() {
+	if err != nil && c.isRejectedEarly() && c.readHeader(ctx) == nil {
 		return s.serveAttempt(ctx, c, c.invocation.Req, func(context.Context, any) (any, error) { return nil, err })
 	}
 	return value, err
