@@ -26,6 +26,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/electiontest"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 )
@@ -499,7 +500,8 @@ func TestEpochsIncreaseAfterRevisionIsLowered(t *testing.T) {
 
 func TestEveryReplicaFieldIsStored(t *testing.T) {
 	r := election.Replica{Member: election.Member{Name: "a", Incarnation: 1<<64 - 1}, Addr: "a:1", PeerAddr: "a:2",
-		Host: "h", RecoveredFrom: 3, Passive: true, Versions: "v", Protocol: 4, Durability: "sync"}
+		Host: "h", RecoveredFrom: 3, Passive: true, Versions: "v", Protocol: 4, Durability: "sync",
+		Proof: record.Proof{Holder: "a", Group: 1<<64 - 1, Epoch: 5, OrderNum: 6}}
 	for field, value := range reflect.ValueOf(r).Fields() {
 		if value.IsZero() {
 			t.Fatalf("add the field %s to this test", field.Name)
