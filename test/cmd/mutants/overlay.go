@@ -109,11 +109,11 @@ func checkPatches(words string, trace bool) (missed int, err error) {
 	return missed, nil
 }
 
-// testFlags has additional flags for the tests of some packages.
+// testFlags has additional flags for the tests of some patches, by rule.
 var testFlags = map[string][]string{}
 
 // passed has the tests that have passed without a mutant. Several patches may share a test.
-var passed = map[[2]string]bool{}
+var passed = map[string]bool{}
 
 // failedSeed matches the report of a suite that generates its cases.
 var failedSeed = regexp.MustCompile(`(?m)^seed \d+`)
@@ -129,7 +129,7 @@ func (p patch) isCaught(dir string, trace bool) bool {
 }
 
 func (p patch) check(dir string) (caught bool, verdict string, out []byte) {
-	test := [2]string{p.pkg, p.test}
+	test := fmt.Sprint(p.pkg, p.test, testFlags[p.rule])
 	if !passed[test] {
 		if out, err := p.run(dir, ""); err != nil {
 			return false, "FAILS WITHOUT THE MUTANT", out
@@ -149,7 +149,7 @@ func (p patch) check(dir string) (caught bool, verdict string, out []byte) {
 // run runs p's test while the given rule, if any, is disabled.
 func (p patch) run(dir, rule string) ([]byte, error) {
 	c := exec.Command(filepath.Join(dir, filepath.Base(p.pkg)+".test"), "-test.timeout=3m", "-test.run="+p.test)
-	c.Args = append(c.Args, testFlags[p.pkg]...)
+	c.Args = append(c.Args, testFlags[p.rule]...)
 	c.Dir = filepath.Join(root, p.pkg) // for its testdata
 	c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
 	return c.CombinedOutput()
