@@ -123,7 +123,7 @@ simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k
 
 .PHONY: test-differential
 test-differential: export GOGC ?= 400
-test-differential: ## compare SCRIPTS (20000) new random calls with plain gRPC (10 minutes); FIRST=k sets the first seed
+test-differential: ## compare SCRIPTS (20000) new random calls with plain gRPC (13 minutes); FIRST=k sets the first seed
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
 	go -C test/differential test -c -o "$$dir/differential.test" .; \
 	first=$(or $(FIRST),$$(date +%s)000000); echo "first seed: $$first"; \
