@@ -5,7 +5,7 @@ MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
 export PUBLIC_MODULES := . election/kubernetes journal/disk understudyotel server cmd/understudyctl cmd/understudyvet
-# test/conformance is omitted because it only builds during make conformance, and test/services
+# test/compat/conformance is omitted because it only builds during make conformance, and test/compat/services
 # because its dependencies take minutes to compile.
 MODULES := $(PUBLIC_MODULES) examples test bench tools
 
@@ -24,7 +24,7 @@ FAILOVER_TEST := ^TestPrimaryKilled$$
 SLOW_E2E := ^Test(Etcd|Election(Etcd|Member|Under|Aband|Leaks)|IdleClient|RollingLibrary|.*Etcd(Outage|IsStale|Hangs))
 # The packages in test/ that are CPU-bound. The race detector slows them about tenfold,
 # so make test-slow runs them without it.
-NO_RACE := stock scenario simulation differential modelcheck arch
+NO_RACE := sim/stock sim/scenario sim/simulation sim/differential model/modelcheck arch
 # The same for these tests of ./replica, which would take half of its time. make race covers them.
 NO_RACE_TESTS := ^Test(EveryWayApplies|StoppedBackupDoesNotDelay|RotatingCredentials|DeliveredReplies|StreamsPerSession)
 # Most scenarios run one at a time, so make test-slow runs these in a second process.
@@ -67,21 +67,21 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	@cd server && $(GOTEST) ./...
 	@cd cmd/understudyctl && $(GOTEST) $(RACE) -tags noetcd,nokubernetes ./...
 	@cd cmd/understudyvet && $(GOTEST) ./...
-	@cd test && $(GOTEST) $(RACE) -count=1 -run '$(FAILOVER_TEST)' ./e2e
+	@cd test && $(GOTEST) $(RACE) -count=1 -run '$(FAILOVER_TEST)' ./system/e2e
 
 # e2e and chaos have real-time deadlines, so they do not run alongside the CPU-bound suites. e2e
 # takes longest and mostly waits, so the other suites with real processes run beside it.
 test-slow: ## run the examples and a sample of each suite in test/, some with the race detector
 	@cd test; status=0; \
-	$(GOTEST) -count=1 -skip '$(LONG_SCENARIOS)$(if $(QUICK),|$(SLOW_SCENARIOS))' ./scenario & \
-	$(GOTEST) -count=1 $(patsubst %,./%/...,$(filter-out scenario,$(NO_RACE))) || status=1; \
-	$(GOTEST) -count=1 -run '$(LONG_SCENARIOS)' $(if $(QUICK),-skip '$(SLOW_SCENARIOS)') ./scenario || status=1; \
+	$(GOTEST) -count=1 -skip '$(LONG_SCENARIOS)$(if $(QUICK),|$(SLOW_SCENARIOS))' ./sim/scenario & \
+	$(GOTEST) -count=1 $(patsubst %,./%/...,$(filter-out sim/scenario,$(NO_RACE))) || status=1; \
+	$(GOTEST) -count=1 -run '$(LONG_SCENARIOS)' $(if $(QUICK),-skip '$(SLOW_SCENARIOS)') ./sim/scenario || status=1; \
 	wait $$! && exit $$status
 	@echo "test-slow: tests with other loads than their default"
 	@$(if $(QUICK),,UNDERSTUDY_LOAD=quiet $(GOTEST) ./replica)
-	@cd test && UNDERSTUDY_LOAD=flapping $(GOTEST) -run 'Reads' ./scenario
-	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)$(if $(QUICK),|$(SLOW_E2E))' ./e2e/... ./chaos/... \
-		$$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
+	@cd test && UNDERSTUDY_LOAD=flapping $(GOTEST) -run 'Reads' ./sim/scenario
+	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)$(if $(QUICK),|$(SLOW_E2E))' ./system/e2e/... ./system/chaos/... \
+		$$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) system/e2e system/chaos))
 	@cd examples && $(GOTEST) ./...
 
 # To save time, check does not cross-compile, and lints neither packages that import the etcd server
@@ -107,17 +107,17 @@ race: ## run the tests that check omits: bench, and the slow suites with -race (
 	UNDERSTUDY_LOAD=crowded $(GOTEST) -race -timeout 60m ./replica
 
 faults: ## inject a crash or partition at every message of each scenario, in fake time
-	go -C test test -timeout 60m -v ./scenario
+	go -C test test -timeout 60m -v ./sim/scenario
 
 .PHONY: partitions
 partitions: ## run all 1,024 two-way and 500 one-way partitions of three replicas, the store and a client (1 minute)
-	UNDERSTUDY_EVERY=1 go -C test test -count=1 -run '^TestPartitions' ./scenario
+	UNDERSTUDY_EVERY=1 go -C test test -count=1 -run '^TestPartitions' ./sim/scenario
 
 simulate: SEEDS = 200
 simulate: export GOGC ?= 400
 simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k replays one with a trace
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
-	go -C test/simulation test -c -o "$$dir/simulation.test" .; \
+	go -C test/sim/simulation test -c -o "$$dir/simulation.test" .; \
 	"$$dir/simulation.test" -test.timeout 0 \
 		$(if $(SEED),-test.run '^TestSeed$$' -seed $(SEED),-test.run '^TestSimulate$$' -seeds $(SEEDS)) $(SIMULATEFLAGS)
 
@@ -125,32 +125,32 @@ simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k
 test-differential: export GOGC ?= 400
 test-differential: ## compare SCRIPTS (20000) new random calls with plain gRPC (13 minutes); FIRST=k sets the first seed
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
-	go -C test/differential test -c -o "$$dir/differential.test" .; \
+	go -C test/sim/differential test -c -o "$$dir/differential.test" .; \
 	first=$(or $(FIRST),$$(date +%s)000000); echo "first seed: $$first"; \
 	"$$dir/differential.test" -test.timeout 0 -test.run '^TestScripts$$' -first $$first -scripts $(or $(SCRIPTS),20000) \
 		$(DIFFERENTIALFLAGS)
 
 .PHONY: test-timers
 test-timers: ## fire a million timers across a failover, and again after a drain (minutes)
-	go -C test test -count=1 -parallel 1 -run 'TestManyTimers|TestPeriodicTimers' ./scenario -timers 1000000
+	go -C test test -count=1 -parallel 1 -run 'TestManyTimers|TestPeriodicTimers' ./sim/scenario -timers 1000000
 
 .PHONY: test-runbooks
 test-runbooks: ## run the commands in the runbooks; needs etcdctl, etcdutl and jq
-	go -C test test -count=1 -run TestRunbooks ./cli -runbooks
+	go -C test test -count=1 -run TestRunbooks ./system/cli -runbooks
 
 ETCD ?= etcd
 .PHONY: test-etcd
 test-etcd: ## test passwords, learners, a gateway and namespaces against the program ETCD (etcd)
-	go -C test test -count=1 -v ./etcdcompat -etcd $(ETCD)
-	go -C test test -count=1 -run TestElectionContract ./e2e -etcd-latency 150ms
+	go -C test test -count=1 -v ./compat/etcdcompat -etcd $(ETCD)
+	go -C test test -count=1 -run TestElectionContract ./system/e2e -etcd-latency 150ms
 
 .PHONY: test-kubernetes
 test-kubernetes: ## test the Kubernetes store and the Helm chart against a real API server; needs micromamba
-	@test/kubernetes/run.sh
+	@test/compat/kubernetes/run.sh
 
 .PHONY: test-cluster
-test-cluster: ## follow the Kubernetes guide under load on four nodes (10 minutes); needs root; see test/cluster
-	@test/cluster/run.sh $(STEPS)
+test-cluster: ## follow the Kubernetes guide under load on four nodes (10 minutes); needs root; see test/compat/cluster
+	@test/compat/cluster/run.sh $(STEPS)
 
 .PHONY: test-shards test-shards-upgrade bench-shards
 test-shards: SHARDS_TESTS = TestProcedures|TestResize
@@ -162,40 +162,40 @@ bench-shards: ## print the pause of a move, the cost of routing and the memory p
 test-shards test-shards-upgrade bench-shards:
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
 	go -C cmd/understudyctl build -tags noetcd -o "$$dir/understudyctl" . && \
-	go -C test test -c -o "$$dir/shards.test" ./shards && \
-	cd test/shards && "$$dir/shards.test" -test.run '$(SHARDS_TESTS)' -understudyctl "$$dir/understudyctl" \
+	go -C test test -c -o "$$dir/shards.test" ./system/shards && \
+	cd test/system/shards && "$$dir/shards.test" -test.run '$(SHARDS_TESTS)' -understudyctl "$$dir/understudyctl" \
 		$(if $(SHARDS),-shards $(SHARDS))
 
 .PHONY: test-quota
 test-quota: ## fill the tables of replicas that are limited to LIMIT (128) MiB, and kill some (3 minutes); needs Linux
-	go -C test test -count=1 -v ./quota -limit $(or $(LIMIT),128)
+	go -C test test -count=1 -v ./system/quota -limit $(or $(LIMIT),128)
 
 .PHONY: drills
 drills: ## run the availability drills with real processes; DRILLS="freeze reset" selects drills
-	@cd test/drills && go test -count=1 -timeout 30m -parallel 4 -drills "$(or $(DRILLS),all)"
+	@cd test/system/drills && go test -count=1 -timeout 30m -parallel 4 -drills "$(or $(DRILLS),all)"
 
 .PHONY: test-network
 test-network: ## run the network trials in namespaces (4 minutes); needs iproute2 and nftables; TRIALS="loss-5 …" selects trials
-	@go -C test run ./cmd/network $(NETWORKFLAGS) $(TRIALS)
+	@go -C test run ./system/chaos/cmd/network $(NETWORKFLAGS) $(TRIALS)
 
 .PHONY: test-ui
 test-ui: ## kill a primary under the status page; needs Node.js and CHROMIUM (/usr/bin/chromium); accepts SCREENSHOT
-	cd test/ui && npm install --no-package-lock --silent && SCREENSHOT=$(abspath $(SCREENSHOT)) node --test ui.test.mjs
+	cd test/compat/ui && npm install --no-package-lock --silent && SCREENSHOT=$(abspath $(SCREENSHOT)) node --test ui.test.mjs
 
 .PHONY: record-demo
 record-demo: ## record the greeter's demo as docs/demo.svg; needs Node.js
 	@node tools/record-demo.mjs
 
 explore: ## model-check small groups within MEM (4096) MiB; SCOPES="detached …" selects scopes
-	go -C test run ./cmd/modelcheck -mem $(MEM) $(SCOPES)
+	go -C test run ./model/explore -mem $(MEM) $(SCOPES)
 	go test -count=1 -timeout 0 -v ./replica/internal/model -full
-	go -C test test -count=1 -v ./modelcheck/moves -full
+	go -C test test -count=1 -v ./model/modelcheck/moves -full
 
 mutants: ## disable each protocol rule and check that a test detects it; RULE="R12.3" selects rules
-	go -C test run -tags mutants ./cmd/mutants -mem $(MEM) $(RULE)
+	go -C test run -tags mutants ./model/mutants -mem $(MEM) $(RULE)
 
 chaos: ## kill, pause and partition real processes for DURATION (2m); SEED=k repeats a fault schedule
-	@go -C test run ./cmd/chaos -duration $(DURATION) $(if $(SEED),-seed $(SEED)) $(CHAOSFLAGS)
+	@go -C test run ./system/chaos/cmd/chaos -duration $(DURATION) $(if $(SEED),-seed $(SEED)) $(CHAOSFLAGS)
 
 soak: DURATION = 10m
 soak: ## check that memory stays bounded under faults for DURATION (10m); writes docs/memory.svg
@@ -209,17 +209,17 @@ flips: ## test the disk journal against every power failure, I/O error and bit f
 
 .PHONY: test-clients
 test-clients: ## kill 20 replicas under stock Go, Python and Node clients, nginx and HAProxy; installs them
-	@test/clients/run.sh
+	@test/compat/clients/run.sh
 
 .PHONY: test-services
 test-services: ## run unmodified OpenFGA, bttest and a health server through kills and restarts
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
-	go -C test build -o "$$dir/etcd" ./cmd/etcd && \
+	go -C test build -o "$$dir/etcd" ./harness/cmd/etcd && \
 	go -C cmd/understudyctl build -o "$$dir/understudyctl" . && \
-	UNDERSTUDY_BIN="$$dir" go -C test/services test -count=1 -vet=off -v .
+	UNDERSTUDY_BIN="$$dir" go -C test/compat/services test -count=1 -vet=off -v .
 
 conformance: ## run the Connect conformance suite against a replicated service (2 minutes)
-	@test/conformance/run.sh $(BUF)
+	@test/compat/conformance/run.sh $(BUF)
 
 lint: ## run gofmt, go vet, staticcheck, buf lint and buf breaking; LINTED selects directories
 	@unformatted=$$(gofmt -l .); \

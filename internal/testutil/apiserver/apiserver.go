@@ -1,5 +1,5 @@
 // Package apiserver runs a Kubernetes API server with RBAC on loopback, without nodes or
-// controllers. It needs kube-apiserver and the repository's test/cmd/etcd in PATH; make
+// controllers. It needs kube-apiserver and the repository's test/harness/cmd/etcd in PATH; make
 // test-kubernetes provides both.
 package apiserver
 

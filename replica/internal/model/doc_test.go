@@ -6,7 +6,7 @@
 // Every decision is made by the library: package record changes the store, lifecycle decides
 // starts, campaigns and takeovers, membership decides what a primary waits for, and lease whether
 // it may reply. The model replaces packages node and member, which carry out those decisions, and
-// reduces a log to the set of writes in it. Package test/modelcheck checks the logs.
+// reduces a log to the set of writes in it. Package test/model/modelcheck checks the logs.
 //
 // A [scope] bounds the replicas, the writes and the faults. The group runs at Stable with synced
 // journals. A fault is a crash, a power failure of all replicas, a partition of the replicas and
@@ -42,5 +42,5 @@
 //   - A primary renews its lease, runs side effects and replies as early as it may.
 //
 // The flag -full selects the larger scopes, as make explore does. The mutants are in
-// test/cmd/mutants.
+// test/model/mutants.
 package model

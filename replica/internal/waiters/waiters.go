@@ -7,7 +7,7 @@
 // Waiters that have read the same rows form a queue. A commit wakes one of them for each row that
 // it makes differ from what they have read, so one job wakes one worker, and the worker that takes
 // the job wakes nobody. While the rows still differ, a timer wakes more. All waiters of a read-only
-// method wake at once, because none of them can undo the change. test/modelcheck/waiters is a model
+// method wake at once, because none of them can undo the change. test/model/modelcheck/waiters is a model
 // of these rules.
 package waiters
 

@@ -9,7 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// build compiles test/cmd/ledger once per test process and returns the binary's path.
+// build compiles test/harness/cmd/ledger once per test process and returns the binary's path.
 var build = sync.OnceValues(func() (string, error) {
 	dir, err := os.MkdirTemp("", "understudy-e2e-")
 	if err != nil {
@@ -18,7 +18,7 @@ var build = sync.OnceValues(func() (string, error) {
 	built = dir
 	binary := filepath.Join(dir, "ledger")
 	return binary, process.Build(context.Background(), binary,
-		"github.com/understudy-rpc/understudy/test/cmd/ledger", process.RaceFlag)
+		"github.com/understudy-rpc/understudy/test/harness/cmd/ledger", process.RaceFlag)
 })
 
 var built string // temporary directory created by build

@@ -1,7 +1,7 @@
 //go:build unix
 
 // Package etcdproc runs etcd as a process that a test can kill, suspend and restart. It builds
-// test/cmd/etcd on first use.
+// test/harness/cmd/etcd on first use.
 //
 //	etcd := etcdproc.Start(t)
 //	client, err := election.Dial([]string{etcd.Addr()})
@@ -49,7 +49,7 @@ func Start(t testing.TB) *Server {
 }
 
 // StartMembers starts a cluster of n nodes and waits until all are ready. The tick and the election
-// timeout are three times those of a single node. args are further flags of test/cmd/etcd.
+// timeout are three times those of a single node. args are further flags of test/harness/cmd/etcd.
 func StartMembers(t testing.TB, n int, args ...string) []*Server {
 	t.Helper()
 	var members []*Server
@@ -208,7 +208,7 @@ func (s *Server) kill() {
 	}
 }
 
-// build compiles test/cmd/etcd once per test process and returns the binary's path. The binary is
+// build compiles test/harness/cmd/etcd once per test process and returns the binary's path. The binary is
 // kept in the user's cache directory, so that later runs skip linking.
 var build = sync.OnceValues(func() (string, error) {
 	cache, err := os.UserCacheDir()
@@ -230,5 +230,5 @@ var build = sync.OnceValues(func() (string, error) {
 	}
 	binary := filepath.Join(dir, "etcd")
 	return binary, process.Build(context.Background(), binary,
-		"github.com/understudy-rpc/understudy/test/cmd/etcd")
+		"github.com/understudy-rpc/understudy/test/harness/cmd/etcd")
 })

@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Runs the Connect conformance suite. The arguments are the command that runs buf.
+set -euo pipefail
+cd "$(dirname "$0")/../../.."
+go -C test/compat/conformance mod download connectrpc.com/conformance # go list needs the directory
+module=$(go -C test/compat/conformance list -m -f '{{.Dir}}' connectrpc.com/conformance)
+trap 'rm -rf test/compat/conformance/generated' EXIT
+"$@" generate --template test/compat/conformance/buf.gen.yaml "$module/proto"
+
+cd test/compat/conformance
+tmp=$(mktemp -d)
+trap 'rm -rf "$tmp" generated' EXIT
+go vet .
+go build -o "$tmp/" . connectrpc.com/conformance/cmd/connectconformance
+run() {
+	"$tmp/connectconformance" --mode both --conf features.yaml "$@" \
+		-- "$tmp/conformance" client ---- "$tmp/conformance" server
+}
+run --known-failing 'Deadline Propagation/**'
+
+# These suites are marked client-only and server-only, but also work with both sides under test.
+for suite in client_cancellation server_empty; do
+	sed '/^mode:/d' "$module/internal/app/connectconformance/testsuites/data/$suite.yaml" >"$tmp/$suite.yaml"
+done
+run --test-file "$tmp/client_cancellation.yaml" --test-file "$tmp/server_empty.yaml" \
+	--known-flaky 'Client Cancellation/**/server-stream/cancel-after-responses' \
+	--known-flaky 'Client Cancellation/**/half-duplex/cancel-after-responses'

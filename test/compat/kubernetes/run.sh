@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Runs make test-kubernetes. It needs Linux and micromamba, and installs kube-apiserver, kubectl and
+# helm from conda-forge in the user's cache directory. Arguments are passed to go test.
+set -euo pipefail
+cd "$(dirname "$0")/../../.."
+tools=${XDG_CACHE_HOME:-$HOME/.cache}/understudy-kubernetes
+packages=(kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0)
+
+if [ "$(cat "$tools/installed" 2>/dev/null)" != "${packages[*]}" ]; then
+	if ! command -v micromamba >/dev/null; then
+		echo "make test-kubernetes needs micromamba: see 'Micromamba Installation' in the Mamba documentation" >&2
+		exit 1
+	fi
+	rm -rf "$tools"
+	micromamba create -y -q -p "$tools" -c conda-forge "${packages[@]}"
+	echo "${packages[*]}" >"$tools/installed"
+fi
+
+bin=$(mktemp -d)
+trap 'rm -rf "$bin"' EXIT
+go -C test build -o "$bin/etcd" ./harness/cmd/etcd
+go -C cmd/understudyctl build -tags noetcd -o "$bin/understudyctl" .
+go -C examples build -o "$bin/greeter" ./kubernetes
+export PATH=$bin:$tools/bin:$PATH
+
+echo "${packages[*]}"
+go -C election/kubernetes test -count=1 -timeout 30m "$@" . -apiserver
+go -C examples test -count=1 -timeout 30m -tags kubernetes -v "$@" ./kubernetes

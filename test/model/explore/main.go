@@ -1,0 +1,39 @@
+// Command modelcheck runs the model checker. For each scope it prints the number of states, or a
+// shortest trace to a violation.
+//
+//	go -C test run ./model/explore [-mem 4096] [-states 1000000] [-walks 5000] [scope ...]
+package main
+
+import (
+	"cmp"
+	"flag"
+	"fmt"
+	"os"
+	"slices"
+
+	"github.com/understudy-rpc/understudy/test/model/modelcheck"
+)
+
+func main() {
+	mem := flag.Int("mem", 4096, "memory limit per scope, in MiB")
+	walks := flag.Int("walks", 5000, "number of random walks after an incomplete search")
+	states := flag.Int("states", 0, "maximum number of states per scope (default: the scope's own bound)")
+	flag.Parse()
+	failed := false
+	total := 0
+	for _, scope := range modelcheck.Scopes {
+		if flag.NArg() > 0 && !slices.Contains(flag.Args(), scope.Name) {
+			continue
+		}
+		limits := modelcheck.Within(*mem, cmp.Or(*states, scope.Bound))
+		limits.Walks = *walks
+		r := modelcheck.Search(scope, limits)
+		fmt.Printf("%v  %s\n", r, scope.Description)
+		failed = failed || r.Violation != nil
+		total = total + r.States
+	}
+	fmt.Printf("%d states in total\n", total)
+	if failed {
+		os.Exit(1)
+	}
+}
