@@ -111,7 +111,8 @@ func (t *Table[V]) Delete(ctx context.Context, key string) {
 
 // Scan iterates over copies of the rows below key, whose keys start with key and a slash, in the
 // byte order of their keys. One of the call's keys must cover key. Each row takes logarithmic time,
-// so a loop that stops early does not pay for the rest.
+// however many rows the call has written or deleted, so a loop that stops early does not pay for
+// the rest.
 //
 // The loop observes the call's earlier writes. It may write to the table, but does not observe
 // that until the writes are committed. In an ordered stream it therefore continues, after each

@@ -47,6 +47,7 @@ type DB struct {
 	live     *view
 	pins     []*pin // oldest first
 	pinCount int    // the number of the latest pin
+	lookups  int    // counts the searches of live, so that tests can bound the cost of operations
 	watches  watches
 	feeds    []*Feed
 	owned    atomic.Pointer[slot.Share] // changed under mu, so that a view has the rows of its slots
@@ -90,6 +91,7 @@ func (s *DB) get(v *view, id rowID) []byte {
 	if v == nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()
+		s.lookups++
 		v = s.live
 	} else if v.pin != nil {
 		v = v.pin.view.Load()
@@ -103,6 +105,7 @@ func (s *DB) first(v *view, within span, reverse bool) record {
 	if v == nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()
+		s.lookups++
 		v = s.live
 	} else if v.pin != nil {
 		v = v.pin.view.Load()

@@ -45,9 +45,9 @@ func (s span) first(t *tree, reverse bool) (r record) {
 		}
 		return id == s.hi
 	}
-	if t != nil && reverse {
+	if reverse {
 		t.Descend(s.hi, visit)
-	} else if t != nil {
+	} else {
 		t.Ascend(s.lo, visit)
 	}
 	return r
@@ -63,7 +63,7 @@ type cursor struct {
 
 	view    *view       // nil if the transaction can write
 	owned   *slot.Share // nil for all slots
-	writes  *tree       // the rows or entries that the transaction had buffered at the start; may be nil
+	overlay *overlay    // what the transaction had buffered at the start, or nil; guarded by Tx.mu
 	commits int         // Tx.commits at the start
 }
 
@@ -88,12 +88,10 @@ func (tx *Tx) Rows(q Query) iter.Seq2[string, []byte] {
 			tx.Fail(err)
 			return
 		}
-		if c.view != nil && c.view.pin != nil {
-			defer tx.db.unpin(c.view)
-		}
+		defer tx.close(c)
 		for r := tx.next(c); r.id != ""; r = tx.next(c) {
 			key := c.rowKey(r.id)
-			if r.value != nil && (c.owned == nil || c.owned.Has(slot.Of(key))) && !yield(key, r.value) {
+			if (c.owned == nil || c.owned.Has(slot.Of(key))) && !yield(key, r.value) {
 				return
 			}
 		}
@@ -125,8 +123,12 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 	defer tx.mu.Unlock()
 	c.view = tx.view
 	c.commits = tx.commits
-	if tx.size > 0 {
-		c.writes = tx.cloneWrites(q.Index != nil)
+	switch {
+	case tx.size == 0:
+	case q.Index != nil:
+		tx.entryOverlay().attach(c)
+	default:
+		tx.rowOverlay().attach(c)
 	}
 	if c.view != nil && c.view.pin != nil { // the scan may outlast a Refresh
 		tx.db.mu.Lock()
@@ -140,6 +142,18 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 		}
 	}
 	return c, nil
+}
+
+// close ends a scan. It is optional, but saves later writes from preserving what the scan reads.
+func (tx *Tx) close(c *cursor) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if c.overlay != nil && c.overlay.reader == c {
+		c.overlay.reader = nil
+	}
+	if c.view != nil && c.view.pin != nil {
+		tx.db.unpin(c.view)
+	}
 }
 
 func (tx *Tx) checkScan(q Query) error {
@@ -229,23 +243,21 @@ func (c *cursor) match(values []any, scanned string) (s span, isOpen bool, _ err
 	return span{s.lo, s.lo + "\x00"}, false, nil
 }
 
-// next advances c and returns the record that it has passed, which may be a buffered deletion. The
-// record's ID is empty at the end, and if the transaction has failed.
+// next advances c and returns the record that it has passed. The record's ID is empty at the end,
+// and if the transaction has failed.
 func (tx *Tx) next(c *cursor) (r record) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	if tx.err != nil {
 		return r
 	}
-	if c.commits != tx.commits {
-		c.writes = nil
+	if c.overlay != nil && c.commits == tx.commits {
+		r = c.overlay.first(tx.db, c.span, c.reverse)
+	} else {
+		r = tx.db.first(c.view, c.span, c.reverse)
 	}
-	r = tx.db.first(c.view, c.span, c.reverse)
 	if tx.failIfExpired(c.view) {
 		return record{}
-	}
-	if w := c.first(c.writes, c.reverse); w.id != "" && (r.id == "" || w.id == r.id || (w.id < r.id) != c.reverse) {
-		r = w
 	}
 	passed := c.span
 	switch {
@@ -269,23 +281,4 @@ func (c *cursor) rowKey(id rowID) string {
 	}
 	_, key := id.split()
 	return key
-}
-
-// cloneWrites returns a copy of the buffered rows, or of the entries that they change. The caller
-// must hold tx.mu.
-func (tx *Tx) cloneWrites(entries bool) *tree {
-	if !entries {
-		return tx.writes.clone()
-	}
-	if tx.entries == nil {
-		tx.entries = new(tree)
-		for id, value := range tx.writes.all {
-			tx.reindex(record{id, value}, tx.db.get(nil, id))
-		}
-	}
-	return tx.entries.Copy()
-}
-
-func (tx *Tx) reindex(r record, old []byte) {
-	tx.db.catalog.reindex(r, old, func(entry record) { tx.entries.Set(entry.id, entry.value) })
 }

@@ -465,3 +465,29 @@ func BenchmarkIndexWrite(b *testing.B) {
 		})
 	}
 }
+
+// The span that stands for a deleted row can extend over the rows of other keys.
+func TestScanAfterDeletionsIgnoresCommitsForOtherKeys(t *testing.T) {
+	s := newStore(t, "q/a/1", "q/a/2", "q/b/1", "q/c/1", "q/c/2", "q/c/3")
+	tx := s.Begin([]string{"q/a", "q/c"})
+	other := s.Begin([]string{"q/b"})
+	check := func(key string, want ...string) {
+		t.Helper()
+		forward := keysOf(tx, Query{Table: "t", Key: key})
+		backward := keysOf(tx, Query{Table: "t", Key: key, Reverse: true})
+		slices.Reverse(backward)
+		if !slices.Equal(forward, want) || !slices.Equal(backward, want) {
+			t.Errorf("the rows below %q are %q, and in reverse %q; want %q", key, forward, backward, want)
+		}
+	}
+	tx.Delete("t", "q/a/2")
+	check("q/a", "q/a/1")
+	other.Delete("t", "q/b/1")
+	other.Put("t", "q/b/0", text(""))
+	must(t, s.Apply(other.TakeWrites()))
+	tx.Delete("t", "q/c/1")
+	tx.Delete("t", "q/a/1")
+	tx.Delete("t", "q/c/3")
+	check("q/a")
+	check("q/c", "q/c/2")
+}

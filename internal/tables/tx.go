@@ -33,10 +33,11 @@ type Tx struct {
 	mu      sync.Mutex
 	view    *view // what a read-only transaction reads
 	writes  writeSet
-	entries *tree  // the changes that writes make to index entries; nil until a scan needs them
-	size    int    // of the encoded writes
-	commits int    // counts the calls of TakeWrites that took any
-	reads   *Reads // nil unless the transaction records them
+	rows    *overlay // of writes; nil until a scan needs it
+	entries *overlay // likewise for the index entries
+	size    int      // of the encoded writes
+	commits int      // counts the calls of TakeWrites that took any
+	reads   *Reads   // nil unless the transaction records them
 	err     error
 }
 
@@ -237,9 +238,7 @@ func (tx *Tx) buffer(r record) {
 	if tx.err != nil {
 		return
 	}
-	if tx.entries != nil {
-		tx.reindex(r, tx.current(r.id))
-	}
+	tx.updateOverlays(r)
 	if old, replaced := tx.writes.set(r); replaced {
 		tx.size -= record{r.id, old}.size()
 	}
@@ -268,6 +267,7 @@ func (tx *Tx) TakeWrites() Writes {
 		}
 	}
 	tx.writes = writeSet{}
+	tx.rows = nil
 	tx.entries = nil
 	tx.size = 0
 	tx.commits++

@@ -38,15 +38,3 @@ func (w *writeSet) all(yield func(rowID, []byte) bool) {
 		yield(w.only.id, w.only.value)
 	}
 }
-
-// clone returns a copy of the writes, in constant time.
-func (w *writeSet) clone() *tree {
-	if w.rows != nil {
-		return w.rows.Copy()
-	}
-	rows := new(tree)
-	for id, value := range w.all {
-		rows.Set(id, value)
-	}
-	return rows
-}

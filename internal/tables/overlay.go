@@ -1,0 +1,151 @@
+package tables
+
+import "github.com/tidwall/btree"
+
+// An overlay holds what the buffered writes of a transaction change in the committed rows, or in
+// their index entries. It is arranged for scans: a scan passes any number of adjacent deletions in
+// one step, so a loop that deletes the first row and scans again does not take quadratic time.
+//
+// The transaction's mutex guards it.
+type overlay struct {
+	puts tree // takes precedence over deleted
+
+	// deleted maps the start of a span to its end. The spans are disjoint. Each starts at a deleted
+	// record, and ends at the next committed one that remains. Other transactions may commit records
+	// within a span, but only for keys that this one cannot scan.
+	deleted btree.Map[rowID, rowID]
+
+	// reader is the latest scan, until it ends or needs a copy. Most loops write only to rows that
+	// they have passed, and a copy for each scan would make each of these writes copy nodes.
+	reader *cursor
+}
+
+// attach makes c read o as it is now.
+func (o *overlay) attach(c *cursor) {
+	o.detach()
+	o.reader = c
+	c.overlay = o
+}
+
+// detach gives the reader its own copy of o, in constant time.
+func (o *overlay) detach() {
+	if o.reader != nil {
+		o.reader.overlay = &overlay{puts: *o.puts.Copy(), deleted: *o.deleted.Copy()}
+		o.reader = nil
+	}
+}
+
+// set records a write to the committed records of db.
+func (o *overlay) set(db *DB, r record) {
+	if o.reader != nil && o.reader.contains(r.id) {
+		o.detach()
+	}
+	if r.value != nil {
+		o.puts.Set(r.id, r.value)
+		return
+	}
+	o.puts.Delete(r.id)
+	s, exists := db.extent(r.id)
+	if !exists {
+		return
+	}
+	before := o.deletedBefore(r.id)
+	if before.contains(r.id) {
+		return
+	}
+	if before.hi == s.lo {
+		s.lo = before.lo
+	}
+	if hi, ok := o.deleted.Get(s.hi); ok {
+		o.deleted.Delete(s.hi)
+		s.hi = hi
+	}
+	o.deleted.Set(s.lo, s.hi)
+}
+
+// deletedBefore returns the last deleted span that starts at or before id, or an empty span.
+func (o *overlay) deletedBefore(id rowID) (s span) {
+	o.deleted.Descend(id, func(lo, hi rowID) bool {
+		s = span{lo, hi}
+		return false
+	})
+	return s
+}
+
+// first is like db.first for the current records as o changes them.
+func (o *overlay) first(db *DB, within span, reverse bool) record {
+	put := within.first(&o.puts, reverse)
+	for {
+		r := db.first(nil, within, reverse)
+		if r.id == "" || put.id == r.id || put.id != "" && (put.id < r.id) != reverse {
+			return put
+		}
+		switch deleted := o.deletedBefore(r.id); {
+		case !deleted.contains(r.id):
+			return r
+		case reverse:
+			within.hi = deleted.lo
+		default:
+			within.lo = deleted.hi
+		}
+	}
+}
+
+// extent returns the span from a current row or entry up to the next one, and false if id does not
+// exist.
+func (s *DB) extent(id rowID) (extent span, exists bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.lookups++
+	extent.lo = id
+	s.live.tree(id).Ascend(id, func(next rowID, _ []byte) bool {
+		if next != id {
+			extent.hi = next
+			return false
+		}
+		exists = true
+		return true
+	})
+	if extent.hi == "" {
+		extent.hi = id + "\x00"
+	}
+	return extent, exists
+}
+
+// The remaining methods require Tx.mu. A transaction builds an overlay only once a scan needs it.
+
+// rowOverlay returns the overlay of the rows.
+func (tx *Tx) rowOverlay() *overlay {
+	if tx.rows == nil {
+		tx.rows = new(overlay)
+		for id, value := range tx.writes.all {
+			tx.rows.set(tx.db, record{id, value})
+		}
+	}
+	return tx.rows
+}
+
+// entryOverlay returns the overlay of the index entries.
+func (tx *Tx) entryOverlay() *overlay {
+	if tx.entries == nil {
+		tx.entries = new(overlay)
+		for id, value := range tx.writes.all {
+			tx.reindex(record{id, value}, tx.db.get(nil, id))
+		}
+	}
+	return tx.entries
+}
+
+// updateOverlays adds a write to the overlays. It must precede the change of tx.writes.
+func (tx *Tx) updateOverlays(r record) {
+	if tx.rows != nil {
+		tx.rows.set(tx.db, r)
+	}
+	if tx.entries != nil {
+		tx.reindex(r, tx.current(r.id))
+	}
+}
+
+func (tx *Tx) reindex(r record, old []byte) {
+	tx.db.catalog.reindex(r, old, func(entry record) { tx.entries.set(tx.db, entry) })
+}
