@@ -1,5 +1,5 @@
 // Runs the greeter's demo, and renders its output with the original timing as docs/demo.svg.
-// It leaves the file unchanged if the demo fails. Run it with make record-demo.
+// It leaves the file unchanged if the demo fails. Run it with make suite NAME=record-demo.
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { writeFileSync } from "node:fs";

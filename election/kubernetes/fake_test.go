@@ -22,8 +22,8 @@ import (
 	"k8s.io/client-go/rest"
 )
 
-// fakeServer is an http.RoundTripper that models the API server in virtual time. make
-// test-kubernetes runs the same tests against a real one, which keeps the model accurate.
+// fakeServer is an http.RoundTripper that models the API server in virtual time. The suite
+// kubernetes runs the same tests against a real one, which keeps the model accurate.
 type fakeServer struct {
 	mu      sync.Mutex
 	version int

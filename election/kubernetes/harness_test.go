@@ -22,7 +22,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/apiserver"
 )
 
-var useAPIServer = flag.Bool("apiserver", false, "test against a real kube-apiserver; see make test-kubernetes")
+var useAPIServer = flag.Bool("apiserver", false, "test against a real kube-apiserver; see make suite NAME=kubernetes")
 
 var server *apiserver.Server // nil without -apiserver
 

@@ -23,7 +23,7 @@ var testOwner = journal.Owner{Group: 7, Service: "greeter", Replica: "a", Secret
 
 const testDir = "/journal"
 
-// testStride returns n such that fault tests run every nth case. "make flips" sets it to 1.
+// testStride returns n such that fault tests run every nth case. The suite flips sets it to 1.
 func testStride(t *testing.T) int {
 	s := os.Getenv("UNDERSTUDY_EVERY")
 	if s == "" {

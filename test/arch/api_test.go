@@ -45,7 +45,7 @@ func TestAPIListingIsCurrent(t *testing.T) {
 		}
 	}
 	if t.Failed() {
-		t.Log("if the change is intended, run make api and commit the result")
+		t.Log("if the change is intended, run make generate and commit the result")
 	}
 }
 

@@ -1,6 +1,6 @@
 // Package apiserver runs a Kubernetes API server with RBAC on loopback, without nodes or
-// controllers. It needs kube-apiserver and the repository's test/harness/cmd/etcd in PATH; make
-// test-kubernetes provides both.
+// controllers. It needs kube-apiserver and the repository's test/harness/cmd/etcd in PATH;
+// make suite NAME=kubernetes provides both.
 package apiserver
 
 import (

@@ -1,5 +1,5 @@
 // Command clients kills replicas while stock Go, Python and Node clients call them, directly and
-// through nginx and HAProxy. Run it with make test-clients, which installs those programs.
+// through nginx and HAProxy. Run it with make suite NAME=clients, which installs those programs.
 //
 // Each client takes comma-separated addresses, and makes unary calls until stdin is closed. For
 // each address on stdin it also exchanges a message on a stream, which it keeps while the address

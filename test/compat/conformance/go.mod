@@ -1,4 +1,4 @@
-// This is a separate module because it only builds after run.sh has generated its protobuf code,
+// This is a separate module because it only builds after its suite has generated its protobuf code,
 // and because the runner has many dependencies.
 module github.com/understudy-rpc/understudy/test/compat/conformance
 

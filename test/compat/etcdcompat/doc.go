@@ -2,5 +2,5 @@
 // namespaces. The tests run in real time against the etcd program that the flag -etcd names, and
 // are skipped without it:
 //
-//	make test-etcd ETCD=/usr/bin/etcd
+//	make suite NAME=etcd ETCD=/usr/bin/etcd
 package etcdcompat

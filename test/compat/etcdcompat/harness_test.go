@@ -43,7 +43,7 @@ type env struct {
 
 func newEnv(t *testing.T) *env {
 	if *program == "" {
-		t.Skip("needs an etcd program: run make test-etcd")
+		t.Skip("needs an etcd program: run make suite NAME=etcd")
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 90*time.Second)
 	e := &env{T: t, ctx: ctx}

@@ -96,11 +96,11 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// program returns the path of an executable that make test-services has built.
+// program returns the path of an executable that make suite NAME=services has built.
 func program(t *testing.T, name string) string {
 	dir := os.Getenv("UNDERSTUDY_BIN")
 	if dir == "" {
-		t.Fatal("UNDERSTUDY_BIN is not set; run make test-services")
+		t.Fatal("UNDERSTUDY_BIN is not set; run make suite NAME=services")
 	}
 	return filepath.Join(dir, name)
 }

@@ -1,4 +1,4 @@
-// Watches the status page in headless Chromium while real processes fail. Run it with make test-ui.
+// Watches the status page in headless Chromium while real processes fail. Run it with make suite NAME=ui.
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
 import { once } from 'node:events';

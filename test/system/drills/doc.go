@@ -2,6 +2,6 @@
 // operator procedures, and prints a row for each drill. The drills run in real time and need an
 // otherwise idle machine, so they are skipped without the flag -drills:
 //
-//	make drills
-//	make drills DRILLS="freeze reset"
+//	make suite NAME=drills
+//	make suite NAME=drills DRILLS="freeze reset"
 package drills

@@ -47,7 +47,7 @@ type outcome struct {
 func selectDrills(t *testing.T) []drill {
 	switch *selection {
 	case "":
-		t.Skip("takes minutes: run make drills")
+		t.Skip("takes minutes: run make suite NAME=drills")
 	case "all":
 		return drills
 	}

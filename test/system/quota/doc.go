@@ -1,3 +1,3 @@
 // Package quota fills the tables of replica processes that have a memory limit. Run it with
-// make test-quota.
+// make suite NAME=quota.
 package quota

@@ -251,7 +251,7 @@ func (g *group) fill(next *atomic.Int64, values []string) int64 {
 
 func TestGroupSurvivesFullTables(t *testing.T) {
 	if *limitMiB == 0 {
-		t.Skip("takes minutes: run make test-quota")
+		t.Skip("takes minutes: run make suite NAME=quota")
 	}
 	for _, rows := range []struct {
 		name   string

@@ -1,3 +1,3 @@
 // Package shards runs a sharded service as real processes, with etcd and understudyctl. Its tests
-// are too slow for CI: run make test-shards, make test-shards-upgrade and make bench-shards.
+// are too slow for CI: run make suite NAME="shards shards-upgrade" and make bench NAME=shards.
 package shards

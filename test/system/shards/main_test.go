@@ -58,7 +58,7 @@ type child struct {
 
 func newCluster(t *testing.T) *cluster {
 	if *ctlPath == "" {
-		t.Skip("takes a minute: run make test-shards, make test-shards-upgrade or make bench-shards")
+		t.Skip("takes a minute: run make suite NAME=shards or NAME=shards-upgrade, or make bench NAME=shards")
 	}
 	c := &cluster{t: t, etcd: etcdproc.Start(t), replicas: map[string]map[string]*child{}}
 	client, err := election.Dial([]string{c.etcd.Addr()})

@@ -1,4 +1,4 @@
-// Command load is the client of make test-cluster. It is in this module because it needs the
+// Command load is the client of make suite NAME=cluster. It is in this module because it needs the
 // greeter's API and package client.
 //
 //	load run DIR     call the greeter until killed, and append each result to DIR/history

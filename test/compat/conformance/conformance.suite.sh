@@ -1,11 +1,11 @@
-#!/usr/bin/env bash
-# Runs the Connect conformance suite. The arguments are the command that runs buf.
-set -euo pipefail
-cd "$(dirname "$0")/../../.."
+# Suite: Runs the Connect conformance suite against a replicated service.
+# Duration: 2 minutes
+# Needs: Go
+
 go -C test/compat/conformance mod download connectrpc.com/conformance # go list needs the directory
 module=$(go -C test/compat/conformance list -m -f '{{.Dir}}' connectrpc.com/conformance)
 trap 'rm -rf test/compat/conformance/generated' EXIT
-"$@" generate --template test/compat/conformance/buf.gen.yaml "$module/proto"
+$BUF generate --template test/compat/conformance/buf.gen.yaml "$module/proto"
 
 cd test/compat/conformance
 tmp=$(mktemp -d)

@@ -1,12 +1,10 @@
-#!/usr/bin/env bash
-# Checks proto/ for changes that break wire compatibility. The arguments are the command that
-# runs buf.
+# Suite: Checks proto/ for changes that break wire compatibility. make lint includes it.
+# Duration: seconds
+# Needs: git
 #
 # The baseline is the first of these that exists: BREAKING_AGAINST, the commit at which HEAD
-# branched from main, the latest release, the parent of HEAD. The check is skipped if a commit
-# after the baseline has the trailer "Breaks-Wire: reason".
-set -euo pipefail
-cd "$(dirname "$0")/.."
+# branched from main, the latest release, the parent of HEAD. The check is skipped if a commit after
+# the baseline has the trailer "Breaks-Wire: reason".
 
 skip() {
 	echo "breaking: skipped: $1"
@@ -47,7 +45,7 @@ waiver=$(git log -1 --format='%h %(trailers:key=Breaks-Wire,separator=%x2C)' --g
 # Use a copy, because buf's git input does not work in linked worktrees.
 git archive "$against" proto | tar -x -C "$old"
 cp buf.yaml "$old"
-"$@" breaking --against "$old" || {
+$BUF breaking --against "$old" || {
 	echo "breaking: compared with $(git log -1 --format='%h (%s)' "$against")." \
 		"If the break is intended, end the commit message with: Breaks-Wire: reason" >&2
 	exit 1

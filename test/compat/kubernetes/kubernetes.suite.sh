@@ -1,14 +1,16 @@
-#!/usr/bin/env bash
-# Runs make test-kubernetes. It needs Linux and micromamba, and installs kube-apiserver, kubectl and
-# helm from conda-forge in the user's cache directory. Arguments are passed to go test.
-set -euo pipefail
-cd "$(dirname "$0")/../../.."
+# Suite: Tests the Kubernetes store and the Helm chart against a real API server.
+# Duration: minutes
+# Needs: Linux, micromamba
+#
+# It installs kube-apiserver, kubectl and helm from conda-forge in the user's cache directory.
+# KUBERNETESFLAGS adds flags of go test.
+
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/understudy-kubernetes
 packages=(kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0)
 
 if [ "$(cat "$tools/installed" 2>/dev/null)" != "${packages[*]}" ]; then
 	if ! command -v micromamba >/dev/null; then
-		echo "make test-kubernetes needs micromamba: see 'Micromamba Installation' in the Mamba documentation" >&2
+		echo "make suite NAME=kubernetes needs micromamba: see 'Micromamba Installation' in the Mamba documentation" >&2
 		exit 1
 	fi
 	rm -rf "$tools"
@@ -24,5 +26,5 @@ go -C examples build -o "$bin/greeter" ./kubernetes
 export PATH=$bin:$tools/bin:$PATH
 
 echo "${packages[*]}"
-go -C election/kubernetes test -count=1 -timeout 30m "$@" . -apiserver
-go -C examples test -count=1 -timeout 30m -tags kubernetes -v "$@" ./kubernetes
+go -C election/kubernetes test -count=1 -timeout 30m ${KUBERNETESFLAGS:-} . -apiserver
+go -C examples test -count=1 -timeout 30m -tags kubernetes -v ${KUBERNETESFLAGS:-} ./kubernetes

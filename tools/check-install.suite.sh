@@ -1,11 +1,10 @@
-#!/usr/bin/env bash
-# Checks that users can install PUBLIC_MODULES. Usage: make check-install
+# Suite: Installs a trial release of HEAD from a local proxy, and cross-compiles it.
+# Duration: minutes
+# Needs: git
 #
-# It releases HEAD in a temporary repository, serves the tags from a file:// module proxy, and runs
-# each install command in an empty directory. Then it cross-compiles the modules for PLATFORMS, a
-# list of GOOS/GOARCH pairs that may be empty. Uncommitted changes are not checked.
-set -euo pipefail
-cd "$(dirname "$0")/.."
+# It releases PUBLIC_MODULES in a temporary repository, serves the tags from a file:// module proxy,
+# and runs each install command in an empty directory. Then it cross-compiles the modules for
+# PLATFORMS, a list of GOOS/GOARCH pairs that may be empty. Uncommitted changes are not checked.
 
 platforms=${PLATFORMS-darwin/arm64 windows/amd64}
 root=$(go list -m)

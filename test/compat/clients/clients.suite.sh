@@ -1,7 +1,9 @@
-#!/usr/bin/env bash
-# Runs make test-clients. It needs Debian 12, npm and micromamba, and installs the clients and
-# proxies in the user's cache directory.
-set -euo pipefail
+# Suite: Kills 20 replicas under stock Go, Python and Node clients, nginx and HAProxy.
+# Duration: minutes
+# Needs: Debian 12, npm, micromamba
+#
+# It installs the clients and proxies in the user's cache directory.
+
 cd "$(dirname "$0")"
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/understudy-clients
 
@@ -12,7 +14,7 @@ packages="${conda[*]} ${npm[*]} ${debian[*]}"
 
 install_tools() (
   for program in apt-get npm micromamba; do
-    command -v $program >/dev/null || { echo "make test-clients needs $program" >&2; exit 1; }
+    command -v $program >/dev/null || { echo "make suite NAME=clients needs $program" >&2; exit 1; }
   done
   rm -rf "$tools"
   mkdir -p "$tools/lists/partial"

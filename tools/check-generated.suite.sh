@@ -1,7 +1,6 @@
-#!/usr/bin/env bash
-# Fails if the generated code in proto/ is out of date. The arguments are the command that runs buf.
-set -euo pipefail
-cd "$(dirname "$0")/.."
+# Suite: Fails if the generated code in proto/ is out of date. make lint includes it.
+# Duration: seconds
+# Needs: Go
 
 if [ -z "$(find proto -name '*.proto' 2>/dev/null)" ]; then
 	echo "check-generated: skipped: no .proto files"
@@ -11,7 +10,7 @@ tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 mkdir "$tmp/tree" "$tmp/generated"
 find proto -name '*.pb.go' -print0 | tar -c --null -T - | tar -x -C "$tmp/tree"
-"$@" generate -o "$tmp/generated"
+$BUF generate -o "$tmp/generated"
 if ! diff -ruN "$tmp/tree" "$tmp/generated"; then
 	echo "check-generated: the generated code is out of date; run make generate"
 	exit 1

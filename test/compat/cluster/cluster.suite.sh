@@ -1,7 +1,11 @@
-#!/usr/bin/env bash
-# Usage: run.sh [STEP...]
-# Runs make test-cluster: starts a cluster, builds the images, runs steps.sh in it, and stops it.
-# With KEEP=1 it leaves the cluster running, and continues with one that runs.
+# Suite: Follows the Kubernetes guide under load on a cluster with four nodes.
+# Duration: 10 minutes
+# Needs: root, cgroup v1, micromamba
+#
+# It starts a cluster, builds the images, runs steps.sh in it, and stops it. STEPS selects steps.
+# With KEEP=1 it leaves the cluster running, and continues with one that runs. README.md
+# has the full requirements.
+
 . "$(dirname "$0")/cluster.sh"
 
 finish() {
@@ -35,4 +39,4 @@ else
 	up
 fi
 [ -e "$CLUSTER_DIR/bin/overlay.json" ] || build_images
-run "$root/test/compat/cluster/steps.sh" "$@"
+run "$root/test/compat/cluster/steps.sh" ${STEPS:-}

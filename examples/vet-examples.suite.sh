@@ -1,0 +1,6 @@
+# Suite: Checks that understudyvet reports nothing in the examples.
+# Duration: 1 minute
+# Needs: Go
+
+go -C cmd/understudyvet build -o "$SCRATCH/understudyvet" .
+go -C examples vet -vettool="$SCRATCH/understudyvet" ./...

@@ -1,0 +1,8 @@
+# Suite: Runs the CPU-bound tests, the examples and the benchmarks' tests with the race detector.
+# Duration: 20 minutes
+# Needs: a C compiler
+
+(cd bench && $GOTEST -race ./...)
+(cd examples && $GOTEST -race ./...)
+(cd test && $GOTEST -race -timeout 60m ./sim/... ./model/... ./arch/...)
+UNDERSTUDY_LOAD=crowded $GOTEST -race -timeout 60m ./replica

@@ -1,0 +1,14 @@
+# Suite: Compares SCRIPTS (20000) new random calls with plain gRPC.
+# Duration: 13 minutes
+# Needs: Go
+#
+# FIRST sets the first seed, and DIFFERENTIALFLAGS adds flags of the test.
+
+export GOGC=${GOGC:-400}
+first=${FIRST:-$(date +%s)000000}
+eval "flags=(${DIFFERENTIALFLAGS:-})"
+
+go -C test/sim/differential test -c -o "$SCRATCH/differential.test" .
+echo "first seed: $first"
+"$SCRATCH/differential.test" -test.timeout 0 -test.run '^TestScripts$' -first "$first" -scripts "${SCRIPTS:-20000}" \
+	${flags[@]+"${flags[@]}"}

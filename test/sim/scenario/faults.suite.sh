@@ -1,0 +1,5 @@
+# Suite: Injects a crash or a partition at every message of each scenario.
+# Duration: up to an hour
+# Needs: Go
+
+go -C test test -timeout 60m -v ./sim/scenario

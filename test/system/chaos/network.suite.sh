@@ -1,0 +1,7 @@
+# Suite: Runs scripted partitions, packet loss and reboots in network namespaces.
+# Duration: 4 minutes
+# Needs: Linux, iproute2, nftables
+#
+# TRIALS="loss-5 …" selects trials, and NETWORKFLAGS adds flags of the program.
+
+go -C test run ./system/chaos/cmd/network ${NETWORKFLAGS:-} ${TRIALS:-}

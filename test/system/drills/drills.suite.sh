@@ -1,0 +1,7 @@
+# Suite: Runs the availability drills with real processes.
+# Duration: minutes
+# Needs: Go
+#
+# DRILLS="freeze reset" selects drills.
+
+go -C test/system/drills test -count=1 -timeout 30m -parallel 4 -drills "${DRILLS:-all}"

@@ -1,0 +1,5 @@
+# Suite: Fills the tables of replicas that are limited to LIMIT (128) MiB, and kills some.
+# Duration: 3 minutes
+# Needs: Linux
+
+go -C test test -count=1 -v ./system/quota -limit "${LIMIT:-128}"

@@ -1,0 +1,5 @@
+# Suite: Upgrades SHARDS (16) shards under load, and prints their costs as name=value lines.
+# Duration: minutes
+# Needs: Linux
+
+test/system/shards/run.sh 'TestUpgrade'

@@ -1,0 +1,5 @@
+# Suite: Grows a service to 4 shards and shrinks it to 2, while primaries and the mover are killed.
+# Duration: minutes
+# Needs: Go
+
+test/system/shards/run.sh 'TestProcedures|TestResize'

@@ -1,0 +1,5 @@
+# Suite: Tests the alerts and the dashboard in docs/monitoring.
+# Duration: minutes
+# Needs: Go
+
+go -C tools/monitoring test -count=1 ./...
